@@ -12,7 +12,7 @@ import posixpath
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args, get_type_hints
 
 import click
 
@@ -26,7 +26,7 @@ from taskd.api.server import app, tokens
 from taskd.api.submit import arrays as array_requests
 from taskd.api.submit import entry_files, validate
 from taskd.cli import exit_codes, main
-from taskd.client import models, schedules
+from taskd.client import schedules
 from taskd.client.files import task_files
 from taskd.config.settings import RELOADABLE, SETTINGS
 from taskd.core.disk import metadata
@@ -35,7 +35,9 @@ from taskd.core.tasks import arrays, bounds, scheduling_class, spec
 from taskd.daemon import file_transfers
 from taskd.errors import NO_DAEMON_EXIT_CODE
 from taskd.files import archive
-from taskd.formats import placeholders
+from taskd.formats import limits, placeholders
+from taskd.client import answers
+from taskd.schema.base import Answer
 from taskd.formats.values import format_duration, format_size
 from taskd.futures import batches, module_upload
 from taskd.handler import task_function
@@ -88,13 +90,12 @@ def settings_page() -> Iterator[str]:
 def python_api_page() -> Iterator[str]:
     from_client = [getattr(taskd.client, name) for name in taskd.client.__all__ if name not in taskd.__all__]
     errors = [public for public in from_client if issubclass(public, Exception)]
-    views = [view for view in vars(models).values() if inspect.isclass(view) and models.View in view.__mro__[1:]]
     sections = {
         "taskd": [getattr(taskd, name) for name in taskd.__all__ if name != "__version__"],
         "taskd.client": [public for public in from_client if public not in errors] + errors,
         "taskd.client.files.task_files": [task_files.TaskFiles],
         "taskd.client.schedules": [schedules.Scheduled],
-        "taskd.client.models": [view for view in views if view not in from_client],
+        **answers_by_module(),
         "taskd.futures.batches": [batches.Future],
         "taskd.handler": [handler.HandlerOptions, handler.Current, handler.Input, handler.HandlerError],
         "taskd.handler.task_function": [task_function.TaskSubmitter],
@@ -176,8 +177,8 @@ def limits_page() -> Iterator[str]:
             ("one argument or variable", f"{validate.ARGUMENT_BYTES_MAX:,} bytes"),
             ("the whole task, without its files", format_size(bounds.SPEC_BYTES_MAX)),
             ("the value of a secret", format_size(secrets.VALUE_BYTES_MAX)),
-            ("retries", spec.RETRIES_MAX),
-            ("priority", f"from {-spec.PRIORITY_MAX:,} to {spec.PRIORITY_MAX:,}"),
+            ("retries", limits.RETRIES_MAX),
+            ("priority", f"from {-limits.PRIORITY_MAX:,} to {limits.PRIORITY_MAX:,}"),
             ("tasks that it waits for (`--after`); an array counts as one", fields["after"]["maxItems"]),
             ("labels", fields["labels"]["maxProperties"]),
             ("constraints", fields["constraints"]["maxItems"]),
@@ -185,12 +186,12 @@ def limits_page() -> Iterator[str]:
             ("characters of a progress text", messages.PROGRESS_CHARS_MAX),
         ],
         "Arrays and parameter sweeps": [
-            ("entries of one array", arrays.ENTRIES_MAX),
+            ("entries of one array", limits.ENTRIES_MAX),
             ("the highest number of an entry", arrays.NUMBER_MAX),
             ("named parameters (`--each`)", placeholders.NAMES_MAX),
             ("one entry", format_size(array_requests.ENTRY_BYTES_MAX)),
             ("the whole array, with its items and paths", format_size(bounds.ARRAY_SPEC_BYTES_MAX)),
-            ("all items of one array, compressed", format_size(arrays.ITEMS_BYTES_MAX)),
+            ("all items of one array, compressed", format_size(limits.ITEMS_BYTES_MAX)),
             ("different paths that entries get with `--send {NAME}`", entry_files.PATHS_MAX),
         ],
         "Files": [
@@ -226,9 +227,9 @@ def limits_page() -> Iterator[str]:
             ("the body of a request, except a file", setting("api.body_bytes_max")),
             ("tasks in one request", bodies.TASKS_MAX),
             ("tasks in one dry run", task_endpoints.PLAN_MAX),
-            ("tasks on one page of a list", task_endpoints.PAGE_MAX),
+            ("tasks on one page of a list", limits.PAGE_TASKS_MAX),
             ("results in one answer; a stream has no limit", format_size(wait.RESULTS_BYTES_MAX)),
-            ("waiting in one request", format_duration(wait.WAIT_S_MAX)),
+            ("waiting in one request", format_duration(limits.WAIT_S_MAX)),
             ("requests per second of one user, except administrators", setting("api.requests_per_s_max")),
             ("connections of one user, except administrators", app.USER_CONNECTIONS_MAX),
         ],
@@ -365,6 +366,19 @@ def setting(key: str) -> str:
 # -- The Python API ----------------------------------------------------------------------------------------------------
 
 
+def answers_by_module() -> dict[str, list[type]]:
+    """The classes of the answers that the client returns, and of their parts."""
+    found: dict[str, list[type]] = {}
+    hints = [decode.__self__.type for name, decode in vars(answers).items() if name.startswith("decode_")]
+    for hint in hints:
+        hints += get_args(hint)
+        if isinstance(hint, type) and issubclass(hint, Answer):
+            hints += get_type_hints(hint).values()
+            if hint is not answers.Result and hint not in found.setdefault(hint.__module__, []):
+                found[hint.__module__].append(hint)
+    return {module: sorted(found[module], key=lambda answer: answer.__name__) for module in sorted(found)}
+
+
 def first_paragraph(public: Any) -> str:
     return next(help_blocks(public.__doc__))
 
@@ -375,7 +389,7 @@ def autodoc_directive(module: str, public: Any) -> str:
         return f".. autofunction:: {name}"
     if issubclass(public, Exception):
         return f".. autoexception:: {name}\n   :show-inheritance:"
-    if module == models.__name__:  # These docstrings do not list the fields.
+    if module.startswith("taskd.schema."):  # These docstrings do not list the fields.
         return f".. autoclass:: {name}\n   :undoc-members:"
     if public in (taskd.Client, taskd.AsyncClient, taskd.client.Handle, taskd.client.AsyncHandle):
         return f".. autoclass:: {name}\n   :inherited-members:"

@@ -27,7 +27,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from taskd.client import submission
-from taskd.client.models import decode_result
+from taskd.client.answers import decode_result
 from taskd.formats.json_form import to_json
 from taskd.formats.param_schema import Checker
 from taskd.handler.hints import InvalidParams, Parameters, UnusableHint

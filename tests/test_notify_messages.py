@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from taskd.client.models import Result
+from taskd.client.answers import Result
 from taskd.client.user_settings import LINE, notify_address
 from taskd.errors import ConfigError
 from taskd.formats.notify_address import EXAMPLE, SCHEMES, service_of

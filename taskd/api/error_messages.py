@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
-from taskd.files.archive import NAME_PATTERN
 from taskd.formats import placeholders
+from taskd.formats.limits import ARCHIVE_NAME_PATTERN
 
 _TYPES = {
     "str": "text",
@@ -19,7 +19,7 @@ _TYPES = {
 }
 _PATTERNS = {  # The regular expressions of tasks.py, in words.
     "^https?://": "begin with http:// or https://",
-    f"^{NAME_PATTERN}$": "be a SHA-256",
+    f"^{ARCHIVE_NAME_PATTERN}$": "be a SHA-256",
     f"^{placeholders.NAME_PATTERN}$": "be a name of letters, digits and _ that does not begin with a digit",
     "^/": "be an absolute path",
     "^3[.][0-9]{1,2}$": 'be a version of Python such as "3.11"',

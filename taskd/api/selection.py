@@ -17,11 +17,11 @@ from taskd.api.unwritten_entries import rows_of
 from taskd.core.tasks.arrays import entry_id, has_number, is_array, is_entry, number_of
 from taskd.core.tasks.spec import TaskState, decode_spec
 from taskd.errors import Ambiguous, Forbidden, InvalidRequest, NotFound, TooLarge
+from taskd.formats.limits import IDS_MAX
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.tasks import Selection
 from taskd.store.base import Query
 
-IDS_MAX = 100_000  # Task ids in one request.
 ENDINGS_MAX = 100  # Shortened ids (only the last digits) in one request. Few, because each needs a search.
 ENTRIES_NAMED_MAX = 10_000  # Array entries that one range such as `ID.1-20` can name.
 ROWS_AT_ONCE = 200  # Rows in memory at once. One row can have several MiB of params and output.

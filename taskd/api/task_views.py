@@ -30,6 +30,7 @@ from taskd.core.tasks.spec import (
     Outcome,
     Record,
     Report,
+    ReturnedFiles,
     TaskSpec,
     TaskState,
     deciding_attempt,
@@ -44,6 +45,7 @@ from taskd.schema.tasks import (
     AttemptView,
     BackoffRequest,
     ErrorView,
+    FilesView,
     HttpTarget,
     ProjectRequest,
     TaskDetail,
@@ -393,7 +395,7 @@ def _result(change: Change, row: TaskRow | None, service: Service, caller: Calle
         change.name,
         entry.number if entry is not None else None,
         id_text(entry.array) if entry is not None and entry.array else None,
-        files,
+        files_view(files),
         id_text(row.retried_as) if row is not None and row.retried_as else None,
         report.warnings,
         parameters,
@@ -401,6 +403,11 @@ def _result(change: Change, row: TaskRow | None, service: Service, caller: Calle
         report.memory_peak_bytes or None,
         change.reason_code,
     )
+
+
+def files_view(files: ReturnedFiles | None) -> FilesView | None:
+    """Returned files, for an answer."""
+    return None if files is None else FilesView(files.name, files.bytes, files.count, files.data)
 
 
 def parameters_of(spec: TaskSpec) -> dict[str, str]:

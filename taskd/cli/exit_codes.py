@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from taskd.cli.output import clean, name_of, warn
+from taskd.cli.output import clean, short, warn
 from taskd.client.request import Json
 
 TIMED_OUT = 124  # as in the command `timeout`
@@ -59,7 +59,7 @@ def text_of(result: Json) -> str:
 def sentence(result: Json) -> str:
     """The text of `text_of`, with the id and name of the task."""
     name = f" ({clean(result['name'])})" if result.get("name") else ""
-    return f"task {name_of(result)}{name}: {text_of(result)}"
+    return f"task {short(result['id'], result['array'], result['index'])}{name}: {text_of(result)}"
 
 
 def print_warnings(counts: Counter[str]) -> None:

@@ -11,8 +11,8 @@ from queue import SimpleQueue
 from taskd.cli.following import Printer, follow
 from taskd.cli.output import clean, warn
 from taskd.cli.session import Session
+from taskd.client.answers import Result
 from taskd.client.errors import ApiError
-from taskd.client.models import Result
 from taskd.errors import Forbidden
 from taskd.formats.placeholders import parameters_text
 

@@ -44,8 +44,17 @@ for _pair in (
 SHOW_ALL = "taskd.help_all"
 
 
+class TaskOption(click.Option):
+    """An option that sets a field of a task. `group` is its heading in the help."""
+
+    def __init__(self, *args: Any, group: str, **settings: Any) -> None:
+        super().__init__(*args, **settings)
+        self.group = group
+
+
 class GroupedCommand(click.Command):
-    """A command whose --help shows `COMMON` options, and --help-all every option by `GROUPS`."""
+    """A command whose --help shows `COMMON` options, and --help-all every option under the headings of `GROUPS`. That
+    table names the options that are not TaskOptions."""
 
     COMMON: ClassVar[tuple[str, ...]] = (
         "project",
@@ -66,11 +75,11 @@ class GroupedCommand(click.Command):
         "What to run": ("shell", "type", "params", "http", "http_method", "http_header", "from_json", "from_toml"),
         "Interactive": ("tty", "port"),
         "Many times": ("each", "array", "each_line", "null", "at_once", "max_failures"),
-        "Files and variables": ("project", "send", "data", "fetch", "input", "no_input", "cwd", "env", "secret"),
-        "Where": ("cpus", "memory", "gpus", "resource", "exclusive", "software", "constraint"),
-        "When": ("after", "after_files", "queue", "limit", "priority", "delay", "at", "deadline"),
-        "When it fails": ("timeout", "grace", "retries", "resume", "backoff", "on_lost"),
-        "To find it again": ("name", "label", "notify", "idempotency_key"),
+        "Files and variables": ("no_input",),
+        "Where": (),
+        "When": (),
+        "When it fails": (),
+        "To find it again": ("idempotency_key",),
         "This command": ("wait", "dry_run", "raw", "quiet", "json", "socket", "access"),
     }
 
@@ -110,7 +119,11 @@ class GroupedCommand(click.Command):
         helps = ("help_all", "help")
         groups = {**self.GROUPS, "Help": helps} if ctx.meta.get(SHOW_ALL) else {"Options": (*self.COMMON, *helps)}
         for heading, names in groups.items():
-            if records := [options[name].get_help_record(ctx) for name in names if name in options]:
+            shown: list[click.Option] = [
+                option for option in options.values() if isinstance(option, TaskOption) and option.group == heading
+            ]
+            shown += [options[name] for name in names if name in options]
+            if records := [option.get_help_record(ctx) for option in shown]:
                 with formatter.section(heading):
                     formatter.write_dl([record for record in records if record is not None], col_max=24)
 

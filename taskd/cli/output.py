@@ -7,12 +7,15 @@ import re
 import sys
 import time
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from taskd.client.arrays import short_id
 from taskd.client.request import Json
+
+if TYPE_CHECKING:
+    from taskd.schema.tasks import TaskView
 
 GAP_CHARS = 2  # Spaces between two columns of a table.
 FLEXIBLE_CHARS_MIN = 16  # The least width of a table's flexible column. A narrower column would be useless.
@@ -44,8 +47,16 @@ def print_lines(documents: Iterable[object]) -> None:
 
 def json_text(document: object, indent: int | None = None) -> str:
     """A document as JSON. Control characters that JSON allows are escaped as well."""
-    text = json.dumps(document, ensure_ascii=False, indent=indent)
+    text = json.dumps(document, ensure_ascii=False, indent=indent, default=_fields_of)
     return _CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+
+
+def _fields_of(answer: Any) -> Json:
+    """The JSON object of a class of `taskd.schema`."""
+    import msgspec
+
+    fields: Json = msgspec.to_builtins(answer)
+    return fields
 
 
 def note(text: str) -> None:
@@ -78,9 +89,9 @@ def state_text(state: str) -> str:
 short = short_id
 
 
-def name_of(task: Json) -> str:
+def name_of(task: TaskView) -> str:
     """A short id that all commands accept."""
-    return short(task["id"], task.get("array"), task.get("index"))
+    return short(task.id, task.array, task.index)
 
 
 def duration_text(seconds: float | None) -> str:

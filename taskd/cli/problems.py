@@ -8,7 +8,7 @@ from typing import NamedTuple
 import click
 
 from taskd.cli.output import clean, duration_text, wrapped
-from taskd.client.request import Json
+from taskd.schema.problems import ProblemView
 
 NODES_NAMED_MAX = 3
 # A problem's age is shown from this age on. A lower age is not worth reading, and would change with each refresh.
@@ -23,29 +23,29 @@ class ProblemText(NamedTuple):
     advice: str
 
 
-def problem_texts(problems: Iterable[Json], now_s: float) -> list[ProblemText]:
+def problem_texts(problems: Iterable[ProblemView], now_s: float) -> list[ProblemText]:
     """The problems of an answer of the API, in their order. `now_s` is UTC."""
-    groups: dict[tuple[str, ...], list[Json]] = {}
+    groups: dict[tuple[str, ...], list[ProblemView]] = {}
     for problem in problems:
-        groups.setdefault((problem["kind"], problem["text"], problem["detail"], problem["advice"]), []).append(problem)
+        groups.setdefault((problem.kind, problem.text, problem.detail, problem.advice), []).append(problem)
     return [_text_of(group, now_s) for group in groups.values()]
 
 
-def print_problems(problems: Iterable[Json], now_s: float) -> None:
+def print_problems(problems: Iterable[ProblemView], now_s: float) -> None:
     """Print each problem, with its advice below it."""
     for problem in problem_texts(problems, now_s):
         click.echo(f"{click.style('!', fg='yellow')} {wrapped(problem.text, '  ')}")
         click.echo("  " + click.style(wrapped(problem.advice, "  "), dim=True))
 
 
-def _text_of(group: list[Json], now_s: float) -> ProblemText:
+def _text_of(group: list[ProblemView], now_s: float) -> ProblemText:
     first = group[0]
-    names = sorted({problem["node"] for problem in group if problem["node"]})
-    text = ": ".join(filter(None, (_names_text(names), first["text"], first["detail"])))
-    age_s = now_s - min(problem["since"] for problem in group)
+    names = sorted({problem.node for problem in group if problem.node})
+    text = ": ".join(filter(None, (_names_text(names), first.text, first.detail)))
+    age_s = now_s - min(problem.since for problem in group)
     if age_s >= AGE_S_MIN:
         text += f" (for {duration_text(age_s)})"
-    return ProblemText(clean(first["kind"]), clean(text), clean(first["advice"]))
+    return ProblemText(clean(first.kind), clean(text), clean(first.advice))
 
 
 def _names_text(names: list[str]) -> str:

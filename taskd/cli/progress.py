@@ -13,7 +13,9 @@ from typing import Any
 import click
 
 from taskd.cli.output import clean
+from taskd.cli.session import as_answer
 from taskd.client.arrays import is_array
+from taskd.schema.tasks import ProgressView, TaskView
 
 ENDED = ("succeeded", "failed", "cancelled")
 LINE_S = 10.0  # The time between two progress lines in a file or pipe.
@@ -32,14 +34,17 @@ def count_text(count: Mapping[str, int]) -> str:
     return "  ".join([f"{_ended(count):,} of {count['total']:,}", *states])
 
 
-def progress_text(task: Mapping[str, Any]) -> str:
+def progress_text(task: TaskView) -> str:
     """How far an array or a running task is; empty if that is unknown."""
-    if task.get("count"):
-        return count_text(task["count"])
-    progress = task.get("progress") or {"fraction": None, "text": ""}
-    done = "" if progress["fraction"] is None else f"{progress['fraction']:.0%} "
-    idle = f": no progress for {progress['idle_s']} s" if progress.get("idle_s") else ""
-    return (done + clean(progress["text"])).rstrip() + idle
+    if task.count:
+        return count_text(task.count)
+    return "" if task.progress is None else _attempt_text(task.progress)
+
+
+def _attempt_text(progress: ProgressView) -> str:
+    done = "" if progress.fraction is None else f"{progress.fraction:.0%} "
+    idle = f": no progress for {progress.idle_s} s" if progress.idle_s else ""
+    return (done + clean(progress.text)).rstrip() + idle
 
 
 class ProgressLine:
@@ -62,7 +67,7 @@ class ProgressLine:
             self.on_count(task_id, news)
         elif self._is_terminal and not self._is_quiet:
             bar = "" if news["fraction"] is None else f"{bar_text(news['fraction'])} "
-            self._write(bar + progress_text({"progress": news}))
+            self._write(bar + _attempt_text(as_answer(news, ProgressView)))
 
     def on_count(self, array_id: str, count: Mapping[str, int]) -> None:
         """An array has this many entries in each state."""

@@ -38,7 +38,7 @@ Function = Callable[..., Any]
 def _newest(session: Session) -> Iterator[tuple[str, str]]:
     yield "last", "the newest"
     for task in session.tasks({}, RECENT_TASKS):
-        yield short(task["id"]), f"{task['state']}: {task['name'] or task['command']}"
+        yield short(task.id), f"{task.state}: {task.name or task.command}"
 
 
 complete_id = completion(_newest)

@@ -8,7 +8,7 @@ import os
 import re
 from collections.abc import Callable, Iterable, Iterator
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -16,14 +16,19 @@ from taskd.cli.output import warn
 from taskd.client import endpoints
 from taskd.client.arrays import spread
 from taskd.client.errors import ApiError
-from taskd.client.request import ENDLESS, Deadline, HttpRequest, Json
+from taskd.client.request import ENDLESS, Deadline, HttpRequest
 from taskd.client.transport import Transport
-from taskd.errors import TaskdError
+from taskd.errors import ProtocolError, TaskdError
+from taskd.formats.limits import PAGE_TASKS_MAX
 from taskd.system.paths import ROLE_SOCKET_NAMES
 
 if TYPE_CHECKING:
     from taskd.client.async_transport import AsyncTransport
     from taskd.client.files.task_files import FetchedFiles
+    from taskd.schema.base import Answer
+    from taskd.schema.tasks import TaskView
+
+Kind = TypeVar("Kind", bound="Answer")
 
 # How long commands that wait retry a request, because a scheduler may restart meanwhile. Other commands fail at once.
 RETRY_TIMEOUT_S = 30.0
@@ -61,10 +66,15 @@ class Session:
         """Send a request and return the JSON of the answer. Raises ApiError, NoDaemon, TimeoutError."""
         return json.loads(self.transport.request(call, deadline))
 
-    def find(self, call: HttpRequest) -> Any:
-        """Like `ask`, but returns None if the object does not exist."""
+    def read(self, call: HttpRequest, kind: type[Kind], deadline: Deadline = ENDLESS) -> Kind:
+        """Like `ask`, but returns a class of `taskd.schema`. `submit` and `run` use `ask`, because they start faster
+        without these classes."""
+        return as_answer(self.ask(call, deadline), kind)
+
+    def find(self, call: HttpRequest, kind: type[Kind]) -> Kind | None:
+        """Like `read`, but returns None if the object does not exist."""
         try:
-            return self.ask(call)
+            return self.read(call, kind)
         except ApiError as error:
             if error.status != 404:
                 raise
@@ -82,16 +92,20 @@ class Session:
         ]
         return list(dict.fromkeys(found))
 
-    def tasks(self, filters: dict[str, Any], limit: int | None = None, deadline: Deadline = ENDLESS) -> Iterator[Json]:
+    def tasks(
+        self, filters: dict[str, Any], limit: int | None = None, deadline: Deadline = ENDLESS
+    ) -> Iterator[TaskView]:
         """All matching tasks, newest first, page by page."""
+        from taskd.schema.tasks import TaskPage
+
         cursor: str | None = ""
         while cursor is not None and (limit is None or limit > 0):
-            page_size = endpoints.PAGE_TASKS_MAX if limit is None else min(limit, endpoints.PAGE_TASKS_MAX)
-            page = self.ask(endpoints.tasks(**filters, cursor=cursor, limit=page_size), deadline)
-            yield from page["tasks"]
-            cursor = page["cursor"]
+            page_size = PAGE_TASKS_MAX if limit is None else min(limit, PAGE_TASKS_MAX)
+            page = self.read(endpoints.tasks(**filters, cursor=cursor, limit=page_size), TaskPage, deadline)
+            yield from page.tasks
+            cursor = page.cursor
             if limit is not None:
-                limit -= len(page["tasks"])
+                limit -= len(page.tasks)
 
     def __enter__(self) -> Session:
         return self
@@ -106,6 +120,18 @@ class Session:
             retry_timeout_s = self.transport.retry_timeout_s
             how_long = "until it works" if retry_timeout_s == inf else f"for {retry_timeout_s:g} s"
             warn(f"{error.problem.rstrip('.')}; trying again {how_long}")
+
+
+def as_answer(document: object, kind: type[Kind]) -> Kind:
+    """The JSON of an answer as its class. Raises ProtocolError."""
+    import msgspec
+
+    try:
+        return msgspec.convert(document, kind)
+    except msgspec.ValidationError as error:
+        raise ProtocolError(
+            f"the answer of the daemon cannot be read: {error}", advice="compare the versions"
+        ) from None
 
 
 def daemon_beside(path: str, role: str) -> Session | None:

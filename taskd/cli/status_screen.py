@@ -11,7 +11,7 @@ import click
 from taskd.cli.commands.node import busy_text, outside_text
 from taskd.cli.output import cells, clean, duration_text, plural
 from taskd.cli.problems import problem_texts
-from taskd.client.request import Json
+from taskd.schema.live import Failure, Live, LiveNode, LiveWait
 
 BAR_CHARS = 10
 SHORT_BAR_CHARS = 5  # The width of a bar where long bars do not fit.
@@ -23,33 +23,33 @@ Part = tuple[str, str | None]  # a text and its colour
 _HEALTH = {"ok": ("● all well", "green"), "degraded": ("▲ degraded", "yellow"), "down": ("✗ down", "red")}
 
 
-def frame(live: Json, failures: list[Json], width: int, height: int | None) -> list[str]:
+def frame(live: Live, failures: list[Failure], width: int, height: int | None) -> list[str]:
     """Lay out the summary from `GET /v1/live` and the newest failures on at most `width` columns and `height` lines.
 
     Without a height, each machine has its own line.
     """
     listed = LISTED if height is None else height // 6
     lines = _head(live, width) + _problems(live, width, max(listed, 1))
-    if live["health"] == "down":
+    if live.health == "down":
         return lines[:height]
     lines += _load(live, width)
-    for block in (_waits(live["waits"][:listed], width), _failures(failures[:listed], live["at"], width)):
+    for block in (_waits(live.waits[:listed], width), _failures(failures[:listed], live.at, width)):
         lines += ["", *block] if block else []
-    rows = len(live["nodes"]) + 1 if height is None else max(1, height - len(lines) - 1)
-    return [*lines, "", *_nodes(live["nodes"], width, rows)][:height]
+    rows = len(live.nodes) + 1 if height is None else max(1, height - len(lines) - 1)
+    return [*lines, "", *_nodes(live.nodes, width, rows)][:height]
 
 
-def _head(live: Json, width: int) -> list[str]:
+def _head(live: Live, width: int) -> list[str]:
     """The first lines: the health of the cluster, and its leader."""
-    leads = f"{clean(live['leader'])} leads" if live["leader"] else "nobody leads"
-    disks = [plural(live["disks"], "disk")] if live["leader"] else []
-    words = ["", clean(live["cluster"]), leads, *disks, time.strftime("%H:%M:%S", time.localtime(live["at"]))]
-    return [_line([_HEALTH[live["health"]], ("   ".join(words), None)], width)]
+    leads = f"{clean(live.leader)} leads" if live.leader else "nobody leads"
+    disks = [plural(live.disks, "disk")] if live.leader else []
+    words = ["", clean(live.cluster), leads, *disks, time.strftime("%H:%M:%S", time.localtime(live.at))]
+    return [_line([_HEALTH[live.health], ("   ".join(words), None)], width)]
 
 
-def _problems(live: Json, width: int, count_max: int) -> list[str]:
+def _problems(live: Live, width: int, count_max: int) -> list[str]:
     """Each problem with its advice. They are wrapped, not cut, because the advice may be a command."""
-    problems = problem_texts(live.get("problems", ()), live["at"])
+    problems = problem_texts(live.problems, live.at)
     lines = []
     for problem in problems[:count_max]:
         lines += _wrapped(problem.text, width, "  ")
@@ -63,23 +63,23 @@ def _wrapped(text: str, width: int, indent: str) -> list[str]:
     return textwrap.wrap(text, width, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False)
 
 
-def _load(live: Json, width: int) -> list[str]:
+def _load(live: Live, width: int) -> list[str]:
     """The numbers of tasks, and the resources that they use."""
-    counts = [f"{count:,} {state.replace('_', ' ')}" for state, count in live["tasks"].items() if count]
-    speeds = [f"{_speed(live[word])}/s {word}" for word in ("ended", "failed") if live[word]]
+    counts = [f"{count:,} {state.replace('_', ' ')}" for state, count in live.tasks.items() if count]
+    speeds = [f"{_speed(rate)}/s {word}" for word, rate in (("ended", live.ended), ("failed", live.failed)) if rate]
     tasks = "   ".join([f"tasks {', '.join(counts) or 'none'}", *speeds])
     return [_line([(tasks, None)], width), *_amounts(live, width)]
 
 
-def _amounts(live: Json, width: int) -> list[str]:
+def _amounts(live: Live, width: int) -> list[str]:
     """What tasks have reserved, and below it what is really used."""
-    reserved = {**live["reserved"], "slots": live["slots"]}
+    reserved: dict[str, tuple[float, float]] = {**live.reserved, "slots": live.slots}
     measured = [name for name in ("cpus", "memory", "gpus") if name in reserved]
     names = [name for name in dict.fromkeys([*measured, *reserved]) if reserved[name][1] and name != "pids"]
     needed = len("reserved") + sum(len(f"  {name}  100%") + BAR_CHARS for name in names)
     chars = BAR_CHARS if needed <= width else SHORT_BAR_CHARS
     lines = []
-    for title, amounts in (("reserved", reserved), ("used", live["used"])):
+    for title, amounts in (("reserved", reserved), ("used", live.used)):
         if amounts.keys() & names:
             bars = [part for name in names for part in _amount(name, amounts.get(name), chars)]
             lines.append(_line([(f"{title:<8}", None), *bars], width))
@@ -105,25 +105,25 @@ def _bar(taken: float, has: float, chars: int, signs: str) -> Iterable[Part]:
     return (signs[0] * full, "cyan"), (signs[1] * (chars - full), "bright_black")
 
 
-def _waits(waits: list[Json], width: int) -> list[str]:
+def _waits(waits: list[LiveWait], width: int) -> list[str]:
     rows = []
     for wait in waits:
-        left = "" if wait["left_s"] is None else f", about {duration_text(wait['left_s'])} left"
-        word: Part = ("NEVER", "red") if wait["never"] else ("WAIT", "yellow")
-        rows.append((word, f"{wait['count']:,}", wait["type"] or wait["queue"] or "tasks", wait["text"] + left))
+        left = "" if wait.left_s is None else f", about {duration_text(wait.left_s)} left"
+        word: Part = ("NEVER", "red") if wait.never else ("WAIT", "yellow")
+        rows.append((word, f"{wait.count:,}", wait.type or wait.queue or "tasks", wait.text + left))
     return _listed(rows, width)
 
 
-def _failures(failures: list[Json], now_s: float, width: int) -> list[str]:
+def _failures(failures: list[Failure], now_s: float, width: int) -> list[str]:
     rows = []
     for failure in failures:
-        nodes = failure["nodes"]
+        nodes = failure.nodes
         machines = nodes[0] if len(nodes) == 1 else f"{len(nodes)} machines"
         where = f" on {machines}" if nodes else ""
-        reason = failure["reason"] or failure["state"].replace("_", " ")
-        text = f"{duration_text(now_s - failure['newest'])} ago{where}: {reason}"
-        name = failure["name"] or failure["command"] or failure["type"]
-        rows.append((("FAIL", "red"), f"{failure['count']:,}", name, text))
+        reason = failure.reason or failure.state.replace("_", " ")
+        text = f"{duration_text(now_s - failure.newest)} ago{where}: {reason}"
+        name = failure.name or failure.command or failure.type
+        rows.append((("FAIL", "red"), f"{failure.count:,}", name, text))
     return _listed(rows, width)
 
 
@@ -137,9 +137,9 @@ def _listed(rows: Sequence[tuple[Part, str, str, str]], width: int) -> list[str]
     ]
 
 
-def _nodes(nodes: list[Json], width: int, rows: int) -> list[str]:
+def _nodes(nodes: list[LiveNode], width: int, rows: int) -> list[str]:
     """One machine on each line if there is space, otherwise several. If not all fit, unhealthy ones come first."""
-    names = _widest((node["name"] for node in nodes), width)
+    names = _widest((node.name for node in nodes), width)
     busy = max((len(busy_text(node)) for node in nodes), default=0)
     if not nodes:
         return ["no machine runs tasks"]
@@ -156,24 +156,24 @@ def _nodes(nodes: list[Json], width: int, rows: int) -> list[str]:
     return [(" " * GAP_CHARS).join(found[at : at + columns]) for at in range(0, len(found), columns)] + more
 
 
-def _node_table(nodes: list[Json], names: int, busy: int, width: int) -> list[str]:
+def _node_table(nodes: list[LiveNode], names: int, busy: int, width: int) -> list[str]:
     """A header, and a line for each machine with its slots, its measured load, its notes and its users."""
-    bars = max(min(node["slots"], BAR_CHARS) for node in nodes)
+    bars = max(min(node.slots, BAR_CHARS) for node in nodes)
     slots = max(busy + 2 + bars, len("SLOTS"))
     head = f"{'':<{names}}  {'SLOTS':<{slots}}  USED CPU  MEM"
     lines = [_line([(head, "bright_black")], width)]
     for node in nodes:
-        chars = min(node["slots"], BAR_CHARS) if node["state"] == "up" else 0
-        cpus = _percent(node["used"].get("cpus"))
-        memory = _percent(node["used"].get("memory"))
-        parts: list[Part] = [(f"{_cell(node['name'], names)}  {busy_text(node):>{busy}}", None)]
-        parts += [(" " * min(2, slots - busy), None), *_bar(node["running"], node["slots"], chars, "■□")]
+        chars = min(node.slots, BAR_CHARS) if node.state == "up" else 0
+        cpus = _percent(node.used.get("cpus"))
+        memory = _percent(node.used.get("memory"))
+        parts: list[Part] = [(f"{_cell(node.name, names)}  {busy_text(node):>{busy}}", None)]
+        parts += [(" " * min(2, slots - busy), None), *_bar(node.running, node.slots, chars, "■□")]
         used_width = busy + 2 + chars
         padding = " " * (slots - used_width)
         parts.append((f"{padding}  {cpus:>8} {memory:>4}", None))
         for text, colour in _notes(node):
             parts += [("  ", None), (text, colour)]
-        owners = ", ".join(f"{clean(owner)} {count}" for owner, count in node["owners"].items())
+        owners = ", ".join(f"{clean(owner)} {count}" for owner, count in node.owners.items())
         lines.append(_line([*parts, (f"  {owners}" if owners else "", None)], width))
     return lines
 
@@ -182,23 +182,23 @@ def _percent(part: float | None) -> str:
     return "" if part is None else f"{part:.0%}"
 
 
-def _notes(node: Json) -> list[Part]:
+def _notes(node: LiveNode) -> list[Part]:
     """Why a machine, or a GPU of it, takes no new tasks."""
     notes: list[Part] = []
-    if node["state"] != "up":
-        text = ": ".join(filter(None, (node["state"], clean(node["note"]))))
-        notes.append((text, "red" if node["state"] == "lost" else "yellow"))
-    elif node["note"]:
-        notes.append((clean(node["note"]), None))
-    if node["gpus_outside"]:
-        notes.append((outside_text(node["gpus_outside"]), "yellow"))
+    if node.state != "up":
+        text = ": ".join(filter(None, (node.state, clean(node.note))))
+        notes.append((text, "red" if node.state == "lost" else "yellow"))
+    elif node.note:
+        notes.append((clean(node.note), None))
+    if node.gpus_outside:
+        notes.append((outside_text(node.gpus_outside), "yellow"))
     return notes
 
 
-def _node(node: Json, names: int, busy: int) -> Iterable[Part]:
+def _node(node: LiveNode, names: int, busy: int) -> Iterable[Part]:
     """The short form, for several machines on a line."""
-    yield f"{_cell(node['name'], names)}  {busy_text(node):>{busy}}  ", None
-    yield from _notes(node)[:1] or _bar(node["running"], node["slots"], min(node["slots"], BAR_CHARS), "■□")
+    yield f"{_cell(node.name, names)}  {busy_text(node):>{busy}}  ", None
+    yield from _notes(node)[:1] or _bar(node.running, node.slots, min(node.slots, BAR_CHARS), "■□")
 
 
 def _widest(texts: Iterable[str], width: int) -> int:

@@ -13,6 +13,7 @@ from typing import Any
 
 import click
 
+from taskd.cli.grouped_help import TaskOption
 from taskd.cli.output import clean, note
 from taskd.cli.parameters import AMOUNT, BACKOFF, DURATION, INSTANT, PAIR, QUANTITY, SECRET, SIZE, VARIABLE, count
 from taskd.cli.session import Session
@@ -23,6 +24,7 @@ from taskd.client.ids import new_id
 from taskd.client.request import Json
 from taskd.client.windows import IS_WINDOWS, worker_path
 from taskd.errors import ConfigError
+from taskd.formats.limits import RETRIES_MAX
 from taskd.formats.urls import without_password
 from taskd.system.running_task import parent_field
 
@@ -30,117 +32,105 @@ Function = Callable[..., Any]
 
 FILE_OPTIONS = ("project", "send", "data", "fetch")
 
-_OPTIONS = (
-    click.option("--name", help="A name for the task, shown in lists."),
-    click.option("--queue", metavar="NAME", help="The queue that the task belongs to."),
-    click.option("--priority", type=int, metavar="N", help="Of your tasks, higher ones start first; default 0."),
-    click.option(
-        "--limit",
-        "limits",
-        multiple=True,
-        metavar="NAME:N",
-        help="Start only while fewer than N tasks that name NAME run. With own/NAME, only your tasks count.",
-    ),
-    click.option("--cpus", type=QUANTITY, metavar="N", help="CPUs to reserve."),
-    click.option("--memory", type=SIZE, metavar="SIZE", help="Memory to reserve, such as 2GiB."),
-    click.option("--gpus", type=QUANTITY, metavar="N", help="GPUs to reserve: 1, 2, or a part of one."),
-    click.option("--resource", "resources", multiple=True, type=AMOUNT, help="Another resource to reserve."),
-    click.option("--exclusive", is_flag=True, default=None, help="Run alone on a worker, with all its CPUs and GPUs."),
-    click.option(
-        "--constraint",
-        "constraints",
-        multiple=True,
-        metavar="TEXT",
-        help="Labels that the worker must have: distro=debian, arch!=arm64.",
-    ),
-    click.option(
-        "--after",
-        multiple=True,
-        metavar="ID",
-        help="Wait until this task has succeeded; any:ID: has ended; failed:ID: has not succeeded.",
-    ),
-    click.option(
-        "--after-files", is_flag=True, default=None, help="Put the files that those tasks have returned into inputs/."
-    ),
-    click.option("--delay", type=DURATION, metavar="TIME", help="Start after this time at the earliest."),
-    click.option("--at", type=INSTANT, metavar="WHEN", help='Start at this time: 03:00, "tomorrow 09:00", ISO 8601.'),
-    click.option("--deadline", type=DURATION, metavar="TIME", help="Give up if it has not started in this time."),
-    click.option("--timeout", type=DURATION, metavar="TIME", help="Stop the task if it runs longer, such as 90m."),
-    click.option(
-        "--grace", type=DURATION, metavar="TIME", help="Time between TERM and KILL when it is stopped: 5s, at most 1h."
-    ),
-    click.option("--retries", type=count(10_000), metavar="N", help="Try again up to N times if it fails."),
-    click.option(
-        "--backoff", type=BACKOFF, metavar="TIME", help="Time before a retry: 5s, or initial=1s,factor=2,max=5m."
-    ),
-    click.option(
-        "--on-lost", type=click.Choice(["retry", "fail"]), help="If its worker is lost: run it again, or fail."
-    ),
-    click.option(
-        "--secret",
-        "secrets",
-        multiple=True,
-        type=SECRET,
-        help="Pass a secret that the worker has: VARIABLE=NAME, or NAME.",
-    ),
-    click.option(
-        "-e",
-        "--env",
-        multiple=True,
-        type=VARIABLE,
-        help="Set an environment variable; KEY alone copies yours. For passwords use --secret.",
-    ),
-    click.option("--cwd", metavar="DIR", help="Working directory on the worker. Default: yours or a new one."),
-    click.option("--project", is_flag=True, default=None, help="Send this project, and install its Python packages."),
-    click.option("--data", multiple=True, metavar="PATH", help="Send large input that is only read, once per machine."),
-    click.option("--send", multiple=True, metavar="PATH", help="Send a file or directory; {NAME}: one for each task."),
-    click.option("--fetch", multiple=True, metavar="PATTERN", help="Get files back, such as 'out/*.csv'."),
-    click.option(
-        "--resume", is_flag=True, default=None, help="Start each retry with the files that --fetch got back last."
-    ),
-    click.option("--input", metavar="FILE", help="Standard input of the command; - for that of this command."),
-    click.option("--software", metavar="NAME", help="Run the command with software that the worker has: conda, …"),
-    click.option(
-        "--notify", is_flag=True, default=None, help="Send a message at the end; for a schedule, if a run fails."
-    ),
-    click.option("-l", "--label", "labels", multiple=True, type=PAIR, help="A label to find the task by."),
-)
 
-# The options above, by the fields of the API.
-_FIELDS = (
-    "name",
-    "queue",
-    "priority",
-    "limits",
-    "cpus",
-    "memory",
-    "gpus",
-    "resources",
-    "exclusive",
-    "constraints",
-    "after",
-    "after_files",
-    "delay",
-    "at",
-    "deadline",
-    "timeout",
-    "grace",
-    "retries",
-    "backoff",
-    "on_lost",
-    "secrets",
-    "env",
-    "cwd",
-    "project",
-    "send",
-    "data",
-    "fetch",
-    "resume",
-    "input",
-    "software",
-    "labels",
-    "notify",
-)
+def _option(*names: str, **settings: Any) -> Callable[[str], Callable[[Function], Function]]:
+    """Like `click.option`, for an option that gets its group later."""
+    return lambda group: click.option(*names, cls=TaskOption, group=group, **settings)
+
+
+# The options of a task, by their groups in the help. Each sets the field of the API that has its name. None has a
+# default, because the daemon knows the defaults.
+_OPTIONS = {
+    "Files and variables": (
+        _option("--project", is_flag=True, default=None, help="Send this project, and install its Python packages."),
+        _option("--send", multiple=True, metavar="PATH", help="Send a file or directory; {NAME}: one for each task."),
+        _option("--data", multiple=True, metavar="PATH", help="Send large input that is only read, once per machine."),
+        _option("--fetch", multiple=True, metavar="PATTERN", help="Get files back, such as 'out/*.csv'."),
+        _option("--input", metavar="FILE", help="Standard input of the command; - for that of this command."),
+        _option("--cwd", metavar="DIR", help="Working directory on the worker. Default: yours or a new one."),
+        _option(
+            "-e",
+            "--env",
+            multiple=True,
+            type=VARIABLE,
+            help="Set an environment variable; KEY alone copies yours. For passwords use --secret.",
+        ),
+        _option(
+            "--secret",
+            "secrets",
+            multiple=True,
+            type=SECRET,
+            help="Pass a secret that the worker has: VARIABLE=NAME, or NAME.",
+        ),
+    ),
+    "Where": (
+        _option("--cpus", type=QUANTITY, metavar="N", help="CPUs to reserve."),
+        _option("--memory", type=SIZE, metavar="SIZE", help="Memory to reserve, such as 2GiB."),
+        _option("--gpus", type=QUANTITY, metavar="N", help="GPUs to reserve: 1, 2, or a part of one."),
+        _option("--resource", "resources", multiple=True, type=AMOUNT, help="Another resource to reserve."),
+        _option("--exclusive", is_flag=True, default=None, help="Run alone on a worker, with all its CPUs and GPUs."),
+        _option("--software", metavar="NAME", help="Run the command with software that the worker has: conda, …"),
+        _option(
+            "--constraint",
+            "constraints",
+            multiple=True,
+            metavar="TEXT",
+            help="Labels that the worker must have: distro=debian, arch!=arm64.",
+        ),
+    ),
+    "When": (
+        _option(
+            "--after",
+            multiple=True,
+            metavar="ID",
+            help="Wait until this task has succeeded; any:ID: has ended; failed:ID: has not succeeded.",
+        ),
+        _option(
+            "--after-files",
+            is_flag=True,
+            default=None,
+            help="Put the files that those tasks have returned into inputs/.",
+        ),
+        _option("--queue", metavar="NAME", help="The queue that the task belongs to."),
+        _option(
+            "--limit",
+            "limits",
+            multiple=True,
+            metavar="NAME:N",
+            help="Start only while fewer than N tasks that name NAME run. With own/NAME, only your tasks count.",
+        ),
+        _option("--priority", type=int, metavar="N", help="Of your tasks, higher ones start first; default 0."),
+        _option("--delay", type=DURATION, metavar="TIME", help="Start after this time at the earliest."),
+        _option("--at", type=INSTANT, metavar="WHEN", help='Start at this time: 03:00, "tomorrow 09:00", ISO 8601.'),
+        _option("--deadline", type=DURATION, metavar="TIME", help="Give up if it has not started in this time."),
+    ),
+    "When it fails": (
+        _option("--timeout", type=DURATION, metavar="TIME", help="Stop the task if it runs longer, such as 90m."),
+        _option(
+            "--grace",
+            type=DURATION,
+            metavar="TIME",
+            help="Time between TERM and KILL when it is stopped: 5s, at most 1h.",
+        ),
+        _option("--retries", type=count(RETRIES_MAX), metavar="N", help="Try again up to N times if it fails."),
+        _option(
+            "--resume", is_flag=True, default=None, help="Start each retry with the files that --fetch got back last."
+        ),
+        _option(
+            "--backoff", type=BACKOFF, metavar="TIME", help="Time before a retry: 5s, or initial=1s,factor=2,max=5m."
+        ),
+        _option(
+            "--on-lost", type=click.Choice(["retry", "fail"]), help="If its worker is lost: run it again, or fail."
+        ),
+    ),
+    "To find it again": (
+        _option("--name", help="A name for the task, shown in lists."),
+        _option("-l", "--label", "labels", multiple=True, type=PAIR, help="A label to find the task by."),
+        _option(
+            "--notify", is_flag=True, default=None, help="Send a message at the end; for a schedule, if a run fails."
+        ),
+    ),
+}
 SECRET_NAME_ENDS = ("PASSWORD", "PASSWD", "SECRET", "TOKEN", "API_KEY", "ACCESS_KEY", "SECRET_KEY")
 # Fields whose option has another name. Only some commands have these options.
 _FLAGS = {
@@ -168,14 +158,16 @@ def task_options(function: Function) -> Function:
         return function(*args, options=_fields(given), **given)
 
     wrapped: Function = command
-    for option in reversed(_OPTIONS):
-        wrapped = option(wrapped)
+    for group, options in reversed(_OPTIONS.items()):
+        for option in reversed(options):
+            wrapped = option(group)(wrapped)
     return wrapped
 
 
 def _fields(given: Json) -> Json:
     """Remove the options of a task from `given`, and return them as fields of the API."""
-    fields = {name: given.pop(name) for name in _FIELDS}
+    options = [param for param in click.get_current_context().command.params if isinstance(param, TaskOption)]
+    fields = {option.name: given.pop(option.name) for option in options if option.name}
     fields["fetch"] = tuple(worker_path(pattern, "--fetch") for pattern in fields["fetch"])
     if fields["cwd"] and IS_WINDOWS:
         fields["cwd"] = worker_path(fields["cwd"], "--cwd")

@@ -7,7 +7,7 @@ from contextlib import closing
 from itertools import chain
 
 import click
-import msgspec
+from msgspec import to_builtins
 
 from taskd.cli.commands.cancel import RETRIED_STATES
 from taskd.cli.exit_codes import OUTPUT_MISSING, TIMED_OUT, exit_code_of, print_warnings, sentence, text_of
@@ -16,13 +16,14 @@ from taskd.cli.output import clean, note, plural, print_json, print_lines, short
 from taskd.cli.progress import ProgressLine
 from taskd.cli.session import Session
 from taskd.client import endpoints
+from taskd.client.answers import Result, decode_result
 from taskd.client.arrays import entry_ids, is_array
-from taskd.client.models import Result, decode_result
 from taskd.client.request import ENDLESS, Deadline, Json
 from taskd.client.result_table import failure_lines, memory_advice
 from taskd.client.results import MapWindow
 from taskd.client.streams import ResultMultiplexer
 from taskd.client.submission import groups_of
+from taskd.schema.tasks import TaskDetail
 
 FAILURES_SHOWN_MAX = 10
 BUILD_ERROR = "EnvironmentFailed"  # The type of the error of a task whose packages could not be installed.
@@ -43,7 +44,7 @@ class Waiting:
         self._printed_details: set[str] = set()
         self._progress = ProgressLine(ids, is_quiet)
         session.before_warning = self._progress.clear
-        self.results: dict[str, Json] = {}
+        self.results: dict[str, Result] = {}
         self._returned = session.returned if session.returned and session.returned.patterns else None
 
     def run(self, deadline: Deadline = ENDLESS) -> None:
@@ -61,7 +62,7 @@ class Waiting:
                         self._returned.take(result)
                     if self._returned and result.array is not None:
                         continue
-                    self.results[result.id] = msgspec.to_builtins(result)
+                    self.results[result.id] = result
                     self._progress.on_end(result.id, result.state)
                     if self._run and not self._is_quiet:
                         self._progress.clear()
@@ -85,7 +86,9 @@ class Waiting:
         125 if returned files were not written."""
         if self._is_timed_out:
             return TIMED_OUT
-        code = exit_code_of(self.results[self._ids[0]]) if len(self._ids) == 1 else int(bool(self._failures()))
+        code = int(bool(self._failures()))
+        if len(self._ids) == 1:
+            code = exit_code_of(to_builtins(self.results[self._ids[0]]))
         return code or (OUTPUT_MISSING if self._returned is not None and self._returned.problem else 0)
 
     def print_json(self) -> None:
@@ -99,21 +102,22 @@ class Waiting:
     def print_result(self) -> None:
         """Print the result of the task as JSON; nothing if it did not succeed."""
         for result in self.results.values():
-            if result["state"] == "succeeded":
-                print_json(result["result"])
+            if result.state == "succeeded":
+                print_json(result.result)
 
-    def _failures(self) -> list[Json]:
-        return [result for result in self.results.values() if result["state"] != "succeeded"]
+    def _failures(self) -> list[Result]:
+        return [result for result in self.results.values() if result.state != "succeeded"]
 
     def _summarise(self) -> None:
         if self._is_timed_out:
             left = len(self._ids) - len(self.results)
             warn(f"{plural(left, 'task')} of {len(self._ids):,} had not ended in time")
-        if any(result["provisional"] for result in self.results.values()):
+        if any(result.provisional for result in self.results.values()):
             note("provisional: a scheduler that is away may have another result")
-        arrays = {array_id: self._session.ask(endpoints.task(array_id)) for array_id in filter(is_array, self._ids)}
+        array_ids = filter(is_array, self._ids)
+        arrays = {array_id: self._session.read(endpoints.task(array_id), TaskDetail) for array_id in array_ids}
         for array_id, array in arrays.items():
-            if count := array.get("count"):
+            if count := array.count:
                 if array_id in self.results:
                     count["cancelled"] += count.pop("to_come")  # The entries still to come will never start.
                 self._progress.on_count(array_id, count)
@@ -123,9 +127,9 @@ class Waiting:
         elif len(self._ids) == 1 and self.results:
             (result,) = self.results.values()
             if failures:
-                warn(sentence(result))
+                warn(sentence(to_builtins(result)))
             else:
-                note(text_of(result))
+                note(text_of(to_builtins(result)))
         if failures and self._run:
             click.echo(f"run again what did not succeed: taskd retry --label run={self._run}", err=True)
         else:
@@ -133,22 +137,22 @@ class Waiting:
         for array_id in filter(self.results.__contains__, arrays):
             self._report_array(arrays[array_id])
 
-    def _report_failures(self, failures: list[Json]) -> None:
+    def _report_failures(self, failures: list[Result]) -> None:
         for result in failures[:FAILURES_SHOWN_MAX]:
             self._report_result(result)
         if len(failures) > FAILURES_SHOWN_MAX:
             warn(f"and {len(failures) - FAILURES_SHOWN_MAX:,} more: taskd list --state failed")
 
-    def _report_result(self, result: Json) -> None:
+    def _report_result(self, result: Result) -> None:
         """Print how one of several tasks ended, and which entries of an array failed, grouped by reason."""
         if len(self._ids) > 1:
-            first_line, _, details = sentence(result).partition("\n")
+            first_line, _, details = sentence(to_builtins(result)).partition("\n")
             click.echo(f"{'' if self._run else 'taskd: '}{first_line}", err=True)
             self._print_once(details)
-        if not is_array(result["id"]) or result["state"] == "succeeded":
+        if not is_array(result.id) or result.state == "succeeded":
             return
-        name = short(result["id"])
-        entries = self._entries(result["id"])
+        name = short(result.id)
+        entries = self._entries(result.id)
         lines = failure_lines(entries, FAILURES_SHOWN_MAX)
         for line in lines:
             click.echo(f"  {clean(line)}", err=True)
@@ -159,20 +163,20 @@ class Waiting:
         if failed:
             first = short(failed[0].id, failed[0].array, failed[0].index)
             note(f"taskd logs {first} shows the output; taskd retry {name} runs them again")
-        if result["reason_code"] == "broken_workers":
-            warn(clean(result["reason"]))
+        if result.reason_code == "broken_workers":
+            warn(clean(result.reason))
 
-    def _report_array(self, array: Json) -> None:
+    def _report_array(self, array: TaskDetail) -> None:
         """Print what else there is to know about an array that has ended, and how to see its results."""
-        reserved_bytes = array["resources"].get("memory")
-        if reserved_bytes and (advice := memory_advice(self._entries(array["id"]), reserved_bytes)):
+        reserved_bytes = array.resources.get("memory")
+        if reserved_bytes and (advice := memory_advice(self._entries(array.id), reserved_bytes)):
             warn(advice)
-        if array.get("retry_of") and array["state"] == "succeeded":
-            left = sum(entry.state in RETRIED_STATES for entry in self._entries(array["id"]))
+        if array.retry_of and array.state == "succeeded":
+            left = sum(entry.state in RETRIED_STATES for entry in self._entries(array.id))
             if left:
-                warn(f"this retry left out {plural(left, 'failed task')}: taskd retry {short(array['id'])}")
-        if "names" in array.get("array_spec", ()):
-            note(f"the table of results: taskd results {short(array['id'])}")
+                warn(f"this retry left out {plural(left, 'failed task')}: taskd retry {short(array.id)}")
+        if "names" in (array.array_spec or ()):
+            note(f"the table of results: taskd results {short(array.id)}")
 
     def _entries(self, array_id: str) -> list[Result]:
         return list(map(decode_result, self._session.transport.lines(endpoints.results(array_id))))

@@ -9,6 +9,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from taskd.client.answers import Result
     from taskd.client.async_client import AsyncClient, AsyncHandle
     from taskd.client.client import Client, Handle
     from taskd.client.endpoints import Filters
@@ -22,7 +23,6 @@ if TYPE_CHECKING:
         TaskFailed,
         TaskTimedOut,
     )
-    from taskd.client.models import Result
     from taskd.client.schedules import Times
     from taskd.client.submission import ArrayOptions, HttpOptions, Options
 

@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any, TypeVar
 
+from taskd.formats.limits import ENTRIES_MAX, ITEMS_BYTES_MAX
+
 SHORT_ID_CHARS = 8
 BLOCK_ITEMS = 1000
-ITEMS_MAX = 1_000_000
-PACKED_BYTES_MAX = 8 << 20
 
 Item = TypeVar("Item")
 
@@ -60,8 +60,8 @@ def packed(items: Iterable[Item], encode: Callable[[list[Item]], bytes]) -> list
     while block := list(islice(rest, BLOCK_ITEMS)):
         data = zlib.compress(encode(block))
         size += len(data)
-        if len(blocks) * BLOCK_ITEMS + len(block) > ITEMS_MAX or size > PACKED_BYTES_MAX:
-            raise ValueError(f"one array takes at most {ITEMS_MAX:,} items, and 8 MiB when compressed: make several")
+        if len(blocks) * BLOCK_ITEMS + len(block) > ENTRIES_MAX or size > ITEMS_BYTES_MAX:
+            raise ValueError(f"one array takes at most {ENTRIES_MAX:,} items, and 8 MiB when compressed: make several")
         blocks.append(binascii.b2a_base64(data, newline=False).decode())
     if not blocks:
         raise ValueError("there are no items")

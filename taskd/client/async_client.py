@@ -9,34 +9,24 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from datetime import datetime
 from typing import Any, Literal, Unpack
 
-from taskd.client import endpoints, models, submission
+from taskd.client import answers, endpoints, submission
+from taskd.client.answers import Result, decode_output, decode_schedule
 from taskd.client.async_streams import AsyncResultMultiplexer
 from taskd.client.async_transport import AsyncTransport
 from taskd.client.client import AnyClient
 from taskd.client.endpoints import Filters
 from taskd.client.errors import TaskdError, TaskError
 from taskd.client.files.retry import retry_task
-from taskd.client.models import (
-    Cluster,
-    Explanation,
-    Handler,
-    Node,
-    OutputChunk,
-    Queue,
-    Result,
-    Schedule,
-    Task,
-    TaskDetail,
-    UsageReport,
-    decode_output,
-    decode_schedule,
-)
 from taskd.client.request import ANSWER_S, Deadline, HttpRequest
 from taskd.client.result_table import row_of
 from taskd.client.results import DoneAndPending, MapWindow, TaskReference
 from taskd.client.schedules import Scheduled, Times
 from taskd.client.submission import ArrayOptions, HttpOptions, Options, groups_of
 from taskd.formats.values import rate_per_s
+from taskd.schema.cluster import ClusterView, HandlerView, NodeView, QueueView
+from taskd.schema.schedules import ScheduleView
+from taskd.schema.tasks import Explanation, OutputPart, TaskDetail, TaskView
+from taskd.schema.usage import UsageReport
 
 
 class AsyncHandle(TaskReference["AsyncClient"]):
@@ -108,7 +98,7 @@ class AsyncHandle(TaskReference["AsyncClient"]):
             if timeout:
                 with suppress(TaskdError, TimeoutError):
                     call = endpoints.explain(self.id)
-                    found = models.decode_explanation(await self._client.transport.request(call, Deadline(ANSWER_S)))
+                    found = answers.decode_explanation(await self._client.transport.request(call, Deadline(ANSWER_S)))
                     why = f": it is {found.state}: {found.text}"
             raise TimeoutError(f"task {self.id[-8:]} has not ended in time{why}")
         assert self.known_result is not None
@@ -169,7 +159,7 @@ class AsyncHandle(TaskReference["AsyncClient"]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
-        return models.decode_detail(await self._client.transport.request(endpoints.task(self.id)))
+        return answers.decode_detail(await self._client.transport.request(endpoints.task(self.id)))
 
     async def cancel(self) -> bool:
         """Cancel the task, whether it is waiting or running. A running task may need its `grace` time to end.
@@ -214,7 +204,7 @@ class AsyncHandle(TaskReference["AsyncClient"]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
-        return models.decode_explanation(await self._client.transport.request(endpoints.explain(self.id)))
+        return answers.decode_explanation(await self._client.transport.request(endpoints.explain(self.id)))
 
     async def output(self, stream: str = "stdout", *, attempt: int | None = None) -> bytes:
         """Get the output that the task has written so far.
@@ -232,7 +222,7 @@ class AsyncHandle(TaskReference["AsyncClient"]):
         """
         return await self._client.transport.request(endpoints.output(self.id, stream, attempt=attempt))
 
-    async def follow(self) -> AsyncIterator[OutputChunk]:
+    async def follow(self) -> AsyncIterator[OutputPart]:
         """Read the output of the task from its beginning, and then live until the task has ended.
 
         Yields:
@@ -256,7 +246,7 @@ class AsyncHandle(TaskReference["AsyncClient"]):
             NoDaemon: No daemon answers.
         """
         async for line in self._client.transport.lines(endpoints.results(self.id)):
-            yield models.decode_result(line)
+            yield answers.decode_result(line)
 
     async def table(self) -> list[dict[str, Any]]:
         """List the entries of an array as rows, without waiting for them. `pandas.DataFrame` takes this list.
@@ -447,7 +437,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
         fields = submission.array_fields(task, self._options, options)
         return await self._submit(submission.array(task, await self._named(fields, command, is_array=True)))
 
-    def schedule(self, name: str, **times: Unpack[Times]) -> Scheduled[Awaitable[Schedule]]:
+    def schedule(self, name: str, **times: Unpack[Times]) -> Scheduled[Awaitable[ScheduleView]]:
         """Prepare a schedule, which submits a task periodically. This method sends no request.
 
         Example:
@@ -461,7 +451,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
             An object whose `submit` or `submit_command` creates the schedule.
         """
 
-        async def submit(call: HttpRequest) -> Schedule:
+        async def submit(call: HttpRequest) -> ScheduleView:
             return decode_schedule(await asyncio.to_thread(self.files.submit, call))
 
         return Scheduled(name, times, self._options, self.files, submit)
@@ -569,7 +559,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
             self._batch.tasks[handle] = body
         else:
             answer = await self._accept(body)
-            (handle.id,) = models.decode_acted(answer).ids  # Arrays get ids from the leader.
+            (handle.id,) = answers.decode_acted(answer).ids  # Arrays get ids from the leader.
         return handle
 
     async def _named(
@@ -656,7 +646,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
         """
         return AsyncHandle(self, (await AsyncHandle(self, task_id).info()).id)
 
-    async def tasks(self, **filters: Unpack[Filters]) -> AsyncIterator[Task]:
+    async def tasks(self, **filters: Unpack[Filters]) -> AsyncIterator[TaskView]:
         """List tasks. They are requested page by page during the iteration.
 
         Args:
@@ -672,7 +662,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
         """
         cursor: str | None = ""
         while cursor is not None:
-            page = models.decode_page(await self.transport.request(endpoints.tasks(**filters, cursor=cursor)))
+            page = answers.decode_page(await self.transport.request(endpoints.tasks(**filters, cursor=cursor)))
             for task in page.tasks:
                 yield task
             cursor = page.cursor
@@ -693,10 +683,10 @@ class AsyncClient(AnyClient[AsyncTransport]):
         cancelled = 0
         for group in groups_of(handle if isinstance(handle, str) else handle.id for handle in handles):
             answer = await self.transport.request(endpoints.cancel({"ids": group.ids}))
-            cancelled += len(models.decode_acted(answer).ids)
+            cancelled += len(answers.decode_acted(answer).ids)
         return cancelled
 
-    async def nodes(self) -> list[Node]:
+    async def nodes(self) -> list[NodeView]:
         """List the nodes of the cluster.
 
         Returns:
@@ -706,7 +696,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
-        return models.decode_nodes(await self.transport.request(endpoints.nodes())).nodes
+        return answers.decode_nodes(await self.transport.request(endpoints.nodes())).nodes
 
     async def usage(
         self,
@@ -730,9 +720,9 @@ class AsyncClient(AnyClient[AsyncTransport]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
-        return models.decode_usage(await self.transport.request(endpoints.usage(since, until, by)))
+        return answers.decode_usage(await self.transport.request(endpoints.usage(since, until, by)))
 
-    async def queues(self) -> list[Queue]:
+    async def queues(self) -> list[QueueView]:
         """List the queues.
 
         Returns:
@@ -742,7 +732,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
-        return models.decode_queues(await self.transport.request(endpoints.queues())).queues
+        return answers.decode_queues(await self.transport.request(endpoints.queues())).queues
 
     async def set_queue(
         self,
@@ -753,7 +743,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
         rate: float | str | None = None,
         paused: bool = False,
         priority: int = 0,
-    ) -> Queue:
+    ) -> QueueView:
         """Replace all settings of a queue. An omitted setting is reset to its default.
 
         Args:
@@ -777,9 +767,9 @@ class AsyncClient(AnyClient[AsyncTransport]):
             "paused": paused,
             "priority": priority,
         }
-        return models.decode_queue(await self.transport.request(endpoints.set_queue(name, settings)))
+        return answers.decode_queue(await self.transport.request(endpoints.set_queue(name, settings)))
 
-    async def cluster(self) -> Cluster:
+    async def cluster(self) -> ClusterView:
         """Get the state of the cluster.
 
         Returns:
@@ -789,9 +779,9 @@ class AsyncClient(AnyClient[AsyncTransport]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
-        return models.decode_cluster(await self.transport.request(endpoints.cluster()))
+        return answers.decode_cluster(await self.transport.request(endpoints.cluster()))
 
-    async def handlers(self) -> list[Handler]:
+    async def handlers(self) -> list[HandlerView]:
         """List the handlers that workers offer.
 
         Returns:
@@ -801,4 +791,4 @@ class AsyncClient(AnyClient[AsyncTransport]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
-        return models.decode_handlers(await self.transport.request(endpoints.handlers())).handlers
+        return answers.decode_handlers(await self.transport.request(endpoints.handlers())).handlers

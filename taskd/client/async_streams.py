@@ -7,9 +7,9 @@ import time
 from collections.abc import AsyncGenerator
 
 from taskd.client import endpoints
+from taskd.client.answers import Result, decode_result
 from taskd.client.async_transport import AsyncStream, AsyncTransport
 from taskd.client.errors import ApiError, ConnectionLost
-from taskd.client.models import Result, decode_result
 from taskd.client.request import DELAY_FIRST_S, FULL_DELAY_S, Deadline, RetryBudget
 from taskd.client.result_stream import ResultReader
 from taskd.client.results import MapWindow

@@ -9,26 +9,12 @@ from copy import copy
 from datetime import datetime
 from typing import Any, Generic, Literal, Self, TypeVar, Unpack
 
-from taskd.client import endpoints, models, submission
+from taskd.client import answers, endpoints, submission
+from taskd.client.answers import Result, decode_output, decode_schedule
 from taskd.client.endpoints import Filters
 from taskd.client.errors import TaskdError, TaskError
 from taskd.client.files.retry import retry_task
 from taskd.client.files.task_files import TaskFiles
-from taskd.client.models import (
-    Cluster,
-    Explanation,
-    Handler,
-    Node,
-    OutputChunk,
-    Queue,
-    Result,
-    Schedule,
-    Task,
-    TaskDetail,
-    UsageReport,
-    decode_output,
-    decode_schedule,
-)
 from taskd.client.request import ANSWER_S, RETRY_TIMEOUT_S, Deadline, HttpRequest
 from taskd.client.result_table import row_of
 from taskd.client.results import DoneAndPending, MapWindow, TaskReference
@@ -37,6 +23,10 @@ from taskd.client.streams import ResultMultiplexer
 from taskd.client.submission import ArrayOptions, HttpOptions, Options, groups_of
 from taskd.client.transport import Transport
 from taskd.formats.values import rate_per_s
+from taskd.schema.cluster import ClusterView, HandlerView, NodeView, QueueView
+from taskd.schema.schedules import ScheduleView
+from taskd.schema.tasks import Explanation, OutputPart, TaskDetail, TaskView
+from taskd.schema.usage import UsageReport
 
 _Transport = TypeVar("_Transport")
 
@@ -107,7 +97,7 @@ class Handle(TaskReference["Client"]):
             if timeout:
                 with suppress(TaskdError, TimeoutError):
                     call = endpoints.explain(self.id)
-                    found = models.decode_explanation(self._client.transport.request(call, Deadline(ANSWER_S)))
+                    found = answers.decode_explanation(self._client.transport.request(call, Deadline(ANSWER_S)))
                     why = f": it is {found.state}: {found.text}"
             raise TimeoutError(f"task {self.id[-8:]} has not ended in time{why}")
         assert self.known_result is not None
@@ -169,7 +159,7 @@ class Handle(TaskReference["Client"]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
-        return models.decode_detail(self._client.transport.request(endpoints.task(self.id)))
+        return answers.decode_detail(self._client.transport.request(endpoints.task(self.id)))
 
     def cancel(self) -> bool:
         """Cancel the task, whether it is waiting or running. A running task may need its `grace` time to end.
@@ -181,7 +171,7 @@ class Handle(TaskReference["Client"]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
-        return bool(models.decode_acted(self._client.transport.request(endpoints.cancel({"ids": [self.id]}))).ids)
+        return bool(answers.decode_acted(self._client.transport.request(endpoints.cancel({"ids": [self.id]}))).ids)
 
     def retry(self, *, same_files: bool = False) -> Handle:
         """Submit an ended task again, as a new task. Of an array, the entries that did not succeed run again.
@@ -213,7 +203,7 @@ class Handle(TaskReference["Client"]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
-        return models.decode_explanation(self._client.transport.request(endpoints.explain(self.id)))
+        return answers.decode_explanation(self._client.transport.request(endpoints.explain(self.id)))
 
     def output(self, stream: str = "stdout", *, attempt: int | None = None) -> bytes:
         """Get the output that the task has written so far.
@@ -231,7 +221,7 @@ class Handle(TaskReference["Client"]):
         """
         return self._client.transport.request(endpoints.output(self.id, stream, attempt=attempt))
 
-    def follow(self) -> Iterator[OutputChunk]:
+    def follow(self) -> Iterator[OutputPart]:
         """Read the output of the task from its beginning, and then live until the task has ended.
 
         Returns:
@@ -256,7 +246,7 @@ class Handle(TaskReference["Client"]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
-        return map(models.decode_result, self._client.transport.lines(endpoints.results(self.id)))
+        return map(answers.decode_result, self._client.transport.lines(endpoints.results(self.id)))
 
     def table(self) -> list[dict[str, Any]]:
         """List the entries of an array as rows, without waiting for them. `pandas.DataFrame` takes this list.
@@ -490,7 +480,7 @@ class Client(AnyClient[Transport]):
         fields = submission.array_fields(task, self._options, options)
         return self._submit(submission.array(task, self.files.named(fields, command=command, is_array=True)))
 
-    def schedule(self, name: str, **times: Unpack[Times]) -> Scheduled[Schedule]:
+    def schedule(self, name: str, **times: Unpack[Times]) -> Scheduled[ScheduleView]:
         """Prepare a schedule, which submits a task periodically. This method sends no request.
 
         Example:
@@ -504,7 +494,7 @@ class Client(AnyClient[Transport]):
             An object whose `submit` or `submit_command` creates the schedule.
         """
 
-        def submit(call: HttpRequest) -> Schedule:
+        def submit(call: HttpRequest) -> ScheduleView:
             return decode_schedule(self.files.submit(call))
 
         return Scheduled(name, times, self._options, self.files, submit)
@@ -612,7 +602,7 @@ class Client(AnyClient[Transport]):
             self._batch.tasks[handle] = body
         else:
             answer = self.files.submit(endpoints.submit(body))
-            (handle.id,) = models.decode_acted(answer).ids  # Arrays get ids from the leader.
+            (handle.id,) = answers.decode_acted(answer).ids  # Arrays get ids from the leader.
         return handle
 
     # -- Waiting -------------------------------------------------------------------------------------------------------
@@ -680,7 +670,7 @@ class Client(AnyClient[Transport]):
         """
         return Handle(self, Handle(self, task_id).info().id)
 
-    def tasks(self, **filters: Unpack[Filters]) -> Iterator[Task]:
+    def tasks(self, **filters: Unpack[Filters]) -> Iterator[TaskView]:
         """List tasks. They are requested page by page during the iteration.
 
         Args:
@@ -696,7 +686,7 @@ class Client(AnyClient[Transport]):
         """
         cursor: str | None = ""
         while cursor is not None:
-            page = models.decode_page(self.transport.request(endpoints.tasks(**filters, cursor=cursor)))
+            page = answers.decode_page(self.transport.request(endpoints.tasks(**filters, cursor=cursor)))
             yield from page.tasks
             cursor = page.cursor
 
@@ -716,10 +706,10 @@ class Client(AnyClient[Transport]):
         cancelled = 0
         for group in groups_of(handle if isinstance(handle, str) else handle.id for handle in handles):
             answer = self.transport.request(endpoints.cancel({"ids": group.ids}))
-            cancelled += len(models.decode_acted(answer).ids)
+            cancelled += len(answers.decode_acted(answer).ids)
         return cancelled
 
-    def nodes(self) -> list[Node]:
+    def nodes(self) -> list[NodeView]:
         """List the nodes of the cluster.
 
         Returns:
@@ -729,7 +719,7 @@ class Client(AnyClient[Transport]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
-        return models.decode_nodes(self.transport.request(endpoints.nodes())).nodes
+        return answers.decode_nodes(self.transport.request(endpoints.nodes())).nodes
 
     def usage(
         self,
@@ -753,9 +743,9 @@ class Client(AnyClient[Transport]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
-        return models.decode_usage(self.transport.request(endpoints.usage(since, until, by)))
+        return answers.decode_usage(self.transport.request(endpoints.usage(since, until, by)))
 
-    def queues(self) -> list[Queue]:
+    def queues(self) -> list[QueueView]:
         """List the queues.
 
         Returns:
@@ -765,7 +755,7 @@ class Client(AnyClient[Transport]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
-        return models.decode_queues(self.transport.request(endpoints.queues())).queues
+        return answers.decode_queues(self.transport.request(endpoints.queues())).queues
 
     def set_queue(
         self,
@@ -776,7 +766,7 @@ class Client(AnyClient[Transport]):
         rate: float | str | None = None,
         paused: bool = False,
         priority: int = 0,
-    ) -> Queue:
+    ) -> QueueView:
         """Replace all settings of a queue. An omitted setting is reset to its default.
 
         Args:
@@ -800,9 +790,9 @@ class Client(AnyClient[Transport]):
             "paused": paused,
             "priority": priority,
         }
-        return models.decode_queue(self.transport.request(endpoints.set_queue(name, settings)))
+        return answers.decode_queue(self.transport.request(endpoints.set_queue(name, settings)))
 
-    def cluster(self) -> Cluster:
+    def cluster(self) -> ClusterView:
         """Get the state of the cluster.
 
         Returns:
@@ -812,9 +802,9 @@ class Client(AnyClient[Transport]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
-        return models.decode_cluster(self.transport.request(endpoints.cluster()))
+        return answers.decode_cluster(self.transport.request(endpoints.cluster()))
 
-    def handlers(self) -> list[Handler]:
+    def handlers(self) -> list[HandlerView]:
         """List the handlers that workers offer.
 
         Returns:
@@ -824,7 +814,7 @@ class Client(AnyClient[Transport]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
-        return models.decode_handlers(self.transport.request(endpoints.handlers())).handlers
+        return answers.decode_handlers(self.transport.request(endpoints.handlers())).handlers
 
 
 def _values(multiplexer: ResultMultiplexer, return_exceptions: bool) -> Iterator[Any]:

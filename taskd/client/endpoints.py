@@ -10,17 +10,15 @@ from typing import TYPE_CHECKING, NamedTuple, TypedDict, Unpack, cast
 
 from taskd.client.http1 import query, quote
 from taskd.client.request import TIMEOUT_S, HttpRequest, Json
+from taskd.formats.limits import BODY_BYTES_MAX, PAGE_TASKS_MAX, WAIT_S_MAX
 
 if TYPE_CHECKING:
     from datetime import datetime
 
-BODY_BYTES_MAX = 16 << 20  # The daemon rejects larger requests.
 # The size of one request with many tasks: large enough for group commits, and small enough that the first results come
 # early.
 LIST_TASKS_MAX = 2000
 LIST_BYTES_MAX = 4 << 20
-WAIT_S_MAX = 86_400.0  # The longest wait in one request. Longer waits take several requests.
-PAGE_TASKS_MAX = 1000
 
 
 class Filters(TypedDict, total=False):

@@ -7,9 +7,10 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from taskd.client.models import UNFINISHED, Result
+from taskd.client.answers import Result
 from taskd.formats.placeholders import parameters_text
 from taskd.formats.values import format_size
+from taskd.schema.tasks import UNFINISHED
 
 Row = dict[str, Any]
 

@@ -7,8 +7,8 @@ import time
 from collections.abc import Generator, Iterable
 from socket import socket
 
+from taskd.client.answers import Result, decode_result
 from taskd.client.errors import ApiError
-from taskd.client.models import Result, decode_result
 from taskd.client.request import FULL_DELAY_S, Deadline, RetryBudget
 from taskd.client.result_stream import ResultStream
 from taskd.client.results import MapWindow

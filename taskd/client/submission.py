@@ -9,22 +9,21 @@ from datetime import datetime, timedelta
 from itertools import islice
 from typing import Any, Literal, TypedDict
 
+from taskd.client.answers import decode_acted
 from taskd.client.arrays import packed
 from taskd.client.directory import current_directory, current_umask
 from taskd.client.endpoints import Chunk, OnNews, lists_of
 from taskd.client.grid import check_use
 from taskd.client.ids import new_id
-from taskd.client.models import decode_acted
 from taskd.client.user_settings import notify_address
 from taskd.client.windows import IS_WINDOWS, worker_path
 from taskd.formats.json_form import to_json
+from taskd.formats.limits import IDS_MAX
 from taskd.formats.values import in_local_zone
 from taskd.system.running_task import parent_field
 
 Duration = float | str | timedelta
 Instant = float | str | datetime
-
-IDS_MAX = 100_000  # The most ids in one request.
 
 
 class Options(TypedDict, total=False):

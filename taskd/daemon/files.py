@@ -38,12 +38,12 @@ from taskd.daemon.logs import log
 from taskd.daemon.relay.outputs import error_of
 from taskd.daemon.shell import Shell, monotonic
 from taskd.errors import ConfigError, DiskFull, FilesDamaged, FilesMissing, Overloaded, StoreError, Unavailable
-from taskd.files.archive import NAME_PATTERN
 from taskd.files.verify import VerifyingReader
 from taskd.fileserver.blob_store import RELEASED_S, UNNAMED_S, ArchiveStore
 from taskd.fileserver.main import MESSAGE_BYTES_MAX, PING, Pong, Setup, machine_error
 from taskd.fileserver.replication import Comparison
 from taskd.fileserver.schedulers import Cluster, FilesPort
+from taskd.formats.limits import ARCHIVE_NAME_PATTERN
 from taskd.net.acceptor import listener, reset
 from taskd.net.dialing import split_address
 from taskd.net.mesh import ALL_ADDRESSES, Mesh
@@ -79,8 +79,8 @@ OWNER_COUNTING_MAX = 8
 IDLE_S = 300.0  # Archives that were used more recently are not freed: their task or result may not be written yet.
 SEE_LOG = "see the log there: journalctl -u 'taskd*'"
 _UNFINISHED = tuple(set(TaskState) - FINAL)
-_NAMES = re.compile(NAME_PATTERN.encode())
 _decode_report = msgspec.msgpack.Decoder(Pong | Comparison).decode
+_NAMES = re.compile(ARCHIVE_NAME_PATTERN.encode())
 
 OnBytes = Callable[[int], None]
 

@@ -24,7 +24,6 @@ from typing import BinaryIO, NamedTuple, Protocol
 from taskd.errors import InvalidRequest, ProtocolError
 from taskd.files.patterns import matches, may_contain_match
 
-NAME_PATTERN = "[0-9a-f]{64}"  # The name of an archive, as a regular expression.
 SIZE_CHECK_NAME = "f" * 64  # An upload with this name only asks whether the store has room for its size.
 NAMES_MAX = 100_000  # Files and directories in one archive.
 DEPTH_MAX = 200  # Levels of nested directories in one archive.

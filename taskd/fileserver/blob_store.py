@@ -26,11 +26,12 @@ import msgspec
 
 from taskd.config.settings import Config
 from taskd.errors import Conflict, DiskFull, TooLarge
-from taskd.files.archive import NAME_PATTERN, HashingWriter
+from taskd.files.archive import HashingWriter
+from taskd.formats.limits import ARCHIVE_NAME_PATTERN
 from taskd.schema.cluster import FileStore, OwnerFiles
 from taskd.system.private_files import sync_directory
 
-NAME = re.compile(NAME_PATTERN)
+NAME = re.compile(ARCHIVE_NAME_PATTERN)
 UNNAMED_S = 3600.0
 FOR_EVER_S = 3660 * 86_400.0  # If finished tasks are kept for ever, their archives are kept this long.
 RELEASED_S = 0.0  # A released archive gets this time of last use, so that it counts as expired.

@@ -13,10 +13,10 @@ from itertools import chain, islice
 from typing import TypeVar
 
 from taskd.client import Client, endpoints
+from taskd.client.answers import Result, decode_explanation, decode_result
 from taskd.client.endpoints import Chunk
 from taskd.client.errors import ApiError, TaskdError
 from taskd.client.ids import new_id
-from taskd.client.models import Result, decode_explanation, decode_result
 from taskd.client.request import ENDLESS, FULL_DELAY_S, Deadline
 from taskd.client.result_stream import ResultStream
 from taskd.client.streams import readable

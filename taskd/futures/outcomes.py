@@ -15,8 +15,8 @@ from typing import Any
 
 from cloudpickle import cloudpickle
 
+from taskd.client.answers import Result
 from taskd.client.errors import TaskFailed
-from taskd.client.models import Result
 
 # runner/python_program.py writes these three forms.
 WireError = tuple[bytes, str, str, str]  # a pickle or nothing, the type, the message and the traceback

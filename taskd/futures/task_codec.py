@@ -13,10 +13,10 @@ from typing import Any
 from msgspec import Struct
 
 from taskd.client import submission
+from taskd.client.answers import Result
 from taskd.client.errors import TaskdError
 from taskd.client.files.task_files import TaskFiles
-from taskd.client.models import Result
-from taskd.files.archive import NAME_PATTERN
+from taskd.formats.limits import ARCHIVE_NAME_PATTERN
 from taskd.futures.batches import PickledCall
 from taskd.futures.blobs import Blob, BlobCache
 from taskd.futures.executor_files import ExecutorFiles
@@ -25,7 +25,7 @@ from taskd.futures.outcomes import Outcomes
 from taskd.futures.serialization import ARGUMENTS_BYTES_MAX, PROTOCOL, Pickled
 
 # Matches the name of a file. A pickle in base64 begins with a "g", so it never matches.
-FILE_NAME = re.compile(NAME_PATTERN)
+FILE_NAME = re.compile(ARCHIVE_NAME_PATTERN)
 DOWNLOADS_MAX = 3  # Attempts to download one result. A change of leaders breaks a download off.
 
 

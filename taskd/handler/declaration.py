@@ -26,6 +26,7 @@ from typing import Any, ClassVar, NamedTuple, ParamSpec, TypedDict, TypeVar, Unp
 
 import msgspec
 
+from taskd.formats.limits import CONCURRENCY_MAX, DURATION_S_MAX, RETRIES_MAX
 from taskd.formats.values import duration_s
 from taskd.handler import django_support
 from taskd.handler.hints import Parameters
@@ -33,9 +34,6 @@ from taskd.handler.task_function import TaskFunction, add_submitting
 from taskd.system.running_task import handler_call
 
 ENTRY_POINTS = "taskd.handlers"
-RETRIES_MAX = 10_000
-TIMEOUT_S_MAX = 10 * 366 * 86400.0
-CONCURRENCY_MAX = 1000
 RETRIES_WITH_RETRY_ON = 3
 BACKOFF_DEFAULTS = {"initial": 1.0, "factor": 2.0, "max": 300.0, "jitter": 0.1}
 
@@ -312,7 +310,7 @@ def _seconds(duration: Duration) -> float:
     if isinstance(duration, timedelta):
         duration = duration.total_seconds()
     seconds = duration_s(duration) if isinstance(duration, str) else float(duration)
-    if not 0 <= seconds <= TIMEOUT_S_MAX:
+    if not 0 <= seconds <= DURATION_S_MAX:
         raise ValueError(f"{duration!r} is not a duration from 0 to ten years")
     return seconds
 

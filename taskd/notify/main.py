@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from taskd.client.models import Result
+from taskd.client.answers import Result
 from taskd.core.tasks.spec import Notification
 from taskd.formats.notify_address import service_of
 from taskd.notify.message import MessageSubject, NotifyMessage, message_of

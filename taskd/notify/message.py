@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec import Struct
 
-from taskd.client.models import Result
+from taskd.client.answers import Result
 from taskd.client.result_table import failure_lines, reason_of
 
 REASONS_MAX = 3  # for one array

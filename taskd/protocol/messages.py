@@ -12,6 +12,8 @@ from typing import Annotated, Literal, TypeVar, Union
 
 from msgspec import Meta, Struct, structs
 
+from taskd.formats.limits import CONCURRENCY_MAX, RETRIES_MAX, SIGNAL_MAX
+
 PROTOCOL_VERSION = 11  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
 
 TaskId = Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -35,7 +37,7 @@ PrintableName = Annotated[str, Meta(max_length=255, pattern=_PRINTABLE)]
 TEXT_CHARS_MAX = 4096
 Text = Annotated[str, Meta(max_length=TEXT_CHARS_MAX)]
 StreamName = Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
-SignalNumber = Annotated[int, Meta(ge=1, le=64)]
+SignalNumber = Annotated[int, Meta(ge=1, le=SIGNAL_MAX)]
 SignalTarget = Literal["all", "script", "steps"]  # all processes of an attempt, or a part of a Slurm job
 Role = Literal["scheduler", "worker"]
 
@@ -239,11 +241,11 @@ class HandlerInfo(Part, frozen=True):
     schema: Annotated[bytes, Meta(max_length=1 << 16)]
     summary: Text = ""
     version: Name = ""
-    retries: Annotated[int, Meta(ge=0, le=10_000)] = 0
+    retries: Annotated[int, Meta(ge=0, le=RETRIES_MAX)] = 0
     timeout_s: Annotated[float, Meta(ge=0)] = 0.0
     queue: Name = ""
     backoff: HandlerBackoff | None = None
-    concurrency: Annotated[int, Meta(ge=1, le=1000)] = 1
+    concurrency: Annotated[int, Meta(ge=1, le=CONCURRENCY_MAX)] = 1
 
 
 ClosedBy = Literal["", "pause", "fault", "hours", "restart"]  # the cause of `Offer.closed`, for programs

@@ -3,22 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from taskd.core.tasks.spec import LIMIT_MAX, PRIORITY_MAX, TaskState
-from taskd.schema.base import Wire
+from taskd.formats.limits import LIMIT_MAX, PRIORITY_MAX
+from taskd.schema.base import Answer, RequestBody
 from taskd.schema.problems import NO_LEADER, ProblemView
+from taskd.schema.tasks import FINISHED, UNFINISHED
 
 Replication = Literal["leading", "in_sync", "catching_up", "away"]
 
 WHY_PROBLEMS_MAX = 5
 GAP = "gap"
 EVENT_KINDS = (
-    *(f"task.{state.word}" for state in TaskState),
+    *(f"task.{state}" for state in (*UNFINISHED, *FINISHED)),
     "task.progress",
     "task.superseded",
     "node.up",
@@ -42,7 +43,7 @@ EVENT_KINDS = (
 )
 
 
-class GpuView(Wire, frozen=True, omit_defaults=False):
+class GpuView(Answer, frozen=True):
     """One GPU, as nvidia-smi reports it. Memory is in bytes, `load` from 0 to 1; null if the driver does not know.
     `is_used_outside`: a program that taskd did not start uses this GPU, so no new task gets it."""
 
@@ -54,7 +55,7 @@ class GpuView(Wire, frozen=True, omit_defaults=False):
     is_used_outside: bool
 
 
-class UsageView(Wire, frozen=True, omit_defaults=False):
+class UsageView(Answer, frozen=True):
     """The measured usage of a whole machine, by tasks and by all other programs. `cpu_load` is from 0 to 1, for all
     `cpus` together. Sizes are bytes. `disk_free` refers to the disk where tasks run. Small changes arrive a minute
     late."""
@@ -67,7 +68,7 @@ class UsageView(Wire, frozen=True, omit_defaults=False):
     gpus: list[GpuView]
 
 
-class NodeTask(Wire, frozen=True, omit_defaults=False):
+class NodeTask(Answer, frozen=True):
     """A task that runs on a node. `name` and `command` are empty if users may see only their own tasks."""
 
     id: str
@@ -76,7 +77,7 @@ class NodeTask(Wire, frozen=True, omit_defaults=False):
     command: str
 
 
-class NodeView(Wire, frozen=True, omit_defaults=False):
+class NodeView(Answer, frozen=True):
     """One node of the cluster, as the leader sees it. `reserved`: the part of `capacity` that its tasks have asked for.
     `usage`: the measured usage; null unless the node is a connected worker. `tasks`: the ten tasks that have run
     longest."""
@@ -112,14 +113,14 @@ class NodeView(Wire, frozen=True, omit_defaults=False):
     tasks: list[NodeTask] = msgspec.field(default_factory=list)
 
 
-class PauseRequest(Wire, frozen=True):
+class PauseRequest(RequestBody, frozen=True):
     """For how many seconds the worker of this node starts no new tasks. `stop` also ends its running tasks."""
 
     duration: Annotated[float, Meta(ge=1, le=30 * 86400)] = 8 * 3600.0
     stop: bool = False
 
 
-class OwnWorker(Wire, frozen=True, omit_defaults=False):
+class OwnWorker(Answer, frozen=True):
     """The worker of the node that was asked. `closed`: why it takes no new tasks, such as "paused by alice until
     17:30"; empty if it takes them. `running`: its tasks."""
 
@@ -128,19 +129,19 @@ class OwnWorker(Wire, frozen=True, omit_defaults=False):
     running: int
 
 
-class Reloaded(Wire, frozen=True, omit_defaults=False):
+class Reloaded(Answer, frozen=True):
     """The end of a reload. `errors`: what could not be loaded, and why."""
 
     errors: list[str]
 
 
-class Nodes(Wire, frozen=True, omit_defaults=False):
+class Nodes(Answer, frozen=True):
     """All nodes that the cluster remembers."""
 
     nodes: list[NodeView]
 
 
-class SchedulerView(Wire, frozen=True, omit_defaults=False, forbid_unknown_fields=False):
+class SchedulerView(Answer, frozen=True):
     """One scheduler, and how far its copy of the tasks is behind the leader: in commits, and in seconds. Null if the
     node that answers does not know it. `seen`: when a scheduler that is away was last connected. `copied`: how many
     tasks a scheduler that is catching up has got so far."""
@@ -155,7 +156,7 @@ class SchedulerView(Wire, frozen=True, omit_defaults=False, forbid_unknown_field
     copied: int | None = None
 
 
-class SupervisorView(Wire, frozen=True, omit_defaults=False):
+class SupervisorView(Answer, frozen=True):
     """The process that runs the tasks of a worker, and continues when the worker restarts.
 
     `no_limits_because`: why tasks can use more than they reserved. `shared_user`: the user that runs the tasks of all
@@ -167,15 +168,13 @@ class SupervisorView(Wire, frozen=True, omit_defaults=False):
     shared_user: str = ""
 
 
-class ClusterView(Wire, frozen=True, omit_defaults=False, forbid_unknown_fields=False):
+class ClusterView(Answer, frozen=True):
     """The cluster as the leader sees it, or as the node that was asked sees it if no leader can be reached. `term`
     counts changes of leaders. `health` is ok if there are no `problems`, and down without a leader; `why` has their
     texts in one line. Only the leader knows the numbers of workers, slots and tasks (`by_leader`), and why it refuses
     new tasks (`refuses`, empty if it accepts them). `drained` workers and slots get no new tasks. `state_dir` and
     `supervisor` are those of the node that was asked. `read`: the setting of the leader, then that of the scheduler
     that was asked, if it differs.
-
-    If the leader is newer than the node that was asked, the answer may have more fields.
     """
 
     cluster: str
@@ -216,7 +215,7 @@ class ClusterView(Wire, frozen=True, omit_defaults=False, forbid_unknown_fields=
         return replace(self, health=health, why=why, problems=tuple(problems))
 
 
-class QueueRequest(Wire, frozen=True):
+class QueueRequest(RequestBody, frozen=True):
     """All settings of a queue; a missing field gets its default. `at_once`: how many of the queue's tasks may run at
     the same time; null: as many as fit. Queues with a higher `priority` go first. `rate`: how many tasks may start in a
     second, at even intervals."""
@@ -227,7 +226,7 @@ class QueueRequest(Wire, frozen=True):
     priority: Annotated[int, Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0
 
 
-class QueueView(Wire, frozen=True, omit_defaults=False):
+class QueueView(Answer, frozen=True):
     """The settings of a queue, and how many of its unfinished tasks are at workers (`running`) or not."""
 
     name: str
@@ -239,13 +238,13 @@ class QueueView(Wire, frozen=True, omit_defaults=False):
     rate: float | None = None
 
 
-class Queues(Wire, frozen=True, omit_defaults=False):
+class Queues(Answer, frozen=True):
     """All queues that have settings or unfinished tasks."""
 
     queues: list[QueueView]
 
 
-class LimitView(Wire, frozen=True, omit_defaults=False):
+class LimitView(Answer, frozen=True):
     """A limit that unfinished tasks use, and how many of these tasks run, in total and by owner."""
 
     name: str
@@ -253,13 +252,13 @@ class LimitView(Wire, frozen=True, omit_defaults=False):
     owners: dict[str, int]
 
 
-class Limits(Wire, frozen=True, omit_defaults=False):
+class Limits(Answer, frozen=True):
     """All limits in use."""
 
     limits: list[LimitView]
 
 
-class OwnerFiles(Wire, frozen=True, omit_defaults=False):
+class OwnerFiles(Answer, frozen=True):
     """One owner's usage of the file store, including uploads in progress. The owner can send files up to `bytes_max`,
     which depends on the usage of other owners. `owner` is empty for files whose sender is unknown."""
 
@@ -268,7 +267,7 @@ class OwnerFiles(Wire, frozen=True, omit_defaults=False):
     bytes_max: int
 
 
-class FileStore(Wire, frozen=True, omit_defaults=False):
+class FileStore(Answer, frozen=True):
     """The file store of the leader: its size, `[node] files_max`, and the 1,000 owners that have the most."""
 
     bytes: int
@@ -276,7 +275,7 @@ class FileStore(Wire, frozen=True, omit_defaults=False):
     owners: list[OwnerFiles]
 
 
-class FreeRequest(Wire, frozen=True):
+class FreeRequest(RequestBody, frozen=True):
     """Delete the files of this owner that no listed task and no schedule names. With `finished`, also those that only
     finished tasks of this owner name. Files that were used in the last five minutes stay."""
 
@@ -284,26 +283,26 @@ class FreeRequest(Wire, frozen=True):
     finished: bool = False
 
 
-class HandlerView(Wire, frozen=True, omit_defaults=False):
+class HandlerView(Answer, frozen=True):
     """A type of handler, the JSON Schema of its params, and the workers that run it. `retries` and `timeout` (0: none)
     apply to tasks that do not set their own."""
 
     type: str
     summary: str
     version: str
-    schema: msgspec.Raw
+    schema: Any
     nodes: list[int]
     retries: int = 0
     timeout: float = 0.0
 
 
-class Handlers(Wire, frozen=True, omit_defaults=False):
+class Handlers(Answer, frozen=True):
     """All types of handlers."""
 
     handlers: list[HandlerView]
 
 
-class EventView(Wire, frozen=True, omit_defaults=False):
+class EventView(Answer, frozen=True):
     """One event: something about a task, a node or the leader has changed."""
 
     kind: str  # one of EVENT_KINDS
@@ -329,17 +328,17 @@ class EventFilter(Struct, frozen=True):
         return self.wants_kind(kind) and (not self.tasks or task_id in self.tasks)
 
 
-class Health(Wire, frozen=True, omit_defaults=False):
+class Health(Answer, frozen=True):
     """This daemon answers."""
 
     status: Literal["ok"] = "ok"
 
 
-class NoContent(Wire, frozen=True):
+class NoContent(Answer, frozen=True):
     """The answer to a request that has nothing to report."""
 
 
-class ApiIndex(Wire, frozen=True, omit_defaults=False):
+class ApiIndex(Answer, frozen=True):
     """The answer at the root path: the paths of the main parts of the API."""
 
     name: str
@@ -349,7 +348,7 @@ class ApiIndex(Wire, frozen=True, omit_defaults=False):
     tasks: str
 
 
-class Ready(Wire, frozen=True, omit_defaults=False):
+class Ready(Answer, frozen=True):
     """Whether this node can serve requests now: it is not stopping, and it leads, or its leader answers and accepts
     tasks."""
 

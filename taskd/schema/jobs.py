@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from taskd.protocol.messages import SignalNumber, SignalTarget
-from taskd.schema.base import Wire
+from taskd.formats.limits import SIGNAL_MAX
+from taskd.schema.base import Answer, RequestBody
 from taskd.schema.tasks import Name
 
 JOBS_NAMED_MAX = 10_000
@@ -17,7 +17,7 @@ JOBS_CHANGED_MAX = 1000
 JobNumber = Annotated[int, Meta(ge=1, le=(1 << 31) - 1)]
 
 
-class JobSelection(Wire, frozen=True):
+class JobSelection(RequestBody, frozen=True):
     """Which jobs to list. All given fields must match. Unknown numbers are left out."""
 
     # The number of an array selects all its entries.
@@ -27,7 +27,7 @@ class JobSelection(Wire, frozen=True):
     ended_within: Annotated[float, Meta(ge=0, le=1e10)] | None = None
 
 
-class JobView(Wire, frozen=True, omit_defaults=False):
+class JobView(Answer, frozen=True):
     """A job, an entry of an array, or all entries of an array that have not been created yet."""
 
     id: str  # for entries that have not been created: the id of their array
@@ -66,7 +66,7 @@ class JobView(Wire, frozen=True, omit_defaults=False):
     memory_peak_bytes: int
 
 
-class JobAttempts(Wire, frozen=True):
+class JobAttempts(RequestBody, frozen=True):
     """Running attempts: the id of each job, with the number of its attempt. An attempt that has ended is skipped, so a
     repeated request never reaches a later attempt."""
 
@@ -77,5 +77,5 @@ class SignalRequest(JobAttempts, frozen=True):
     """A signal for running jobs: for the process of the `script`, for the tasks of all `steps`, or for `all`
     processes."""
 
-    signal: SignalNumber
-    target: SignalTarget = "steps"
+    signal: Annotated[int, Meta(ge=1, le=SIGNAL_MAX)]
+    target: Literal["all", "script", "steps"] = "steps"

@@ -7,11 +7,11 @@ from typing import Literal
 
 from msgspec import field
 
-from taskd.schema.base import Wire
+from taskd.schema.base import Answer
 from taskd.schema.problems import ProblemView
 
 
-class LiveNode(Wire, frozen=True, omit_defaults=False):
+class LiveNode(Answer, frozen=True):
     """A machine with a worker. `running`: slots in use. `note`: why the worker takes no new tasks, if so. `used`: the
     measured load of its cpus, memory and gpus, from 0 to 1. `owners`: the slots in use, by owner. `gpus_outside`: the
     GPUs that are in use outside taskd."""
@@ -27,7 +27,7 @@ class LiveNode(Wire, frozen=True, omit_defaults=False):
     gpus_outside: list[str] = field(default_factory=list)
 
 
-class LiveOwner(Wire, frozen=True, omit_defaults=False):
+class LiveOwner(Answer, frozen=True):
     """What one user's tasks use now, and how many of them are ready and waiting. `share`: the user's largest share (0
     to 1) of slots, cpus, memory or GPUs. The next free slot goes to the user with the smallest share."""
 
@@ -38,7 +38,7 @@ class LiveOwner(Wire, frozen=True, omit_defaults=False):
     waiting: int
 
 
-class LiveWait(Wire, frozen=True, omit_defaults=False):
+class LiveWait(Answer, frozen=True):
     """Tasks that wait for one reason. `reason` is one of the words of `explain`, and `text` explains it. `never`: no
     machine could run them, even when idle. `left_s`: about how long until the last of them begins. `first`: the id of
     one of them, if known."""
@@ -53,7 +53,7 @@ class LiveWait(Wire, frozen=True, omit_defaults=False):
     first: str = ""
 
 
-class LiveCurves(Wire, frozen=True, omit_defaults=False):
+class LiveCurves(Answer, frozen=True):
     """The history of the last minutes, oldest first, with one number every `step_s` seconds. `ended` and `failed` are
     tasks per second."""
 
@@ -64,7 +64,7 @@ class LiveCurves(Wire, frozen=True, omit_defaults=False):
     failed: list[float]
 
 
-class Live(Wire, frozen=True, omit_defaults=False):
+class Live(Answer, frozen=True):
     """The current state of the cluster, as the leader counts it. All users get the same digest, except for the details
     of `problems`. The digest has no names or messages of tasks.
 
@@ -77,21 +77,21 @@ class Live(Wire, frozen=True, omit_defaults=False):
     cluster: str
     health: Literal["ok", "degraded", "down"]
     problems: tuple[ProblemView, ...]
-    leader: str
-    disks: int
-    tasks: dict[str, int]
-    ended: float
-    failed: float
-    slots: tuple[int, int]
-    reserved: dict[str, tuple[float, float]]  # cpus, gpus, memory in bytes, and what administrators have added
-    used: dict[str, tuple[float, float]]  # cpus, gpus, memory in bytes
-    nodes: list[LiveNode]
-    owners: list[LiveOwner]
-    waits: list[LiveWait]
-    curves: LiveCurves
+    leader: str = ""
+    disks: int = 0
+    tasks: dict[str, int] = {}
+    ended: float = 0.0
+    failed: float = 0.0
+    slots: tuple[int, int] = (0, 0)
+    reserved: dict[str, tuple[float, float]] = {}  # cpus, gpus, memory in bytes, and what administrators have added
+    used: dict[str, tuple[float, float]] = {}  # cpus, gpus, memory in bytes
+    nodes: list[LiveNode] = []
+    owners: list[LiveOwner] = []
+    waits: list[LiveWait] = []
+    curves: LiveCurves | None = None
 
 
-class Failure(Wire, frozen=True, omit_defaults=False):
+class Failure(Answer, frozen=True):
     """Failed tasks with one cause. `name` and `command` are those of the newest; `nodes` are where they ran."""
 
     count: int
@@ -106,14 +106,14 @@ class Failure(Wire, frozen=True, omit_defaults=False):
     ids: list[str]
 
 
-class Failures(Wire, frozen=True, omit_defaults=False):
+class Failures(Answer, frozen=True):
     """The newest failures of the last day that were not retried, by cause. `more`: there are older ones."""
 
     failures: list[Failure]
     more: bool
 
 
-class Me(Wire, frozen=True, omit_defaults=False):
+class Me(Answer, frozen=True):
     """The caller's user name and rights. `may_change` is false if the caller may only read."""
 
     user: str

@@ -6,12 +6,12 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from taskd.schema.base import Wire
+from taskd.schema.base import Answer
 
 NO_LEADER = "no_leader"  # A problem of this kind means that the cluster is down.
 
 
-class ProblemView(Wire, frozen=True, omit_defaults=False, forbid_unknown_fields=False):
+class ProblemView(Answer, frozen=True):
     """Something that is wrong now. `kind` is a fixed word, `text` explains it to people, and `advice` says what to do.
     `node` and `node_id` name the machine; they are empty for a problem of the whole cluster. `detail` is private, such
     as the error of a module: only administrators and the user `owner` get it."""

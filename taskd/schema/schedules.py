@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
 
-from taskd.schema.base import Wire
+from taskd.schema.base import Answer, RequestBody
 from taskd.schema.tasks import Duration
 
 _TASK = {"$ref": "#/components/schemas/Submission"}
 _BODY = {"anyOf": [_TASK, {"type": "array", "items": _TASK}]}
 
 
-class ScheduleRequest(Wire, frozen=True):
+class ScheduleRequest(RequestBody, frozen=True):
     """What to submit, and when: `cron` is "minute hour day month weekday" in the time zone `zone`; `every` counts from
     this request. Each run gets tasks like these, which therefore have neither `id` nor `at`.
 
@@ -30,27 +30,35 @@ class ScheduleRequest(Wire, frozen=True):
     paused: bool = False
 
 
-class ScheduleView(ScheduleRequest, frozen=True, omit_defaults=False, kw_only=True):
-    """A schedule. `next` and `last` are the times of its runs, or null. `last_id` is the first task of the last run,
-    and `last_state` the state of all its tasks together; both are empty if these were purged. `skipped` is the time of
-    a later run that was not started, and `skipped_because` says why.
+class ScheduleView(Answer, frozen=True):
+    """A schedule, with the fields of its request. `every` is in seconds. `next` and `last` are the times of its runs,
+    or null. `last_id` is the first task of the last run, and `last_state` the state of all its tasks together; both are
+    empty if these were purged. `skipped` is the time of a later run that was not started, and `skipped_because` says
+    why.
 
     `origin` is "worker" once a machine with only the worker key has changed the schedule. `paused_because` is empty
     unless taskd has paused the schedule, because the access that made it has ended."""
 
     name: str
     owner: str
+    tasks: Annotated[Any, Meta(extra_json_schema=_BODY)]
+    cron: str
+    every: float
+    zone: str
+    missed: str
+    overlap: str
+    paused: bool
     next: float | None
     last: float | None
     last_id: str
     last_state: str
     skipped: float | None
     skipped_because: str
-    origin: Literal["scheduler", "worker"]
-    paused_because: str
+    origin: str = "scheduler"
+    paused_because: str = ""
 
 
-class ScheduleList(Wire, frozen=True, omit_defaults=False):
+class ScheduleList(Answer, frozen=True):
     """Schedules by name."""
 
     schedules: list[ScheduleView]

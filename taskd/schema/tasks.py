@@ -1,4 +1,4 @@
-"""The JSON of the API: requests and answers. The OpenAPI description is made from these types.
+"""The JSON of the API about tasks: requests and answers. The OpenAPI description is made from these types.
 
 Task ids are UUIDs. Times in answers are UTC seconds since 1970; requests can also use ISO 8601 with a time zone.
 Durations are seconds or text such as "1h30m", sizes are bytes or text such as "2GiB".
@@ -6,36 +6,49 @@ Durations are seconds or text such as "1h30m", sizes are bytes or text such as "
 
 from __future__ import annotations
 
+import builtins
 from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
 
-from taskd.core.tasks.spec import PRIORITY_MAX, RETRIES_MAX, ReturnedFiles
-from taskd.files.archive import NAME_PATTERN
 from taskd.formats import placeholders
-from taskd.schema.base import Wire
+from taskd.formats.limits import (
+    AMOUNT_MAX,
+    ARCHIVE_NAME_PATTERN,
+    AT_ONCE_MAX,
+    DEPENDENCIES_MAX,
+    DURATION_S_MAX,
+    ENTRIES_MAX,
+    PRIORITY_MAX,
+    RETRIES_MAX,
+    WAIT_S_MAX,
+)
+from taskd.schema.base import Answer, RequestBody, shaped_like
 from taskd.schema.problems import ProblemView
 
 FILES_MAX = 56  # Archives of one task. A worker passes them on as open files, at most 64 at once.
 ENTRY_ARCHIVES_MAX = 10_000  # Stored files for the entries of one array.
 
+UNFINISHED = ("scheduled", "waiting", "queued", "assigned", "running", "retrying", "cancelling")
+FINISHED = ("succeeded", "failed", "cancelled", "timed_out", "expired")
+
 Name = Annotated[str, Meta(max_length=255)]
 Choices = Annotated[tuple[Name, ...], Meta(max_length=1000)]
-Duration = Annotated[float, Meta(ge=0, le=10 * 366 * 86400)] | Annotated[str, Meta(max_length=64)]
+Duration = Annotated[float, Meta(ge=0, le=DURATION_S_MAX)] | Annotated[str, Meta(max_length=64)]
 Size = Annotated[int, Meta(ge=0, le=1 << 50)] | Annotated[str, Meta(max_length=64)]
 Instant = Annotated[float, Meta(ge=0, le=1e11)] | Annotated[str, Meta(max_length=64)]
-Amount = Annotated[float, Meta(ge=0, le=1_000_000)]
+Amount = Annotated[float, Meta(ge=0, le=AMOUNT_MAX)]
 Path = Annotated[str, Meta(max_length=4096)]
 ParameterName = Annotated[str, Meta(pattern=rf"^{placeholders.NAME_PATTERN}$")]
-ArchiveName = Annotated[str, Meta(pattern=f"^{NAME_PATTERN}$")]
+ArchiveName = Annotated[str, Meta(pattern=f"^{ARCHIVE_NAME_PATTERN}$")]
 ArchiveOffsets = dict[Path, Annotated[int, Meta(ge=0, le=1 << 50)]]
 
 
 # -- Requests ----------------------------------------------------------------------------------------------------------
 
 
-class HttpTarget(Wire, frozen=True):
+class HttpTarget(RequestBody, frozen=True):
     """The service that an `http` task calls."""
 
     url: Annotated[str, Meta(max_length=8192, pattern="^https?://")]
@@ -44,7 +57,7 @@ class HttpTarget(Wire, frozen=True):
     expect_status: Annotated[tuple[Annotated[int, Meta(ge=100, le=599)], ...], Meta(max_length=500)] = ()
 
 
-class BackoffRequest(Wire, frozen=True):
+class BackoffRequest(RequestBody, frozen=True):
     """The wait before the next attempt: initial x factor^(n-1), at most max, plus or minus a random part of up to
     jitter (0..1)."""
 
@@ -54,7 +67,7 @@ class BackoffRequest(Wire, frozen=True):
     jitter: Annotated[float, Meta(ge=0, le=1)] = 0.1
 
 
-class ArrayRequest(Wire, frozen=True):
+class ArrayRequest(RequestBody, frozen=True):
     """Makes many tasks: for each of `numbers`, such as "1-400,512" or "0-100:10", or for each of `items`. An item is
     text for a command, which replaces `{}`, and for other types an object that is merged over the params. `packed` are
     the same items as base64 of JSON lists of 1,000, each compressed with zlib.
@@ -67,11 +80,11 @@ class ArrayRequest(Wire, frozen=True):
     names: Annotated[tuple[ParameterName, ...], Meta(max_length=placeholders.NAMES_MAX)] = ()
     items: msgspec.Raw = msgspec.field(default_factory=msgspec.Raw)
     packed: tuple[bytes, ...] = ()
-    at_once: Annotated[int, Meta(ge=0, le=10_000)] = 0  # limit on unfinished entries; 0: no limit
-    max_failures: Annotated[int, Meta(ge=0, le=1_000_000)] | None = None  # more failures cancel the other entries
+    at_once: Annotated[int, Meta(ge=0, le=AT_ONCE_MAX)] = 0  # limit on unfinished entries; 0: no limit
+    max_failures: Annotated[int, Meta(ge=0, le=ENTRIES_MAX)] | None = None  # more failures cancel the other entries
 
 
-class SubmitDirectory(Wire, frozen=True):
+class SubmitDirectory(RequestBody, frozen=True):
     """The submitter's working directory.
 
     A command without `cwd` and without files starts there if it runs as this user, on a worker where this path has the
@@ -82,7 +95,7 @@ class SubmitDirectory(Wire, frozen=True):
     inode: Annotated[int, Meta(ge=1)]
 
 
-class ProjectRequest(Wire, frozen=True):
+class ProjectRequest(RequestBody, frozen=True):
     """Runs a task in the project that its archives contain. Paths are relative to the root of these archives."""
 
     directory: Path = ""  # The task starts here, and `fetch` is relative to this directory.
@@ -97,7 +110,7 @@ class ProjectRequest(Wire, frozen=True):
     wheelhouse: Path = ""  # a key of `data`: packages come only from the wheels in that directory
 
 
-class Submission(Wire, frozen=True):
+class Submission(RequestBody, frozen=True):
     """One task to run. `type` is `command` (with argv or shell), `http` (with http), or the type of a handler (with
     params)."""
 
@@ -160,7 +173,7 @@ class Submission(Wire, frozen=True):
     labels: Annotated[dict[Name, Name], Meta(max_length=64)] = {}
     # Tasks that must have succeeded before, or ended (`any:ID`), or ended without success (`failed:ID`). `@name` is an
     # earlier task of the same list.
-    after: Annotated[tuple[Name, ...], Meta(max_length=1000)] = ()
+    after: Annotated[tuple[Name, ...], Meta(max_length=DEPENDENCIES_MAX)] = ()
     # An Apprise URL that gets a message at the end. Tasks of one request with the same URL share one message.
     notify: str = ""
     notify_on: Literal["end", "failure"] = "end"  # `failure`: no message is sent if all tasks have succeeded.
@@ -169,7 +182,7 @@ class Submission(Wire, frozen=True):
     parent: Annotated[str, Meta(max_length=36)] = ""  # the id of the running task that submits this one
 
 
-class Selection(Wire, frozen=True):
+class Selection(RequestBody, frozen=True):
     """Tasks by id (or an unambiguous end of an id, or `last`), or by their properties. All given fields must match;
     several values of one field match any of them. `states` also takes `unfinished` and `finished`."""
 
@@ -185,7 +198,7 @@ class Selection(Wire, frozen=True):
     cursor: Annotated[str, Meta(max_length=36)] = ""  # where an earlier call stopped
 
 
-class FileReplacement(Wire, frozen=True):
+class FileReplacement(RequestBody, frozen=True):
     """Other files for the retries of some tasks. `send`, `data` and `project` are as in a submission, and together
     replace all three of the old task. Only the owner of the tasks may replace files."""
 
@@ -202,16 +215,16 @@ class RetryRequest(Selection, frozen=True):
     files: tuple[FileReplacement, ...] = ()
 
 
-class WaitRequest(Wire, frozen=True):
+class WaitRequest(RequestBody, frozen=True):
     """Wait until these tasks have ended, at most `timeout` seconds. With `stream`, the answer has one line for each
     task as it ends."""
 
     ids: tuple[Name, ...]
-    timeout: Annotated[float, Meta(ge=0, le=86400)] = 30.0
+    timeout: Annotated[float, Meta(ge=0, le=WAIT_S_MAX)] = 30.0
     stream: bool = False
 
 
-class DrainRequest(Wire, frozen=True):
+class DrainRequest(RequestBody, frozen=True):
     """Why a node should get no new tasks."""
 
     reason: Annotated[str, Meta(max_length=1000)] = ""
@@ -220,7 +233,7 @@ class DrainRequest(Wire, frozen=True):
 # -- Answers -----------------------------------------------------------------------------------------------------------
 
 
-class Accepted(Wire, frozen=True, omit_defaults=False):
+class Accepted(Answer, frozen=True):
     """The accepted tasks, in the order of the request. `durability`: they are on one disk (`local`) or more
     (`replicated`)."""
 
@@ -229,7 +242,7 @@ class Accepted(Wire, frozen=True, omit_defaults=False):
     existing: int = 0  # how many of the tasks existed already, found by the client's ids or Idempotency-Key
 
 
-class ErrorView(Wire, frozen=True):
+class ErrorView(Answer, frozen=True, omit_defaults=True):
     """Why an attempt failed."""
 
     type: str
@@ -237,7 +250,7 @@ class ErrorView(Wire, frozen=True):
     traceback: str = ""
 
 
-class AttemptView(Wire, frozen=True, omit_defaults=False):
+class AttemptView(Answer, frozen=True):
     """One attempt of a task. `outcome` is null while it is open."""
 
     number: int
@@ -262,12 +275,22 @@ class AttemptView(Wire, frozen=True, omit_defaults=False):
     warnings: tuple[str, ...] = ()  # for example, that leftover processes of the attempt were killed
 
 
-class TaskResult(Wire, frozen=True, omit_defaults=False):
+class FilesView(Answer, frozen=True):
+    """The archive of the files that a command has returned. A small archive is in `data`, as gzip in base64, and not in
+    the file store. Other users see neither its name nor its data."""
+
+    name: str
+    bytes: int
+    count: int
+    data: builtins.bytes | None = None
+
+
+class TaskResult(Answer, frozen=True):
     """How a task ended: the answer of `result`, `wait` and submissions with `wait`. `result` can be any JSON."""
 
     id: str
     state: str
-    result: msgspec.Raw | None = None
+    result: Any = None
     exit_code: int | None = None
     signal: int | None = None
     error: ErrorView | None = None
@@ -277,7 +300,7 @@ class TaskResult(Wire, frozen=True, omit_defaults=False):
     name: str = ""
     index: int | None = None  # for an entry of an array: the entry's number
     array: str | None = None  # for an entry of an array: the array's id
-    files: ReturnedFiles | None = None
+    files: FilesView | None = None
     retried_as: str | None = None
     warnings: tuple[str, ...] = ()  # the warnings of the last attempt
     # For an entry of an array: its named parameters, its line as `item`, or the params of its handler as text.
@@ -289,7 +312,7 @@ class TaskResult(Wire, frozen=True, omit_defaults=False):
     reason_code: str = ""
 
 
-class ProgressView(Wire, frozen=True, omit_defaults=False):
+class ProgressView(Answer, frozen=True):
     """How far an attempt has come: the fraction that is done, from 0 to 1, and a text. The task reports them while its
     code runs. Before and afterwards they are the worker's, and `phase` is `getting_files`, `unpacking`, `installing`,
     `starting`, `blocked` or `sending_results`. `idle_s` is for how many seconds that phase has made no progress."""
@@ -300,7 +323,7 @@ class ProgressView(Wire, frozen=True, omit_defaults=False):
     idle_s: int = 0
 
 
-class TaskView(Wire, frozen=True, omit_defaults=False):
+class TaskView(Answer, frozen=True):
     """A task in a list."""
 
     id: str
@@ -332,14 +355,19 @@ class TaskView(Wire, frozen=True, omit_defaults=False):
     job_number: int | None = None  # the number of a Slurm job, which can be used in place of the id
     array_job_number: int | None = None  # for an entry of an array: the array's `job_number`
 
+    @property
+    def is_finished(self) -> bool:
+        """Whether the task has ended."""
+        return self.state not in UNFINISHED
+
 
 class TaskDetail(TaskView, frozen=True):
     """A task with all its fields."""
 
     argv: list[str] = []
     shell: str = ""
-    http: HttpTarget | None = None
-    params: msgspec.Raw | None = None
+    http: Annotated[dict[str, Any], shaped_like(HttpTarget)] | None = None
+    params: Any = None
     env: dict[str, str] = {}  # only the owner and administrators see the values
     secrets: dict[str, str] = {}  # names, not values
     cwd: str = ""
@@ -354,13 +382,13 @@ class TaskDetail(TaskView, frozen=True):
     timeout: float = 0.0
     grace: float = 0.0
     retries: int = 0
-    backoff: BackoffRequest | None = None
+    backoff: Annotated[dict[str, Any], shaped_like(BackoffRequest)] | None = None
     on_lost: str = "retry"
     retry_of: str | None = None
     due: float | None = None  # time of the next attempt, or when the task may start
     signal: int | None = None
     error: ErrorView | None = None
-    result: msgspec.Raw | None = None
+    result: Any = None
     attempts: list[AttemptView] = []
     after: list[str] = []  # the tasks that this task waits for: "ID", "any:ID" or "failed:ID"
     array_spec: dict[str, str | int | None] | None = None  # numbers, at_once, max_failures, and any names with commas
@@ -372,7 +400,7 @@ class TaskDetail(TaskView, frozen=True):
     send_each: list[str] = []  # for an array: the paths with placeholders, of which each entry gets its own files
     after_files: bool = False
     data: dict[str, str] = {}  # the same holds for these archives, and for the environment of the project
-    project: ProjectRequest | None = None
+    project: Annotated[dict[str, Any], shaped_like(ProjectRequest)] | None = None
     input_bytes: int = 0
     input_file: str = ""  # shown only to the owner and administrators
     software: str = ""
@@ -380,14 +408,14 @@ class TaskDetail(TaskView, frozen=True):
     notify_task: str | None = None  # the id of the task that sends the message about this task's end
 
 
-class TaskPage(Wire, frozen=True, omit_defaults=False):
+class TaskPage(Answer, frozen=True):
     """One page of tasks, newest first. `cursor` is for the next page; null at the end."""
 
     tasks: list[TaskView]
     cursor: str | None
 
 
-class Plan(Wire, frozen=True, omit_defaults=False):
+class Plan(Answer, frozen=True):
     """What a submission would become, with each value as taskd understood it. Nothing was submitted, so there are no
     ids."""
 
@@ -397,20 +425,20 @@ class Plan(Wire, frozen=True, omit_defaults=False):
     explanation: Explanation | None = None  # for a single task: why it would wait if it were ready now
 
 
-class Attempts(Wire, frozen=True, omit_defaults=False):
+class Attempts(Answer, frozen=True):
     """All attempts of a task, oldest first."""
 
     attempts: list[AttemptView]
 
 
-class Waited(Wire, frozen=True, omit_defaults=False):
+class Waited(Answer, frozen=True):
     """The results of the tasks that have ended, in the order of the request, and how many have not ended."""
 
     results: list[TaskResult]
     pending: int
 
 
-class AcceptedResults(Accepted, frozen=True, omit_defaults=False):
+class AcceptedResults(Accepted, frozen=True):
     """The answer to a submission with `wait`: the accepted tasks, the results of those that ended in time, and how many
     did not."""
 
@@ -418,7 +446,7 @@ class AcceptedResults(Accepted, frozen=True, omit_defaults=False):
     pending: int = 0
 
 
-class OutputPart(Wire, frozen=True, omit_defaults=False):
+class OutputPart(Answer, frozen=True):
     """A part of the output: bytes that an attempt wrote, as base64."""
 
     stream: Literal["stdout", "stderr"]
@@ -427,7 +455,7 @@ class OutputPart(Wire, frozen=True, omit_defaults=False):
     missing: int = 0  # bytes just before `data` that the worker has dropped or lost
 
 
-class NewStream(Wire, frozen=True):
+class NewStream(Answer, frozen=True):
     """A stream into an attempt on the machine `worker`. The client connects to it within 10 s, at the socket for files,
     with `GET /v1/streams/{stream}/client`."""
 
@@ -435,7 +463,7 @@ class NewStream(Wire, frozen=True):
     worker: str
 
 
-class AffectedTasks(Wire, frozen=True, omit_defaults=False):
+class AffectedTasks(Answer, frozen=True):
     """The tasks that a call changed or made. If more are selected than one call handles, `cursor`
     is for the next call; else it is null."""
 
@@ -443,7 +471,7 @@ class AffectedTasks(Wire, frozen=True, omit_defaults=False):
     cursor: str | None = None
 
 
-class RetriedTasks(AffectedTasks, frozen=True, omit_defaults=False):
+class RetriedTasks(AffectedTasks, frozen=True):
     """The new tasks. `retry_of` has the old task for each of `ids`. `old_files` are the new tasks that run with the
     files that were sent before, even if these have changed since."""
 
@@ -451,20 +479,20 @@ class RetriedTasks(AffectedTasks, frozen=True, omit_defaults=False):
     old_files: list[str] = []
 
 
-class RetryPlan(Wire, frozen=True, omit_defaults=False):
+class RetryPlan(Answer, frozen=True):
     """The tasks and arrays whose files the caller can replace in a retry, each with its own `retry_of`."""
 
     with_files: dict[str, str | None]
 
 
-class Checkpoint(Wire, frozen=True, omit_defaults=False):
+class Checkpoint(Answer, frozen=True):
     """The newest files that a task has returned, or else a task that it retries. With `resume`, the next attempt starts
     with these files."""
 
-    files: ReturnedFiles | None
+    files: FilesView | None
 
 
-class NodeFit(Wire, frozen=True, omit_defaults=False):
+class NodeFit(Answer, frozen=True):
     """Why a node does not run a task now. `ever`: whether it could if it were idle and connected; null if it is away
     and its offer is unknown."""
 
@@ -476,7 +504,7 @@ class NodeFit(Wire, frozen=True, omit_defaults=False):
     connected: bool = True
 
 
-class Explanation(Wire, frozen=True, omit_defaults=False):
+class Explanation(Answer, frozen=True):
     """Why a task is waiting. `reason` is one of a fixed list of words; `text` explains it to people."""
 
     id: str
@@ -489,7 +517,7 @@ class Explanation(Wire, frozen=True, omit_defaults=False):
     problems: tuple[ProblemView, ...] = ()  # problems of the whole cluster; listed only while the task waits
 
 
-class ErrorBody(Wire, frozen=True):
+class ErrorBody(Answer, frozen=True, omit_defaults=True):
     """What is wrong, where, and what to do next. Programs decide by `code`, `field` and `details`. People read
     `message` and `advice`, whose words can change. With `files_missing`, `details` has the `archives` to upload."""
 
@@ -500,7 +528,7 @@ class ErrorBody(Wire, frozen=True):
     details: dict[str, Any] = {}
 
 
-class ErrorAnswer(Wire, frozen=True):
+class ErrorAnswer(Answer, frozen=True):
     """The body of every error answer."""
 
     error: ErrorBody

@@ -6,10 +6,10 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from taskd.formats.limits import AMOUNT_MAX
 from taskd.slurm import values
 
 GPU = "gpu"
-AMOUNT_MAX = 1_000_000  # The API takes no more of a resource.
 _SUFFIXES = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30}
 
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from taskd.formats.limits import PRIORITY_MAX
 from taskd.slurm import features, gres, hostlist, values
 from taskd.slurm.dependencies import dependencies
 from taskd.slurm.parser import Command, Option, flag, text_option
 
-PRIORITY_MAX = 1_000_000
 MAIL_TYPES = frozenset({"NONE", "BEGIN", "END", "FAIL", "REQUEUE", "ALL", "INVALID_DEPEND", "STAGE_OUT", "ARRAY_TASKS"})
 LIMITS = ("AS", "CORE", "CPU", "DATA", "FSIZE", "MEMLOCK", "NOFILE", "NPROC", "RSS", "STACK")
 

@@ -19,6 +19,7 @@ from taskd.client.ids import new_id
 from taskd.client.request import HttpRequest, Json
 from taskd.client.transport import Transport
 from taskd.errors import InvalidRequest
+from taskd.formats.limits import AT_ONCE_MAX, DEPENDENCIES_MAX
 from taskd.slurm import environment, values
 from taskd.slurm import options as opt
 from taskd.slurm.job_input import JobInput
@@ -29,8 +30,6 @@ from taskd.system.running_task import parent_field
 
 GRACE_S = 30  # The time between TERM and KILL, as Slurm's KillWait.
 INLINE_BYTES_MAX = 32 << 10  # A larger input is sent as a file, because each entry of an array has a copy.
-AT_ONCE_MAX = 10_000  # The API takes no higher limit for an array.
-DEPENDENCIES_MAX = 1000  # The API takes no more for one task.
 # Hosts that fit into one constraint, which has at most 64 values and 255 characters.
 HOSTS_MAX = 64
 HOSTS_CHARS_MAX = 240

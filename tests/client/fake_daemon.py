@@ -719,7 +719,10 @@ class FakeDaemon:
 
 def problem(kind: str, text: str, node: str = "", *, advice: str = "repair it", detail: str = "") -> Json:
     """A problem that has just begun."""
-    return {"kind": kind, "node": node, "since": time.time(), "text": text, "advice": advice, "detail": detail}
+    return {"kind": kind, "node_id": 2 if node else None, "node": node, "since": time.time(), "text": text} | {
+        "advice": advice,
+        "detail": detail,
+    }
 
 
 def entry_id(array_id: str, number: int) -> str:

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 import taskd.client
+from taskd.client.answers import Result, decode_result
 from taskd.client.directory import current_directory
 from taskd.client.endpoints import Chunk
 from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, ProtocolError
 from taskd.client.ids import new_id
-from taskd.client.models import Result, decode_result
 from taskd.client.request import (
     ANSWER_S,
     ENDLESS,

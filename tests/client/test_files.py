@@ -11,10 +11,11 @@ from typing import Any, BinaryIO
 
 import pytest
 
+from taskd.client.answers import Result
 from taskd.client.files.task_files import FetchedFiles, TaskFiles
-from taskd.client.models import Result
 from taskd.client.transport import Transport
 from taskd.errors import Forbidden, InvalidRequest
+from taskd.schema.tasks import FilesView
 
 
 class Archives:
@@ -35,7 +36,7 @@ class Archives:
 
 
 def result(index: int, name: str = "") -> Result:
-    return Result(f"task{index}", "succeeded", index=index, files={"name": name, "bytes": 1, "count": 1})
+    return Result(f"task{index}", "succeeded", index=index, files=FilesView(name, 1, 1))
 
 
 def test_only_names_that_the_user_asked_for_are_written(tmp_path: Path) -> None:
@@ -118,7 +119,7 @@ class ArchivesWithoutResume(Archives):
 
 
 def failed(index: int, name: str) -> Result:
-    return Result(f"task{index}", "failed", index=index, files={"name": name, "bytes": 1, "count": 1})
+    return Result(f"task{index}", "failed", index=index, files=FilesView(name, 1, 1))
 
 
 def test_the_file_of_a_task_that_succeeded_goes_before_that_of_a_failed_task(tmp_path: Path) -> None:

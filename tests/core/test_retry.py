@@ -9,7 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from taskd.core.tasks import retry
-from taskd.core.tasks.spec import RETRIES_MAX, Attempt, Backoff, Outcome, Record
+from taskd.core.tasks.spec import Attempt, Backoff, Outcome, Record
+from taskd.formats.limits import RETRIES_MAX
 from taskd.protocol.messages import Term
 
 

@@ -8,9 +8,10 @@ from concurrent.futures.process import BrokenProcessPool
 
 import pytest
 
+from taskd.client.answers import Result
 from taskd.client.errors import TaskFailed
-from taskd.client.models import ErrorDetail, Result
 from taskd.futures.outcomes import Outcomes, WorkerCrashed, error_of_task
+from taskd.schema.tasks import ErrorView
 
 
 def ended(*endings: object) -> Outcomes:
@@ -51,7 +52,7 @@ def test_an_error_that_cannot_be_pickled_is_described():
 )
 def test_a_task_without_outcomes_raises_what_the_standard_pool_does(state, kind, error):
     with pytest.raises(error, match="0000"):
-        raise error_of_task(Result(id="0" * 36, state=state, error=ErrorDetail(kind, "why")))
+        raise error_of_task(Result(id="0" * 36, state=state, error=ErrorView(kind, "why")))
 
 
 def test_a_result_that_cannot_be_read_here_breaks_nothing_else():

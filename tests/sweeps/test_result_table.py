@@ -7,8 +7,8 @@ from itertools import product
 
 import pytest
 
+from taskd.client.answers import Result
 from taskd.client.files.fetch_directory import directory_for
-from taskd.client.models import Result
 from taskd.client.result_table import failure_lines, memory_advice, row_of, sorted_by
 from taskd.errors import InvalidRequest
 

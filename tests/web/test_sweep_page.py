@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from taskd.client.models import decode_result
+from taskd.client.answers import decode_result
 from taskd.client.result_table import failure_lines
 from tests.integration.replicas import Replicas
 from tests.web.conftest import Visitor, made_up

@@ -5,6 +5,7 @@ from __future__ import annotations
 from taskd.api.bodies import answer
 from taskd.api.selection import find_own_row
 from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.api.task_views import files_view
 from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.checkpoints import newest_files
 from taskd.core.tasks.spec import ReturnedFiles, decode_record, decode_spec
@@ -17,7 +18,7 @@ RETRIES_FOLLOWED_MAX = 1000
 async def checkpoint(request: ApiRequest, service: Service) -> ApiResponse:
     """The newest files that an attempt of a task has returned, or else an attempt of the tasks that it retries."""
     row = await find_own_row(request, service)
-    return answer(Checkpoint(await _newest_in_chain(row, service)))
+    return answer(Checkpoint(files_view(await _newest_in_chain(row, service))))
 
 
 async def _newest_in_chain(row: TaskRow, service: Service) -> ReturnedFiles | None:

@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from taskd.api.bodies import LINES, answer, decode, encode, has_list, split_list
-from taskd.api.endpoints.wait import WAIT_S_MAX, lines, now_or_later, waited
+from taskd.api.endpoints.wait import lines, now_or_later, waited
 from taskd.api.ids import RequestIds
 from taskd.api.parameters import Flag, Span, TextLine, WholeNumber, Words
 from taskd.api.selection import (
@@ -36,6 +36,7 @@ from taskd.core.events import NewTask
 from taskd.core.tasks.arrays import Entries, count_of, is_array, is_entry, numbers_from
 from taskd.core.tasks.spec import FINAL, NOTIFY, TaskSpec, TaskState, decode_record
 from taskd.errors import Conflict, InvalidRequest, TaskdError, TooLarge
+from taskd.formats.limits import PAGE_TASKS_MAX, WAIT_S_MAX
 from taskd.protocol.messages import id_text
 from taskd.schema.problems import visible_problems
 from taskd.schema.tasks import Accepted, AffectedTasks, Attempts, Explanation, Plan, Selection, TaskPage, TaskView
@@ -44,7 +45,6 @@ from taskd.store.base import Query
 PLAN_MAX = 1000  # Tasks in one dry run. Few, because the answer is many times as large as the request.
 PLANNED_COMMANDS_MAX = 20
 SELECTED_MAX = 100_000  # Tasks that one call cancels or retries. The answer's cursor shows where to continue.
-PAGE_MAX = 1000
 # Rows in memory at once. One row can have several MiB of params and output, which lists do not show.
 LISTED_AT_ONCE = 50
 SEARCH_S_MAX = 60.0
@@ -65,7 +65,7 @@ NAME = Words("name", "Names of tasks")
 IN = TextLine("in", "An array: lists its entries, which are left out otherwise", 255)
 ENDED_WITHIN = Span("ended_within", "Leave out tasks that ended longer ago than this", 1e9)
 CURSOR = TextLine("cursor", "The `cursor` of the previous page", 36)
-LIMIT = WholeNumber("limit", "Tasks on a page", 1, PAGE_MAX, 100)
+LIMIT = WholeNumber("limit", "Tasks on a page", 1, PAGE_TASKS_MAX, 100)
 SEARCH_TIME = Span("search_time", "Answer after this time with what was found, and a cursor to search on", SEARCH_S_MAX)
 TICK = TextLine("tick", f"`at` of the newest digest. Equal requests share one answer, with `search_time` {TICK_S}", 32)
 

@@ -19,10 +19,11 @@ from taskd.api.service import ParamsCheck, Service
 from taskd.api.submit import entry_files
 from taskd.core.events import NewTask
 from taskd.core.tasks import arrays
-from taskd.core.tasks.arrays import BLOCK_BYTES_MAX, BLOCK_ITEMS, ENTRIES_MAX, ITEMS_BYTES_MAX, NUMBER_MAX
+from taskd.core.tasks.arrays import BLOCK_BYTES_MAX, BLOCK_ITEMS, NUMBER_MAX
 from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.spec import ArraySpec, TaskSpec, encode
 from taskd.errors import InvalidRequest, TooLarge
+from taskd.formats.limits import ENTRIES_MAX, ITEMS_BYTES_MAX
 from taskd.formats.placeholders import ITEM_BRACES, NAME_PATTERN, Placeholders
 from taskd.schema.tasks import ArrayRequest, Submission
 

@@ -15,10 +15,11 @@ from taskd.api.service import ApiRequest, ApiResponse, OwnReads, Service
 from taskd.api.submit import entry_files
 from taskd.api.task_views import result_of_row
 from taskd.core.tasks.constraints import FILES_LABEL, PYTHON_LABEL, SOFTWARE_LABEL, is_label_key
-from taskd.core.tasks.spec import INPUT_BYTES_MAX, FilesSpec, ProjectSpec, ReturnedFiles
+from taskd.core.tasks.spec import FilesSpec, ProjectSpec, ReturnedFiles
 from taskd.errors import Forbidden, InvalidRequest, NotFound, TooLarge
 from taskd.files import after_files
 from taskd.files.archive import decompress
+from taskd.formats.limits import INPUT_BYTES_MAX
 from taskd.schema.cluster import FreeRequest
 from taskd.schema.tasks import FILES_MAX, ProjectRequest, Submission, SubmitDirectory
 

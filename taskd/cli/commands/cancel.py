@@ -11,6 +11,7 @@ from taskd.cli.output import clean, name_of, note, plural, print_json, warn
 from taskd.cli.selection import filters, ids_argument, selection
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
+from taskd.schema.tasks import TaskView
 
 # The default for `taskd retry`. Tasks that a user has cancelled are not retried.
 RETRIED_STATES = ["failed", "timed_out", "expired"]
@@ -44,8 +45,8 @@ def cancel(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], a
         ended = len(set(ids)) - len(acted) if ids else 0
         what = plural(len(acted), "task")
         if len(acted) == 1:
-            task = session.ask(endpoints.task(acted[0]))
-            what = f"{clean(task['name'] or task['command'])} ({name_of(task)})"
+            task = session.read(endpoints.task(acted[0]), TaskView)
+            what = f"{clean(task.name or task.command)} ({name_of(task)})"
         click.echo(f"cancelled {what}" + (f", {ended:,} had already ended" if ended > 0 else ""))
 
 

@@ -19,7 +19,7 @@ from taskd.cli.output import (
 from taskd.cli.problems import print_problems
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
-from taskd.client.request import Json
+from taskd.schema.cluster import ClusterView, FileStore, SchedulerView
 
 
 @click.group("cluster")
@@ -40,12 +40,12 @@ Example:
 @pass_session
 def status(session: Session, as_json: bool) -> int:
     """Show the leader, the standbys, the workers and all problems. Any node can be asked."""
-    found = session.ask(endpoints.cluster())
+    found = session.read(endpoints.cluster(), ClusterView)
     if as_json:
         print_json(found)
     else:
         _print_status(found)
-    return 1 if found["health"] == "down" else 0
+    return 1 if found.health == "down" else 0
 
 
 @cluster.command(
@@ -71,25 +71,25 @@ def files(session: Session, owner: str | None, finished: bool, as_json: bool) ->
     """Show how much of the file store each owner has, or delete files of one owner. Only for administrators."""
     if finished and owner is None:
         raise click.UsageError("--finished needs --free. Example: taskd cluster files --free bob --finished")
-    before = found = session.ask(endpoints.file_store())
+    before = found = session.read(endpoints.file_store(), FileStore)
     if owner is not None:
-        found = session.ask(endpoints.free_files(owner, finished=finished))
+        found = session.read(endpoints.free_files(owner, finished=finished), FileStore)
     if as_json:
         print_json(found)
         return
-    click.echo(f"the file store has {size_text(found['bytes'])} of {size_text(found['bytes_max'])}")
-    if found["owners"]:
+    click.echo(f"the file store has {size_text(found.bytes)} of {size_text(found.bytes_max)}")
+    if found.owners:
         rows = [
-            [clean(usage["owner"]) or "(unknown)", size_text(usage["bytes"]), size_text(usage["bytes_max"])]
-            for usage in found["owners"]
+            [clean(usage.owner) or "(unknown)", size_text(usage.bytes), size_text(usage.bytes_max)]
+            for usage in found.owners
         ]
         print_table(["OWNER", "SIZE", "LIMIT"], rows, flexible="OWNER")
     if owner is not None:
         click.echo(_freed_text(clean(owner), _bytes_of(owner, before), _bytes_of(owner, found), finished))
 
 
-def _bytes_of(owner: str, file_store: Json) -> int:
-    return sum(usage["bytes"] for usage in file_store["owners"] if usage["owner"] == owner)
+def _bytes_of(owner: str, file_store: FileStore) -> int:
+    return sum(usage.bytes for usage in file_store.owners if usage.owner == owner)
 
 
 def _freed_text(owner: str, before_bytes: int, left_bytes: int, finished: bool) -> str:
@@ -103,45 +103,45 @@ def _freed_text(owner: str, before_bytes: int, left_bytes: int, finished: bool) 
     return f"{freed}. To delete the files of finished tasks too, add --finished"
 
 
-def _print_status(found: Json) -> None:
-    click.echo(f"cluster {click.style(clean(found['cluster']), bold=True)} is {state_text(found['health'])}")
-    print_problems(found.get("problems", ()), time.time())
-    leader = "nobody" if found["leader"] is None else f"{clean(found['leader_name'])} (id {found['leader']})"
-    tasks = ", ".join(f"{count:,} {state.replace('_', ' ')}" for state, count in found["tasks"].items())
-    nodes = [plural(found["schedulers"], "scheduler")]
-    is_from_leader = found["by_leader"]  # Only the leader knows the numbers of workers and tasks.
+def _print_status(found: ClusterView) -> None:
+    click.echo(f"cluster {click.style(clean(found.cluster), bold=True)} is {state_text(found.health)}")
+    print_problems(found.problems, time.time())
+    leader = "nobody" if found.leader is None else f"{clean(found.leader_name or '')} (id {found.leader})"
+    tasks = ", ".join(f"{count:,} {state.replace('_', ' ')}" for state, count in found.tasks.items())
+    nodes = [plural(found.schedulers, "scheduler")]
+    is_from_leader = found.by_leader  # Only the leader knows the numbers of workers and tasks.
     slots = alone = ""
     if is_from_leader:
-        drained = found.get("workers_drained")  # Older daemons do not send these two fields.
-        drained_slots = found.get("slots_drained")
-        nodes.append(plural(found["workers"], "worker") + (f" ({drained:,} drained)" if drained else ""))
-        slots = f"{found['slots']:,}, {found['running']:,} busy"
+        drained = found.workers_drained
+        drained_slots = found.slots_drained
+        nodes.append(plural(found.workers, "worker") + (f" ({drained:,} drained)" if drained else ""))
+        slots = f"{found.slots:,}, {found.running:,} busy"
         slots += f", {drained_slots:,} drained" if drained_slots else ""
     else:
         alone = ", which needs a leader to know more"
     print_fields(
         [
-            ("leader", leader + (f", term {found['term']}" if found["term"] is not None else "")),
+            ("leader", leader + (f", term {found.term}" if found.term is not None else "")),
             ("nodes", ", ".join(nodes)),
             ("slots", slots),
             ("unfinished", (tasks or "no tasks") if is_from_leader else ""),
             ("durability", _durability_text(found) if is_from_leader else ""),
-            ("asked", f"{clean(found['name'])} (id {found['node_id']}, {'+'.join(found['roles'])}){alone}"),
-            ("version", found["version"]),
+            ("asked", f"{clean(found.name)} (id {found.node_id}, {'+'.join(found.roles)}){alone}"),
+            ("version", found.version),
         ]
     )
-    if found["replicas"]:
+    if found.replicas:
         click.echo()
         now_s = time.time()
         rows = [
             [
-                str(replica["node_id"]),
-                clean(replica["name"]),
+                str(replica.node_id),
+                clean(replica.name),
                 _stage_text(replica),
                 _lag_text(replica),
                 _note(replica, found, now_s),
             ]
-            for replica in found["replicas"]
+            for replica in found.replicas
         ]
         columns = ["ID", "SCHEDULER", "STATE", "BEHIND", "NOTE"]
         if not any(row[-1] for row in rows):
@@ -150,43 +150,43 @@ def _print_status(found: Json) -> None:
         print_table(columns, rows, flexible=columns[-1])
 
 
-def _durability_text(found: Json) -> str:
-    state = state_text(found["durability"])
-    if found.get("shares_database"):
-        count = "two or more servers" if found["durability"] == "replicated" else "one server"
+def _durability_text(found: ClusterView) -> str:
+    state = state_text(found.durability)
+    if found.shares_database:
+        count = "two or more servers" if found.durability == "replicated" else "one server"
         return f"{state}: accepted tasks are in PostgreSQL, on {count}"
-    if found["durability"] == "replicated":
+    if found.durability == "replicated":
         return f"{state}: accepted tasks are on the disks of two or more schedulers"
-    if found["refuses"]:
+    if found.refuses:
         return f"{state}: no standby is in sync"
-    if len(found["replicas"]) > 1:
+    if len(found.replicas) > 1:
         return f"{state}: accepted tasks are on one disk until a standby is in sync"
     return f"{state}: accepted tasks are on one disk; a second scheduler would keep a copy"
 
 
-def _stage_text(replica: Json) -> str:
-    stage = replica["replication"]
+def _stage_text(replica: SchedulerView) -> str:
+    stage = replica.replication
     if stage in ("in_sync", "catching_up"):
         return f"standby, {state_text(stage)}"
     return "up" if stage is None else state_text(stage)
 
 
-def _lag_text(replica: Json) -> str:
-    if replica["lag_commits"] is None or replica["replication"] == "leading":
+def _lag_text(replica: SchedulerView) -> str:
+    if replica.lag_commits is None or replica.replication == "leading":
         return "-"
-    if not replica["lag_commits"]:
+    if not replica.lag_commits:
         return "nothing"
-    return f"{plural(replica['lag_commits'], 'commit')}, for {duration_text(replica['lag_s'])}"
+    return f"{plural(replica.lag_commits, 'commit')}, for {duration_text(replica.lag_s)}"
 
 
-def _note(replica: Json, found: Json, now_s: float) -> str:
+def _note(replica: SchedulerView, found: ClusterView, now_s: float) -> str:
     """Remarks about a scheduler."""
-    stage = replica["replication"]
+    stage = replica.replication
     if stage == "away":
-        return f"last seen {duration_text(now_s - replica['seen'])} ago" if replica["seen"] is not None else ""
-    if replica["copied"] is not None:
-        return f"{plural(replica['copied'], 'task')} copied so far"
-    is_next = stage == "in_sync" and replica["may_lead"] and found["leader"] is not None
-    if is_next and replica["node_id"] < found["leader"]:
+        return f"last seen {duration_text(now_s - replica.seen)} ago" if replica.seen is not None else ""
+    if replica.copied is not None:
+        return f"{plural(replica.copied, 'task')} copied so far"
+    is_next = stage == "in_sync" and replica.may_lead
+    if is_next and found.leader is not None and replica.node_id < found.leader:
         return "will lead soon, because its id is lower"
     return ""

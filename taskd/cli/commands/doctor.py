@@ -19,8 +19,8 @@ from taskd.cli.problems import problem_texts
 from taskd.cli.session import Session, daemon_beside, pass_session
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
-from taskd.client.request import Json
 from taskd.errors import TaskdError
+from taskd.schema.cluster import ClusterView, Nodes, NodeView, SupervisorView
 from taskd.system import paths
 from taskd.version import VERSION
 
@@ -54,14 +54,14 @@ def doctor(session: Session, *, config: str | None, state_dir: str | None, as_js
     findings: list[Finding] = []
     # A laptop that uses the daemon of another machine need not be a node.
     if not is_remote and sys.platform == "linux":
-        known_state_dir = state_dir or found.get("state_dir", "")
+        known_state_dir = state_dir or (found.state_dir if found else "")
         if config or state_dir:
             own = Installation(paths.places(), os.environ)
             findings += look_at_machine(config, known_state_dir, own, has_daemon=not trouble)
         else:
             is_system = None if trouble else os.path.dirname(session.transport.path) == paths.SYSTEM.runtime
             findings += look_at_installation(known_state_dir, is_system=is_system)
-    findings += [Finding(FAIL, "daemon", trouble)] if trouble else _daemon(session, found)
+    findings += [Finding(FAIL, "daemon", trouble)] if found is None else _daemon(session, found)
     if as_json:
         print_json([finding._asdict() for finding in findings])
     else:
@@ -78,35 +78,35 @@ def doctor(session: Session, *, config: str | None, state_dir: str | None, as_js
 # -- The daemon and its cluster ----------------------------------------------------------------------------------------
 
 
-def _ask(session: Session) -> tuple[Json, str]:
+def _ask(session: Session) -> tuple[ClusterView | None, str]:
     """The state of the cluster, or why the daemon does not answer."""
     try:
-        return session.ask(endpoints.cluster()), ""
+        return session.read(endpoints.cluster(), ClusterView), ""
     except TaskdError as error:
-        return {}, error.message
+        return None, error.message
 
 
-def _daemon(session: Session, found: Json) -> Iterator[Finding]:
+def _daemon(session: Session, found: ClusterView) -> Iterator[Finding]:
     path = session.transport.path
-    yield Finding(OK, "daemon", f"{found['name']} ({'+'.join(found['roles'])}) answers on {path}")
+    yield Finding(OK, "daemon", f"{found.name} ({'+'.join(found.roles)}) answers on {path}")
     if not session.transport.is_remote:
         yield _socket(path)
-        worker = found
-        if "worker" not in found["roles"] and (other := daemon_beside(path, "worker")):
+        worker: ClusterView | None = found
+        if "worker" not in found.roles and (other := daemon_beside(path, "worker")):
             with other:
                 worker, _ = _ask(other)
-        if supervisor := worker.get("supervisor"):
-            yield from _supervisor(worker, supervisor)
-    if found["version"] != VERSION:
+        if worker is not None and worker.supervisor is not None:
+            yield from _supervisor(worker, worker.supervisor)
+    if found.version != VERSION:
         advice = "restart the daemon after an upgrade"
-        yield Finding(WARN, "version", f"the daemon has {found['version']}, this command {VERSION}", advice)
-    for problem in problem_texts(found.get("problems", ()), time.time()):
+        yield Finding(WARN, "version", f"the daemon has {found.version}, this command {VERSION}", advice)
+    for problem in problem_texts(found.problems, time.time()):
         yield Finding(FAIL, problem.kind.replace("_", " "), problem.text, problem.advice)
-    if found["health"] == "down":
+    if found.health == "down":
         return
-    yield Finding(OK, "leader", f"{found['leader_name']} leads cluster {found['cluster']}")
+    yield Finding(OK, "leader", f"{found.leader_name} leads cluster {found.cluster}")
     try:
-        nodes = present(session.ask(endpoints.nodes())["nodes"])
+        nodes = present(session.read(endpoints.nodes(), Nodes).nodes)
     except ApiError as error:
         yield Finding(FAIL, "nodes", f"the leader does not answer: {error.message}", "see the logs of both daemons")
         return
@@ -114,64 +114,64 @@ def _daemon(session: Session, found: Json) -> Iterator[Finding]:
     yield from run_tasks(session, nodes)
     yield from _kept_away(nodes)
     yield _keys(nodes)
-    if len(read := found.get("read", ())) > 1:
+    if len(read := found.read) > 1:
         text = f"[api] read is {read[0]!r} on the leader, {read[1]!r} here: what users see depends on who answers"
         yield Finding(WARN, "privacy", text, "set it to the same on each scheduler, and restart taskd there")
 
 
-def _supervisor(worker: Json, supervisor: Json) -> Iterator[Finding]:
+def _supervisor(worker: ClusterView, supervisor: SupervisorView) -> Iterator[Finding]:
     """The process that runs the tasks of this machine."""
-    if supervisor["version"] not in ("", worker["version"]):
-        text = f"version {supervisor['version']} still runs tasks. It is replaced when they have ended"
-        yield Finding(NOTE, "supervisor", text, f"so that no new ones start: taskd node drain {worker['name']}")
-    if user := supervisor.get("shared_user"):
+    if supervisor.version not in ("", worker.version):
+        text = f"version {supervisor.version} still runs tasks. It is replaced when they have ended"
+        yield Finding(NOTE, "supervisor", text, f"so that no new ones start: taskd node drain {worker.name}")
+    if user := supervisor.shared_user:
         text = f"the tasks of all users share the system user {user}, so they can read and end each other"
         advice = (
             "for a system user for each owner, remove task_user from /etc/taskd/taskd.toml, then: "
             "systemctl restart taskd@worker"
         )
         yield Finding(WARN, "task user", text, advice)
-    if supervisor["no_limits_because"]:
-        text = f"a task can take more memory and CPU time than it reserved: {supervisor['no_limits_because']}"
+    if supervisor.no_limits_because:
+        text = f"a task can take more memory and CPU time than it reserved: {supervisor.no_limits_because}"
         advice = "to prevent that, taskd must run as the system's service, on a kernel with cgroup v2"
         yield Finding(NOTE, "limits", text, advice)
     else:
         yield Finding(OK, "limits", "tasks cannot take more memory and CPU time than they reserve")
 
 
-def _workers(nodes: list[Json]) -> Iterator[Finding]:
+def _workers(nodes: list[NodeView]) -> Iterator[Finding]:
     """Findings on workers that take tasks, or that were stopped, drained or paused. Faults are reported as problems."""
-    workers = [node for node in nodes if "worker" in node["roles"]]
-    up = [node for node in workers if node["state"] == "up"]
-    others = [f"{node['name']} is {clean(node['closed'])}" for node in up if node.get("closed")]
+    workers = [node for node in nodes if "worker" in node.roles]
+    up = [node for node in workers if node.state == "up"]
+    others = [f"{node.name} is {clean(node.closed)}" for node in up if node.closed]
     is_any_open = len(others) < len(up)
-    others += [f"{node['name']} is {node['state']}" for node in workers if node["state"] != "up"]
+    others += [f"{node.name} is {node.state}" for node in workers if node.state != "up"]
     if is_any_open:
         yield Finding(OK, "workers", "; ".join([f"{len(up)} up", *others]))
     elif up:
-        is_paused = any(node["closed_by"] == "pause" for node in up)
+        is_paused = any(node.closed_by == "pause" for node in up)
         advice = "to end a pause, type there: taskd resume" if is_paused else ""
         yield Finding(WARN, "workers", "; ".join(others), advice)
 
 
-def _kept_away(nodes: list[Json]) -> Iterator[Finding]:
+def _kept_away(nodes: list[NodeView]) -> Iterator[Finding]:
     """Workers without a task user, and which tasks they do not run for that reason."""
     names: dict[str, list[str]] = {}
     for node in nodes:
-        runs = " and ".join(text for label, text in _GUARDS.items() if label in node["labels"])
+        runs = " and ".join(text for label, text in _GUARDS.items() if label in node.labels)
         if runs:
-            names.setdefault(runs, []).append(node["name"])
+            names.setdefault(runs, []).append(node.name)
     for runs, those in names.items():
         advice = "to change that, set [worker] task_user there: docs/how-to/configuration.md, As which user tasks run"
         yield Finding(NOTE, "task user", f"{', '.join(those)}: only {runs} run there", advice)
 
 
-def _keys(nodes: list[Json]) -> Finding:
+def _keys(nodes: list[NodeView]) -> Finding:
     """The newest key that each connected node reports."""
     names_by_key: dict[str, set[str]] = {}
     for node in nodes:
-        if node.get("fingerprint"):
-            names_by_key.setdefault(node["fingerprint"], set()).add(node["name"])
+        if node.fingerprint:
+            names_by_key.setdefault(node.fingerprint, set()).add(node.name)
     text = "; ".join(f"{key}: {', '.join(sorted(names))}" for key, names in sorted(names_by_key.items()))
     if len(names_by_key) > 1:
         return Finding(

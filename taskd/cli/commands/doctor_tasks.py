@@ -16,12 +16,14 @@ from taskd.cli.exit_codes import text_of
 from taskd.cli.output import clean, plural
 from taskd.cli.session import Session
 from taskd.client import endpoints
+from taskd.client.answers import decode_result
 from taskd.client.errors import ApiError
 from taskd.client.files.task_files import FetchedFiles, TaskFiles
 from taskd.client.ids import new_id
-from taskd.client.models import decode_result
 from taskd.client.request import Deadline, Json
 from taskd.errors import TaskdError
+from taskd.schema.cluster import Nodes, NodeView
+from taskd.schema.tasks import Explanation
 
 # The time limit for the test tasks. It is longer than a worker needs to find out that it is out of order.
 TIME_S_MAX = 30.0
@@ -34,11 +36,12 @@ RETURNED = "returned.bin"
 NAMES_SHOWN_MAX = 10
 ID_START = "00000000-d0c7"  # See DOCTOR_ID_START in store/base.py.
 WHAT = "tasks"
+NODE_LABEL = "node"
 
 
-def run_tasks(session: Session, nodes: list[Json]) -> list[Finding]:
+def run_tasks(session: Session, nodes: list[NodeView]) -> list[Finding]:
     """Run a task as the caller on each open worker among `nodes`, all at once. Takes at most about TIME_S_MAX."""
-    workers = [node for node in nodes if "worker" in node["roles"] and node["state"] == "up" and not node.get("closed")]
+    workers = [node for node in nodes if "worker" in node.roles and node.state == "up" and not node.closed]
     if not workers:
         return []
     with tempfile.TemporaryDirectory(prefix="taskd-doctor-", ignore_cleanup_errors=True) as directory:
@@ -65,13 +68,13 @@ class _Trial:
         self._directory = directory
         self._content = os.urandom(FILE_BYTES)
         self._submitted: list[str] = []
-        self._open: dict[str, Json] = {}  # workers without a verdict, by the id of their task
+        self._open: dict[str, NodeView] = {}  # workers without a verdict, by the id of their task
         self._why_open: dict[str, str] = {}  # the last explanation, by the id of the task
         # The names of workers, by level and reason.
         self._verdicts: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
         self._is_over = False
 
-    def run(self, workers: list[Json]) -> None:
+    def run(self, workers: list[NodeView]) -> None:
         """Submit the tasks and collect their outcomes. Raises TaskdError, OSError."""
         done = Future[None]()
 
@@ -116,7 +119,7 @@ class _Trial:
                 found.append(Finding(FAIL, WHAT, clean(f"{_listed(names)}: a test task failed: {reason}"), advice))
         return found
 
-    def _run(self, workers: list[Json]) -> None:
+    def _run(self, workers: list[NodeView]) -> None:
         self._submit(workers)
         while self._open and not self._is_over:
             for line in self._session.transport.lines(endpoints.wait(list(self._open), WAIT_S)):
@@ -125,14 +128,9 @@ class _Trial:
             if self._open:
                 self._give_up_waiting()
 
-    def _submit(self, workers: list[Json]) -> None:
+    def _submit(self, workers: list[NodeView]) -> None:
         for worker in workers:
-            if "node" in worker["labels"]:
-                self._open[ID_START + new_id()[len(ID_START) :]] = worker
-            else:
-                self._verdicts[NOTE, "its version is too old"].append(worker["name"])
-        if not self._open:
-            return
+            self._open[ID_START + new_id()[len(ID_START) :]] = worker
         (self._directory / SENT).write_bytes(self._content)
         (archive,) = self._files.named({"send": [self._directory / SENT]})["send"]
         self._files.upload(archive)
@@ -163,45 +161,45 @@ class _Trial:
 
     def _give_up_waiting(self) -> None:
         """Record a verdict for each worker whose task cannot start now."""
-        nodes = {node["node_id"]: node for node in self._session.ask(endpoints.nodes())["nodes"]}
+        nodes = {node.node_id: node for node in self._session.read(endpoints.nodes(), Nodes).nodes}
         for task_id, worker in list(self._open.items()):
-            node = nodes.get(worker["node_id"], worker)
-            explanation = self._session.ask(endpoints.explain(task_id))
-            self._why_open[task_id] = explanation["text"]
+            node = nodes.get(worker.node_id, worker)
+            explanation = self._session.read(endpoints.explain(task_id), Explanation)
+            self._why_open[task_id] = explanation.text
             if verdict := _verdict_of_waiting(explanation, node):
                 self._decide(task_id, *verdict)
 
     def _decide(self, task_id: str, level: str, reason: str) -> None:
         if (worker := self._open.pop(task_id, None)) is not None:
-            self._verdicts[level, reason].append(worker["name"])
+            self._verdicts[level, reason].append(worker.name)
 
 
-def _task(task_id: str, worker: Json, archive: str) -> Json:
+def _task(task_id: str, worker: NodeView, archive: str) -> Json:
     return {
         "id": task_id,
         "name": "taskd doctor",
         "shell": f"echo begin && cat {SENT} >{RETURNED}",
         "send": [archive],
         "fetch": [RETURNED],
-        "constraints": [f"node={worker['labels']['node']}"],
+        "constraints": [f"node={worker.labels[NODE_LABEL]}"],
         # The task ends even if this command is killed.
         "deadline": 2 * TIME_S_MAX,
         "timeout": 2 * TIME_S_MAX,
     }
 
 
-def _verdict_of_waiting(explanation: Json, node: Json) -> tuple[str, str] | None:
+def _verdict_of_waiting(explanation: Explanation, node: NodeView) -> tuple[str, str] | None:
     """The level and the reason for a worker whose task has not ended. None if waiting can still help."""
-    reason = explanation["reason"]
-    if closed := node.get("closed"):
-        return FAIL if node["closed_by"] == "fault" else NOTE, f"the worker is {closed}"
-    if reason in ("Resources", "Share", "Priority") or (reason == "Assigned" and node["running"] >= node["slots"]):
+    reason = explanation.reason
+    if closed := node.closed:
+        return FAIL if node.closed_by == "fault" else NOTE, f"the worker is {closed}"
+    if reason in ("Resources", "Share", "Priority") or (reason == "Assigned" and node.running >= node.slots):
         return NOTE, "busy with other tasks"
     if reason in ("NoMatchingNode", "NoHandler"):
-        own = [fit["why"] for fit in explanation["nodes"] if fit["node_id"] == node["node_id"]]
-        return NOTE, f"the worker {own[0]}" if own else explanation["text"]
+        own = [fit.why for fit in explanation.nodes if fit.node_id == node.node_id]
+        return NOTE, f"the worker {own[0]}" if own else explanation.text
     if reason in ("QueuePaused", "QueueFull", "QueueRate"):
-        return NOTE, explanation["text"]
+        return NOTE, explanation.text
     return None
 
 

@@ -11,11 +11,12 @@ from math import inf
 import click
 
 from taskd.cli.output import clean, json_text, short, state_text, warn
-from taskd.cli.session import Session, pass_session
+from taskd.cli.session import Session, as_answer, pass_session
 from taskd.client import endpoints
 from taskd.client.errors import ConnectionLost
-from taskd.client.request import Deadline, HttpRequest, Json, LineSplitter
+from taskd.client.request import Deadline, HttpRequest, LineSplitter
 from taskd.errors import TaskdError
+from taskd.schema.cluster import ClusterView, EventView, Nodes
 
 SUBJECT_CHARS = len("durability")
 WORD_CHARS = len("replicated")  # the length of the longest state
@@ -72,7 +73,7 @@ def events(
                 return
 
 
-def _read(session: Session, call: HttpRequest, follow: bool) -> Generator[Json]:
+def _read(session: Session, call: HttpRequest, follow: bool) -> Generator[EventView]:
     """Events as they arrive. With `follow`, a new stream is opened whenever one ends."""
     is_first = True
     while True:
@@ -86,7 +87,7 @@ def _read(session: Session, call: HttpRequest, follow: bool) -> Generator[Json]:
                 while data := stream.read():
                     for line in lines.feed(data):
                         if line.startswith(b"data:"):
-                            yield json.loads(line[5:])
+                            yield as_answer(json.loads(line[5:]), EventView)
         except ConnectionLost:
             if not follow:
                 raise
@@ -99,37 +100,37 @@ def _read(session: Session, call: HttpRequest, follow: bool) -> Generator[Json]:
 def _leader_text(session: Session) -> str:
     """The current leader, as the end of a sentence: a change may have been missed."""
     try:
-        found = session.ask(endpoints.cluster())
+        found = session.read(endpoints.cluster(), ClusterView)
     except TaskdError:
         return ""
-    return "" if found["leader"] is None else f"; {clean(found['leader_name'])} leads, term {found['term']}"
+    return "" if found.leader is None else f"; {clean(found.leader_name or '')} leads, term {found.term}"
 
 
-def _node(session: Session, event: Json, names: dict[int, str]) -> str:
+def _node(session: Session, event: EventView, names: dict[int, str]) -> str:
     """The name and id of the node of an event, or only the id. Some events have the name, and the daemon is asked once
     for others."""
-    node_id = event.get("node_id")
+    node_id = event.node_id
     if node_id is None:
         return ""
-    if event["kind"].startswith(("node.up", "standby.")) and event.get("detail"):
-        names[node_id] = event["detail"]
+    if event.kind.startswith(("node.up", "standby.")) and event.detail:
+        names[node_id] = event.detail
     if node_id not in names:
         names[node_id] = ""
         with suppress(TaskdError, TimeoutError):
-            nodes = session.ask(endpoints.nodes(), Deadline(NAMES_TIMEOUT_S))["nodes"]
-            names.update((node["node_id"], node["name"]) for node in nodes)
+            nodes = session.read(endpoints.nodes(), Nodes, Deadline(NAMES_TIMEOUT_S)).nodes
+            names.update((node.node_id, node.name) for node in nodes)
     return f"{clean(names[node_id])} (id {node_id})" if names[node_id] else f"node {node_id}"
 
 
-def _print(event: Json, node: str) -> None:
-    kind = event["kind"]
-    detail = clean(event.get("detail") or "")
-    at = time.strftime("%H:%M:%S", time.localtime(event["at"]))
+def _print(event: EventView, node: str) -> None:
+    kind = event.kind
+    detail = clean(event.detail)
+    at = time.strftime("%H:%M:%S", time.localtime(event.at))
     subject, _, word = kind.partition(".")
     padding = " " * (WORD_CHARS - len(word))
     if kind in SENTENCES:
         text = SENTENCES[kind].format(node) + (f", {detail}" if detail and kind == "leader.changed" else "")
     else:
-        about = " on ".join(part for part in (short(event["id"]) if event.get("id") else "", node) if part)
+        about = " on ".join(part for part in (short(event.id) if event.id else "", node) if part)
         text = "  ".join(part for part in (about, detail) if part)
     click.echo(f"{click.style(at, dim=True)}  {subject:<{SUBJECT_CHARS}}  {state_text(word)}{padding}  {text}".rstrip())

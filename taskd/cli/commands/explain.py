@@ -12,6 +12,7 @@ from taskd.cli.selection import for_each, id_argument
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.arrays import is_array
+from taskd.schema.tasks import Explanation, NodeFit
 
 WITH_OWN_POSITION = ("Entries", "Priority", "Resources")  # The text of these reasons says how many tasks come first.
 
@@ -23,41 +24,41 @@ WITH_OWN_POSITION = ("Entries", "Priority", "Resources")  # The text of these re
 @pass_session
 def explain(session: Session, task_id: str, as_json: bool) -> None:
     """Explain why a task is waiting, and what each node lacks for it."""
-    why = session.ask(endpoints.explain(task_id))
+    why = session.read(endpoints.explain(task_id), Explanation)
     if as_json:
         print_json(why)
         return
-    is_open_array = is_array(why["id"]) and why["state"] == "running"
-    is_held_by_array = why["reason"] == "Entries"
-    text = clean(why["text"])
-    name = task_id if "." in task_id else short(why["id"])
-    if why["reason"] == "Ended":
+    is_open_array = is_array(why.id) and why.state == "running"
+    is_held_by_array = why.reason == "Entries"
+    text = clean(why.text)
+    name = task_id if "." in task_id else short(why.id)
+    if why.reason == "Ended":
         click.echo(f"task {name}: {text}")
     else:
-        state = "" if is_open_array else f" is {state_text(why['state'])}"
-        reason = "" if is_held_by_array else f" ({why['reason']})"
+        state = "" if is_open_array else f" is {state_text(why.state)}"
+        reason = "" if is_held_by_array else f" ({why.reason})"
         click.echo(f"task {name}{state}: {text}{reason}")
     if is_open_array:
         click.echo(f"taskd explain {name}.N says why task N of them waits")
-    if why["position"] and why["reason"] not in WITH_OWN_POSITION:
-        click.echo(f"{plural(why['position'], 'task')} {'comes' if why['position'] == 1 else 'come'} first")
-    if why["until"] is not None:
-        click.echo(f"until {instant_text(why['until'])}")
-    if why["nodes"]:
-        rows = [[fit["name"], _fit_text(fit), fit["why"]] for fit in why["nodes"]]
+    if why.position and why.reason not in WITH_OWN_POSITION:
+        click.echo(f"{plural(why.position, 'task')} {'comes' if why.position == 1 else 'come'} first")
+    if why.until is not None:
+        click.echo(f"until {instant_text(why.until)}")
+    if why.nodes:
+        rows = [[fit.name, _fit_text(fit), fit.why] for fit in why.nodes]
         print_table(["NODE", "COULD RUN IT", "NOW"], rows, flexible="NOW")
-        if all(fit["ever"] is False for fit in why["nodes"]):
+        if all(fit.ever is False for fit in why.nodes):
             click.echo("No node could ever run it: change the task or a node's settings, or add a node.")
-    if problems := why.get("problems"):
+    if problems := why.problems:
         click.echo("\nProblems of the cluster:")
         print_problems(problems, time.time())
 
 
-def _fit_text(fit: dict[str, object]) -> str:
-    if fit["fits"]:
+def _fit_text(fit: NodeFit) -> str:
+    if fit.fits:
         return click.style("now", fg="green")
-    if fit["ever"] is None:
+    if fit.ever is None:
         return "not known"
-    if not fit["ever"]:
+    if not fit.ever:
         return click.style("never", fg="red")
     return click.style("when free" if fit.get("connected", True) else "when back", fg="yellow")

@@ -14,7 +14,7 @@ from taskd.cli.progress import progress_text
 from taskd.cli.selection import filters
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
-from taskd.client.request import Json
+from taskd.schema.tasks import TaskView
 
 COUNT = 30
 REASON_CHARS_MAX = 80  # A longer reason is cut off. `taskd show` prints the whole reason.
@@ -53,52 +53,52 @@ def list_tasks(session: Session, *, filters: dict[str, Any], count: int, is_all:
     rows = [_row(task, now_s) for task in shown]
     print_table(["ID", "STATE", "TASK", "NODE", "AGE", "TOOK", "NOTE"], rows, flexible="TASK")
     if "array" in filters:
-        array = session.ask(endpoints.task(tasks[0]["array"]))
-        if array["count"] and array["count"]["to_come"]:
-            click.echo(f"{array['count']['to_come']:,} {'never started' if array['finished'] else 'to come'}")
+        array = session.read(endpoints.task(tasks[0].array or ""), TaskView)
+        if array.count and (to_come := array.count["to_come"]):
+            click.echo(f"{to_come:,} {'never started' if array.finished else 'to come'}")
     if len(shown) < len(tasks):
         note(f"these are the newest {len(shown)}; see more with --count N or --all")
     elif len(shown) > 1:
-        counts = Counter(task["state"].replace("_", " ") for task in shown)
+        counts = Counter(task.state.replace("_", " ") for task in shown)
         note(f"{len(shown):,} tasks: {', '.join(f'{count:,} {state}' for state, count in counts.most_common())}")
 
 
-def _row(task: Json, now_s: float) -> list[str]:
+def _row(task: TaskView, now_s: float) -> list[str]:
     return [
         name_of(task),
-        state_text(task["state"]),
-        clean(task["name"] or task["command"]),
-        clean(task["worker_name"] or "-"),
-        duration_text(now_s - task["submitted"]),
+        state_text(task.state),
+        clean(task.name or task.command),
+        clean(task.worker_name or "-"),
+        duration_text(now_s - task.submitted),
         duration_text(took_s(task, now_s)),
         _note(task),
     ]
 
 
-def took_s(task: Json, now_s: float) -> float | None:
+def took_s(task: TaskView, now_s: float) -> float | None:
     """The duration of the newest attempt."""
-    if task["started"] is None:
+    if task.started is None:
         return None
-    if task["finished"] is not None:
-        return float(task["finished"] - task["started"])
-    return now_s - task["started"] if task["state"] in ("running", "cancelling") else None
+    if task.finished is not None:
+        return task.finished - task.started
+    return now_s - task.started if task.state in ("running", "cancelling") else None
 
 
-def reason_text(task: Json) -> str:
+def reason_text(task: TaskView) -> str:
     """Why a task ended, in one or two lines: "exit 3: no such file"."""
-    reason = clean(" ".join(task["reason"].splitlines()))
+    reason = clean(" ".join(task.reason.splitlines()))
     if len(reason) > REASON_CHARS_MAX:
         reason = reason[: REASON_CHARS_MAX - 1] + "…"
-    parts = [f"exit {task['exit_code']}" if task["exit_code"] else "", reason]
+    parts = [f"exit {task.exit_code}" if task.exit_code else "", reason]
     return ": ".join(part for part in parts if part)
 
 
-def _note(task: Json) -> str:
-    retried = task.get("retried_as")
+def _note(task: TaskView) -> str:
+    retried = task.retried_as
     parts = [
-        f"attempt {task['attempt']}" if task["attempt"] > 1 else "",
+        f"attempt {task.attempt}" if task.attempt > 1 else "",
         f"retried as {short(retried)}" if retried else "",
-        progress_text(task) if task["finished"] is None else "",
+        progress_text(task) if task.finished is None else "",
         reason_text(task),
     ]
     return ", ".join(part for part in parts if part)

@@ -16,10 +16,10 @@ from taskd.cli.output import clean, note, plural, short, warn
 from taskd.cli.selection import id_argument
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
+from taskd.client.answers import Result, decode_result
 from taskd.client.arrays import is_array, spread
 from taskd.client.errors import ApiError
 from taskd.client.files.fetch_directory import directory_for
-from taskd.client.models import Result, decode_result
 from taskd.errors import Forbidden
 
 

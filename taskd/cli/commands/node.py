@@ -27,7 +27,8 @@ from taskd.cli.output import (
 from taskd.cli.session import Session, completion, pass_session
 from taskd.client import endpoints
 from taskd.client.arrays import short_id
-from taskd.client.request import Json
+from taskd.schema.cluster import GpuView, Nodes, NodeView, UsageView
+from taskd.schema.live import LiveNode
 
 CLOCK_OFFSET_S_MAX = 1.0  # Larger differences between clocks are shown.
 DRAIN_POLL_S = 0.5
@@ -37,7 +38,7 @@ USED_OUTSIDE = "in use outside taskd"
 def _node_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add what all commands for one node take."""
     complete = completion(
-        lambda session: ((node["name"], node["state"]) for node in session.ask(endpoints.nodes())["nodes"])
+        lambda session: ((node.name, node.state) for node in session.read(endpoints.nodes(), Nodes).nodes)
     )
     as_json = click.option("--json", "as_json", is_flag=True, help="Print the node as JSON.")
     return click.argument("node_id", metavar="NODE", shell_complete=complete)(as_json(pass_session(function)))
@@ -57,22 +58,22 @@ for _command in (node_deploy.add, node_deploy.upgrade, node_deploy.remove):
 @pass_session
 def list_nodes(session: Session, as_json: bool) -> None:
     """List all nodes, including those that are away."""
-    nodes = session.ask(endpoints.nodes())["nodes"]
+    nodes = session.read(endpoints.nodes(), Nodes).nodes
     if as_json:
         print_lines(nodes)
         return
     now_s = time.time()
     rows = [
         [
-            node["name"] + (click.style(" (leads)", dim=True) if node["is_leader"] else ""),
-            state_text(node["state"]),
+            node.name + (click.style(" (leads)", dim=True) if node.is_leader else ""),
+            state_text(node.state),
             busy_text(node),
-            _used_text(node.get("usage")),
-            "+".join(node["roles"]),
+            _used_text(node.usage),
+            "+".join(node.roles),
             # The number of processes is shown only for a single node.
-            amounts_text({name: amount for name, amount in node["capacity"].items() if name != "pids"}) or "-",
+            amounts_text({name: amount for name, amount in node.capacity.items() if name != "pids"}) or "-",
             _clock_text(node),
-            str(node["node_id"]),
+            str(node.node_id),
             _note_text(node, now_s),
         ]
         for node in nodes
@@ -81,20 +82,20 @@ def list_nodes(session: Session, as_json: bool) -> None:
     print_table(columns, rows, flexible="HAS", optional=["ID", "ROLES", "CLOCK"])
 
 
-def present(nodes: list[Json]) -> list[Json]:
+def present(nodes: list[NodeView]) -> list[NodeView]:
     """The nodes, without stopped nodes whose machine got a new id when it was given more roles."""
-    live = [node for node in nodes if node["state"] not in ("stopped", "lost")]
+    live = [node for node in nodes if node.state not in ("stopped", "lost")]
     return [
         node
         for node in nodes
-        if node["state"] != "stopped"
-        or not any(other["name"] == node["name"] and set(node["roles"]) <= set(other["roles"]) for other in live)
+        if node.state != "stopped"
+        or not any(other.name == node.name and set(node.roles) <= set(other.roles) for other in live)
     ]
 
 
-def busy_text(found: Json) -> str:
+def busy_text(found: NodeView | LiveNode) -> str:
     """Running tasks and slots, such as "3/8"."""
-    return f"{found['running']}/{found['slots']}" if found["slots"] or found["running"] else "-"
+    return f"{found.running}/{found.slots}" if found.slots or found.running else "-"
 
 
 def outside_text(gpus: list[str]) -> str:
@@ -102,18 +103,18 @@ def outside_text(gpus: list[str]) -> str:
     return f"GPU {clean(', '.join(gpus))}: {USED_OUTSIDE}"
 
 
-def _used_text(usage: Json | None) -> str:
-    if usage is None or not usage["memory"]:
+def _used_text(usage: UsageView | None) -> str:
+    if usage is None or not usage.memory:
         return "-"
-    return f"{usage['cpu_load']:.0%} / {1 - usage['memory_available'] / usage['memory']:.0%}"
+    return f"{usage.cpu_load:.0%} / {1 - usage.memory_available / usage.memory:.0%}"
 
 
-def _note_text(found: Json, now_s: float) -> str:
+def _note_text(found: NodeView, now_s: float) -> str:
     """Why a node is not up, or takes no new tasks."""
-    is_away = found["state"] in ("lost", "stopped") and found["seen"]
-    parts = [f"last seen {duration_text(now_s - found['seen'])} ago" if is_away else "", clean(found["drain_reason"])]
-    parts.append(clean(found.get("closed", "")))  # Older daemons do not send the field "closed".
-    if outside := [gpu["name"] for gpu in _gpus(found) if gpu["is_used_outside"]]:
+    is_away = found.state in ("lost", "stopped") and found.seen
+    parts = [f"last seen {duration_text(now_s - found.seen)} ago" if is_away else "", clean(found.drain_reason)]
+    parts.append(clean(found.closed))
+    if outside := [gpu.name for gpu in _gpus(found) if gpu.is_used_outside]:
         parts.append(outside_text(outside))
     return ", ".join(part for part in parts if part)
 
@@ -122,7 +123,7 @@ def _note_text(found: Json, now_s: float) -> str:
 @_node_options
 def show(session: Session, node_id: str, as_json: bool) -> None:
     """Show a node, given by its id or name: what is reserved and really used there, its GPUs, and its tasks."""
-    found = session.ask(endpoints.node(node_id))
+    found = session.read(endpoints.node(node_id), NodeView)
     if as_json:
         print_json(found)
     else:
@@ -145,25 +146,25 @@ task has ended.""",
 @_node_options
 def drain(session: Session, node_id: str, reason: str, wait: bool, as_json: bool) -> int:
     """Give a node no new tasks. Running tasks continue. It stays drained, even after a restart, until `node resume`."""
-    found = session.ask(endpoints.drain(node_id, reason))
-    while wait and found["state"] == "draining":
+    found = session.read(endpoints.drain(node_id, reason), NodeView)
+    while wait and found.state == "draining":
         session.retry_for()
         time.sleep(DRAIN_POLL_S)
-        found = session.ask(endpoints.node(str(found["node_id"])))
-    running = f"; {found['running']} still running there" if found["running"] else ""
-    _print(found, as_json, f"is {state_text(found['state'])}{running}")
+        found = session.read(endpoints.node(str(found.node_id)), NodeView)
+    running = f"; {found.running} still running there" if found.running else ""
+    _print(found, as_json, f"is {state_text(found.state)}{running}")
     if not as_json:
-        note(f"use it again: taskd node resume {found['name']}")
+        note(f"use it again: taskd node resume {found.name}")
     # A script reboots the machine next, but tasks may continue on a node that is lost or was resumed.
-    return 1 if wait and found["state"] not in ("drained", "stopped") else 0
+    return 1 if wait and found.state not in ("drained", "stopped") else 0
 
 
 @node.command("resume")
 @_node_options
 def resume(session: Session, node_id: str, as_json: bool) -> None:
     """Use a drained node again."""
-    found = session.ask(endpoints.resume(node_id))
-    _print(found, as_json, f"is {state_text(found['state'])}")
+    found = session.read(endpoints.resume(node_id), NodeView)
+    _print(found, as_json, f"is {state_text(found.state)}")
 
 
 @node.command("forget")
@@ -173,19 +174,19 @@ def forget(session: Session, node_id: str, as_json: bool) -> None:
 
     A name stands for all nodes of that machine that are away: its scheduler and its worker. An id stands for one.
     """
-    found = session.ask(endpoints.forget(node_id))
+    found = session.read(endpoints.forget(node_id), NodeView)
     _print(found, as_json, "is forgotten")
 
 
-def _print(found: Json, as_json: bool, what: str) -> None:
+def _print(found: NodeView, as_json: bool, what: str) -> None:
     if as_json:
         print_json(found)
     else:
-        click.echo(f"{found['name']} {what}")
+        click.echo(f"{found.name} {what}")
 
 
-def _clock_text(found: Json) -> str:
-    offset_s = found["clock_offset_s"]
+def _clock_text(found: NodeView) -> str:
+    offset_s = found.clock_offset_s
     if offset_s is None:
         return "-"
     if abs(offset_s) < CLOCK_OFFSET_S_MAX:
@@ -193,73 +194,70 @@ def _clock_text(found: Json) -> str:
     return click.style(f"{'+' if offset_s > 0 else '-'}{duration_text(abs(offset_s))}", fg="red")
 
 
-def _print_node(found: Json) -> None:
-    leads = ", leads" if found["is_leader"] else ""
-    click.echo(f"{click.style(found['name'], bold=True)}  {state_text(found['state'])}{leads}")
-    round_trip_s = found["round_trip_s"]
+def _print_node(found: NodeView) -> None:
+    leads = ", leads" if found.is_leader else ""
+    click.echo(f"{click.style(found.name, bold=True)}  {state_text(found.state)}{leads}")
+    round_trip_s = found.round_trip_s
     print_fields(
         [
-            ("id", str(found["node_id"])),
-            ("roles", ", ".join(found["roles"])),
-            ("version", found["version"]),
-            ("address", found["address"]),
-            ("drained", found["drain_reason"]),
-            ("new tasks", found.get("closed", "")),
-            ("slots", f"{found['slots']}, {found['running']} busy" if found["slots"] else ""),
-            ("waiting there", str(found["waiting"] or "")),
+            ("id", str(found.node_id)),
+            ("roles", ", ".join(found.roles)),
+            ("version", found.version),
+            ("address", found.address),
+            ("drained", found.drain_reason),
+            ("new tasks", found.closed),
+            ("slots", f"{found.slots}, {found.running} busy" if found.slots else ""),
+            ("waiting there", str(found.waiting or "")),
             *_resource_fields(found),
-            *((f"GPU {clean(gpu['name'])}", _gpu_text(gpu)) for gpu in _gpus(found)),
+            *((f"GPU {clean(gpu.name)}", _gpu_text(gpu)) for gpu in _gpus(found)),
             ("tasks", _tasks_text(found)),
-            ("labels", pairs_text(found["labels"])),
-            ("runs", ", ".join(found["types"])),
+            ("labels", pairs_text(found.labels)),
+            ("runs", ", ".join(found.types)),
             ("clock", _clock_text(found)),
             ("round trip", "" if round_trip_s is None else f"{round_trip_s * 1000:.1f}ms"),
-            ("seen", instant_text(found["seen"]) if found["state"] in ("lost", "stopped") and found["seen"] else ""),
+            ("seen", instant_text(found.seen) if found.state in ("lost", "stopped") and found.seen else ""),
         ]
     )
 
 
-def _resource_fields(found: Json) -> list[tuple[str, str]]:
+def _resource_fields(found: NodeView) -> list[tuple[str, str]]:
     """What tasks have reserved of each resource, and what is really used of the machine."""
-    reserved = found.get("reserved", {})
+    reserved = found.reserved
     texts = {
         name: [f"{amount_text(name, reserved.get(name, 0))} of {amount_text(name, has)} reserved"]
-        for name, has in found["capacity"].items()
+        for name, has in found.capacity.items()
     }
-    usage = found.get("usage")
+    usage = found.usage
     if usage is not None:
-        cpus = f"{usage['cpu_load'] * usage['cpus']:.1f} of the machine's {usage['cpus']} used"
-        used_bytes = usage["memory"] - usage["memory_available"]
-        memory = f"{size_text(used_bytes)} of the machine's {size_text(usage['memory'])} used"
+        cpus = f"{usage.cpu_load * usage.cpus:.1f} of the machine's {usage.cpus} used"
+        used_bytes = usage.memory - usage.memory_available
+        memory = f"{size_text(used_bytes)} of the machine's {size_text(usage.memory)} used"
         texts.setdefault("cpus", []).append(cpus)
         texts.setdefault("memory", []).append(memory)
-        if usage["disk_free"] is not None:
-            texts.setdefault("disk", []).append(f"{size_text(usage['disk_free'])} free")
+        if usage.disk_free is not None:
+            texts.setdefault("disk", []).append(f"{size_text(usage.disk_free)} free")
     return [(name, "; ".join(parts)) for name, parts in texts.items()]
 
 
-def _gpus(found: Json) -> list[Json]:
-    usage = found.get("usage")
-    return usage["gpus"] if usage is not None else []
+def _gpus(found: NodeView) -> list[GpuView]:
+    usage = found.usage
+    return usage.gpus if usage is not None else []
 
 
-def _gpu_text(gpu: Json) -> str:
-    parts = [click.style(USED_OUTSIDE, fg="yellow")] if gpu["is_used_outside"] else []
-    parts.append(clean(gpu["model"]) or "unknown model")
-    if gpu["load"] is not None:
-        parts.append(f"{gpu['load']:.0%} load")
-    if gpu["memory"] is not None and gpu["memory_used"] is not None:
-        parts.append(f"{size_text(gpu['memory_used'])} of {size_text(gpu['memory'])} used")
+def _gpu_text(gpu: GpuView) -> str:
+    parts = [click.style(USED_OUTSIDE, fg="yellow")] if gpu.is_used_outside else []
+    parts.append(clean(gpu.model) or "unknown model")
+    if gpu.load is not None:
+        parts.append(f"{gpu.load:.0%} load")
+    if gpu.memory is not None and gpu.memory_used is not None:
+        parts.append(f"{size_text(gpu.memory_used)} of {size_text(gpu.memory)} used")
     return ", ".join(parts)
 
 
-def _tasks_text(found: Json) -> str:
+def _tasks_text(found: NodeView) -> str:
     """A line for each running task that the daemon lists."""
-    tasks = found.get("tasks", [])
-    lines = [
-        f"{short_id(task['id'])}  {clean(task['owner'])}  {clean(task['name'] or task['command'])}".rstrip()
-        for task in tasks
-    ]
-    if tasks and found["running"] > len(tasks):
-        lines.append(f"and {found['running'] - len(tasks):,} more: taskd list --state running")
+    tasks = found.tasks
+    lines = [f"{short_id(task.id)}  {clean(task.owner)}  {clean(task.name or task.command)}".rstrip() for task in tasks]
+    if tasks and found.running > len(tasks):
+        lines.append(f"and {found.running - len(tasks):,} more: taskd list --state running")
     return "\n".join(lines)

@@ -6,19 +6,20 @@ from collections.abc import Callable
 from typing import Any
 
 import click
+from msgspec.structs import asdict
 
 from taskd.cli.output import clean, note, plural, print_json, print_table
 from taskd.cli.parameters import Parsed, count
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.request import Json
+from taskd.formats.limits import LIMIT_MAX
 from taskd.formats.values import format_rate, rate_per_s
-
-SETTINGS = ("at_once", "rate", "paused", "priority")
+from taskd.schema.cluster import Limits, QueueRequest, Queues, QueueView
 
 
 def _queue_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add what all commands for one queue take."""
+    """Add the argument NAME and the option --json to a command for one queue."""
     as_json = click.option("--json", "as_json", is_flag=True, help="Print the queue as JSON.")
     return click.argument("name")(as_json(pass_session(function)))
 
@@ -33,8 +34,8 @@ def queue() -> None:
 @pass_session
 def list_queues(session: Session, as_json: bool) -> None:
     """List queues that have settings or unfinished tasks, and the limits that tasks name."""
-    queues = session.ask(endpoints.queues())["queues"]
-    limits = session.ask(endpoints.limits())["limits"]
+    queues = session.read(endpoints.queues(), Queues).queues
+    limits = session.read(endpoints.limits(), Limits).limits
     if as_json:
         print_json({"queues": queues, "limits": limits})
         return
@@ -45,16 +46,16 @@ def list_queues(session: Session, as_json: bool) -> None:
         print_table(columns, [_row(found) for found in queues], flexible="QUEUE")
     if limits:
         click.echo()
-        rows = [[clean(limit["name"]), str(limit["running"]), clean(", ".join(limit["owners"]))] for limit in limits]
+        rows = [[clean(limit.name), str(limit.running), clean(", ".join(limit.owners))] for limit in limits]
         print_table(["LIMIT", "RUNNING", "USERS"], rows, flexible="USERS")
 
 
-def _row(found: Json) -> list[str]:
-    at_once = found["at_once"]
-    paused = click.style("paused", fg="yellow") if found["paused"] else ""
-    rate = format_rate(found["rate"]) if found.get("rate") else "-"
-    numbers = [found["running"], found["waiting"], "-" if at_once is None else at_once, rate, found["priority"]]
-    return [clean(found["name"]), *map(str, numbers), paused]
+def _row(found: QueueView) -> list[str]:
+    at_once = found.at_once
+    paused = click.style("paused", fg="yellow") if found.paused else ""
+    rate = format_rate(found.rate) if found.rate else "-"
+    numbers = [found.running, found.waiting, "-" if at_once is None else at_once, rate, found.priority]
+    return [clean(found.name), *map(str, numbers), paused]
 
 
 def _rate(text: str) -> float:
@@ -64,7 +65,7 @@ def _rate(text: str) -> float:
 @queue.command(
     "set", epilog="\b\nExamples:\n  taskd queue set gpu --at-once 8 --priority 10\n  taskd queue set mail --rate 10/m"
 )
-@click.option("--at-once", type=count(1_000_000), metavar="N", help="Run at most N of its tasks at once. 0: no limit.")
+@click.option("--at-once", type=count(LIMIT_MAX), metavar="N", help="Run at most N of its tasks at once. 0: no limit.")
 @click.option(
     "--rate", type=Parsed("rate", _rate), metavar="N/s", help="Start at most so many, evenly: 10/s, 30/m. 0: no limit."
 )
@@ -102,34 +103,34 @@ def resume(session: Session, name: str, as_json: bool) -> None:
 @_queue_options
 def remove(session: Session, name: str, as_json: bool) -> None:
     """Forget the settings of a queue. Its tasks stay. Only for administrators."""
-    found = session.ask(endpoints.remove_queue(name))
+    found = session.read(endpoints.remove_queue(name), QueueView)
     if as_json:
         print_json(found)
     else:
-        started = f"; {plural(found['waiting'], 'waiting task')} may start now" if found["paused"] else ""
+        started = f"; {plural(found.waiting, 'waiting task')} may start now" if found.paused else ""
         click.echo(f"{clean(name)} has no settings any more{started}")
 
 
 def _change(session: Session, name: str, changes: Json, as_json: bool) -> None:
     """Send all settings of the queue, with these changes applied."""
-    now = session.find(endpoints.queue(name))
-    settings = {} if now is None else {field: now[field] for field in SETTINGS if field in now}
-    names = [queue["name"] for queue in session.ask(endpoints.queues())["queues"]] if now is None else []
-    found = session.ask(endpoints.set_queue(name, {**settings, **changes}))
+    now = session.find(endpoints.queue(name), QueueView)
+    settings = {} if now is None else {field: asdict(now)[field] for field in QueueRequest.__struct_fields__}
+    names = [queue.name for queue in session.read(endpoints.queues(), Queues).queues] if now is None else []
+    found = session.read(endpoints.set_queue(name, {**settings, **changes}), QueueView)
     if as_json:
         print_json(found)
         return
-    at_once = found["at_once"]
+    at_once = found.at_once
     limit_text = f"at most {at_once} at once" if at_once else "as many at once as fit"
-    parts = ["paused" if found["paused"] else limit_text]
-    parts += [f"rate {format_rate(found['rate'])}"] if found.get("rate") else []
-    parts += [f"priority {found['priority']}"] if found["priority"] else []
-    tasks = f"{found['running']} running, {plural(found['waiting'], 'task')} waiting"
+    parts = ["paused" if found.paused else limit_text]
+    parts += [f"rate {format_rate(found.rate)}"] if found.rate else []
+    parts += [f"priority {found.priority}"] if found.priority else []
+    tasks = f"{found.running} running, {plural(found.waiting, 'task')} waiting"
     if now is None:
         from difflib import get_close_matches
 
         tasks = "no task names this queue yet"
         tasks += "".join(f"; did you mean {clean(other)}?" for other in get_close_matches(name, names, 1))
     click.echo(f"{clean(name)}: {', '.join(parts)}; {tasks}")
-    if found["paused"]:
+    if found.paused:
         note(f"start its tasks again: taskd queue resume {name}")

@@ -29,7 +29,7 @@ from taskd.cli.output import (
 from taskd.cli.selection import id_argument
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
-from taskd.client.models import decode_result
+from taskd.client.answers import decode_result
 from taskd.client.result_table import Row, columns_of, row_of, sorted_by
 
 CELL_CHARS_MAX = 60

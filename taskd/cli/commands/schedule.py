@@ -10,6 +10,7 @@ from functools import cache
 from typing import Any, ClassVar
 
 import click
+import msgspec
 
 from taskd.cli.commands.submit import read_work, work_options
 from taskd.cli.grouped_help import GroupedCommand
@@ -27,16 +28,17 @@ from taskd.cli.output import (
     warn,
 )
 from taskd.cli.parameters import DURATION
-from taskd.cli.session import Session, pass_session
+from taskd.cli.session import Session, as_answer, pass_session
 from taskd.cli.submission import json_of, refusal
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
 from taskd.client.request import Json
 from taskd.client.zone import default_zone, local_zone
 from taskd.formats.values import format_instant
+from taskd.schema.schedules import ScheduleList, ScheduleRequest, ScheduleView
+from taskd.schema.tasks import Accepted
 
 EXAMPLE = "taskd schedule add nightly --cron '30 2 * * *' -- /srv/backup.sh"
-FIELDS = ("tasks", "cron", "every", "zone", "missed", "overlap", "paused")  # the fields of a schedule in a request
 
 _local_zone = cache(local_zone)  # `taskd schedule list` needs the zone for each schedule.
 _owner = click.option("--owner", default="", metavar="USER", help="Whose schedule it is. For administrators.")
@@ -117,27 +119,27 @@ def add(
         raise click.UsageError(f"say when: either --cron or --every. Example: {EXAMPLE}")
     if every is not None and every < 1:
         raise click.UsageError("--every: the shortest interval is one second")
-    before = session.find(endpoints.schedule("GET", called, owner))
+    before = session.find(endpoints.schedule("GET", called, owner), ScheduleView)
     work["options"].pop("parent", None)  # The leader starts the runs, not the task that adds the schedule.
     has_work = any({**work, "options": work["options"].keys() - {"submit_dir", "umask"}}.values())
     names: Sequence[str] = ()
     if before is not None and not has_work:
-        body = {field: before[field] for field in FIELDS}
+        body = _request_of(before)
     else:
         found = read_work(session, verb=f"schedule add {called} --cron '30 2 * * *'", **work)
         names = found.names
         tasks = list(found.tasks) if found.one is None else {"name": called, **found.one}
         zone = zone or default_zone(has_cron=cron is not None)
-        body = {"tasks": tasks, "paused": before is not None and before["paused"]}
+        body = {"tasks": tasks, "paused": before is not None and before.paused}
     given = {"cron": cron or "", "every": every or 0.0, "zone": zone, "missed": missed, "overlap": overlap}
     body.update((field, value) for field, value in given.items() if value is not None)
     try:
-        view = session.submit(endpoints.schedule("PUT", called, owner, json_of(body)))
+        view = as_answer(session.submit(endpoints.schedule("PUT", called, owner, json_of(body))), ScheduleView)
     except ApiError as error:
         error.field = (error.field or "").removeprefix("tasks").lstrip(".")
         raise refusal(error, names=names) from None
     replaced = f" (replaces {_when(before)})" if before else ""
-    then = f"still paused: taskd schedule resume {called}" if view["paused"] else f"next run {_next(view)}"
+    then = f"still paused: taskd schedule resume {called}" if view.paused else f"next run {_next(view)}"
     click.echo(f"{called}: {_when(view)}{replaced}; {then}")
     _warn_of_origin(before, view)
 
@@ -147,18 +149,18 @@ def add(
 @pass_session
 def list_schedules(session: Session, *, as_json: bool) -> None:
     """List your schedules; as an administrator, those of all users."""
-    found = session.ask(endpoints.schedules())["schedules"]
+    found = session.read(endpoints.schedules(), ScheduleList).schedules
     if as_json:
         print_json(found)
         return
-    lasts = ["skipped" if schedule.get("skipped") else state_text(schedule["last_state"]) for schedule in found]
+    lasts = ["skipped" if schedule.skipped else state_text(schedule.last_state) for schedule in found]
     rows = [
-        [clean(schedule["name"]), _when(schedule), _soon(schedule), last, clean(schedule["owner"])]
+        [clean(schedule.name), _when(schedule), _soon(schedule), last, clean(schedule.owner)]
         for schedule, last in zip(found, lasts, strict=True)
     ]
     if not rows:
         note(f"there are none yet. Example: {EXAMPLE}")
-    shown = 5 if len({schedule["owner"] for schedule in found}) > 1 else 4
+    shown = 5 if len({schedule.owner for schedule in found}) > 1 else 4
     print_table(["NAME", "WHEN", "NEXT", "LAST", "OWNER"][:shown], [row[:shown] for row in rows], flexible="WHEN")
     for schedule in found:
         _warn(schedule)
@@ -169,31 +171,29 @@ def list_schedules(session: Session, *, as_json: bool) -> None:
 @_schedule_options
 def show(session: Session, *, name: str, owner: str, as_json: bool) -> None:
     """Show a schedule, and what it submits."""
-    schedule = session.ask(endpoints.schedule("GET", name, owner))
+    schedule = session.read(endpoints.schedule("GET", name, owner), ScheduleView)
     if as_json:
         print_json(schedule)
         return
     last = (
-        f"{instant_text(schedule['last'])}  {state_text(schedule['last_state'])}  {short(schedule['last_id'])}"
-        if schedule["last"]
+        f"{instant_text(schedule.last)}  {state_text(schedule.last_state)}  {short(schedule.last_id)}"
+        if schedule.last
         else "-"
     )
-    skipped = (
-        f"{instant_text(schedule['skipped'])}: {clean(schedule['skipped_because'])}" if schedule.get("skipped") else ""
-    )
-    tasks = schedule["tasks"] if isinstance(schedule["tasks"], list) else [schedule["tasks"]]
+    skipped = f"{instant_text(schedule.skipped)}: {clean(schedule.skipped_because)}" if schedule.skipped else ""
+    tasks = schedule.tasks if isinstance(schedule.tasks, list) else [schedule.tasks]
     tasks = [{**task, "notify": "(hidden)"} if task.get("notify") else task for task in tasks]
     print_fields(
         [
-            ("name", clean(schedule["name"])),
-            ("owner", clean(schedule["owner"])),
+            ("name", clean(schedule.name)),
+            ("owner", clean(schedule.owner)),
             ("when", _when(schedule)),
             ("next", _next(schedule)),
             ("last", last),
             ("skipped", skipped),
-            ("missed", schedule["missed"]),
-            ("overlap", schedule["overlap"]),
-            ("origin", schedule.get("origin", "")),
+            ("missed", schedule.missed),
+            ("overlap", schedule.overlap),
+            ("origin", schedule.origin),
             ("submits", "\n".join(json_text(task) for task in tasks)),
         ]
     )
@@ -215,21 +215,27 @@ def resume(session: Session, *, name: str, owner: str) -> None:
     click.echo(f"{name}: next run {_next(_change(session, name, owner, is_paused=False))}")
 
 
-def _change(session: Session, name: str, owner: str, *, is_paused: bool) -> Json:
-    schedule = session.ask(endpoints.schedule("GET", name, owner))
-    body = json.dumps({**{field: schedule[field] for field in FIELDS}, "paused": is_paused}).encode()
-    changed: Json = session.ask(endpoints.schedule("PUT", name, schedule["owner"], body))
+def _change(session: Session, name: str, owner: str, *, is_paused: bool) -> ScheduleView:
+    schedule = session.read(endpoints.schedule("GET", name, owner), ScheduleView)
+    body = json.dumps({**_request_of(schedule), "paused": is_paused}).encode()
+    changed = session.read(endpoints.schedule("PUT", name, schedule.owner, body), ScheduleView)
     _warn_of_origin(schedule, changed)
-    if not is_paused and (reason := schedule.get("paused_because")):
-        show = f"taskd schedule show {name} --owner {schedule['owner']}"
+    if not is_paused and (reason := schedule.paused_because):
+        show = f"taskd schedule show {name} --owner {schedule.owner}"
         warn(clean(f"{name} was paused, because {reason}. It now runs with your access, so check its tasks: {show}"))
     return changed
 
 
-def _warn_of_origin(before: Json | None, after: Json) -> None:
-    if before is not None and before.get("origin") != after.get("origin"):
+def _request_of(schedule: ScheduleView) -> Json:
+    """The request that sets a schedule as it is."""
+    fields = msgspec.structs.asdict(schedule)
+    return {name: fields[name] for name in ScheduleRequest.__struct_fields__}
+
+
+def _warn_of_origin(before: ScheduleView | None, after: ScheduleView) -> None:
+    if before is not None and before.origin != after.origin:
         warn(
-            f"{after['name']} now has the origin worker, because this machine has only the worker key, and some "
+            f"{after.name} now has the origin worker, because this machine has only the worker key, and some "
             "workers may reject its tasks. To undo that, remove the schedule and add it on a scheduler's machine"
         )
 
@@ -247,7 +253,7 @@ def remove(session: Session, *, name: str, owner: str) -> None:
 @_schedule_options
 def run(session: Session, *, name: str, owner: str, as_json: bool) -> None:
     """Start a run now, and print the ids of its tasks."""
-    ids = session.ask(endpoints.run_schedule(name, owner))["ids"]
+    ids = session.read(endpoints.run_schedule(name, owner), Accepted).ids
     if as_json:
         print_json({"ids": ids})
         return
@@ -255,36 +261,36 @@ def run(session: Session, *, name: str, owner: str, as_json: bool) -> None:
         click.echo(task_id)
 
 
-def _when(schedule: Json) -> str:
-    if not schedule["cron"]:
-        return f"every {duration_text(schedule['every'])}"
-    return schedule["cron"] if schedule["zone"] == _local_zone() else f"{schedule['cron']}, {schedule['zone']}"
+def _when(schedule: ScheduleView) -> str:
+    if not schedule.cron:
+        return f"every {duration_text(schedule.every)}"
+    return schedule.cron if schedule.zone == _local_zone() else f"{schedule.cron}, {schedule.zone}"
 
 
-def _soon(schedule: Json) -> str:
+def _soon(schedule: ScheduleView) -> str:
     """The next run in local time, such as "in 12m" or "tomorrow 02:30"."""
-    if schedule["next"] is None:
+    if schedule.next is None:
         return _next(schedule)
-    if (away_s := schedule["next"] - time.time()) < 3600:
+    if (away_s := schedule.next - time.time()) < 3600:
         return f"in {duration_text(away_s)}"
-    at = datetime.fromtimestamp(schedule["next"])
+    at = datetime.fromtimestamp(schedule.next)
     day = {0: "today", 1: "tomorrow"}.get((at.date() - date.today()).days, str(at.date()))
     return f"{day} {at:%H:%M}"
 
 
-def _next(schedule: Json) -> str:
+def _next(schedule: ScheduleView) -> str:
     from zoneinfo import ZoneInfo
 
-    if schedule["next"] is None:
-        return "paused" if schedule["paused"] else "never"
-    instant = format_instant(schedule["next"], ZoneInfo(schedule["zone"]))
-    return f"{instant} (in {duration_text(schedule['next'] - time.time())})"
+    if schedule.next is None:
+        return "paused" if schedule.paused else "never"
+    instant = format_instant(schedule.next, ZoneInfo(schedule.zone))
+    return f"{instant} (in {duration_text(schedule.next - time.time())})"
 
 
-def _warn(schedule: Json) -> None:
+def _warn(schedule: ScheduleView) -> None:
     """Warn about a schedule that does not run although no user has paused it."""
-    if reason := schedule.get("paused_because"):
-        show = f"taskd schedule show {schedule['name']} --owner {schedule['owner']}"
-        warn(clean(f"{schedule['name']} was paused, because {reason}. Check it before you resume it: {show}"))
-    if schedule["last"] and schedule["last"] > time.time() + 3600:
-        warn(f"{schedule['name']}: its last run is in the future, because a clock was wrong. Pause it, then resume it")
+    if reason := schedule.paused_because:
+        show = f"taskd schedule show {schedule.name} --owner {schedule.owner}"
+        warn(clean(f"{schedule.name} was paused, because {reason}. Check it before you resume it: {show}"))
+    if schedule.last and schedule.last > time.time() + 3600:
+        warn(f"{schedule.name}: its last run is in the future, because a clock was wrong. Pause it, then resume it")

@@ -33,6 +33,7 @@ from taskd.client import endpoints
 from taskd.client.arrays import is_array
 from taskd.client.request import Deadline, Json
 from taskd.errors import TaskdError
+from taskd.schema.tasks import AttemptView, Explanation, TaskDetail
 
 TAIL_LINES = 10
 LEADER_S = 1.0  # The timeout for asking the leader about a running task.
@@ -53,85 +54,88 @@ UNCOUNTED = (None, "lost", "preempted", "returned")  # Attempts with these outco
 @pass_session
 def show(session: Session, task_id: str, as_json: bool) -> None:
     """Show a task: what it is, how it stands, its attempts, its error, the end of its output."""
-    task = session.ask(endpoints.task(task_id))
+    task = session.read(endpoints.task(task_id), TaskDetail)
     if as_json:
         print_json(task)
         return
     now_s = time.time()
-    click.echo(f"{click.style(task['id'], bold=True)}  {state_text(task['state'])}")
-    fields = (*_what(task), *_when(task, now_s), ("message", _message_text(session, task.get("notify_task"))))
+    click.echo(f"{click.style(task.id, bold=True)}  {state_text(task.state)}")
+    fields = (*_what(task), *_when(task, now_s), ("message", _message_text(session, task.notify_task)))
     print_fields((name, clean(value, "\n\t")) for name, value in fields)
-    for attempt in task["attempts"]:
+    for attempt in task.attempts:
         _show_attempt(attempt, now_s, with_leader=bool(_history(task)))
-    if task["result"] is not None:
-        _show_block("result", _cut(json.dumps(task["result"], indent=2, ensure_ascii=False)))
-    if task["attempts"]:
+    if task.result is not None:
+        _show_block("result", _cut(json.dumps(task.result, indent=2, ensure_ascii=False)))
+    if task.attempts:
         _show_tails(task)
-    if not task["type"]:
+    if not task.type:
         note("only its owner and administrators see more")
-    elif task["state"] in ("queued", "scheduled", "retrying", "assigned", "waiting"):
+    elif task.state in ("queued", "scheduled", "retrying", "assigned", "waiting"):
         note(f"why it waits: taskd explain {name_of(task)}")
-    elif task["state"] == "running" and not is_array(task["id"]):
+    elif task.state == "running" and not is_array(task.id):
         # Only the leader can answer, and the cluster may have no leader at the moment.
         with suppress(TaskdError, TimeoutError):
-            why = session.ask(endpoints.explain(task["id"]), Deadline(LEADER_S))
-            if why["reason"] == "WorkerAway" and why["until"] is not None:
-                then = "fails" if task["on_lost"] == "fail" else "runs elsewhere"
-                click.echo(f"{then} at {instant_text(why['until'], now_s)} if {clean(task['worker_name'])} is not back")
+            why = session.read(endpoints.explain(task.id), Explanation, Deadline(LEADER_S))
+            if why.reason == "WorkerAway" and why.until is not None:
+                then = "fails" if task.on_lost == "fail" else "runs elsewhere"
+                click.echo(f"{then} at {instant_text(why.until, now_s)} if {clean(task.worker_name or '')} is not back")
 
 
 def _message_text(session: Session, notify_task: str | None) -> str:
     """The state of the task that sends the message of --notify, with the reason if an attempt has failed."""
-    found = session.find(endpoints.task(notify_task)) if notify_task else None
+    found = session.find(endpoints.task(notify_task), TaskDetail) if notify_task else None
     if found is None:
         return ""
-    errors = [attempt["stderr_tail"].strip() for attempt in found["attempts"] if attempt["exit_code"]]
-    reason = found["reason"]
-    if errors and found["state"] != "succeeded":
+    errors = [attempt.stderr_tail.strip() for attempt in found.attempts if attempt.exit_code]
+    reason = found.reason
+    if errors and found.state != "succeeded":
         reason = errors[-1].rpartition("\n")[2]
-    return f"task {name_of(found)}, {found['state'].replace('_', ' ')}" + (f": {reason}" if reason else "")
+    return f"task {name_of(found)}, {found.state.replace('_', ' ')}" + (f": {reason}" if reason else "")
 
 
-def _what(task: Json) -> list[tuple[str, str]]:
-    is_hidden = not task["type"]  # The setting [api] read hides what tasks of other users do.
-    what = {"command": "command", "http": "calls", "notify": "built in", "": "command"}.get(task["type"], "handler")
-    doing = task["shell"] or shlex.join(task["argv"]).replace("'{}'", "{}") or task["type"] or task["command"]
-    if task["http"]:
-        doing = f"{task['http'].get('method', 'POST')} {task['http']['url']}"
-    has_params = task["params"] is not None
-    implied = ("files", f"software.{task.get('software')}")
+def _what(task: TaskDetail) -> list[tuple[str, str]]:
+    is_hidden = not task.type  # The setting [api] read hides what tasks of other users do.
+    what = {"command": "command", "http": "calls", "notify": "built in", "": "command"}.get(task.type, "handler")
+    doing = task.shell or shlex.join(task.argv).replace("'{}'", "{}") or task.type or task.command
+    if task.http:
+        doing = f"{task.http.get('method', 'POST')} {task.http.get('url')}"
+    has_params = task.params is not None
+    implied = ("files", f"software.{task.software}")
     return [
-        ("name", task["name"]),
+        ("name", task.name),
         (what, doing),
-        ("array", pairs_text({name: value for name, value in (task.get("array_spec") or {}).items() if value})),
+        ("array", pairs_text({name: value for name, value in (task.array_spec or {}).items() if value})),
         ("progress", progress_text(task)),
-        ("number", f"{task['index']} of {task['array']}" if task.get("array") else ""),
-        ("Slurm job", str(task.get("job_number") or "")),
-        ("parameters", _cut(pairs_text(task.get("parameters", {})))),
-        ("item", _cut(task.get("item") or "")),
-        ("after", _cut(", ".join(task.get("after", [])))),
-        ("params", _cut(json.dumps(task["params"], ensure_ascii=False)) if has_params else ""),
-        ("directory", task["cwd"] or task.get("submit_dir", "")),
-        ("project", _project_text(task.get("project"))),
-        ("data", _cut(", ".join(task.get("data", {})))),
+        ("number", f"{task.index} of {task.array}" if task.array else ""),
+        ("Slurm job", str(task.job_number or "")),
+        ("parameters", _cut(pairs_text(task.parameters))),
+        ("item", _cut(task.item or "")),
+        ("after", _cut(", ".join(task.after))),
+        ("params", _cut(json.dumps(task.params, ensure_ascii=False)) if has_params else ""),
+        ("directory", task.cwd or task.submit_dir),
+        ("project", _project_text(task.project)),
+        ("data", _cut(", ".join(task.data))),
         ("input", _input_text(task)),
-        ("software", task.get("software") or ""),
-        ("variables", pairs_text(task["env"])),
-        ("secrets", pairs_text(task.get("secrets", {}))),
-        ("queue", task["queue"] + ("" if is_hidden else f", priority {task['priority']}")),
-        ("limits", ", ".join(task.get("limits", []))),
-        ("owner", task["owner"]),
-        ("labels", pairs_text(task["labels"])),
-        ("needs", amounts_text(task["resources"])),
-        ("exclusive", "takes its whole worker" if task.get("exclusive") else ""),
-        ("interactive", ", ".join(f"has a {name}" for name in ("terminal", "port") if task.get(name))),
-        ("only where", ", ".join(text for text in task["constraints"] if text not in implied)),
-        ("returns", _cut(", ".join(task.get("fetch", [])))),
-        ("each gets", _cut(", ".join(task.get("send_each", [])))),
-        ("inputs/", "the files that the earlier tasks have returned" if task.get("after_files") else ""),
-        ("resumes", "from the newest files that it has returned" if task.get("resume") else ""),
-        ("retry of", task["retry_of"] or ""),
-        ("retried as", task.get("retried_as") or ""),
+        ("software", task.software),
+        ("variables", pairs_text(task.env)),
+        ("secrets", pairs_text(task.secrets)),
+        ("queue", task.queue + ("" if is_hidden else f", priority {task.priority}")),
+        ("limits", ", ".join(task.limits)),
+        ("owner", task.owner),
+        ("labels", pairs_text(task.labels)),
+        ("needs", amounts_text(task.resources)),
+        ("exclusive", "takes its whole worker" if task.exclusive else ""),
+        (
+            "interactive",
+            ", ".join(filter(None, ("has a terminal" if task.terminal else "", "has a port" if task.port else ""))),
+        ),
+        ("only where", ", ".join(text for text in task.constraints if text not in implied)),
+        ("returns", _cut(", ".join(task.fetch))),
+        ("each gets", _cut(", ".join(task.send_each))),
+        ("inputs/", "the files that the earlier tasks have returned" if task.after_files else ""),
+        ("resumes", "from the newest files that it has returned" if task.resume else ""),
+        ("retry of", task.retry_of or ""),
+        ("retried as", task.retried_as or ""),
     ]
 
 
@@ -146,76 +150,76 @@ def _project_text(project: Json | None) -> str:
     return f"{text}, with {packages}{source}, for Python {' or '.join(project['pythons'])}"
 
 
-def _when(task: Json, now_s: float) -> list[tuple[str, str]]:
-    again = f"up to {plural(task['retries'], 'time')}" if task["retries"] else ""
+def _when(task: TaskDetail, now_s: float) -> list[tuple[str, str]]:
+    again = f"up to {plural(task.retries, 'time')}" if task.retries else ""
     return [
-        ("submitted", instant_text(task["submitted"], now_s)),
-        ("not before", instant_text(task["not_before"], now_s)),
-        ("to begin by", instant_text(task["deadline"], now_s)),
-        ("next try", instant_text(task["due"], now_s) if task["finished"] is None else ""),
-        ("finished", instant_text(task["finished"], now_s)),
+        ("submitted", instant_text(task.submitted, now_s)),
+        ("not before", instant_text(task.not_before, now_s)),
+        ("to begin by", instant_text(task.deadline, now_s)),
+        ("next try", instant_text(task.due, now_s) if task.finished is None else ""),
+        ("finished", instant_text(task.finished, now_s)),
         ("took", duration_text(took_s(task, now_s))),
-        ("timeout", duration_text(task["timeout"]) if task["timeout"] else ""),
+        ("timeout", duration_text(task.timeout) if task.timeout else ""),
         ("retries", again),
-        ("when lost", "fails" if task["on_lost"] == "fail" else ""),
-        ("reason", task["reason"]),
-        ("provisional", PROVISIONAL if task.get("provisional") else ""),
+        ("when lost", "fails" if task.on_lost == "fail" else ""),
+        ("reason", task.reason),
+        ("provisional", PROVISIONAL if task.provisional else ""),
         ("history", _history(task)),
     ]
 
 
-def _input_text(task: Json) -> str:
-    if task.get("input_file"):
+def _input_text(task: TaskDetail) -> str:
+    if task.input_file:
         return "a file"
-    size = task.get("input_bytes")
-    return size_text(size) if size else ""
+    return size_text(task.input_bytes) if task.input_bytes else ""
 
 
-def _history(task: Json) -> str:
+def _history(task: TaskDetail) -> str:
     """A remark if a task has more attempts than usual."""
-    attempts = task["attempts"]
-    if len({attempt["number"] for attempt in attempts}) < len(attempts):
+    attempts = task.attempts
+    if len({attempt.number for attempt in attempts}) < len(attempts):
         # Both sides of the network partition continued from the same attempt number.
         return f"{DIVIDED}; the last attempt counts"
-    if any(later["number"] < earlier["number"] for earlier, later in pairwise(attempts)):
+    if any(later.number < earlier.number for earlier, later in pairwise(attempts)):
         return f"{CAME_BACK}; the last attempt counts"
-    if sum(attempt["outcome"] not in UNCOUNTED for attempt in attempts) > task["retries"] + 1:
+    if sum(attempt.outcome not in UNCOUNTED for attempt in attempts) > task.retries + 1:
         return f"{TOO_OFTEN}; the last attempt counts"
     return ""
 
 
-def _show_attempt(attempt: Json, now_s: float, *, with_leader: bool) -> None:
-    outcome = attempt["outcome"] or ("running" if attempt["started"] else "waiting at the worker")
+def _show_attempt(attempt: AttemptView, now_s: float, *, with_leader: bool) -> None:
+    outcome = attempt.outcome or ("running" if attempt.started else "waiting at the worker")
     colour = {"ok": "green", "running": "cyan"}.get(outcome, None if outcome.startswith("waiting") else "red")
-    where = clean(attempt["worker_name"] or str(attempt["worker"]))
+    where = clean(attempt.worker_name or str(attempt.worker))
     if with_leader:
-        term, leader = attempt["fence"].split(".")[:2]
+        term, leader = attempt.fence.split(".")[:2]
         where += f", started by node {leader} in term {term}"
-    click.echo(f"attempt {attempt['number']} on {where}: {click.style(outcome.replace('_', ' '), fg=colour)}")
-    end_s = attempt["ended"] or now_s
-    error = attempt["error"]
+    click.echo(f"attempt {attempt.number} on {where}: {click.style(outcome.replace('_', ' '), fg=colour)}")
+    end_s = attempt.ended or now_s
+    error = attempt.error
     fields = [
-        ("exit code", "" if attempt["exit_code"] is None else str(attempt["exit_code"])),
-        ("signal", signal_text(attempt["signal"]) if attempt["signal"] else ""),
-        ("ran for", duration_text(end_s - attempt["started"]) if attempt["started"] else ""),
-        ("cpu time", duration_text(attempt["cpu_s"]) if attempt["cpu_s"] else ""),
-        ("peak memory", size_text(attempt["memory_peak_bytes"]) if attempt["memory_peak_bytes"] else ""),
-        ("reason", attempt["reason"]),
-        ("directory", ELSEWHERE if attempt.get("missed_submit_dir") else ""),
-        *(("warning", text) for text in attempt.get("warnings", ())),
+        ("exit code", "" if attempt.exit_code is None else str(attempt.exit_code)),
+        ("signal", signal_text(attempt.signal) if attempt.signal else ""),
+        ("ran for", duration_text(end_s - attempt.started) if attempt.started else ""),
+        ("cpu time", duration_text(attempt.cpu_s) if attempt.cpu_s else ""),
+        ("peak memory", size_text(attempt.memory_peak_bytes) if attempt.memory_peak_bytes else ""),
+        ("reason", attempt.reason),
+        ("directory", ELSEWHERE if attempt.missed_submit_dir else ""),
+        *(("warning", text) for text in attempt.warnings),
     ]
     if error:
-        fields.append(("error", f"{error['type']}: {error.get('message', '')}".rstrip(": ")))
-        fields.append(("", error.get("traceback", "").rstrip()))
+        fields.append(("error", f"{error.type}: {error.message}".rstrip(": ")))
+        fields.append(("", error.traceback.rstrip()))
     print_fields(((name, clean(value, "\n\t")) for name, value in fields), indent="  ")
 
 
-def _show_tails(task: Json) -> None:
-    last = task["attempts"][-1]
-    for stream in ("stdout", "stderr"):
-        lines = last[f"{stream}_tail"].removesuffix("\n").split("\n")
+def _show_tails(task: TaskDetail) -> None:
+    last = task.attempts[-1]
+    streams = ("stdout", last.stdout_tail, last.stdout_bytes), ("stderr", last.stderr_tail, last.stderr_bytes)
+    for stream, tail, size_bytes in streams:
+        lines = tail.removesuffix("\n").split("\n")
         if lines != [""]:
-            hidden = last[f"{stream}_bytes"] > len("\n".join(lines[-TAIL_LINES:]).encode()) + 1
+            hidden = size_bytes > len("\n".join(lines[-TAIL_LINES:]).encode()) + 1
             _show_block(stream + (", its end" if hidden else ""), "\n".join(lines[-TAIL_LINES:]))
 
 

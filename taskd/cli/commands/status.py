@@ -15,11 +15,14 @@ from shutil import get_terminal_size
 import click
 
 from taskd.cli.output import note, print_json
-from taskd.cli.session import Session, pass_session
+from taskd.cli.session import Session, as_answer, pass_session
 from taskd.cli.status_screen import frame
 from taskd.client import endpoints
-from taskd.client.request import Json, is_worth_repeating
+from taskd.client.request import is_worth_repeating
 from taskd.errors import TaskdError
+from taskd.schema.cluster import ClusterView
+from taskd.schema.live import Failure, Failures, Live
+from taskd.schema.problems import NO_LEADER, ProblemView
 from taskd.system.standard_streams import unescaped
 
 QUIET_S = 2.0  # After this time without data, ask whether the cluster has a leader.
@@ -60,66 +63,68 @@ def status(session: Session, watch: bool, as_json: bool) -> int:
                 break
     if failures and not as_json:
         note("failures: taskd list --state failed; run one again: taskd retry ID")
-    return 1 if live["health"] == "down" else 0
+    return 1 if live.health == "down" else 0
 
 
 @contextmanager
 def _screen() -> Iterator[Callable[[str], None]]:
     """Yields a function that draws each frame over the previous frame."""
     from rich.console import Console
-    from rich.live import Live
+    from rich.live import Live as LiveDisplay
     from rich.text import Text
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # The terminal must get its cursor back.
-    with Live(console=Console(file=unescaped(sys.stdout), highlight=False), screen=True, auto_refresh=False) as screen:
+    console = Console(file=unescaped(sys.stdout), highlight=False)
+    with LiveDisplay(console=console, screen=True, auto_refresh=False) as screen:
         yield lambda text: screen.update(Text.from_ansi(text, no_wrap=True), refresh=True)
 
 
-def _snapshots(session: Session) -> Generator[tuple[Json, list[Json]]]:
+def _snapshots(session: Session) -> Generator[tuple[Live, list[Failure]]]:
     """Yield the summary and the failures whenever they change. Without a leader, yield the daemon's own view.
 
     Raises NoDaemon and ApiError if the first request fails.
     """
-    cluster: Json = {}
+    cluster: ClusterView | None = None
     while True:
         try:
-            cluster = session.ask(endpoints.cluster())
+            cluster = session.read(endpoints.cluster(), ClusterView)
             if _is_led(cluster):
                 yield from _ticks(session)
             else:
-                yield _down(cluster, cluster.get("problems", [])), []
+                yield _down(cluster, cluster.problems), []
         except TaskdError as error:
-            if not cluster or not is_worth_repeating(error, True, True):
+            if cluster is None or not is_worth_repeating(error, True, True):
                 raise
-            yield _down(cluster, [_no_answer(error)]), []
+            yield _down(cluster, (_no_answer(error),)), []
         time.sleep(AGAIN_S)
 
 
-def _down(cluster: Json, problems: list[Json]) -> Json:
-    return {"at": time.time(), "cluster": cluster["cluster"], "health": "down", "problems": problems, "leader": ""}
+def _down(cluster: ClusterView, problems: tuple[ProblemView, ...]) -> Live:
+    """The summary of a cluster about which only its problems are known."""
+    return Live(at=time.time(), cluster=cluster.cluster, health="down", problems=problems)
 
 
-def _no_answer(error: TaskdError) -> Json:
+def _no_answer(error: TaskdError) -> ProblemView:
     """A failed request, as a problem of the cluster."""
-    return {"kind": "no_leader", "node": "", "since": time.time(), "text": error.message, "detail": "", "advice": ""}
+    return ProblemView(NO_LEADER, node_id=None, node="", since=time.time(), text=error.message, advice="")
 
 
-def _is_led(cluster: Json) -> bool:
-    return cluster["leader"] is not None and cluster["health"] != "down"
+def _is_led(cluster: ClusterView) -> bool:
+    return cluster.leader is not None and cluster.health != "down"
 
 
-def _ticks(session: Session) -> Generator[tuple[Json, list[Json]]]:
+def _ticks(session: Session) -> Generator[tuple[Live, list[Failure]]]:
     """Yield the summary and the failures until the stream ends or the cluster has no leader."""
-    failures: list[Json] = []
+    failures: list[Failure] = []
     asked_s = -inf
     for line in session.transport.lines_or_silence(endpoints.live(), QUIET_S):
-        if line is None and not _is_led(session.ask(endpoints.cluster())):
+        if line is None and not _is_led(session.read(endpoints.cluster(), ClusterView)):
             return  # Without a leader, the stream would report no further changes.
-        live = json.loads(line[5:]) if line and line.startswith(b"data:") else {}
-        if "health" not in live:
+        event = json.loads(line[5:]) if line and line.startswith(b"data:") else {}
+        if "health" not in event:
             continue  # Another kind of event: the leader has changed.
         if time.monotonic() - asked_s >= FAILURES_S:
             with suppress(TaskdError):  # The rest is worth showing without the failures.
-                failures = session.ask(endpoints.failures())["failures"]
+                failures = session.read(endpoints.failures(), Failures).failures
             asked_s = time.monotonic()
-        yield live, failures
+        yield as_answer(event, Live), failures

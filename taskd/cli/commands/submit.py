@@ -23,6 +23,7 @@ from taskd.client.arrays import is_array
 from taskd.client.errors import ApiError
 from taskd.client.request import Json
 from taskd.errors import TaskdError
+from taskd.formats.limits import AT_ONCE_MAX, ENTRIES_MAX
 
 # How long a failed submission is retried. A retry is safe, because the submission contains the task ids.
 RETRY_TIMEOUT_S = 10.0
@@ -54,10 +55,10 @@ _WORK = (
     click.option("--each-line", metavar="FILE", help="Submit a task for each line, which replaces {}; - for a pipe."),
     click.option("-0", "--null", is_flag=True, help="These lines end with NUL characters, as after find -print0."),
     click.option(
-        "--at-once", type=count(10_000, 1), metavar="N", help="Run at most N tasks of the array at the same time."
+        "--at-once", type=count(AT_ONCE_MAX, 1), metavar="N", help="Run at most N tasks of the array at the same time."
     ),
     click.option(
-        "--max-failures", type=count(1_000_000), metavar="N", help="Cancel the others if more than N tasks fail."
+        "--max-failures", type=count(ENTRIES_MAX), metavar="N", help="Cancel the others if more than N tasks fail."
     ),
     task_options,
 )

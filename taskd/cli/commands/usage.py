@@ -6,14 +6,15 @@ import sys
 import time
 
 import click
+from msgspec.structs import astuple
 
 from taskd.cli.csv_output import print_csv
 from taskd.cli.output import clean, plural, print_json, print_table, warn, wrapped
 from taskd.cli.parameters import Parsed
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
-from taskd.client.request import Json
 from taskd.formats.values import format_instant, past_instant_s
+from taskd.schema.usage import UsageReport, UsageRow
 
 HEADINGS = ("TASKS", "ATTEMPTS", "CPU HOURS", "USED", "GPU HOURS", "GiB HOURS", "AT PEAK")
 
@@ -54,7 +55,7 @@ def usage(session: Session, *, since: str, until: str | None, by: str, as_csv: b
     """Show the CPU hours, GPU hours and memory of each user, queue or machine."""
     if as_csv and as_json:
         raise click.UsageError("--csv and --json do not go together: give one of them")
-    report = session.ask(endpoints.usage(since, until, by))
+    report = session.read(endpoints.usage(since, until, by), UsageReport)
     if as_json:
         print_json(report)
     elif as_csv:
@@ -62,45 +63,44 @@ def usage(session: Session, *, since: str, until: str | None, by: str, as_csv: b
     else:
         _print_table(report)
     sys.stdout.flush()
-    for warning in report["warnings"]:
+    for warning in report.warnings:
         warn(clean(warning))
 
 
-def _print_csv(report: Json) -> None:
-    columns = [column for column in report["total"] if column != "name"]
-    print_csv([[report["by"], *columns]])
-    print_csv([clean(row["name"]), *(row[column] for column in columns)] for row in report["rows"])
+def _print_csv(report: UsageReport) -> None:
+    print_csv([[report.by, *UsageRow.__struct_fields__[1:]]])
+    print_csv([clean(row.name), *astuple(row)[1:]] for row in report.rows)
 
 
-def _print_table(report: Json) -> None:
-    period = f"from {format_instant(report['since'], None)} to {format_instant(report['until'], None)}"
-    if not report["rows"]:
+def _print_table(report: UsageReport) -> None:
+    period = f"from {format_instant(report.since, None)} to {format_instant(report.until, None)}"
+    if not report.rows:
         click.echo(f"no task ran {period}")
         return
-    total = report["total"]
-    rows = [*report["rows"], total] if len(report["rows"]) > 1 else report["rows"]
-    heading = report["by"].upper()
+    total = report.total
+    rows = [*report.rows, total] if len(report.rows) > 1 else report.rows
+    heading = report.by.upper()
     click.echo(period)
     print_table([heading, *HEADINGS], [_cells(row) for row in rows], flexible=heading, optional=["ATTEMPTS"])
-    if total["cpu_unknown_attempts"] or total["memory_unknown_attempts"]:
+    if total.cpu_unknown_attempts or total.memory_unknown_attempts:
         text = (
-            f"* Of {plural(total['attempts'], 'attempt')}, CPU time is unknown for {total['cpu_unknown_attempts']:,} "
-            f"and memory for {total['memory_unknown_attempts']:,}. Only commands that have ended are measured, "
+            f"* Of {plural(total.attempts, 'attempt')}, CPU time is unknown for {total.cpu_unknown_attempts:,} "
+            f"and memory for {total.memory_unknown_attempts:,}. Only commands that have ended are measured, "
             "and a very small memory peak may be missed."
         )
         click.echo(wrapped(text, "  "))
 
 
-def _cells(row: Json) -> list[str]:
+def _cells(row: UsageRow) -> list[str]:
     return [
-        clean(row["name"]),
-        f"{row['tasks']:,}",
-        f"{row['attempts']:,}",
-        _hours(row["cpu_hours_reserved"]),
-        _measured_hours(row["cpu_hours_used"], row["cpu_unknown_attempts"]),
-        _hours(row["gpu_hours_reserved"]),
-        _hours(row["memory_gib_hours_reserved"]),
-        _measured_hours(row["memory_gib_hours_used"], row["memory_unknown_attempts"]),
+        clean(row.name),
+        f"{row.tasks:,}",
+        f"{row.attempts:,}",
+        _hours(row.cpu_hours_reserved),
+        _measured_hours(row.cpu_hours_used, row.cpu_unknown_attempts),
+        _hours(row.gpu_hours_reserved),
+        _hours(row.memory_gib_hours_reserved),
+        _measured_hours(row.memory_gib_hours_used, row.memory_unknown_attempts),
     ]
 
 

@@ -53,7 +53,7 @@ def wait(
             # Not "finished", which would also find failed tasks that have been retried.
             states = ["unfinished"] + ENDED_STATES * ("labels" in filters)
             found = session.tasks({"states": states, **filters}, deadline=deadline)
-            wanted = [task["id"] for task in found if task["type"] != "notify" or "types" in filters]
+            wanted = [task.id for task in found if task.type != "notify" or "types" in filters]
     except TimeoutError:
         if not quiet:
             warn("the daemon did not find these tasks in time")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from taskd.client.models import Result
+from taskd.client.answers import Result
 from taskd.errors import InvalidRequest
 from taskd.formats.placeholders import NAME_PATTERN, Placeholders
 

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from taskd.client import endpoints
+from taskd.client.answers import decode_detail
 from taskd.client.arrays import short_id
 from taskd.client.errors import ApiError
 from taskd.client.files import sent_files
@@ -20,7 +21,6 @@ from taskd.client.files.entry_files import EntryPaths
 from taskd.client.files.sent_files import Origin
 from taskd.client.files.task_files import RETRIES_FOLLOWED_MAX, TaskFiles
 from taskd.client.files.task_inputs import TaskInputs
-from taskd.client.models import decode_detail
 from taskd.errors import InvalidRequest, short_list
 
 NAMED_MAX = 8

@@ -23,7 +23,9 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from tarfile import TarInfo
 from typing import Any, BinaryIO, cast
 
+from taskd.schema.tasks import FilesView
 from taskd.client import endpoints
+from taskd.client.answers import Result, decode_detail, decode_nodes, decode_result
 from taskd.client.arrays import short_id
 from taskd.client.errors import ApiError, ConnectionLost, NoDaemon
 from taskd.client.files import task_inputs
@@ -31,7 +33,6 @@ from taskd.client.files.archives import Archives
 from taskd.client.files.fetch_directory import directory_for, valid_names
 from taskd.client.files.sent_files import SentFiles
 from taskd.client.http1 import quote
-from taskd.client.models import UNFINISHED, Result, TaskDetail, decode_detail, decode_nodes, decode_result
 from taskd.client.request import HttpRequest
 from taskd.client.transport import Transport
 from taskd.client.user_cache import Records
@@ -49,11 +50,12 @@ from taskd.errors import (
 )
 from taskd.files.archive import SIZE_CHECK_NAME, HashingWriter, Sink, decompress, unpack
 from taskd.files.patterns import for_any_entry, matches
+from taskd.formats.limits import INPUT_BYTES_MAX
 from taskd.formats.placeholders import Placeholders
+from taskd.schema.tasks import UNFINISHED, TaskDetail
 from taskd.system.paths import files_socket
 
 NOT_OWN = "only the owner of a task and administrators can fetch its files"
-INPUT_BYTES_MAX = 1 << 20  # A larger input is a file, so that the leader does not have to keep it in memory.
 ENTRY_INPUT_BYTES_MAX = 32 << 10  # The limit is lower for arrays, because each entry has a copy.
 RETRIES_FOLLOWED_MAX = 20
 NAMED_MAX = 4  # The most files that one sentence names.
@@ -545,7 +547,7 @@ class FetchedFiles:
             if not (result.is_success and result.warnings):  # Warnings already name the missing patterns.
                 self.gaps[why if self.patterns else "been submitted without --fetch"] += 1
             return []
-        if not result.files["name"]:
+        if not result.files.name:
             raise Forbidden(NOT_OWN)
         directory = directory_for(self._to, result)
         os.makedirs(directory, exist_ok=True)
@@ -667,13 +669,13 @@ class FetchedFiles:
         return ""
 
     @contextmanager
-    def _archive(self, returned: Mapping[str, Any], directory: str) -> Iterator[BinaryIO]:
+    def _archive(self, returned: FilesView, directory: str) -> Iterator[BinaryIO]:
         """The archive that a result contains or names. A large one is downloaded to a temporary file in `directory`."""
-        if returned.get("data"):
-            yield io.BytesIO(decompress(a2b_base64(returned["data"])))
+        if returned.data:
+            yield io.BytesIO(decompress(returned.data))
         else:
             with tempfile.TemporaryFile(dir=directory) as file:
-                self.files.get(returned["name"], returned["bytes"], file)
+                self.files.get(returned.name, returned.bytes, file)
                 yield file
 
 

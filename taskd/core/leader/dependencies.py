@@ -15,11 +15,12 @@ from taskd.core.effects import ReadStates
 from taskd.core.events import StatesRead
 from taskd.core.leader.lifecycle import TaskLifecycle
 from taskd.core.replication.standby_tracker import StandbyTracker
-from taskd.core.tasks.arrays import ENTRIES_MAX, array_prefix, array_prefix_of, is_array, is_entry, number_of
+from taskd.core.tasks.arrays import array_prefix, array_prefix_of, is_array, is_entry, number_of
 from taskd.core.tasks.backlog import ID_BYTES
 from taskd.core.tasks.packed_set import PackedSet
 from taskd.core.tasks.spec import CANCELLED, EXPIRED, FAILED, SUCCEEDED, TIMED_OUT, WAITING, Condition, TaskSpec
 from taskd.core.tasks.task import Task
+from taskd.formats.limits import ENTRIES_MAX
 from taskd.protocol.messages import TaskRow
 
 NAMED_MAX = 3  # The most tasks that one message lists by name.

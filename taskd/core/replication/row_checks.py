@@ -10,7 +10,8 @@ from math import isfinite
 import msgspec
 
 from taskd.core.tasks.constraints import parse
-from taskd.core.tasks.spec import PRIORITY_MAX, Record, TaskSpec, TaskState, decode_record, decode_spec
+from taskd.core.tasks.spec import Record, TaskSpec, TaskState, decode_record, decode_spec
+from taskd.formats.limits import PRIORITY_MAX
 from taskd.protocol.messages import NodeRow, TaskRow
 
 _STATES = frozenset(TaskState)

@@ -25,11 +25,9 @@ from taskd.core.tasks.spec import ArraySpec, Entry, TaskSpec
 from taskd.formats.placeholders import ITEM_BRACES, Placeholders, fill_item, parameters_text
 
 NUMBER_MAX = (1 << 24) - 1
-ENTRIES_MAX = 1_000_000
 NAME_CHARS_MAX = 255
 BLOCK_ITEMS = 1000
 BLOCK_BYTES_MAX = 1 << 20  # The size of one block of items, after unpacking.
-ITEMS_BYTES_MAX = 8 << 20  # The total size of all packed blocks of one array.
 
 ARRAY_PREFIX_BYTES = 13  # The length of the common prefix of the ids of an array's entries.
 _KIND = 0xF8  # The bits of the seventh byte of an id that tell arrays and entries from other tasks.

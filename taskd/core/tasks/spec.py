@@ -18,13 +18,9 @@ from taskd.protocol.messages import AttemptKey, CommitId, Role, Term
 
 PARAMS_BYTES_MAX = 1 << 20
 RESULT_BYTES_MAX = 1 << 20
-INPUT_BYTES_MAX = 1 << 20
 OUTPUT_TAIL_BYTES = 64 << 10
 # The length limit for an error's message, and for its traceback. A record keeps up to ten errors.
 ERROR_TEXT_CHARS_MAX = 16 << 10
-PRIORITY_MAX = 1_000_000
-LIMIT_MAX = 1_000_000  # The highest value of a limit on the tasks that run at the same time.
-RETRIES_MAX = 10_000
 # Prefixes of the variables in which a worker records an attempt's devices and inputs. It reads them after a restart.
 WORKER_VARIABLES = ("TASKD_RESOURCE_", "TASKD_INPUTS")
 NOTIFY = "notify"  # The type, and the queue, of the tasks that send messages.

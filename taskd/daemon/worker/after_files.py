@@ -15,7 +15,8 @@ from taskd.core.tasks.spec import ReturnedFiles
 from taskd.daemon.files import Files, OnBytes
 from taskd.errors import Forbidden, ProtocolError, TooLarge
 from taskd.files.after_files import append, directory_of
-from taskd.files.archive import NAME_PATTERN, decompress
+from taskd.files.archive import decompress
+from taskd.formats.limits import ARCHIVE_NAME_PATTERN
 
 LINES_BYTES = 256 << 10  # Results that are read in one step.
 
@@ -71,7 +72,7 @@ def _append_small(lines: list[bytes], joined: BinaryIO) -> list[tuple[str, str]]
             continue
         if not result.files.name:
             raise Forbidden(f"task {result.id} belongs to another user")
-        if not re.fullmatch(NAME_PATTERN, result.files.name):  # A worker has reported this name.
+        if not re.fullmatch(ARCHIVE_NAME_PATTERN, result.files.name):  # A worker has reported this name.
             raise ProtocolError(f"task {result.id} has an invalid name of an archive")
         directory = directory_of(result.id, result.name, result.index)
         if result.files.data is None:

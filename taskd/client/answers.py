@@ -1,0 +1,132 @@
+"""Decodes the answers of a daemon into the classes of `taskd.schema`. A result also knows how to raise its error."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from taskd.client.arrays import short_id
+from taskd.client.errors import TaskCancelled, TaskError, TaskExpired, TaskFailed, TaskTimedOut
+from taskd.schema.cluster import ClusterView, Handlers, Nodes, Queues, QueueView
+from taskd.schema.schedules import ScheduleView
+from taskd.schema.tasks import AffectedTasks, ErrorView, Explanation, OutputPart, TaskDetail, TaskPage, TaskResult
+from taskd.schema.usage import UsageReport
+
+
+class Result(TaskResult, frozen=True):
+    """How a task ended.
+
+    Attributes:
+        id: The id of the task.
+        state: "succeeded", "failed", "cancelled", "timed_out" or "expired". `Handle.results` also lists entries that
+            have not ended, with their current state.
+        result: The value that the handler or the HTTP service returned.
+        exit_code: The exit code of a command.
+        signal: The number of the signal that ended the process.
+        error: The type, message and traceback of the exception.
+        reason: Why the task ended like this. For a failed command, its last line on stderr.
+        attempts: The number of attempts.
+        provisional: A scheduler was not connected when the task ended, and may bring another result.
+        name: The name of the task.
+        index: For an entry of an array, its number.
+        array: For an entry of an array, the id of the array.
+        files: The archive of the files that a command returned: `name`, `bytes`, `count` and `data`.
+        retried_as: The id of the newest task that repeats this task.
+        warnings: The warnings of the last attempt.
+        parameters: For an entry of an array: its named parameters, its line as "item", or the params of its handler.
+            All values are text.
+        seconds: How long the last attempt ran; None if that is not known.
+        reason_code: Why the task ended, for programs: "dependency", "broken_workers", or empty.
+        memory_peak: The most memory that the last attempt used, in bytes; None if that is not known.
+    """
+
+    @property
+    def is_success(self) -> bool:
+        """Whether the task succeeded."""
+        return self.state == "succeeded"
+
+    def value(self) -> Any:
+        """Return the result of the task, or raise its error.
+
+        Returns:
+            The value that the handler or the HTTP service returned. None for a command.
+
+        Raises:
+            TaskFailed: The task failed. For a handler, `traceback` has the traceback from the worker.
+            TaskCancelled: The task was cancelled.
+            TaskTimedOut: The task ran longer than its option `timeout`.
+            TaskExpired: The task had not started by its `deadline`.
+        """
+        error = self.exception()
+        if error is not None:
+            raise error
+        return self.result
+
+    def each(self, count: int) -> list[Result]:
+        """Split the result of a task that made several calls, as with `Client.map(chunk=...)`.
+
+        Args:
+            count: The number of calls in the task.
+
+        Returns:
+            One result for each call. If the task failed as a whole, each call has that failure.
+        """
+        if self.result is None:
+            return [self] * count
+        return [
+            replace(self, state="succeeded", result=value, error=None)
+            if is_ok
+            else replace(self, state="failed", result=None, error=msgspec.convert(value, ErrorView))
+            for is_ok, value in self.result["calls"]
+        ]
+
+    def exception(self) -> TaskError | None:
+        """Build the error of the task, without raising it.
+
+        Returns:
+            The error that `value` raises. None if the task succeeded.
+        """
+        if self.is_success:
+            return None
+        who = f"task {short_id(self.id, self.array, self.index)}" + (f" ({self.name})" if self.name else "")
+        because = f": {self.reason}" if self.reason else ""
+        if self.state == "cancelled":
+            return TaskCancelled(f"{who} was cancelled{because}", self.id, self.reason)
+        if self.state == "timed_out":
+            return TaskTimedOut(f"{who} ran longer than its timeout{because}", self.id, self.reason)
+        if self.state == "expired":
+            return TaskExpired(f"{who} had not begun by its deadline{because}", self.id, self.reason)
+        detail = self.error or ErrorView("")
+        if detail.type:
+            because = f": {detail.type}: {detail.message}" if detail.message else f": {detail.type}"
+        elif self.signal is not None:
+            because = f": ended by signal {self.signal}"
+        elif self.exit_code is not None:
+            because = f": exit code {self.exit_code}{because}"
+        return TaskFailed(
+            f"{who} {self.state or 'failed'}{because}",
+            self.id,
+            self.reason,
+            error_type=detail.type,
+            error_message=detail.message,
+            traceback=detail.traceback,
+            exit_code=self.exit_code,
+            signal=self.signal,
+        )
+
+
+decode_acted = msgspec.json.Decoder(AffectedTasks).decode
+decode_cluster = msgspec.json.Decoder(ClusterView).decode
+decode_detail = msgspec.json.Decoder(TaskDetail).decode
+decode_explanation = msgspec.json.Decoder(Explanation).decode
+decode_handlers = msgspec.json.Decoder(Handlers).decode
+decode_nodes = msgspec.json.Decoder(Nodes).decode
+decode_output = msgspec.json.Decoder(OutputPart).decode
+decode_page = msgspec.json.Decoder(TaskPage).decode
+decode_queue = msgspec.json.Decoder(QueueView).decode
+decode_queues = msgspec.json.Decoder(Queues).decode
+decode_result = msgspec.json.Decoder(Result).decode
+decode_schedule = msgspec.json.Decoder(ScheduleView).decode
+decode_usage = msgspec.json.Decoder(UsageReport).decode

@@ -1,0 +1,27 @@
+"""The bounds that clients and daemons both know. A client checks them to give a better error, or to split its work."""
+
+# -- Requests ----------------------------------------------------------------------------------------------------------
+
+BODY_BYTES_MAX = 16 << 20
+IDS_MAX = 100_000  # Task ids in one request.
+PAGE_TASKS_MAX = 1000
+WAIT_S_MAX = 86_400.0  # The longest wait in one request. Longer waits take several requests.
+
+# -- Tasks -------------------------------------------------------------------------------------------------------------
+
+PRIORITY_MAX = 1_000_000
+RETRIES_MAX = 10_000
+DURATION_S_MAX = 10 * 366 * 86_400
+AMOUNT_MAX = 1_000_000  # of a resource
+LIMIT_MAX = 1_000_000  # The highest value of a limit on the tasks that run at the same time.
+DEPENDENCIES_MAX = 1000
+CONCURRENCY_MAX = 1000  # Calls of a handler that one process makes at the same time.
+SIGNAL_MAX = 64
+INPUT_BYTES_MAX = 1 << 20  # A larger input is a file, so that the leader does not have to keep it in memory.
+ARCHIVE_NAME_PATTERN = "[0-9a-f]{64}"  # SHA-256
+
+# -- Arrays ------------------------------------------------------------------------------------------------------------
+
+ENTRIES_MAX = 1_000_000
+ITEMS_BYTES_MAX = 8 << 20  # The compressed items of one array.
+AT_ONCE_MAX = 10_000
