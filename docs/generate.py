@@ -26,7 +26,7 @@ from taskd.api.server import app, tokens
 from taskd.api.submit import arrays as array_requests
 from taskd.api.submit import entry_files, validate
 from taskd.cli import exit_codes, main
-from taskd.client import schedules
+from taskd.client import answers, schedules
 from taskd.client.files import task_files
 from taskd.config.settings import RELOADABLE, SETTINGS
 from taskd.core.disk import metadata
@@ -36,14 +36,13 @@ from taskd.daemon import file_transfers
 from taskd.errors import NO_DAEMON_EXIT_CODE
 from taskd.files import archive
 from taskd.formats import limits, placeholders
-from taskd.client import answers
-from taskd.schema.base import Answer
 from taskd.formats.values import format_duration, format_size
 from taskd.futures import batches, module_upload
 from taskd.handler import task_function
 from taskd.net import mesh
 from taskd.protocol import messages
 from taskd.runner import secrets
+from taskd.schema.base import Answer
 from taskd.slurm.commands import sacct, sbatch, scancel, scontrol, sinfo, squeue, srun
 from taskd.slurm.options import STEP_VARIABLES
 

@@ -86,7 +86,7 @@ async def _lines(
         yield encode_lines(first)
     makers = {link.id: Entries(link.id, link.spec) for link in chain}
     while part := dict(newest(chain, number) for number in islice(numbers, ROWS_AT_ONCE)):
-        found = {row.id: result_of_row(row, service, caller) for row in await service.rows(list(part))}
+        found = {row.id: result_of_row(row, service, caller) for row in await service.tasks.rows(list(part))}
         yield encode_lines(
             [found.get(entry) or _without_row(entry, link, makers[link.id]) for entry, link in part.items()]
         )
@@ -127,7 +127,7 @@ class Chains:
         if array not in self._known:
             chain: list[Link] = []
             older = await self._newest(array)
-            while older and (rows := await self._service.rows([older])):
+            while older and (rows := await self._service.tasks.rows([older])):
                 spec = decode_spec(rows[0].spec)
                 assert spec.array is not None
                 chain.append(Link(older, rows[0].state, spec, spec.array))
@@ -141,7 +141,7 @@ class Chains:
         """Each of these numbers, with the array that has its newest result, and the state of that result."""
         left = iter(numbers)
         while part := dict(newest(chain, number) for number in islice(left, STATES_AT_ONCE)):
-            states = await self._service.states(list(part))
+            states = await self._service.tasks.states(list(part))
             for entry, link in part.items():
                 yield number_of(entry), link, states.get(entry, link.absent)
 
@@ -165,7 +165,7 @@ class Chains:
 
     async def _newest(self, task_id: bytes) -> bytes:
         found = task_id
-        while task_id and (rows := await self._service.rows([task_id])):
+        while task_id and (rows := await self._service.tasks.rows([task_id])):
             found = task_id
             task_id = rows[0].retried_as
         return found

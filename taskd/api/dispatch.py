@@ -40,7 +40,7 @@ async def dispatch(request: ApiRequest, service: Service, *, is_relayed: bool = 
         return error_response(error)
     response = await _by_route(route, request, service, is_relayed=is_relayed)
     if route.changes or route.gives_all:
-        service.audit(request, response)
+        service.node.audit(request, response)
     return response
 
 
@@ -49,7 +49,7 @@ async def _by_route(route: Route, request: ApiRequest, service: Service, *, is_r
         _check(route, request, is_relayed=is_relayed)
         if route.by_leader and not is_relayed:
             return await _of_the_leader(route, request, service)
-        if route.by_leader and not service.leads:
+        if route.by_leader and not service.node.leads:
             raise NoLeader("leadership has just changed", advice="try again")
         return await _answer(route, request, service)
     except Stopping as error:
@@ -73,34 +73,34 @@ def says_no_leader(response: ApiResponse) -> bool:
 async def _of_the_leader(route: Route, request: ApiRequest, service: Service) -> ApiResponse:
     """Answer a local client's request for the leader: on this node if possible, otherwise by relaying it."""
     if route.makes_tasks:
-        request = replace(request, first_id=service.new_task_id())
+        request = replace(request, first_id=service.node.new_task_id())
     if route.resumes == "events":
-        return await service.relay(request)  # We may lead now, but the stream must survive a change of leaders.
+        return await service.node.relay(request)  # We may lead now, but the stream must survive a change of leaders.
     try:
-        if service.leads or await _is_known_here(route, request, service):
+        if service.node.leads or await _is_known_here(route, request, service):
             return await _answer(route, request, service)
     except (NoLeader, Stopping):
         pass  # This node has just stopped leading, or is about to.
     except NotFound:
-        if service.leads:
+        if service.node.leads:
             raise
     size = len(request.path) + len(urlencode(request.query)) + 1
     if size > TARGET_CHARS_MAX:
         raise TooLarge(f"path and query take {size} characters; {TARGET_CHARS_MAX} are allowed")
-    return await service.relay(request)
+    return await service.node.relay(request)
 
 
 async def _is_known_here(route: Route, request: ApiRequest, service: Service) -> bool:
     """Whether a node that does not lead can answer this request as well as the leader."""
     if route.reads is None:
         return False
-    allowed = await service.own_reads()
+    allowed = await service.node.own_reads()
     if allowed is not OwnReads.SETTLED:
         return allowed is OwnReads.ALL
     ids = route.reads(request)
     if not ids or len(ids) > ROWS_AT_ONCE:
         return False
-    rows = await service.rows(ids)
+    rows = await service.tasks.rows(ids)
     return len(rows) == len(ids) and all(TaskState(row.state).is_final for row in rows)
 
 

@@ -58,7 +58,7 @@ class JobViews:
         assert spec.array is not None
         indexes = _without(spec.array.numbers, written)
         if array.state == OPEN:
-            count = self._service.progress(array.id)
+            count = self._service.tasks.progress(array.id)
             indexes = _highest(indexes, count["to_come"] if count is not None else 0)  # The lowest are written first.
         if not indexes or array.state in (SUCCEEDED, FAILED):
             return []
@@ -92,7 +92,7 @@ class JobViews:
             outcome=last.outcome.word if last is not None and last.outcome is not None else None,
             wait_reason=self._wait_reason(state, spec),
             reason=reason,
-            worker_name=self._service.node_name(last.worker) if last is not None else None,
+            worker_name=self._service.cluster.node_name(last.worker) if last is not None else None,
             submitted=row.submitted_s,
             not_before=spec.not_before_s or None,
             started=(last.started_s or None) if last is not None else None,
@@ -120,7 +120,7 @@ class JobViews:
             return _WAIT_REASONS.get(state, "")
         key = class_key(spec)
         if key not in self._wait_reasons:
-            self._wait_reasons[key] = self._service.explain_spec(spec).reason
+            self._wait_reasons[key] = self._service.tasks.explain_spec(spec).reason
         return self._wait_reasons[key]
 
 

@@ -98,7 +98,7 @@ async def _entry_ids(array: bytes, numbers: range, service: Service) -> list[byt
     """The ids of entries. A retry has only some numbers, so the others are looked up in the arrays that it retries."""
     found: dict[int, bytes] = {}
     older = array
-    while len(found) < len(numbers) and older and is_array(older) and (rows := await service.rows([older])):
+    while len(found) < len(numbers) and older and is_array(older) and (rows := await service.tasks.rows([older])):
         spec = decode_spec(rows[0].spec)
         assert spec.array is not None
         found = {number: entry_id(older, number) for number in numbers if has_number(spec.array, number)} | found
@@ -110,7 +110,7 @@ async def _find_task(text: str, request: ApiRequest, service: Service, field: st
     """The id for a full id, the end of an id, a job number, a name or `last`. With `only_arrays`, a name and `last`
     mean the newest array."""
     if text == "last":
-        newest = await service.newest(request.caller.user, only_arrays=only_arrays)
+        newest = await service.tasks.newest(request.caller.user, only_arrays=only_arrays)
         if newest is None:
             raise NotFound(f"you have no {'arrays' if only_arrays else 'tasks'} yet", field=field)
         return newest
@@ -139,7 +139,7 @@ def _is_surely_id(text: str) -> bool:
 
 
 async def _is_own(task_id: bytes, request: ApiRequest, service: Service) -> bool:
-    return any(row.owner == request.caller.user for row in await service.rows([task_id]))
+    return any(row.owner == request.caller.user for row in await service.tasks.rows([task_id]))
 
 
 async def _find_by_digits(text: str, request: ApiRequest, service: Service, field: str) -> bytes | None:
@@ -149,7 +149,7 @@ async def _find_by_digits(text: str, request: ApiRequest, service: Service, fiel
     digits = text.lower().replace("-", "")
     if _ENDING.fullmatch(text.lower()) is None or not 4 <= len(digits) < 32:
         return None
-    found = await service.ending_in(digits, CHOICES_SHOWN)
+    found = await service.tasks.ending_in(digits, CHOICES_SHOWN)
     if not found:
         raise NotFound(f"no task's id ends in {text}", field=field)
     if len(found) > 1:
@@ -162,13 +162,13 @@ async def _find_by_digits(text: str, request: ApiRequest, service: Service, fiel
 async def _find_by_name(name: str, request: ApiRequest, service: Service, *, only_arrays: bool) -> bytes | None:
     """The caller's newest task with this name."""
     query = Query(owners=(request.caller.user,), names=(name,), limit=1, only_arrays=only_arrays)
-    rows = await service.list(query) if name and name.isprintable() else []
+    rows = await service.tasks.list(query) if name and name.isprintable() else []
     return rows[0].id if rows else None
 
 
 async def _find_job(number: int, service: Service, field: str) -> bytes:
     """The Slurm job with this number. Ends of ids are not searched, because any user can choose the end of an id."""
-    found = await service.jobs(number, CHOICES_SHOWN)
+    found = await service.tasks.jobs(number, CHOICES_SHOWN)
     if not found:
         raise NotFound(f"there is no job {number}", field=field)
     if len(found) > 1:
@@ -285,7 +285,7 @@ async def selected(
 async def pages(query: Query, service: Service) -> AsyncGenerator[list[TaskRow], None]:
     """All pages of a query that are not empty."""
     while True:
-        rows = await service.list(query)
+        rows = await service.tasks.list(query)
         if rows:
             yield rows
         if len(rows) < query.limit:

@@ -22,6 +22,7 @@ from taskd.schema.cluster import (
     FreeRequest,
     HandlerView,
     LimitView,
+    NodeTask,
     NodeView,
     OwnWorker,
     PauseRequest,
@@ -118,15 +119,27 @@ class OwnReads(Enum):
     ALL = 2  # everything that the node has, because no scheduler leads
 
 
-class Service(Protocol):
-    """The daemon, as the API sees it."""
+class Service(Struct):
+    """The daemon, as the API sees it. Only `tasks` knows what tasks do, so only that part is restricted for users who
+    see their own tasks alone (visibility.py)."""
 
+    node: NodeService
+    cluster: ClusterService
+    tasks: TaskService
     time_slicer: TimeSlicer
     reads_own: bool  # Users see only their own tasks ([api] read).
+
+
+class NodeService(Protocol):
+    """This node. It answers whether it leads or not."""
 
     @property
     def leads(self) -> bool:
         """Whether this node is the leader, and so answers itself."""
+
+    @property
+    def node_id(self) -> int:
+        """The id of this node."""
 
     async def relay(self, request: ApiRequest) -> ApiResponse:
         """Send the request to the leader. If no scheduler leads, or the leader goes away, ask the next leader. Raises
@@ -144,8 +157,73 @@ class Service(Protocol):
     def audit(self, request: ApiRequest, response: ApiResponse) -> None:
         """Record a request that changes something or returns everything."""
 
-    # The following methods are called only while `leads` is true. Methods that read tasks are also called if
-    # `own_reads` allows it.
+    def key_ids(self) -> list[str]:
+        """The ids of the cluster keys that are accepted, the current one first."""
+
+    def digests(self, text: str) -> list[bytes]:
+        """Hashes of a text that only schedulers can compute: with the current cluster key, and with the previous
+        one."""
+
+    def has_ended(self, access: Access, /) -> Awaitable[bool]:
+        """Whether the node of this access rejects its user or token now. False if that node does not answer."""
+
+    def status(self) -> ClusterView:
+        """The cluster as this node knows it."""
+
+    def ready(self) -> Ready:
+        """Whether this node can serve requests."""
+
+    def metrics(self) -> bytes:
+        """Metrics of this node in the Prometheus text format."""
+
+    def live(self, caller: Caller, /) -> AsyncIterator[bytes]:
+        """The digest of the cluster as JSON (schema/live.py), at most twice a second, while this node leads."""
+
+    def backup(self) -> AsyncIterator[bytes]:
+        """A consistent copy of the scheduler's data (backup_file.py). The first part comes after the copy is complete.
+        Raises Conflict if this node is not a scheduler or is already making a backup, DiskFull, StoreError."""
+
+    @property
+    def reload(self) -> Callable[[], Awaitable[list[Problem]]]:
+        """Reads this node's key, settings and handlers again, and returns what could not be loaded."""
+
+    def set_pause(self, user: str, wanted: PauseRequest | None, /) -> Awaitable[OwnWorker]:
+        """Pause this node's worker for a while, or end the pause (None). Raises Conflict if this node has no worker."""
+
+    async def put_archive(self, caller: Caller, name: str, upload: StreamedBody, /) -> ApiResponse:
+        """Store files of tasks. `upload` is read only if the store accepts the archive and lacks it. Raises
+        Unavailable, and the errors of `upload`."""
+
+    async def get_archive(self, caller: Caller, name: str, /) -> ApiResponse:
+        """Files of tasks as a stream, or the error of the store. Raises Unavailable."""
+
+    async def file_store(self) -> FileStore:
+        """What each owner has in the file store of this scheduler. Raises Unavailable."""
+
+    async def free_files(self, wanted: FreeRequest, /) -> None:
+        """Delete files of one owner. Raises Unavailable, StoreError, Overloaded."""
+
+
+class ClusterService(Protocol):
+    """The nodes, handlers, queues and schedules. Called only on the leader, or if `own_reads` allows it."""
+
+    def nodes(self) -> list[NodeView]:
+        """All known nodes, without their `tasks`: see `TaskService.running_on`."""
+
+    def node_name(self, node_id: int) -> str:
+        """The name of a node, or its id as text if it is unknown."""
+
+    def worker_sizes(self) -> dict[int, WorkerSize]:
+        """What each worker offers, by node id. Workers that this leader has never seen with slots are left out."""
+
+    async def drain(self, node_id: int, reason: str | None) -> None:
+        """Give a node no new tasks (`reason`), or use it again (None). Raises NotFound, NoLeader."""
+
+    async def forget(self, node_id: int) -> None:
+        """Forget a node. Raises NotFound, NoLeader, and Conflict if it is connected or has tasks."""
+
+    def handlers(self) -> list[HandlerView]:
+        """All types of handlers."""
 
     def handler(self, type: str) -> tuple[HandlerDefaults, ParamsCheck | None]:
         """The defaults of a type of handler, and the check for its params.
@@ -153,6 +231,15 @@ class Service(Protocol):
         If workers differ, the most generous defaults apply. The check raises InvalidRequest(field="params...") if no
         handler accepts the params. It is None if nothing can be checked, for example because no such handler is known.
         """
+
+    def queues(self) -> list[QueueView]:
+        """All queues that have settings or unfinished tasks."""
+
+    def limits(self) -> list[LimitView]:
+        """All limits in use."""
+
+    def finished_age_max_s(self) -> float:
+        """How long finished tasks are kept; 0 means for ever."""
 
     @property
     def metadata(self) -> MetadataRows:
@@ -163,15 +250,9 @@ class Service(Protocol):
     ) -> None:
         """Replace a metadata row durably. An empty value deletes it. Raises DiskFull, NoLeader."""
 
-    @property
-    def node_id(self) -> int:
-        """The id of this node."""
 
-    def key_ids(self) -> list[str]:
-        """The ids of the cluster keys that are accepted, the current one first."""
-
-    def has_ended(self, access: Access, /) -> Awaitable[bool]:
-        """Whether the node of this access rejects its user or token now. False if that node does not answer."""
+class TaskService(Protocol):
+    """The tasks. Called only on the leader. Methods that read are also called if `own_reads` allows it."""
 
     async def need_files(self, tasks: list[NewTask], /) -> bool:
         """Keep the files of these tasks from now on, and return whether each has a second copy. Raises FilesMissing."""
@@ -198,12 +279,6 @@ class Service(Protocol):
     def explain_spec(self, spec: TaskSpec) -> Explanation:
         """Why ready tasks like this one wait, or would wait. The answer has no id and no position."""
 
-    async def drain(self, node_id: int, reason: str | None) -> None:
-        """Give a node no new tasks (`reason`), or use it again (None). Raises NotFound, NoLeader."""
-
-    async def forget(self, node_id: int) -> None:
-        """Forget a node. Raises NotFound, NoLeader, and Conflict if it is connected or has tasks."""
-
     async def rows(self, ids: list[bytes]) -> list[TaskRow]:
         """The durable state of those tasks that exist, in the order of the ids; up to 1,000 ids."""
 
@@ -218,10 +293,6 @@ class Service(Protocol):
 
     async def count(self, array: TaskRow) -> dict[str, int]:
         """Like `progress`, for an array that may have ended."""
-
-    def digests(self, text: str) -> list[bytes]:
-        """Hashes of a text that only schedulers can compute: with the current cluster key, and with the previous
-        one."""
 
     async def ending_in(self, suffix: str, limit: int) -> list[bytes]:
         """Ids that end with these hexadecimal digits."""
@@ -239,6 +310,9 @@ class Service(Protocol):
         """Whether a task's final state may still be replaced. That is the case if the leader `decided_by` ended the
         task while another scheduler was away, and that scheduler has not returned."""
 
+    def running_on(self, node_id: int) -> list[NodeTask]:
+        """The ten tasks that have run longest on a node."""
+
     async def explain(self, id: bytes) -> Explanation | None:
         """Why a task is waiting. None if it is not in memory (finished or unknown)."""
 
@@ -253,73 +327,12 @@ class Service(Protocol):
     async def end_executor(self, executor_id: str) -> None:
         """End the processes that workers keep for an Executor, each as soon as it is idle."""
 
-    def nodes(self) -> list[NodeView]:
-        """All known nodes."""
-
-    def node_name(self, node_id: int) -> str:
-        """The name of a node, or its id as text if it is unknown."""
-
-    def handlers(self) -> list[HandlerView]:
-        """All types of handlers."""
-
-    def queues(self) -> list[QueueView]:
-        """All queues that have settings or unfinished tasks."""
-
-    def limits(self) -> list[LimitView]:
-        """All limits in use."""
-
-    def worker_sizes(self) -> dict[int, WorkerSize]:
-        """What each worker offers, by node id. Workers that this leader has never seen with slots are left out."""
-
-    def finished_age_max_s(self) -> float:
-        """How long finished tasks are kept; 0 means for ever."""
-
     async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
         """The sums of the next tasks by id, above `after`. All callers take turns, one slice at a time."""
 
     def events(self, wanted: EventFilter) -> AsyncIterator[list[EventView]]:
         """Changes from now on, some events at a time, until closed. If the reader is too slow, the last event is a
         `gap`."""
-
-    # Any node answers the following.
-
-    def cluster(self) -> ClusterView:
-        """The cluster as this node knows it."""
-
-    def ready(self) -> Ready:
-        """Whether this node can serve requests."""
-
-    def metrics(self) -> bytes:
-        """Metrics of this node in the Prometheus text format."""
-
-    def backup(self) -> AsyncIterator[bytes]:
-        """A consistent copy of the scheduler's data (backup_file.py). The first part comes after the copy is complete.
-        Raises Conflict if this node is not a scheduler or is already making a backup, DiskFull, StoreError."""
-
-    @property
-    def reload(self) -> Callable[[], Awaitable[list[Problem]]]:
-        """Reads this node's key, settings and handlers again, and returns what could not be loaded."""
-
-    def set_pause(self, user: str, wanted: PauseRequest | None, /) -> Awaitable[OwnWorker]:
-        """Pause this node's worker for a while, or end the pause (None). Raises Conflict if this node has no worker."""
-
-    async def put_archive(self, caller: Caller, name: str, upload: StreamedBody, /) -> ApiResponse:
-        """Store files of tasks. `upload` is read only if the store accepts the archive and lacks it. Raises
-        Unavailable, and the errors of `upload`."""
-
-    async def get_archive(self, caller: Caller, name: str, /) -> ApiResponse:
-        """Files of tasks as a stream, or the error of the store. Raises Unavailable."""
-
-    async def file_store(self) -> FileStore:
-        """What each owner has in the file store of this scheduler. Raises Unavailable."""
-
-    async def free_files(self, wanted: FreeRequest, /) -> None:
-        """Delete files of one owner. Raises Unavailable, StoreError, Overloaded."""
-
-    def live(self, caller: Caller, /) -> AsyncIterator[bytes]:
-        """The digest of the cluster as JSON (schema/live.py), at most twice a second, while this node leads."""
-
-    # The following are called under the same conditions as `rows`.
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
         """The tasks that one short search finds, newest first, and the `Query.before` for the next search (None at the

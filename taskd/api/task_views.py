@@ -92,18 +92,18 @@ def _common(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> d
         "finished": row.finished_s or None,
         "attempt": last.number if last is not None else 0,
         "worker": last.worker if last is not None else None,
-        "worker_name": service.node_name(last.worker) if last is not None else None,
+        "worker_name": service.cluster.node_name(last.worker) if last is not None else None,
         "started": (last.started_s or None) if last is not None else None,
         "exit_code": report.exit_code,
         "reason": reason,
         "labels": spec.labels,
         "command": command_text(spec),
         "retried_as": id_text(row.retried_as) if row.retried_as else None,
-        "provisional": bool(row.finished_s) and service.is_provisional(row.finished_s, record.decided_by),
-        "count": service.progress(row.id) if spec.array is not None else None,
+        "provisional": bool(row.finished_s) and service.tasks.is_provisional(row.finished_s, record.decided_by),
+        "count": service.tasks.progress(row.id) if spec.array is not None else None,
         "array": id_text(spec.entry.array) if spec.entry is not None else None,
         "index": spec.entry.number if spec.entry is not None else None,
-        "progress": service.reported(row.id),
+        "progress": service.tasks.reported(row.id),
         "job_number": spec.job_number or None,
         "array_job_number": (spec.entry.array_job_number or None) if spec.entry is not None else None,
     }
@@ -289,7 +289,7 @@ def attempt_views(task_id: bytes, record: Record, service: Service) -> list[Atte
         AttemptView(
             number=attempt.number,
             worker=attempt.worker,
-            worker_name=service.node_name(attempt.worker),
+            worker_name=service.cluster.node_name(attempt.worker),
             dispatched=attempt.dispatched_s,
             started=attempt.started_s or None,
             ended=attempt.ended_s or None,
@@ -347,7 +347,7 @@ async def results_of(changes: list[Change], service: Service, caller: Caller) ->
     in_rows = [
         change.id for change in changes if is_entry(change.id) or change.omitted_bytes or _FILES in change.report
     ]
-    rows = {row.id: row for row in await service.rows(in_rows)} if in_rows else {}
+    rows = {row.id: row for row in await service.tasks.rows(in_rows)} if in_rows else {}
 
     def result_of(change: Change) -> TaskResult:
         row = rows.get(change.id)
@@ -391,7 +391,7 @@ def _result(change: Change, row: TaskRow | None, service: Service, caller: Calle
         _error(report.error),
         reason,
         change.attempt,
-        change.state >= SUCCEEDED and service.is_provisional(change.at_s, change.decided_by),
+        change.state >= SUCCEEDED and service.tasks.is_provisional(change.at_s, change.decided_by),
         change.name,
         entry.number if entry is not None else None,
         id_text(entry.array) if entry is not None and entry.array else None,

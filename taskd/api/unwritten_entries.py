@@ -19,7 +19,7 @@ TOO_LATE = "its array ended before its turn"
 
 async def rows_of(ids: list[bytes], service: Service) -> list[TaskRow]:
     """The rows of the tasks that exist. An unwritten entry gets a row that is derived from its array's row."""
-    rows = await service.rows(ids)
+    rows = await service.tasks.rows(ids)
     if len(rows) < len(ids):
         known = {row.id for row in rows}
         missing = [task_id for task_id in ids if task_id not in known]
@@ -48,7 +48,7 @@ async def _arrays_of(ids: list[bytes], service: Service) -> list[tuple[TaskRow, 
         by_prefix[array_prefix(task_id)].append(task_id)
     arrays = []
     for prefix, entries in by_prefix.items():
-        for row in await service.list(Query(before=prefix + b"\xff\xff\xff\xff", limit=1)):
+        for row in await service.tasks.list(Query(before=prefix + b"\xff\xff\xff\xff", limit=1)):
             spec = decode_spec(row.spec)
             if row.id.startswith(prefix) and (array := spec.array) is not None:
                 arrays.append((row, spec, [entry for entry in entries if has_number(array, number_of(entry))]))
@@ -58,8 +58,8 @@ async def _arrays_of(ids: list[bytes], service: Service) -> list[tuple[TaskRow, 
 async def explain_to_come(entry: bytes, service: Service) -> Explanation | None:
     """Why an unwritten entry waits. None if it does not wait."""
     for array, spec, _ in await _arrays_of([entry], service):
-        why = await service.explain(array.id)
-        count = service.progress(array.id)
+        why = await service.tasks.explain(array.id)
+        count = service.tasks.progress(array.id)
         number = number_of(entry)
         if why is None or count is None or spec.array is None:
             return why
@@ -75,12 +75,12 @@ async def explain_to_come(entry: bytes, service: Service) -> Explanation | None:
 async def watch_all(ids: list[bytes], service: Service) -> Watch:
     """Watch for the end of these tasks. Entries that have no row yet end with their array at the latest."""
     entries = [task_id for task_id in ids if is_entry(task_id)]
-    absent = set(entries).difference(await service.states(entries)) if entries else set()
+    absent = set(entries).difference(await service.tasks.states(entries)) if entries else set()
     if not absent:
-        return await service.watch(ids)
+        return await service.tasks.watch(ids)
     arrays = {array.id: to_come for array, _, to_come in await _arrays_of(list(absent), service)}
     wanted = set(ids) - absent.difference(*arrays.values())
-    return _EntriesWatch(await service.watch(list(wanted | arrays.keys())), wanted, arrays)
+    return _EntriesWatch(await service.tasks.watch(list(wanted | arrays.keys())), wanted, arrays)
 
 
 class _EntriesWatch:

@@ -12,13 +12,12 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from taskd.api.service import Caller, MetadataRows, Service, Watch
+from taskd.api.service import Caller, Service, TaskService, Watch
 from taskd.core.effects import Change
-from taskd.core.tasks.schedule import Access
 from taskd.core.tasks.spec import ArraySpec, TaskSpec, decode_record, decode_spec, encode
 from taskd.errors import Forbidden
 from taskd.protocol.messages import TaskRow
-from taskd.schema.cluster import EventFilter, EventView, NodeTask, NodeView
+from taskd.schema.cluster import EventFilter, EventView, NodeTask
 from taskd.schema.tasks import Explanation, ProgressView
 from taskd.store.base import Query
 from taskd.store.usage import UsageQuery, UsageSlice
@@ -66,89 +65,43 @@ def viewer(caller: Caller, service: Service) -> str | None:
 
 def seen_by(caller: Caller, service: Service) -> Service:
     """The service as this caller may use it."""
-    return service if viewer(caller, service) is None else _OwnView(service, caller.user)
+    if viewer(caller, service) is None:
+        return service
+    return replace(service, tasks=_OwnTasks(service.tasks, caller.user))
 
 
-class _OwnView:
-    """A Service that hides other users' tasks.
+class _OwnTasks:
+    """A TaskService that hides other users' tasks.
 
     Each allowed method is listed explicitly, so that a new method of the service cannot bypass `visible`.
     """
 
-    def __init__(self, service: Service, user: str) -> None:
+    def __init__(self, service: TaskService, user: str) -> None:
         self._service = service
         self._user = user
-        self.time_slicer = service.time_slicer
-        self.reads_own = True
-        # For relayed requests, the other node applies this user's view.
-        self.relay = service.relay
-        self.own_reads = service.own_reads
-        self.audit = service.audit
         # Methods that change something. The endpoints check the owner first.
         self.submit = service.submit
         self.cancel = service.cancel
         self.requeue = service.requeue
         self.enter = service.enter
         self.send_signal = service.send_signal
-        self.set_metadata = service.set_metadata
-        self.drain = service.drain
-        self.forget = service.forget
-        self.set_pause = service.set_pause
-        self.reload = service.reload
         self.need_files = service.need_files
-        self.put_archive = service.put_archive
-        self.get_archive = service.get_archive
-        self.backup = service.backup
-        # Methods that only administrators can reach.
-        self.file_store = service.file_store
-        self.free_files = service.free_files
-        # Methods that return only ids and states, which every user may know.
-        self.new_task_id = service.new_task_id
-        self.digests = service.digests
+        self.end_executor = service.end_executor
+        # Methods that return only ids, states and numbers, which every user may know.
         self.ending_in = service.ending_in
         self.jobs = service.jobs
-        self.end_executor = service.end_executor
         self.newest = service.newest
         self.states = service.states
         self.progress = service.progress
         self.count = service.count
         self.is_provisional = service.is_provisional
-        self.now_s = service.now_s
-        # Methods about the cluster.
-        self.node_name = service.node_name
         self.explain_spec = service.explain_spec
-        self.handler = service.handler
-        self.handlers = service.handlers
-        self.queues = service.queues
-        self.limits = service.limits
-        self.worker_sizes = service.worker_sizes
-        self.finished_age_max_s = service.finished_age_max_s
-        self.cluster = service.cluster
-        self.ready = service.ready
-        self.metrics = service.metrics
-        self.node_id = service.node_id
-        self.key_ids = service.key_ids
-        self.live = service.live  # The digest has no names or messages of tasks.
 
-    @property
-    def leads(self) -> bool:
-        return self._service.leads
-
-    @property
-    def metadata(self) -> MetadataRows:
-        """See Service. The endpoints check the owner first."""
-        return self._service.metadata
-
-    async def has_ended(self, access: Access, /) -> bool:
-        return await self._service.has_ended(access)
-
-    def nodes(self) -> list[NodeView]:
+    def running_on(self, node_id: int) -> list[NodeTask]:
         return [
-            replace(node, tasks=[self._visible_task(task) for task in node.tasks]) for node in self._service.nodes()
+            task if task.owner == self._user else NodeTask(task.id, task.owner, "", "")
+            for task in self._service.running_on(node_id)
         ]
-
-    def _visible_task(self, task: NodeTask) -> NodeTask:
-        return task if task.owner == self._user else NodeTask(task.id, task.owner, "", "")
 
     async def rows(self, ids: list[bytes]) -> list[TaskRow]:
         return [visible(row, self._user) for row in await self._service.rows(ids)]
@@ -157,14 +110,14 @@ class _OwnView:
         return self._service.reported(id, self._user)
 
     async def explain(self, id: bytes) -> Explanation | None:
-        """See Service. Raises Forbidden."""
+        """See TaskService. Raises Forbidden."""
         await self._check(id)
         return await self._service.explain(id)
 
     async def output(
         self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool
     ) -> AsyncIterator[tuple[int, bytes]]:
-        """See Service. Raises Forbidden."""
+        """See TaskService. Raises Forbidden."""
         await self._check(id)
         async with aclosing(cast(Any, self._service.output(id, attempt, worker, stream, offset, follow))) as parts:
             async for part in parts:

@@ -18,7 +18,7 @@ from taskd.cli.session import Session
 from taskd.client import endpoints
 from taskd.client.answers import Result, decode_result
 from taskd.client.arrays import entry_ids, is_array
-from taskd.client.request import ENDLESS, Deadline, Json
+from taskd.client.request import ENDLESS, Deadline
 from taskd.client.result_table import failure_lines, memory_advice
 from taskd.client.results import MapWindow
 from taskd.client.streams import ResultMultiplexer

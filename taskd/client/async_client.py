@@ -13,7 +13,7 @@ from taskd.client import answers, endpoints, submission
 from taskd.client.answers import Result, decode_output, decode_schedule
 from taskd.client.async_streams import AsyncResultMultiplexer
 from taskd.client.async_transport import AsyncTransport
-from taskd.client.client import AnyClient
+from taskd.client.client import AnyClient, Client, Handle
 from taskd.client.endpoints import Filters
 from taskd.client.errors import TaskdError, TaskError
 from taskd.client.files.retry import retry_task
@@ -44,55 +44,15 @@ class AsyncHandle(TaskReference["AsyncClient"]):
         return self.result().__await__()
 
     async def result(self, timeout: float | None = None) -> Any:
-        """Wait until the task has ended, and return its result.
-
-        Args:
-            timeout: Seconds to wait. None waits for ever, and 0 asks the daemon once. The task continues in any case.
-
-        Returns:
-            The value that the handler or the HTTP service returned. None for a command or an array.
-
-        Raises:
-            TaskFailed: The task failed. For a handler, `traceback` has the traceback from the worker.
-            TaskCancelled: The task was cancelled.
-            TaskTimedOut: The task ran longer than its option `timeout`.
-            TaskExpired: The task had not started by its `deadline`.
-            TimeoutError: The task has not ended within `timeout`. Unless that is 0, the message says why.
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Handle.result`."""
         return (await self.outcome(timeout)).value()
 
     async def exception(self, timeout: float | None = None) -> TaskError | None:
-        """Wait until the task has ended, and return its error.
-
-        Args:
-            timeout: Seconds to wait. None waits for ever, and 0 asks the daemon once. The task continues in any case.
-
-        Returns:
-            The error that `result` raises. None if the task succeeded.
-
-        Raises:
-            TimeoutError: The task has not ended within `timeout`. Unless that is 0, the message says why.
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Handle.exception`."""
         return (await self.outcome(timeout)).exception()
 
     async def outcome(self, timeout: float | None = None) -> Result:
-        """Wait until the task has ended, and return how it ended.
-
-        Args:
-            timeout: Seconds to wait. None waits for ever, and 0 asks the daemon once. The task continues in any case.
-
-        Returns:
-            The state, result, exit code and error of the task, also if it did not succeed.
-
-        Raises:
-            TimeoutError: The task has not ended within `timeout`. Unless that is 0, the message says why.
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Handle.outcome`."""
         if not await self.wait(timeout):
             why = ""
             if timeout:
@@ -105,18 +65,7 @@ class AsyncHandle(TaskReference["AsyncClient"]):
         return self.known_result
 
     async def wait(self, timeout: float | None = None) -> bool:
-        """Wait until the task has ended.
-
-        Args:
-            timeout: Seconds to wait. None waits for ever, and 0 asks the daemon once. The task continues in any case.
-
-        Returns:
-            Whether the task has ended within `timeout`.
-
-        Raises:
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Handle.wait`."""
         if self.known_result is None:
             try:
                 async for _ in self._client.as_completed([self], timeout):
@@ -126,100 +75,32 @@ class AsyncHandle(TaskReference["AsyncClient"]):
         return True
 
     async def done(self) -> bool:
-        """Check whether the task has ended, without waiting for it.
-
-        Returns:
-            True if the task has ended, with or without success.
-
-        Raises:
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Handle.done`."""
         return self.known_result is not None or (await self.info()).is_finished
 
     async def state(self) -> str:
-        """The current state of the task.
-
-        Returns:
-            A word such as "queued", "running", "succeeded" or "failed".
-
-        Raises:
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Handle.state`."""
         return self.known_result.state if self.known_result is not None else (await self.info()).state
 
     async def info(self) -> TaskDetail:
-        """Get all details of the task.
-
-        Returns:
-            The task with its options, its state and its attempts.
-
-        Raises:
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Handle.info`."""
         return answers.decode_detail(await self._client.transport.request(endpoints.task(self.id)))
 
     async def cancel(self) -> bool:
-        """Cancel the task, whether it is waiting or running. A running task may need its `grace` time to end.
-
-        Returns:
-            False if the task had already ended.
-
-        Raises:
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Handle.cancel`."""
         return bool(await self._client.cancel([self]))
 
     async def retry(self, *, same_files: bool = False) -> AsyncHandle:
-        """Submit an ended task again, as a new task. Of an array, the entries that did not succeed run again.
-
-        The paths in `send`, `data` and `project` are sent as they are now, if this user has submitted the task on this
-        machine. Otherwise the retry has the old files, and a warning is logged.
-
-        Args:
-            same_files: Use the files that were sent before.
-
-        Returns:
-            The handle of the new task.
-
-        Raises:
-            ValueError: The task has not ended.
-            InvalidRequest: The files cannot be sent again, for example because a path was deleted.
-            ApiError: Nothing is left to run (code "conflict"), or the daemon rejected the request for another reason.
-            NoDaemon: No daemon answers. After ConnectionLost, the new task may or may not exist.
-        """
+        """See `Handle.retry`."""
         new_id = await asyncio.to_thread(retry_task, self._client.files, self.id, same_files=same_files)
         return AsyncHandle(self._client, new_id)
 
     async def explain(self) -> Explanation:
-        """Ask why the task is waiting.
-
-        Returns:
-            The reason, and for each node why the task does not run there.
-
-        Raises:
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Handle.explain`."""
         return answers.decode_explanation(await self._client.transport.request(endpoints.explain(self.id)))
 
     async def output(self, stream: str = "stdout", *, attempt: int | None = None) -> bytes:
-        """Get the output that the task has written so far.
-
-        Args:
-            stream: "stdout" or "stderr".
-            attempt: The number of an attempt, counted from 1. None means the newest attempt.
-
-        Returns:
-            The bytes of that stream.
-
-        Raises:
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Handle.output`."""
         return await self._client.transport.request(endpoints.output(self.id, stream, attempt=attempt))
 
     async def follow(self) -> AsyncIterator[OutputPart]:
@@ -249,28 +130,11 @@ class AsyncHandle(TaskReference["AsyncClient"]):
             yield answers.decode_result(line)
 
     async def table(self) -> list[dict[str, Any]]:
-        """List the entries of an array as rows, without waiting for them. `pandas.DataFrame` takes this list.
-
-        Returns:
-            A row for each entry, in the order of the numbers. It has `index`, the parameters as text, `state`,
-            `seconds`, `memory_peak` in bytes, the keys of its result, and `reason` if it has ended without success.
-
-        Raises:
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Handle.table`."""
         return [row_of(result) async for result in self.results()]
 
     async def failed(self) -> AsyncIterator[Result]:
-        """Wait without a time limit until an array has ended, and list its failures.
-
-        Yields:
-            The entries that did not succeed, in the order of their numbers.
-
-        Raises:
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Handle.failed`."""
         await self.wait()
         async for entry in self.results():
             if not entry.is_success:
@@ -279,29 +143,7 @@ class AsyncHandle(TaskReference["AsyncClient"]):
     async def fetch(
         self, directory: str | os.PathLike[str] = ".", patterns: Sequence[str] = (), *, force: bool = False
     ) -> list[str]:
-        """Wait without a time limit until the task has ended, and write the files that it has returned.
-
-        Some files go into a new directory task-ID inside `directory`: all of them, unless you give `patterns` or have
-        submitted the task on this machine; and those that would replace a file, if the task has not succeeded and
-        does not have the option `resume`.
-
-        Args:
-            directory: Where to write the files. It is created if needed. For an array, "runs/{#}" gives each entry its
-                own directory.
-            patterns: Write only the files that match these patterns. The default is the task's option `fetch`.
-            force: Make no directory task-ID: write all files into `directory`, and replace those that are there.
-
-        Returns:
-            The paths of the files that were written.
-
-        Raises:
-            Conflict: A file was not written. The other files are written first.
-            Forbidden: The task belongs to another user.
-            OSError: A file or the directory cannot be written.
-            ProtocolError: The files have arrived damaged.
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Handle.fetch`."""
         await self.wait()
         return await asyncio.to_thread(self._client.files.fetch, self.id, directory, patterns, force=force)
 
@@ -345,69 +187,16 @@ class AsyncClient(AnyClient[AsyncTransport]):
     # -- Submitting ----------------------------------------------------------------------------------------------------
 
     async def submit(self, task: object, /, *, after: Sequence[object] = (), **params: Any) -> AsyncHandle:
-        """Submit one call of a handler. When this returns, the task is on the disk of the scheduler.
-
-        Use `with_options` for options such as `timeout`, because keyword arguments are the params of the handler.
-
-        Args:
-            task: The type of the handler, or a function declared with @task, or a TaskHandler class.
-            after: Handles or ids of tasks that must succeed before this task starts. With `handle.ended`, any end is
-                enough.
-            **params: The arguments of the handler: JSON values, or objects with a JSON form, such as paths,
-                dataclasses, pydantic models and datetimes. docs/how-to/python-tasks.md has the table.
-
-        Returns:
-            The handle of the task.
-
-        Raises:
-            TypeError: `task` is not a handler, or a param has no JSON form.
-            ValueError: JSON would change a param, for example NaN or infinity.
-            ApiError: The daemon rejected the task, for example because the params do not fit the handler.
-            NoDaemon: No daemon answers.
-        """
+        """See `Client.submit`."""
         options = self.with_options(after=after)._options if after else self._options
         return await self._submit(submission.head(submission.task_type(task), options), params)
 
     async def submit_command(self, command: Sequence[str] | str, /, **options: Unpack[Options]) -> AsyncHandle:
-        """Submit a command. When this returns, the task is on the disk of the scheduler.
-
-        The command starts in the current directory if it runs as this user on a worker that has this directory.
-        Otherwise, and with `send` or `fetch`, it starts in a new directory. The option `cwd` names another one.
-
-        Args:
-            command: A program and its arguments as a list, or a line for the shell as text.
-            **options: Options of the task, which override those of the client. See `taskd.client.Options`.
-
-        Returns:
-            The handle of the task.
-
-        Raises:
-            TypeError: An option is unknown.
-            OSError: A file in `send` cannot be read.
-            InvalidRequest: The files in `send` cannot be packed, for example because two have the same name.
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Client.submit_command`."""
         return await self._submit(submission.command(command, await self._named(submission.checked(options), command)))
 
     async def submit_http(self, url: str, params: Any = None, /, **options: Unpack[HttpOptions]) -> AsyncHandle:
-        """Submit a call of an HTTP service. The JSON of the response is the result of the task.
-
-        Args:
-            url: The address of the service. It starts with http:// or https://.
-            params: The body of the request, which is sent as JSON.
-            **options: `method`, `headers` and `expect_status` (see `taskd.client.HttpOptions`), and the options of any
-                task (see `taskd.client.Options`).
-
-        Returns:
-            The handle of the task.
-
-        Raises:
-            TypeError: An option is unknown, or `params` has no JSON form.
-            ValueError: JSON would change `params`, for example NaN or infinity.
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Client.submit_http`."""
         return await self._submit(submission.http(url, params, self._options, options))
 
     async def array(self, task: object, /, **options: Unpack[ArrayOptions]) -> AsyncHandle:
@@ -483,23 +272,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
             batch._batch.on_accepted(await self._accept(body))
 
     async def submit_many(self, task: object, params: Iterable[Mapping[str, Any]], /) -> list[AsyncHandle]:
-        """Submit one call of a handler for each item of `params`, in as few requests as possible.
-
-        Each request is accepted as a whole or not at all. After an error, the tasks of earlier requests continue.
-
-        Args:
-            task: The type of the handler, or a function declared with @task, or a TaskHandler class.
-            params: The arguments of each call, by name.
-
-        Returns:
-            The handles of the tasks, in the order of `params`.
-
-        Raises:
-            TypeError: `task` is not a handler, or a param has no JSON form.
-            ValueError: JSON would change a param, for example NaN or infinity.
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Client.submit_many`."""
         head = submission.head(submission.task_type(task), self._options)
         if self._batch.is_open:
             return [await self._submit(head, item) for item in params]
@@ -580,19 +353,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
     # -- Waiting -------------------------------------------------------------------------------------------------------
 
     async def wait(self, handles: Iterable[AsyncHandle], timeout: float | None = None) -> DoneAndPending[AsyncHandle]:
-        """Wait until all these tasks have ended, or the time is up.
-
-        Args:
-            handles: The tasks to wait for.
-            timeout: Seconds for all tasks together. None waits for ever. No error is raised if the time runs out.
-
-        Returns:
-            The lists `done` and `pending`, each in the order of `handles`.
-
-        Raises:
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Client.wait`."""
         handles = list(handles)
         with suppress(TimeoutError):  # The others are still pending.
             async for _ in self.as_completed(handles, timeout):
@@ -632,34 +393,11 @@ class AsyncClient(AnyClient[AsyncTransport]):
     # -- Queries -------------------------------------------------------------------------------------------------------
 
     async def handle(self, task_id: str) -> AsyncHandle:
-        """Find a task that was submitted earlier, by any program.
-
-        Args:
-            task_id: An id, or an unambiguous end of an id. "last" is the newest task of this user.
-
-        Returns:
-            The handle of the task.
-
-        Raises:
-            ApiError: No task has this id (code "not_found"), or several ids end like this (code "ambiguous").
-            NoDaemon: No daemon answers.
-        """
+        """See `Client.handle`."""
         return AsyncHandle(self, (await AsyncHandle(self, task_id).info()).id)
 
     async def tasks(self, **filters: Unpack[Filters]) -> AsyncIterator[TaskView]:
-        """List tasks. They are requested page by page during the iteration.
-
-        Args:
-            **filters: `states`, `queues`, `types`, `labels`, `owner`, `name`, `array` and `ended_within`. See
-                `taskd.client.Filters`.
-
-        Yields:
-            The tasks that match all filters, newest first.
-
-        Raises:
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Client.tasks`."""
         cursor: str | None = ""
         while cursor is not None:
             page = answers.decode_page(await self.transport.request(endpoints.tasks(**filters, cursor=cursor)))
@@ -668,18 +406,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
             cursor = page.cursor
 
     async def cancel(self, handles: Iterable[AsyncHandle | str]) -> int:
-        """Cancel tasks, whether they are waiting or running.
-
-        Args:
-            handles: The handles or ids of the tasks.
-
-        Returns:
-            The number of these tasks that had not ended yet.
-
-        Raises:
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Client.cancel`."""
         cancelled = 0
         for group in groups_of(handle if isinstance(handle, str) else handle.id for handle in handles):
             answer = await self.transport.request(endpoints.cancel({"ids": group.ids}))
@@ -687,15 +414,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
         return cancelled
 
     async def nodes(self) -> list[NodeView]:
-        """List the nodes of the cluster.
-
-        Returns:
-            All nodes, including those that are not connected.
-
-        Raises:
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Client.nodes`."""
         return answers.decode_nodes(await self.transport.request(endpoints.nodes())).nodes
 
     async def usage(
@@ -705,33 +424,11 @@ class AsyncClient(AnyClient[AsyncTransport]):
         *,
         by: Literal["user", "queue", "machine"] = "user",
     ) -> UsageReport:
-        """Add up the CPU hours, GPU hours and memory of the tasks that are kept. This takes seconds for each million.
-
-        Args:
-            since: The start: how long ago, in seconds or as text such as "30d"; or a datetime, or ISO 8601 text. A
-                time without a zone is local time.
-            until: The end, in the same form. None means now.
-            by: What a row of the report stands for.
-
-        Returns:
-            The report. Its `warnings` say if tasks of that time may have been deleted.
-
-        Raises:
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Client.usage`."""
         return answers.decode_usage(await self.transport.request(endpoints.usage(since, until, by)))
 
     async def queues(self) -> list[QueueView]:
-        """List the queues.
-
-        Returns:
-            All queues that have settings or unfinished tasks.
-
-        Raises:
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Client.queues`."""
         return answers.decode_queues(await self.transport.request(endpoints.queues())).queues
 
     async def set_queue(
@@ -744,23 +441,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
         paused: bool = False,
         priority: int = 0,
     ) -> QueueView:
-        """Replace all settings of a queue. An omitted setting is reset to its default.
-
-        Args:
-            name: The name of the queue.
-            at_once: The most tasks of this queue that run at the same time. None means no limit.
-            rate: The most tasks that start in a second, or text such as "10/m". None means no limit.
-            paused: Start no tasks of this queue.
-            priority: Queues with a higher priority go first.
-
-        Returns:
-            The queue with its new settings.
-
-        Raises:
-            ValueError: `rate` is not a rate.
-            ApiError: The user is not an administrator (status 403), or a setting is not valid.
-            NoDaemon: No daemon answers.
-        """
+        """See `Client.set_queue`."""
         settings = {
             "at_once": at_once,
             "rate": rate_per_s(rate) if isinstance(rate, str) else rate,
@@ -770,25 +451,20 @@ class AsyncClient(AnyClient[AsyncTransport]):
         return answers.decode_queue(await self.transport.request(endpoints.set_queue(name, settings)))
 
     async def cluster(self) -> ClusterView:
-        """Get the state of the cluster.
-
-        Returns:
-            The leader, the health, the problems, and the numbers of workers and tasks.
-
-        Raises:
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Client.cluster`."""
         return answers.decode_cluster(await self.transport.request(endpoints.cluster()))
 
     async def handlers(self) -> list[HandlerView]:
-        """List the handlers that workers offer.
-
-        Returns:
-            Each type of task, with the schema of its params and the nodes that run it.
-
-        Raises:
-            ApiError: The daemon rejected the request.
-            NoDaemon: No daemon answers.
-        """
+        """See `Client.handlers`."""
         return answers.decode_handlers(await self.transport.request(endpoints.handlers())).handlers
+
+
+def _copy_docstrings(blocking: type, asynchronous: type) -> None:
+    """Give each method whose docstring only points to the blocking method that method's docstring, for `help`."""
+    for name, method in vars(asynchronous).items():
+        if callable(method) and method.__doc__ == f"See `{blocking.__name__}.{name}`.":
+            method.__doc__ = vars(blocking)[name].__doc__
+
+
+_copy_docstrings(Handle, AsyncHandle)
+_copy_docstrings(Client, AsyncClient)

@@ -263,7 +263,7 @@ class Daemon:
         shell = parts.shell
         info = parts.resources.info
         path = parts.resources.socket
-        parts.background.start(report_leader(shell, parts.service.node_name))
+        parts.background.start(report_leader(shell, parts.service.api.cluster.node_name))
         log(
             "info",
             "started",

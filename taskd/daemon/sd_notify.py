@@ -121,7 +121,7 @@ class SystemdReporter:
             self._notifier.status(self._status)
 
     def _text(self) -> str:
-        self._status = status_text(self._service.cluster(), self._worker)
+        self._status = status_text(self._service.status(), self._worker)
         return self._status
 
 

@@ -1,98 +1,62 @@
-"""What the API needs from a daemon. Requests become events of the node, views come from the node's state, and stored
-tasks come from the database.
-"""
+"""What the API needs from a daemon. This module has the part about this node, and adds the two other parts to it."""
 
 from __future__ import annotations
 
 import asyncio
-import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from taskd.api.dispatch import dispatch
-from taskd.api.ids import KEY_WINDOW_MS
 from taskd.api.service import (
     ApiRequest,
     ApiResponse,
     Caller,
-    HandlerDefaults,
     OwnReads,
-    ParamsCheck,
-    Receipt,
+    Service,
     StreamedBody,
-    Watch,
 )
-from taskd.api.streams import close_stream
-from taskd.api.submit.dependencies import WHOLE_TASKS
-from taskd.api.task_views import change_of
-from taskd.api.time_slicing import FEW, FairShare, TimeSlicer
+from taskd.api.time_slicing import TimeSlicer
 from taskd.core import events as ev
-from taskd.core.disk.metadata import MetadataTable
-from taskd.core.disk.nodes import is_doubtful
-from taskd.core.leader.arrays import progress_of
-from taskd.core.leader.explain import WaitReason, explain, explain_ready
-from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.scheduler import Scheduler
-from taskd.core.tasks.arrays import is_entry
-from taskd.core.tasks.demand import Demand, demand_of
-from taskd.core.tasks.schedule import Access, ScheduledRun
-from taskd.core.tasks.scheduling_class import CLASSES_MAX, SchedulingClassKey
-from taskd.core.tasks.slots import SLOT_PARTS
-from taskd.core.tasks.spec import TaskSpec, TaskState, decode_spec
+from taskd.core.tasks.schedule import Access
 from taskd.daemon.admin.backup import Backups
 from taskd.daemon.audit import AuditLog
 from taskd.daemon.files import Files
-from taskd.daemon.handler_registry import find_handler
 from taskd.daemon.ids import IdSource
 from taskd.daemon.lost_state import LOST_STATE
 from taskd.daemon.relay.calls import Calls
 from taskd.daemon.relay.executors import ExecutorEnds
-from taskd.daemon.relay.outputs import output_request, read_answer
 from taskd.daemon.relay.relay import Relay
 from taskd.daemon.schedule_owner_check import AccessCheck
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.cluster_problems import ClusterProblems
-from taskd.daemon.status.cluster_view import NO_DATABASE, ClusterViews
+from taskd.daemon.status.cluster_view import ClusterViews
 from taskd.daemon.status.live_feed import LiveFeed
 from taskd.daemon.status.metrics import NodeCollector
 from taskd.daemon.status.problems import ProblemList
-from taskd.daemon.subscriptions import TaskWatch
+from taskd.daemon.task_service import DaemonTasks
 from taskd.daemon.worker.runners import WorkerRunners
-from taskd.errors import Conflict, DiskFull, NoLeader, Overloaded, Stopping, StoreError, TooLarge, Unavailable
-from taskd.protocol.messages import AttemptKey, MetadataKind, NodeRow, Problem, SignalTarget, TaskRow, id_text
+from taskd.errors import Conflict, StoreError
+from taskd.protocol.messages import Problem
 from taskd.schema.cluster import (
     ClusterView,
-    EventFilter,
-    EventView,
     FileStore,
     FreeRequest,
-    HandlerView,
-    LimitView,
-    NodeView,
     OwnWorker,
     PauseRequest,
-    QueueView,
     Ready,
 )
-from taskd.schema.tasks import Explanation, NodeFit, ProgressView
-from taskd.store.base import Query, Store
-from taskd.store.usage import UsageQuery, UsageSlice, WorkerSize
+from taskd.store.base import Store
 
 # During a change of leaders, a read waits for the next leader, because our own copy may be incomplete.
 READ_WAIT_S = 1.0
-AWAY_CHECK_S = 1.0
 DISK_CHECK_S = 1.0
-ROWS_AT_ONCE = 200  # Rows in memory at once. One row can have several MiB of params and output.
-# A long list is written in parts of this many tasks. Tasks of other users wait for one part, on the leader and on its
-# standby.
-PART_TASKS = 500
-WRITTEN_TASKS = 1000  # Tasks that may be written at once, in all lists together.
 
 
 class DaemonService:
-    """Implements taskd.api.service.Service, which documents each method."""
+    """Implements taskd.api.service.NodeService, which documents each method. `api` is the whole Service."""
 
     def __init__(
         self,
@@ -115,8 +79,6 @@ class DaemonService:
         supervisor = work.supervisor if work is not None else None
         self._shell = shell
         self._node = shell.node
-        self._calls = calls
-        self._executor_ends = executor_ends
         self._files = files
         self._peers = peers
         self._views = ClusterViews(shell, cluster, peers, state_dir, supervisor)
@@ -124,29 +86,36 @@ class DaemonService:
         self.problems = ProblemList(shell, peers, self._views.node_name, cluster_problems)
         self.problems.watch(self._views.problems)
         self._metrics = NodeCollector(shell, lambda: shell.mesh.reconnects, peers, self.problems.current, reads_own)
-        self._relay = Relay(shell, calls, lambda request: dispatch(request, self, is_relayed=True))
+        self._relay = Relay(shell, calls, lambda request: dispatch(request, self.api, is_relayed=True))
         self._work = work
         self.reload: Callable[[], Awaitable[list[Problem]]] = _refuse_reload  # replaced once the daemon has started
         self._access = access
         self._backups = backups
         self._audit_log = audit_log
         self._free_disk_min_bytes = free_disk_min_bytes
-        self._away_checked_s = 0.0
-        self._away: list[NodeRow] = []  # schedulers that are away
         self._ids = IdSource()
-        self._writing = FairShare(WRITTEN_TASKS, PART_TASKS)
-        self._list_ids = itertools.count(1)
-        # However many usage reports are being made, a search waits for one slice at most.
-        self._usage_turn = asyncio.Lock()
-        self.time_slicer = TimeSlicer()
-        self.reads_own = reads_own
-        self.feed = LiveFeed(shell, self.cluster, reads_own=reads_own)
+        time_slicer = TimeSlicer()
+        tasks = DaemonTasks(shell, calls, files, self._views, time_slicer, executor_ends=executor_ends, work=work)
+        self.api = Service(self, self._views, tasks, time_slicer, reads_own)
+        self.feed = LiveFeed(shell, self.status, reads_own=reads_own)
 
-    # -- The leader ----------------------------------------------------------------------------------------------------
+    @property
+    def _scheduler(self) -> Scheduler:
+        assert self._node.scheduler is not None
+        return self._node.scheduler
+
+    @property
+    def _store(self) -> Store:
+        assert self._shell.store is not None
+        return self._shell.store
 
     @property
     def leads(self) -> bool:
         return self._shell.leads
+
+    @property
+    def node_id(self) -> int:
+        return self._node.info.node_id
 
     async def relay(self, request: ApiRequest) -> ApiResponse:
         return await self._relay.ask(request)
@@ -167,158 +136,54 @@ class DaemonService:
         sees_all = shell.store.is_shared or all(row.node_id in connected for row in schedulers)
         return OwnReads.SETTLED if self._scheduler.is_in_sync and sees_all else OwnReads.NOTHING
 
-    def audit(self, request: ApiRequest, response: ApiResponse) -> None:
-        self._audit_log.record(request, response, self.now_s())
-
     def now_s(self) -> float:
         return self._shell.utc()
 
     def new_task_id(self) -> bytes:
         return self._ids.next(self.now_s())
 
-    @property
-    def _scheduler(self) -> Scheduler:
-        assert self._node.scheduler is not None
-        return self._node.scheduler
-
-    @property
-    def _store(self) -> Store:
-        assert self._shell.store is not None
-        return self._shell.store
-
-    # -- Tasks ---------------------------------------------------------------------------------------------------------
-
-    @property
-    def metadata(self) -> MetadataTable:
-        return self._scheduler.metadata
-
-    async def set_metadata(
-        self, kind: MetadataKind, owner: str, name: str, value: bytes, *, may_use_reserve: bool = False
-    ) -> None:
-        await self._shell.ask(lambda call: ev.MetadataChangeRequested(call, kind, owner, name, value, may_use_reserve))
-
-    @property
-    def node_id(self) -> int:
-        return self._node.info.node_id
+    def audit(self, request: ApiRequest, response: ApiResponse) -> None:
+        self._audit_log.record(request, response, self.now_s())
 
     def key_ids(self) -> list[str]:
         return self._scheduler.signer.key_ids()
 
-    def handler(self, type: str) -> tuple[HandlerDefaults, ParamsCheck | None]:
-        return find_handler(type, self._scheduler.registry)
+    def digests(self, text: str) -> list[bytes]:
+        return self._scheduler.signer.digests(text)
 
     async def has_ended(self, access: Access, /) -> bool:
         return await self._access.has_ended(access)
 
-    async def need_files(self, tasks: list[ev.NewTask], /) -> bool:
-        return await self._files.need(tasks)
+    def status(self) -> ClusterView:
+        visibility = "own" if self.api.reads_own else "all"
+        read = () if self._node.scheduler is None else (visibility,)
+        return replace(self._views.cluster(), read=read).with_problems(self.problems.current())
 
-    async def submit(
-        self, tasks: list[ev.NewTask], run: ScheduledRun | None = None, *, may_use_reserve: bool = False
-    ) -> Receipt:
-        """Accept all unknown tasks durably, up to WHOLE_TASKS at once. A longer list is written in parts, with tasks of
-        other users in between. All reasons to reject the list are checked before the first part."""
-        has_copies = await self.need_files(tasks)
-        if not has_copies and self._scheduler.settings.min_replicas and not self._scheduler.lacks_copies:
-            raise Unavailable(
-                "new tasks are refused: no standby takes a copy of their files, and min_replicas asks for one"
+    def ready(self) -> Ready:
+        return self._views.ready()
+
+    def metrics(self) -> bytes:
+        return self._metrics.text()
+
+    def live(self, caller: Caller, /) -> AsyncIterator[bytes]:
+        return self.feed.read(caller)
+
+    def backup(self) -> AsyncIterator[bytes]:
+        if self._shell.store is not None and self._shell.store.is_shared:
+            raise Conflict("the tasks are in PostgreSQL: back up that database, for example with pg_dump")
+        if self._backups is None:
+            raise Conflict("this node is a worker only, and keeps nothing that outlives it: ask a scheduler's daemon")
+        if (lost := self.problems.own_problem(LOST_STATE)) is not None:
+            raise Conflict(f"no backup is made, because it could replace a good one: {lost.text}. First {lost.advice}")
+        return self._backups.parts()
+
+    async def set_pause(self, user: str, wanted: PauseRequest | None, /) -> OwnWorker:
+        if self._work is None:
+            raise Conflict(
+                "this daemon runs no tasks, so there is nothing to pause. Type `taskd pause` on the machine of a "
+                "worker, or `taskd node drain NAME` here"
             )
-        receipt = await self._submit(tasks, run, may_use_reserve)
-        return receipt if has_copies else Receipt(receipt.known, "local")
-
-    async def _submit(self, tasks: list[ev.NewTask], run: ScheduledRun | None, may_use_reserve: bool) -> Receipt:
-        if len(tasks) <= FEW or run is not None:
-            return await self._take(tasks, may_use_reserve, run=run)
-        if len(tasks) <= WHOLE_TASKS:
-            async with self._writing.hold(tasks[0].spec.owner, len(tasks)):
-                return await self._take(tasks, may_use_reserve)
-        return await self._submit_in_parts(tasks, may_use_reserve)
-
-    async def _submit_in_parts(self, tasks: list[ev.NewTask], may_use_reserve: bool) -> Receipt:
-        owner = tasks[0].spec.owner
-        parts = [tasks[start : start + PART_TASKS] for start in range(0, len(tasks), PART_TASKS)]
-        demands, accepted = await self._demands(owner, parts)
-        rest = sum(demands, Demand(owner))
-        list_id = next(self._list_ids)
-        known: set[bytes] = set()
-        try:
-            for number, part in enumerate(parts):
-                rest = rest.without(demands[number])
-                async with self._writing.hold(owner, len(part)):
-                    receipt = await self._take(
-                        part, may_use_reserve, rest=rest if rest.tasks else None, list_id=list_id, is_first=not number
-                    )
-                known |= receipt.known
-                accepted = max(accepted, number * PART_TASKS + len(part))
-        except Stopping:
-            raise  # The list is sent again, to the next leader.
-        except (Overloaded, DiskFull, Unavailable, TooLarge) as error:
-            if not accepted:
-                raise
-            raise type(error)(f"only the first {accepted:,} tasks of the list are accepted: {error.message}") from None
-        finally:
-            self._shell.post_event(ev.ListEnded(list_id))
-        return Receipt(known, receipt.durability)  # If the last part is copied, so are all parts before it.
-
-    async def _demands(self, owner: str, parts: list[list[ev.NewTask]]) -> tuple[list[Demand], int]:
-        """What each part needs, and how many tasks at the beginning of the list are already accepted. If a list is sent
-        again, its known tasks do not count against the limits."""
-        demands = []
-        scheduling_classes: set[SchedulingClassKey] = set()
-        accepted = 0
-        for number, part in enumerate(parts):
-            found = await self._known(part)
-            if accepted == number * PART_TASKS:
-                accepted += next((place for place, task in enumerate(part) if task.id not in found), len(part))
-            demand = demand_of(owner, [task.spec for task in part if task.id not in found])
-            # Each scheduling class is listed once. Beyond CLASSES_MAX the list is refused in any case.
-            new_classes = (
-                demand.scheduling_classes - scheduling_classes
-                if len(scheduling_classes) <= CLASSES_MAX
-                else frozenset()
-            )
-            scheduling_classes |= new_classes
-            demands.append(replace(demand, scheduling_classes=new_classes))
-            await asyncio.sleep(0)
-        return demands, accepted
-
-    async def _take(
-        self,
-        tasks: list[ev.NewTask],
-        may_use_reserve: bool,
-        *,
-        run: ScheduledRun | None = None,
-        rest: Demand | None = None,
-        list_id: int = 0,
-        is_first: bool = True,
-    ) -> Receipt:
-        """Accept all tasks that are not known, or none. The last three arguments are for parts of a long list: see
-        ev.Submitted."""
-        shell = self._shell
-        term = self._shell.term
-        # A task may be accepted and end while the store is read.
-        with self._scheduler.outbox.recent_changes.reading():
-            known = await self._known(tasks)
-            if shell.term != term:
-                raise NoLeader()  # `known` lacks the tasks that another leader has accepted meanwhile.
-            new = [task for task in tasks if task.id not in known] if known else tasks
-            shell.newest_id = max(shell.newest_id, *(task.id for task in tasks))
-            if is_first and (new or rest is not None):
-                if shell.is_store_away:
-                    raise Unavailable(f"{NO_DATABASE}. Submit again when it is back")
-                if self._views.disk_full:
-                    raise DiskFull(f"{self._views.disk_full}. New tasks are accepted again when there is enough")
-            # The node is asked even if all tasks are known, because recent tasks may not be replicated yet.
-            answered = await shell.ask(lambda call: ev.Submitted(call, new, rest, run, list_id, may_use_reserve))
-        known.update(answered.value)
-        durability = answered.durability or self._scheduler.durability
-        return Receipt(known, "replicated" if durability == "replicated" else "local")
-
-    async def _known(self, tasks: list[ev.NewTask]) -> set[bytes]:
-        """The ids of the tasks that are already stored. Ids are ordered by time, so an id above all stored ids is new
-        and needs no disk read."""
-        ids = [task.id for task in tasks]
-        return await self._store.existing(ids) if min(ids) <= self._shell.newest_id else set()
+        return await self._work.availability.set_pause(self._shell, self._work.offer, user, wanted)
 
     async def put_archive(self, caller: Caller, name: str, upload: StreamedBody, /) -> ApiResponse:
         return await self._files.transfers.put(caller, name, upload)
@@ -330,7 +195,7 @@ class DaemonService:
         return await self._files.usage()
 
     async def free_files(self, wanted: FreeRequest, /) -> None:
-        await self._files.free(wanted, self._store, self.metadata)
+        await self._files.free(wanted, self._store, self._scheduler.metadata)
 
     async def watch_disk(self) -> None:
         """Check every second whether the disk has enough space for new tasks, until cancelled."""
@@ -345,224 +210,6 @@ class DaemonService:
             self._views.look_at_disk(self._store.free_bytes(), self._free_disk_min_bytes)
         if bool(self._views.disk_full) != was_full:
             self._shell.post_event(ev.SpaceChanged(not was_full))
-
-    async def cancel(self, ids: list[bytes], *, is_by_id: bool) -> list[bytes]:
-        found: list[bytes] = (await self._shell.ask(lambda call: ev.CancelRequested(call, ids, is_by_id))).value
-        return found
-
-    async def requeue(self, keys: list[AttemptKey]) -> list[bytes]:
-        reached: list[bytes] = (await self._shell.ask(lambda call: ev.RequeueRequested(call, keys))).value
-        return reached
-
-    async def send_signal(self, keys: list[AttemptKey], number: int, target: SignalTarget) -> list[bytes]:
-        reached: list[bytes] = (
-            await self._shell.ask(lambda call: ev.SignalRequested(call, keys, number, target))
-        ).value
-        return reached
-
-    async def enter(self, key: AttemptKey, stream: str) -> bool:
-        return bool((await self._shell.ask(lambda call: ev.EntryRequested(call, key, stream))).value)
-
-    def progress(self, array: bytes) -> dict[str, int] | None:
-        progress = self._scheduler.progress(array)
-        return None if progress is None else asdict(progress)
-
-    def reported(self, id: bytes, user: str = "") -> ProgressView | None:
-        task = self._scheduler.task_cache.tasks.get(id)
-        if task is None or task.progress is None or user not in ("", task.spec.owner):
-            return None
-        return ProgressView(
-            task.progress.fraction, task.progress.text, task.progress.phase or None, task.progress.idle_s
-        )
-
-    async def count(self, array: TaskRow) -> dict[str, int]:
-        states, _ = await self._store.entries(array.id)
-        counts = [states.get(state, 0) for state in range(max(TaskState) + 1)]
-        return self.progress(array.id) or asdict(progress_of(decode_spec(array.spec), counts))
-
-    def digests(self, text: str) -> list[bytes]:
-        return self._scheduler.signer.digests(text)
-
-    async def newest(self, owner: str, *, only_arrays: bool) -> bytes | None:
-        return await self._store.newest(owner, KEY_WINDOW_MS, self.now_s(), only_arrays=only_arrays)
-
-    async def watch(self, ids: list[bytes]) -> Watch:
-        watch = TaskWatch(self._shell.subscriptions)
-        try:
-            parts = [ids[start : start + FEW] for start in range(0, len(ids), FEW)]
-            unsure = await self.time_slicer.each(lambda part: self._listen(watch, part), parts)
-            left = [task_id for part in unsure for task_id in part]
-            for start in range(0, len(left), ROWS_AT_ONCE):
-                await self._look(watch, left[start : start + ROWS_AT_ONCE])
-                await asyncio.sleep(0)
-        except BaseException:
-            watch.close()
-            raise
-        return watch
-
-    def _listen(self, watch: TaskWatch, ids: list[bytes]) -> list[bytes]:
-        """Watch these tasks. Returns the ids of tasks that may have already ended, or may not exist."""
-        watch.add_open(ids)
-        task_cache = self._scheduler.task_cache
-        outbox = self._scheduler.outbox
-        return [task_id for task_id in ids if not (task_id in task_cache.tasks or task_id in outbox)]
-
-    async def _look(self, watch: TaskWatch, ids: list[bytes]) -> None:
-        """Report the tasks that have ended. Subscriptions notifies the watch of a task that ends during the read."""
-        with self._scheduler.outbox.recent_changes.reading():
-            rows = await self._store.rows(ids)
-        for row in rows:
-            if TaskState(row.state).is_final:
-                watch.add_ended(change_of(row))
-        # A missing row may be an array entry that is still to come, which the caller has checked.
-        if len(rows) < len(ids):
-            unknown = set(ids) - {row.id for row in rows}
-            is_new = self._scheduler.outbox.is_outdated
-            watch.drop([task_id for task_id in unknown if not (is_entry(task_id) or is_new(task_id, None))])
-
-    def is_provisional(self, ended_s: float, decided_by: int) -> bool:
-        if self._shell.leader is not None and not self.leads:
-            return False  # A standby answers reads only if it is in sync and sees all schedulers: see `own_reads`.
-        now = monotonic()
-        # Cached, because a task list calls this for a thousand rows at once.
-        if now - self._away_checked_s > AWAY_CHECK_S:
-            self._away_checked_s = now
-            self._away = self._scheduler.away(now)
-        return is_doubtful(ended_s, decided_by, self._away)
-
-    async def explain(self, id: bytes) -> Explanation | None:
-        task = self._scheduler.task_cache.tasks.get(id)
-        if task is None:
-            unfinished = [row for row in await self._store.rows([id]) if row.state < TaskState.SUCCEEDED]
-            if not unfinished or not self.leads:
-                return None
-            task = self._scheduler.task_cache.looked_up(unfinished[0])
-        return _explanation(id_text(id), task.state, explain(self._scheduler, task))
-
-    def explain_spec(self, spec: TaskSpec) -> Explanation:
-        scheduling_class = self._scheduler.task_cache.queue.class_of(spec)
-        return _explanation("", TaskState.QUEUED, explain_ready(self._scheduler, scheduling_class))
-
-    async def output(
-        self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool
-    ) -> AsyncIterator[tuple[int, bytes]]:
-        if worker == self._node.info.node_id and self._work is not None:
-            source = self._work.read_output(id, attempt, stream, offset, follow)
-        else:
-            source = read_answer(await self._calls.ask(worker, output_request(id, attempt, stream, offset, follow)))
-        try:
-            async for chunk in source:
-                yield chunk
-        finally:
-            await close_stream(source)
-
-    async def end_executor(self, executor_id: str) -> None:
-        workers = [peer.node.node_id for peer in self._peers() if "worker" in peer.node.roles]
-        await self._executor_ends.end(executor_id, workers)
-
-    # -- Nodes ---------------------------------------------------------------------------------------------------------
-
-    def nodes(self) -> list[NodeView]:
-        return self._views.nodes()
-
-    def node_name(self, node_id: int) -> str:
-        return self._views.node_name(node_id)
-
-    def handlers(self) -> list[HandlerView]:
-        return self._views.handlers()
-
-    def queues(self) -> list[QueueView]:
-        return self._views.queues()
-
-    def limits(self) -> list[LimitView]:
-        return self._views.limits()
-
-    def worker_sizes(self) -> dict[int, WorkerSize]:
-        return {worker.node_id: _size_of(worker) for worker in self._scheduler.registry if worker.slot_cpus}
-
-    def events(self, wanted: EventFilter) -> AsyncIterator[list[EventView]]:
-        return self._shell.subscriptions.stream(wanted)
-
-    async def drain(self, node_id: int, reason: str | None) -> None:
-        await self._shell.ask(lambda call: ev.DrainRequested(call, node_id, reason))
-
-    async def forget(self, node_id: int) -> None:
-        await self._shell.ask(lambda call: ev.ForgetRequested(call, node_id))
-
-    # -- Requests for any node -----------------------------------------------------------------------------------------
-
-    def cluster(self) -> ClusterView:
-        visibility = "own" if self.reads_own else "all"
-        read = () if self._node.scheduler is None else (visibility,)
-        return replace(self._views.cluster(), read=read).with_problems(self.problems.current())
-
-    def ready(self) -> Ready:
-        return self._views.ready()
-
-    def metrics(self) -> bytes:
-        return self._metrics.text()
-
-    def live(self, caller: Caller, /) -> AsyncIterator[bytes]:
-        return self.feed.read(caller)
-
-    async def set_pause(self, user: str, wanted: PauseRequest | None, /) -> OwnWorker:
-        if self._work is None:
-            raise Conflict(
-                "this daemon runs no tasks, so there is nothing to pause. Type `taskd pause` on the machine of a "
-                "worker, or `taskd node drain NAME` here"
-            )
-        return await self._work.availability.set_pause(self._shell, self._work.offer, user, wanted)
-
-    def backup(self) -> AsyncIterator[bytes]:
-        if self._shell.store is not None and self._shell.store.is_shared:
-            raise Conflict("the tasks are in PostgreSQL: back up that database, for example with pg_dump")
-        if self._backups is None:
-            raise Conflict("this node is a worker only, and keeps nothing that outlives it: ask a scheduler's daemon")
-        if (lost := self.problems.own_problem(LOST_STATE)) is not None:
-            raise Conflict(f"no backup is made, because it could replace a good one: {lost.text}. First {lost.advice}")
-        return self._backups.parts()
-
-    # -- Stored tasks --------------------------------------------------------------------------------------------------
-
-    async def rows(self, ids: list[bytes]) -> list[TaskRow]:
-        return await self._store.rows(ids)
-
-    async def states(self, ids: list[bytes]) -> dict[bytes, int]:
-        return await self._store.states(ids)
-
-    async def ending_in(self, suffix: str, limit: int) -> list[bytes]:
-        return await self._store.ending_in(suffix, limit)
-
-    async def jobs(self, number: int, limit: int) -> list[bytes]:
-        return await self._store.jobs(number, limit)
-
-    def finished_age_max_s(self) -> float:
-        return self._scheduler.settings.finished_age_max_s
-
-    async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
-        async with self._usage_turn:
-            return await self._store.usage(query, after)
-
-    async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
-        return await self._store.scan(query)
-
-    # The last method, because after it the word `list` means this method and not the type.
-
-    async def list(self, query: Query) -> list[TaskRow]:
-        return await self._store.list(query)
-
-
-def _size_of(worker: KnownWorker) -> WorkerSize:
-    capacity = worker.offer.full_capacity
-    concurrency = {type: SLOT_PARTS // parts for type, parts in worker.slot_parts.items()}
-    return WorkerSize(
-        worker.slot_cpus / 1000, capacity.get("cpus", 0) / 1000, capacity.get("gpus", 0) / 1000, concurrency
-    )
-
-
-def _explanation(task_id: str, state: TaskState, why: WaitReason) -> Explanation:
-    nodes = [NodeFit(fit.node_id, fit.name, fit.fits, fit.ever, fit.why, fit.is_connected) for fit in why.fits]
-    return Explanation(task_id, state.word, why.reason, why.text, why.position, why.until_s, nodes)
 
 
 async def _refuse_reload() -> list[Problem]:

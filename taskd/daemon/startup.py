@@ -254,7 +254,7 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Par
     service = _open_service(resources, shell, calls, audit)
 
     async def start_scheduled(run: ScheduledRun) -> None:
-        left_out = await start_run(run, service)
+        left_out = await start_run(run, service.api)
         if left_out is not None:
             shell.post_event(left_out)
 
@@ -266,7 +266,7 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Par
         stack.callback(state_loss.write_marker)  # The daemon may stop directly after its first commit.
     if resources.work is not None:
         resources.work.connect(shell.post_event)
-        resources.work.inputs.connect(lambda request: dispatch(request, service))
+        resources.work.inputs.connect(lambda request: dispatch(request, service.api))
 
     def on_run_due(effect: fx.StartRun) -> None:
         background.start(start_scheduled(effect.run))
@@ -349,7 +349,7 @@ def _open_service(resources: Resources, shell: Shell, calls: Calls, audit: Audit
                 return answer_output(request, work.read_output if work is not None else None)
         except TaskdError as error:
             return error_response(error)
-        return await dispatch(request, service, is_relayed=True)
+        return await dispatch(request, service.api, is_relayed=True)
 
     calls.serve(answer)
     return service
@@ -434,7 +434,11 @@ def start_background_work(parts: Parts) -> None:
     start(parts.service.problems.run(parts.mesh.report))
     if store is not None:
         problems = parts.service.problems
-        start(files.keep_pruning(store, parts.service.metadata, lambda: problems.own_problem(LOST_STATE) is not None))
+        start(
+            files.keep_pruning(
+                store, parts.service.api.cluster.metadata, lambda: problems.own_problem(LOST_STATE) is not None
+            )
+        )
         start(store.watch())
         start(parts.service.feed.run())
         start(parts.service.watch_disk())
@@ -454,7 +458,7 @@ async def serve_api(parts: Parts) -> None:
     api = config.api
     user_limits = UserLimits(api.requests_per_s_max)
     local = await serve(
-        parts.service,
+        parts.service.api,
         Path(parts.resources.socket),
         api.socket_mode,
         api.socket_group,
@@ -468,7 +472,7 @@ async def serve_api(parts: Parts) -> None:
     keeping = parts.background.start(local.file.keep(local.use_unix_listener))
     stack.callback(keeping.cancel)  # This runs before `local.close` removes the file.
     if api.listen:
-        https = Https(parts.service, config, user_limits)
+        https = Https(parts.service.api, config, user_limits)
         stack.push_async_callback(https.close)
         parts.service.problems.watch(https.problems)
         if not await https.open():

@@ -17,7 +17,6 @@ import os
 import socket
 import termios
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
 from functools import partial
 
 import msgspec
@@ -27,12 +26,6 @@ from taskd.system.own_thread import in_own_thread
 
 # What the decoders raise for bytes that are not a message, and `take_frames` for a frame that is too large.
 UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError, EOFError)
-
-
-def own(stack: ExitStack, descriptor: int) -> int:
-    """Close `descriptor` when `stack` exits."""
-    stack.callback(os.close, descriptor)
-    return descriptor
 
 
 def sending_socket(kind: socket.SocketKind) -> tuple[socket.socket, int]:

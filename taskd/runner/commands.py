@@ -35,18 +35,15 @@ from taskd.runner.base import EndBuffer, OnProgress, WorkerContext, ended
 from taskd.runner.output.capture import Capture
 from taskd.runner.output.output import Output
 from taskd.runner.output.printed_result import with_printed_result
+from taskd.runner.start_message import command_line, start_message
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.messages import (
-    UMASK_DEFAULT,
     CommandLine,
     EnterProcess,
     ProcessBegan,
     ProcessEnded,
-    ProcessLimits,
     SignalProcess,
-    StartProcess,
 )
-from taskd.supervisor.task_setup import cache_keys
 from taskd.system.programs import SHELL
 
 CLOSE_S_MAX = 15.0
@@ -54,7 +51,6 @@ CLOSE_S_MAX = 15.0
 DEFAULT_VARIABLES = {"PYTHONUNBUFFERED": "1"}
 RESULT_LOST = ErrorInfo("OutputLost", "its result is the last line of its output, which the worker could not read")
 _NO_MODULE = re.compile(rb"ModuleNotFoundError: |: No module named ")  # The second form is that of `python -m`.
-NOWHERE = ("", 0)  # A directory that no machine has.
 
 
 class Note(Struct, array_like=True, frozen=True):
@@ -152,10 +148,9 @@ class CommandRunner:
         """Start an attempt. `stored` are its open files, as `StoredFiles.of` takes them; the caller closes them."""
         key = begin.key
         spec = begin.spec
-        line = self._command_line(key, spec)
         files: list[int] = []
         try:
-            cached = cache_keys(line.files, stored) if line.files is not None else ()
+            message = start_message(key.fence, spec, self._command_line(key, spec), stored, self._context)
             for descriptor in stored:
                 files.append(os.dup(descriptor))
             capture, streams = self._output.begin(key)
@@ -168,19 +163,13 @@ class CommandRunner:
         self._running[key.fence] = capture
         if _prints_result(spec):
             self._printing_results.add(key.fence)
-        message = StartProcess(
-            name=key.fence,
-            command=_encode(line),
+        message = structs.replace(
+            message,
             descriptors=len(files),
             is_command=True,
             note=_encode(note(key, spec)),
-            limits=limits(spec.resources),
-            user=spec.owner if self._context.runs_as_submitter else "",
-            owner=spec.owner,
-            origin=spec.origin,
             timeout_s=spec.timeout_s,
             grace_s=spec.grace_s,
-            cached=cached,
             returns_files=spec.files is not None and bool(spec.files.fetch),
         )
         if advice := _advice_for_missing_module(spec):
@@ -204,19 +193,10 @@ class CommandRunner:
                 files.after_files,
                 files.needed,
             )
-        return CommandLine(
-            argv=(SHELL, "-c", spec.shell) if spec.shell else spec.argv,
-            environment={**DEFAULT_VARIABLES, **spec.env, **spec.secrets, **self._context.environment(key, spec.entry)},
-            cwd=spec.cwd,
-            submit_dir=submit_dir(spec, self._context, self._supervisor),
-            has_secret_path="PATH" in spec.secrets,
-            umask=umask(spec),
-            input=spec.input,
-            files=transfer,
-            has_terminal=spec.terminal,
-            has_port=spec.port,
-            software=spec.software,
-        )
+        argv = (SHELL, "-c", spec.shell) if spec.shell else spec.argv
+        line = command_line(spec, argv, transfer, self._context, self._supervisor)
+        variables = {**DEFAULT_VARIABLES, **line.environment, **self._context.environment(key, spec.entry)}
+        return structs.replace(line, environment=variables)
 
     # -- Attempts of an earlier worker ---------------------------------------------------------------------------------
 
@@ -284,20 +264,6 @@ def _advice_for_missing_module(spec: TaskSpec) -> str:
     return "a Python module is missing on the worker. To send your project with its packages, add --project"
 
 
-def submit_dir(spec: TaskSpec, context: WorkerContext, supervisor: SupervisorClient) -> tuple[str, int] | None:
-    """The directory in which a process starts.
-
-    NOWHERE if it runs as another user, who might not be able to write in the submitter's directory.
-    """
-    is_same_user = context.runs_as_submitter or spec.owner == supervisor.user
-    return spec.submit_dir if spec.submit_dir is None or is_same_user else NOWHERE
-
-
-def umask(spec: TaskSpec) -> int:
-    """The umask of a task's process."""
-    return UMASK_DEFAULT if spec.umask is None else spec.umask
-
-
 def note(key: AttemptKey, spec: TaskSpec) -> Note:
     """The facts about this attempt that the worker needs after a restart."""
     env = {name: value for name, value in spec.env.items() if name.startswith(WORKER_VARIABLES)} if spec.env else {}
@@ -313,15 +279,3 @@ def note(key: AttemptKey, spec: TaskSpec) -> Note:
 def held_notes(supervisor: SupervisorClient) -> dict[str, tuple[Note, float]]:
     """The attempts of an earlier worker by name, each with its start time."""
     return {name: (_decode_note(held.note), held.started_s) for name, held in supervisor.held.items()}
-
-
-def limits(resources: dict[str, int]) -> ProcessLimits | None:
-    """The limits for a spec's resources, which are in thousandths. None if the resources imply no limit."""
-    memory = resources.get("memory")
-    cpus = resources.get("cpus")
-    pids = resources.get("pids")
-    if not (memory or cpus or pids):
-        return None
-    return ProcessLimits(
-        memory // 1000 if memory else None, cpus / 1000 if cpus else None, max(1, pids // 1000) if pids else None
-    )

@@ -10,18 +10,16 @@ import asyncio
 import logging
 import os
 from collections.abc import Callable
-from contextlib import ExitStack, closing
 
 import msgspec
 
 from taskd.core.tasks.spec import ErrorInfo, Outcome, TaskSpec, decode_report
 from taskd.protocol.messages import AttemptKey
 from taskd.runner.base import WorkerContext, say
-from taskd.runner.channels import AnswerPipe, RequestSocket, own
 from taskd.runner.http import CallFailed, CallNotMade
 from taskd.runner.http_program import CallEnded, CancelCall, StartCall
-from taskd.runner.output.memory_capture import make_file
 from taskd.runner.supervisor_client import SupervisorClient
+from taskd.runner.task_process import TaskProcess
 from taskd.supervisor.machine_check import error_type
 from taskd.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, StartProcess
 from taskd.system import subprograms
@@ -93,8 +91,6 @@ class HttpProcess:
         self.origin = origin
         self.is_usable = True
         self._has_failed_to_start = False
-        self._supervisor = supervisor
-        self._name = name
         self._on_exit = on_exit
         self._loop = asyncio.get_running_loop()
         self.gone = self._loop.create_future()
@@ -102,21 +98,15 @@ class HttpProcess:
         self._last_number = 0
         self._answer_count = 0
         self._idle_timer: asyncio.TimerHandle | None = None
-        with ExitStack() as ours, ExitStack() as theirs:  # The stacks close all files if a step fails.
-            self._printed = own(ours, make_file("taskd-http-output"))
-            files = [own(theirs, os.dup(self._printed)), own(theirs, os.dup(self._printed))]
-            self._answers = ours.enter_context(closing(AnswerPipe(self._on_answer, self.stop)))
-            files.append(own(theirs, self._answers.their_end))
-            self._requests = ours.enter_context(closing(RequestSocket()))
-            files.append(own(theirs, self._requests.their_end))
-            theirs.pop_all()  # The supervisor takes ownership of these descriptors.
-            self._files = ours.pop_all()
-        self._hang_detector = HangDetector(self._awaited_read, self._on_hung)
         variables = {variable: os.environ[variable] for variable in TRUST_VARIABLES if variable in os.environ}
         variables["PYTHONNOUSERSITE"] = "1"  # Tasks may be able to write modules into the home of this user.
         line = CommandLine(tuple(subprograms.command("http")), variables)
-        start = StartProcess(name, _encode(line), len(files), owner=owner, origin=origin, piped=(0, 1, 2))
-        supervisor.start(start, self, files)
+        with TaskProcess(supervisor, name, "http") as process:
+            process.add_answers(self._on_answer, self.stop)
+            self._requests = process.add_requests()
+            process.start(StartProcess(name, _encode(line), owner=owner, origin=origin), self)
+        self._process = process
+        self._hang_detector = HangDetector(self._awaited_read, self._on_hung)
 
     @property
     def is_idle(self) -> bool:
@@ -150,14 +140,14 @@ class HttpProcess:
     def stop(self) -> None:
         """Kill the process. Its calls fail."""
         self.is_usable = False
-        self._supervisor.kill(self._name)
+        self._process.kill()
 
     def _awaited_read(self) -> int | None:
         """See HangDetector. Once the process has started, it reads requests at once, also during other calls."""
         return self._answer_count if self._answer_count > 0 and self._requests.is_unread else None
 
     def _on_hung(self) -> None:
-        say(logging.WARNING, "a process for HTTP calls takes no calls, and is replaced", process=self._name)
+        say(logging.WARNING, "a process for HTTP calls takes no calls, and is replaced", process=self._process.name)
         self.stop()
 
     def _on_answer(self, frame: bytes) -> None:
@@ -171,9 +161,9 @@ class HttpProcess:
 
     def on_ended(self, ended: ProcessEnded) -> None:
         """See ProcessOwner."""
-        self._answers.read_rest()
+        self._process.read_rest()
         self._has_failed_to_start = ended.outcome == Outcome.SPAWN_FAILED
-        printed = os.pread(self._printed, PRINTED_BYTES_MAX, 0).decode(errors="replace")
+        printed = os.pread(self._process.stderr, PRINTED_BYTES_MAX, 0).decode(errors="replace")
         died = ErrorInfo("ProcessEnded", "the process that makes HTTP calls has died", printed)
         self.on_lost(ended.name, decode_report(ended.report).error or died)
 
@@ -183,7 +173,7 @@ class HttpProcess:
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         self._hang_detector.close()
-        self._files.close()
+        self._process.close()
         for number, call in self._calls.items():
             if not call.done():
                 call.set_result(CallEnded(number, error=error))

@@ -13,7 +13,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
@@ -29,14 +29,13 @@ from taskd.files.staging import FileTransfer
 from taskd.ipc.frames import close_all
 from taskd.protocol.messages import AttemptKey, AttemptStarted
 from taskd.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, WorkerContext, ended, not_started, say
-from taskd.runner.channels import AnswerPipe, RequestSocket, own
-from taskd.runner.commands import limits, submit_dir, umask
 from taskd.runner.handlers.process_manager import status_words
-from taskd.runner.output.memory_capture import MemoryCapture, make_file
+from taskd.runner.output.memory_capture import MemoryCapture
+from taskd.runner.start_message import command_line, start_message
 from taskd.runner.supervisor_client import SupervisorClient
+from taskd.runner.task_process import TaskProcess
 from taskd.supervisor.machine_check import error_type
-from taskd.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, StartProcess
-from taskd.supervisor.task_setup import cache_keys
+from taskd.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded
 from taskd.system.hangs import HangDetector
 from taskd.system.named_path import NamedPath
 from taskd.system.programs import find_pythons
@@ -134,7 +133,7 @@ class PythonRunner:
             for descriptor in stored:
                 files.append(os.dup(descriptor))
             names = begin.spec.files.needed if begin.spec.files is not None else ()
-            process = self._process_for(self._kind_of(begin.spec), dict(zip(names, stored, strict=True)))
+            process = self._process_for(begin.spec, dict(zip(names, stored, strict=True)))
         except (msgspec.DecodeError, ValueError, OSError) as error:
             close_all(files)
             self.ends.add(not_started(begin.key, error_info(error_type(error), str(error))))
@@ -178,23 +177,13 @@ class PythonRunner:
         program = python if "/" in python else self.pythons.get(python, f"python{python or 3}")
         if files.environment:
             program = "python3"  # The shim puts the project's environment first in PATH.
-        environment = {**spec.env, **spec.secrets}
-        directory = submit_dir(spec, self.context, self.supervisor)
         transfer = FileTransfer(socket="", key="", data=files.data, project=files.project, names=stored)
-        line = CommandLine(
-            argv=(program, "-c", START),
-            environment=environment,
-            cwd=spec.cwd,
-            submit_dir=directory,
-            has_secret_path="PATH" in spec.secrets,
-            umask=umask(spec),
-            software=spec.software,
-            files=transfer if stored else None,
-        )
+        line = command_line(spec, (program, "-c", START), transfer if stored else None, self.context, self.supervisor)
         return ProcessKind(spec.owner, spec.origin, line, spec.resources, params.executor, params.modules, stored)
 
-    def _process_for(self, kind: ProcessKind, files: Mapping[str, int]) -> PythonProcess:
-        """`files` are the open files of a task, by name. Raises OSError."""
+    def _process_for(self, spec: TaskSpec, files: Mapping[str, int]) -> PythonProcess:
+        """`files` are the open files of a task, by name. Raises OSError, and what `_kind_of` raises."""
+        kind = self._kind_of(spec)
         staying = [process for process in self.processes if not process.is_leaving]
         free = sorted((process for process in staying if process.begin is None), key=attrgetter("started_s"))
         for process in reversed(free):  # Prefer the most recently used process.
@@ -204,7 +193,7 @@ class PythonRunner:
             free[0].leave()
         self._count += 1
         process = PythonProcess(
-            self, f"{self.context.worker}.python.{self._count}", kind, [files[name] for name in kind.stored]
+            self, f"{self.context.worker}.python.{self._count}", spec, kind, [files[name] for name in kind.stored]
         )
         self.processes.append(process)
         return process
@@ -213,9 +202,11 @@ class PythonRunner:
 class PythonProcess:
     """One process, and the attempt whose calls it makes."""
 
-    def __init__(self, owner: PythonRunner, name: str, kind: ProcessKind, stored: Sequence[int]) -> None:
-        """`stored` are the open files of `kind.stored`; the caller closes them. Raises OSError."""
-        cached = cache_keys(kind.line.files, stored) if kind.line.files is not None else ()
+    def __init__(
+        self, owner: PythonRunner, name: str, spec: TaskSpec, kind: ProcessKind, stored: Sequence[int]
+    ) -> None:
+        """`spec` is its first task. `stored` are the open files of `kind.stored`; the caller closes them. Raises
+        OSError."""
         self.kind = kind
         self.begin: Begin | None = None
         self.is_leaving = False  # True: the process gets no more calls.
@@ -225,36 +216,17 @@ class PythonProcess:
         self._answer_count = 0
         self.started_s = 0.0  # when the last attempt started
         self._owner = owner
-        self._name = name
         self._loop = asyncio.get_running_loop()
         self.gone = self._loop.create_future()
         self._timer: asyncio.TimerHandle | None = None
-        with ExitStack() as ours, ExitStack() as theirs:  # The stacks close all files if a step fails.
-            streams = own(ours, make_file("taskd-python-stdout")), own(ours, make_file("taskd-python-stderr"))
-            given = [own(theirs, os.dup(stream)) for stream in streams]
-            self._answers = ours.enter_context(closing(AnswerPipe(self._on_answer, self._on_unreadable)))
-            given.append(own(theirs, self._answers.their_end))
-            self._requests = ours.enter_context(closing(RequestSocket()))
-            given.append(own(theirs, self._requests.their_end))
-            given.append(own(theirs, os.open(PROGRAM, os.O_RDONLY | os.O_CLOEXEC)))
-            given += [own(theirs, os.dup(descriptor)) for descriptor in stored]
-            theirs.pop_all()  # The supervisor takes ownership of these descriptors.
-            self._files = ours.pop_all()
-        self._printed = MemoryCapture(*streams)
+        with TaskProcess(owner.supervisor, name, "python") as process:
+            self._answers = process.add_answers(self._on_answer, self._on_unreadable)
+            self._requests = process.add_requests()
+            process.add_file(os.open(PROGRAM, os.O_RDONLY | os.O_CLOEXEC))
+            process.start(start_message(name, spec, kind.line, stored, owner.context), self, stored)
+        self._process = process
+        self._printed = MemoryCapture(process.stdout, process.stderr)
         self._hang_detector = HangDetector(self._awaited_read, self._on_hung)
-        start = StartProcess(
-            name,
-            msgspec.msgpack.encode(kind.line),
-            len(given),
-            limits=limits(kind.resources),
-            user=kind.owner if owner.context.runs_as_submitter else "",
-            owner=kind.owner,
-            origin=kind.origin,
-            cached=cached,
-            stored=len(stored),
-            piped=(0, 1, 2),
-        )
-        owner.supervisor.start(start, self, given)
 
     def make(self, begin: Begin, files: list[int]) -> None:
         """Make the calls of an attempt. This method takes ownership of the open `files`."""
@@ -278,9 +250,9 @@ class PythonProcess:
         self.is_leaving = True
         self._was_signalled = True
         if number == signal.SIGKILL:
-            self._owner.supervisor.kill(self._name)
+            self._process.kill()
         else:
-            self._owner.supervisor.terminate(self._name)
+            self._process.terminate()
 
     def leave(self) -> None:
         """Let the process exit as soon as it is idle."""
@@ -300,7 +272,7 @@ class PythonProcess:
         return self._answer_count if is_due else None
 
     def _on_hung(self) -> None:
-        say(logging.WARNING, "a process of an Executor takes no calls, and is replaced", process=self._name)
+        say(logging.WARNING, "a process of an Executor takes no calls, and is replaced", process=self._process.name)
         self._has_hung = True
         self.signal(signal.SIGKILL)
 
@@ -345,7 +317,7 @@ class PythonProcess:
 
     def on_ended(self, end: ProcessEnded) -> None:
         """See ProcessOwner."""
-        self._answers.read_rest()
+        self._process.read_rest()
         outcome = Outcome(end.outcome)
         report = decode_report(end.report)
         if outcome is not Outcome.SPAWN_FAILED:
@@ -368,4 +340,4 @@ class PythonProcess:
             self._timer.cancel()
         self._owner.processes.remove(self)
         self.gone.set_result(None)
-        self._files.close()
+        self._process.close()

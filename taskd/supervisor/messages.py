@@ -95,7 +95,7 @@ class StartProcess(SupervisorMessage, frozen=True):
 
     name: str  # the fencing token of an attempt, or a unique name for a process of handlers or functions
     command: bytes  # msgpack of a CommandLine
-    descriptors: int  # how many open files come with this message, without the ticket
+    descriptors: int = 0  # how many open files come with this message, without the ticket
     # True for an attempt of a command: it outlives the worker, and its output goes through pipes. Other processes
     # are killed when the worker disconnects.
     is_command: bool = False

@@ -59,6 +59,7 @@ from taskd.schema.cluster import (
     FreeRequest,
     HandlerView,
     LimitView,
+    NodeTask,
     NodeView,
     OwnWorker,
     PauseRequest,
@@ -87,7 +88,7 @@ class FakeWatch:
         self._ended: list[Change] = []
         self.waiting: set[bytes] = set()
         for task_id in ids:
-            row = service.tasks.get(task_id)
+            row = service.stored.get(task_id)
             if row is None:
                 if is_entry(task_id):
                     self.waiting.add(task_id)
@@ -162,7 +163,8 @@ class FakeService:
         self.allowed_reads = OwnReads.NOTHING
         self.durability: Literal["local", "replicated"] = "local"
         self.doubted: set[int] = set()  # leaders whose decisions may be superseded
-        self.tasks: dict[bytes, TaskRow] = {}
+        self.node = self.cluster = self.tasks = self
+        self.stored: dict[bytes, TaskRow] = {}
         self.counts: dict[bytes, dict[str, int]] = {}  # of open arrays
         self.reports: dict[bytes, ProgressView] = {}  # progress of running tasks
         self.why = "busy"  # a task waits
@@ -235,11 +237,11 @@ class FakeService:
 
     def write(self, array: str, *numbers: int) -> list[str]:
         """The leader writes these entries of an array."""
-        row = self.tasks[raw_id(array)]
+        row = self.stored[raw_id(array)]
         entries = Entries(row.id, decode_spec(row.spec))
         specs = {entry_id(row.id, number): entries.spec(number) for number in numbers}
         new = [NewTask(task_id, spec, encode(spec)) for task_id, spec in specs.items()]
-        self.tasks.update({task.id: row_of(task) for task in new})
+        self.stored.update({task.id: row_of(task) for task in new})
         return [id_text(task.id) for task in new]
 
     def start(self, task_id: str, worker: int = 8) -> None:
@@ -261,7 +263,7 @@ class FakeService:
         reason: str = "",
     ) -> None:
         """The attempt ends (one begins first, if none has); `state` may be one that lets another follow."""
-        row = self.tasks[raw_id(task_id)]
+        row = self.stored[raw_id(task_id)]
         attempts = decode_record(row.record).attempts
         if not attempts or attempts[-1].outcome is not None:
             self.start(task_id)
@@ -275,13 +277,13 @@ class FakeService:
         self._change(task_id, change)
 
     def _change(self, task_id: str, change: Callable[[Record], TaskState]) -> None:
-        row = self.tasks[raw_id(task_id)]
+        row = self.stored[raw_id(task_id)]
         record = decode_record(row.record)
         state = change(record)
         finished_s = self.now if state.is_final else 0.0
         record.decided = CommitId(TERM, 6) if state.is_final else None
         changes = {"state": int(state), "changed_s": self.now, "finished_s": finished_s, "record": encode(record)}
-        row = self.tasks[row.id] = msgspec.structs.replace(row, **changes)
+        row = self.stored[row.id] = msgspec.structs.replace(row, **changes)
         if state.is_final:
             for watch in list(self.watches):
                 watch.tell(change_of(row))
@@ -361,18 +363,18 @@ class FakeService:
         if self.submit_error is not None:
             raise self.submit_error
         self.submissions.append(list(tasks))
-        known = {task.id for task in tasks if task.id in self.tasks}
+        known = {task.id for task in tasks if task.id in self.stored}
         for task in tasks:
             if task.id not in known:
-                self.tasks[task.id] = row_of(task)
-            if repeated := self.tasks.get(task.spec.retry_of):
-                self.tasks[repeated.id] = replace(repeated, retried_as=task.id)
+                self.stored[task.id] = row_of(task)
+            if repeated := self.stored.get(task.spec.retry_of):
+                self.stored[repeated.id] = replace(repeated, retried_as=task.id)
         return Receipt(known, self.durability)
 
     async def cancel(self, ids: list[bytes], *, is_by_id: bool) -> list[bytes]:
         if self.cancel_error is not None:
             raise self.cancel_error
-        unfinished = [task_id for task_id in ids if not TaskState(self.tasks[task_id].state).is_final]
+        unfinished = [task_id for task_id in ids if not TaskState(self.stored[task_id].state).is_final]
         for task_id in unfinished:
             self._change(id_text(task_id), lambda record: TaskState.CANCELLED)
         return unfinished
@@ -400,17 +402,17 @@ class FakeService:
     async def rows(self, ids: list[bytes]) -> list[TaskRow]:
         assert len(ids) <= 1000
         await asyncio.sleep(0)  # The database may be far away.
-        return [self.tasks[task_id] for task_id in ids if task_id in self.tasks]
+        return [self.stored[task_id] for task_id in ids if task_id in self.stored]
 
     async def states(self, ids: list[bytes]) -> dict[bytes, int]:
         await asyncio.sleep(0)  # Another process reads them.
-        return {task_id: self.tasks[task_id].state for task_id in ids if task_id in self.tasks}
+        return {task_id: self.stored[task_id].state for task_id in ids if task_id in self.stored}
 
     def progress(self, array: bytes) -> dict[str, int] | None:
         return self.counts.get(array)
 
     def reported(self, id: bytes, user: str = "") -> ProgressView | None:
-        is_hidden = user and id in self.reports and self.tasks[id].owner != user
+        is_hidden = user and id in self.reports and self.stored[id].owner != user
         return None if is_hidden else self.reports.get(id)
 
     async def count(self, array: TaskRow) -> dict[str, int]:
@@ -420,13 +422,13 @@ class FakeService:
         return self.signer.digests(text)
 
     async def ending_in(self, suffix: str, limit: int) -> list[bytes]:
-        return [task_id for task_id in sorted(self.tasks, reverse=True) if task_id.hex().endswith(suffix)][:limit]
+        return [task_id for task_id in sorted(self.stored, reverse=True) if task_id.hex().endswith(suffix)][:limit]
 
     async def jobs(self, number: int, limit: int) -> list[bytes]:
-        return sorted((row.id for row in self.tasks.values() if row.job_number == number), reverse=True)[:limit]
+        return sorted((row.id for row in self.stored.values() if row.job_number == number), reverse=True)[:limit]
 
     async def newest(self, owner: str, *, only_arrays: bool) -> bytes | None:
-        own = [row.id for row in self.tasks.values() if row.owner == owner and not is_entry(row.id)]
+        own = [row.id for row in self.stored.values() if row.owner == owner and not is_entry(row.id)]
         return max((task_id for task_id in own if is_array(task_id) or not only_arrays), default=None)
 
     async def watch(self, ids: list[bytes]) -> FakeWatch:
@@ -436,7 +438,7 @@ class FakeService:
         return decided_by in self.doubted
 
     async def explain(self, id: bytes) -> Explanation | None:
-        row = self.tasks.get(id)
+        row = self.stored.get(id)
         if row is None or TaskState(row.state).is_final:
             return None
         fit = NodeFit(8, "worker-a", False, True, "all 2 slots are busy")
@@ -489,6 +491,9 @@ class FakeService:
     def nodes(self) -> list[NodeView]:
         return self.node_views
 
+    def running_on(self, node_id: int) -> list[NodeTask]:
+        return next((view.tasks for view in self.node_views if view.node_id == node_id), [])
+
     def node_name(self, node_id: int) -> str:
         view = self.nodes_by_id.get(node_id)
         return str(node_id) if view is None else view.name
@@ -505,7 +510,7 @@ class FakeService:
         finally:
             self.open_streams -= 1
 
-    def cluster(self) -> ClusterView:
+    def status(self) -> ClusterView:
         own, replica = (7, "head") if self.is_leader else (9, "second"), SchedulerView(7, "head", "leading", 0, 0, True)
         return ClusterView(
             "default", *own, ["scheduler"], 7, "head", 3, "ok", "", self.durability, 1, 1, 2, 0, {"queued": 1}, "0",
@@ -552,7 +557,7 @@ class FakeService:
         return 7 * 86_400.0
 
     async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
-        rows = [self.tasks[task_id] for task_id in sorted(self.tasks) if task_id > after][:100]
+        rows = [self.stored[task_id] for task_id in sorted(self.stored) if task_id > after][:100]
         return add_up([_usage_columns(row, query) for row in rows], query)
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
@@ -561,7 +566,7 @@ class FakeService:
 
     async def list(self, query: Query) -> list[TaskRow]:
         self.queries.append(query)
-        rows = [self.tasks[task_id] for task_id in sorted(self.tasks, reverse=True)]
+        rows = [self.stored[task_id] for task_id in sorted(self.stored, reverse=True)]
         return [row for row in rows if _matches(row, query)][: query.limit]
 
 

@@ -77,8 +77,8 @@ def test_any_submission_is_checked_or_refused(submissions: list[dict[str, Any]],
     body = encode(submissions if is_list else submissions[0])
     status = ask(service, "POST", "/v1/tasks", {}, body)
     assert status in FINE
-    assert (status == 200) == bool(service.tasks)
-    for row in service.tasks.values():
+    assert (status == 200) == bool(service.stored)
+    for row in service.stored.values():
         spec = decode_spec(row.spec)
         assert (spec.type == "command") == bool(spec.argv or spec.shell)
         assert not (spec.argv and spec.shell)
@@ -138,17 +138,19 @@ def test_no_request_exceeds_the_rights_of_its_role(
             body["timeout"] = 0  # The task does not end.
     task_id = asyncio.run(service.add({"argv": ["true"]}, ALICE))
     service.audited.clear()
-    before, nodes = dict(service.tasks), dict(service.nodes_by_id)
+    before, nodes = dict(service.stored), dict(service.nodes_by_id)
     path = route.path.replace("{id}", name.replace("@TASK@", task_id))
     status = ask(service, route.method, path, query, encode(body).replace(b"@TASK@", task_id.encode()), caller)
     assert status in {*FINE, 403}
     if not route.changes or not caller.may_change:
-        assert service.tasks == before
+        assert service.stored == before
         assert status == 403 or not route.changes
     if not caller.is_admin:
         assert service.nodes_by_id == nodes
         assert status == 403 or not route.needs_admin
-        assert all(decode_spec(row.spec).owner == caller.user for row in service.tasks.values() if row.id not in before)
+        assert all(
+            decode_spec(row.spec).owner == caller.user for row in service.stored.values() if row.id not in before
+        )
     if caller == BOB:
-        assert all(service.tasks[known] == row for known, row in before.items())
+        assert all(service.stored[known] == row for known, row in before.items())
     assert bool(service.audited) == (route.changes or route.gives_all)

@@ -82,13 +82,13 @@ async def test_the_same_request_makes_the_same_array(service: FakeService) -> No
     service.signer.change((b"new key", b"secret"))
     second = await service.ask("POST", "/v1/tasks", task)
     assert (first[1]["ids"], first[1]["existing"]) == (second[1]["ids"], 0)
-    assert (second[1]["existing"], len(service.tasks)) == (1, 1)
+    assert (second[1]["existing"], len(service.stored)) == (1, 1)
     assert (await service.ask("GET", f"/v1/tasks/{own}"))[0] == 404, "only the id in the answer names the array"
     for _ in range(2):
         assert (await service.ask("POST", "/v1/tasks?idempotency_key=k", {"argv": ["a"], "array": {"numbers": "1"}}))[
             0
         ] == 200
-    assert len(service.tasks) == 2
+    assert len(service.stored) == 2
     status, _ = await service.ask("POST", "/v1/tasks?idempotency_key=k", {"argv": ["a"], "array": {"numbers": "2"}})
     assert status == 409
 
@@ -298,7 +298,7 @@ async def test_a_retried_array_has_the_tasks_that_did_not_succeed(service: FakeS
     service.end(array, state=TaskState.FAILED)
     one = await retried(service, f"{array}.9")
     rest = await retried(service, array)
-    spec = decode_spec(service.tasks[raw_id(rest)].spec)
+    spec = decode_spec(service.stored[raw_id(rest)].spec)
     assert spec.array is not None
     assert (spec.array.numbers, spec.array.at_once, spec.retry_of) == (((5, 6), (2999, 3000)), 7, raw_id(one))
     assert [bool(block) for block in spec.array.items] == [True, False, True]
@@ -321,7 +321,7 @@ async def why_not(service: FakeService, *ids: str) -> str:
 
 async def after_of(service: FakeService, *upstreams: str) -> tuple[Condition, ...]:
     task = await service.add({"argv": ["report"], "after": upstreams})
-    return decode_spec(service.tasks[raw_id(task)].spec).after
+    return decode_spec(service.stored[raw_id(task)].spec).after
 
 
 async def test_each_number_of_a_retried_array_has_one_newest_result(service: FakeService) -> None:
@@ -352,7 +352,7 @@ async def test_each_number_of_a_retried_array_has_one_newest_result(service: Fak
         assert [(line["index"], line["state"]) for line in lines] == [(number, "succeeded") for number in range(1, 11)]
         assert [line["array"] for line in lines] == [one, rest, rest, *[array] * 7]
     # By its number, also what has succeeded runs again, but not for each of two requests at the same time.
-    again = decode_spec(service.tasks[raw_id(await retried(service, f"{array}.5", f"{one}.1"))].spec)
+    again = decode_spec(service.stored[raw_id(await retried(service, f"{array}.5", f"{one}.1"))].spec)
     assert again.array is not None
     assert (again.array.numbers, again.retry_of) == (((1, 1), (5, 5)), raw_id(rest))
     both = [service.ask("POST", "/v1/tasks/retry", {"ids": [f"{array}.7"]}) for _ in range(2)]
@@ -377,18 +377,18 @@ async def test_retried_tasks_wait_for_retried_tasks(service: FakeService) -> Non
     for _ in range(2):  # The second time for the next leader.
         response = await dispatch(request, service, is_relayed=True)
         new_scan, new_report = sorted(map(raw_id, json.loads(response.body)["ids"]), key=is_array, reverse=True)
-        spec = decode_spec(service.tasks[new_scan].spec)
+        spec = decode_spec(service.stored[new_scan].spec)
         assert (spec.array, spec.after) == (ArraySpec(((2, 4),)), (Condition(raw_id(fetch)),))
         after = (Condition(new_scan), Condition(raw_id(fetch), allows_failure=True))
-        assert decode_spec(service.tasks[new_report].spec).after == after
-        assert len(service.tasks) == 7
+        assert decode_spec(service.stored[new_report].spec).after == after
+        assert len(service.stored) == 7
     # When nothing is left, it waits for what has succeeded.
     for entry in service.write(id_text(new_scan), 2, 3, 4):
         service.end(entry)
     service.end(id_text(new_scan))
     service.end(id_text(new_report), state=TaskState.FAILED)
     again = await retried(service, report)
-    assert decode_spec(service.tasks[raw_id(again)].spec).after == after
+    assert decode_spec(service.stored[raw_id(again)].spec).after == after
 
 
 async def test_results_can_be_limited_to_some_numbers() -> None:

@@ -17,9 +17,9 @@ NUMBER = 100_000_420
 async def add_job(service: FakeService, **fields: Any) -> str:
     """Submit a task of Alice, and give it NUMBER as a leader does. Returns its id."""
     task_id = await service.add({"argv": ["job"], **fields})
-    row = service.tasks[raw_id(task_id)]
+    row = service.stored[raw_id(task_id)]
     spec = replace(decode_spec(row.spec), job_number=NUMBER)
-    service.tasks[row.id] = replace(row, spec=encode(spec), job_number=NUMBER)
+    service.stored[row.id] = replace(row, spec=encode(spec), job_number=NUMBER)
     return task_id
 
 
@@ -40,7 +40,7 @@ async def test_another_user_cannot_take_over_a_number(service: FakeService) -> N
         assert status == 200
     await service.add({"argv": ["report"], "after": [str(NUMBER)]})
     assert [condition.id for condition in service.submissions[-1][0].spec.after] == [raw_id(array)]
-    del service.tasks[raw_id(array)]
+    del service.stored[raw_id(array)]
     assert (await service.ask("GET", f"/v1/tasks/{NUMBER}"))[0] == 404
 
 

@@ -23,7 +23,7 @@ REQUEST = ApiRequest("POST", "/v1/tasks", {}, ALICE, b'[{"argv": ["a"]}, {"argv"
 def standby(service: FakeService) -> FakeService:
     """A scheduler that has what the leader has."""
     standby = FakeService(leads=False)
-    standby.leader, standby.tasks = service, service.tasks
+    standby.leader, standby.tasks = service, service.stored
     standby.now += 1  # Its ids are others.
     return standby
 
@@ -36,11 +36,11 @@ async def test_a_request_makes_the_same_task_ids_on_any_leader(service: FakeServ
     (sent,) = standby.relayed
     assert len(sent.first_id) == 16
     again = await dispatch(sent, service, is_relayed=True)
-    assert len(service.tasks) == 2
-    assert sorted(service.tasks)[0] == sent.first_id
+    assert len(service.stored) == 2
+    assert sorted(service.stored)[0] == sent.first_id
     assert b'"existing":0' in again.body, "to the client they are new"
     assert (await dispatch(REQUEST, standby)).status == 200
-    assert len(service.tasks) == 4, "another request makes others"
+    assert len(service.stored) == 4, "another request makes others"
 
 
 @pytest.mark.parametrize("error", [NoLeader(), Stopping()])
@@ -55,8 +55,8 @@ async def test_a_former_leader_relays_to_the_next_leader(service: FakeService, e
 
     former.relay = relay  # type: ignore[method-assign]
     assert (await dispatch(REQUEST, former)).status == 200
-    assert len(service.tasks) == 2
-    assert sorted(service.tasks)[0] == relayed[0].first_id
+    assert len(service.stored) == 2
+    assert sorted(service.stored)[0] == relayed[0].first_id
 
 
 @pytest.mark.parametrize("error", [NoLeader(), Stopping()])
@@ -90,15 +90,15 @@ async def test_a_retry_that_is_answered_twice_retries_once(service: FakeService,
     service.end(two)  # More is selected by now: its place is not that of the first.
     status, answer = await _ask(sent, service)
     assert status == 200
-    again = [decode_spec(service.tasks[raw_id(task)].spec).retry_of for task in answer["ids"]]
+    again = [decode_spec(service.stored[raw_id(task)].spec).retry_of for task in answer["ids"]]
     assert sorted(again) == [raw_id(one), raw_id(two)]
-    assert sum(1 for row in service.tasks.values() if decode_spec(row.spec).retry_of == raw_id(one)) == 1
+    assert sum(1 for row in service.stored.values() if decode_spec(row.spec).retry_of == raw_id(one)) == 1
 
     standby.relayed.clear()
     await standby.ask("POST", f"/v1/tasks/{one}/retry")
-    count = len(service.tasks)
+    count = len(service.stored)
     await _ask(standby.relayed[0], service)
-    assert len(service.tasks) == count
+    assert len(service.stored) == count
 
 
 async def _ask(request: ApiRequest, service: FakeService) -> tuple[int, Any]:

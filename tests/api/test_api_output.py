@@ -388,6 +388,6 @@ async def test_a_task_that_is_purged_while_it_is_followed(service: FakeService) 
     task = await service.add()
     response = await service.response("GET", f"/v1/tasks/{task}/output?follow=1")
     assert response.stream is not None
-    service.tasks.clear()
+    service.stored.clear()
     with pytest.raises(NotFound, match="no longer there"):
         await anext(response.stream)

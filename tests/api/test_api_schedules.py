@@ -48,7 +48,7 @@ async def test_users_have_their_own_and_administrators_all(service: FakeService)
     assert (await service.ask("DELETE", f"{PATH}?owner=alice", caller=ROOT))[0] == 200
     assert (await service.ask("POST", f"{PATH}/run", caller=ROOT))[0] == 404
     assert (await service.ask("POST", f"{PATH}/run?owner=bob", caller=ROOT))[0] == 200
-    assert [row.owner for row in service.tasks.values()] == ["bob"]
+    assert [row.owner for row in service.stored.values()] == ["bob"]
 
 
 async def test_the_same_request_again_changes_nothing(service: FakeService) -> None:
@@ -77,12 +77,12 @@ async def test_a_run_is_named_by_its_moment_and_waits_for_the_last_one(service: 
     await service.ask("PUT", PATH, {**NIGHTLY, "tasks": [TASK, {**TASK, "array": {"numbers": "1-3"}}]})
     first, second = due(service, NOW_S + 10), due(service, NOW_S + 20, NOW_S + 10)
     assert await start_run(first, service) is None
-    made = sorted(service.tasks)
+    made = sorted(service.stored)
     assert await start_run(first, service) is None
-    assert sorted(service.tasks) == made, "another leader makes the same tasks"
+    assert sorted(service.stored) == made, "another leader makes the same tasks"
     assert len(made) == 2
     assert int.from_bytes(made[0][:6]) == (NOW_S + 10) * 1000
-    assert {decode_spec(row.spec).owner for row in service.tasks.values()} == {"alice"}
+    assert {decode_spec(row.spec).owner for row in service.stored.values()} == {"alice"}
     assert await start_run(second, service) == RunLeftOut(second, "skipped", "the run before it had not ended")
 
 
@@ -117,7 +117,7 @@ async def pause_and_resume_as_root(service: FakeService) -> None:
 
 
 def origins(service: FakeService) -> list[str]:
-    return [decode_spec(row.spec).origin for row in service.tasks.values()]
+    return [decode_spec(row.spec).origin for row in service.stored.values()]
 
 
 async def test_an_administrator_does_not_raise_the_origin_of_a_schedule(service: FakeService) -> None:
@@ -143,10 +143,10 @@ async def test_a_schedule_is_paused_when_its_owner_has_left(service: FakeService
     await start_run(due(service, NOW_S + 10), service)
     view = (await service.ask("GET", PATH))[1]
     assert (view["paused"], view["paused_because"]) == (True, "the user alice may not use taskd on head any more")
-    assert not service.tasks
+    assert not service.stored
     await pause_and_resume_as_root(service)
     await start_run(due(service, NOW_S + 20), service)
-    assert len(service.tasks) == 1, "the administrator has taken the schedule on"
+    assert len(service.stored) == 1, "the administrator has taken the schedule on"
     assert (await service.ask("GET", PATH))[1]["paused_because"] == ""
 
 
@@ -158,7 +158,7 @@ async def test_a_schedule_of_a_worker_key_ends_with_that_key(service: FakeServic
     service.signer.change((b"new",), (b"old",))
     await pause_and_resume_as_root(service)
     await start_run(due(service, NOW_S + 10), service)
-    assert not service.tasks
+    assert not service.stored
     assert "that key was replaced" in (await service.ask("GET", PATH))[1]["paused_because"]
 
 
@@ -169,7 +169,7 @@ async def test_a_run_by_hand_needs_the_access_behind_the_schedule(service: FakeS
         status, answer = await service.ask("POST", f"{PATH}/run")
         assert status == 409
         assert "that key was replaced" in answer["error"]["message"]
-    assert not service.tasks
+    assert not service.stored
     await service.ask("PUT", PATH, NIGHTLY)  # The owner resumes it.
     assert (await service.ask("POST", f"{PATH}/run"))[0] == 200
 
@@ -191,7 +191,7 @@ async def test_the_owner_renews_the_access_only_with_other_tasks(
         assert (await service.ask("PUT", PATH, {**NIGHTLY, "tasks": {"argv": argv}, "paused": paused}))[0] == 200
     await start_run(due(service, NOW_S + 10), service)
     assert (await service.ask("GET", PATH))[1]["paused"] == is_paused
-    assert len(service.tasks) == (0 if is_paused else 1)
+    assert len(service.stored) == (0 if is_paused else 1)
 
 
 async def test_a_task_cannot_add_change_or_resume_a_schedule(

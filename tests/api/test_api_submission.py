@@ -205,7 +205,7 @@ async def test_a_client_supplied_id_makes_no_second_task(service: FakeService) -
     for existing in (0, 1):
         status, answer = await service.ask("POST", "/v1/tasks", {"argv": ["true"], "id": own})
         assert (status, answer["ids"], answer["existing"]) == (200, [own], existing)
-    assert len(service.tasks) == 1
+    assert len(service.stored) == 1
 
 
 async def test_a_key_names_the_same_tasks_for_a_day(service: FakeService) -> None:
@@ -267,9 +267,9 @@ async def test_a_key_reused_for_other_tasks_is_a_conflict(service: FakeService) 
     assert first["ids"][2] in answer["error"]["message"]
     own = {"argv": ["echo", "0"], "delay": 5, "id": first["ids"][0]}
     assert (await service.ask("POST", "/v1/tasks", own, BOB))[0] == 409
-    assert len(service.tasks) == 3
+    assert len(service.stored) == 3
     # Sent again later, after some have been removed, the same list is no conflict.
-    del service.tasks[raw_id(first["ids"][1])]
+    del service.stored[raw_id(first["ids"][1])]
     service.now += 60
     status, again = await service.ask("POST", target, tasks)
     assert (status, again["ids"], again["existing"]) == (200, first["ids"], 2)

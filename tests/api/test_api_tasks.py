@@ -255,7 +255,7 @@ async def test_ways_to_name_a_task(service: FakeService) -> None:
 async def test_an_end_that_fits_two_tasks(service: FakeService) -> None:
     task = await service.add()
     other = raw_id(task)[:8] + b"\x81" + raw_id(task)[9:]
-    service.tasks[other] = service.tasks[raw_id(task)]
+    service.stored[other] = service.stored[raw_id(task)]
     status, answer = await service.ask("GET", f"/v1/tasks/{task[-6:]}")
     assert (status, error(answer)) == (409, ("ambiguous", "id"))
     assert f"{task} (yours)" in answer["error"]["message"]
@@ -364,7 +364,7 @@ async def test_an_unknown_id_refuses_the_whole_cancel_request(service: FakeServi
     status, answer = await service.ask("POST", "/v1/tasks/cancel", {"ids": [task, gone]})
     assert (status, error(answer)) == (404, ("not_found", "ids"))
     assert gone in answer["error"]["message"]
-    assert service.tasks[raw_id(task)].state == TaskState.QUEUED
+    assert service.stored[raw_id(task)].state == TaskState.QUEUED
 
 
 @pytest.mark.parametrize(
@@ -419,7 +419,7 @@ async def test_a_selection_of_many_goes_on_from_its_cursor(
             break
         body["cursor"] = answer["cursor"]
     assert (len(set(new)), calls) == (7, 2)
-    assert {decode_spec(service.tasks[raw_id(task)].spec).retry_of for task in new} == set(map(raw_id, ids))
+    assert {decode_spec(service.stored[raw_id(task)].spec).retry_of for task in new} == set(map(raw_id, ids))
 
 
 async def test_an_error_after_the_first_batch_leaves_a_cursor(
@@ -486,7 +486,7 @@ async def test_retries_keep_the_order_of_submission(service: FakeService) -> Non
     for task in ids:
         service.end(task)
     _, answer = await service.ask("POST", "/v1/tasks/retry", {"states": ["finished"]})
-    again = [decode_spec(service.tasks[raw_id(task)].spec).retry_of for task in sorted(answer["ids"])]
+    again = [decode_spec(service.stored[raw_id(task)].spec).retry_of for task in sorted(answer["ids"])]
     assert again == [raw_id(task) for task in ids]
 
 

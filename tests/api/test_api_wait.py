@@ -83,7 +83,7 @@ async def test_waits_that_are_refused(service: FakeService, wait: str) -> None:
     for method, target in (("GET", f"/v1/tasks/{task}/result"), ("POST", "/v1/tasks")):
         status, answer = await service.ask(method, f"{target}?wait={wait}", {"argv": ["a"]})
         assert (status, answer["error"]["field"]) == (400, "wait")
-    assert len(service.tasks) == 1
+    assert len(service.stored) == 1
 
 
 # -- Several -----------------------------------------------------------------------------------------------------------
@@ -235,7 +235,7 @@ async def test_results_too_large_for_one_answer(service: FakeService, monkeypatc
 async def test_a_submission_that_waits(service: FakeService) -> None:
     request = asyncio.create_task(service.ask("POST", "/v1/tasks?wait=30", [{"type": "a"}, {"type": "b"}]))
     await when_waiting(service, request)
-    one, two = [task_id.hex() for task_id in service.tasks]
+    one, two = [task_id.hex() for task_id in service.stored]
     service.end(two, Report(result=b'"b"'))
     service.end(one, Report(result=b'"a"'))
     status, answer = await request

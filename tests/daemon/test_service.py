@@ -23,6 +23,7 @@ from taskd.core.replication.standby_tracker import StandbyView
 from taskd.core.tasks.counts import Counts
 from taskd.core.tasks.spec import Record, TaskSpec, TaskState, encode
 from taskd.daemon import service as service_module
+from taskd.daemon import task_service
 from taskd.daemon.relay.executors import ExecutorEnds
 from taskd.daemon.service import DaemonService
 from taskd.daemon.shell import Answered, monotonic
@@ -216,7 +217,7 @@ async def test_the_leader_knows_the_lag_of_all_schedulers(stage: Stage) -> None:
         StandbyView(OTHER, "in_sync", 2, 0.5), StandbyView(THIRD, "catching_up", 0, 0.0, 70)
     ]  # fmt: skip
     stage.scheduler.election.willing = {OTHER}
-    view = stage.service.cluster()
+    view = stage.service.status()
     assert [
         (one.node_id, one.name, one.replication, one.lag_commits, one.lag_s, one.may_lead, one.seen, one.copied)
         for one in view.replicas
@@ -228,7 +229,7 @@ async def test_the_leader_knows_the_lag_of_all_schedulers(stage: Stage) -> None:
         (30, "node-30", "away", None, None, False, 40.0, None),
     ]
     assert (view.schedulers, view.workers, view.slots, view.running, view.term) == (4, 1, 4, 1, 3)
-    nodes = {node.node_id: node for node in stage.service.nodes()}
+    nodes = {node.node_id: node for node in stage.service.api.cluster.nodes()}
     assert {node_id: (node.replication, node.state) for node_id, node in nodes.items()} == {
         OWN: ("leading", "up"), OTHER: ("in_sync", "up"), THIRD: ("catching_up", "up"), 20: ("catching_up", "up"),
         30: ("away", "lost"), WORKER: (None, "up"),
@@ -243,11 +244,11 @@ async def test_drained_workers_are_counted_apart_and_reported_if_no_others_exist
     stage.hire()
     first, second = stage.scheduler.registry
     first.drain_reason = "new disk"
-    view = stage.service.cluster()
+    view = stage.service.status()
     assert (view.workers, view.workers_drained, view.slots, view.slots_drained) == (2, 1, 8, 4)
     assert (view.health, view.why) == ("ok", "")
     second.drain_reason = ""
-    view = stage.service.cluster()
+    view = stage.service.status()
     assert (view.health, view.slots_drained) == ("degraded", 8)
     assert view.why == "every connected worker is drained (w, w): no task can start"
 
@@ -257,31 +258,31 @@ async def test_a_standby_knows_of_itself_and_its_leader(stage: Stage) -> None:
     stage.connect(OTHER)
     stage.connect(THIRD)
     stage.scheduler.is_in_sync = True
-    view = stage.service.cluster()
+    view = stage.service.status()
     assert [(one.node_id, one.replication) for one in view.replicas] == [
         (OTHER, "leading"), (OWN, "in_sync"), (THIRD, None)
     ]  # fmt: skip
     assert (view.durability, view.health) == ("replicated", "ok")
     stage.scheduler.is_in_sync = False
-    assert stage.service.cluster().replicas[1].replication == "catching_up"
+    assert stage.service.status().replicas[1].replication == "catching_up"
     stage.follow(None)
-    assert {one.replication for one in stage.service.cluster().replicas} == {None}
+    assert {one.replication for one in stage.service.status().replicas} == {None}
 
 
 async def test_a_worker_knows_who_leads() -> None:
     stage = Stage(is_scheduler=False)
     stage.connect(OTHER)
     stage.connect(THIRD)
-    assert stage.service.cluster().why == "no scheduler leads yet, of those that are connected: node-1, node-8"
+    assert stage.service.status().why == "no scheduler leads yet, of those that are connected: node-1, node-8"
     stage.follow(OTHER)
-    view = stage.service.cluster()
+    view = stage.service.status()
     assert [(one.node_id, one.replication) for one in view.replicas] == [(OTHER, "leading"), (THIRD, None)]
     assert (view.leader_name, view.health, view.durability) == ("node-1", "ok", "local")
     assert not view.by_leader
     assert await stage.service.own_reads() is OwnReads.NOTHING
     stage.follow(None)
     stage.peers, stage.now_s = [], 1060.0
-    view = stage.service.cluster()
+    view = stage.service.status()
     assert view.why == "no scheduler is connected: none is running, or the network blocks the way"
     assert [(one.name, one.replication, one.seen) for one in view.replicas] == [
         ("node-1", "away", 1000.0), ("node-8", "away", 1000.0)
@@ -292,17 +293,17 @@ async def test_an_absent_scheduler_shows_when_it_was_last_seen(stage: Stage) -> 
     stage.follow(OTHER)
     stage.connect(OTHER)
     stage.remember(OTHER)  # The cluster's memory of a leader says when it began to lead.
-    stage.service.cluster()
+    stage.service.status()
     stage.peers, stage.now_s = [], 1060.0
     stage.lead()
-    seen = {one.node_id: one.seen for one in stage.service.cluster().replicas}
+    seen = {one.node_id: one.seen for one in stage.service.status().replicas}
     assert seen == {OWN: None, OTHER: 1000.0}
     stage.scheduler.nodes.write(NodeRow(OTHER, "renamed", ("scheduler",), None, 1030.0))
-    (view,) = (one for one in stage.service.cluster().replicas if one.node_id == OTHER)
+    (view,) = (one for one in stage.service.status().replicas if one.node_id == OTHER)
     assert (view.name, view.seen) == ("renamed", 1030.0)
     stage.now_s = 1030.0 + AWAY_MAX_S
-    assert [one.node_id for one in stage.service.cluster().replicas] == [OWN]
-    assert stage.service.cluster().why == "no worker is connected"
+    assert [one.node_id for one in stage.service.status().replicas] == [OWN]
+    assert stage.service.status().why == "no worker is connected"
 
 
 # -- How it is ---------------------------------------------------------------------------------------------------------
@@ -310,19 +311,19 @@ async def test_an_absent_scheduler_shows_when_it_was_last_seen(stage: Stage) -> 
 
 async def test_a_cluster_is_well_or_says_why_not(stage: Stage) -> None:
     stage.lead()
-    assert stage.service.cluster().why == "no worker is connected"
+    assert stage.service.status().why == "no worker is connected"
     stage.hire()
-    assert (stage.service.cluster().health, stage.service.cluster().why) == ("ok", "")
+    assert (stage.service.status().health, stage.service.status().why) == ("ok", "")
     stage.remember(OTHER)
     why = "no standby is in sync, so accepted tasks are on one disk only (node-1 is away)"
-    assert (stage.service.cluster().health, stage.service.cluster().why) == ("degraded", why)
+    assert (stage.service.status().health, stage.service.status().why) == ("degraded", why)
     stage.connect(OTHER, clock_offset_s=-90.0)
     clock = "node-1: the clock is 1m30s behind that of node-5"
-    assert stage.service.cluster().why == f"{why.replace('away', 'catching up')}; {clock}"
+    assert stage.service.status().why == f"{why.replace('away', 'catching up')}; {clock}"
     stage.scheduler.durability = "replicated"
     stage.peers[-1].clock_offset_s = 1.0
-    assert stage.service.cluster().health == "ok"
-    assert stage.service.cluster().durability == "replicated"
+    assert stage.service.status().health == "ok"
+    assert stage.service.status().durability == "replicated"
 
 
 async def test_readiness_gives_the_reason_for_not_being_ready(stage: Stage) -> None:
@@ -330,16 +331,16 @@ async def test_readiness_gives_the_reason_for_not_being_ready(stage: Stage) -> N
     assert (ready.ready, ready.why) == (False, "they look for each other")
     stage.scheduler.is_loading = True
     assert "becoming the leader" in stage.service.ready().why
-    assert stage.service.cluster().health == "down"
+    assert stage.service.status().health == "down"
     stage.lead()
     assert stage.service.ready().ready
     stage.scheduler.lacks_copies = True
-    assert stage.service.cluster().refuses == views_module.NO_STANDBY
+    assert stage.service.status().refuses == views_module.NO_STANDBY
     stage.hire()
     stage.remember(OTHER)
-    assert stage.service.cluster().why == f"{views_module.NO_STANDBY}; no standby is in sync (node-1 is away)"
+    assert stage.service.status().why == f"{views_module.NO_STANDBY}; no standby is in sync (node-1 is away)"
     stage.scheduler.lacks_copies = False
-    assert stage.service.cluster().refuses == ""
+    assert stage.service.status().refuses == ""
     stage.shell.is_stopping = True
     assert stage.service.ready().why == "this daemon is stopping"
 
@@ -374,7 +375,7 @@ async def test_without_a_leader_one_is_waited_for_a_moment(stage: Stage, monkeyp
 
 async def test_a_watch_on_a_standby_receives_results_of_the_leader(stage: Stage) -> None:
     stage.store.tasks = {one.id: one for one in (row(1), row(2, TaskState.RUNNING))}
-    watch = await stage.service.watch([(1).to_bytes(16), (2).to_bytes(16), (3).to_bytes(16)])
+    watch = await stage.service.api.tasks.watch([(1).to_bytes(16), (2).to_bytes(16), (3).to_bytes(16)])
     assert watch.open == 1
     assert [change.id for change in await watch.next(0)] == [(1).to_bytes(16)]
     stage.shell.subscriptions.announce_rows([row(2)])
@@ -385,7 +386,7 @@ async def test_a_task_that_ends_during_the_store_read_is_reported_once(stage: St
     ended, running, unknown = ids = [number.to_bytes(16) for number in (1, 2, 3)]
     stage.store.tasks = {one.id: one for one in (row(1), row(2, TaskState.RUNNING))}
     stage.store.answers = asyncio.Event()
-    watching = asyncio.ensure_future(stage.service.watch(ids))
+    watching = asyncio.ensure_future(stage.service.api.tasks.watch(ids))
     await stage.store.asked.wait()
     stage.shell.subscriptions.announce_rows([row(1), row(2)])
     stage.store.answers.set()
@@ -397,14 +398,14 @@ async def test_a_task_that_ends_during_the_store_read_is_reported_once(stage: St
 async def test_results_from_the_absence_of_a_scheduler_are_provisional(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(service_module, "AWAY_CHECK_S", -1.0)
+    monkeypatch.setattr(task_service, "AWAY_CHECK_S", -1.0)
     stage.lead()
-    assert not stage.service.is_provisional(5.0, OWN)
+    assert not stage.service.api.tasks.is_provisional(5.0, OWN)
     stage.scheduler.missing = [NodeRow(OTHER, "x", ("scheduler",), None, 40.0)]
-    assert stage.service.is_provisional(41.0, OWN)
-    assert not stage.service.is_provisional(39.0, OWN)
+    assert stage.service.api.tasks.is_provisional(41.0, OWN)
+    assert not stage.service.api.tasks.is_provisional(39.0, OWN)
     stage.follow(OTHER)
-    assert not stage.service.is_provisional(41.0, OWN)
+    assert not stage.service.api.tasks.is_provisional(41.0, OWN)
 
 
 # -- Submitting --------------------------------------------------------------------------------------------------------
@@ -418,15 +419,15 @@ def new(*numbers: int) -> list[ev.NewTask]:
 async def test_known_tasks_are_not_submitted_again_and_wait_for_their_copy(stage: Stage) -> None:
     stage.lead()
     stage.store.tasks = {row(1).id: row(1)}
-    receipt = await stage.service.submit(new(5, 6))
+    receipt = await stage.service.api.tasks.submit(new(5, 6))
     assert (receipt.known, receipt.durability) == (set(), "replicated")
     stage.shell.newest_id = (1).to_bytes(16)
     stage.answer = Answered([(7).to_bytes(16)], "local")
-    receipt = await stage.service.submit(new(1, 7))
+    receipt = await stage.service.api.tasks.submit(new(1, 7))
     assert (receipt.known, receipt.durability) == ({(1).to_bytes(16), (7).to_bytes(16)}, "local")
     stage.answer = Answered([], "")
     stage.scheduler.durability = "replicated"
-    assert (await stage.service.submit(new(1))).durability == "replicated"
+    assert (await stage.service.api.tasks.submit(new(1))).durability == "replicated"
     sent = [[task.id[-1] for task in event.tasks] for event in stage.told if isinstance(event, ev.Submitted)]
     assert sent == [[5, 6], [7], []]
 
@@ -434,17 +435,17 @@ async def test_known_tasks_are_not_submitted_again_and_wait_for_their_copy(stage
 async def test_ids_above_the_newest_id_are_not_looked_up(stage: Stage) -> None:
     stage.lead()
     stage.shell.newest_id = (4).to_bytes(16)
-    await stage.service.submit(new(5, 6))
+    await stage.service.api.tasks.submit(new(5, 6))
     assert stage.store.looked_for == []
-    await stage.service.submit(new(6, 7))
+    await stage.service.api.tasks.submit(new(6, 7))
     assert len(stage.store.looked_for) == 1
 
 
 async def test_a_long_list_is_written_in_parts_with_capacity_reserved_for_all(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(service_module, "WHOLE_TASKS", 100)
-    monkeypatch.setattr(service_module, "PART_TASKS", 60)
+    monkeypatch.setattr(task_service, "WHOLE_TASKS", 100)
+    monkeypatch.setattr(task_service, "PART_TASKS", 60)
     stage.lead()
     stage.shell.newest_id = (30).to_bytes(16)
     stage.store.tasks = {row(number).id: row(number) for number in range(1, 11)}
@@ -454,11 +455,11 @@ async def test_a_long_list_is_written_in_parts_with_capacity_reserved_for_all(
         event = make(1)
         rooms.append((len(event.tasks), event.rest and event.rest.tasks))
         if len(event.tasks) > 1:  # Somebody else comes in between.
-            await stage.service.submit(new(1000 + len(rooms)))
+            await stage.service.api.tasks.submit(new(1000 + len(rooms)))
         return Answered([], "replicated")
 
     stage.shell.ask = ask
-    receipt = await stage.service.submit(new(*range(1, 151)))
+    receipt = await stage.service.api.tasks.submit(new(*range(1, 151)))
     assert receipt == Receipt({row(number).id for number in range(1, 11)}, "replicated")
     assert rooms == [(50, 90), (1, None), (60, 30), (1, None), (30, None), (1, None)]
 
@@ -470,8 +471,8 @@ async def test_a_long_list_is_written_in_parts_with_capacity_reserved_for_all(
 async def test_a_list_that_fails_midway_frees_its_capacity_and_names_accepted_tasks(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, error: Exception, text: str
 ) -> None:
-    monkeypatch.setattr(service_module, "WHOLE_TASKS", 100)
-    monkeypatch.setattr(service_module, "PART_TASKS", 60)
+    monkeypatch.setattr(task_service, "WHOLE_TASKS", 100)
+    monkeypatch.setattr(task_service, "PART_TASKS", 60)
     stage.lead()
 
     async def ask(make: Any) -> Answered:
@@ -481,7 +482,7 @@ async def test_a_list_that_fails_midway_frees_its_capacity_and_names_accepted_ta
 
     stage.shell.ask = ask
     with pytest.raises(type(error), match=text):
-        await stage.service.submit(new(*range(1, 151)))
+        await stage.service.api.tasks.submit(new(*range(1, 151)))
     assert stage.told[-1] == ev.ListEnded(1)
 
 
@@ -492,32 +493,32 @@ async def test_a_full_disk_refuses_new_tasks_and_recognises_known_ones(stage: St
     stage.service.look_at_disk()
     stage.store.tasks = {row(1).id: row(1)}
     stage.shell.newest_id = (1).to_bytes(16)
-    assert (await stage.service.submit(new(1))).known == {row(1).id}
+    assert (await stage.service.api.tasks.submit(new(1))).known == {row(1).id}
     full = "the disk of /state on node-5 is nearly full: 0B free, 1MiB needed"
     with pytest.raises(DiskFull, match=full):
-        await stage.service.submit(new(2))
-    assert full in stage.service.cluster().why
-    assert stage.service.cluster().refuses == f"new tasks are refused: {full}"
+        await stage.service.api.tasks.submit(new(2))
+    assert full in stage.service.status().why
+    assert stage.service.status().refuses == f"new tasks are refused: {full}"
     stage.store.free = 1 << 40
     stage.service.look_at_disk()
     assert [event for event in stage.told if isinstance(event, ev.SpaceChanged)] == [
         ev.SpaceChanged(True), ev.SpaceChanged(False)
     ]  # fmt: skip
-    assert stage.service.cluster().health == "ok"
+    assert stage.service.status().health == "ok"
 
 
 async def test_a_full_disk_takes_no_long_list_that_begins_with_known_tasks(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(service_module, "WHOLE_TASKS", 100)
-    monkeypatch.setattr(service_module, "PART_TASKS", 60)
+    monkeypatch.setattr(task_service, "WHOLE_TASKS", 100)
+    monkeypatch.setattr(task_service, "PART_TASKS", 60)
     stage.lead()
     stage.store.tasks = {row(number).id: row(number) for number in range(1, 61)}
     stage.shell.newest_id = (60).to_bytes(16)
     stage.store.free = 0
     stage.service.look_at_disk()
     with pytest.raises(DiskFull):
-        await stage.service.submit(new(*range(1, 151)))
+        await stage.service.api.tasks.submit(new(*range(1, 151)))
 
 
 @pytest.mark.parametrize(("count", "is_checked"), [(8, True), (9, False)])
@@ -527,7 +528,7 @@ async def test_many_schemas_of_one_type_are_left_to_the_workers(stage: Stage, co
     (worker,) = stage.scheduler.registry
     worker.types = {"resize"}
     worker.offer.handlers = [HandlerInfo("resize", b'{"title": "%d"}' % number) for number in range(count)]
-    assert (stage.service.handler("resize")[1] is not None) is is_checked
+    assert (stage.service.api.cluster.handler("resize")[1] is not None) is is_checked
 
 
 # -- What workers say --------------------------------------------------------------------------------------------------
@@ -543,6 +544,6 @@ async def test_an_invalid_schema_does_not_break_the_list_of_handlers(stage: Stag
     (worker,) = stage.scheduler.registry
     good = HandlerInfo("resize", b'{"type": "object"}')
     worker.offer.handlers = (HandlerInfo("hostile", schema), good)
-    shown = msgspec.json.decode(msgspec.json.encode(Handlers(stage.service.handlers())))
+    shown = msgspec.json.decode(msgspec.json.encode(Handlers(stage.service.api.cluster.handlers())))
     (handler,) = shown["handlers"]
     assert (handler["type"], handler["schema"], handler["nodes"]) == ("resize", {"type": "object"}, [WORKER])

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from taskd.core.tasks.spec import Outcome
-from taskd.runner.commands import limits
+from taskd.runner.start_message import limits
 from taskd.supervisor import main
 from taskd.supervisor.cgroups import Cgroups, delegated
 from taskd.supervisor.messages import ProcessLimits

@@ -138,7 +138,7 @@ async def test_calls_waiting_behind_long_calls_go_to_the_first_free_process(tmp_
 async def test_a_call_that_prints_for_ever_does_not_fill_the_memory(stage: HandlerStage) -> None:
     key = stage.start("chatter")
     (child,) = stage.children
-    file = child._process.stdout_fd
+    file = child._process.stdout
     await until(lambda: os.fstat(file).st_size > 64 * KEPT_BYTES_MAX)
     await until(lambda: os.fstat(file).st_blocks * 512 < os.fstat(file).st_size // 4)
     stage.pool.kill(key)

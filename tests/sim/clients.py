@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 LEADER_WAIT_S = 5.0  # A node keeps a request so long when nobody leads.
 AGAIN_S = 0.2
-PART_TASKS = 3  # Longer lists are taken in parts, as taskd.daemon.service does with thousands.
+PART_TASKS = 3  # Longer lists are taken in parts, as taskd.daemon.task_service does with thousands.
 PATIENCE_S = 8.0  # A client that hears nothing for so long asks another node.
 OUTCOMES = (Outcome.EXIT_NONZERO, Outcome.EXCEPTION, Outcome.SIGNAL, Outcome.OOM, Outcome.SPAWN_FAILED)
 

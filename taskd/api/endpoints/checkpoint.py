@@ -27,7 +27,9 @@ async def _newest_in_chain(row: TaskRow, service: Service) -> ReturnedFiles | No
     link = row.id if entry is None else entry.array
     for _ in range(RETRIES_FOLLOWED_MAX):
         task_id = link if entry is None else entry_id(link, entry.number)
-        rows = {found.id: found for found in await service.rows(list({link, task_id})) if found.owner == row.owner}
+        rows = {
+            found.id: found for found in await service.tasks.rows(list({link, task_id})) if found.owner == row.owner
+        }
         if task_id in rows and (files := newest_files(decode_record(rows[task_id].record).attempts)):
             return files
         link = decode_spec(rows[link].spec).retry_of if link in rows else b""

@@ -55,7 +55,7 @@ _INDEX = ApiIndex("taskd", VERSION, "/openapi.json", "/v1/cluster", "/v1/tasks")
 
 async def nodes(request: ApiRequest, service: Service) -> ApiResponse:
     """All nodes, including those that are away."""
-    return answer(Nodes(service.nodes()))
+    return answer(Nodes(_nodes(service)))
 
 
 async def node(request: ApiRequest, service: Service) -> ApiResponse:
@@ -67,14 +67,14 @@ async def drain(request: ApiRequest, service: Service) -> ApiResponse:
     """Give a node no new tasks; running tasks continue."""
     view = _find_worker(request, service)
     reason = decode(_drain_request, request.body).reason if request.body else ""
-    await service.drain(view.node_id, reason)
+    await service.cluster.drain(view.node_id, reason)
     return answer(_find_node(str(view.node_id), service), did=f"drained {view.name}")
 
 
 async def resume(request: ApiRequest, service: Service) -> ApiResponse:
     """Use a drained node again."""
     view = _find_worker(request, service)
-    await service.drain(view.node_id, None)
+    await service.cluster.drain(view.node_id, None)
     return answer(_find_node(str(view.node_id), service), did=f"resumed {view.name}")
 
 
@@ -83,7 +83,7 @@ async def forget(request: ApiRequest, service: Service) -> ApiResponse:
     views = _find_nodes(request.argument, service, lambda view: not _is_connected(view))
     views.sort(key=lambda view: "worker" not in view.roles)  # Only a worker can be refused, for its tasks.
     for view in views:
-        await service.forget(view.node_id)
+        await service.cluster.forget(view.node_id)
     return answer(views[0], did=f"forgot {views[0].name}: {_ids_text(views)}")
 
 
@@ -102,7 +102,7 @@ def _find_worker(request: ApiRequest, service: Service) -> NodeView:
 def _find_nodes(text: str, service: Service, *likely: Callable[[NodeView], bool]) -> list[NodeView]:
     """The node with this id, else those with this name. A machine with two services has two nodes with one name, and
     old nodes may be remembered too. Among several, the `likely` ones win. Raises NotFound."""
-    views = service.nodes()
+    views = _nodes(service)
     found = [view for view in views if str(view.node_id) == text] or [view for view in views if view.name == text]
     if not found:
         raise NotFound(f"there is no node {text}", field="id")
@@ -130,13 +130,13 @@ async def cluster(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def _find_view(request: ApiRequest, service: Service) -> ClusterView:
-    own = service.cluster()
+    own = service.node.status()
     if OWN.read(request.query) or own.leader is None or own.by_leader:
         return own
     ask = ApiRequest("GET", "/v1/cluster", {OWN.name: "1"}, request.caller)
     try:
         async with asyncio.timeout(LEADER_TIMEOUT_S):
-            response = await service.relay(ask)
+            response = await service.node.relay(ask)
         seen = _read_view(response.body)
         if seen.by_leader:
             return replace(
@@ -151,17 +151,17 @@ async def _find_view(request: ApiRequest, service: Service) -> ClusterView:
             )
     except (TaskdError, TimeoutError, msgspec.DecodeError):
         pass  # Fall back to this node's own view: the status is needed most when something is wrong.
-    own = service.cluster()
+    own = service.node.status()
     if own.leader is None or own.by_leader:
         return own
     text = f"the leader, {own.leader_name}, does not answer"
-    silent = ProblemView(NO_LEADER, None, "", service.now_s(), text, "see the logs of both daemons")
+    silent = ProblemView(NO_LEADER, None, "", service.node.now_s(), text, "see the logs of both daemons")
     return own.with_problems([silent, *own.problems])
 
 
 async def handlers(request: ApiRequest, service: Service) -> ApiResponse:
     """The types of handlers, with the schemas of their params."""
-    return answer(Handlers(service.handlers()))
+    return answer(Handlers(service.cluster.handlers()))
 
 
 async def events(request: ApiRequest, service: Service) -> ApiResponse:
@@ -172,7 +172,7 @@ async def events(request: ApiRequest, service: Service) -> ApiResponse:
         if not any(known.startswith(kind) for known in EVENT_KINDS):
             raise InvalidRequest(f"{kind!r} begins no kind of events: {', '.join(EVENT_KINDS)}", field=KIND.name)
     tasks = frozenset(await find_ids(TASK.read(request.query), request, service))
-    stream = server_sent(service.events(EventFilter(kinds, tasks)), lambda events: b"".join(map(_block, events)))
+    stream = server_sent(service.tasks.events(EventFilter(kinds, tasks)), lambda events: b"".join(map(_block, events)))
     return ApiResponse(content_type=EVENTS_TYPE, stream=stream)
 
 
@@ -198,7 +198,7 @@ async def health(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def ready(request: ApiRequest, service: Service) -> ApiResponse:
     """Whether this node can serve requests now: 200, or 503 with the reason."""
-    own = service.ready()
+    own = service.node.ready()
     if own.ready:
         view = await _find_view(request, service)
         why = view.why if view.health == "down" else view.refuses
@@ -208,7 +208,7 @@ async def ready(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def reload(request: ApiRequest, service: Service) -> ApiResponse:
     """Reload this node, and answer when the new handlers take calls."""
-    errors = [": ".join(filter(None, (problem.text, problem.detail))) for problem in await service.reload()]
+    errors = [": ".join(filter(None, (problem.text, problem.detail))) for problem in await service.node.reload()]
     return answer(Reloaded(errors), did="reloaded the daemon")
 
 
@@ -228,7 +228,7 @@ async def _set_pause(request: ApiRequest, service: Service, wanted: PauseRequest
             "only administrators may pause or resume this worker, and on its own machine the members of the group "
             "that [worker] pause_group names"
         )
-    own = await service.set_pause(request.caller.user, wanted)
+    own = await service.node.set_pause(request.caller.user, wanted)
     if wanted is None:
         did = "resumed"
     elif wanted.stop:
@@ -242,20 +242,24 @@ async def end_executor(request: ApiRequest, service: Service) -> ApiResponse:
     """End the processes of an Executor. It is not an error if it has none."""
     if not EXECUTOR_ID.fullmatch(request.argument):
         raise NotFound("the id of an Executor has 32 hexadecimal digits", field="id")
-    await service.end_executor(request.argument)
+    await service.tasks.end_executor(request.argument)
     return ApiResponse(body=b"{}")
 
 
 async def metrics(request: ApiRequest, service: Service) -> ApiResponse:
     """Metrics of this node in the Prometheus text format."""
-    return ApiResponse(content_type=METRICS_TYPE, body=service.metrics())
+    return ApiResponse(content_type=METRICS_TYPE, body=service.node.metrics())
 
 
 async def backup(request: ApiRequest, service: Service) -> ApiResponse:
     """A consistent copy of the scheduler's data."""
-    return ApiResponse(content_type=TAR_TYPE, stream=service.backup(), did="gave a backup")
+    return ApiResponse(content_type=TAR_TYPE, stream=service.node.backup(), did="gave a backup")
 
 
 async def root(request: ApiRequest, service: Service) -> ApiResponse:
     """The paths of the main parts of the API."""
     return answer(_INDEX)
+
+
+def _nodes(service: Service) -> list[NodeView]:
+    return [replace(node, tasks=service.tasks.running_on(node.node_id)) for node in service.cluster.nodes()]

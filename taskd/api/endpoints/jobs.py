@@ -48,7 +48,7 @@ async def _lines(views: AsyncIterator[list[JobView]]) -> AsyncIterator[bytes]:
 
 
 async def _views(selection: JobSelection, views: JobViews, service: Service) -> AsyncIterator[list[JobView]]:
-    ended_after_s = 0.0 if selection.ended_within is None else service.now_s() - selection.ended_within
+    ended_after_s = 0.0 if selection.ended_within is None else service.node.now_s() - selection.ended_within
     pages = _named(selection, service) if selection.numbers else _searched(selection, service)
     async for found in pages:
         rows = [row for row in found if _is_wanted(row, ended_after_s)]
@@ -73,7 +73,7 @@ async def _named(selection: JobSelection, service: Service) -> AsyncIterator[lis
     """The rows with these job numbers. An entry is left out if its array is named too."""
     ids: list[bytes] = []
     for count, number in enumerate(set(selection.numbers), 1):
-        ids += await service.jobs(number, CHOICES_SHOWN)
+        ids += await service.tasks.jobs(number, CHOICES_SHOWN)
         if count % NUMBERS_AT_ONCE == 0:
             await service.time_slicer.wait()
     arrays = {array_prefix_of(task_id) for task_id in ids if is_array(task_id)}
@@ -84,7 +84,7 @@ async def _named(selection: JobSelection, service: Service) -> AsyncIterator[lis
 
 async def _rows_of(ids: list[bytes], service: Service) -> AsyncIterator[list[TaskRow]]:
     for start in range(0, len(ids), NUMBERS_AT_ONCE):
-        yield await service.rows(ids[start : start + NUMBERS_AT_ONCE])
+        yield await service.tasks.rows(ids[start : start + NUMBERS_AT_ONCE])
         await service.time_slicer.wait()
 
 
@@ -93,13 +93,13 @@ def _searched(selection: JobSelection, service: Service) -> AsyncIterator[list[T
     if selection.ended_within == 0:
         query = replace(query, states=find_states(["unfinished"], "ended_within"))
     elif selection.ended_within is not None:
-        query = replace(query, ended_after_s=service.now_s() - selection.ended_within)
+        query = replace(query, ended_after_s=service.node.now_s() - selection.ended_within)
     return _pages(query, service)
 
 
 async def _pages(query: Query, service: Service) -> AsyncIterator[list[TaskRow]]:
     while True:
-        rows, before = await service.scan(query)
+        rows, before = await service.tasks.scan(query)
         yield rows
         if before is None:
             return
@@ -113,7 +113,7 @@ async def signal_jobs(request: ApiRequest, service: Service) -> ApiResponse:
     """Send a signal to running jobs. The answer has the jobs whose worker was asked to do that."""
     wanted = decode(_signal_request, request.body)
     keys = [key for _, key in await _running_attempts(wanted, request, service)]
-    ids = [id_text(task_id) for task_id in await service.send_signal(keys, wanted.signal, wanted.target)]
+    ids = [id_text(task_id) for task_id in await service.tasks.send_signal(keys, wanted.signal, wanted.target)]
     return answer(AffectedTasks(ids), did=f"sent signal {wanted.signal} to {some_tasks(ids)}")
 
 
@@ -128,7 +128,7 @@ async def requeue_jobs(request: ApiRequest, service: Service) -> ApiResponse:
         raise Conflict("the job was submitted with --no-requeue")
     if any(key.number > REQUEUES_MAX for _, key in found):
         raise Conflict(f"the job has already had {REQUEUES_MAX:,} attempts: submit it again with sbatch")
-    ids = [id_text(task_id) for task_id in await service.requeue([key for _, key in found])]
+    ids = [id_text(task_id) for task_id in await service.tasks.requeue([key for _, key in found])]
     return answer(AffectedTasks(ids), did=f"requeued {some_tasks(ids)}")
 
 

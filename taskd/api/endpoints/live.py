@@ -39,7 +39,7 @@ async def me(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def live(request: ApiRequest, service: Service) -> ApiResponse:
     """The digest of the cluster, as server-sent events `tick`, at most two a second."""
-    stream = server_sent(service.live(request.caller), b"event: tick\ndata: %b\n\n".__mod__)
+    stream = server_sent(service.node.live(request.caller), b"event: tick\ndata: %b\n\n".__mod__)
     return ApiResponse(content_type=EVENTS_TYPE, stream=stream)
 
 
@@ -54,13 +54,13 @@ async def failures(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def _failures(service: Service) -> ApiResponse:
     groups: dict[tuple[str, ...], list[TaskView]] = {}
-    since_s = service.now_s() - FAILURES_AGE_S
+    since_s = service.node.now_s() - FAILURES_AGE_S
     seen = 0
     query = Query(states=FAILED_STATES, skips_retried=True, with_entries=True, limit=FAILURES_AT_ONCE)
     chains = Chains(service)
     before: bytes | None = b""
     while before is not None and seen < FAILURES_MAX:
-        rows, before = await service.scan(replace(query, before=before))
+        rows, before = await service.tasks.scan(replace(query, before=before))
         seen += len(rows)
         # Skip arrays: an array fails only because its entries fail, and the entries are listed.
         lately = [row for row in rows if row.finished_s > since_s and not is_array(row.id)]

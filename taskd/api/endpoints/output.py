@@ -170,7 +170,7 @@ class _WorkerReader:
         """Raises Unavailable, NotFound."""
         wanted = self._wanted
         attempt = self._attempt
-        chunks = self._service.output(
+        chunks = self._service.tasks.output(
             wanted.task_id, attempt.number, attempt.worker, wanted.stream, self.offset, follow
         )
         try:
@@ -233,7 +233,7 @@ async def _followed(wanted: _WantedOutput, service: Service) -> _Parts:
 
 async def _read_state(wanted: _WantedOutput, number: int | None, service: Service) -> tuple[TaskState, Attempt | None]:
     """The state of the task, and its attempt with this number (None: the newest one), if it exists."""
-    rows = await service.rows([wanted.task_id])
+    rows = await service.tasks.rows([wanted.task_id])
     if not rows:
         raise NotFound(f"the task {id_text(wanted.task_id)} is no longer there")
     return TaskState(rows[0].state), _find(decode_record(rows[0].record), number)

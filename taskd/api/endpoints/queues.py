@@ -15,7 +15,7 @@ _queue_request = msgspec.json.Decoder(QueueRequest)
 
 async def queues(request: ApiRequest, service: Service) -> ApiResponse:
     """All queues that have settings or unfinished tasks."""
-    return answer(Queues(service.queues()))
+    return answer(Queues(service.cluster.queues()))
 
 
 async def queue(request: ApiRequest, service: Service) -> ApiResponse:
@@ -28,19 +28,19 @@ async def set_queue(request: ApiRequest, service: Service) -> ApiResponse:
     name = request.argument
     settings = encode(decode(_queue_request, request.body))
     check_name(name, "id")
-    await service.set_metadata("queue", "", name, settings, may_use_reserve=request.may_use_reserve)
+    await service.cluster.set_metadata("queue", "", name, settings, may_use_reserve=request.may_use_reserve)
     return answer(_find(name, service), did=f"set queue {name} {settings.decode()}")
 
 
 async def remove_queue(request: ApiRequest, service: Service) -> ApiResponse:
     """Forget the settings of a queue. The answer is what they were."""
     found = _find(request.argument, service)
-    await service.set_metadata("queue", "", found.name, b"", may_use_reserve=request.may_use_reserve)
+    await service.cluster.set_metadata("queue", "", found.name, b"", may_use_reserve=request.may_use_reserve)
     return answer(found, did=f"removed queue {found.name}")
 
 
 def _find(name: str, service: Service) -> QueueView:
-    for view in service.queues():
+    for view in service.cluster.queues():
         if view.name == name:
             return view
     raise NotFound(f"the queue {name} has no settings and no unfinished tasks", field="id")
@@ -48,4 +48,4 @@ def _find(name: str, service: Service) -> QueueView:
 
 async def limits(request: ApiRequest, service: Service) -> ApiResponse:
     """All limits in use."""
-    return answer(Limits(service.limits()))
+    return answer(Limits(service.cluster.limits()))

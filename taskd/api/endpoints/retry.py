@@ -114,7 +114,7 @@ async def _repeat(
         if new:
             tasks = await each(lambda pair: NewTask(*pair, encode(pair[1])), new)
             tasks += notifications_for(tasks)
-            await service.submit(tasks, may_use_reserve=request.may_use_reserve)
+            await service.tasks.submit(tasks, may_use_reserve=request.may_use_reserve)
     retries = earlier + new
     with_old_files = [
         task_id for task_id, spec in retries if has_sent_files(spec) and spec.retry_of not in replacements
@@ -149,7 +149,7 @@ class _Repeats:
         self._made = made
         self._service = service
         self._origin = request.origin
-        self._now_s = service.now_s()
+        self._now_s = service.node.now_s()
         self._ids = RequestIds(request.first_id, self._now_s)
         self._chains = Chains(service)
 
@@ -174,14 +174,18 @@ class _Repeats:
                 wanted[(await self._chains.of(row.id))[0].id] = None
             elif row.retried_as and spec.files is not None and spec.files.resume:
                 # The newest retry is repeated instead, because it has the newest checkpoint.
-                later = await self._service.rows([row.retried_as]) if row.id not in self._made else []
+                later = await self._service.tasks.rows([row.retried_as]) if row.id not in self._made else []
                 rows += [one for one in later if one.state in FINAL and one.id not in self._made.values()]
                 why = f"it is being retried as {id_text(row.retried_as)[-8:]}"
             elif row.id not in self._made:
                 self._add(row.id, spec)
             arrays = {after.id for after in spec.after if is_array(after.id) and not after.allows_failure} - upstreams
             upstreams |= arrays
-            found = [one for one in await self._service.rows(list(arrays)) if one.owner == row.owner] if arrays else []
+            found = (
+                [one for one in await self._service.tasks.rows(list(arrays)) if one.owner == row.owner]
+                if arrays
+                else []
+            )
             rows += [one for one in found if one.retried_as or one.state in FINAL - {SUCCEEDED}]
         earlier = set(self._made.values())
         for array, numbers in wanted.items():
@@ -265,12 +269,12 @@ def _all_succeeded(original: Link) -> str:
 
 async def _already_made(request: ApiRequest, service: Service) -> list[tuple[bytes, TaskSpec]]:
     """The new tasks that an earlier copy of this request has already made."""
-    ids = RequestIds(request.first_id, service.now_s())
+    ids = RequestIds(request.first_id, service.node.now_s())
     made: list[tuple[bytes, TaskSpec]] = []
     size = 1
     while True:
         wanted = [ids.id(len(made) + place) for place in range(size)]
-        rows = await service.rows(wanted + [array for task_id in wanted for array in array_ids(task_id, service)])
+        rows = await service.tasks.rows(wanted + [array for task_id in wanted for array in array_ids(task_id, service)])
         if not rows:
             return made
         made += [(row.id, decode_spec(row.spec)) for row in rows]

@@ -42,7 +42,7 @@ _log = logging.getLogger("taskd.api")
 async def list_schedules(request: ApiRequest, service: Service) -> ApiResponse:
     """The caller's schedules. Administrators get the schedules of all users."""
     caller = request.caller
-    rows = [row for row in service.metadata.of("schedule") if caller.is_admin or row.owner == caller.user]
+    rows = [row for row in service.cluster.metadata.of("schedule") if caller.is_admin or row.owner == caller.user]
     rows.sort(key=lambda row: (row.name, row.owner))
     views = []
     for row in rows:
@@ -63,12 +63,12 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     if not _NAME.fullmatch(name):
         raise InvalidRequest(f"{name!r}: up to 63 letters, digits, dots, hyphens and underscores make a name")
     schedule = await _schedule(decode(_request, request.body), owner, request, service)
-    row = service.metadata.get("schedule", owner, name)
+    row = service.cluster.metadata.get("schedule", owner, name)
     before = decode_schedule(row.value) if row is not None else None
     schedule = _with_rights(schedule, before, owner, request, service)
     if row is not None and before is not None:
         is_in_future = before.is_in_future(
-            service.metadata.watermark(owner, watermark_name("dealt", row)), service.now_s()
+            service.cluster.metadata.watermark(owner, watermark_name("dealt", row)), service.node.now_s()
         )
         if replace(before, since_s=schedule.since_s, ran_s=0.0) == schedule and not is_in_future:
             return answer(await _view(row, service))
@@ -76,7 +76,7 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     value = encode(schedule)
     if len(value) > METADATA_BYTES_MAX:
         raise TooLarge(f"a schedule takes at most {METADATA_BYTES_MAX >> 10} KiB: put the rest into a file")
-    await service.set_metadata("schedule", owner, name, value, may_use_reserve=request.may_use_reserve)
+    await service.cluster.set_metadata("schedule", owner, name, value, may_use_reserve=request.may_use_reserve)
     return answer(await _view(_find(request, service), service), did=f"set the schedule {name} of {owner}")
 
 
@@ -84,7 +84,7 @@ async def delete_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     """Remove a schedule. Its tasks continue."""
     row = _find(request, service)
     view = await _view(row, service)
-    await service.set_metadata("schedule", row.owner, row.name, b"")
+    await service.cluster.set_metadata("schedule", row.owner, row.name, b"")
     return answer(view, did=f"removed the schedule {row.name} of {row.owner}")
 
 
@@ -92,7 +92,7 @@ async def run_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     """Start a run now. The run gets the time of the request, so a request that is relayed again makes the same
     tasks."""
     row = _find(request, service)
-    RequestIds(request.first_id, service.now_s())  # Rejects an id from a clock that is far ahead.
+    RequestIds(request.first_id, service.node.now_s())  # Rejects an id from a clock that is far ahead.
     schedule = decode_schedule(row.value)
     if reason := schedule.paused_because or await _why_access_ended(schedule.access, service):
         if not schedule.paused_because:
@@ -120,12 +120,14 @@ def _find(request: ApiRequest, service: Service) -> MetadataRow:
     """The schedule in the path, of this user or of the owner that an administrator has named."""
     name = request.argument
     owner = _owner(request)
-    row = service.metadata.get("schedule", owner, name)
+    row = service.cluster.metadata.get("schedule", owner, name)
     if row is not None:
         return row
     who = "you have" if owner == request.caller.user else f"{owner} has"
     hint = "list them: taskd schedule list"
-    others = [row.owner for row in service.metadata.of("schedule") if row.name == name and request.caller.is_admin]
+    others = [
+        row.owner for row in service.cluster.metadata.of("schedule") if row.name == name and request.caller.is_admin
+    ]
     if others:
         hint = f"{' and '.join(others)} {'has' if len(others) == 1 else 'have'} one: add --owner {others[0]}"
     raise NotFound(f"{who} no schedule {name}; {hint}")
@@ -138,17 +140,17 @@ async def _schedule(asked: ScheduleRequest, owner: str, request: ApiRequest, ser
         raise InvalidRequest("give either `cron`, such as '30 2 * * *', or `every`, at least one second", field="cron")
     parsed(find_zone, asked.zone, "zone")
     if asked.cron:
-        parsed(lambda cron: find_next(cron, asked.zone, service.now_s()), asked.cron, "cron")
+        parsed(lambda cron: find_next(cron, asked.zone, service.node.now_s()), asked.cron, "cron")
     body = bytes(asked.tasks)
     if len(split_list(body)) > WHOLE_TASKS:
         raise TooLarge(f"a schedule has at most {WHOLE_TASKS} tasks, because each run is accepted as a whole")
     submission = _submission(body, owner, request.origin)
-    await service.need_files(await new_tasks(submission, service, lambda place: place.to_bytes(16)))
+    await service.tasks.need_files(await new_tasks(submission, service, lambda place: place.to_bytes(16)))
     for task in map(_decode_submission, split_list(body)):
         if task.id or task.at:
             raise InvalidRequest("each run of a schedule has its own", field="id" if task.id else "at")
     return Schedule(
-        int(service.now_s()),
+        int(service.node.now_s()),
         asked.tasks,
         " ".join(asked.cron.split()),
         every_s,
@@ -162,7 +164,7 @@ async def _schedule(asked: ScheduleRequest, owner: str, request: ApiRequest, ser
 
 def _access_of(request: ApiRequest, service: Service) -> Access:
     """The node, user and token through which this request was accepted. The key is not set."""
-    node_id = service.node_id if request.relayed_by is None else request.relayed_by
+    node_id = service.node.node_id if request.relayed_by is None else request.relayed_by
     return Access(node_id, request.caller.user, request.caller.token)
 
 
@@ -173,7 +175,7 @@ def _with_rights(
     origin = _lowest(request.origin, before.origin) if before is not None else request.origin
     schedule = replace(schedule, origin=origin)
     # While two keys are accepted, the request may have come with the older one.
-    access = replace(_access_of(request, service), key=service.key_ids()[-1] if origin == "worker" else "")
+    access = replace(_access_of(request, service), key=service.node.key_ids()[-1] if origin == "worker" else "")
     if before is None or before.access is None:
         return replace(schedule, access=access)
     if before.paused_because and schedule.paused:
@@ -203,13 +205,13 @@ def _lowest(origin: Role, other: Role) -> Role:
 
 async def _view(row: MetadataRow, service: Service) -> ScheduleView:
     schedule = decode_schedule(row.value)
-    dealt_s = max(service.metadata.watermark(row.owner, watermark_name("dealt", row)), schedule.since_s)
+    dealt_s = max(service.cluster.metadata.watermark(row.owner, watermark_name("dealt", row)), schedule.since_s)
     last_s = _last_s(row, schedule, service)
     states = await _states(row, schedule, last_s, service) if last_s else {}
     # An unfinished state if there is one, otherwise the worst final state.
     state = max(states.values(), key=lambda state: (state < SUCCEEDED, state), default=None)
     # The last run that was due. If it is later than the last run that started, it was skipped.
-    watermark = service.metadata.get("mark", row.owner, watermark_name("dealt", row))
+    watermark = service.cluster.metadata.get("mark", row.owner, watermark_name("dealt", row))
     skipped = None
     reason = ""
     if watermark and watermark.number > last_s:
@@ -242,7 +244,7 @@ async def _view(row: MetadataRow, service: Service) -> ScheduleView:
 async def start_run(run: ScheduledRun, service: Service) -> RunLeftOut | None:
     """Submit the tasks of a run that is due. Returns the reason if the run is left out. Returns None if the run was
     started, the schedule was paused, or the leader should try again later."""
-    row = service.metadata.get("schedule", run.owner, run.name)
+    row = service.cluster.metadata.get("schedule", run.owner, run.name)
     if row is None or row.commit_id != run.commit_id:
         return None
     try:
@@ -267,11 +269,11 @@ async def _why_access_ended(access: Access | None, service: Service) -> str:
     """Why the user, token or key behind a schedule is no longer accepted. Empty if it is still accepted."""
     if access is None:
         return ""
-    if access.key and access.key not in service.key_ids():
+    if access.key and access.key not in service.node.key_ids():
         return "it came from a machine with the worker key, and that key was replaced"
-    if not await service.has_ended(access):
+    if not await service.node.has_ended(access):
         return ""
-    node = service.node_name(access.node_id)
+    node = service.cluster.node_name(access.node_id)
     if access.token:
         return f"the token of {access.user} on {node} was revoked or has expired"
     return f"the user {access.user} may not use taskd on {node} any more"
@@ -279,11 +281,11 @@ async def _why_access_ended(access: Access | None, service: Service) -> str:
 
 async def _pause(row: MetadataRow, reason: str, service: Service) -> None:
     """Pause a schedule, unless it was changed in the meantime. Raises TaskdError."""
-    if service.metadata.get("schedule", row.owner, row.name) != row:
+    if service.cluster.metadata.get("schedule", row.owner, row.name) != row:
         return
     schedule = decode_schedule(row.value)
     paused = replace(schedule, paused=True, paused_because=reason, ran_s=_last_s(row, schedule, service))
-    await service.set_metadata("schedule", row.owner, row.name, encode(paused), may_use_reserve=True)
+    await service.cluster.set_metadata("schedule", row.owner, row.name, encode(paused), may_use_reserve=True)
     _log.warning("a schedule was paused", extra={"fields": {"name": row.name, "owner": row.owner, "reason": reason}})
 
 
@@ -293,7 +295,7 @@ async def _submit(run: ScheduledRun, row: MetadataRow, service: Service, origin:
     request = _submission(bytes(schedule.tasks), run.owner, _lowest(origin, schedule.origin))
     tasks = await new_tasks(request, service, _ids(row, run.at_s, service)[0])
     notifications = notifications_for(tasks, only_failures=True)
-    receipt = await service.submit(tasks + notifications, run)
+    receipt = await service.tasks.submit(tasks + notifications, run)
     existing = sum(task.id in receipt.known for task in tasks)
     return Accepted([id_text(task.id) for task in tasks], receipt.durability, existing)
 
@@ -304,12 +306,12 @@ def _submission(body: bytes, owner: str, origin: Role) -> ApiRequest:
 
 def _ids(row: MetadataRow, at_s: float, service: Service) -> list[Callable[[int], bytes]]:
     """The functions that make the task ids of a run: one for the current cluster key, then one for the previous key."""
-    return [run_ids(digest, at_s).id for digest in service.digests(f"{row.owner}\0{row.name}\0{at_s:.3f}")]
+    return [run_ids(digest, at_s).id for digest in service.node.digests(f"{row.owner}\0{row.name}\0{at_s:.3f}")]
 
 
 def _last_s(row: MetadataRow, schedule: Schedule, service: Service) -> float:
     """When the last run was; 0: never."""
-    return service.metadata.watermark(row.owner, watermark_name("ran", row)) or schedule.ran_s
+    return service.cluster.metadata.watermark(row.owner, watermark_name("ran", row)) or schedule.ran_s
 
 
 async def _states(row: MetadataRow, schedule: Schedule, at_s: float, service: Service) -> dict[bytes, int]:
@@ -318,4 +320,4 @@ async def _states(row: MetadataRow, schedule: Schedule, at_s: float, service: Se
     for id_of in _ids(row, at_s, service):
         for place, part in enumerate(split_list(bytes(schedule.tasks))):
             wanted += [id_of(place), *(array_ids(id_of(place), service) if b'"array"' in bytes(part) else ())]
-    return await service.states(wanted)
+    return await service.tasks.states(wanted)

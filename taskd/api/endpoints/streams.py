@@ -26,11 +26,11 @@ async def open_stream(request: ApiRequest, service: Service) -> ApiResponse:
     attempt = decode_record(row.record).open_attempt
     if attempt is None:
         raise Conflict(f"the task is not running: its state is {TaskState(row.state).word}")
-    worker = next((node for node in service.nodes() if node.node_id == attempt.worker), None)
+    worker = next((node for node in service.cluster.nodes() if node.node_id == attempt.worker), None)
     if worker is not None and worker.labels.get(EXEC_LABEL) == EXEC_OFF:
         raise Forbidden(f"{worker.name} does not let anybody enter its tasks: see [worker] allow_exec")
     stream = secrets.token_hex(16)
-    if worker is None or FILES_LABEL not in worker.labels or not await service.enter(attempt.key(row.id), stream):
+    if worker is None or FILES_LABEL not in worker.labels or not await service.tasks.enter(attempt.key(row.id), stream):
         raise Unavailable("the worker of the task is not connected, or cannot reach the leader's port for files")
     return answer(NewStream(stream, worker.name), did=f"entered task {id_text(row.id)} on {worker.name}")
 

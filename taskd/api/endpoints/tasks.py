@@ -88,7 +88,7 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
     async with (
         time_slicer.lists.hold(caller.user, size) if size > SHORT_BYTES and has_list(request.body) else nullcontext()
     ):
-        made = RequestIds(request.first_id, service.now_s())
+        made = RequestIds(request.first_id, service.node.now_s())
         key = KEY.read(request.query)
         id_of, is_known = (
             await ids_of_key(caller.user, key, request.body, service) if key else (made.id, b'"id"' in request.body)
@@ -99,7 +99,7 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
         # A list is accepted whole or not at all, so its conflicts are looked for first. A single task that exists
         # changes nothing, and is compared afterwards. That saves a read for each new task.
         compared = await count_known(tasks, service) if is_known and len(tasks) > 1 else 0
-        receipt = await service.submit(tasks, may_use_reserve=request.may_use_reserve)
+        receipt = await service.tasks.submit(tasks, may_use_reserve=request.may_use_reserve)
         known = receipt.known
         del tasks[count:]  # The answer has only the tasks of the request.
 
@@ -137,7 +137,7 @@ async def plan(request: ApiRequest, service: Service) -> ApiResponse:
     tasks = await new_tasks(request, service, lambda place: bytes(16))
     count = sum(count_of(task.spec.array) if task.spec.array is not None else 1 for task in tasks)
     commands = _first_commands(tasks[0]) if len(tasks) == 1 else []
-    explanation = service.explain_spec(tasks[0].spec) if len(tasks) == 1 else None
+    explanation = service.tasks.explain_spec(tasks[0].spec) if len(tasks) == 1 else None
     return answer(Plan([planned(task, service) for task in tasks], count, commands, explanation))
 
 
@@ -176,7 +176,7 @@ async def list_tasks(request: ApiRequest, service: Service) -> ApiResponse:
         limit=min(limit + 1, LISTED_AT_ONCE),  # One extra row shows whether another page follows.
     )
     if (ended_within_s := ENDED_WITHIN.read(request.query)) is not None:
-        query = replace(query, ended_after_s=service.now_s() - ended_within_s)
+        query = replace(query, ended_after_s=service.node.now_s() - ended_within_s)
     if tick := TICK.read(request.query):  # The shared search continues if the caller disconnects, so it must be short.
         key = (query, limit, tick, viewer(request.caller, service))
         return await service.time_slicer.shared(key, 2 * TICK_S, lambda: _page(query, limit, TICK_S, service))
@@ -187,7 +187,7 @@ async def _page(query: Query, limit: int, search_s: float | None, service: Servi
     begun_s = perf_counter()
     views = list[TaskView]()
     while True:
-        rows, before = await service.scan(query)
+        rows, before = await service.tasks.scan(query)
         views += [task_view(row, service) for row in rows]
         if len(views) > limit:
             return answer(TaskPage(views[:limit], views[limit - 1].id))
@@ -210,7 +210,7 @@ async def show(request: ApiRequest, service: Service) -> ApiResponse:
     row = await find_row(request, service)
     detail = task_detail(row, service, request.caller)
     if is_array(row.id):
-        detail = replace(detail, count=await service.count(row))
+        detail = replace(detail, count=await service.tasks.count(row))
     return answer(detail)
 
 
@@ -223,19 +223,21 @@ async def attempts(request: ApiRequest, service: Service) -> ApiResponse:
 async def explain(request: ApiRequest, service: Service) -> ApiResponse:
     """Why a task is waiting."""
     row = await find_row(request, service)
-    why = await service.explain(row.id)
+    why = await service.tasks.explain(row.id)
     if why is None and is_entry(row.id) and row.state not in FINAL:
         why = await explain_to_come(row.id, service)
     if why is None:
         # The task has ended, perhaps just now, so read its row again.
-        row = (await service.rows([row.id]) or [row])[0]
+        row = (await service.tasks.rows([row.id]) or [row])[0]
         result = result_of_row(row, service, request.caller)
         cause = cause_of(result)
         text = f"it has ended: {result.state.replace('_', ' ')}" + (f" ({cause})" if cause else "")
         why = Explanation(id_text(row.id), result.state, "Ended", text, None, None, [])
     elif why.state != TaskState.RUNNING.word or is_array(row.id):
         caller = request.caller
-        why = replace(why, problems=visible_problems(service.cluster().problems, caller.user, is_admin=caller.is_admin))
+        why = replace(
+            why, problems=visible_problems(service.node.status().problems, caller.user, is_admin=caller.is_admin)
+        )
     return answer(why)
 
 
@@ -245,9 +247,9 @@ async def explain(request: ApiRequest, service: Service) -> ApiResponse:
 async def cancel(request: ApiRequest, service: Service) -> ApiResponse:
     """Cancel one task: at once if it is waiting, with TERM, a grace period and KILL if it is running."""
     row = await find_own_row(request, service)
-    cancelled = await service.cancel([row.id], is_by_id=True)
+    cancelled = await service.tasks.cancel([row.id], is_by_id=True)
     if not cancelled:
-        state = TaskState((await service.rows([row.id]) or [row])[0].state)
+        state = TaskState((await service.tasks.rows([row.id]) or [row])[0].state)
         if state is not TaskState.CANCELLED:
             raise Conflict(f"the task has ended already: {state.word.replace('_', ' ')}")
     return await _answer_cancelled(service, cancelled)
@@ -268,7 +270,7 @@ async def cancel_selected(request: ApiRequest, service: Service) -> ApiResponse:
                 continue
             try:
                 ids = [row.id for row in rows if row.type != NOTIFY or is_notify_meant]
-                done += await service.cancel(ids, is_by_id=is_by_id)
+                done += await service.tasks.cancel(ids, is_by_id=is_by_id)
             except TaskdError:
                 if not done:
                     raise

@@ -28,14 +28,14 @@ GIB = 1 << 30
 
 async def usage(request: ApiRequest, service: Service) -> ApiResponse:
     """What the tasks that are kept have reserved and used, between two times."""
-    now_s = service.now_s()
+    now_s = service.node.now_s()
     read_time = partial(past_instant_s, now_s=now_s)
     since_s = parsed(read_time, SINCE.read(request.query) or SINCE_DEFAULT, SINCE.name)
     until_s = min(now_s, parsed(read_time, UNTIL.read(request.query) or "0", UNTIL.name))
     if since_s >= until_s:
         raise InvalidRequest(f"the start must be before the end, {format_instant(until_s)}", field=SINCE.name)
     by = cast(GroupBy, BY.read(request.query))
-    query = UsageQuery(since_s, until_s, by, viewer(request.caller, service) or "", service.worker_sizes())
+    query = UsageQuery(since_s, until_s, by, viewer(request.caller, service) or "", service.cluster.worker_sizes())
     # A stream, because a node that relays the request does not wait for minutes for the start of an answer.
     return ApiResponse(stream=_answer(query, now_s, service))
 
@@ -43,11 +43,11 @@ async def usage(request: ApiRequest, service: Service) -> ApiResponse:
 async def _answer(query: UsageQuery, now_s: float, service: Service) -> AsyncIterator[bytes]:
     """Yield an empty part once the store has answered, then the report as JSON."""
     totals = _UsageTotals(service)
-    part = await service.usage(query, b"")
+    part = await service.tasks.usage(query, b"")
     yield b""
     while part.last_id is not None:
         totals.add(part)
-        part = await service.usage(query, part.last_id)
+        part = await service.tasks.usage(query, part.last_id)
     yield encode(await totals.report(query, now_s))
 
 
@@ -62,7 +62,7 @@ class _UsageTotals:
 
     def add(self, part: UsageSlice) -> None:
         for key, sums in part.groups.items():
-            name = key if isinstance(key, str) else self._service.node_name(key)
+            name = key if isinstance(key, str) else self._service.cluster.node_name(key)
             if name not in self._groups and len(self._groups) >= ROWS_MAX:
                 name = OTHERS
             self._groups.setdefault(name, UsageSums()).add(sums)
@@ -89,7 +89,7 @@ class _UsageTotals:
 
     def _complete_since(self, since_s: float, now_s: float) -> tuple[float, str]:
         """The time from which no task can be missing, and a warning if that is after `since_s`."""
-        age_max_s = self._service.finished_age_max_s()
+        age_max_s = self._service.cluster.finished_age_max_s()
         kept_since_s = now_s - age_max_s if age_max_s else 0.0
         # The setting may have been shorter in the past, and no row records that. Only the oldest task shows it.
         first_end_s = self._first_end_s or now_s

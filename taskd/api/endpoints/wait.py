@@ -60,7 +60,7 @@ async def _later_result(task_id: bytes, wait_s: float, service: Service, caller:
         async for changes in _ended(watch, wait_s):
             yield encode((await results_of(changes[-1:], service, caller))[0])
             return
-    rows = await service.rows([task_id])
+    rows = await service.tasks.rows([task_id])
     if not rows:
         raise NotFound(f"the task {id_text(task_id)} is no longer there")
     yield encode(result_of_row(rows[0], service, caller))
@@ -163,7 +163,7 @@ async def lines(
                 await asyncio.sleep(0)
             if watched and clock() >= next_s:
                 known = {
-                    task_id: service.progress(task_id) if is_array(task_id) else service.reported(task_id)
+                    task_id: service.tasks.progress(task_id) if is_array(task_id) else service.tasks.reported(task_id)
                     for task_id in watched
                 }
                 changed = [task_id for task_id, progress in known.items() if progress not in (None, sent.get(task_id))]
@@ -182,7 +182,7 @@ async def _first(watch: Watch, ids: list[bytes], service: Service) -> list[Chang
     if watch.open + len(ended) < len(ids):
         known = {change.id for change in ended}
         for start in range(0, len(ids), ROWS_AT_ONCE):
-            known.update(row.id for row in await service.rows(ids[start : start + ROWS_AT_ONCE]))
+            known.update(row.id for row in await service.tasks.rows(ids[start : start + ROWS_AT_ONCE]))
             await asyncio.sleep(0)
         for place, task_id in enumerate(ids):
             if task_id not in known:

@@ -135,7 +135,7 @@ class ApiServer:
                 response = await self._answer(request, held)
                 if response.stream is None:
                     return _whole(response, request)
-                if self._service.leads:
+                if self._service.node.leads:
                     # Release the memory of the body. A relayed request keeps it, because it may have to be sent again.
                     await held.aclose()
                 self._streams.add(scope)

@@ -49,7 +49,7 @@ _texts = msgspec.json.Decoder(list[str])
 def array_ids(origin: bytes, service: Service) -> list[bytes]:
     """The possible ids of an array that was submitted with the id `origin`: first under the current cluster key, then
     under the previous key."""
-    return [arrays.array_id(origin, digest) for digest in service.digests(origin.hex())]
+    return [arrays.array_id(origin, digest) for digest in service.node.digests(origin.hex())]
 
 
 async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | None, service: Service) -> NewTask:
@@ -74,7 +74,7 @@ async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | 
         array = entry_files.with_archives(replace(array, send=submission.send_each), submission.entry_archives)
     spec = replace(spec, array=array)
     ids = array_ids(task.id, service)
-    known = await service.rows(ids)
+    known = await service.tasks.rows(ids)
     new = NewTask(known[0].id if known else ids[0], spec, encode(spec))
     entries = arrays.Entries(new.id, spec)
     if array.send:

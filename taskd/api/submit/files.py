@@ -37,35 +37,35 @@ _result = msgspec.json.Decoder(_FilesOfResult)
 async def put_files(request: ApiRequest, service: Service) -> ApiResponse:
     """Store an archive."""
     assert request.upload is not None
-    return await service.put_archive(request.caller, request.argument, request.upload)
+    return await service.node.put_archive(request.caller, request.argument, request.upload)
 
 
 async def get_files(request: ApiRequest, service: Service) -> ApiResponse:
     """An archive."""
-    return await service.get_archive(request.caller, request.argument)
+    return await service.node.get_archive(request.caller, request.argument)
 
 
 async def file_store(request: ApiRequest, service: Service) -> ApiResponse:
     """How much of the file store each owner has."""
-    return answer(await service.file_store())
+    return answer(await service.node.file_store())
 
 
 async def free_files(request: ApiRequest, service: Service) -> ApiResponse:
     """Delete files of one owner."""
     wanted = decode(_free_request, request.body)
-    await service.free_files(wanted)
+    await service.node.free_files(wanted)
     which = "unused files and those of finished tasks" if wanted.finished else "unused files"
-    return answer(await service.file_store(), did=f"deleted {which} of {wanted.owner}")
+    return answer(await service.node.file_store(), did=f"deleted {which} of {wanted.owner}")
 
 
 async def returned_files(request: ApiRequest, service: Service) -> ApiResponse:
     """The archive of the files that a task has returned, from its record or from the file store."""
-    if service.leads or await service.own_reads() is OwnReads.ALL:
+    if service.node.leads or await service.node.own_reads() is OwnReads.ALL:
         row = await find_row(request, service)
         files = result_of_row(row, service, request.caller).files
     else:
         # Relay only the question for the name. A large archive would delay all other messages between the two nodes.
-        response = await service.relay(replace(request, path=request.path.removesuffix("files") + "result"))
+        response = await service.node.relay(replace(request, path=request.path.removesuffix("files") + "result"))
         if response.status != HTTPStatus.OK:
             return response
         files = _result.decode(response.body).files
@@ -75,7 +75,7 @@ async def returned_files(request: ApiRequest, service: Service) -> ApiResponse:
         raise Forbidden("only the owner of a task and administrators can fetch its files")
     if files.data is not None:
         return ApiResponse(content_type=TAR_TYPE, body=decompress(files.data))
-    return await service.get_archive(request.caller, files.name)
+    return await service.node.get_archive(request.caller, files.name)
 
 
 def implied_by(task: Submission) -> tuple[str, ...]:

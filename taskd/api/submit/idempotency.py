@@ -41,12 +41,12 @@ async def ids_of_key(user: str, key: str, body: bytes, service: Service) -> tupl
     """The ids for the tasks of a submission, and whether its key was used before. After a change of the cluster key,
     the ids of the previous key are looked up too."""
     may_be_array = b'"array"' in body  # If the first task is an array, it has another id.
-    found = [KeyedIds(digest, service.now_s()) for digest in service.digests(f"{user}\0{key}")]
+    found = [KeyedIds(digest, service.node.now_s()) for digest in service.node.digests(f"{user}\0{key}")]
     for ids in found:
         firsts = {first: first for first in ids.candidates()}
         if may_be_array:
             firsts |= {array: first for first in ids.candidates() for array in array_ids(first, service)}
-        if earlier := await service.rows(list(firsts)):
+        if earlier := await service.tasks.rows(list(firsts)):
             ids.adopt(firsts[earlier[0].id])
             return ids.id, True
     return found[0].id, False
@@ -67,7 +67,7 @@ async def count_known(tasks: list[NewTask], service: Service) -> int:
                     "new id, for each new task"
                 )
 
-        count += len(await service.time_slicer.each(compare, await service.rows(list(part))))
+        count += len(await service.time_slicer.each(compare, await service.tasks.rows(list(part))))
     return count
 
 

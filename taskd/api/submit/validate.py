@@ -95,7 +95,7 @@ class SubmissionValidator:
         self._origin = request.origin
         self._service = service
         self._id_of = id_of
-        self._now_s = service.now_s()
+        self._now_s = service.node.now_s()
         self._place = 0
         self.own_ids: dict[bytes, int] = {}
         self.linked: dict[int, tuple[Submission, ParamsCheck | None]] = {}  # arrays and tasks that wait, by place
@@ -121,7 +121,7 @@ class SubmissionValidator:
         if kind is None:
             if submission.type == NOTIFY:
                 raise InvalidRequest("taskd adds tasks of this type itself: set `notify` in another task", field="type")
-            kind = self._kinds[submission.type] = service.handler(submission.type)
+            kind = self._kinds[submission.type] = service.cluster.handler(submission.type)
         if (submission.env or submission.cwd) and submission.type not in _BUILT_IN and not self._is_admin:
             # A variable such as BASH_ENV would run the submitter's code among the secrets of the handlers.
             problem = "only administrators may change the variables or the directory of a handler: use a parameter"

@@ -16,14 +16,13 @@ import shutil
 import tempfile
 import time
 import unicodedata
-from binascii import a2b_base64, b2a_base64
+from binascii import b2a_base64
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from tarfile import TarInfo
 from typing import Any, BinaryIO, cast
 
-from taskd.schema.tasks import FilesView
 from taskd.client import endpoints
 from taskd.client.answers import Result, decode_detail, decode_nodes, decode_result
 from taskd.client.arrays import short_id
@@ -52,7 +51,7 @@ from taskd.files.archive import SIZE_CHECK_NAME, HashingWriter, Sink, decompress
 from taskd.files.patterns import for_any_entry, matches
 from taskd.formats.limits import INPUT_BYTES_MAX
 from taskd.formats.placeholders import Placeholders
-from taskd.schema.tasks import UNFINISHED, TaskDetail
+from taskd.schema.tasks import UNFINISHED, FilesView, TaskDetail
 from taskd.system.paths import files_socket
 
 NOT_OWN = "only the owner of a task and administrators can fetch its files"

@@ -8,17 +8,23 @@ from functools import lru_cache
 
 import msgspec
 
+from taskd.api.service import HandlerDefaults, ParamsCheck
+from taskd.core import events as ev
+from taskd.core.disk.metadata import MetadataTable
 from taskd.core.disk.nodes import AWAY_MAX_S
 from taskd.core.leader.policy import NORMAL
 from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.replication.standby_tracker import StandbyView
+from taskd.core.scheduler import Scheduler
+from taskd.core.tasks.slots import SLOT_PARTS
 from taskd.core.tasks.spec import TaskState
+from taskd.daemon.handler_registry import find_handler
 from taskd.daemon.shell import Shell, monotonic
-from taskd.daemon.status.machine_view import node_tasks, usage_view
+from taskd.daemon.status.machine_view import usage_view
 from taskd.formats.values import format_size
 from taskd.net.dial_errors import DialCause
 from taskd.net.mesh import PeerView
-from taskd.protocol.messages import NodeInfo, Problem
+from taskd.protocol.messages import MetadataKind, NodeInfo, Problem
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.schema.cluster import (
     ClusterView,
@@ -31,6 +37,7 @@ from taskd.schema.cluster import (
     SchedulerView,
     SupervisorView,
 )
+from taskd.store.usage import WorkerSize
 from taskd.version import VERSION
 
 NO_STANDBY = "new tasks are refused: no standby keeps a copy, and min_replicas asks for one"
@@ -51,7 +58,7 @@ class _Link(msgspec.Struct, frozen=True):
 
 
 class ClusterViews:
-    """The cluster as one node sees it."""
+    """The cluster as one node sees it. Implements taskd.api.service.ClusterService, which documents each method."""
 
     def __init__(
         self,
@@ -70,6 +77,11 @@ class ClusterViews:
         self._supervisor = supervisor
         # Schedulers by id: their names, and when they were last connected, UTC.
         self._noticed: dict[int, tuple[str, float]] = {}
+
+    @property
+    def _scheduler(self) -> Scheduler:
+        assert self._node.scheduler is not None
+        return self._node.scheduler
 
     def node_name(self, node_id: int) -> str:
         """The name of a node, or its id as text."""
@@ -193,6 +205,15 @@ class ClusterViews:
         ]
         return sorted(views, key=lambda view: (not view.is_leader, "scheduler" not in view.roles, view.node_id))
 
+    def worker_sizes(self) -> dict[int, WorkerSize]:
+        return {worker.node_id: _size_of(worker) for worker in self._scheduler.registry if worker.slot_cpus}
+
+    async def drain(self, node_id: int, reason: str | None) -> None:
+        await self._shell.ask(lambda call: ev.DrainRequested(call, node_id, reason))
+
+    async def forget(self, node_id: int) -> None:
+        await self._shell.ask(lambda call: ev.ForgetRequested(call, node_id))
+
     def _node_view(
         self,
         node_id: int,
@@ -231,7 +252,6 @@ class ClusterViews:
             capacity=_amounts(offer.full_capacity) if offer is not None else {},
             reserved=_amounts(worker.used) if worker is not None else {},
             usage=usage_view(worker.usage) if worker is not None else None,
-            tasks=node_tasks(worker) if worker is not None else [],
             labels=offer.labels if offer is not None else {},
             types=sorted(worker.types) if worker is not None else [],
             clock_offset_s=link.clock_offset_s,
@@ -290,6 +310,21 @@ class ClusterViews:
         holders = self._node.scheduler.registry.holders()
         names = sorted(leader.limits_in_use()) if leader is not None else ()
         return [LimitView(name, holders[name].total(), dict(holders[name])) for name in names]
+
+    def handler(self, type: str) -> tuple[HandlerDefaults, ParamsCheck | None]:
+        return find_handler(type, self._scheduler.registry)
+
+    def finished_age_max_s(self) -> float:
+        return self._scheduler.settings.finished_age_max_s
+
+    @property
+    def metadata(self) -> MetadataTable:
+        return self._scheduler.metadata
+
+    async def set_metadata(
+        self, kind: MetadataKind, owner: str, name: str, value: bytes, *, may_use_reserve: bool = False
+    ) -> None:
+        await self._shell.ask(lambda call: ev.MetadataChangeRequested(call, kind, owner, name, value, may_use_reserve))
 
     # -- The whole cluster ---------------------------------------------------------------------------------------------
 
@@ -420,3 +455,11 @@ def _is_json_object(text: bytes) -> bool:
 
 def _supervisor_view(supervisor: SupervisorClient) -> SupervisorView:
     return SupervisorView(supervisor.version, supervisor.no_groups_because, supervisor.shared_user)
+
+
+def _size_of(worker: KnownWorker) -> WorkerSize:
+    capacity = worker.offer.full_capacity
+    concurrency = {type: SLOT_PARTS // parts for type, parts in worker.slot_parts.items()}
+    return WorkerSize(
+        worker.slot_cpus / 1000, capacity.get("cpus", 0) / 1000, capacity.get("gpus", 0) / 1000, concurrency
+    )

@@ -32,13 +32,15 @@ from taskd.runner.handlers.messages import (
     decode_to_pool,
     encode,
 )
-from taskd.runner.handlers.spawn import Spawned
+from taskd.runner.handlers.shared_memory import SharedPage
 from taskd.runner.handlers.worker_log import HandlerLog
 from taskd.runner.output.memory_capture import WrittenOutput, read_written
 from taskd.runner.output.output import read_chunk
 from taskd.runner.output.retention import Stream
 from taskd.runner.supervisor_client import SupervisorClient
-from taskd.supervisor.messages import ProcessBegan, ProcessEnded
+from taskd.runner.task_process import TaskProcess
+from taskd.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, StartProcess
+from taskd.system import subprograms
 from taskd.system.hangs import HangDetector
 
 # Reads the output of one call from an offset on. Returns the offset and the data, or None after the end of the call.
@@ -47,6 +49,7 @@ OutputReader = Callable[[int], tuple[int, bytes] | None]
 FRAME_CALLS_BYTES = 256 << 10  # Larger batches of calls are split into frames, so that the first call can start early.
 LEAVE_S_MAX = 5.0  # Time for exit hooks of handlers, when a process is no longer needed.
 STDERR_TAIL_BYTES = 2000
+DESCRIPTORS = (3, 4, 5, 6, 7)  # of the two pipes, the two sockets and the shared page in the new process
 # Memory is checked again after this share of a call's age (most calls are short), or after MEMORY_CHECK_S_MAX.
 MEMORY_CHECK_SHARE = 0.1
 MEMORY_CHECK_S_MAX = 1.0
@@ -121,9 +124,16 @@ class Child:
         self._told_to_end_at: dict[int, float] = {}  # monotonic, by call number
         self._memory_checked_at = 0.0  # monotonic
         self._leave_timer: asyncio.TimerHandle | None = None
-        self._process = process = Spawned(supervisor, environment, mark, self)
-        self.page = process.page
-        self._process.stream.send(encode(setup))
+        with TaskProcess(supervisor, mark, "handler") as process:  # messages.py describes these connections.
+            process.add_answers(self.on_results, self.on_unreadable)
+            process.add_answers(self.on_notice, self.on_unreadable)
+            self._stream = process.add_requests()
+            self._control = process.add_packets()
+            self.page = SharedPage(process.add_file(SharedPage.make()))
+            process.at_close(self.page.close)
+            process.start(_start_message(mark, environment, supervisor), self, shares_output=True)
+        self._process = process
+        self._stream.send(encode(setup))
         self._hang_detector = HangDetector(self._awaited_start, self._on_hung)
 
     @property
@@ -171,11 +181,11 @@ class Child:
             calls.append(call)
             size += len(spec.params)
             if size > FRAME_CALLS_BYTES:
-                self._process.stream.send(encode(calls))
+                self._stream.send(encode(calls))
                 calls = []
                 size = 0
         if calls:
-            self._process.stream.send(encode(calls))
+            self._stream.send(encode(calls))
 
     def take_back(self) -> None:
         """Ask the process to return all calls that it has not started."""
@@ -214,20 +224,20 @@ class Child:
         """Let the process finish its calls and then exit."""
         if not self.is_leaving:
             self.is_leaving = True
-            self._process.stream.end_sending()
+            self._stream.end_sending()
         if not self.outstanding and self._leave_timer is None:
             self._leave_timer = self._loop.call_later(LEAVE_S_MAX, self.kill)
 
     def written(self) -> WrittenOutput:
         """The output of the call that started last."""
-        return read_written(self._process.stdout_fd, self._process.stderr_fd, *self.page.output_from)
+        return read_written(self._process.stdout, self._process.stderr, *self.page.output_from)
 
     def read_output(self, number: int, stream: Stream, offset: int) -> tuple[int, bytes] | None:
         """The next output of a call from `offset` on, and its offset. None unless this call is running."""
         if number not in self.outstanding or self.page.begun != number:
             return None
         is_stdout = stream == "stdout"
-        descriptor = self._process.stdout_fd if is_stdout else self._process.stderr_fd
+        descriptor = self._process.stdout if is_stdout else self._process.stderr
         first = self.page.output_from[0 if is_stdout else 1]
         start, data = read_chunk(descriptor, first + offset)
         # The data may belong to a later call if this one has just ended.
@@ -247,7 +257,7 @@ class Child:
 
     def _send_control(self, message: ToProcess) -> None:
         with contextlib.suppress(OSError):  # The process does not read, or it is dead and the supervisor reports that.
-            self._process.control.send(encode(message))
+            self._control.send(encode(message))
 
     # -- Messages from the process -------------------------------------------------------------------------------------
 
@@ -308,8 +318,7 @@ class Child:
         self._hang_detector.close()
         self.outcome = outcome
         self.report = report
-        self._process.results.read_rest()
-        self._process.notices.read_rest()
+        self._process.read_rest()
         if results := self.page.results():  # Results that the process did not send before it died.
             self._owner.on_done(self, results)
         self.step = self.page.step
@@ -319,3 +328,9 @@ class Child:
         if self._leave_timer is not None:
             self._leave_timer.cancel()
         self._process.close()
+
+
+def _start_message(name: str, environment: Mapping[str, str], supervisor: SupervisorClient) -> StartProcess:
+    # Pass the loader's variables only to our own user, because other users cannot read the files named there.
+    variables = dict(environment) if supervisor.is_for_others else subprograms.environment(environment)
+    return StartProcess(name, encode(CommandLine(tuple(subprograms.command("handlers", *DESCRIPTORS)), variables)))

@@ -1,0 +1,352 @@
+"""What the API does with tasks. Requests become events of the node, and stored tasks come from the database."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import AsyncIterator
+
+from msgspec.structs import asdict, replace
+
+from taskd.api.ids import KEY_WINDOW_MS
+from taskd.api.service import (
+    Receipt,
+    Watch,
+)
+from taskd.api.streams import close_stream
+from taskd.api.submit.dependencies import WHOLE_TASKS
+from taskd.api.task_views import change_of
+from taskd.api.time_slicing import FEW, FairShare, TimeSlicer
+from taskd.core import events as ev
+from taskd.core.disk.nodes import is_doubtful
+from taskd.core.leader.arrays import progress_of
+from taskd.core.leader.explain import WaitReason, explain, explain_ready
+from taskd.core.scheduler import Scheduler
+from taskd.core.tasks.arrays import is_entry
+from taskd.core.tasks.demand import Demand, demand_of
+from taskd.core.tasks.schedule import ScheduledRun
+from taskd.core.tasks.scheduling_class import CLASSES_MAX, SchedulingClassKey
+from taskd.core.tasks.spec import TaskSpec, TaskState, decode_spec
+from taskd.daemon.files import Files
+from taskd.daemon.relay.calls import Calls
+from taskd.daemon.relay.executors import ExecutorEnds
+from taskd.daemon.relay.outputs import output_request, read_answer
+from taskd.daemon.shell import Shell, monotonic
+from taskd.daemon.status.cluster_view import NO_DATABASE, ClusterViews
+from taskd.daemon.status.machine_view import node_tasks
+from taskd.daemon.subscriptions import TaskWatch
+from taskd.daemon.worker.runners import WorkerRunners
+from taskd.errors import DiskFull, NoLeader, Overloaded, Stopping, TooLarge, Unavailable
+from taskd.protocol.messages import AttemptKey, NodeRow, SignalTarget, TaskRow, id_text
+from taskd.schema.cluster import (
+    EventFilter,
+    EventView,
+    NodeTask,
+)
+from taskd.schema.tasks import Explanation, NodeFit, ProgressView
+from taskd.store.base import Query, Store
+from taskd.store.usage import UsageQuery, UsageSlice
+
+AWAY_CHECK_S = 1.0
+ROWS_AT_ONCE = 200  # Rows in memory at once. One row can have several MiB of params and output.
+# A long list is written in parts of this many tasks. Tasks of other users wait for one part, on the leader and on its
+# standby.
+PART_TASKS = 500
+WRITTEN_TASKS = 1000  # Tasks that may be written at once, in all lists together.
+
+
+class DaemonTasks:
+    """Implements taskd.api.service.TaskService, which documents each method."""
+
+    def __init__(
+        self,
+        shell: Shell,
+        calls: Calls,
+        files: Files,
+        views: ClusterViews,
+        time_slicer: TimeSlicer,
+        *,
+        executor_ends: ExecutorEnds,
+        work: WorkerRunners | None,
+    ) -> None:
+        self._shell = shell
+        self._node = shell.node
+        self._calls = calls
+        self._files = files
+        self._views = views
+        self._time_slicer = time_slicer
+        self._executor_ends = executor_ends
+        self._work = work
+        self._away_checked_s = 0.0
+        self._away: list[NodeRow] = []  # schedulers that are away
+        self._writing = FairShare(WRITTEN_TASKS, PART_TASKS)
+        self._list_ids = itertools.count(1)
+        # However many usage reports are being made, a search waits for one slice at most.
+        self._usage_turn = asyncio.Lock()
+
+    @property
+    def _scheduler(self) -> Scheduler:
+        assert self._node.scheduler is not None
+        return self._node.scheduler
+
+    @property
+    def _store(self) -> Store:
+        assert self._shell.store is not None
+        return self._shell.store
+
+    async def need_files(self, tasks: list[ev.NewTask], /) -> bool:
+        return await self._files.need(tasks)
+
+    async def submit(
+        self, tasks: list[ev.NewTask], run: ScheduledRun | None = None, *, may_use_reserve: bool = False
+    ) -> Receipt:
+        """Accept all unknown tasks durably, up to WHOLE_TASKS at once. A longer list is written in parts, with tasks of
+        other users in between. All reasons to reject the list are checked before the first part."""
+        has_copies = await self.need_files(tasks)
+        if not has_copies and self._scheduler.settings.min_replicas and not self._scheduler.lacks_copies:
+            raise Unavailable(
+                "new tasks are refused: no standby takes a copy of their files, and min_replicas asks for one"
+            )
+        receipt = await self._submit(tasks, run, may_use_reserve)
+        return receipt if has_copies else Receipt(receipt.known, "local")
+
+    async def _submit(self, tasks: list[ev.NewTask], run: ScheduledRun | None, may_use_reserve: bool) -> Receipt:
+        if len(tasks) <= FEW or run is not None:
+            return await self._take(tasks, may_use_reserve, run=run)
+        if len(tasks) <= WHOLE_TASKS:
+            async with self._writing.hold(tasks[0].spec.owner, len(tasks)):
+                return await self._take(tasks, may_use_reserve)
+        return await self._submit_in_parts(tasks, may_use_reserve)
+
+    async def _submit_in_parts(self, tasks: list[ev.NewTask], may_use_reserve: bool) -> Receipt:
+        owner = tasks[0].spec.owner
+        parts = [tasks[start : start + PART_TASKS] for start in range(0, len(tasks), PART_TASKS)]
+        demands, accepted = await self._demands(owner, parts)
+        rest = sum(demands, Demand(owner))
+        list_id = next(self._list_ids)
+        known: set[bytes] = set()
+        try:
+            for number, part in enumerate(parts):
+                rest = rest.without(demands[number])
+                async with self._writing.hold(owner, len(part)):
+                    receipt = await self._take(
+                        part, may_use_reserve, rest=rest if rest.tasks else None, list_id=list_id, is_first=not number
+                    )
+                known |= receipt.known
+                accepted = max(accepted, number * PART_TASKS + len(part))
+        except Stopping:
+            raise  # The list is sent again, to the next leader.
+        except (Overloaded, DiskFull, Unavailable, TooLarge) as error:
+            if not accepted:
+                raise
+            raise type(error)(f"only the first {accepted:,} tasks of the list are accepted: {error.message}") from None
+        finally:
+            self._shell.post_event(ev.ListEnded(list_id))
+        return Receipt(known, receipt.durability)  # If the last part is copied, so are all parts before it.
+
+    async def _demands(self, owner: str, parts: list[list[ev.NewTask]]) -> tuple[list[Demand], int]:
+        """What each part needs, and how many tasks at the beginning of the list are already accepted. If a list is sent
+        again, its known tasks do not count against the limits."""
+        demands = []
+        scheduling_classes: set[SchedulingClassKey] = set()
+        accepted = 0
+        for number, part in enumerate(parts):
+            found = await self._known(part)
+            if accepted == number * PART_TASKS:
+                accepted += next((place for place, task in enumerate(part) if task.id not in found), len(part))
+            demand = demand_of(owner, [task.spec for task in part if task.id not in found])
+            # Each scheduling class is listed once. Beyond CLASSES_MAX the list is refused in any case.
+            new_classes = (
+                demand.scheduling_classes - scheduling_classes
+                if len(scheduling_classes) <= CLASSES_MAX
+                else frozenset()
+            )
+            scheduling_classes |= new_classes
+            demands.append(replace(demand, scheduling_classes=new_classes))
+            await asyncio.sleep(0)
+        return demands, accepted
+
+    async def _take(
+        self,
+        tasks: list[ev.NewTask],
+        may_use_reserve: bool,
+        *,
+        run: ScheduledRun | None = None,
+        rest: Demand | None = None,
+        list_id: int = 0,
+        is_first: bool = True,
+    ) -> Receipt:
+        """Accept all tasks that are not known, or none. The last three arguments are for parts of a long list: see
+        ev.Submitted."""
+        shell = self._shell
+        term = self._shell.term
+        # A task may be accepted and end while the store is read.
+        with self._scheduler.outbox.recent_changes.reading():
+            known = await self._known(tasks)
+            if shell.term != term:
+                raise NoLeader()  # `known` lacks the tasks that another leader has accepted meanwhile.
+            new = [task for task in tasks if task.id not in known] if known else tasks
+            shell.newest_id = max(shell.newest_id, *(task.id for task in tasks))
+            if is_first and (new or rest is not None):
+                if shell.is_store_away:
+                    raise Unavailable(f"{NO_DATABASE}. Submit again when it is back")
+                if self._views.disk_full:
+                    raise DiskFull(f"{self._views.disk_full}. New tasks are accepted again when there is enough")
+            # The node is asked even if all tasks are known, because recent tasks may not be replicated yet.
+            answered = await shell.ask(lambda call: ev.Submitted(call, new, rest, run, list_id, may_use_reserve))
+        known.update(answered.value)
+        durability = answered.durability or self._scheduler.durability
+        return Receipt(known, "replicated" if durability == "replicated" else "local")
+
+    async def _known(self, tasks: list[ev.NewTask]) -> set[bytes]:
+        """The ids of the tasks that are already stored. Ids are ordered by time, so an id above all stored ids is new
+        and needs no disk read."""
+        ids = [task.id for task in tasks]
+        return await self._store.existing(ids) if min(ids) <= self._shell.newest_id else set()
+
+    async def cancel(self, ids: list[bytes], *, is_by_id: bool) -> list[bytes]:
+        found: list[bytes] = (await self._shell.ask(lambda call: ev.CancelRequested(call, ids, is_by_id))).value
+        return found
+
+    async def requeue(self, keys: list[AttemptKey]) -> list[bytes]:
+        reached: list[bytes] = (await self._shell.ask(lambda call: ev.RequeueRequested(call, keys))).value
+        return reached
+
+    async def send_signal(self, keys: list[AttemptKey], number: int, target: SignalTarget) -> list[bytes]:
+        reached: list[bytes] = (
+            await self._shell.ask(lambda call: ev.SignalRequested(call, keys, number, target))
+        ).value
+        return reached
+
+    async def enter(self, key: AttemptKey, stream: str) -> bool:
+        return bool((await self._shell.ask(lambda call: ev.EntryRequested(call, key, stream))).value)
+
+    def progress(self, array: bytes) -> dict[str, int] | None:
+        progress = self._scheduler.progress(array)
+        return None if progress is None else asdict(progress)
+
+    def reported(self, id: bytes, user: str = "") -> ProgressView | None:
+        task = self._scheduler.task_cache.tasks.get(id)
+        if task is None or task.progress is None or user not in ("", task.spec.owner):
+            return None
+        return ProgressView(
+            task.progress.fraction, task.progress.text, task.progress.phase or None, task.progress.idle_s
+        )
+
+    async def count(self, array: TaskRow) -> dict[str, int]:
+        states, _ = await self._store.entries(array.id)
+        counts = [states.get(state, 0) for state in range(max(TaskState) + 1)]
+        return self.progress(array.id) or asdict(progress_of(decode_spec(array.spec), counts))
+
+    async def newest(self, owner: str, *, only_arrays: bool) -> bytes | None:
+        return await self._store.newest(owner, KEY_WINDOW_MS, self._shell.utc(), only_arrays=only_arrays)
+
+    async def watch(self, ids: list[bytes]) -> Watch:
+        watch = TaskWatch(self._shell.subscriptions)
+        try:
+            parts = [ids[start : start + FEW] for start in range(0, len(ids), FEW)]
+            unsure = await self._time_slicer.each(lambda part: self._listen(watch, part), parts)
+            left = [task_id for part in unsure for task_id in part]
+            for start in range(0, len(left), ROWS_AT_ONCE):
+                await self._look(watch, left[start : start + ROWS_AT_ONCE])
+                await asyncio.sleep(0)
+        except BaseException:
+            watch.close()
+            raise
+        return watch
+
+    def _listen(self, watch: TaskWatch, ids: list[bytes]) -> list[bytes]:
+        """Watch these tasks. Returns the ids of tasks that may have already ended, or may not exist."""
+        watch.add_open(ids)
+        task_cache = self._scheduler.task_cache
+        outbox = self._scheduler.outbox
+        return [task_id for task_id in ids if not (task_id in task_cache.tasks or task_id in outbox)]
+
+    async def _look(self, watch: TaskWatch, ids: list[bytes]) -> None:
+        """Report the tasks that have ended. Subscriptions notifies the watch of a task that ends during the read."""
+        with self._scheduler.outbox.recent_changes.reading():
+            rows = await self._store.rows(ids)
+        for row in rows:
+            if TaskState(row.state).is_final:
+                watch.add_ended(change_of(row))
+        # A missing row may be an array entry that is still to come, which the caller has checked.
+        if len(rows) < len(ids):
+            unknown = set(ids) - {row.id for row in rows}
+            is_new = self._scheduler.outbox.is_outdated
+            watch.drop([task_id for task_id in unknown if not (is_entry(task_id) or is_new(task_id, None))])
+
+    def is_provisional(self, ended_s: float, decided_by: int) -> bool:
+        if self._shell.leader is not None and not self._shell.leads:
+            return False  # A standby answers reads only if it is in sync and sees all schedulers: see `own_reads`.
+        now = monotonic()
+        # Cached, because a task list calls this for a thousand rows at once.
+        if now - self._away_checked_s > AWAY_CHECK_S:
+            self._away_checked_s = now
+            self._away = self._scheduler.away(now)
+        return is_doubtful(ended_s, decided_by, self._away)
+
+    def running_on(self, node_id: int) -> list[NodeTask]:
+        worker = self._scheduler.registry.get(node_id)
+        return node_tasks(worker) if worker is not None else []
+
+    async def explain(self, id: bytes) -> Explanation | None:
+        task = self._scheduler.task_cache.tasks.get(id)
+        if task is None:
+            unfinished = [row for row in await self._store.rows([id]) if row.state < TaskState.SUCCEEDED]
+            if not unfinished or not self._shell.leads:
+                return None
+            task = self._scheduler.task_cache.looked_up(unfinished[0])
+        return _explanation(id_text(id), task.state, explain(self._scheduler, task))
+
+    def explain_spec(self, spec: TaskSpec) -> Explanation:
+        scheduling_class = self._scheduler.task_cache.queue.class_of(spec)
+        return _explanation("", TaskState.QUEUED, explain_ready(self._scheduler, scheduling_class))
+
+    async def output(
+        self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool
+    ) -> AsyncIterator[tuple[int, bytes]]:
+        if worker == self._node.info.node_id and self._work is not None:
+            source = self._work.read_output(id, attempt, stream, offset, follow)
+        else:
+            source = read_answer(await self._calls.ask(worker, output_request(id, attempt, stream, offset, follow)))
+        try:
+            async for chunk in source:
+                yield chunk
+        finally:
+            await close_stream(source)
+
+    async def end_executor(self, executor_id: str) -> None:
+        workers = [peer.node.node_id for peer in self._shell.mesh.peers() if "worker" in peer.node.roles]
+        await self._executor_ends.end(executor_id, workers)
+
+    def events(self, wanted: EventFilter) -> AsyncIterator[list[EventView]]:
+        return self._shell.subscriptions.stream(wanted)
+
+    async def rows(self, ids: list[bytes]) -> list[TaskRow]:
+        return await self._store.rows(ids)
+
+    async def states(self, ids: list[bytes]) -> dict[bytes, int]:
+        return await self._store.states(ids)
+
+    async def ending_in(self, suffix: str, limit: int) -> list[bytes]:
+        return await self._store.ending_in(suffix, limit)
+
+    async def jobs(self, number: int, limit: int) -> list[bytes]:
+        return await self._store.jobs(number, limit)
+
+    async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
+        async with self._usage_turn:
+            return await self._store.usage(query, after)
+
+    async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
+        return await self._store.scan(query)
+
+    # The last method, because after it the word `list` means this method and not the type.
+
+    async def list(self, query: Query) -> list[TaskRow]:
+        return await self._store.list(query)
+
+
+def _explanation(task_id: str, state: TaskState, why: WaitReason) -> Explanation:
+    nodes = [NodeFit(fit.node_id, fit.name, fit.fits, fit.ever, fit.why, fit.is_connected) for fit in why.fits]
+    return Explanation(task_id, state.word, why.reason, why.text, why.position, why.until_s, nodes)
