@@ -12,8 +12,7 @@ FAULTS_AT_ONCE ?= $(shell expr $(JOBS) \* 4)
 SEED ?= 0
 SEEDS ?= 100
 N ?= 50000
-MINUTES ?= 30
-REV ?= HEAD
+NAME =
 BIN := $(VENV)/bin
 WEB := packaging/web
 PIP := $(BIN)/python -m pip --disable-pip-version-check --quiet
@@ -23,31 +22,58 @@ LINT = $(BIN)/ruff check . && { $(BIN)/ruff format --check --quiet . || { echo "
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: docs executables help venv demo test test-slow test-guest test-others test-workflows test-postgres test-faults test-applications test-deploy test-container bench-celery test-windows test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-idle bench-compare bench-jobs bench-large-files bench-event-loop soak soak-real bench-flood bench-bulk bench-hostile-user bench-arrays bench-dashboard bench-executor bench-usage bench-interactive bench-slurm soak-postgres binary deb release clean
+.PHONY: help executables check test format docs demo sim venv clean test-slow test-postgres test-faults test-applications test-web test-guest test-deploy test-container test-windows test-others test-workflows fuzz bench soak binary deb release picture web-pictures web-libs
 
-help: ## Show this
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+# What a benchmark or a soak test needs beyond the tools for developing.
+NEEDS_celery := $(VENV)/.applications
+NEEDS_dashboard := $(VENV)/.browses
+NEEDS_depth := $(VENV)/.benches
+NEEDS_executor := $(VENV)/.others
+NEEDS_real := executables
+
+help:
+	@awk -F ':.*## ' '/^##@ / { printf "\n%s\n", substr($$0, 5) } /^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo
 	@echo "PYTHON=$(PYTHON)  which Python makes the virtual environment $(VENV)"
 	@echo "JOBS=$(JOBS)  how many processors tests may use    ARGS=…  more arguments for pytest, the demo or the benchmarks"
 	@echo "SEED=$(SEED), SEEDS=$(SEEDS)  which simulated clusters    N=$(N)  how many hostile frames"
 
-picture: $(VENV)/.runs ## Draw the picture in the README again
-	$(BIN)/python examples/picture.py
+##@ Every day
 
-demo: $(VENV)/.runs ## Two schedulers and three workers find each other and do real work; a worker and the leader are killed
-	$(BIN)/python examples/demo.py $(ARGS)
+check: $(VENV)/.develops ## Lint, format, types, import directions and names, in seconds
+	@$(LINT)
+	$(BIN)/pytest tests/test_layers.py tests/test_messages.py tests/test_names.py
 
 test: $(VENV)/.develops ## Lint, types, layers, units, one real case of each story, a LAN of network namespaces where permitted
 	@log=$$(mktemp); { $(LINT); } >$$log 2>&1 & lint=$$!; \
 	$(BIN)/pytest -n $(TESTS_AT_ONCE) --dist loadfile --no-loadscope-reorder -r s $(ARGS); tests=$$?; \
 	wait $$lint; lint=$$?; cat $$log; rm $$log; exit $$((tests ? tests : lint))
 
+format: $(VENV)/.develops ## Bring the code into form
+	$(BIN)/ruff check --fix .
+	$(BIN)/ruff format .
+
+docs: $(VENV)/.documents ## Generate the reference, and build the manual as a site in build/docs; a warning or a broken link is an error
+	$(BIN)/python docs/generate.py
+	$(BIN)/sphinx-build --quiet --fail-on-warning --keep-going --fresh-env --doctree-dir build/doctrees docs build/docs
+	@echo "open build/docs/index.html"
+
+demo: $(VENV)/.runs ## Two schedulers and three workers find each other and do real work; a worker and the leader are killed
+	$(BIN)/python examples/demo.py $(ARGS)
+
+sim: $(VENV)/.develops ## Whole clusters in simulated time, with every kind of fault: SEEDS of them, from SEED on
+	$(BIN)/python -m tests.sim --seed $(SEED) --seeds $(SEEDS) --jobs $(JOBS) $(ARGS)
+
+venv: $(VENV)/.develops ## The virtual environment, anew where pyproject.toml has changed
+
+clean: ## Remove what was made here, the virtual environment too
+	rm -rf $(VENV) .demo build dist *.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis
+	find . -name __pycache__ -type d -prune -exec rm -rf {} +
+
+##@ Slower tests; some need root or other programs
+
 test-slow: $(VENV)/.develops ## All other cases: failing leaders, links and machines, all mutants, the installed service; some fifteen minutes
 	$(BIN)/pytest -n $(TESTS_AT_ONCE) --dist loadfile -r s --no-loadscope-reorder -m slow $(ARGS)
-
-test-guest: $(VENV)/.develops ## Limits of tasks in a real cgroup v2: a guest of QEMU's, in a minute or two; skipped where there is none
-	@$(BIN)/python -m tests.guest; code=$$?; [ $$code = 77 ] || exit $$code
 
 test-postgres: $(VENV)/.develops ## `taskd forward` and `[store] url` with a real PostgreSQL server, in two minutes; skipped where there is none
 	$(BIN)/pytest -r s tests/postgres $(ARGS)
@@ -57,6 +83,12 @@ test-faults: $(VENV)/.develops ## Each process, disk, port and service is gone, 
 
 test-applications: $(VENV)/.applications ## Django, FastAPI, Sentry, OpenTelemetry and watchfiles with real daemons and PostgreSQL; a minute
 	$(BIN)/pytest -r s tests/applications $(ARGS)
+
+test-web: $(VENV)/.browses $(WEB)/node_modules ## The dashboard in a real browser: chromium; a minute or two; skipped where there is none
+	$(BIN)/pytest -r s -m browser tests/web $(ARGS)
+
+test-guest: $(VENV)/.develops ## Limits of tasks in a real cgroup v2: a guest of QEMU's, in a minute or two; skipped where there is none
+	@$(BIN)/python -m tests.guest; code=$$?; [ $$code = 77 ] || exit $$code
 
 test-deploy: $(VENV)/.develops ## node add, upgrade, remove and key rotate on five booted machines with sshd; needs root; ten minutes
 	$(BIN)/pytest -r s -x tests/deploy $(ARGS)
@@ -73,104 +105,16 @@ test-others: $(VENV)/.others ## The tests of CPython, joblib and Dask for pools 
 test-workflows: $(VENV)/.others $(VENV)/.browses ## Job scripts, MPI, and Snakemake, Parsl, JupyterHub and other clients, with our sbatch; twenty minutes
 	$(BIN)/pytest -r s tests/others/job_scripts.py tests/others/slurm_clients.py tests/others/jupyter.py tests/others/workflows.py $(ARGS)
 
-test-web: $(VENV)/.browses $(WEB)/node_modules ## The dashboard in a real browser: chromium; a minute or two; skipped where there is none
-	$(BIN)/pytest -r s -m browser tests/web $(ARGS)
-
-docs: $(VENV)/.documents ## Generate the reference, and build the manual as a site in build/docs; a warning or a broken link is an error
-	$(BIN)/python docs/generate.py
-	$(BIN)/sphinx-build --quiet --fail-on-warning --keep-going --fresh-env --doctree-dir build/doctrees docs build/docs
-	@echo "open build/docs/index.html"
-
-web-libs: ## taskd/web/ui/lib from the packages in packaging/web/package-lock.json; needs npm
-	@$(WEB)/libraries.sh
-
-web-pictures: $(VENV)/.browses ## Take the pictures of the dashboard in docs/ again, of a made-up cluster; needs chromium
-	$(BIN)/python -m tests.web.made_up --pictures docs
-
-check: $(VENV)/.develops ## Lint, format, types, import directions and names, in seconds
-	@$(LINT)
-	$(BIN)/pytest tests/test_layers.py tests/test_names.py
-
-format: $(VENV)/.develops ## Bring the code into form
-	$(BIN)/ruff check --fix .
-	$(BIN)/ruff format .
-
-integration: $(VENV)/.develops ## Only the tests with real daemons
-	$(BIN)/pytest -r s tests/integration $(ARGS)
-
-sim: $(VENV)/.develops ## Whole clusters in simulated time, with every kind of fault: SEEDS of them, from SEED on
-	$(BIN)/python -m tests.sim --seed $(SEED) --seeds $(SEEDS) --jobs $(JOBS) $(ARGS)
-
 fuzz: $(VENV)/.develops ## Hostile frames and messages into sessions and whole clusters: N of them, from SEED on
 	$(BIN)/python -m tests.fuzz --seed $(SEED) --count $(N) --jobs $(JOBS) $(ARGS)
 
-bench: bench-run bench-depth bench-scale ## All of the next three; some twenty minutes
+bench: $(VENV)/.develops $(NEEDS_$(NAME)) ## One benchmark: NAME=compare, NAME=run, …; without a name, the list
+	@$(BIN)/python -m bench bench "$(NAME)" $(ARGS)
 
-bench-run: $(VENV)/.develops ## Throughput and latency, beside what the machine itself can do; two minutes
-	$(BIN)/python -m bench.run $(ARGS)
+soak: $(VENV)/.develops $(NEEDS_$(NAME)) ## Half an hour or more under load: NAME=real, NAME=kills, …; without a name, the list
+	@$(BIN)/python -m bench soak "$(NAME)" $(ARGS)
 
-bench-takeover: $(VENV)/.develops ## What a change of leaders costs, and what a standby costs; some ten minutes
-	$(BIN)/python -m bench.takeover $(ARGS)
-
-bench-depth: $(VENV)/.benches ## What long queues cost, up to five million: memory, rate, restart; some ten minutes
-	$(BIN)/python -m bench.depth $(ARGS)
-
-bench-scale: $(VENV)/.develops ## A leader and up to a thousand workers, and short tasks over many of them; some five minutes
-	$(BIN)/python -m bench.scale $(ARGS)
-
-bench-idle: $(VENV)/.develops ## Whether 200 idle workers cost the leader at most 3 % of a core; a minute
-	$(BIN)/python -m bench.idle $(ARGS)
-
-bench-flood: $(VENV)/.develops ## What a flood of strangers at the peer port does to submissions; two minutes
-	$(BIN)/python -m bench.flood $(ARGS)
-
-bench-bulk: $(VENV)/.develops ## What one user's lists of 100,000 tasks do to others: five minutes, ARGS="--minutes 1" for less
-	$(BIN)/python -m bench.bulk $(ARGS)
-
-bench-hostile-user: $(VENV)/.develops ## One user fills every share: how long another user waits; needs root; two minutes
-	$(BIN)/python -m bench.hostile_user $(ARGS)
-
-bench-arrays: $(VENV)/.develops ## What a job array costs, beside as many plain tasks; two minutes
-	$(BIN)/python -m bench.arrays $(ARGS)
-
-bench-dashboard: $(VENV)/.browses ## The pages with millions of tasks, and tabs that stay open; needs chromium; twenty minutes
-	$(BIN)/python -m bench.dashboard $(ARGS)
-
-bench-executor: $(VENV)/.others ## taskd.Executor, and the pools of Python, joblib and Dask in the same run; five minutes
-	$(BIN)/python -m bench.executor $(ARGS)
-
-bench-celery: $(VENV)/.applications ## Async calls that wait, and single submissions beside Celery with Redis; needs redis-server; two minutes
-	$(BIN)/python -m bench.beside_celery $(ARGS)
-
-bench-interactive: $(VENV)/.develops ## The echo of a key and a forwarded download, beside ssh; needs root and sshd; a minute
-	$(BIN)/python -m bench.interactive $(ARGS)
-
-bench-slurm: $(VENV)/.develops ## 2,000 calls of sbatch; squeue and sacct with a million tasks; three minutes
-	$(BIN)/python -m bench.slurm $(ARGS)
-
-bench-usage: $(VENV)/.develops ## `taskd usage` with a million tasks in SQLite and in PostgreSQL, and other requests meanwhile; eight minutes
-	$(BIN)/python -m bench.usage $(ARGS)
-
-soak-postgres: $(VENV)/.develops ## Forwarder, leader and PostgreSQL are killed under load; millions of tasks move; 45 minutes
-	$(BIN)/python -m bench.postgres $(ARGS)
-
-soak-real: executables | $(VENV)/.develops ## The installed service on three booted machines: quiet, overloaded, on a slow link; needs root; MINUTES long
-	$(BIN)/python -m bench.soak_real --minutes $(MINUTES) $(ARGS)
-
-soak: $(VENV)/.develops ## A cluster under load while a random daemon is killed every 30 s: half an hour, MINUTES=2 for less
-	$(BIN)/python -m bench.soak --minutes $(MINUTES) $(ARGS)
-
-bench-event-loop: $(VENV)/.develops ## Whether the largest allowed requests block an event loop for 50 ms; a minute
-	$(BIN)/pytest bench/event_loop.py $(ARGS)
-
-bench-jobs: $(VENV)/.develops ## A sweep of 300 scripts with files, compared with xargs; an edit in a project; the memory of a task; two minutes
-	$(BIN)/python -m bench.jobs $(ARGS)
-
-bench-large-files: $(VENV)/.develops ## 2 GiB over HTTPS and back: the time, and the memory of the daemons; five minutes, 20 GiB of disk
-	$(BIN)/python -m bench.large_files $(ARGS)
-
-bench-compare: $(VENV)/.develops ## This tree and the commit REV take turns at the same jobs: the ratios of their times; five minutes
-	$(BIN)/python -m bench.compare $(REV) $(ARGS)
+##@ For a release
 
 binary: executables ## dist/taskd, one file that needs no Python, and dist/taskd-folder, the same as a folder that starts quicker
 	@$(BIN)/python packaging/binary/measure.py dist/taskd dist/taskd-folder
@@ -185,11 +129,14 @@ release: executables | $(VENV)/.develops ## dist/release: wheel, source archive,
 	@mv build/release dist/release
 	@cat dist/release/SHA256SUMS
 
-venv: $(VENV)/.develops ## The virtual environment, anew where pyproject.toml has changed
+picture: $(VENV)/.runs ## Draw the picture in the README again
+	$(BIN)/python examples/picture.py
 
-clean: ## Remove what was made here, the virtual environment too
-	rm -rf $(VENV) .demo build dist *.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis
-	find . -name __pycache__ -type d -prune -exec rm -rf {} +
+web-pictures: $(VENV)/.browses ## Take the pictures of the dashboard in docs/ again, of a made-up cluster; needs chromium
+	$(BIN)/python -m tests.web.made_up --pictures docs
+
+web-libs: ## taskd/web/ui/lib from the packages in packaging/web/package-lock.json; needs npm
+	@$(WEB)/libraries.sh
 
 # What goes into the executable. When none of it is newer, the executable is as it should be.
 PACKAGED := $(shell find taskd systemd config packaging -name node_modules -prune -o -type f ! -name '*.pyc' -print 2>/dev/null)

@@ -1,4 +1,4 @@
-"""`make bench-arrays`: what an array costs, beside as many plain tasks in the same run."""
+"""`make bench NAME=arrays`: what an array costs, beside as many plain tasks in the same run."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from bench.figures import Figure
 from bench.run import HANDLERS, NOOP, WARM
 from bench.scale import many
 from bench.workloads import TASKD
-from tests.integration.cluster import Daemon, cluster
+from tests.support.cluster import Daemon, cluster
 
 ENTRIES = 100_000
 LONGEST = 1_000_000

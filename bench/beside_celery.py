@@ -1,4 +1,4 @@
-"""`make bench-celery`: the tasks of a web application, on taskd and on Celery with a Redis that syncs each write."""
+"""`make bench NAME=celery`: a web application's tasks, on taskd and on Celery with a Redis that syncs each write."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from bench import bench_handlers, figures
 from bench.figures import Figure
 from bench.run import HANDLERS
 from taskd.client import Client
-from tests.integration.cluster import cluster, eventually, supervisor_pid
-from tests.runner.stage import descendants
+from tests.support.cluster import cluster, eventually, supervisor_pid
+from tests.support.stage import descendants
 
 SUBMITTERS = 8
 SLOTS = 2

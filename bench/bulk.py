@@ -1,4 +1,4 @@
-"""`make bench-bulk`: what one user's largest submissions do to everybody else.
+"""`make bench NAME=bulk`: what one user's largest submissions do to everybody else.
 
 A leader and two standbys. One user submits 100,000 tasks in each request, on 64 connections at the same time, while
 another user submits one task after the other: first in peace, then while processes that have nothing to do with taskd
@@ -27,9 +27,9 @@ from bench.ceilings import median, percentile, sqlite_rows_per_s
 from bench.depth import rss_bytes
 from bench.figures import Figure
 from bench.run import lag_ms
-from tests.integration.cluster import UnixConnection
-from tests.integration.load import Load
-from tests.integration.replicas import Replicas, replicas, replication
+from tests.support.cluster import UnixConnection
+from tests.support.load import Load
+from tests.support.replicas import Replicas, replicas, replication
 
 CONNECTIONS = 64
 TASKS = 100_000

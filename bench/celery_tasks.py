@@ -1,4 +1,4 @@
-"""What Celery's worker runs in `make bench-celery`. The variable BENCH_REDIS is the socket of the Redis server."""
+"""What Celery's worker runs in `make bench NAME=celery`. The variable BENCH_REDIS is the socket of the Redis server."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-from tests.integration.cluster import Daemon, UnixConnection
+from tests.support.cluster import Daemon, UnixConnection
 
 BATCH = 1000  # Tasks of one request.
 CONNECTIONS = 3  # Of one client: while the answer to a request is on its way, the next one comes.

@@ -1,4 +1,4 @@
-"""`make bench-compare REV=...`: how long this working tree takes for the same jobs, compared with another commit.
+"""`make bench NAME=compare ARGS=...`: how long this working tree takes for the same jobs, compared with another commit.
 
 Both versions are installed and run side by side. They take turns of about half a second, and only the ratios of
 neighbouring turns count, because a shared machine can change its speed by a factor of two within a minute.

@@ -1,4 +1,4 @@
-"""`make bench-dashboard`: the pages with millions of tasks, and a tab that stays open."""
+"""`make bench NAME=dashboard`: the pages with millions of tasks, and a tab that stays open."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from playwright.sync_api import sync_playwright
 from bench import client, figures
 from bench.figures import Figure, seconds
 from bench.run import HANDLERS, NOOP, cpu_s
-from tests.integration.cluster import Daemon, cluster
+from tests.support.cluster import Daemon, cluster
 from tests.web.conftest import Visitor, dashboard
 
 PAGES = 50

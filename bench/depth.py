@@ -1,4 +1,4 @@
-"""`make bench-depth`: what a long queue costs: memory, the rate at which it is worked off, and the time of a restart.
+"""`make bench NAME=depth`: what a long queue costs: memory, the rate of tasks, and the time of a restart.
 
 One scheduler with its defaults, fsync and TLS on. For each depth so many no-op tasks are queued while no worker is
 there; then the scheduler's memory is read, it is killed and started again, and two workers come and work while a
@@ -26,7 +26,7 @@ from rich.table import Table
 from bench.ceilings import median, sqlite_rows_per_s
 from bench.client import Client, batch_of
 from bench.run import HANDLERS, NOOP
-from tests.integration.cluster import LOOPBACK, Cluster, Daemon, eventually, free_port
+from tests.support.cluster import LOOPBACK, Cluster, Daemon, eventually, free_port
 
 RESULTS = Path(__file__).parent / "results" / "depth.json"
 PLOT = RESULTS.with_suffix(".svg")

@@ -1,4 +1,4 @@
-"""`make bench-event-loop`: no allowed request or message blocks an event loop for 50 ms, however large it is.
+"""`make bench NAME=event-loop`: no allowed request or message blocks an event loop for 50 ms, however large it is.
 
 These checks assert times, so they need an idle machine and are not part of `make test`. pytest runs them.
 """
@@ -6,6 +6,7 @@ These checks assert times, so they need an idle machine and are not part of `mak
 from __future__ import annotations
 
 import gc
+import sys
 import time
 from bisect import bisect_left
 from collections.abc import Callable
@@ -23,9 +24,9 @@ from taskd.core.tasks.spec import encode as encode_value
 from taskd.errors import ProtocolError
 from taskd.protocol import messages as msg
 from taskd.protocol.frames import FrameReader, encode
-from tests.core.world import World, offer
-from tests.integration.cluster import Daemon
-from tests.integration.replicas import replicas
+from tests.support.cluster import Daemon
+from tests.support.core_world import World, offer
+from tests.support.replicas import replicas
 
 TASKS = 50_000  # Half of what one request may bring: whatever takes them all in one turn takes far too long.
 TURN_MS_MAX = 50.0
@@ -161,3 +162,7 @@ def test_many_schedules_and_shapes_hold_up_no_event_loop(tmp_path: Path, monkeyp
         time_slicer = {node.home.name: slow_turns(node.log)[:5] for node in made.schedulers}
         print(count, "schedules", time_slicer)
         assert not [turn for slowest in time_slicer.values() for turn in slowest if turn[0] > TURN_MS_MAX]
+
+
+if __name__ == "__main__":
+    sys.exit(pytest.main([__file__, *sys.argv[1:]]))

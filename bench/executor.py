@@ -1,4 +1,4 @@
-"""`make bench-executor`: `taskd.Executor`, and the pools of Python, joblib and Dask in the same run."""
+"""`make bench NAME=executor`: `taskd.Executor`, and the pools of Python, joblib and Dask in the same run."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from bench.figures import Figure, seconds
 from bench.run import HANDLERS
 from taskd import Executor
 from taskd.client import Client
-from tests.integration.cluster import cluster, eventually
-from tests.integration.lan import Lan, lan, why_not
-from tests.integration.replicas import leader_at, replicas
+from tests.support.cluster import cluster, eventually
+from tests.support.lan import Lan, lan, why_not
+from tests.support.replicas import leader_at, replicas
 
 SLOTS = 2
 ENV = {**HANDLERS, "TASKD_WORKER_SLOTS": str(SLOTS)}

@@ -1,4 +1,4 @@
-"""`make bench-flood`: what a flood of strangers at the leader's peer port does to those who work.
+"""`make bench NAME=flood`: what a flood of strangers at the leader's peer port does to those who work.
 
 A leader, its standby and a worker; a client submits one task after the other, first in peace and then while other
 processes, each from an address of its own, open more connections than the leader accepts: some say nothing, some talk
@@ -30,8 +30,8 @@ from bench.figures import Figure
 from bench.run import HANDLERS, NOOP, cpu_s, lag_ms
 from taskd.net import tls
 from taskd.protocol.messages import NodeInfo
-from tests.integration.load import Load
-from tests.integration.replicas import Replicas, replicas
+from tests.support.load import Load
+from tests.support.replicas import Replicas, replicas
 
 ATTACKERS = 3
 AT_ONCE = 64  # Connections of each attacker.

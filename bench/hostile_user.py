@@ -1,4 +1,4 @@
-"""`make bench-hostile-user`: one user takes all that is allowed, and keeps asking for more. Another user still works.
+"""`make bench NAME=hostile-user`: one user takes all that is allowed, and asks for more, while another user works.
 
 Two schedulers and a worker. The hostile user fills the shares of shapes, unfinished tasks, schedules and the file
 store, and then repeats the refused requests without a pause. Meanwhile the other user submits a task, adds a schedule
@@ -28,9 +28,9 @@ from bench.ceilings import median
 from bench.figures import Figure
 from taskd.client import Client
 from taskd.system.paths import files_socket
-from tests.integration.cluster import Daemon, UnixConnection
-from tests.integration.replicas import replicas, replication
-from tests.integration.test_access import stranger
+from tests.support.cluster import Daemon, UnixConnection
+from tests.support.replicas import replicas, replication
+from tests.support.strangers import stranger
 
 HOSTILE = "nobody"
 OTHER = "daemon"

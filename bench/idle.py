@@ -1,4 +1,4 @@
-"""`make bench-idle`: what idle workers cost the leader. 200 of them may take at most 3 % of a core.
+"""`make bench NAME=idle`: what idle workers cost the leader. 200 of them may take at most 3 % of a core.
 
 The workers are bench/workers.py. They send what real ones send when nothing happens: heartbeats, inventories, and the
 usage of their machines.

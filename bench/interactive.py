@@ -1,4 +1,4 @@
-"""`make bench-interactive`: the echo of a key and a forwarded download, through taskd and through ssh.
+"""`make bench NAME=interactive`: the echo of a key and a forwarded download, through taskd and through ssh.
 
 The client, the leader and the worker are three hosts of a LAN of network namespaces, so this needs root. ssh goes
 directly from the client to the worker.
@@ -19,9 +19,9 @@ from pathlib import Path
 from bench import figures
 from bench.ceilings import median
 from bench.figures import Figure
-from tests.integration.cluster import eventually
-from tests.integration.lan import Lan, lan
-from tests.integration.replicas import Replicas, replicas
+from tests.support.cluster import eventually
+from tests.support.lan import Lan, lan
+from tests.support.replicas import Replicas, replicas
 
 CLIENT = 2  # the host of the standby
 WORKER = 3

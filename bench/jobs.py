@@ -1,4 +1,4 @@
-"""`make bench-jobs`: jobs as users have them, compared with the same work without taskd in the same run."""
+"""`make bench NAME=jobs`: jobs as users have them, compared with the same work without taskd in the same run."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from subprocess import DEVNULL, PIPE
 from bench import figures, workloads
 from bench.figures import Figure, seconds
 from taskd.supervisor.shim_process import SHIM_NAME
-from tests.integration.cluster import eventually
+from tests.support.cluster import eventually
 
 ROUNDS = 7
 RUNNING = 40

@@ -1,4 +1,4 @@
-"""`make bench-large-files`: a file of 2 GiB goes in over HTTPS and comes back. No daemon may grow by 50 MiB."""
+"""`make bench NAME=large-files`: a file of 2 GiB goes in over HTTPS and comes back. No daemon may grow by 50 MiB."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from bench import figures
 from bench.figures import Figure, seconds
 from taskd.client.request import HttpRequest
 from taskd.client.transport import Transport
-from tests.integration.cluster import Daemon
-from tests.integration.https_cluster import access_of, https_cluster
+from tests.support.cluster import Daemon
+from tests.support.https_cluster import access_of, https_cluster
 
 FILE_MIB = 2048
 GROWTH_MAX_MIB = 50

@@ -1,4 +1,4 @@
-"""`make soak-postgres`: the forwarder and the shared database while processes die, and a move of millions of tasks.
+"""`make soak NAME=postgres`: the forwarder and the shared database while processes die, and a move of many tasks.
 
 Each part fails if a task is lost or doubled. All of them take about 45 minutes; `--scale 0.1` takes a tenth.
 """
@@ -27,10 +27,10 @@ from bench.depth import leads, unfinished
 from bench.figures import Figure, seconds
 from bench.run import NOOP, TRUE
 from taskd.store.searches import COLUMNS
-from tests.integration.cluster import Daemon, cluster, eventually
-from tests.integration.replicas import Replicas, leader_at, replicas, store_of
-from tests.postgres.forwarding import Forwarding
-from tests.postgres.server import ADMIN, APPLICATION, DATABASE, Server
+from tests.support.cluster import Daemon, cluster, eventually
+from tests.support.postgres_forwarding import Forwarding
+from tests.support.postgres_server import ADMIN, APPLICATION, DATABASE, Server
+from tests.support.replicas import Replicas, leader_at, replicas, store_of
 
 TASKD = (sys.executable, "-m", "taskd")
 RESTART_S = 20.0

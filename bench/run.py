@@ -1,4 +1,4 @@
-"""`make bench-run`: what taskd does on this machine, durable and over TLS, beside what the machine itself can do.
+"""`make bench NAME=run`: what taskd does on this machine, durable and over TLS, beside what the machine itself can do.
 
 Daemons are real processes on loopback with their defaults: every acceptance and every result is on the disk before
 anyone hears of it. Prints a table and writes the figures as JSON.
@@ -20,9 +20,9 @@ import uvloop
 from bench import ceilings, client, figures
 from bench.ceilings import median, percentile
 from bench.figures import Figure
-from tests.integration.cluster import Daemon, cluster
-from tests.integration.replicas import replicas, store_of
-from tests.postgres.server import ADMIN, Server, programs
+from tests.support.cluster import Daemon, cluster
+from tests.support.postgres_server import ADMIN, Server, programs
+from tests.support.replicas import replicas, store_of
 
 HANDLERS = {"TASKD_WORKER_HANDLERS": "bench_handlers", "TASKD_WORKER_HANDLER_PATH": str(Path(__file__).parent)}
 NOOP: client.Task = {"type": "noop", "params": {}}

@@ -1,5 +1,5 @@
-"""`make bench-scale`: one leader and many workers: what they cost when nothing happens, how fast work gets through, and
-how near to the ideal many short tasks over many workers come.
+"""`make bench NAME=scale`: one leader and many workers: what they cost while idle, how fast work gets through,
+and how near to the ideal many short tasks over many workers come.
 
 The workers are bench/workers.py, in one process or a few on the same machine: what they use is not there for the
 leader.
@@ -26,7 +26,7 @@ from bench.ceilings import median, percentile
 from bench.client import latencies_s, throughput
 from bench.depth import rss_bytes
 from bench.run import cpu_s
-from tests.integration.cluster import Cluster, free_port
+from tests.support.cluster import Cluster, free_port
 
 RESULTS = Path(__file__).parent / "results" / "scale.json"
 COUNTS = (10, 100, 1000)

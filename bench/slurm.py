@@ -1,4 +1,4 @@
-"""`make bench-slurm`: many calls of sbatch, and squeue and sacct with 10,000 jobs or a million ended tasks."""
+"""`make bench NAME=slurm`: many calls of sbatch, and squeue and sacct with 10,000 jobs or a million ended tasks."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from bench.figures import Figure, seconds
 from bench.run import HANDLERS, NOOP
 from taskd.slurm.commands.sbatch import JobScript, job_of
 from taskd.slurm.parser import GivenOptions
-from tests.integration.cluster import Daemon, cluster
-from tests.slurm.users import environment_at
+from tests.support.cluster import Daemon, cluster
+from tests.support.slurm_users import environment_at
 
 
 def shell(line: str, environment: dict[str, str], directory: Path) -> list[str]:

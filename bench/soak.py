@@ -1,4 +1,4 @@
-"""`make soak`: a cluster that works for long while a random daemon is killed every half minute.
+"""`make soak NAME=kills`: a cluster that works for long while a random daemon is killed every half minute.
 
 Two schedulers and three workers as real processes, one of the workers spared, so that its memory can be followed.
 Clients submit batches of mixed tasks through all nodes at about half of what the cluster can do, each under a key of
@@ -33,8 +33,8 @@ from taskd.core.tasks.spec import Outcome, TaskState
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import TaskRow
 from taskd.store.sqlite.schema import open_reader
-from tests.integration.cluster import Daemon, UnixConnection
-from tests.integration.replicas import Replicas, replicas
+from tests.support.cluster import Daemon, UnixConnection
+from tests.support.replicas import Replicas, replicas
 
 BATCH = 200
 CLIENTS = 8

@@ -1,4 +1,4 @@
-"""`make soak-real`: the Debian package on three machines with a booted systemd, for half an hour.
+"""`make soak NAME=real`: the Debian package on three machines with a booted systemd, for half an hour.
 
 The worker `quiet` runs one long task with progress and files. The worker `busy` has 40 slots on a machine with few
 processors, and two users keep them full of short tasks. On each, a terminal, a forwarded connection and `taskd exec`
@@ -23,8 +23,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.integration.lan import Lan
-from tests.service.machine import Machine, debian_root, why_impossible
+from tests.support.lan import Lan
+from tests.support.machine import Machine, debian_root, why_impossible
 
 ROOT = Path(__file__).parents[1]
 SLOTS = 40

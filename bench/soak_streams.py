@@ -1,4 +1,4 @@
-"""A part of `make soak-real`: a terminal, a forwarded connection and `taskd exec` must answer after each pause.
+"""A part of `make soak NAME=real`: a terminal, a forwarded connection and `taskd exec` must answer after each pause.
 
 It runs inside a booted machine, and so uses only the standard library and the installed `taskd`.
 """

@@ -1,4 +1,4 @@
-"""`make bench-takeover`: what a change of leaders costs those who submit, and what a standby costs, alive and dying.
+"""`make bench NAME=takeover`: what a change of leaders costs submitters, and what a standby costs, alive and dying.
 
 Real daemons on this machine, with fsync and TLS, under load all the time. Leaders are killed, cut off from the LAN (in
 network namespaces, where those are permitted), and asked back by a scheduler with a lower id; an empty standby catches
@@ -26,10 +26,10 @@ from rich.table import Table
 from bench.ceilings import median, percentile
 from bench.client import BATCH, throughput
 from taskd.store.sqlite.schema import open_reader
-from tests.integration.cluster import Daemon, eventually
-from tests.integration.lan import lan, why_not
-from tests.integration.load import Load
-from tests.integration.replicas import Replicas, leader_at, replicas, replication
+from tests.support.cluster import Daemon, eventually
+from tests.support.lan import lan, why_not
+from tests.support.load import Load
+from tests.support.replicas import Replicas, leader_at, replicas, replication
 
 RESULTS = Path(__file__).parent / "results" / "takeover.json"
 HANDLERS = {

@@ -1,4 +1,4 @@
-"""`make bench-usage`: how long `taskd usage` takes with a million tasks, and how much it delays other requests."""
+"""`make bench NAME=usage`: how long `taskd usage` takes with a million tasks, and how much it delays other requests."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from bench import client, figures
 from bench.ceilings import median
 from bench.figures import Figure, seconds
 from bench.run import HANDLERS, NOOP
-from tests.integration.cluster import Daemon
-from tests.integration.replicas import replicas
-from tests.postgres.server import ADMIN, Server
+from tests.support.cluster import Daemon
+from tests.support.postgres_server import ADMIN, Server
+from tests.support.replicas import replicas
 
 IDLE_S = 5.0
 PAUSE_S = 0.01

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import settings
 
 from taskd.system import hangs
-from tests.cpu import CpuTable
-from tests.integration.cluster import Daemon
+from tests.support.cluster import Daemon
+from tests.support.cpu_table import CpuTable
 
 # How long an example takes says nothing on a machine that is busy: speed belongs to the benchmarks.
 settings.register_profile("taskd", deadline=None)

@@ -11,33 +11,21 @@ import subprocess
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
 
 import click
 import pytest
 
 from taskd.config.sources import Sources
+from tests.support.markdown import _FENCE, fences
 
 ROOT = Path(__file__).parent.parent
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.md")])
 
 _LINK = re.compile(r"(?<!!)\[[^\]]*\]\(([^()\s]+)\)")
-_FENCE = re.compile(r"^```(\S*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _SPAN = re.compile(r"`([^`\n]+)`")
 _COMMAND = re.compile(r"(?:^|[\s;&|(])(?:\$ )?taskd((?: [a-z][a-z-]*){1,2})")
 _TARGET = re.compile(r"\bmake ([a-z]+)\b")
 _OPTION = re.compile(r"(?<=\s)(--[a-z][a-z-]*)")
-
-
-class Fence(NamedTuple):
-    """A block of code."""
-
-    language: str
-    text: str
-
-
-def fences(text: str) -> list[Fence]:
-    return [Fence(*found.groups()) for found in _FENCE.finditer(text)]
 
 
 def code(text: str) -> Iterator[str]:

@@ -5,211 +5,71 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 from graphlib import CycleError, TopologicalSorter
-from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parent.parent
-PACKAGE = ROOT / "taskd"
+from tests.support.modules import MODULES, PACKAGE, ROOT, name_of
 
-# What modules of the package may import of the package, by the start of the name; `taskd` alone is what stands at its
-# top. Everybody may import from their own package.
-COMMON = (
-    "taskd.errors",
-    "taskd.ipc.stream_frames",
-    "taskd.formats.placeholders",
-    "taskd.system.private_files",
-    "taskd.formats.urls",
-    "taskd.formats.values",
-    "taskd.version",
-)
-WORLD = (
-    *COMMON,
-    "taskd.config.settings",
-    "taskd.core.tasks.arrays",
-    "taskd.core.tasks.backlog",
-    "taskd.core.tasks.bounds",
-    "taskd.core.tasks.checkpoints",
-    "taskd.core.tasks.spec",
-    "taskd.core.events",
-    "taskd.core.effects",
-    "taskd.system.named_path",
-    "taskd.protocol.messages",
-)
+# What each package may import, by the start of the name. Everybody may import from their own package.
+COMMON = ("taskd.errors", "taskd.version", "taskd.formats", "taskd.system")
+# The data types of the core, for the packages that the daemon connects with it.
+CORE_DATA = ("taskd.core.tasks", "taskd.core.events", "taskd.core.effects", "taskd.protocol.messages")
+PURE_FORMATS = ("taskd.formats.limits", "taskd.formats.placeholders")
 ALLOWED: dict[str, tuple[str, ...]] = {
-    "taskd.protocol": ("taskd.errors",),
-    "taskd.core": ("taskd.errors", "taskd.formats.placeholders", "taskd.protocol.messages"),
-    "taskd.net": (
-        *COMMON,
-        "taskd.protocol",
-        "taskd.core.events",
-        "taskd.system.linux",
-        "taskd.system.own_thread",
-        "taskd.net.token_bucket",
-    ),
-    "taskd.store": (
-        *WORLD,
-        "taskd.store.base",
-        "taskd.system.failpoints",
-        "taskd.system.hangs",
-        "taskd.system.linux",
-        "taskd.system.subprograms",
-    ),
-    # Its processes load what the user's modules do, and say of wrong params what the leader says.
-    "taskd.runner": (
-        *WORLD,
-        "taskd.core.tasks.slots",
-        "taskd.handler.django_support",
-        "taskd.system.running_task",
-        "taskd.net.token_bucket",
-        "taskd.handler",
-        "taskd.system.hangs",
-        "taskd.handler.hints",
-        "taskd.formats.json_form",
-        "taskd.system.own_thread",
-        "taskd.formats.param_schema",
-        "taskd.system.subprograms",
-        "taskd.ipc",
-        "taskd.system.linux",
-        "taskd.system.programs",
-        "taskd.files.keys",
-        "taskd.files.staging",
-        "taskd.files.upload",
-        "taskd.supervisor",
-    ),
+    "taskd.formats": ("taskd.errors",),
+    "taskd.system": ("taskd.errors", "taskd.protocol.messages"),
+    "taskd.protocol": ("taskd.errors", *PURE_FORMATS),
+    "taskd.core": ("taskd.errors", *PURE_FORMATS, "taskd.protocol.messages"),
+    "taskd.schema": PURE_FORMATS,
+    "taskd.ipc": ("taskd.errors",),
+    "taskd.config": COMMON,
+    "taskd.files": COMMON + CORE_DATA,
+    # The parts of a daemon.
+    "taskd.net": (*COMMON, "taskd.protocol", "taskd.core.events"),
+    "taskd.store": COMMON + CORE_DATA,
     # It runs as root, and forks: no asyncio, no network, no settings.
-    "taskd.supervisor": (
-        *COMMON,
-        "taskd.core.tasks.spec",
-        "taskd.system.job_processes",
-        "taskd.protocol.messages",
-        "taskd.system.subprograms",
-        "taskd.ipc",
-        "taskd.system.linux",
-        "taskd.system.programs",
-        "taskd.files.staging",
-        "taskd.files.upload",
-        "taskd.system.user_pool",
-        "taskd.system.uv_program",
-    ),
-    "taskd.ipc": (),
+    "taskd.supervisor": (*COMMON, *CORE_DATA, "taskd.files", "taskd.ipc"),
+    "taskd.runner": (*COMMON, *CORE_DATA, "taskd.files", "taskd.handler", "taskd.ipc", "taskd.net", "taskd.supervisor"),
     "taskd.api": (
-        *WORLD,
+        *COMMON,
+        *CORE_DATA,
+        "taskd.config",
+        "taskd.core.batches",
+        "taskd.files",
+        "taskd.net",
+        "taskd.schema",
         "taskd.store.base",
         "taskd.store.usage",
-        "taskd.core.batches",
-        "taskd.core.tasks.constraints",
-        "taskd.core.tasks.job_numbers",
-        "taskd.core.tasks.schedule",
-        "taskd.core.tasks.scheduling_class",
-        "taskd.formats.cron",
-        "taskd.files.after_files",
-        "taskd.files.archive",
-        "taskd.net.http_connection",
-        "taskd.formats.notify_address",
-        "taskd.system.own_thread",
-        "taskd.net.token_bucket",
-        "taskd.api.server.tokens",
-        "taskd.system.user_pool",
+    ),
+    "taskd.fileserver": (
+        *COMMON,
+        *CORE_DATA,
+        "taskd.api",
+        "taskd.config",
+        "taskd.files",
+        "taskd.ipc",
+        "taskd.net",
+        "taskd.schema",
     ),
     "taskd.daemon": ("taskd",),
-    "taskd.client": (
-        *COMMON,
-        "taskd.formats.json_form",
-        "taskd.formats.notify_address",
-        "taskd.system.paths",
-        "taskd.files.archive",
-        "taskd.files.patterns",
-        "taskd.system.running_task",
-        "taskd.system.uv_program",
-    ),
-    "taskd.futures": ("taskd.errors", "taskd.client", "taskd.files.archive", "taskd.system.running_task"),
-    "taskd.cli": (
-        *COMMON,
-        "taskd.system.paths",
-        "taskd.client",
-        "taskd.install",
-        "taskd.slurm.installation",
-        "taskd.system.subprograms",
-        "taskd.formats.backup_file",
-        "taskd.formats.json_form",
-        "taskd.system.running_task",
-        "taskd.system.standard_streams",
-        "taskd.api.server.tokens",
-        "taskd.system.user_pool",
-    ),
-    "taskd.web": ("taskd.errors", "taskd.version", "taskd.client", "taskd.net.http_connection", "taskd.system.paths"),
+    # Clients have no code of the daemon.
+    "taskd.client": (*COMMON, "taskd.files", "taskd.ipc", "taskd.schema"),
+    "taskd.handler": (*COMMON, "taskd.client"),
+    "taskd.futures": (*COMMON, "taskd.client", "taskd.files", "taskd.schema"),
+    "taskd.web": (*COMMON, "taskd.client", "taskd.net"),
     "taskd.forwarder": (*COMMON, "taskd.client"),
-    "taskd.notify": ("taskd.client", "taskd.core.tasks.spec", "taskd.system.linux", "taskd.formats.notify_address"),
-    "taskd.install": (
-        *COMMON,
-        "taskd.client",
-        "taskd.config",
-        "taskd.system.linux",
-        "taskd.net.keyring",
-        "taskd.system.paths",
-        "taskd.system.user_pool",
-    ),
-    "taskd.deploy": (
-        *COMMON,
-        "taskd.config",
-        "taskd.install",
-        "taskd.net.keyring",
-        "taskd.system.paths",
-        "taskd.system.subprograms",
-        "taskd.system.uv_program",
-    ),
-    "taskd.slurm": (
-        *COMMON,
-        "taskd.client",
-        "taskd.system.programs",
-        "taskd.system.running_task",
-        "taskd.slurm.exec_wrapper",
-        "taskd.system.job_processes",
-        "taskd.system.linux",
-        "taskd.formats.notify_address",
-        "taskd.system.standard_streams",
-        "taskd.system.subprograms",
-    ),
-    "taskd.files": WORLD,
-    "taskd.fileserver": (
-        *WORLD,
-        "taskd.api.schema",
-        "taskd.api.server",
-        "taskd.api.service",
-        "taskd.files",
-        "taskd.net.http_connection",
-        "taskd.net",
-    ),
-    # The modules at the top.
-    "taskd": ("taskd.errors",),
-    "taskd.__init__": ("taskd.client", "taskd.futures", "taskd.handler", "taskd.version", "taskd.errors"),
-    "taskd.joblib": ("taskd.futures",),
+    "taskd.notify": (*COMMON, "taskd.client", "taskd.core.tasks"),
+    "taskd.slurm": (*COMMON, "taskd.client"),
+    "taskd.install": (*COMMON, "taskd.client", "taskd.config", "taskd.net"),
+    "taskd.deploy": (*COMMON, "taskd.config", "taskd.install", "taskd.net"),
+    "taskd.cli": (*COMMON, "taskd.api.server.tokens", "taskd.client", "taskd.install", "taskd.schema", "taskd.slurm"),
+    # The six modules at the top.
+    "taskd.errors": (),
+    "taskd.version": (),
+    "taskd.__init__": ("taskd.client", "taskd.futures", "taskd.handler", "taskd.version"),
     "taskd.__main__": ("taskd.cli",),
-    "taskd.handler": (
-        "taskd.handler.django_support",
-        "taskd.handler.hints",
-        "taskd.system.running_task",
-        "taskd.handler.task_function",
-        "taskd.formats.values",
-    ),
-    "taskd.handler.task_function": ("taskd.client", "taskd.errors", "taskd.formats.json_form", "taskd.formats.values"),
-    "taskd.handler.hints": ("taskd.handler.hint_reader", "taskd.formats.param_schema"),
-    "taskd.handler.hint_reader": ("taskd.formats.json_form",),
-    "taskd.system.named_path": ("taskd.errors", "taskd.system.own_thread", "taskd.protocol.messages"),
-    "taskd.system.subprograms": ("taskd.system.linux",),
-    "taskd.testing": (
-        "taskd.client",
-        "taskd.handler.django_support",
-        "taskd.errors",
-        "taskd.handler",
-        "taskd.handler.hints",
-        "taskd.formats.json_form",
-        "taskd.handler.task_function",
-    ),
-    "taskd.config": ("taskd.errors", "taskd.system.paths", "taskd.formats.urls", "taskd.formats.values"),
-    "taskd.system.user_pool": ("taskd.system.private_files",),
-    "taskd.api.server.tokens": ("taskd.errors", "taskd.system.private_files"),
+    "taskd.joblib": ("taskd.futures",),
+    "taskd.testing": (*COMMON, "taskd.client", "taskd.handler"),
 }
 
 # Imports beyond these: who, what, and why. Only inside functions or for types, so that no other command pays for them.
@@ -249,10 +109,6 @@ class Import:
         self.is_typing = is_typing  # below `if TYPE_CHECKING`
 
 
-def name_of(path: Path) -> str:
-    return ".".join(path.relative_to(ROOT).with_suffix("").parts)
-
-
 def imports(source: str) -> Iterator[Import]:
     """All imports of a module, wherever they stand."""
     yield from _walk(ast.parse(source), is_lazy=False, is_typing=False)
@@ -274,11 +130,8 @@ def _walk(node: ast.AST, is_lazy: bool, is_typing: bool) -> Iterator[Import]:
 
 
 def layer_of(module: str) -> str:
-    """The key of ALLOWED that counts for a module: its own name, its package, or `taskd` for one at the top."""
-    if module in ALLOWED and module != "taskd":
-        return module
-    package = ".".join(module.split(".")[:2])
-    return package if (PACKAGE.parent / package.replace(".", "/")).is_dir() else "taskd"
+    """The key of ALLOWED that counts for a module: its package, or its own name at the top."""
+    return ".".join(module.split(".")[:2])
 
 
 def is_below(name: str, start: str) -> bool:
@@ -293,9 +146,7 @@ def breaches(module: str, source: str) -> list[str]:
     for it in imports(source):
         if not is_below(it.module, "taskd"):
             continue
-        if layer.count(".") == 1 and (PACKAGE / layer.split(".")[1]).is_dir() and is_below(it.module, layer):
-            continue
-        if any(is_below(it.module, start) for start in allowed):
+        if any(is_below(it.module, start) for start in (layer, *allowed)):
             continue
         if (it.is_lazy or it.is_typing) and any(layer == who and is_below(it.module, what) for who, what in EXCEPTIONS):
             continue
@@ -312,9 +163,6 @@ def impurities(module: str, source: str) -> list[str]:
     ]
 
 
-MODULES = sorted(PACKAGE.rglob("*.py"))
-
-
 @pytest.mark.parametrize("path", MODULES, ids=name_of)
 def test_imports_go_one_way(path):
     assert breaches(name_of(path), path.read_text()) == []
@@ -327,7 +175,7 @@ def test_the_core_and_the_protocol_are_pure(path):
     assert impurities(name_of(path), path.read_text()) == []
 
 
-# A Python that was built for an old C library, such as conda's, lacks these names. taskd/system/linux.py has what they do.
+# A Python that was built for an old C library, such as conda's, lacks these names. See taskd/system/linux.py.
 NOT_IN_EVERY_PYTHON = ("os.memfd_create", "os.MFD_", "os.pidfd_open", "os.P_PIDFD", "signal.pidfd_send_signal",
                        "fcntl.F_ADD_SEALS", "fcntl.F_GET_SEALS", "fcntl.F_SEAL_")  # fmt: skip
 
@@ -361,9 +209,21 @@ def test_no_modules_import_each_other():
     assert cycle({"taskd.a": a, "taskd.b": b, "taskd.c": a}) == ["taskd.a", "taskd.b", "taskd.a"]
 
 
+def test_no_packages_import_each_other():
+    graph = {layer: {layer_of(start) for start in starts} - {layer, "taskd"} for layer, starts in ALLOWED.items()}
+    TopologicalSorter(graph).prepare()
+
+
+def test_no_test_imports_another_test():
+    """What two of them share belongs into tests/support, or into a module of their folder."""
+    paths = [path for folder in ("tests", "bench") for path in (ROOT / folder).rglob("*.py")]
+    found = [(path, it.module) for path in paths for it in imports(path.read_text()) if is_below(it.module, "tests")]
+    assert [f"{name_of(path)} imports {module}" for path, module in found if ".test_" in module] == []
+
+
 def test_there_are_modules_to_look_at():
     assert {path.parent.name for path in MODULES} >= {"core", "protocol", "daemon", "net", "store", "runner", "api"}
-    assert set(ALLOWED) >= {layer_of(name_of(path)) for path in MODULES}
+    assert set(ALLOWED) == {layer_of(name_of(path)) for path in MODULES}
 
 
 def test_every_exception_is_used():

@@ -9,7 +9,7 @@ from functools import cache
 
 import pytest
 
-from tests.test_layers import MODULES, name_of
+from tests.support.modules import MODULES, name_of
 
 # Messages of a protocol have the words of that protocol. They are read with their module: `msg.Run`.
 WIRES = {

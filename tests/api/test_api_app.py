@@ -21,8 +21,8 @@ from taskd.core.tasks.spec import Report
 from taskd.errors import ConfigError, Unavailable
 from taskd.schema.cluster import EventView
 from tests.api.fakes import ALICE, BOB, NOW_S, ROOT, FakeService, written
+from tests.api.growing import Growing
 from tests.api.loops import on_both_loops
-from tests.api.test_api_output import Growing
 
 
 @asynccontextmanager

@@ -12,6 +12,7 @@ import pytest
 from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES, Outcome, Report, TaskState
 from taskd.errors import NotFound, Unavailable
 from tests.api.fakes import AsyncBytes, FakeService, written
+from tests.api.growing import Growing
 
 LONG = bytes(range(256)) * (OUTPUT_TAIL_BYTES // 128)  # Twice as long as what is recorded.
 
@@ -21,28 +22,6 @@ def report_of(stdout: bytes = b"", stderr: bytes = b"") -> Report:
         exit_code=0, stdout_tail=stdout[-OUTPUT_TAIL_BYTES:], stdout_bytes=len(stdout),
         stderr_tail=stderr[-OUTPUT_TAIL_BYTES:], stderr_bytes=len(stderr),
     )  # fmt: skip
-
-
-class Growing:
-    """Output that an attempt is writing: whoever follows gets it part by part."""
-
-    def __init__(self) -> None:
-        self._parts: asyncio.Queue[bytes | int | Exception | None] = asyncio.Queue()
-        self.read_from: list[int] = []
-
-    async def __call__(self, offset: int, follow: bool) -> AsyncIterator[bytes]:
-        assert follow
-        self.read_from.append(offset)
-        while (part := await self._parts.get()) is not None:
-            if isinstance(part, Exception):
-                raise part
-            yield part
-
-    def write(self, part: bytes | int | Exception) -> None:
-        self._parts.put_nowait(part)
-
-    def end(self) -> None:
-        self._parts.put_nowait(None)
 
 
 def failing(error: Exception) -> AsyncBytes:

@@ -14,27 +14,13 @@ from taskd.api.ids import KEY_WINDOW_MS, KEY_WINDOWS
 from taskd.api.service import HandlerDefaults
 from taskd.api.submit.validate import ARGUMENT_BYTES_MAX, ARGUMENTS_BYTES_MAX
 from taskd.core.signing import Signer
-from taskd.core.tasks.spec import PARAMS_BYTES_MAX, Backoff, HttpCall, TaskSpec, decode_spec
+from taskd.core.tasks.spec import PARAMS_BYTES_MAX, Backoff, HttpCall, TaskSpec
 from taskd.errors import InvalidRequest, Overloaded, TooLarge
 from taskd.protocol.messages import id_text
 from tests.api.fakes import ALICE, BOB, NOW_S, FakeService, raw_id
+from tests.api.submitting import refused, spec_of
 
 HOUR = 3600.0
-
-
-async def spec_of(service: FakeService, **task: Any) -> TaskSpec:
-    task_id = await service.add(task)
-    (new,) = service.submissions[-1]
-    assert id_text(new.id) == task_id
-    assert decode_spec(new.spec_bytes) == new.spec
-    return new.spec
-
-
-async def refused(service: FakeService, *tasks: dict[str, Any]) -> tuple[int, str | None, str]:
-    """The status, the field and the message of a submission's refusal; of one task as itself, of more as a list."""
-    status, answer = await service.ask("POST", "/v1/tasks", tasks[0] if len(tasks) == 1 else list(tasks))
-    assert service.submissions == [], "nothing may be taken"
-    return status, answer["error"].get("field"), answer["error"]["message"]
 
 
 # -- Good ones ---------------------------------------------------------------------------------------------------------

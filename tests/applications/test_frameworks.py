@@ -22,8 +22,8 @@ import pytest
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
 from taskd import Client
-from tests.integration.cluster import Cluster, Daemon, eventually, free_port
-from tests.postgres.server import ADMIN, Server, programs
+from tests.support.cluster import Cluster, Daemon, eventually, free_port
+from tests.support.postgres_server import ADMIN, Server, programs
 
 ROOT = Path(__file__).parents[2]
 

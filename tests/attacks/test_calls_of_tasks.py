@@ -6,9 +6,9 @@ import pwd
 import socket
 
 from taskd.web.socket_owner import user_of
-from tests.integration.cluster import LOOPBACK, Daemon
-from tests.runner.handler_stage import python_for_everybody
-from tests.runner.stage import USER, WAIT_S, needs_root, open_directory
+from tests.support.cluster import LOOPBACK, Daemon
+from tests.support.handler_stage import python_for_everybody
+from tests.support.stage import USER, WAIT_S, needs_root, open_directory
 
 
 @needs_root

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import LOOPBACK, Daemon
-from tests.runner.stage import open_directory
+from tests.support.cluster import LOOPBACK, Daemon
+from tests.support.stage import open_directory
 
 WELL, FAILED, WRONG, NO_DAEMON = 0, 1, 2, 3
 ESCAPE = "\x1b]0;owned\x07\x1b[2J"

@@ -15,8 +15,8 @@ import pytest
 
 from taskd.web.session import CODE_S
 from taskd.web.socket_owner import user_of
-from tests.runner.stage import USER, needs_root
-from tests.web.gateways import Dashboard, dashboard
+from tests.support.gateways import Dashboard, dashboard
+from tests.support.stage import USER, needs_root
 
 POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; "

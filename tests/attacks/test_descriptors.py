@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from taskd.system import paths
-from tests.integration.cluster import Cluster, Daemon, UnixConnection, eventually
-from tests.integration.test_moving_files import file_process
+from tests.support.cluster import Cluster, Daemon, UnixConnection, eventually
+from tests.support.file_processes import file_process
 
 SPLICE = "import os, socket, sys; ends = socket.socketpair(); os.splice(ends[0].fileno(), int(sys.argv[1]), 1)"
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import Cluster, Daemon, eventually
+from tests.support.cluster import Cluster, Daemon, eventually
 
 ROOT = Path(__file__).parent.parent.parent
 RSS_KIB_MAX = 512 << 10

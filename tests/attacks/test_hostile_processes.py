@@ -27,10 +27,10 @@ from taskd.runner.http_processes import CallsAsTaskUser
 from taskd.system import subprograms
 from tests.attacks import hostile_process
 from tests.attacks.hostile_process import ACTS, SIZES, any_json
-from tests.integration.cluster import Daemon, eventually
-from tests.integration.replicas import Replicas, replication
-from tests.integration.test_access import stranger
-from tests.runner.stage import new_key, open_directory, supervisor_client
+from tests.support.cluster import Daemon, eventually
+from tests.support.replicas import Replicas, replication
+from tests.support.stage import new_key, open_directory, supervisor_client
+from tests.support.strangers import stranger
 
 ROOT = Path(__file__).parents[2]
 SEEDS = int(os.environ.get("FUZZ_SEEDS", 2 * len(ACTS)))

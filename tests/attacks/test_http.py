@@ -3,7 +3,6 @@ all of them no request has failed inside, the memory is within its cap, and the 
 
 from __future__ import annotations
 
-import json
 import os
 import pwd
 import re
@@ -12,32 +11,15 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path
-from typing import Any
 
 import pytest
 
-from tests.integration.cluster import LOOPBACK, Daemon, eventually
-from tests.runner.stage import open_directory
+from tests.attacks.raw_http import CLOSED, RSS_BYTES_MAX, get, post, rss_bytes, submit
+from tests.support.cluster import LOOPBACK, Daemon, eventually
+from tests.support.stage import open_directory
 
-RSS_BYTES_MAX = 400 << 20
 TIMEOUT_S = 20.0
-CLOSED = 0  # Nothing is answered, and the connection ends.
 STRANGER = "nobody"
-
-
-def get(target: str, *headers: str) -> bytes:
-    return "\r\n".join([f"GET {target} HTTP/1.1", "Host: x", *headers, "", ""]).encode("latin-1")
-
-
-def post(target: str, body: bytes | str | dict[str, Any] | list[Any], *headers: str) -> bytes:
-    raw = body if isinstance(body, bytes) else body.encode() if isinstance(body, str) else json.dumps(body).encode()
-    head = "\r\n".join([f"POST {target} HTTP/1.1", "Host: x", f"Content-Length: {len(raw)}", *headers, "", ""])
-    return head.encode("latin-1") + raw
-
-
-def submit(**task: Any) -> bytes:
-    return post("/v1/tasks", task)
 
 
 # What is sent, and the statuses that may answer it.
@@ -204,14 +186,6 @@ def target() -> Iterator[Daemon]:
             assert daemon.wait([task_id])[task_id]["state"] == "succeeded"
         finally:
             daemon.stop()
-
-
-def rss_bytes(daemon: Daemon) -> int:
-    assert daemon.process is not None
-    status = Path(f"/proc/{daemon.process.pid}/status").read_text()
-    found = re.search(r"VmHWM:\s+(\d+) kB", status)
-    assert found is not None
-    return int(found[1]) << 10
 
 
 def answered(daemon: Daemon, request: bytes) -> int:

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from taskd.api.server.tokens import PREFIX, TokenFile
-from tests.attacks.test_http import CLOSED, RSS_BYTES_MAX, get, post, rss_bytes, submit
-from tests.integration.cluster import LOOPBACK, Daemon, eventually, free_port
+from tests.attacks.raw_http import CLOSED, RSS_BYTES_MAX, get, post, rss_bytes, submit
+from tests.support.cluster import LOOPBACK, Daemon, eventually, free_port
 
 TIMEOUT_S = 20.0
 _addresses = itertools.count(2)  # Each row comes from an address of its own: guesses are counted by address.

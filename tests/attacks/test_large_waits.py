@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import Cluster, UnixConnection
+from tests.support.cluster import Cluster, UnixConnection
 
 RESULT_BYTES = 1_000_000
 TASKS = 30

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import Daemon, eventually
-from tests.integration.lan import Lan, lan, why_not
+from tests.support.cluster import Daemon, eventually
+from tests.support.lan import Lan, lan, why_not
 
 REASON = why_not()
 pytestmark = [

@@ -19,8 +19,8 @@ from hypothesis import strategies as st
 
 from taskd.api.routes import ROUTES, openapi_document
 from taskd.api.server.tokens import TokenFile
-from tests.attacks.test_http import RSS_BYTES_MAX, rss_bytes
-from tests.integration.cluster import LOOPBACK, Daemon, free_port
+from tests.attacks.raw_http import RSS_BYTES_MAX, rss_bytes
+from tests.support.cluster import LOOPBACK, Daemon, free_port
 
 if TYPE_CHECKING:
     from schemathesis import Case  # Elsewhere it is imported when it is needed: that takes a second or two.

@@ -15,7 +15,7 @@ import pytest
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report
 from taskd.protocol import messages as msg
 from tests.attacks.intruder import Intruder
-from tests.attacks.test_peer_port import Target, somebody
+from tests.attacks.target import Target, somebody
 
 _node_ids = itertools.count(7000)  # Another worker for each row: the last one may not be known to be gone yet.
 NAN, INF = float("nan"), float("inf")

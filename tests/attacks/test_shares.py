@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pwd
 
-from tests.integration.cluster import eventually
-from tests.integration.replicas import replicas
-from tests.integration.test_access import stranger
-from tests.runner.stage import needs_root, open_directory
+from tests.support.cluster import eventually
+from tests.support.replicas import replicas
+from tests.support.stage import needs_root, open_directory
+from tests.support.strangers import stranger
 
 pytestmark = needs_root
 ENV = {"TASKD_API_SOCKET_MODE": "0666", "TASKD_SCHEDULER_QUEUED_MAX": "10000"}

@@ -19,10 +19,10 @@ from taskd.client.ids import new_id
 from taskd.net.keyring import load_keys
 from taskd.protocol import messages as msg
 from tests.attacks.intruder import Intruder
-from tests.attacks.test_peer_port import ALONE, somebody
-from tests.integration.cluster import Cluster, Daemon, eventually, free_port
-from tests.integration.test_access import stranger
-from tests.runner.stage import USER, needs_root, open_directory
+from tests.attacks.target import ALONE, somebody
+from tests.support.cluster import Cluster, Daemon, eventually, free_port
+from tests.support.stage import USER, needs_root, open_directory
+from tests.support.strangers import stranger
 
 pytestmark = needs_root
 NOBODY = pwd.getpwnam(USER)

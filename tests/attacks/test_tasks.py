@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from tests.integration.cluster import LOOPBACK, Daemon, eventually
-from tests.runner.stage import open_directory
+from tests.support.cluster import LOOPBACK, Daemon, eventually
+from tests.support.stage import open_directory
 
 USER = "games"  # One that no other test is: a row kills all processes that it can.
 SECRET = "correct horse battery staple"

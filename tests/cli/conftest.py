@@ -11,7 +11,7 @@ from typing import NamedTuple
 import pytest
 
 from taskd.cli import main
-from tests.client.fake_daemon import FakeDaemon
+from tests.support.fake_daemon import FakeDaemon
 
 ROOT = Path(__file__).parents[2]
 

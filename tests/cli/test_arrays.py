@@ -19,8 +19,8 @@ import pytest
 from taskd.client.files.task_files import TaskFiles
 from taskd.client.transport import Transport
 from tests.cli.conftest import Taskd
-from tests.cli.test_command_line import at_terminal
-from tests.client.fake_daemon import FakeDaemon
+from tests.cli.terminal import at_terminal
+from tests.support.fake_daemon import FakeDaemon
 
 Start = Callable[..., "subprocess.Popen[bytes]"]
 

@@ -21,7 +21,7 @@ from taskd.cli.commands import doctor_machine
 from taskd.system.paths import is_in_memory
 from taskd.version import VERSION
 from tests.cli.conftest import Taskd
-from tests.client.fake_daemon import FakeDaemon, problem
+from tests.support.fake_daemon import FakeDaemon, problem
 
 
 @pytest.fixture

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import pty
 import re
 import subprocess
 import sys
@@ -16,7 +14,8 @@ import pytest
 from taskd.cli import main
 from taskd.cli.commands import start
 from tests.cli.conftest import ROOT, Taskd
-from tests.client.fake_daemon import FakeDaemon
+from tests.cli.terminal import at_terminal
+from tests.support.fake_daemon import FakeDaemon
 
 Start = Callable[..., "subprocess.Popen[bytes]"]
 
@@ -300,28 +299,6 @@ def test_start_knows_its_roles(taskd: Taskd, role: str) -> None:
 
 
 # -- Terminals ---------------------------------------------------------------------------------------------------------
-
-
-def at_terminal(*args: str, **env: str) -> str:
-    """What a command shows at a terminal of 80 columns."""
-    leader, follower = pty.openpty()
-    settings = {**os.environ, "PYTHONPATH": str(ROOT), "TERM": "xterm", "COLUMNS": "80", **env}
-    process = subprocess.Popen(
-        [sys.executable, "-m", "taskd", *args], stdin=follower, stdout=follower, stderr=follower, env=settings
-    )
-    os.close(follower)
-    shown = b""
-    while True:
-        try:
-            data = os.read(leader, 65536)
-        except OSError:  # EIO: the other side is closed.
-            break
-        if not data:
-            break
-        shown += data
-    os.close(leader)
-    process.wait()
-    return shown.decode()
 
 
 def test_a_terminal_gets_colours_and_a_table_that_fits(daemon: FakeDaemon, taskd: Taskd) -> None:

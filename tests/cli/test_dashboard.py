@@ -14,8 +14,8 @@ import pytest
 
 from taskd.cli.commands import dashboard
 from tests.cli.conftest import Taskd
-from tests.client.fake_daemon import FakeDaemon
-from tests.integration.cluster import eventually, free_port
+from tests.support.cluster import eventually, free_port
+from tests.support.fake_daemon import FakeDaemon
 
 Start = Callable[..., "subprocess.Popen[bytes]"]
 

@@ -16,7 +16,7 @@ from taskd.install.installed import user_service
 from taskd.install.unit_files import CONFIG, KEY, unit, user_unit, user_unit_text
 from taskd.net.tls import SchedulerKey
 from taskd.system import paths
-from tests.runner.stage import USER, needs_root, open_directory
+from tests.support.stage import USER, needs_root, open_directory
 
 
 def test_the_doctor_warns_if_logout_removes_the_memory_of_tasks(tmp_path: Path) -> None:

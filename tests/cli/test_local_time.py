@@ -14,7 +14,7 @@ from taskd import Client
 from taskd.client import endpoints
 from taskd.formats.values import instant_s
 from tests.cli.conftest import Taskd
-from tests.client.fake_daemon import FakeDaemon
+from tests.support.fake_daemon import FakeDaemon
 
 
 @pytest.fixture(autouse=True)

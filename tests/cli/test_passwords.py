@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.conftest import Taskd
-from tests.client.fake_daemon import FakeDaemon
+from tests.support.fake_daemon import FakeDaemon
 
 MISTYPED_URLS = [
     "postgres:/taskd:hunter2@db",

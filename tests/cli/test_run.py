@@ -15,7 +15,7 @@ import pytest
 
 from taskd.cli import files, following
 from tests.cli.conftest import ROOT, Taskd
-from tests.client.fake_daemon import FakeDaemon
+from tests.support.fake_daemon import FakeDaemon
 
 Start = Callable[..., "subprocess.Popen[bytes]"]
 

@@ -22,7 +22,7 @@ from taskd.cli.status_screen import frame
 from taskd.schema.live import Failure, Live, LiveCurves, LiveNode, LiveWait
 from taskd.schema.problems import ProblemView
 from tests.cli.conftest import ROOT, Taskd
-from tests.client.fake_daemon import FakeDaemon, problem
+from tests.support.fake_daemon import FakeDaemon, problem
 
 Start = Callable[..., "subprocess.Popen[bytes]"]
 AT_S = 1_767_225_600.0

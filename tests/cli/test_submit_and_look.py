@@ -15,7 +15,7 @@ import pytest
 
 from taskd.client import endpoints
 from tests.cli.conftest import Taskd
-from tests.client.fake_daemon import FakeDaemon, silent_daemon
+from tests.support.fake_daemon import FakeDaemon, silent_daemon
 
 Start = Callable[..., "subprocess.Popen[bytes]"]
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from taskd.system.standard_streams import TerminalFilter
 from tests.cli.conftest import Taskd
-from tests.client.fake_daemon import FakeDaemon
+from tests.support.fake_daemon import FakeDaemon
 
 Start = Callable[..., "subprocess.Popen[bytes]"]
 

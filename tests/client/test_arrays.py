@@ -11,7 +11,7 @@ import pytest
 
 from taskd.client import ApiError, AsyncClient, Client, TaskFailed
 from taskd.client.endpoints import LIST_TASKS_MAX, lists_of
-from tests.client.fake_daemon import FakeDaemon
+from tests.support.fake_daemon import FakeDaemon
 
 
 def test_an_array_has_one_handle(daemon: FakeDaemon) -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from taskd.client import ApiError, AsyncClient, AsyncHandle, ConnectionLost, NoDaemon, TaskFailed
 from taskd.errors import ProtocolError
-from tests.client.fake_daemon import FakeDaemon, no_descriptors, silent_daemon
+from tests.support.fake_daemon import FakeDaemon, no_descriptors, silent_daemon
 
 
 @pytest.fixture

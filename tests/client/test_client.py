@@ -25,7 +25,7 @@ from taskd.client import (
     TaskTimedOut,
     endpoints,
 )
-from tests.client.fake_daemon import FakeDaemon, no_descriptors, silent_daemon
+from tests.support.fake_daemon import FakeDaemon, no_descriptors, silent_daemon
 
 
 @pytest.fixture

@@ -5,35 +5,18 @@ from __future__ import annotations
 import json
 import zlib
 from collections import Counter
-from typing import Any
 
 import pytest
 
 from taskd.core import events as ev
 from taskd.core.leader import admission, arrays
 from taskd.core.settings import SchedulerSettings
-from taskd.core.tasks.arrays import array_id, entry_id, is_entry, number_of
+from taskd.core.tasks.arrays import array_id, entry_id
 from taskd.core.tasks.spec import ArraySpec, Outcome, TaskSpec, TaskState, encode
 from taskd.errors import Overloaded
 from taskd.protocol.messages import Cancel
-from tests.core.world import World, offer
-
-
-def submit(
-    world: World, count: int, at_once: int = 0, max_failures: int | None = None, **options: Any
-) -> bytes:  # fmt: skip
-    """An array with the numbers from 1 to `count`."""
-    spec = TaskSpec(
-        "command", argv=("run", "{}"), submitted_s=world.utc,
-        array=ArraySpec(((1, count),), at_once, max_failures), **options,
-    )  # fmt: skip
-    array = array_id(world.fresh_id(), world.fresh_id())
-    world.ask(lambda call: ev.Submitted(call, [ev.NewTask(array, spec, encode(spec))]))
-    return array
-
-
-def entries(world: World) -> dict[int, TaskState]:
-    return {number_of(id): TaskState(row.state) for id, row in world.hosts[1].rows.items() if is_entry(id)}
+from tests.core.arrays import entries, submit
+from tests.support.core_world import World, offer
 
 
 def always(outcome: Outcome):

@@ -16,8 +16,8 @@ from taskd.core.tasks.spec import Condition, Outcome, Record, TaskSpec, TaskStat
 from taskd.core.tasks.task import Task
 from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL, guards
 from taskd.protocol import messages as msg
-from tests.core.world import World, elsewhere, offer
 from tests.sim.disk import sort_out
+from tests.support.core_world import World, elsewhere, offer
 
 WINDOW = 8
 

@@ -40,7 +40,7 @@ from taskd.files.archive import INLINE_BYTES_MAX
 from taskd.protocol import frames
 from taskd.protocol import messages as msg
 from taskd.supervisor.shim import WARNING_CHARS_MAX, WARNINGS_MAX
-from tests.core.world import Host, World, offer
+from tests.support.core_world import Host, World, offer
 
 LARGEST = (1 << 63) - 1
 TERM = msg.Term((1 << 48) - 1, LARGEST, LARGEST)

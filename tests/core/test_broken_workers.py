@@ -9,54 +9,15 @@ import pytest
 from taskd.core import events as ev
 from taskd.core.leader.avoidance import AVOID_S
 from taskd.core.leader.exclusion import FIRST_TRIAL_S, RETURN_S
-from taskd.core.leader.explain import WaitReason, explain
-from taskd.core.leader.leader import Leader
 from taskd.core.leader.stalls import ExcludedWorker, excluded_workers, stalled_tasks
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks import ready_queue
 from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.spec import Backoff, Outcome, TaskSpec, TaskState
-from tests.core.test_arrays import entries, submit
-from tests.core.world import World, offer
+from tests.core.arrays import entries, submit
+from tests.core.lab import Lab
 
 SOON = Backoff(initial_s=0.1, jitter=0.0)
-
-
-class Lab(World):
-    """On the broken workers every task fails at once. On the others it runs until the test ends it."""
-
-    def __init__(self, workers: int, *broken: int, slots: int = 2) -> None:
-        super().__init__()
-        self.broken = set(broken)
-        self.work = lambda begin: Outcome.EXIT_NONZERO if self.started[-1][0] in self.broken else None
-        self.cluster(workers, offer=offer(slots))
-
-    @property
-    def leader(self) -> Leader:
-        assert self.scheduler.leader is not None
-        return self.scheduler.leader
-
-    def running(self, node_id: int) -> list[bytes]:
-        return [key.task_id for key in self.hosts[node_id].running]
-
-    def end_round(self, outcome: Outcome = Outcome.OK, took_s: float = 2.0) -> None:
-        """End all that runs now."""
-        for task_id in [task_id for node_id in self.hosts for task_id in self.running(node_id)]:
-            self.end(task_id, outcome, took_s)
-        self.run(0.2)
-
-    def finish(self, task_id: bytes, took_s: float = 2.0) -> None:
-        for _ in range(200):
-            if self.state(task_id).is_final:
-                return
-            self.end_round(took_s=took_s)
-        raise AssertionError("it does not end")
-
-    def starts_on(self, node_id: int) -> int:
-        return sum(where == node_id for where, _ in self.started)
-
-    def why(self, task_id: bytes) -> WaitReason:
-        return explain(self.scheduler, self.scheduler.task_cache.tasks[task_id])
 
 
 # -- Retries -----------------------------------------------------------------------------------------------------------

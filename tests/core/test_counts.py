@@ -6,7 +6,7 @@ from collections import Counter
 
 from taskd.core.tasks.scheduling_class import class_key
 from taskd.core.tasks.spec import Backoff, Outcome, TaskState, decode_spec
-from tests.core.world import World, offer
+from tests.support.core_world import World, offer
 
 
 def check(world: World) -> dict[str, int]:

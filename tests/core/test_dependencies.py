@@ -8,8 +8,8 @@ from taskd.core.leader.explain import explain
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.spec import Condition, Outcome, TaskState
-from tests.core.test_arrays import entries, submit
-from tests.core.world import World, offer
+from tests.core.arrays import entries, submit
+from tests.support.core_world import World, offer
 
 
 @pytest.fixture

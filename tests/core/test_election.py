@@ -10,7 +10,7 @@ from taskd.core.election.other_versions import REFUSAL_VALID_S
 from taskd.core.epochs import EPOCH_JUMP_MAX, EPOCH_MAX, EPOCH_TOP
 from taskd.core.events import VersionRefused
 from taskd.protocol.messages import Leading, Role, Term
-from tests.core.world import info
+from tests.support.core_world import info
 
 LATER = 100.0 + JOIN_S
 

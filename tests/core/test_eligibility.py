@@ -13,8 +13,8 @@ from taskd.core.replication.row_checks import first_problem
 from taskd.core.tasks.spec import Attempt, Outcome, Record, TaskSpec, TaskState, decode_spec, encode
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import TaskRow
-from tests.core.test_take_over import cluster, leaders, submit
-from tests.core.world import World, offer
+from tests.core.schedulers import cluster, leaders, submit
+from tests.support.core_world import World, offer
 
 NAN, INFINITE = float("nan"), float("inf")
 TERM = msg.Term(1, 2, 3)

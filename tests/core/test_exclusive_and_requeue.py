@@ -10,7 +10,7 @@ from taskd.core import events as ev
 from taskd.core.tasks.spec import Outcome, TaskSpec, TaskState, units
 from taskd.core.worker.run_queue import RunQueue
 from taskd.protocol.messages import AttemptKey, HandlerInfo, Term
-from tests.core.world import World, offer
+from tests.support.core_world import World, offer
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.spec import Backoff, Outcome, TaskState
 from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL, guards
 from taskd.protocol import messages as msg
-from tests.core.test_arrays import submit as submit_array
-from tests.core.world import World, offer
+from tests.core.arrays import submit as submit_array
+from tests.support.core_world import World, offer
 
 
 @pytest.fixture

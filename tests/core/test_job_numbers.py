@@ -8,8 +8,8 @@ from taskd.core import events as ev
 from taskd.core.tasks.arrays import array_id, entry_id
 from taskd.core.tasks.job_numbers import COUNTS, FIRST, SLURM_JOB, job_number, later_number
 from taskd.core.tasks.spec import ArraySpec, TaskSpec, decode_spec, encode
-from tests.core.test_take_over import cluster, leaders
-from tests.core.world import World
+from tests.core.schedulers import cluster, leaders
+from tests.support.core_world import World
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.spec import FilesSpec, Outcome, TaskState
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import NOTHING_OFFERED
-from tests.core.test_take_over import cluster, submit
-from tests.core.world import World, offer
+from tests.core.schedulers import cluster, submit
+from tests.support.core_world import World, offer
 
 LONG_S = SchedulerSettings().long_task_grace_s
 

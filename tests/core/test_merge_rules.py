@@ -11,7 +11,7 @@ from taskd.core.replication.merge_rules import join
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.spec import RAN_TWICE, Attempt, Outcome, Record, TaskState, decode_record, encode
 from taskd.protocol.messages import AttemptEnded, CommitId, TaskRow, Term
-from tests.core.world import World
+from tests.support.core_world import World
 
 SEEDS = range(40)
 LEFT, RIGHT = Term(3, 1, 1), Term(4, 2, 2)

@@ -10,7 +10,7 @@ from taskd.core import effects as fx
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.spec import Outcome, TaskState
 from taskd.errors import Overloaded
-from tests.core.world import World, offer
+from tests.support.core_world import World, offer
 
 
 @pytest.fixture

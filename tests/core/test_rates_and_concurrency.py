@@ -13,8 +13,8 @@ from taskd.core.leader.queue_rates import RateLimits
 from taskd.core.tasks.spec import Outcome, TaskSpec, TaskState
 from taskd.core.worker.run_queue import RunQueue
 from taskd.protocol.messages import HandlerInfo
-from tests.core.world import World, offer
-from tests.runner.stage import new_key
+from tests.support.core_world import World, offer
+from tests.support.stage import new_key
 
 
 def running(world: World, ids: list[bytes]) -> int:

@@ -10,8 +10,8 @@ from taskd.core.leader.stalls import IDLE_RESERVATION_S, STALLED_S, find_deadloc
 from taskd.core.tasks.spec import TaskSpec, TaskState, units
 from taskd.daemon.status.cluster_problems import _idle_reservations
 from taskd.protocol.messages import Offer
-from tests.core.test_broken_workers import Lab
-from tests.core.world import offer
+from tests.core.lab import Lab
+from tests.support.core_world import offer
 
 WHOLE = {"cpus": units(2)}
 

@@ -10,7 +10,7 @@ from taskd.core.leader import retention
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.spec import Outcome, encode
 from taskd.protocol import messages as msg
-from tests.core.world import World
+from tests.support.core_world import World
 
 AGE_S = 100.0
 LATE_S = 25.0  # One search for old tasks stamps a task, and a later one deletes it.

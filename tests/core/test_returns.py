@@ -25,9 +25,9 @@ from taskd.core.tasks.spec import (
 )
 from taskd.core.worker.idle_time import IDLE_CHECK_S, IDLE_S_MAX
 from taskd.protocol.messages import NO_PROGRESS, AttemptEnded, AttemptProgress, AttemptStarted, Phase
-from tests.core.test_arrays import submit
-from tests.core.test_broken_workers import Lab
-from tests.core.world import Host
+from tests.core.arrays import submit
+from tests.core.lab import Lab
+from tests.support.core_world import Host
 
 GIVEN_UP_S = IDLE_S_MAX + 2 * IDLE_CHECK_S + 1
 

@@ -14,8 +14,8 @@ from taskd.core.effects import Commit
 from taskd.core.tasks.schedule import Schedule
 from taskd.core.tasks.spec import decode_spec
 from taskd.protocol.messages import Term
-from tests.core.test_take_over import cluster
-from tests.core.world import World
+from tests.core.schedulers import cluster
+from tests.support.core_world import World
 
 DAY_S = 86_400.0
 

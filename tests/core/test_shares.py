@@ -23,8 +23,8 @@ from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.spec import ArraySpec, Condition, TaskSpec, encode
 from taskd.errors import DiskFull, Overloaded
 from taskd.protocol import messages as msg
-from tests.core.test_take_over import cluster
-from tests.core.world import World
+from tests.core.schedulers import cluster
+from tests.support.core_world import World
 
 LATER_S = 1e10
 
@@ -317,7 +317,7 @@ def test_a_new_leader_finds_the_next_times_of_schedules_a_few_in_each_turn(monke
         settle(self, now)
 
     monkeypatch.setattr(schedules.Schedules, "end_turn", counted)
-    monkeypatch.setattr("tests.core.world.next_after", lambda *arguments: found_in.append(turn))
+    monkeypatch.setattr("tests.support.core_world.next_after", lambda *arguments: found_in.append(turn))
     restart(world)
     assert len(found_in) == 30
     assert max(map(found_in.count, found_in)) <= 5

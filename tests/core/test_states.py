@@ -25,8 +25,8 @@ from taskd.core.tasks.spec import (
 )  # fmt: skip
 from taskd.core.tasks.task import IllegalTransition, Task
 from taskd.protocol.messages import AttemptEnded, AttemptKey, CommitId, Finished, Term
-from tests.core.test_arrays import submit as submit_array
-from tests.core.world import World, elsewhere, offer
+from tests.core.arrays import submit as submit_array
+from tests.support.core_world import World, elsewhere, offer
 
 S = TaskState
 FIRST = (S.SCHEDULED, S.WAITING, S.QUEUED, S.OPEN)

@@ -16,7 +16,7 @@ from taskd.core.tasks.demand import Demand
 from taskd.core.tasks.spec import Backoff, Outcome, TaskSpec, TaskState, encode
 from taskd.errors import NoLeader, Overloaded, Unavailable
 from taskd.protocol import messages as msg
-from tests.core.world import World, elsewhere, offer
+from tests.support.core_world import World, elsewhere, offer
 
 
 @pytest.fixture

@@ -10,45 +10,16 @@ from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.leader.explain import explain
 from taskd.core.settings import SchedulerSettings
-from taskd.core.tasks.spec import Outcome, TaskSpec, TaskState, decode_record, encode
+from taskd.core.tasks.spec import Outcome, TaskState, decode_record
 from taskd.errors import NoLeader, Unavailable
 from taskd.protocol import messages as msg
-from tests.core.world import World, offer
+from tests.core.schedulers import cluster, leaders, submit
+from tests.support.core_world import World, offer
 
 
 @pytest.fixture
 def world() -> World:
     return World()
-
-
-def cluster(world: World, schedulers: int = 2, workers: int = 1, **options: object) -> World:
-    """Schedulers 1, 2, … of which 1 leads, and workers 11, 12, …; everything in sync."""
-    settings = SchedulerSettings(**options)  # type: ignore[arg-type]
-    for number in range(schedulers):
-        world.add(1 + number, "scheduler", settings=settings)
-    for number in range(workers):
-        world.add(11 + number, "worker")
-    world.run(2.0)
-    assert leaders(world) == [1]
-    return world
-
-
-def leaders(world: World) -> list[int]:
-    return [
-        node_id
-        for node_id, host in world.hosts.items()
-        if host.exited is None and host.node.scheduler is not None and host.node.scheduler.leads
-    ]
-
-
-def submit(world: World, node_id: int, count: int = 1, **options: object) -> list[bytes]:
-    """Submit at a certain scheduler; returns the ids."""
-    spec = TaskSpec("command", argv=("true",), submitted_s=world.utc, **options)  # type: ignore[arg-type]
-    ids = [world.fresh_id() for _ in range(count)]
-    world.last_reply = world.ask(
-        lambda call: ev.Submitted(call, [ev.NewTask(task_id, spec, encode(spec)) for task_id in ids]), node_id
-    )
-    return ids
 
 
 def states(world: World, node_id: int, ids: list[bytes]) -> list[TaskState]:

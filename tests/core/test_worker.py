@@ -19,7 +19,7 @@ from taskd.core.worker.worker import (
 )
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import NOTHING_OFFERED
-from tests.core.world import info, offer
+from tests.support.core_world import info, offer
 
 TERM = msg.Term(3, 1, 9)
 NOW = 100.0

@@ -14,7 +14,7 @@ from taskd.core.leader.worker_expiry import PRUNE_S
 from taskd.errors import Conflict, NotFound
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import FORGOTTEN_MAX, FORGOTTEN_S, NodeRow
-from tests.core.world import World
+from tests.support.core_world import World
 
 
 @pytest.fixture

@@ -31,9 +31,9 @@ from taskd.protocol.messages import MetadataRow, NodeInfo, TaskRow
 from taskd.schema.cluster import FreeRequest
 from taskd.store.base import Query
 from taskd.store.sqlite.store import SQLiteStore
-from tests.files.nodes import KEY, named
-from tests.integration.cluster import free_port
-from tests.store.samples import commit, task_row
+from tests.support.cluster import free_port
+from tests.support.file_nodes import KEY, named
+from tests.support.store_samples import commit, task_row
 
 MONTH_S = 30 * 86_400.0
 

@@ -18,7 +18,7 @@ from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor import messages as msg
 from taskd.supervisor.main import SupervisorSettings
 from taskd.version import VERSION
-from tests.daemon.nvidia_smi import RTX, T4, NvidiaSmi
+from tests.support.nvidia_smi import RTX, T4, NvidiaSmi
 
 NO_SUCH_PID = 1 << 23
 

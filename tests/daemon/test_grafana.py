@@ -10,7 +10,6 @@ from prometheus_client.metrics_core import Metric
 
 from taskd.daemon.shell import Shell
 from taskd.daemon.status.metrics import NodeCollector
-from tests.daemon.test_shell import head, store  # noqa: F401  # fixtures
 
 ROOT = Path(__file__).parents[2]
 GRAFANA = ROOT / "examples" / "grafana"
@@ -29,7 +28,7 @@ def labels_of(family: Metric) -> set[str]:
     return {*getattr(family, "_labelnames", ()), *(name for sample in family.samples for name in sample.labels)}
 
 
-async def test_grafana_uses_only_exported_metrics(head: Shell) -> None:  # noqa: F811
+async def test_grafana_uses_only_exported_metrics(head: Shell) -> None:
     families = list(NodeCollector(head, lambda: 0, list, list, hides_types=False).collect())
     exported = {family.name + suffix: labels_of(family) for family in families for suffix in SUFFIXES[family.type]}
     assert {"taskd_durability", "taskd_commit_seconds_bucket"} <= exported.keys()

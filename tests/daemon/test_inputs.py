@@ -23,7 +23,7 @@ from taskd.protocol.messages import AttemptEnded, AttemptStarted, id_text
 from taskd.runner.base import ended
 from taskd.runner.secrets import Secrets
 from taskd.supervisor.machine_check import MACHINE_ERROR
-from tests.runner.stage import Audience, new_key, until
+from tests.support.stage import Audience, new_key, until
 
 ONE, TWO, SLOW, GONE, BROKEN, PART = (bytes([number]) * 16 for number in range(1, 7))
 SENT, LOST = "a" * 64, "b" * 64

@@ -17,7 +17,7 @@ from taskd.formats.backup_file import FORMAT, BackupFile, Manifest, head, tail
 from taskd.store.sqlite import schema
 from taskd.store.sqlite.online_backup import snapshot
 from taskd.store.sqlite.store import SQLiteStore
-from tests.store.samples import commit, commit_id, task_id, task_row, unfinished
+from tests.support.store_samples import commit, commit_id, task_id, task_row, unfinished
 
 NODE = 42
 MADE_S = 1_770_000_000.0

@@ -6,7 +6,6 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
 from random import Random
 from typing import Any
 
@@ -14,11 +13,9 @@ import pytest
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core import scheduler
 from taskd.core.node import Node
 from taskd.core.replication.standby_tracker import StandbyView
 from taskd.core.settings import SchedulerSettings
-from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.spec import TaskSpec, encode
 from taskd.daemon import shell as shell_module
 from taskd.daemon.shell import Answered, Shell
@@ -28,33 +25,9 @@ from taskd.errors import NoRoom, StoreError, Unavailable
 from taskd.protocol import messages as msg
 from taskd.schema.cluster import EventFilter
 from taskd.system import failpoints
+from tests.daemon.shells import HEAD, OTHER_HANDLERS, WORKER, FakeMesh, FakeStore, running, until
 
-HEAD, WORKER = 1, 2
 TERM = msg.Term(1, HEAD, 1)
-
-
-class FakeStore:
-    """A disk that is done when the test says so."""
-
-    store_id = bytes(16)
-    is_shared = False
-
-    def __init__(self) -> None:
-        self.is_held = False
-        self.commits: list[tuple[fx.Commit, asyncio.Future[None]]] = []
-
-    async def commit(self, commit: fx.Commit) -> None:
-        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.commits.append((commit, future))
-        if not self.is_held:
-            future.set_result(None)
-        await future
-
-    async def backlog(self, after: bytes) -> tuple[Backlog, bytes | None]:
-        return Backlog([], [], [], b""), None
-
-    def size_bytes(self) -> int:
-        return 4096
 
 
 class FakeJournal:
@@ -70,17 +43,6 @@ class FakeJournal:
 
     async def sync(self) -> None:
         self.syncs.put_nowait(None)
-
-
-class FakeMesh:
-    def __init__(self) -> None:
-        self.sent: list[tuple[int, msg.Message]] = []
-
-    def send(self, node_id: int, message: msg.Message) -> bool:
-        self.sent.append((node_id, message))
-        return True
-
-    def disconnect(self, node_id: int, reason: str) -> None: ...
 
 
 class FakeRunner:
@@ -101,46 +63,6 @@ class FakeRunner:
 
     def connect_stream(self, effect: fx.ConnectStream) -> None: ...
     def kill(self, key: msg.AttemptKey) -> None: ...
-
-
-OTHER_HANDLERS = {fx.Forged: lambda effect: None, fx.StartRun: lambda effect: None}
-
-
-@asynccontextmanager
-async def running(shell: Shell) -> AsyncIterator[Shell]:
-    shell.connect(OTHER_HANDLERS)
-    work = asyncio.ensure_future(shell.run())
-    try:
-        yield shell
-    finally:
-        work.cancel()
-        await asyncio.gather(work, return_exceptions=True)
-        shell.close()
-
-
-async def until(check: Callable[[], Any]) -> None:
-    """Turn the loop until it is so."""
-    async with asyncio.timeout(10):
-        while not check():  # noqa: ASYNC110  # any event may have made it true
-            await asyncio.sleep(0.001)
-
-
-@pytest.fixture
-def store() -> FakeStore:
-    return FakeStore()
-
-
-@pytest.fixture
-async def head(store: FakeStore, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shell]:
-    """A scheduler that leads."""
-    monkeypatch.setattr(scheduler, "JOIN_S", 0.0)
-    info = msg.NodeInfo(HEAD, "head", ("scheduler",), bytes(16), 1, "1.0")
-    node = Node(info, Random(1), SchedulerSettings(), None, is_founder=True)
-    shell = Shell(node, Subscriptions(), FakeMesh(), store=store)  # type: ignore[arg-type]
-    async with running(shell):
-        shell.post_event(ev.Loaded(None, [], []))
-        await until(lambda: shell.leader == HEAD)
-        yield shell
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from taskd.daemon.status.summary import digest, why_tasks_wait
 from taskd.protocol.messages import GpuUsage, Usage, id_text
 from taskd.schema.cluster import ClusterView
 from taskd.schema.live import Live, LiveCurves, LiveWait
-from tests.core.world import World, offer
+from tests.support.core_world import World, offer
 
 
 def counted(world: World) -> dict[str, int]:

@@ -20,7 +20,7 @@ from taskd.runner.base import not_started
 from taskd.runner.http import HttpRunner
 from taskd.runner.http_processes import CallsAsTaskUser
 from taskd.supervisor.machine_check import MACHINE_ERROR
-from tests.runner.stage import Stage, new_key, until
+from tests.support.stage import Stage, new_key, until
 
 
 @pytest.fixture(autouse=True)

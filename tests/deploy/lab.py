@@ -12,8 +12,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from taskd.deploy.program import Program
-from tests.integration.lan import Lan, lan
-from tests.service.machine import Machine
+from tests.support.lan import Lan, lan
+from tests.support.machine import Machine
 
 PACKAGES = "systemd,systemd-sysv,dbus,python3,openssh-server,sudo,libpam-systemd,polkitd"
 COUNT = 5

@@ -13,7 +13,7 @@ from itertools import count
 import pytest
 
 from tests.deploy.lab import COUNT, PACKAGES, Lab, address, booted_lab
-from tests.service.machine import debian_root, why_impossible
+from tests.support.machine import debian_root, why_impossible
 
 pytestmark = [pytest.mark.skipif(bool(why_impossible()), reason=why_impossible()), pytest.mark.timeout(900)]
 

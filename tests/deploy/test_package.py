@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.deploy.lab import PACKAGES, booted_lab
-from tests.service.machine import debian_root
-from tests.service.test_booted import PROGRAM, ran, why_not
+from tests.support.machine import debian_root
+from tests.support.package import PROGRAM, ran, why_not
 
 pytestmark = [pytest.mark.skipif(bool(why_not()), reason=why_not()), pytest.mark.timeout(900)]
 

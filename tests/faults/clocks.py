@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from tests.faults.fault import OnMachine
 from tests.faults.lab import Lab
-from tests.integration.test_wrong_clock import faked_clock
+from tests.support.wrong_clock import faked_clock
 
 DAY_S = 86_400
 

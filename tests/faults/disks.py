@@ -17,8 +17,8 @@ import pytest
 from tests.faults.fault import Around, Fault, OnMachine
 from tests.faults.lab import HEALTHY_WORKER, LEADER, STANDBY, WORKER, Lab, run, run_or_skip
 from tests.faults.processes import stopped
-from tests.integration.cluster import eventually
-from tests.integration.replicas import wipe
+from tests.support.cluster import eventually
+from tests.support.replicas import wipe
 
 MIB = 1 << 20
 DISK_BYTES = 512 * MIB  # taskd wants 256 MiB to stay free.

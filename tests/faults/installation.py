@@ -12,7 +12,7 @@ import pytest
 from tests.faults.fault import Fault
 from tests.faults.lab import WORKER, Lab, repeating
 from tests.faults.sweeps import TOOL_OUTPUT, Work
-from tests.projects.index import fill, running_index
+from tests.support.package_index import fill, running_index
 
 PACKAGE = "stamp"
 PACKAGE_BYTES = 8 << 20

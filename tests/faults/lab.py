@@ -18,11 +18,11 @@ from typing import Any, TypeVar
 
 import pytest
 
-from tests.integration.cluster import Daemon, eventually
-from tests.integration.forked import NAMESPACES, enter_namespace
-from tests.integration.lan import Lan, lan, why_not
-from tests.integration.replicas import Replicas
-from tests.runner.stage import open_directory
+from tests.support.cluster import Daemon, eventually
+from tests.support.forked import NAMESPACES, enter_namespace
+from tests.support.lan import Lan, lan, why_not
+from tests.support.replicas import Replicas
+from tests.support.stage import open_directory
 
 LEADER, STANDBY, WORKER = "scheduler1", "scheduler2", "worker1"
 HEALTHY_WORKER = "worker2"  # No fault strikes here. The user sits at this machine.

@@ -12,7 +12,7 @@ from taskd.supervisor.process_tree import descendants
 from tests.faults.fault import WHOLE_CLUSTER, Fault
 from tests.faults.lab import LEADER, STANDBY, Lab
 from tests.faults.processes import stopped
-from tests.postgres.server import ADMIN, DATABASE, Server, programs
+from tests.support.postgres_server import ADMIN, DATABASE, Server, programs
 
 
 @dataclass

@@ -16,7 +16,7 @@ from taskd.system.subprograms import PROGRAMS
 from tests.faults.fault import Around, OnMachine
 from tests.faults.lab import HEALTHY_WORKER, WORKER, Lab
 from tests.faults.sweeps import Work
-from tests.integration.cluster import HANDLERS, eventually, supervisor_pid
+from tests.support.cluster import HANDLERS, eventually, supervisor_pid
 
 Finder = Callable[[Lab, str], list[int]]  # finds the processes of one kind on a machine
 

@@ -19,7 +19,7 @@ from taskd.client.answers import Result
 from taskd.errors import TaskdError
 from taskd.files.archive import INLINE_BYTES_MAX
 from tests.faults.lab import HEALTHY_WORKER, WORKER, Lab
-from tests.projects.index import fill
+from tests.support.package_index import fill
 
 # It reads its inputs before the gate and writes its results after it. A fault that begins meanwhile cannot change the
 # files below a command that reads them, which taskd could not prevent.

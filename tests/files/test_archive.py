@@ -15,7 +15,7 @@ from taskd.errors import InvalidRequest, ProtocolError
 from taskd.files import archive
 from taskd.files.archive import HashingWriter, find_results, pack_results, state_of, unpack
 from taskd.files.patterns import matches
-from tests.files.packing import write_paths
+from tests.support.packing import write_paths
 
 
 def packed(*paths: object) -> io.BytesIO:

@@ -22,7 +22,7 @@ from taskd.fileserver.blob_store import (
     parse_sender,
 )
 from taskd.schema.cluster import FileStore, OwnerFiles
-from tests.files.nodes import named
+from tests.support.file_nodes import named
 
 MIB = 1 << 20
 DAY_S = 86_400.0

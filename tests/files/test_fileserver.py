@@ -25,8 +25,8 @@ from taskd.fileserver.blob_store import Sender
 from taskd.ipc.stream_frames import request_head
 from taskd.net.keyring import Keys
 from taskd.protocol.messages import Role
-from tests.files.nodes import KEY, SECRET, TASK, Node, named
-from tests.integration.cluster import eventually
+from tests.support.cluster import eventually
+from tests.support.file_nodes import KEY, SECRET, TASK, Node, named
 
 Make = Callable[..., Node]
 CONTENT = b"0123456789" * 300_000

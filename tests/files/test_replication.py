@@ -18,8 +18,8 @@ import pytest
 from taskd.fileserver import replication
 from taskd.fileserver.blob_store import SENDER_SUFFIX, Sender, parse_sender
 from taskd.fileserver.main import sender_headers
-from tests.files.nodes import Node, named
-from tests.integration.cluster import eventually
+from tests.support.cluster import eventually
+from tests.support.file_nodes import Node, named
 
 NODE_IDS = (1, 2, 3)
 STEPS = 25

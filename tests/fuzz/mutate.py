@@ -9,7 +9,7 @@ import msgspec
 
 from taskd.protocol import messages as msg
 from taskd.protocol.frames import encode
-from tests.protocol.samples import ONE_OF_EACH
+from tests.support.message_samples import ONE_OF_EACH
 
 NUMBERS = (
     0, 1, -1, 2, 127, 128, 255, 256, 1 << 16, 1 << 20, (1 << 31) - 1, 1 << 32, (1 << 47), (1 << 48) - 1, 1 << 48,

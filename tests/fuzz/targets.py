@@ -15,9 +15,9 @@ from taskd.protocol import messages as msg
 from taskd.protocol.frames import FrameReader, encode
 from taskd.protocol.session import PeerSession
 from taskd.protocol.versions import decode_refusal
-from tests.core.world import Host, World, info
 from tests.fuzz.mutate import Mutator
-from tests.protocol.samples import ONE_OF_EACH
+from tests.support.core_world import Host, World, info
+from tests.support.message_samples import ONE_OF_EACH
 
 ROLES: tuple[tuple[msg.Role, ...], ...] = (("scheduler",), ("worker",), ("scheduler", "worker"))
 WE = msg.NodeInfo(1, "we", ("scheduler",), b"w" * 16, 11, "1.0")

@@ -21,7 +21,7 @@ from taskd.core.effects import ConnectStream
 from taskd.core.tasks.spec import Outcome
 from taskd.ipc.stream_frames import SWITCHED, FrameKind
 from taskd.supervisor.cgroups import Cgroups, delegated
-from tests.runner.stage import USER, Stage, is_there, open_directory, until
+from tests.support.stage import USER, Stage, is_there, open_directory, until
 
 ROOT = Path("/sys/fs/cgroup")
 PEOPLE, SLICE = ROOT / "user.slice", ROOT / "taskd.slice"

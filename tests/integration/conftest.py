@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import HANDLERS, Cluster, Daemon, cluster
-from tests.integration.replicas import Replicas, replicas
+from tests.support.cluster import HANDLERS, Cluster, Daemon, cluster
+from tests.support.replicas import Replicas, replicas
 
 
 @pytest.fixture(scope="package")

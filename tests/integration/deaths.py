@@ -11,9 +11,9 @@ import signal
 from collections.abc import Callable
 
 from taskd.system.failpoints import VARIABLE
-from tests.integration.cluster import Daemon
-from tests.integration.load import Load
-from tests.integration.replicas import Replicas
+from tests.support.cluster import Daemon
+from tests.support.load import Load
+from tests.support.replicas import Replicas
 
 # Starts a daemon that dies at a point, which the second argument has as a variable; returns it.
 Story = Callable[[Replicas, dict[str, str]], Daemon]

@@ -25,7 +25,7 @@ from taskd.core.tasks.spec import Outcome, TaskState, decode_report
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.store.sqlite.schema import open_reader
-from tests.integration.cluster import Daemon, UnixConnection
+from tests.support.cluster import Daemon, UnixConnection
 
 _COLUMNS = ", ".join(TaskRow.__struct_fields__)
 

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 import pytest
 
 from taskd.net.keyring import load_keys
-from tests.integration.cluster import Cluster, Daemon, eventually, free_port
-from tests.runner.stage import open_directory
-
-NO_MDNS = {"TASKD_NETWORK_MDNS": "false", "TASKD_API_SOCKET_MODE": "0666"}
-STRANGER = 54321
+from tests.support.cluster import Cluster, Daemon, eventually, free_port
+from tests.support.stage import open_directory
+from tests.support.strangers import NO_MDNS, stranger
 
 
 @pytest.fixture
@@ -34,21 +31,6 @@ def machines() -> Iterator[tuple[Daemon, Daemon]]:
             yield first, second
         finally:
             cluster.close()
-
-
-@contextmanager
-def stranger(uid: int = STRANGER) -> Iterator[None]:
-    """Ask as a user who is not the daemon's."""
-    groups = os.getgroups()
-    os.setgroups(())
-    os.setegid(STRANGER)
-    os.seteuid(uid)
-    try:
-        yield
-    finally:
-        os.seteuid(0)
-        os.setegid(0)
-        os.setgroups(groups)
 
 
 def workers_of(daemon: Daemon, ids: list[str]) -> set[str]:

@@ -21,8 +21,8 @@ import pytest
 
 from taskd import Client
 from taskd.client import Handle, TaskFailed
-from tests.integration.cluster import Cluster, Daemon, eventually
-from tests.integration.replicas import leader_at, replicas
+from tests.support.cluster import Cluster, Daemon, eventually
+from tests.support.replicas import leader_at, replicas
 
 APPLICATION = """
 import asyncio, logging, os, pathlib, time

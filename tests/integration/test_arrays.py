@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 
 from taskd.system import failpoints
-from tests.integration.cluster import Daemon, eventually
-from tests.integration.lan import Lan, lan, why_not
-from tests.integration.replicas import Replicas, replicas
+from tests.support.cluster import Daemon, eventually
+from tests.support.lan import Lan, lan, why_not
+from tests.support.replicas import Replicas, replicas
 
 REASON = why_not()
 

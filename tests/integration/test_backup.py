@@ -4,30 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import sqlite3
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import Cluster, Daemon, eventually, free_port
-from tests.integration.load import Load
-from tests.integration.replicas import replicas, store_of
-
-
-def taskd(*args: str, socket: Path | None = None) -> subprocess.CompletedProcess[str]:
-    """Run a command."""
-    env = {**os.environ, **({"TASKD_SOCKET": str(socket)} if socket else {})}
-    command = [sys.executable, "-m", "taskd", *args]
-    return subprocess.run(command, env=env, capture_output=True, text=True, timeout=60, check=False)
-
-
-def restore(daemon: Daemon, backup: Path, *options: str) -> None:
-    """Restore a daemon's state from a backup; it must have ended."""
-    done = taskd("restore", str(backup), "--state-dir", str(daemon.home), "--key-file", str(daemon.key), *options)
-    assert done.returncode == 0, done.stderr
+from tests.support.backups import restore, taskd
+from tests.support.cluster import Cluster, Daemon, eventually, free_port
+from tests.support.load import Load
+from tests.support.replicas import replicas, store_of
 
 
 def rows_of(scheduler: Daemon) -> list[tuple[object, ...]]:

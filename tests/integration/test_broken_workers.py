@@ -17,9 +17,9 @@ import pytest
 from taskd import Executor
 from taskd.client import Client
 from taskd.supervisor.process_tree import descendants
-from tests.integration.cluster import HANDLERS, Cluster, Daemon, eventually, supervisor_pid
-from tests.integration.problems import assert_all_well, assert_shown
-from tests.runner.stage import USER, open_directory
+from tests.support.cluster import HANDLERS, Cluster, Daemon, eventually, supervisor_pid
+from tests.support.problems import assert_all_well, assert_shown
+from tests.support.stage import USER, open_directory
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it mounts and sets limits")]
 

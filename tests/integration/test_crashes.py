@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import HANDLERS, Cluster, Daemon, eventually
+from tests.support.cluster import HANDLERS, Cluster, Daemon, eventually
 
 TASKS = 2000
 

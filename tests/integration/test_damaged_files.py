@@ -17,8 +17,8 @@ import taskd
 from taskd.cli.main import run as command_line
 from taskd.client import ApiError, Client, TaskFailed
 from taskd.supervisor.unpacked_data import QUICK_NAMES_MAX, RECORD
-from tests.integration.cluster import Daemon, eventually
-from tests.integration.replicas import Replicas, replicas
+from tests.support.cluster import Daemon, eventually
+from tests.support.replicas import Replicas, replicas
 
 pytestmark = pytest.mark.slow
 SIZE = 3 << 20  # A download has several parts.

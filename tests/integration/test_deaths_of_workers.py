@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.integration.cluster import Daemon, eventually
 from tests.integration.deaths import die_between_two_steps
-from tests.integration.replicas import Replicas
+from tests.support.cluster import Daemon, eventually
+from tests.support.replicas import Replicas
 
 
 @pytest.mark.parametrize(

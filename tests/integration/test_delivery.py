@@ -16,8 +16,8 @@ import pytest
 
 from taskd.client import endpoints
 from taskd.files.archive import read_members
-from tests.integration.cluster import Cluster, UnixConnection, eventually, supervisor_pid
-from tests.integration.lan import Lan, lan, why_not
+from tests.support.cluster import Cluster, UnixConnection, eventually, supervisor_pid
+from tests.support.lan import Lan, lan, why_not
 
 REASON = why_not()
 pytestmark = [pytest.mark.namespaces, pytest.mark.skipif(REASON is not None, reason=str(REASON))]

@@ -9,8 +9,8 @@ import pytest
 
 from taskd.client import Client
 from tests.cli.conftest import Taskd, taskd  # noqa: F401  # a fixture
-from tests.daemon.nvidia_smi import NvidiaSmi
-from tests.integration.cluster import Cluster, eventually
+from tests.support.cluster import Cluster, eventually
+from tests.support.nvidia_smi import NvidiaSmi
 
 
 def test_a_worker_that_died_gives_no_gpu_twice(fresh: Cluster, tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from taskd.cli.commands import doctor_tasks
 from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK
 from taskd.cli.commands.doctor_tasks import run_tasks
 from taskd.cli.session import Session
-from tests.integration.cluster import Cluster, cluster, eventually, supervisor_pid
+from tests.support.cluster import Cluster, cluster, eventually, supervisor_pid
 
 
 @pytest.fixture(scope="module")

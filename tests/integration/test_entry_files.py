@@ -13,8 +13,8 @@ import pytest
 from taskd.cli.main import run as taskd
 from taskd.client import ApiError, AsyncClient, Client
 from taskd.client.files.file_sets import LARGE_BYTES
-from tests.integration.cluster import Cluster
-from tests.integration.https_cluster import access_of, https_cluster
+from tests.support.cluster import Cluster
+from tests.support.https_cluster import access_of, https_cluster
 
 NAMES = ["a b", "[1] (c)", "it's", 'say "ä"', "{video}"]
 LIST_FILES = "find . -type f | LC_ALL=C sort"

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import Cluster, cluster
-from tests.test_docs import fences
+from tests.support.cluster import Cluster, cluster
+from tests.support.markdown import fences
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 GUIDES = Path(__file__).parents[2] / "docs" / "how-to"

@@ -24,8 +24,8 @@ from taskd.errors import InvalidRequest
 from taskd.futures import manager_thread, map_calls
 from taskd.futures.outcomes import WorkerCrashed
 from taskd.futures.serialization import ARGUMENTS_BYTES_MAX
-from tests.integration.cluster import Cluster, eventually
-from tests.integration.replicas import Replicas
+from tests.support.cluster import Cluster, eventually
+from tests.support.replicas import Replicas
 
 # The functions are nested, so they travel as those of a notebook do.
 

@@ -17,7 +17,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.integration.cluster import Cluster
+from tests.support.cluster import Cluster
 
 CASES = Path(__file__).with_name("programs") / "pool_cases.py"
 EXAMPLES = int(os.environ.get("TASKD_TESTS_EXAMPLES", "6"))

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from taskd.cli.main import run as taskd
-from tests.integration.cluster import Cluster, Daemon, UnixConnection, eventually
-from tests.integration.replicas import replicas
+from tests.support.cluster import Cluster, Daemon, UnixConnection, eventually
+from tests.support.replicas import replicas
 
 CONTENT = bytes(range(256)) * 4000
 NAME = hashlib.sha256(CONTENT).hexdigest()

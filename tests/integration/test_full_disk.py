@@ -14,8 +14,8 @@ import pytest
 
 from taskd.client import Client
 from taskd.client.arrays import short_id
-from tests.integration.cluster import Cluster, Daemon, UnixConnection, eventually
-from tests.runner.stage import USER, open_directory
+from tests.support.cluster import Cluster, Daemon, UnixConnection, eventually
+from tests.support.stage import USER, open_directory
 
 DISK_BYTES = 160 << 20
 ENV = {"TASKD_WORKER_SLOTS": "8", "TASKD_NETWORK_MDNS": "false", "TASKD_SCHEDULER_FREE_DISK_MIN_BYTES": "24MiB"}

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from taskd.client import ApiError, Client
-from tests.integration.cluster import Cluster
+from tests.support.cluster import Cluster
 
 Taskd = Callable[..., subprocess.CompletedProcess[str]]
 

@@ -15,10 +15,10 @@ import pytest
 from taskd.client import Client
 from taskd.core.replication.flaps import FLAPPING_LOSSES
 from taskd.supervisor.process_tree import children, command_line_of
-from tests.integration.cluster import Cluster, Daemon, eventually
-from tests.integration.lan import Lan, lan, why_not
-from tests.integration.problems import assert_all_well, assert_shown, problems_of
-from tests.integration.replicas import Replicas, leader_at, replicas
+from tests.support.cluster import Cluster, Daemon, eventually
+from tests.support.lan import Lan, lan, why_not
+from tests.support.problems import assert_all_well, assert_shown, problems_of
+from tests.support.replicas import Replicas, leader_at, replicas
 
 pytestmark = pytest.mark.slow
 ADD = {"type": "add", "params": {"left": 1, "right": 2}}

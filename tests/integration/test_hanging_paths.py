@@ -18,9 +18,9 @@ import pytest
 
 from taskd.api.server.https import own_certificate
 from taskd.api.server.tokens import TokenFile
-from tests.integration.cluster import Cluster, Daemon, eventually, free_port
-from tests.integration.problems import assert_all_well, problems_of
-from tests.runner.asking import asking_files
+from tests.support.asking import asking_files
+from tests.support.cluster import Cluster, Daemon, eventually, free_port
+from tests.support.problems import assert_all_well, problems_of
 
 pytestmark = pytest.mark.slow
 

@@ -11,10 +11,10 @@ import apsw
 import pytest
 
 from taskd.core.tasks.spec import TaskState
-from tests.integration.cluster import HANDLERS, Cluster
 from tests.integration.history import History
-from tests.integration.load import Load
-from tests.integration.replicas import store_of
+from tests.support.cluster import HANDLERS, Cluster
+from tests.support.load import Load
+from tests.support.replicas import store_of
 
 
 @pytest.fixture(scope="module")

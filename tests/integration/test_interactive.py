@@ -14,7 +14,7 @@ import subprocess
 import sys
 import urllib.request
 from collections.abc import Iterator
-from contextlib import chdir, closing, contextmanager
+from contextlib import chdir, closing
 from pathlib import Path
 
 import pytest
@@ -26,11 +26,12 @@ from taskd.client.interactive.opening import StreamRefused, open_stream
 from taskd.client.transport import Transport
 from taskd.ipc.stream_frames import FrameKind
 from taskd.net.keyring import load_keys
-from tests.integration.cluster import Daemon, eventually
-from tests.integration.replicas import Replicas, leader_at, replicas
 from tests.integration.tmux import PROMPT, Tmux, tmux
-from tests.runner.stage import descendants
-from tests.slurm.users import environment_at
+from tests.support.cluster import Daemon, eventually
+from tests.support.forwarding_ports import forwarded, taskd
+from tests.support.replicas import Replicas, leader_at, replicas
+from tests.support.slurm_users import environment_at
+from tests.support.stage import descendants
 
 SHELL = 'env PS1="$(echo remote)> " bash --norc'
 SIZE = 'echo size=$(stty size | tr " " x)'
@@ -65,10 +66,6 @@ def terminal(lab: Replicas, tmp_path: Path) -> Iterator[Tmux]:
     with tmux(tmp_path, {"TASKD_SOCKET": str(lab.schedulers[1].socket)}) as opened:
         opened.type("before=$(stty -g)")
         yield opened
-
-
-def taskd(lab: Replicas, verb: str, *words: str) -> list[str]:
-    return [sys.executable, "-m", "taskd", verb, "--socket", str(lab.schedulers[1].socket), *words]
 
 
 def expect_end(terminal: Tmux, exit_code: int) -> None:
@@ -235,17 +232,6 @@ def test_exec_waits_for_a_task_that_is_about_to_start(lab: Replicas, client: Cli
         handle = client.with_options(send=["large"]).submit_command("sleep 600")
     assert subprocess.check_output(taskd(lab, "exec", handle.id, "ls"), input=b"") == b"large\n"
     handle.cancel()
-
-
-@contextmanager
-def forwarded(lab: Replicas, directory: Path, *command: str) -> Iterator[str]:
-    """The local address of a command with --port."""
-    words = taskd(lab, "run", "--port", "--", *command)
-    with subprocess.Popen(words, cwd=directory, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
-        try:
-            yield next(found[0] for line in process.stderr if (found := re.search(r"http://\S+/(?= leads)", line)))
-        finally:
-            process.terminate()
 
 
 def fetch(url: str) -> bytes | None:

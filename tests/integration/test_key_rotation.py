@@ -11,7 +11,7 @@ import pytest
 
 from taskd.net.keyring import Keys
 from taskd.net.tls import SchedulerKey
-from tests.integration.cluster import Cluster, Daemon, eventually, free_port
+from tests.support.cluster import Cluster, Daemon, eventually, free_port
 
 ALONE = {"TASKD_NETWORK_MDNS": "false"}
 

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.integration.cluster import eventually
-from tests.integration.lan import Lan, lan, why_not
+from tests.support.cluster import eventually
+from tests.support.lan import Lan, lan, why_not
 
 REASON = why_not()
 pytestmark = [pytest.mark.namespaces, pytest.mark.skipif(REASON is not None, reason=str(REASON))]

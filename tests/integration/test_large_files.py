@@ -1,5 +1,5 @@
-"""Archives are streamed through the API, also through a node that does not lead. `make bench-large-files` measures the
-memory of the daemons."""
+"""Archives are streamed through the API, also through a node that does not lead. `make bench NAME=large-files`
+measures the memory of the daemons."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from taskd.client.request import HttpRequest
 from taskd.client.transport import Transport
 from taskd.daemon.file_transfers import USER_TRANSFERS_MAX
 from taskd.system.paths import files_socket
-from tests.integration.cluster import Cluster, eventually
-from tests.integration.https_cluster import access_of, https_cluster
+from tests.support.cluster import Cluster, eventually
+from tests.support.https_cluster import access_of, https_cluster
 
 LARGE_BYTES = 17 << 20  # more than one request body
 PART = bytes(1 << 20)

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.integration.cluster import Cluster, cluster
+from tests.support.cluster import Cluster, cluster
 
 PYTHON = sys.executable
 UMASK = 0o027

@@ -8,10 +8,10 @@ from pathlib import Path
 import apsw
 import pytest
 
-from tests.integration.cluster import Cluster, Daemon, eventually, free_port
-from tests.integration.problems import assert_leaves, assert_shown, problems_of
-from tests.integration.replicas import store_of, wipe
-from tests.integration.test_backup import restore, taskd
+from tests.support.backups import restore, taskd
+from tests.support.cluster import Cluster, Daemon, eventually, free_port
+from tests.support.problems import assert_leaves, assert_shown, problems_of
+from tests.support.replicas import store_of, wipe
 
 QUICK = {"TASKD_NETWORK_MDNS": "false", "TASKD_SCHEDULER_EMPTY_WAIT_S": "0"}
 LATER = {"type": "noop", "delay": 3600}

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from taskd.client import ApiError, AsyncClient, Client
-from tests.integration.cluster import Cluster, Daemon, Events, eventually
+from tests.support.cluster import Cluster, Daemon, Events, eventually
 
 HANGING = Path(__file__).parents[1] / "runner" / "modules"
 

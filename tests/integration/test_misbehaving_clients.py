@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.integration.cluster import Cluster, Daemon, UnixConnection, eventually
+from tests.support.cluster import Cluster, Daemon, UnixConnection, eventually
 
 MIB = 1 << 20
 OUTPUT_BYTES = 24 * MIB

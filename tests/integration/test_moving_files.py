@@ -17,10 +17,11 @@ import pytest
 
 from taskd.client import Client
 from taskd.daemon.files import PORT_DEFAULT
-from tests.integration.cluster import Daemon, eventually
-from tests.integration.lan import Lan, lan, why_not
-from tests.integration.problems import assert_shown
-from tests.integration.replicas import Replicas, replicas, wipe
+from tests.support.cluster import Daemon, eventually
+from tests.support.file_processes import file_process
+from tests.support.lan import Lan, lan, why_not
+from tests.support.problems import assert_shown
+from tests.support.replicas import Replicas, replicas, wipe
 
 REASON = why_not()
 pytestmark = [pytest.mark.slow, pytest.mark.namespaces, pytest.mark.skipif(REASON is not None, reason=str(REASON))]
@@ -66,13 +67,6 @@ def uploads_reach_all(made: Replicas) -> bool:
     with Client(made.workers[0].socket) as client:
         name = client.files.store(os.urandom(16))
     return all((daemon.home / "scheduler/files" / name).exists() for daemon in made.schedulers)
-
-
-def file_process(daemon: Daemon) -> int:
-    assert daemon.process is not None
-    tasks = Path(f"/proc/{daemon.process.pid}/task")
-    children = [int(pid) for path in tasks.glob("*/children") for pid in path.read_text().split()]
-    return next(pid for pid in children if b"taskd.fileserver.main" in Path(f"/proc/{pid}/cmdline").read_bytes())
 
 
 def has_unread_request(pid: int) -> bool:

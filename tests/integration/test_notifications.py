@@ -12,9 +12,9 @@ import pytest
 
 from taskd import Client
 from taskd.system.private_files import save_private
-from tests.integration.cluster import Daemon, cluster, eventually, free_port
-from tests.integration.inbox import PASSWORD, Inbox, running_inbox
-from tests.integration.replicas import long_command, replicas
+from tests.support.cluster import Daemon, cluster, eventually, free_port
+from tests.support.inbox import PASSWORD, Inbox, running_inbox
+from tests.support.replicas import long_command, replicas
 
 
 class User:

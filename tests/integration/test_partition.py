@@ -12,10 +12,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.integration.cluster import eventually
-from tests.integration.lan import Lan, lan, why_not
-from tests.integration.load import Load
-from tests.integration.replicas import Replicas, leader_at, replicas, wipe
+from tests.support.cluster import eventually
+from tests.support.lan import Lan, lan, why_not
+from tests.support.load import Load
+from tests.support.replicas import Replicas, leader_at, replicas, wipe
 
 REASON = why_not()
 pytestmark = [

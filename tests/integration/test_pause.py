@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from taskd.cli.main import run as taskd
-from tests.integration.cluster import Cluster, eventually, free_port
+from tests.support.cluster import Cluster, eventually, free_port
 
 
 def test_a_paused_machine_takes_no_tasks_until_it_is_resumed(

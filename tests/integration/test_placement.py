@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from taskd.cli.main import run as taskd
-from tests.integration.cluster import HANDLERS, Cluster, Daemon, eventually, free_port
+from tests.support.cluster import HANDLERS, Cluster, Daemon, eventually, free_port
 
 pytestmark = pytest.mark.slow
 

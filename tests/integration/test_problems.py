@@ -13,9 +13,9 @@ import pytest
 
 from taskd.client import Client
 from taskd.net.tls import SchedulerKey
-from tests.integration.cluster import Cluster, Daemon, Events, eventually, free_port
-from tests.integration.problems import assert_all_well, assert_leaves, assert_shown, problems_of
-from tests.integration.replicas import replicas
+from tests.support.cluster import Cluster, Daemon, Events, eventually, free_port
+from tests.support.problems import assert_all_well, assert_leaves, assert_shown, problems_of
+from tests.support.replicas import replicas
 
 pytestmark = pytest.mark.slow
 

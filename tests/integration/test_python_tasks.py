@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from taskd import Client, Executor
-from tests.integration.cluster import Cluster
-from tests.runner.test_python import work
+from tests.support.cluster import Cluster
+from tests.support.function_tasks import work
 
 
 class Traveller:

@@ -18,7 +18,7 @@ from taskd import AsyncClient, Client
 from taskd.cli.session import Session
 from taskd.errors import ConfigError, NoDaemon, TaskdError
 from taskd.web.gateway import Gateway
-from tests.integration.cluster import LOOPBACK, Daemon, eventually, free_port
+from tests.support.cluster import LOOPBACK, Daemon, eventually, free_port
 
 Taskd = Callable[..., subprocess.CompletedProcess[str]]
 _numbers = itertools.count(1)

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import Cluster, Daemon, eventually, free_port
-from tests.integration.replicas import replicas
-from tests.runner.stage import is_alive
+from tests.support.cluster import Cluster, Daemon, eventually, free_port
+from tests.support.replicas import replicas
+from tests.support.stage import is_alive
 
 
 def output(node: Daemon, task: str) -> str:

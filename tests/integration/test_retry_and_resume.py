@@ -11,8 +11,8 @@ import pytest
 from taskd.cli.main import run as taskd
 from taskd.client import ApiError, AsyncClient, Client
 from taskd.errors import InvalidRequest
-from tests.integration.cluster import Cluster
-from tests.integration.replicas import replicas
+from tests.support.cluster import Cluster
+from tests.support.replicas import replicas
 
 # Each attempt makes three steps of nine. Then it waits for its timeout, unless the argument says what else to do.
 TRAINING = """

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import Cluster, eventually, free_port
+from tests.support.cluster import Cluster, eventually, free_port
 
 FFMPEG = shutil.which("ffmpeg")
 NO_MDNS = {"TASKD_NETWORK_MDNS": "false"}

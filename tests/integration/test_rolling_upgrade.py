@@ -10,8 +10,8 @@ import pytest
 
 from taskd.core.election.other_versions import REFUSAL_VALID_S
 from taskd.protocol.messages import PROTOCOL_VERSION
-from tests.integration.cluster import Cluster, Daemon, eventually, free_port
-from tests.integration.problems import assert_all_well, assert_in_status, assert_shown, problems_of
+from tests.support.cluster import Cluster, Daemon, eventually, free_port
+from tests.support.problems import assert_all_well, assert_in_status, assert_shown, problems_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

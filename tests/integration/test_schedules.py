@@ -11,8 +11,8 @@ from taskd import Client
 from taskd.api.server.https import fingerprint_of, own_certificate
 from taskd.api.server.tokens import TokenFile
 from taskd.system.private_files import save_private
-from tests.integration.cluster import cluster, eventually, free_port
-from tests.integration.replicas import replicas
+from tests.support.cluster import cluster, eventually, free_port
+from tests.support.replicas import replicas
 
 
 def test_a_schedule_of_every_second_runs_each_time_once_whoever_leads(tmp_path: Path) -> None:

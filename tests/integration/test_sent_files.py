@@ -18,9 +18,9 @@ from taskd.cli.main import run as taskd
 from taskd.client import AsyncClient, Client
 from taskd.client.files.task_files import TaskFiles
 from taskd.errors import Conflict, InvalidRequest, TaskdError
-from tests.integration.cluster import Cluster, Daemon, UnixConnection, cluster
-from tests.runner.handler_stage import python_for_everybody
-from tests.runner.stage import USER, needs_root, open_directory
+from tests.support.cluster import Cluster, Daemon, UnixConnection, cluster
+from tests.support.handler_stage import python_for_everybody
+from tests.support.stage import USER, needs_root, open_directory
 
 SCRIPT = """
 mkdir -p out

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from taskd.net.keyring import Keys
 from taskd.net.tls import SchedulerKey
-from tests.integration.cluster import LOOPBACK, Cluster, Daemon, eventually, free_port
+from tests.support.cluster import LOOPBACK, Cluster, Daemon, eventually, free_port
 
 ALONE = {**LOOPBACK, "TASKD_NETWORK_MDNS": "false"}
 

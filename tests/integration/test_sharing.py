@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from taskd.cli.main import run as taskd
-from tests.integration.cluster import Cluster, Daemon, eventually, free_port
-from tests.integration.test_access import NO_MDNS, stranger
-from tests.runner.stage import open_directory
+from tests.support.cluster import Cluster, Daemon, eventually, free_port
+from tests.support.stage import open_directory
+from tests.support.strangers import NO_MDNS, stranger
 
 WORKER = {**NO_MDNS, "TASKD_WORKER_SLOTS": "4", "TASKD_WORKER_TASK_USER": "nobody"}  # Root runs nobody else's commands.
 

@@ -14,9 +14,9 @@ import pytest
 
 from taskd.cli.main import run
 from taskd.slurm.commands import sbatch
-from tests.integration.cluster import Cluster, eventually
-from tests.integration.lan import lan, why_not
-from tests.integration.replicas import replicas
+from tests.support.cluster import Cluster, eventually
+from tests.support.lan import lan, why_not
+from tests.support.replicas import replicas
 
 Slurm = Callable[..., str]
 NO_LAN = why_not()

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import cluster, eventually
-from tests.slurm.users import environment_at
+from tests.support.cluster import cluster, eventually
+from tests.support.slurm_users import environment_at
 
 MPI_PROGRAM = r"""
 #include <mpi.h>

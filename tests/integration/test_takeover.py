@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import Events, eventually
-from tests.integration.load import Load
-from tests.integration.replicas import Replicas, leader_at, long_command, replicas, replication, store_of, wipe
+from tests.support.cluster import Events, eventually
+from tests.support.load import Load
+from tests.support.replicas import Replicas, leader_at, long_command, replicas, replication, store_of, wipe
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from taskd.cli.main import run as taskd
-from tests.integration.cluster import HANDLERS, Cluster, eventually
+from tests.support.cluster import HANDLERS, Cluster, eventually
 
 
 def test_a_task_that_exits_with_0_after_term_has_not_succeeded(fresh: Cluster, tmp_path: Path) -> None:

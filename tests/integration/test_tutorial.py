@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import START_TIMEOUT_S, end_supervisor, free_port
 from tests.integration.terminal import TIMEOUT_S, Step, Terminal, is_like, steps_of
+from tests.support.cluster import START_TIMEOUT_S, end_supervisor, free_port
 
 ROOT = Path(__file__).parents[2]
 PAGES = ("README.md", "docs/tutorials/first-sweep.md", "docs/tutorials/reliable-cluster.md")

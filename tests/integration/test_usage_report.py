@@ -13,62 +13,9 @@ import pytest
 
 from taskd import AsyncClient, Client
 from tests.cli.conftest import Taskd, taskd  # noqa: F401  # a fixture
-from tests.integration.cluster import HANDLERS, LOOPBACK, Cluster, Daemon, cluster, eventually, free_port
-from tests.integration.replicas import Replicas, replicas
-
-HOUR_S = 3600
-GIB = 1 << 30
-# Each attempt holds 400 MiB, computes, sleeps, and appends its own measurements to a file. Entry 1 fails once. The
-# times count from the start of the process, and `_exit` leaves nothing to do after they are taken.
-MEASURES_ITSELF = """
-import json, os, resource, sys, time
-held = b"x" * (400 << 20)
-while time.process_time() < 1:
-    pass
-time.sleep(6)
-with open("/proc/self/stat") as file:
-    started_s = int(file.read().split()[21]) / os.sysconf("SC_CLK_TCK")
-peak_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
-del held
-measured = [time.clock_gettime(time.CLOCK_BOOTTIME) - started_s, time.process_time(), peak_bytes]
-with open(sys.argv[1], "a") as file:
-    file.write(json.dumps(measured) + "\\n")
-os._exit(os.environ["TASKD_INDEX"] == "1" and os.environ["TASKD_ATTEMPT"] == "1")
-"""
-WORKER = {"TASKD_WORKER_CPUS": "4", "TASKD_WORKER_GPUS": "2", "TASKD_WORKER_MEMORY": "8GiB"}
-
-
-def check_sums_across_a_change_of_leaders(lab: Replicas, directory: Path) -> None:
-    """The leader is killed while the entries of an array run. The old leader later gives the same answer."""
-    first, second = lab.schedulers
-    notes = directory / "measured"
-    task = {"argv": [sys.executable, "-S", "-c", MEASURES_ITSELF, str(notes)], "cpus": 1.5, "gpus": 1, "memory": "1GiB"}
-    ids = first.submit({**task, "retries": 1, "array": {"numbers": "1-3"}})
-    eventually(lambda: first.ok("GET", "/v1/usage")["total"]["attempts"] == 2)
-    running = first.ok("GET", "/v1/usage")["total"]
-    assert running["cpu_hours_reserved"] > 0
-    assert running["cpu_hours_used"] is None
-    first.kill()
-    lab.wait_leader(2)
-    assert second.wait(ids)[ids[0]]["state"] == "succeeded"
-
-    attempts = [json.loads(line) for line in notes.read_text().splitlines()]
-    hours = sum(seconds for seconds, _, _ in attempts) / HOUR_S
-    expected = {
-        "cpu_hours_reserved": 1.5 * hours,
-        "cpu_hours_used": sum(cpu_s for _, cpu_s, _ in attempts) / HOUR_S,
-        "gpu_hours_reserved": hours,
-        "memory_gib_hours_reserved": hours,
-        "memory_gib_hours_used": sum(seconds * peak_bytes for seconds, _, peak_bytes in attempts) / GIB / HOUR_S,
-    }
-    total = lab.workers[0].ok("GET", "/v1/usage")["total"]
-    print({name: f"{total[name] / value - 1:+.2%}" for name, value in expected.items()})
-    assert (total["tasks"], total["attempts"], total["cpu_unknown_attempts"]) == (3, 4, 0)
-    assert {name: total[name] for name in expected} == pytest.approx(expected, rel=0.02)
-
-    first.start()
-    lab.wait_until_whole()
-    assert first.ok("GET", "/v1/usage")["total"] == total
+from tests.support.cluster import HANDLERS, LOOPBACK, Cluster, Daemon, cluster, eventually, free_port
+from tests.support.replicas import replicas
+from tests.support.usage_story import HOUR_S, WORKER, check_sums_across_a_change_of_leaders
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from taskd.cli.session import Session
 from taskd.client.errors import ApiError
 from taskd.client.request import HttpRequest
 from tests.cli.conftest import Taskd, taskd  # noqa: F401  # a fixture
-from tests.integration.cluster import LOOPBACK, Daemon, eventually, free_port
+from tests.support.cluster import LOOPBACK, Daemon, eventually, free_port
 
 WORD = "hush"
 

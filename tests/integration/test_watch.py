@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests.integration.replicas import Replicas
+from tests.support.replicas import Replicas
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.integration.cluster import eventually
+from tests.support.cluster import eventually
 
 PROMPT = "local>"
 

@@ -15,7 +15,7 @@ import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.integration.cluster import cluster
+from tests.support.cluster import cluster
 
 VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 PROCESSES = "looks at the standard pool's own processes"

@@ -18,9 +18,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import eventually
-from tests.runner.stage import descendants
-from tests.service.machine import debian_root
+from tests.support.cluster import eventually
+from tests.support.machine import debian_root
+from tests.support.stage import descendants
 
 ROOT = Path(__file__).parents[2]
 CERTIFICATES = "/etc/ssl/certs/ca-certificates.crt"

@@ -17,8 +17,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import cluster, eventually
-from tests.slurm.users import environment_at
+from tests.support.cluster import cluster, eventually
+from tests.support.slurm_users import environment_at
 
 RECORDED = Path(__file__).with_suffix(".json")
 SBATCH = "sbatch --parsable"

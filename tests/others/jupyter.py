@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.replicas import replicas
-from tests.integration.test_interactive import forwarded
+from tests.support.forwarding_ports import forwarded
+from tests.support.replicas import replicas
 
 playwright = pytest.importorskip("playwright.sync_api")
 pytestmark = pytest.mark.skipif(not shutil.which("chromium"), reason="there is no chromium")

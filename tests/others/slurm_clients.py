@@ -23,8 +23,8 @@ from typing import Any
 
 import pytest
 
-from tests.integration.cluster import cluster, eventually, free_port
-from tests.slurm.users import environment_at
+from tests.support.cluster import cluster, eventually, free_port
+from tests.support.slurm_users import environment_at
 
 PATIENCE_S = 300  # PSI/J asks for the state of its jobs every 30 s, Snakemake every 40 s and Parsl every 60 s.
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import cluster, end_supervisor, eventually
-from tests.slurm.users import environment_at
+from tests.support.cluster import cluster, end_supervisor, eventually
+from tests.support.slurm_users import environment_at
 
 JOBS = 200
 PATIENCE_S = 1200

@@ -7,7 +7,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from tests.integration.cluster import Daemon
+from tests.support.cluster import Daemon
 
 # What every Debian has: glibc, and zlib, which dpkg itself needs.
 LIBRARIES = ("libz.so.1", "libc.so.6", "libm.so.6", "libdl.so.2", "libpthread.so.0", "librt.so.1", "libutil.so.1")

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from taskd.version import VERSION
-from tests.service.machine import Machine, debian_root, why_impossible
+from tests.support.machine import Machine, debian_root, why_impossible
 
 RELEASE = Path(__file__).parents[2] / "build/release"
 DEBIAN_PYTHON = "3.11"

@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from taskd.version import VERSION
-from tests.integration.cluster import eventually
 from tests.packaging.bare_root import BareDaemon, BareRoot
+from tests.support.cluster import eventually
 
 ROOT = Path(__file__).parents[2]
 FILE, FOLDER = ROOT / "dist" / "taskd", ROOT / "dist" / "taskd-folder"

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from taskd.version import VERSION
-from tests.integration.cluster import LOOPBACK, Daemon
+from tests.support.cluster import LOOPBACK, Daemon
 
 ROOT = Path(__file__).parents[2]
 DATA_SUFFIXES = {".sql", ".typed", ".service", ".conf", ".toml", ".socket", ".timer", ".html", ".js", ".css", ".svg"}

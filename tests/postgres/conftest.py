@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import HANDLERS, Cluster, cluster
-from tests.postgres.forwarding import Forwarding
-from tests.postgres.server import Server, programs
+from tests.support.cluster import HANDLERS, Cluster, cluster
+from tests.support.postgres_forwarding import Forwarding
+from tests.support.postgres_server import Server, programs
 
 Forward = Callable[..., Forwarding]
 
@@ -51,3 +51,14 @@ def forward(database: Server, taskd: Cluster, tmp_path: Path) -> Iterator[Forwar
             return stack.enter_context(made)
 
         yield start
+
+
+@pytest.fixture
+def durable() -> Iterator[Server]:
+    if programs() is None:
+        pytest.skip("there is no PostgreSQL server here: apt install postgresql")
+    server = Server(is_durable=True)
+    try:
+        yield server
+    finally:
+        server.close()

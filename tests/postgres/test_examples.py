@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.postgres.server import Server
-from tests.test_docs import fences
+from tests.support.markdown import fences
+from tests.support.postgres_server import Server
 
 PAGE = Path(__file__).parents[2] / "docs" / "how-to/postgresql-transactions.md"
 PROGRAMS = {

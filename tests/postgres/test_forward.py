@@ -8,9 +8,9 @@ import subprocess
 import sys
 from typing import Any
 
-from tests.integration.cluster import Cluster, eventually
 from tests.postgres.conftest import Forward
-from tests.postgres.server import ADMIN, APPLICATION, FORWARDER, STRANGER, Server
+from tests.support.cluster import Cluster, eventually
+from tests.support.postgres_server import ADMIN, APPLICATION, FORWARDER, STRANGER, Server
 
 ADD = {"type": "add", "params": {"left": 1}}
 

@@ -15,11 +15,10 @@ import pytest
 from taskd.daemon.admin.migrate import move_back
 from taskd.daemon.lost_state import LOST
 from taskd.errors import StoreError
-from tests.integration.cluster import Cluster, cluster
-from tests.integration.problems import problems_of
-from tests.integration.replicas import replicas, store_of
-from tests.postgres.server import ADMIN, Server
-from tests.postgres.test_shared import durable  # noqa: F401  # a fixture
+from tests.support.cluster import Cluster, cluster
+from tests.support.postgres_server import ADMIN, Server
+from tests.support.problems import problems_of
+from tests.support.replicas import replicas, store_of
 
 
 def taskd(*arguments: str) -> str:
@@ -35,7 +34,7 @@ def tasks_of(made: Cluster) -> list[dict[str, object]]:
     return [json.loads(line) for line in taskd("list", "--json", "--socket", str(made.head.socket)).splitlines()]
 
 
-def test_tasks_move_into_a_database_and_back_while_a_command_runs(durable: Server, tmp_path: Path) -> None:  # noqa: F811
+def test_tasks_move_into_a_database_and_back_while_a_command_runs(durable: Server, tmp_path: Path) -> None:
     url = durable.url(ADMIN)
     assert "PostgreSQL" in taskd("store", "check", url)
     assert json.loads(taskd("store", "check", url, "--json"))["round_trip_ms"] > 0
@@ -71,7 +70,7 @@ def test_tasks_move_into_a_database_and_back_while_a_command_runs(durable: Serve
         assert LOST not in made.head.log.read_text()
 
 
-def test_a_database_without_the_tasks_of_a_scheduler_is_a_problem(durable: Server, tmp_path: Path) -> None:  # noqa: F811
+def test_a_database_without_the_tasks_of_a_scheduler_is_a_problem(durable: Server, tmp_path: Path) -> None:
     shared = {"TASKD_STORE_URL": durable.url(ADMIN)}
     with cluster(tmp_path, 0) as made:
         head = made.head
@@ -89,7 +88,7 @@ def test_a_database_without_the_tasks_of_a_scheduler_is_a_problem(durable: Serve
             head.stop()
 
 
-def test_tasks_are_copied_while_the_scheduler_runs(durable: Server, tmp_path: Path) -> None:  # noqa: F811
+def test_tasks_are_copied_while_the_scheduler_runs(durable: Server, tmp_path: Path) -> None:
     url = durable.url(ADMIN)
     with cluster(tmp_path / "taskd") as made:
         state = ("--state-dir", str(made.head.home))
@@ -110,7 +109,7 @@ def test_tasks_are_copied_while_the_scheduler_runs(durable: Server, tmp_path: Pa
         assert tasks_of(made) == before
 
 
-def test_schedulers_move_in_any_order(durable: Server, tmp_path: Path) -> None:  # noqa: F811
+def test_schedulers_move_in_any_order(durable: Server, tmp_path: Path) -> None:
     url = durable.url(ADMIN)
     with replicas(tmp_path, 2, 1) as made:
         first, second = made.schedulers

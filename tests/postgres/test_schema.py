@@ -10,7 +10,7 @@ import pytest
 
 from taskd.api.ids import parse_own_id
 from taskd.forwarder.schema import schema
-from tests.postgres.server import APPLICATION, FORWARDER, STRANGER, Server
+from tests.support.postgres_server import APPLICATION, FORWARDER, STRANGER, Server
 
 ADD = '{"type": "add", "params": {"left": 1}}'
 SUBMIT = f"SELECT taskd_outbox.submit('{ADD}')"

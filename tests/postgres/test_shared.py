@@ -20,25 +20,14 @@ from taskd.errors import StoreError
 from taskd.store.base import StoreUnavailable
 from taskd.store.postgres import connection_watch
 from taskd.store.postgres.store import PostgresStore
-from tests.integration.cluster import Daemon, cluster, eventually
-from tests.integration.problems import assert_all_well, problems_of
-from tests.integration.replicas import Replicas, replicas
-from tests.integration.test_usage_report import WORKER, check_sums_across_a_change_of_leaders
-from tests.integration.test_wrong_clock import check_deletion_with_a_wrong_clock
-from tests.postgres.server import ADMIN, Server, programs
+from tests.support.cluster import Daemon, cluster, eventually
+from tests.support.postgres_server import ADMIN, Server
+from tests.support.problems import assert_all_well, problems_of
+from tests.support.replicas import Replicas, replicas
+from tests.support.usage_story import WORKER, check_sums_across_a_change_of_leaders
+from tests.support.wrong_clock import check_deletion_with_a_wrong_clock
 
 FAILOVER_S = 30.0  # What docs/how-to/shared-database.md promises.
-
-
-@pytest.fixture
-def durable() -> Iterator[Server]:
-    if programs() is None:
-        pytest.skip("there is no PostgreSQL server here: apt install postgresql")
-    server = Server(is_durable=True)
-    try:
-        yield server
-    finally:
-        server.close()
 
 
 @pytest.fixture

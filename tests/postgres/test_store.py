@@ -19,12 +19,12 @@ from taskd.store.base import Deposed, Query, StoreUnavailable
 from taskd.store.postgres.schema import MIGRATIONS
 from taskd.store.postgres.store import PostgresStore
 from taskd.store.searches import COLUMNS
-from tests.integration.cluster import eventually
-from tests.postgres.server import ADMIN, Server
-from tests.store.samples import commit, numbers, task_id, task_row
-from tests.store.test_conformance import *  # noqa: F403  # the same tests, with the fixtures of this file
-from tests.store.test_entries import *  # noqa: F403  # the same
-from tests.store.test_usage_sums import *  # noqa: F403  # the same
+from tests.support.cluster import eventually
+from tests.support.postgres_server import ADMIN, Server
+from tests.support.store_samples import commit, numbers, task_id, task_row
+from tests.support.store_suite import *  # noqa: F403  # the same tests, with the fixtures of this file
+from tests.support.store_suite_entries import *  # noqa: F403  # the same
+from tests.support.store_suite_usage import *  # noqa: F403  # the same
 
 # What only a database in a file promises: its size, its own errors, and use from several event loops.
 for _name in (

@@ -13,8 +13,8 @@ from taskd.protocol.messages import CommitId, Term
 from taskd.store.base import Query
 from taskd.store.postgres.schema import MIGRATIONS
 from taskd.store.postgres.store import PostgresStore
-from tests.postgres.server import ADMIN, Server, programs
-from tests.store.samples import commit, task_id, task_row
+from tests.support.postgres_server import ADMIN, Server, programs
+from tests.support.store_samples import commit, task_id, task_row
 
 OLD_TASK = f"""INSERT INTO taskd.tasks VALUES
     ('\\x{task_id(1).hex()}', 0, 0, 'default', 'noop', 'old', 'ann', 1, 1, 0, 1, 1, 1, 1, '', '', '')"""

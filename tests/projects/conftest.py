@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.projects.index import Index, running_index
+from tests.support.package_index import Index, running_index
 
 
 @pytest.fixture(scope="module")

@@ -18,8 +18,8 @@ from taskd.client.files.file_sets import ARCHIVES_MAX, LARGE_BYTES
 from taskd.client.files.task_inputs import TaskInputs, gather
 from taskd.client.user_cache import Records
 from taskd.errors import InvalidRequest
-from tests.projects.index import fill
-from tests.runner.stage import needs_root
+from tests.support.package_index import fill
+from tests.support.stage import needs_root
 
 NAMES = ["a", "b", "a.log", "b.py", ".env", "c d"]
 RULES = [

@@ -17,10 +17,10 @@ from taskd.client import Client
 from taskd.supervisor import process_tree
 from taskd.system.private_files import save_private
 from taskd.system.uv_program import find_uv
-from tests.integration.cluster import Cluster, cluster, eventually
-from tests.integration.inbox import running_inbox
-from tests.projects.index import Index, fill, pyproject, wheel
-from tests.runner.stage import needs_root
+from tests.support.cluster import Cluster, cluster, eventually
+from tests.support.inbox import running_inbox
+from tests.support.package_index import Index, fill, pyproject, wheel
+from tests.support.stage import needs_root
 
 Taskd = Callable[..., subprocess.CompletedProcess[str]]
 

@@ -13,8 +13,8 @@ from taskd.client.project.discovery import find_project
 from taskd.client.project.environment import ProjectEnvironment, environment_of
 from taskd.errors import InvalidRequest
 from taskd.system.uv_program import find_uv
-from tests.projects.index import Index, fill, pyproject, wheel
-from tests.runner.stage import needs_root
+from tests.support.package_index import Index, fill, pyproject, wheel
+from tests.support.stage import needs_root
 
 HEADER = '# /// script\n# requires-python = ">=3.10"\n#\n# dependencies = ["leaf<2"]\n# ///\n'
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from taskd.errors import ProtocolError
 from taskd.protocol import messages as msg
 from taskd.protocol.frames import FRAME_BYTES_MAX, FrameReader, encode
-from tests.protocol.samples import BY_KIND, ONE_OF_EACH, messages
+from tests.support.message_samples import BY_KIND, ONE_OF_EACH, messages
 
 
 def framed(body: bytes) -> bytes:

@@ -12,9 +12,9 @@ from taskd.errors import ProtocolError
 from taskd.protocol import messages as msg
 from taskd.protocol.frames import encode
 from taskd.protocol.session import BYTES_PER_S_MAX, GREETING_BYTES_MAX, WINDOW_S, Budget, PeerSession
-from tests.protocol.samples import ONE_OF_EACH
-from tests.protocol.test_session import hello, opened
-from tests.protocol.test_session import session as greeting
+from tests.protocol.sessions import hello, opened
+from tests.protocol.sessions import session as greeting
+from tests.support.message_samples import ONE_OF_EACH
 
 # Written out, so that who changes the table of the code has to say so here too. S: schedulers, W: workers.
 TABLE = {

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from tests.integration import forked
-from tests.runner.handler_stage import HandlerStage
-from tests.runner.stage import USER, Stage, end_supervisors, needs_root, open_directory
+from tests.support import forked
+from tests.support.handler_stage import HandlerStage
+from tests.support.stage import USER, Stage, end_supervisors, needs_root, open_directory
 
 
 @pytest.fixture(scope="package", autouse=True)

@@ -12,7 +12,7 @@ from taskd.ipc.asyncio_loop import AsyncioWatcher
 from taskd.ipc.frames import FrameStream
 from taskd.ipc.loop import FrameChannel
 from taskd.runner.channels import RequestSocket
-from tests.runner.stage import until
+from tests.support.stage import until
 
 
 async def test_a_process_cannot_keep_descriptors_of_the_worker_in_flight() -> None:

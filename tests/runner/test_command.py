@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -16,10 +15,10 @@ from taskd.core.effects import Begin
 from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES, RESULT_BYTES_MAX, Entry, Outcome, TaskSpec
 from taskd.protocol.messages import AttemptKey
 from taskd.supervisor.users import TaskIdentity
-from tests.runner.stage import Stage, let_go, new_key, open_directory, until
+from tests.runner.programs import PYTHON
+from tests.support.stage import Stage, let_go, new_key, open_directory, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="package")
-PYTHON = "/usr/bin/python3" if os.path.exists("/usr/bin/python3") else sys.executable
 FOREIGN_PROGRAM = Path("/bin/true").read_bytes().replace(b"/ld-", b"/no-")  # Its dynamic loader is missing.
 # Signals 32 and 33 belong to the C library.
 LIBC_SIGNALS = 1 << 31 | 1 << 32

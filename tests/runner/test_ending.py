@@ -12,21 +12,13 @@ import pytest
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import Outcome, TaskSpec
 from taskd.protocol.messages import AttemptKey
-from tests.runner.stage import Stage, is_alive, is_there, let_go, needs_root, new_key, until
-from tests.runner.test_command import PYTHON
+from tests.runner.programs import DAEMON, HIDDEN, PYTHON
+from tests.support.stage import Stage, is_alive, is_there, let_go, needs_root, new_key, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="package")
 
-# Starts a process in a session of its own, whose parent ends, and prints its id.
-DAEMON = """
-mkfifo up
-( (cd .; exec env TERM=x setsid sh -c 'echo $$ > "$1/up"; exec sleep 1000' sh "$TASKD_TASK_DIR" > /dev/null 2>&1) & )
-read pid < up; echo $pid
-"""
 # Besides a child in its group, and one in a group of its own. All but that ignore TERM.
 FAMILY = f"trap '' TERM; sleep 1000 & echo $!; timeout 1000 sleep 1000 & echo $!; {DAEMON}"
-# One whose environment is empty. It stands in /.
-HIDDEN = DAEMON.replace("cd .", "cd /").replace("env TERM=x", "env -i")
 
 
 async def _start(stage: Stage, script: str, lines: int, **spec: Any) -> tuple[AttemptKey, list[int]]:

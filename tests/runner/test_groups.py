@@ -17,7 +17,7 @@ from taskd.runner.start_message import limits
 from taskd.supervisor import main
 from taskd.supervisor.cgroups import Cgroups, delegated
 from taskd.supervisor.messages import ProcessLimits
-from tests.runner.stage import Stage
+from tests.support.stage import Stage
 
 FILES = {
     "cgroup.type": "domain\n",

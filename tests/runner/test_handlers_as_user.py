@@ -7,8 +7,8 @@ import pwd
 import signal
 
 from taskd.core.tasks.spec import Outcome
-from tests.runner.handler_stage import HandlerStage, python_for_everybody
-from tests.runner.stage import USER, needs_root, open_directory, until
+from tests.support.handler_stage import HandlerStage, python_for_everybody
+from tests.support.stage import USER, needs_root, open_directory, until
 
 
 @needs_root

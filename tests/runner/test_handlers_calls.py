@@ -17,8 +17,8 @@ from taskd.core.effects import Begin
 from taskd.core.tasks.spec import ERROR_TEXT_CHARS_MAX, OUTPUT_TAIL_BYTES, RESULT_BYTES_MAX, Entry, Outcome, TaskSpec
 from taskd.protocol.messages import AttemptProgress
 from taskd.runner.handlers.messages import ProgressReported
-from tests.runner.handler_stage import MODULES, HandlerStage, result_of
-from tests.runner.stage import descendants, new_key, until
+from tests.support.handler_stage import MODULES, HandlerStage, result_of
+from tests.support.stage import descendants, new_key, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

@@ -15,8 +15,8 @@ import pytest_asyncio
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import Outcome
-from tests.runner.handler_stage import HandlerStage, result_of, until_gone
-from tests.runner.stage import is_alive, is_there, new_key, own_children, until
+from tests.support.handler_stage import HandlerStage, result_of, until_gone
+from tests.support.stage import is_alive, is_there, new_key, own_children, until
 
 ROOT = Path(__file__).parents[2]
 ENDED = (Outcome.SIGNAL, Outcome.EXCEPTION, Outcome.PREEMPTED)  # Broken off, cancelled, or never begun.
@@ -127,7 +127,7 @@ async def test_a_dead_supervisor_costs_no_call_a_retry(tmp_path: Path) -> None:
 async def test_processes_die_with_their_daemon(tmp_path: Path) -> None:
     program = f"""
 import asyncio, pathlib
-from tests.runner.handler_stage import HandlerStage
+from tests.support.handler_stage import HandlerStage
 async def main():
     async with HandlerStage(pathlib.Path({str(tmp_path)!r}), processes=2) as stage:
         stage.start("spin")

@@ -13,8 +13,8 @@ from taskd.core.effects import Begin
 from taskd.core.tasks.spec import Outcome, TaskSpec
 from taskd.runner.handlers import pool
 from taskd.runner.output.memory_capture import KEPT_BYTES_MAX
-from tests.runner.handler_stage import HandlerStage, result_of
-from tests.runner.stage import new_key, until
+from tests.support.handler_stage import HandlerStage, result_of
+from tests.support.stage import new_key, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from taskd.core.tasks.spec import Outcome
-from tests.runner.handler_stage import HandlerStage, result_of
+from tests.support.handler_stage import HandlerStage, result_of
 
 
 @pytest.fixture

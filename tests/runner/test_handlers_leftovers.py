@@ -10,8 +10,8 @@ import pytest_asyncio
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import Outcome, units
-from tests.runner.handler_stage import HandlerStage, result_of
-from tests.runner.stage import End, is_alive, until
+from tests.support.handler_stage import HandlerStage, result_of
+from tests.support.stage import End, is_alive, until
 
 MIB = 1 << 20
 

@@ -23,8 +23,18 @@ from taskd.runner.base import WorkerContext
 from taskd.runner.http import DirectCalls, HttpCalls, HttpRunner
 from taskd.runner.http_processes import CallsAsTaskUser
 from taskd.web.socket_owner import user_of
-from tests.runner.handler_stage import python_for_everybody
-from tests.runner.stage import USER, WAIT_S, Audience, End, descendants, is_ours, needs_root, new_key, supervisor_client
+from tests.support.handler_stage import python_for_everybody
+from tests.support.stage import (
+    USER,
+    WAIT_S,
+    Audience,
+    End,
+    descendants,
+    is_ours,
+    needs_root,
+    new_key,
+    supervisor_client,
+)
 
 
 class Service:

@@ -21,7 +21,7 @@ from taskd.runner.output.output import Output
 from taskd.runner.output.retention import OutputRetention, Stream
 from taskd.supervisor.messages import Configure
 from taskd.supervisor.output import OutputCopier, OutputLost
-from tests.runner.stage import WAIT_S, Stage, new_key
+from tests.support.stage import WAIT_S, Stage, new_key
 
 NOW_S = 1_800_000_000.0
 shared = pytest.mark.asyncio(loop_scope="package")

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from taskd.core.tasks.spec import Outcome
-from tests.runner.asking import AskingFiles, asking_files
-from tests.runner.stage import USER, Stage, needs_root, open_directory
+from tests.support.asking import AskingFiles, asking_files
+from tests.support.stage import USER, Stage, needs_root, open_directory
 
 pytestmark = needs_root
 PROGRAM = b"#!/bin/sh\necho it ran\n"

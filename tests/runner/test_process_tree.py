@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from taskd.supervisor import process_tree
-from tests.runner.stage import child
+from tests.support.stage import child
 
 
 @pytest.mark.parametrize("has_lists", sorted({False, process_tree._HAS_CHILDREN_LISTS}))

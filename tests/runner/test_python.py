@@ -8,7 +8,7 @@ import pickle
 import signal
 import sys
 import uuid
-from base64 import b64decode, b64encode
+from base64 import b64decode
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -23,23 +23,11 @@ from taskd.protocol.messages import AttemptKey
 from taskd.runner import python
 from taskd.runner.base import WorkerContext
 from taskd.runner.python import PROGRAM, PythonRunner
-from tests.runner.stage import USER, Audience, End, is_there, needs_root, new_key, supervisor_client, until
+from tests.support.function_tasks import work
+from tests.support.stage import USER, Audience, End, is_there, needs_root, new_key, supervisor_client, until
 
 PYTHON = "/usr/bin/python3"  # Every user may run it.
 OTHER_PYTHONS = Path.home() / ".pyenv/versions"
-
-
-def pickled(value: object) -> tuple[bytes, tuple[()]]:
-    """A pickle without buffers, as it travels in a task."""
-    return pickle.dumps(value), ()
-
-
-def work(*calls: str, initializer: str = "") -> str:
-    """The param `work` of a task that evaluates these texts."""
-    parts: dict[str, object] = {"function": pickled(eval), "calls": [pickled(((call,), {})) for call in calls]}
-    if initializer:
-        parts["initializer"] = pickled((exec, (initializer,)))
-    return b64encode(pickle.dumps(parts)).decode()
 
 
 class PythonStage(Audience):

@@ -17,7 +17,7 @@ from taskd.runner.base import PATH_DEFAULT, EndBuffer, WorkerContext, base_envir
 from taskd.runner.output.output import Output
 from taskd.runner.runner import Runner
 from taskd.supervisor.task_files import AttemptDirectory
-from tests.runner.stage import new_key, own_children, supervisor_client
+from tests.support.stage import new_key, own_children, supervisor_client
 
 
 class Witness:

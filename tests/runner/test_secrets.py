@@ -14,8 +14,8 @@ from taskd.core.effects import Begin
 from taskd.core.tasks.spec import HttpCall, Outcome, TaskSpec
 from taskd.runner.http import DirectCalls, HttpRunner
 from taskd.runner.secrets import VALUE_BYTES_MAX, SecretRefused, Secrets
-from tests.runner.handler_stage import HandlerStage, result_of
-from tests.runner.stage import USER, Audience, Stage, needs_root, new_key, open_directory
+from tests.support.handler_stage import HandlerStage, result_of
+from tests.support.stage import USER, Audience, Stage, needs_root, new_key, open_directory
 
 VALUE = "hunter2-hunter2"
 

@@ -24,9 +24,9 @@ from taskd.files.archive import HashingWriter, decompress
 from taskd.files.keys import rights_of
 from taskd.protocol.messages import AttemptKey
 from taskd.supervisor.machine_check import MACHINE_ERROR
-from tests.files.packing import write_paths
-from tests.runner.stage import End, Stage, new_key, until
-from tests.runner.test_command import PYTHON
+from tests.runner.programs import PYTHON
+from tests.support.packing import write_paths
+from tests.support.stage import End, Stage, new_key, until
 
 KEY = "key-of-tasks"
 LARGE = "head -c 10000 /dev/urandom > result"  # Too large for a report.

@@ -24,8 +24,8 @@ from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.main import SUBMITTER, SupervisorSettings
 from taskd.supervisor.messages import Configure, Connect
 from taskd.version import VERSION
-from tests.runner.stage import USER, WAIT_S, Stage, needs_root, new_key, open_directory
-from tests.runner.test_python import work
+from tests.support.function_tasks import work
+from tests.support.stage import USER, WAIT_S, Stage, needs_root, new_key, open_directory
 
 FIXED_USER = "daemon"  # of what has no submitter: handlers
 GROUP = grp.getgrgid(pwd.getpwnam(USER).pw_gid).gr_name

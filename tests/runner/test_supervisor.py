@@ -16,9 +16,9 @@ import pytest
 
 from taskd.core.tasks.spec import Outcome
 from taskd.ipc.frames import FRAME_BYTES_MAX
-from tests.runner.asking import AskingFiles, asking_files
-from tests.runner.stage import USER, Stage, is_alive, is_there, let_go, needs_root, parent_of, until
-from tests.runner.test_ending import DAEMON, HIDDEN
+from tests.runner.programs import DAEMON, HIDDEN
+from tests.support.asking import AskingFiles, asking_files
+from tests.support.stage import USER, Stage, is_alive, is_there, let_go, needs_root, parent_of, until
 
 VALUE = "hunter2-hunter2"
 users = pytest.mark.parametrize("user", ["", pytest.param(USER, marks=needs_root)], ids=["self", USER])

@@ -18,8 +18,8 @@ from taskd.errors import ConfigError
 from taskd.ipc.frames import FRAME_BYTES_MAX, FrameStream
 from taskd.runner.supervisor_client import ADDRESS_VARIABLE
 from taskd.supervisor import messages as msg
-from tests.runner.stage import USER, WAIT_S, Stage, is_alive, needs_root, open_directory, until
-from tests.runner.test_ending import DAEMON
+from tests.runner.programs import DAEMON
+from tests.support.stage import USER, WAIT_S, Stage, is_alive, needs_root, open_directory, until
 
 pytestmark = needs_root
 CONNECT = msg.Connect("1", "1" * 32, {})

@@ -14,7 +14,7 @@ from taskd.core.tasks.spec import ErrorInfo, Outcome
 from taskd.runner.supervisor_client import FROM_BEFORE_UPGRADE
 from taskd.supervisor import messages as msg
 from taskd.supervisor.machine_check import MACHINE_ERROR
-from tests.runner.stage import Stage, until
+from tests.support.stage import Stage, until
 
 # What a supervisor needs to start a process. After a change of these types, raise PROTOCOL, and write both here.
 STARTING = msg.Configure | msg.StartProcess, msg.CommandLine

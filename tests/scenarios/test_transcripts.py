@@ -14,9 +14,9 @@ import pytest
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from tests.core.test_take_over import cluster, submit
-from tests.core.world import Host, World
+from tests.core.schedulers import cluster, submit
 from tests.sim.trace_format import brief
+from tests.support.core_world import Host, World
 
 HERE = Path(__file__).parent
 

@@ -11,7 +11,6 @@ import importlib.util
 import json
 import re
 import shutil
-import subprocess
 import sys
 import zlib
 from collections.abc import Iterator
@@ -20,11 +19,10 @@ from pathlib import Path
 import pytest
 
 from taskd.version import VERSION
-from tests.projects.index import fill, wheel
-from tests.service.machine import Machine, debian_root, why_impossible
+from tests.support.machine import Machine, debian_root
+from tests.support.package import PROGRAM, ran, why_not
+from tests.support.package_index import fill, wheel
 
-ROOT = Path(__file__).parents[2]
-PROGRAM = ROOT / "dist" / "taskd-folder"
 UNITS = ("taskd@scheduler", "taskd@worker")
 # No process of the package is left: the pattern does not find itself.
 PROCESSES = "grep -lsz '[t]askd' /proc/[0-9]*/cmdline"
@@ -37,16 +35,6 @@ TRACES = (
 CONFIG = "/etc/taskd/taskd.toml"
 CLIENT_PACKAGES = ("taskd", "msgspec", "cloudpickle")  # in /mnt/python
 NEWER = f"9{VERSION[1:]}"
-
-
-def why_not() -> str:
-    """Why the tests cannot run here; empty where they can."""
-    if not (PROGRAM / "taskd").exists():
-        return "there is no dist/taskd-folder: make binary"
-    sources = (path for path in (ROOT / "taskd").rglob("*") if path.is_file() and path.suffix != ".pyc")
-    if (PROGRAM / "taskd").stat().st_mtime < max(path.stat().st_mtime for path in sources):
-        return "dist/taskd-folder is older than the code: make binary"
-    return why_impossible()
 
 
 pytestmark = [
@@ -118,13 +106,6 @@ def raise_version(program: Path) -> None:
     changed = zlib.compress(code, 9)
     assert len(changed) <= length
     program.write_bytes(content[:start] + changed + content[start + len(changed) :])
-
-
-def ran(*command: object) -> str:
-    """What a command prints here."""
-    done = subprocess.run([*map(str, command)], cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
 
 
 def shown(machine: Machine, unit: str, name: str) -> str:

@@ -13,7 +13,7 @@ from taskd.errors import TaskdError
 from taskd.install.steps import Steps
 from taskd.install.takeover import move_worker_identity
 from taskd.system.private_files import save_private
-from tests.runner.stage import USER, needs_root, open_directory
+from tests.support.stage import USER, needs_root, open_directory
 
 pytestmark = needs_root
 SERVICE_USER = "daemon"

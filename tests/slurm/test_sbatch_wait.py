@@ -10,7 +10,7 @@ import pytest
 
 from taskd.client import endpoints
 from taskd.slurm.commands import sbatch
-from tests.client.fake_daemon import FakeDaemon
+from tests.support.fake_daemon import FakeDaemon
 
 WAIT = "POST /v1/tasks/wait"
 

@@ -19,7 +19,7 @@ from taskd.core.tasks.spec import TaskState
 from taskd.protocol.messages import TaskRow
 from taskd.store.sqlite.store import SQLiteStore
 from taskd.system import failpoints
-from tests.store.samples import commit, commit_id, task_id, task_row
+from tests.support.store_samples import commit, commit_id, task_id, task_row
 
 ROOT = Path(__file__).parents[2]
 

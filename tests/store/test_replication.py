@@ -19,7 +19,7 @@ from taskd.errors import StoreError
 from taskd.protocol.messages import CommitId, NodeRow, TaskRow, Term
 from taskd.store.base import Store
 from tests.store.conftest import OpenStore
-from tests.store.samples import ALL_OLD, backlog, commit, commit_id, numbers, task_id, task_row, unfinished
+from tests.support.store_samples import ALL_OLD, backlog, commit, commit_id, numbers, task_id, task_row, unfinished
 
 S = TaskState
 GREATEST = (1 << 63) - 1

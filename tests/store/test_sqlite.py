@@ -25,8 +25,8 @@ from taskd.store.sqlite import process, queries, schema, wire
 from taskd.store.sqlite.channel import WAITING_MAX
 from taskd.store.sqlite.reserve import SHARED_MEMORY_BYTES
 from taskd.store.sqlite.store import SQLiteStore
-from tests.runner.stage import until
-from tests.store.samples import ALL_OLD, commit, numbers, task_id, task_row, unfinished
+from tests.support.stage import until
+from tests.support.store_samples import ALL_OLD, commit, numbers, task_id, task_row, unfinished
 
 
 @pytest.fixture

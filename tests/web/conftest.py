@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from tests.integration.cluster import Daemon, free_port
-from tests.integration.replicas import Replicas, replicas
+from tests.support.cluster import Daemon, free_port
+from tests.support.replicas import Replicas, replicas
 
 AXE = Path(__file__).resolve().parents[2] / "packaging/web/node_modules/axe-core/axe.min.js"
 START_MS = 15_000  # The first page of a browser, on a busy machine.

@@ -14,7 +14,7 @@ from aiohttp import web
 
 from taskd.errors import TaskdError
 from taskd.web.session import CODE_S, BrowserSession
-from tests.web.gateways import PAGE, Dashboard, dashboard
+from tests.support.gateways import PAGE, Dashboard, dashboard
 
 LARGE_BYTES = 32 << 20
 HELD_BYTES_MAX = 24 << 20  # What kernels and two event loops may hold of an answer that nobody reads. Usually 5 MiB.

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from tests.integration.cluster import eventually
-from tests.integration.replicas import Replicas
+from tests.support.cluster import eventually
+from tests.support.replicas import Replicas
 from tests.web.conftest import Visitor, made_up
 
 pytestmark = pytest.mark.browser

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from tests.integration.cluster import eventually, free_port
-from tests.integration.replicas import Replicas
+from tests.support.cluster import eventually, free_port
+from tests.support.replicas import Replicas
 from tests.web.conftest import Visitor
 
 pytestmark = pytest.mark.browser

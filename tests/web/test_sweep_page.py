@@ -15,7 +15,7 @@ import pytest
 
 from taskd.client.answers import decode_result
 from taskd.client.result_table import failure_lines
-from tests.integration.replicas import Replicas
+from tests.support.replicas import Replicas
 from tests.web.conftest import Visitor, made_up
 from tests.web.made_up_sweeps import SWEEPS
 

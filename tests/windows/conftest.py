@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import LOOPBACK, Daemon, free_port
+from tests.support.cluster import LOOPBACK, Daemon, free_port
 
 ROOT = Path(__file__).parent.parent.parent
 KEPT = Path(sys.prefix) / "windows"

@@ -8,7 +8,7 @@ from taskd.core.tasks.arrays import array_id, entry_id, number_of
 from taskd.core.tasks.spec import TaskState
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Query, Store
-from tests.store.samples import ALL_OLD, commit, task_row
+from tests.support.store_samples import ALL_OLD, commit, task_row
 
 S = TaskState
 MADE_S = 1_790_000_000.0

@@ -8,8 +8,8 @@ from contextlib import closing
 from types import TracebackType
 from typing import Any
 
-from tests.integration.cluster import Daemon, UnixConnection, eventually
 from tests.integration.history import History
+from tests.support.cluster import Daemon, UnixConnection, eventually
 
 
 class Load:

@@ -11,7 +11,7 @@ from taskd.core.tasks.spec import Attempt, Outcome, Record, Report, TaskSpec, Ta
 from taskd.protocol.messages import TaskRow, Term
 from taskd.store.base import Store
 from taskd.store.usage import SLICE_BYTES, UsageQuery, UsageSums, WorkerSize
-from tests.store.samples import commit, task_row
+from tests.support.store_samples import commit, task_row
 
 LARGE, SMALL, AWAY = 1, 2, 3  # node ids
 SIZES = {LARGE: WorkerSize(4.0, 16.0, 2.0, {"fetch": 8}), SMALL: WorkerSize(1.0, 2.0, 0.0, {})}

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.integration.cluster import Cluster, Daemon, eventually, free_port
+from tests.support.cluster import Cluster, Daemon, eventually, free_port
 
 
 @contextmanager

@@ -19,7 +19,7 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 from taskd.runner.supervisor_client import SOCKET_NAME
-from tests.integration.forked import ForkedProcess
+from tests.support.forked import ForkedProcess
 
 Value = TypeVar("Value")
 START_TIMEOUT_S = 30.0
@@ -210,7 +210,7 @@ class Daemon:
 LOOPBACK = {"TASKD_NETWORK_INTERFACES": "127.0.0.1", "TASKD_NETWORK_LISTEN": "127.0.0.1:0"}
 HANDLERS = {
     "TASKD_WORKER_HANDLERS": "handlers_for_tests",
-    "TASKD_WORKER_HANDLER_PATH": str(Path(__file__).parent),
+    "TASKD_WORKER_HANDLER_PATH": str(Path(__file__).parents[1] / "integration"),
     "TASKD_WORKER_SLOTS": "2",
 }
 

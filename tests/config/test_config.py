@@ -16,7 +16,7 @@ from taskd.errors import ConfigError
 from taskd.net.mesh import PORT_DEFAULT as MESH_PORT_DEFAULT
 from taskd.system import paths
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 SHIPPED = ROOT / "config" / "taskd.toml"
 DOCUMENT = ROOT / "docs" / "how-to/configuration.md"
 

@@ -105,5 +105,5 @@ def test_mypy_checks_the_arguments_of_submit(tmp_path: Path) -> None:
         "mail.with_options(countdown=5)\n"
     )
     words = [sys.executable, "-m", "mypy", "--follow-imports=silent", str(tmp_path / "app.py")]
-    found = subprocess.run(words, cwd=Path(__file__).parents[1], capture_output=True, text=True, check=False).stdout
+    found = subprocess.run(words, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False).stdout
     assert {line.split(":")[1] for line in found.splitlines() if ": error:" in line} == {"5", "6", "7"}, found

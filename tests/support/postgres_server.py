@@ -17,7 +17,7 @@ import asyncpg
 
 from taskd.forwarder.schema import schema
 from taskd.supervisor.process_tree import descendants
-from tests.integration.cluster import eventually
+from tests.support.cluster import eventually
 
 ADMIN = "admin"
 DATABASE = "shop"

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.integration.cluster import eventually
+from tests.support.cluster import eventually
 
 
 class Forwarding:

@@ -9,7 +9,7 @@ import sys
 from contextlib import closing
 from typing import Any
 
-from tests.integration.cluster import Daemon, UnixConnection, eventually
+from tests.support.cluster import Daemon, UnixConnection, eventually
 
 APPEARS_S = 30.0  # What docs/reference/problems.md promises.
 LEAVES_S = 90.0

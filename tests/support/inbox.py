@@ -13,7 +13,7 @@ from typing import Any
 
 from aiosmtpd.controller import Controller
 
-from tests.integration.cluster import free_port
+from tests.support.cluster import free_port
 
 WAIT_S = 90
 PASSWORD = "s3cret-word"

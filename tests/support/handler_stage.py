@@ -21,9 +21,9 @@ from taskd.protocol.messages import AttemptKey
 from taskd.runner.base import WorkerContext
 from taskd.runner.handlers.child import Child
 from taskd.runner.handlers.pool import HandlerPool
-from tests.runner.stage import USER, Audience, End, is_there, new_key, open_directory, supervisor_client, until
+from tests.support.stage import USER, Audience, End, is_there, new_key, open_directory, supervisor_client, until
 
-MODULES = Path(__file__).parent / "modules"
+MODULES = Path(__file__).parents[1] / "runner/modules"
 SYSTEM_PYTHON = "/usr/bin/python3"
 
 

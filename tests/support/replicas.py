@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.integration.cluster import HANDLERS, LOOPBACK, Cluster, Daemon, eventually, free_port
 from tests.integration.history import History, Report
-from tests.integration.lan import Lan
+from tests.support.cluster import HANDLERS, LOOPBACK, Cluster, Daemon, eventually, free_port
+from tests.support.lan import Lan
 
 WORKER_ID = 100  # Workers have the ids above it, schedulers 1, 2, 3 …
 

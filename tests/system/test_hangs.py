@@ -13,7 +13,7 @@ import pytest
 
 from taskd.system import hangs
 from taskd.system.hangs import HangDetector
-from tests.runner.stage import until
+from tests.support.stage import until
 
 pytestmark = pytest.mark.usefixtures("quick_hangs")
 

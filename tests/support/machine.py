@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from taskd.supervisor.process_tree import name_of
-from tests.runner.stage import descendants
+from tests.support.stage import descendants
 
 SUITE = "bookworm"
 PACKAGES = "systemd,systemd-sysv,dbus,python3"  # Python is for clients and tasks. The package does not need it.

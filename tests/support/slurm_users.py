@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.integration.cluster import Daemon
+from tests.support.cluster import Daemon
 
 
 def environment_at(node: Daemon) -> dict[str, str]:

@@ -1,0 +1,39 @@
+"""`python -m bench KIND NAME [ARGUMENT...]` runs a benchmark or a soak test. Without a name, it lists them."""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+import sys
+from pathlib import Path
+
+# A module says in the first words of its docstring how it is started.
+INTRODUCTION = re.compile(
+    r"`make (?P<kind>bench|soak) NAME=(?P<name>[a-z-]+)[^`]*`: (?P<summary>.*?\.)(\s|$)", re.DOTALL
+)
+
+
+def programs(kind: str) -> dict[str, tuple[str, str]]:
+    """The module and the summary of each program of this kind, by its name."""
+    found = {}
+    for path in Path(__file__).parent.glob("*.py"):
+        words = INTRODUCTION.match(ast.get_docstring(ast.parse(path.read_text())) or "")
+        if words is not None and words["kind"] == kind:
+            found[words["name"]] = f"bench.{path.stem}", " ".join(words["summary"].split())
+    return dict(sorted(found.items()))
+
+
+def main(kind: str = "bench", name: str = "", *arguments: str) -> None:
+    known = programs(kind)
+    if name in known:
+        os.execv(sys.executable, [sys.executable, "-m", known[name][0], *arguments])
+    for other, (_, summary) in known.items():
+        print(f"make {kind} NAME={other:<13} {summary}")
+    print("\nARGS=--help shows the options of each.")
+    if name:
+        sys.exit(f"there is no {name!r}")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,24 @@
+"""Submits tasks to the fake service, and looks at what it has got."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from taskd.core.tasks.spec import TaskSpec, decode_spec
+from taskd.protocol.messages import id_text
+from tests.api.fakes import FakeService
+
+
+async def spec_of(service: FakeService, **task: Any) -> TaskSpec:
+    task_id = await service.add(task)
+    (new,) = service.submissions[-1]
+    assert id_text(new.id) == task_id
+    assert decode_spec(new.spec_bytes) == new.spec
+    return new.spec
+
+
+async def refused(service: FakeService, *tasks: dict[str, Any]) -> tuple[int, str | None, str]:
+    """The status, the field and the message of a submission's refusal; of one task as itself, of more as a list."""
+    status, answer = await service.ask("POST", "/v1/tasks", tasks[0] if len(tasks) == 1 else list(tasks))
+    assert service.submissions == [], "nothing may be taken"
+    return status, answer["error"].get("field"), answer["error"]["message"]

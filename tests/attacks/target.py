@@ -1,0 +1,71 @@
+"""The daemon whose port for peers is attacked, and the nodes that attack it."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from taskd.net.keyring import Keys, load_keys
+from taskd.net.tls import SchedulerKey
+from taskd.protocol import messages as msg
+from tests.attacks.intruder import Intruder
+from tests.support.cluster import Cluster, free_port
+
+RSS_KIB_MAX = 512 << 10
+ALONE = {"TASKD_NETWORK_MDNS": "false"}
+BIG = (1 << 63) - 1
+
+
+class Target:
+    """A scheduler with a worker, and its keys."""
+
+    def __init__(self, directory: Path) -> None:
+        self.cluster = Cluster(directory)
+        self.port = free_port()
+        self.head = self.cluster.add("head", "scheduler", "--listen", f"127.0.0.1:{self.port}", env=ALONE).start()
+        self.hand = self.cluster.add("hand", "worker", "--join", f"127.0.0.1:{self.port}", env=ALONE).start()
+        self.cluster.wait_for_workers(1)
+        keys = load_keys(self.cluster.key)
+        assert isinstance(keys, Keys)
+        assert isinstance(keys.current, SchedulerKey)
+        self.key = keys.current
+        assert self.head.process is not None
+        self.pid = self.head.process.pid
+        view = self.head.ok("GET", "/v1/cluster")
+        self.epoch, self.node_id = view["term"], view["node_id"]
+
+    @property
+    def worker(self) -> Intruder:
+        """Somebody with a worker key, taken in."""
+        return Intruder.greeted(self.port, self.key.worker_key, somebody())
+
+    @property
+    def scheduler(self) -> Intruder:
+        """Somebody with the scheduler key, taken in; its id is above that of the leader."""
+        return Intruder.greeted(self.port, self.key, somebody("scheduler", node_id=BIG - 1))
+
+    def check(self) -> None:
+        """Nothing has come of it."""
+        assert self.head.process is not None
+        assert self.head.process.poll() is None
+        assert self.head.process.pid == self.pid
+        view = self.head.ok("GET", "/v1/cluster")
+        assert (view["term"], view["leader"]) == (self.epoch, self.node_id)
+        (result,) = self.head.ok("POST", "/v1/tasks?wait=30", {"argv": ["true"]})["results"]
+        assert result["state"] == "succeeded"
+        log = self.head.log.read_text()
+        assert "Traceback" not in log
+        assert "a bug" not in log
+        sources = [
+            line.split("address=")[1].split()[0].rpartition(":")[0]
+            for line in log.splitlines()
+            if "peer refused" in line
+        ]
+        nodes = [source for source in set(sources) if sources.count(source) > 2]
+        assert not nodes, f"more than a line for an address and a node there: {nodes}"
+        peak = next(line for line in Path(f"/proc/{self.pid}/status").read_text().splitlines() if "VmHWM" in line)
+        assert int(peak.split()[1]) < RSS_KIB_MAX
+
+
+def somebody(*roles: msg.Role, node_id: int = 666, store_id: bytes = b"") -> msg.NodeInfo:
+    return msg.NodeInfo(node_id, "somebody", roles or ("worker",), store_id or os.urandom(16), 7, "1.0")

@@ -1,0 +1,32 @@
+"""Runs a command at a terminal."""
+
+from __future__ import annotations
+
+import os
+import pty
+import subprocess
+import sys
+
+from tests.cli.conftest import ROOT
+
+
+def at_terminal(*args: str, **env: str) -> str:
+    """What a command shows at a terminal of 80 columns."""
+    leader, follower = pty.openpty()
+    settings = {**os.environ, "PYTHONPATH": str(ROOT), "TERM": "xterm", "COLUMNS": "80", **env}
+    process = subprocess.Popen(
+        [sys.executable, "-m", "taskd", *args], stdin=follower, stdout=follower, stderr=follower, env=settings
+    )
+    os.close(follower)
+    shown = b""
+    while True:
+        try:
+            data = os.read(leader, 65536)
+        except OSError:  # EIO: the other side is closed.
+            break
+        if not data:
+            break
+        shown += data
+    os.close(leader)
+    process.wait()
+    return shown.decode()

@@ -1,0 +1,27 @@
+"""Submits an array to a cluster of cores, and reads its entries."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from taskd.core import events as ev
+from taskd.core.tasks.arrays import array_id, is_entry, number_of
+from taskd.core.tasks.spec import ArraySpec, TaskSpec, TaskState, encode
+from tests.support.core_world import World
+
+
+def submit(
+    world: World, count: int, at_once: int = 0, max_failures: int | None = None, **options: Any
+) -> bytes:  # fmt: skip
+    """An array with the numbers from 1 to `count`."""
+    spec = TaskSpec(
+        "command", argv=("run", "{}"), submitted_s=world.utc,
+        array=ArraySpec(((1, count),), at_once, max_failures), **options,
+    )  # fmt: skip
+    array = array_id(world.fresh_id(), world.fresh_id())
+    world.ask(lambda call: ev.Submitted(call, [ev.NewTask(array, spec, encode(spec))]))
+    return array
+
+
+def entries(world: World) -> dict[int, TaskState]:
+    return {number_of(id): TaskState(row.state) for id, row in world.hosts[1].rows.items() if is_entry(id)}

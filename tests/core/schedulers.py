@@ -1,0 +1,38 @@
+"""A cluster of cores with several schedulers."""
+
+from __future__ import annotations
+
+from taskd.core import events as ev
+from taskd.core.settings import SchedulerSettings
+from taskd.core.tasks.spec import TaskSpec, encode
+from tests.support.core_world import World
+
+
+def cluster(world: World, schedulers: int = 2, workers: int = 1, **options: object) -> World:
+    """Schedulers 1, 2, … of which 1 leads, and workers 11, 12, …; everything in sync."""
+    settings = SchedulerSettings(**options)  # type: ignore[arg-type]
+    for number in range(schedulers):
+        world.add(1 + number, "scheduler", settings=settings)
+    for number in range(workers):
+        world.add(11 + number, "worker")
+    world.run(2.0)
+    assert leaders(world) == [1]
+    return world
+
+
+def leaders(world: World) -> list[int]:
+    return [
+        node_id
+        for node_id, host in world.hosts.items()
+        if host.exited is None and host.node.scheduler is not None and host.node.scheduler.leads
+    ]
+
+
+def submit(world: World, node_id: int, count: int = 1, **options: object) -> list[bytes]:
+    """Submit at a certain scheduler; returns the ids."""
+    spec = TaskSpec("command", argv=("true",), submitted_s=world.utc, **options)  # type: ignore[arg-type]
+    ids = [world.fresh_id() for _ in range(count)]
+    world.last_reply = world.ask(
+        lambda call: ev.Submitted(call, [ev.NewTask(task_id, spec, encode(spec)) for task_id in ids]), node_id
+    )
+    return ids

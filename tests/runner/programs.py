@@ -1,0 +1,16 @@
+"""Programs that tasks run in tests."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+PYTHON = "/usr/bin/python3" if os.path.exists("/usr/bin/python3") else sys.executable
+# Starts a process in a session of its own, whose parent ends, and prints its id.
+DAEMON = """
+mkfifo up
+( (cd .; exec env TERM=x setsid sh -c 'echo $$ > "$1/up"; exec sleep 1000' sh "$TASKD_TASK_DIR" > /dev/null 2>&1) & )
+read pid < up; echo $pid
+"""
+# One whose environment is empty. It stands in /.
+HIDDEN = DAEMON.replace("cd .", "cd /").replace("env TERM=x", "env -i")

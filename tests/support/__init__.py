@@ -1,0 +1,1 @@
+"""The harness: what tests in several folders share. Tests import from here, and never from other tests."""

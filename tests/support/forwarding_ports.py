@@ -1,0 +1,27 @@
+"""Waits for a port that `taskd run --port` forwards."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.support.replicas import Replicas
+
+
+def taskd(lab: Replicas, verb: str, *words: str) -> list[str]:
+    return [sys.executable, "-m", "taskd", verb, "--socket", str(lab.schedulers[1].socket), *words]
+
+
+@contextmanager
+def forwarded(lab: Replicas, directory: Path, *command: str) -> Iterator[str]:
+    """The local address of a command with --port."""
+    words = taskd(lab, "run", "--port", "--", *command)
+    with subprocess.Popen(words, cwd=directory, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            yield next(found[0] for line in process.stderr if (found := re.search(r"http://\S+/(?= leads)", line)))
+        finally:
+            process.terminate()

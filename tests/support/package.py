@@ -1,0 +1,28 @@
+"""The executable that `make binary` has built, for tests on booted machines."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+from tests.support.machine import why_impossible
+
+ROOT = Path(__file__).parents[2]
+PROGRAM = ROOT / "dist" / "taskd-folder"
+
+
+def why_not() -> str:
+    """Why the tests cannot run here; empty where they can."""
+    if not (PROGRAM / "taskd").exists():
+        return "there is no dist/taskd-folder: make binary"
+    sources = (path for path in (ROOT / "taskd").rglob("*") if path.is_file() and path.suffix != ".pyc")
+    if (PROGRAM / "taskd").stat().st_mtime < max(path.stat().st_mtime for path in sources):
+        return "dist/taskd-folder is older than the code: make binary"
+    return why_impossible()
+
+
+def ran(*command: object) -> str:
+    """What a command prints here."""
+    done = subprocess.run([*map(str, command)], cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout

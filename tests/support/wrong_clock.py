@@ -1,0 +1,49 @@
+"""Daemons whose clock is wrong, by libfaketime."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.support.cluster import eventually
+from tests.support.replicas import replicas
+
+AGE_S = 10.0
+MONTH_S = 30 * 86_400
+
+
+def faked_clock(offset: Path) -> dict[str, str]:
+    """The environment of a process whose clock is wrong by the seconds in this file, such as "+60"."""
+    library = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
+    if library is None:
+        pytest.skip("there is no libfaketime here: apt install faketime")
+    return {
+        "LD_PRELOAD": str(library),
+        "FAKETIME_TIMESTAMP_FILE": str(offset),
+        "FAKETIME_CACHE_DURATION": "1",
+        "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+        "FAKETIME_FORCE_MONOTONIC_FIX": "0",  # With that fix, threads that wait for each other spin.
+    }
+
+
+def check_deletion_with_a_wrong_clock(tmp_path: Path, env: dict[str, str]) -> None:
+    offset = tmp_path / "offset"
+    offset.write_text("+0")
+    faked = faked_clock(offset)
+    with replicas(tmp_path, 2, 1, env={"TASKD_SCHEDULER_FINISHED_AGE_MAX": f"{AGE_S:.0f}s", **env}) as made:
+        leader, standby = made.schedulers
+        leader.stop()
+        leader.is_forked = False
+        leader.start(env=faked)
+        made.wait_until_whole()
+        submitted_at = time.monotonic()
+        (task,) = leader.submit({"argv": ["true"]})
+        leader.wait([task])
+        offset.write_text(f"+{MONTH_S}")
+        eventually(lambda: "clock_jump" in str(leader.ok("GET", "/v1/cluster")))
+        eventually(lambda: standby.ask("GET", f"/v1/tasks/{task}")[0] == 404, timeout_s=6 * AGE_S)
+        kept_s = time.monotonic() - submitted_at
+        print(f"the task was kept for {kept_s:.1f} s")
+        assert kept_s >= AGE_S
