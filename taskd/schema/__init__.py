@@ -1,1 +1,1 @@
-"""The JSON of the API, for the daemon and for its clients."""
+"""The JSON of the API, for the daemon and for its clients: strict requests, and lenient answers."""

@@ -1,7 +1,7 @@
 """Checks a submission and turns it into TaskSpecs.
 
 One request can have thousands of tasks, so unset fields must cost almost nothing. A simple handler task takes about
-three microseconds here, and its params are never decoded.
+five microseconds here, and its params are never decoded.
 """
 
 from __future__ import annotations
@@ -184,49 +184,44 @@ def _spec(task: Submission, owner: str, origin: Role, now_s: float, defaults: Ha
     on_lost = task.on_lost
     if on_lost is _UNSET:
         on_lost = "fail" if task.terminal or task.port else "retry"
-    # By position, in the order of TaskSpec: with names a task would take 4.7 µs here instead of 3.6 µs.
+    has_resources = task.cpus or task.memory or task.gpus or task.resources or task.exclusive
     return TaskSpec(
-        kind,
-        task.name if not task.name or task.name.isprintable() else _unprintable("name"),
-        queue,
-        task.priority,
-        owner,
-        now_s,
-        task.argv,
-        task.shell,
-        http,
-        params,
-        _env(task) if task.env else task.env,
-        directory_of(task, files) if task.cwd else "",
-        _resources(task) if task.cpus or task.memory or task.gpus or task.resources or task.exclusive else {},
-        _constraints(constraints) if constraints else (),
-        not_before_s,
-        _deadline_s(task, now_s, not_before_s) if task.deadline else NO_TIME_S,
-        _timeout_s(task.timeout, defaults) if task.timeout is not _UNSET or defaults.timeout_s else NO_TIME_S,
-        _GRACE_S if task.grace is _PLAIN_GRACE else _grace_s(task.grace),
-        defaults.retries if task.retries is _UNSET else task.retries,
-        (defaults.backoff or _BACKOFF) if task.backoff is _PLAIN_BACKOFF else _backoff(task.backoff),
-        on_lost,
-        _labels(task) if task.labels else task.labels,
-        b"",
-        _secrets(task) if task.secrets else task.secrets,
-        (),
-        None,
-        None,
-        files,
-        task.input,
-        task.software,
-        submit_dir_of(task, task.submit_dir) if task.submit_dir is not None else None,
-        task.umask if kind in ("command", "python") else None,
-        limits_of(task.limits, owner) if task.limits else {},
-        task.many,
-        0,
-        _parent(task.parent) if task.parent else b"",
-        _notification(task) if task.notify or task.notify_on != "end" else None,
-        task.exclusive,
-        task.terminal,
-        task.port,
-        origin,
+        type=kind,
+        name=task.name if not task.name or task.name.isprintable() else _unprintable("name"),
+        queue=queue,
+        priority=task.priority,
+        owner=owner,
+        origin=origin,
+        submitted_s=now_s,
+        argv=task.argv,
+        shell=task.shell,
+        http=http,
+        params=params,
+        many=task.many,
+        env=_env(task) if task.env else task.env,
+        secrets=_secrets(task) if task.secrets else task.secrets,
+        cwd=directory_of(task, files) if task.cwd else "",
+        submit_dir=submit_dir_of(task, task.submit_dir) if task.submit_dir is not None else None,
+        umask=task.umask if kind in ("command", "python") else None,
+        files=files,
+        input=task.input,
+        software=task.software,
+        terminal=task.terminal,
+        port=task.port,
+        resources=_resources(task) if has_resources else {},
+        exclusive=task.exclusive,
+        constraints=_constraints(constraints) if constraints else (),
+        limits=limits_of(task.limits, owner) if task.limits else {},
+        not_before_s=not_before_s,
+        deadline_s=_deadline_s(task, now_s, not_before_s) if task.deadline else NO_TIME_S,
+        timeout_s=_timeout_s(task.timeout, defaults) if task.timeout is not _UNSET or defaults.timeout_s else NO_TIME_S,
+        grace_s=_GRACE_S if task.grace is _PLAIN_GRACE else _grace_s(task.grace),
+        retries=defaults.retries if task.retries is _UNSET else task.retries,
+        backoff=(defaults.backoff or _BACKOFF) if task.backoff is _PLAIN_BACKOFF else _backoff(task.backoff),
+        on_lost=on_lost,
+        labels=_labels(task) if task.labels else task.labels,
+        parent=_parent(task.parent) if task.parent else b"",
+        notify=_notification(task) if task.notify or task.notify_on != "end" else None,
     )
 
 
