@@ -6,8 +6,10 @@ after the marker is replaced. tests/test_docs.py fails if a committed page is st
 
 from __future__ import annotations
 
+import ast
 import inspect
 import json
+import os
 import posixpath
 import re
 from collections.abc import Iterable, Iterator, Sequence
@@ -279,7 +281,24 @@ def agents_page() -> Iterator[str]:
     yield table(["command", "what it does", "`--json`"], rows)
 
 
+def modules_page() -> Iterator[str]:
+    packages = sorted(path.parent for path in (ROOT / "taskd").glob("*/__init__.py"))
+    yield "## Packages"
+    rows = [(f"[`{package.name}/`](#{package.name})", first_sentence(package / "__init__.py")) for package in packages]
+    yield table(["package", "subject"], rows)
+    for package in packages:
+        yield f"### {package.name}"
+        modules = sorted(package.rglob("[!_]*.py"), key=lambda path: (path.parent, path.name))
+        yield table(["module", "subject"], [(f"`{it.relative_to(package)}`", first_sentence(it)) for it in modules])
+
+
+def first_sentence(module: Path) -> str:
+    text = " ".join(ast.get_docstring(ast.parse(module.read_text(encoding="utf-8"))).split())
+    return escaped(re.split(r"(?<=[.?])\s", text)[0])
+
+
 PAGES = {
+    "../architecture.md": modules_page,
     "agents.md": agents_page,
     "commands.md": commands_page,
     "exit-codes.md": exit_codes_page,
@@ -295,8 +314,9 @@ def generated() -> dict[Path, str]:
     """The text that each generated file should have."""
     texts = {}
     for name, blocks in PAGES.items():
-        introduction = (REFERENCE / name).read_text(encoding="utf-8").partition(MARKER)[0]
-        texts[REFERENCE / name] = "\n\n".join([introduction.rstrip(), MARKER, *blocks()]) + "\n"
+        page = Path(os.path.normpath(REFERENCE / name))
+        introduction = page.read_text(encoding="utf-8").partition(MARKER)[0]
+        texts[page] = "\n\n".join([introduction.rstrip(), MARKER, *blocks()]) + "\n"
     texts[ROOT / "llms.txt"] = llms_text(texts[REFERENCE / "agents.md"])
     return texts
 
@@ -343,7 +363,7 @@ def help_blocks(text: str) -> Iterator[str]:
 
 
 def shipped_settings() -> dict[str, tuple[str, str]]:
-    """The default and the comment of each key in config/taskd.toml. tests/test_config.py checks these defaults."""
+    """The default and the comment of each key in config/taskd.toml. A test checks these defaults."""
     settings = {}
     section = ""
     for paragraph in (ROOT / "config" / "taskd.toml").read_text(encoding="utf-8").strip().split("\n\n"):
