@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, get_args, get_type_hints
 
 import click
+import msgspec
 
 import taskd.client
 from taskd import handler, testing
@@ -62,7 +63,7 @@ def commands_page() -> Iterator[str]:
     commands = dict(all_commands(main.cli, "taskd"))
     yield table(["command", "what it does"], ([command_link(path), summary(commands[path])] for path in commands))
     for path, command in commands.items():
-        context = click.Context(command, info_name=path)
+        context = click.Context(command, info_name=path, **main.cli.context_settings)
         yield f"## {path}"
         yield f"```text\n{' '.join([path, *command.collect_usage_pieces(context)])}\n```"
         yield from help_blocks(command.help or "")
@@ -388,7 +389,11 @@ def setting(key: str) -> str:
 def answers_by_module() -> dict[str, list[type]]:
     """The classes of the answers that the client returns, and of their parts."""
     found: dict[str, list[type]] = {}
-    hints = [decode.__self__.type for name, decode in vars(answers).items() if name.startswith("decode_")]
+    hints = [
+        decode.__self__.type
+        for decode in vars(answers).values()
+        if inspect.isbuiltin(decode) and isinstance(decode.__self__, msgspec.json.Decoder)
+    ]
     for hint in hints:
         hints += get_args(hint)
         if isinstance(hint, type) and issubclass(hint, Answer):

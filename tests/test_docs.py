@@ -210,7 +210,9 @@ def test_commands_are_found_in_code_only(text, expected):
 
 
 def test_modules_that_docstrings_and_the_architecture_name_exist():
-    known = {f"/{path.relative_to(ROOT)}" for folder in ("taskd", "tests") for path in (ROOT / folder).rglob("*.py")}
+    known = {
+        f"/{path.relative_to(ROOT)}" for folder in ("taskd", "tests", "docs") for path in (ROOT / folder).rglob("*.py")
+    }
     for path in [ROOT / "docs" / "architecture.md", *(ROOT / "taskd").rglob("*.py")]:
         for name in re.findall(
             r"(?<![\w/.])(?<!python3 )(?<!python )(?<!--send )((?:[a-z_0-9]+/)*[a-z_0-9]+\.py)\b", path.read_text()

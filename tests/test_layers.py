@@ -62,7 +62,15 @@ ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.slurm": (*COMMON, "taskd.client"),
     "taskd.install": (*COMMON, "taskd.client", "taskd.config", "taskd.net"),
     "taskd.deploy": (*COMMON, "taskd.config", "taskd.install", "taskd.net"),
-    "taskd.cli": (*COMMON, "taskd.api.server.tokens", "taskd.client", "taskd.install", "taskd.schema", "taskd.slurm"),
+    "taskd.cli": (
+        *COMMON,
+        "taskd.api.server.tokens",
+        "taskd.client",
+        "taskd.install",
+        "taskd.ipc",
+        "taskd.schema",
+        "taskd.slurm",
+    ),
     # The six modules at the top.
     "taskd.errors": (),
     "taskd.version": (),

@@ -21,10 +21,10 @@ MATCHING = {"search", "match", "fullmatch", "findall", "finditer", "sub"}
 FOREIGN_WORDS = {
     "api/bodies.py": "msgspec names the wrong field only in its message",
     "api/error_messages.py": "rewords the messages of msgspec",
-    "param_schema.py": "rewords the messages of msgspec",
-    "http_connection.py": "puts a message of aiohttp into one line",
+    "formats/param_schema.py": "rewords the messages of msgspec",
+    "net/http_connection.py": "puts a message of aiohttp into one line",
     "forwarder/database.py": "takes the first line of an error of PostgreSQL",
-    "hints.py": "takes the first line of an error of Python",
+    "handler/hints.py": "takes the first line of an error of Python",
     "futures/outcomes.py": "recognises an error of NumPy, to add advice",
     "runner/python_program.py": "recognises errors of Python and pickle, to add advice",
     "api/endpoints/live.py": "groups failures by the last line that users' programs have printed",

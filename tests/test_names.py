@@ -9,7 +9,7 @@ from functools import cache
 
 import pytest
 
-from tests.support.modules import MODULES, name_of
+from tests.support.modules import MODULES, ROOT, name_of
 
 # Messages of a protocol have the words of that protocol. They are read with their module: `msg.Run`.
 WIRES = {
@@ -20,7 +20,7 @@ WIRES = {
     "taskd.store.sqlite.wire",
 }
 # Names that users of the Python client see. They are the same words as in the daemon.
-PUBLIC = {"taskd.client.answers", "taskd.handler"}
+PUBLIC = {"taskd.client.answers", "taskd.handler.declaration"}
 
 Definition = ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -97,7 +97,8 @@ def unused(trees: dict[str, ast.Module]) -> list[str]:
 
 
 def test_every_name_at_the_top_of_a_module_is_used():
-    assert unused(parsed()) == []
+    entry = ast.parse((ROOT / "packaging/binary/entry.py").read_text())
+    assert unused({**parsed(), "entry": entry}) == []
 
 
 def test_an_unused_name_is_found():

@@ -135,7 +135,7 @@ read_error = msgspec.json.Decoder(ErrorAnswer).decode
 
 def error_body(error: TaskdError) -> bytes:
     """The JSON body of an error answer. All errors have this form."""
-    return encode(ErrorAnswer(ErrorBody(error.code, error.message, error.field)))
+    return encode(ErrorAnswer(ErrorBody(error.code, error.problem, error.field, error.advice, error.details)))
 
 
 def error_line(error: TaskdError) -> bytes:

@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TextIO
 
 import click
 
-from taskd.cli.output import clean, note, size_text, warn
-from taskd.cli.progress import bar_text
+from taskd.cli.output import bar_text, clean, note, size_text, warn
 from taskd.client import endpoints
 from taskd.client.request import Json
 from taskd.client.windows import IS_WINDOWS

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 GAP_CHARS = 2  # Spaces between two columns of a table.
 FLEXIBLE_CHARS_MIN = 16  # The least width of a table's flexible column. A narrower column would be useless.
 WRAPPED_CHARS_MIN = 16
+BAR_CHARS = 20
 
 
 _STYLES = {
@@ -99,6 +100,12 @@ def duration_text(seconds: float | None) -> str:
     from taskd.formats.values import format_duration
 
     return "-" if seconds is None else format_duration(max(0.0, seconds))
+
+
+def bar_text(fraction: float) -> str:
+    """A bar for a fraction from 0 to 1: "[#####---------------]"."""
+    done = round(fraction * BAR_CHARS)
+    return f"[{'#' * done:-<{BAR_CHARS}}]"
 
 
 def size_text(size: float) -> str:

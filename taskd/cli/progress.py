@@ -12,20 +12,13 @@ from typing import Any
 
 import click
 
-from taskd.cli.output import clean
+from taskd.cli.output import bar_text, clean
 from taskd.cli.session import as_answer
 from taskd.client.arrays import is_array
 from taskd.schema.tasks import ProgressView, TaskView
 
 ENDED = ("succeeded", "failed", "cancelled")
 LINE_S = 10.0  # The time between two progress lines in a file or pipe.
-BAR_CHARS = 20
-
-
-def bar_text(fraction: float) -> str:
-    """A bar for a fraction from 0 to 1: "[#####---------------]"."""
-    done = round(fraction * BAR_CHARS)
-    return f"[{'#' * done:-<{BAR_CHARS}}]"
 
 
 def count_text(count: Mapping[str, int]) -> str:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from taskd.client.submission import ArrayOptions, HttpOptions, Options
 
 _HOMES = {
+    "answers": ("Result",),
     "async_client": ("AsyncClient", "AsyncHandle"),
     "client": ("Client", "Handle"),
     "endpoints": ("Filters",),
@@ -40,7 +41,6 @@ _HOMES = {
         "TaskFailed",
         "TaskTimedOut",
     ),
-    "models": ("Result",),
     "schedules": ("Times",),
     "submission": ("ArrayOptions", "HttpOptions", "Options"),
 }

@@ -117,6 +117,16 @@ class Result(TaskResult, frozen=True):
         )
 
 
+def decode_wait_line(line: bytes) -> Result:
+    """Decode a line of the answer to a wait. A line that only tells progress or an error has an empty `state`."""
+    try:
+        return decode_result(line)
+    except msgspec.ValidationError:
+        if "state" in msgspec.json.decode(line):
+            raise
+        return Result(id="", state="")
+
+
 decode_acted = msgspec.json.Decoder(AffectedTasks).decode
 decode_cluster = msgspec.json.Decoder(ClusterView).decode
 decode_detail = msgspec.json.Decoder(TaskDetail).decode

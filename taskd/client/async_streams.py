@@ -7,7 +7,7 @@ import time
 from collections.abc import AsyncGenerator
 
 from taskd.client import endpoints
-from taskd.client.answers import Result, decode_result
+from taskd.client.answers import Result, decode_wait_line
 from taskd.client.async_transport import AsyncStream, AsyncTransport
 from taskd.client.errors import ApiError, ConnectionLost
 from taskd.client.request import DELAY_FIRST_S, FULL_DELAY_S, Deadline, RetryBudget
@@ -33,7 +33,7 @@ class AsyncResultMultiplexer:
             while True:
                 while not self._refused and self._window.has_capacity:  # Submit tasks until the window is full.
                     if (chunk := self._window.next_chunk()) is not None:
-                        reader = asyncio.create_task(self._read(ResultReader(chunk, decode_result)))
+                        reader = asyncio.create_task(self._read(ResultReader(chunk, decode_wait_line)))
                         reader.add_done_callback(self._arrived.put_nowait)
                         self._readers.add(reader)
                 if self._window.is_done:

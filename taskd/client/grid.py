@@ -12,7 +12,7 @@ from difflib import get_close_matches
 from itertools import chain, product
 from typing import Any, NamedTuple
 
-from taskd.client.arrays import ITEMS_MAX
+from taskd.formats.limits import ENTRIES_MAX
 from taskd.formats.placeholders import NAME_PATTERN, NAMES_MAX, PARTS, Placeholders
 
 SIMILARITY_MIN = 0.75  # A word in braces that is this similar to a name is taken for a typing error.
@@ -49,9 +49,9 @@ class Grid:
             raise ValueError(f"the name {twice} is there twice: give all its values at once, as in {twice}=1,2")
         if len(self.names) > NAMES_MAX:
             raise ValueError(f"there are {len(self.names)} names, and {NAMES_MAX} are allowed")
-        if self.count > ITEMS_MAX:
+        if self.count > ENTRIES_MAX:
             sizes = " x ".join(f"{len(axis.rows):,}" for axis in self._axes)
-            raise ValueError(f"{sizes} = {self.count:,} tasks, and an array has at most {ITEMS_MAX:,}: make several")
+            raise ValueError(f"{sizes} = {self.count:,} tasks, and an array has at most {ENTRIES_MAX:,}: make several")
 
     def rows(self) -> Iterator[list[str]]:
         """The values of each entry, in the order of `names`."""
@@ -149,8 +149,8 @@ def _numbers(text: str, first: str, last: int, step: int) -> list[str]:
     """As in bash, `01-10` gives numbers of the same width."""
     if int(first) > last or not step:
         raise ValueError(f"{text} is not a range such as 1-5 or 0-100:10. {_OTHER_VALUES}")
-    if (last - int(first)) // step >= ITEMS_MAX:
-        raise ValueError(f"{text} has more than the {ITEMS_MAX:,} tasks that an array can have: make several")
+    if (last - int(first)) // step >= ENTRIES_MAX:
+        raise ValueError(f"{text} has more than the {ENTRIES_MAX:,} tasks that an array can have: make several")
     width = len(first) if first.startswith("0") else 0
     return [f"{number:0{width}}" for number in range(int(first), last + 1, step)]
 

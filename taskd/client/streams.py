@@ -7,7 +7,7 @@ import time
 from collections.abc import Generator, Iterable
 from socket import socket
 
-from taskd.client.answers import Result, decode_result
+from taskd.client.answers import Result, decode_wait_line
 from taskd.client.errors import ApiError
 from taskd.client.request import FULL_DELAY_S, Deadline, RetryBudget
 from taskd.client.result_stream import ResultStream
@@ -36,7 +36,7 @@ class ResultMultiplexer:
             chunk = self._window.next_chunk()
             if chunk is None:
                 break
-            self._streams.append(ResultStream(self._transport, chunk, self._deadline, decode_result))
+            self._streams.append(ResultStream(self._transport, chunk, self._deadline, decode_wait_line))
             self._open_streams()
 
     def results(self) -> Generator[Result, None, None]:

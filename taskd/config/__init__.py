@@ -1,1 +1,1 @@
-
+"""The settings: their description, and how they are read."""

@@ -26,10 +26,9 @@ from msgspec.structs import replace
 from taskd.api.dispatch import error_response
 from taskd.api.server.socket_file import SocketFile
 from taskd.api.server.unix_listener import close_listener
-from taskd.api.service import ApiResponse
+from taskd.api.service import ApiResponse, MetadataRows
 from taskd.api.time_slicing import FairShare
 from taskd.config.settings import Config
-from taskd.core.disk.metadata import MetadataTable
 from taskd.core.events import NewTask
 from taskd.core.replication.flaps import STEADY_S, Flaps
 from taskd.core.tasks.spec import FINAL, TaskSpec, TaskState
@@ -451,7 +450,7 @@ class Files:
 
     # -- Old archives --------------------------------------------------------------------------------------------------
 
-    async def keep_pruning(self, store: Store, metadata: MetadataTable, is_state_lost: Callable[[], bool]) -> None:
+    async def keep_pruning(self, store: Store, metadata: MetadataRows, is_state_lost: Callable[[], bool]) -> None:
         """Delete old archives from time to time, until cancelled. The tasks of a lost database may come back, so
         nothing is deleted meanwhile."""
         while True:
@@ -463,7 +462,7 @@ class Files:
             except (OSError, StoreError, Overloaded) as error:
                 log("error", "old files of tasks cannot be deleted", reason=str(error))
 
-    async def purge(self, store: Store, metadata: MetadataTable) -> None:
+    async def purge(self, store: Store, metadata: MetadataRows) -> None:
         """Delete archives that were not used for a long time, unless a task that is still listed or a schedule names
         them. An archive that its client has released is kept only for unfinished tasks. Raises OSError, StoreError,
         Overloaded.
@@ -507,7 +506,7 @@ class Files:
                 unknown.discard(name)
         return names - unknown
 
-    async def free(self, wanted: FreeRequest, store: Store, metadata: MetadataTable) -> None:
+    async def free(self, wanted: FreeRequest, store: Store, metadata: MetadataRows) -> None:
         """Delete archives of one owner now. Standbys delete theirs at their next purge. Raises OSError, Unavailable,
         StoreError, Overloaded."""
         archives = ArchiveStore(self._directory, self.config)
@@ -582,7 +581,7 @@ def _needed_by(spec: TaskSpec) -> tuple[str, ...]:
     return (*common, *spec.array.archives) if spec.array is not None else common
 
 
-async def _names_of_schedules(metadata: MetadataTable) -> set[str]:
+async def _names_of_schedules(metadata: MetadataRows) -> set[str]:
     """The archives that schedules name."""
     values = [schedule.value for schedule in metadata.of("schedule")]
     return await asyncio.to_thread(lambda: {name for value in values for name in _names_in(value)})

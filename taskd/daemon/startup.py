@@ -434,11 +434,8 @@ def start_background_work(parts: Parts) -> None:
     start(parts.service.problems.run(parts.mesh.report))
     if store is not None:
         problems = parts.service.problems
-        start(
-            files.keep_pruning(
-                store, parts.service.api.cluster.metadata, lambda: problems.own_problem(LOST_STATE) is not None
-            )
-        )
+        metadata = parts.service.api.cluster.metadata
+        start(files.keep_pruning(store, metadata, lambda: problems.own_problem(LOST_STATE) is not None))
         start(store.watch())
         start(parts.service.feed.run())
         start(parts.service.watch_disk())

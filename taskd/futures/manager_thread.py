@@ -13,7 +13,7 @@ from itertools import chain, islice
 from typing import TypeVar
 
 from taskd.client import Client, endpoints
-from taskd.client.answers import Result, decode_explanation, decode_result
+from taskd.client.answers import Result, decode_explanation, decode_wait_line
 from taskd.client.endpoints import Chunk
 from taskd.client.errors import ApiError, TaskdError
 from taskd.client.ids import new_id
@@ -333,7 +333,7 @@ class ManagerThread:
                 batch.finish(error)
 
     def _add_streams(self, chunks: Iterable[Chunk]) -> None:
-        self._streams += [ResultStream(self._client.transport, chunk, ENDLESS, decode_result) for chunk in chunks]
+        self._streams += [ResultStream(self._client.transport, chunk, ENDLESS, decode_wait_line) for chunk in chunks]
 
     def _close_streams(self, streams: list[ResultStream[Result]]) -> None:
         for stream in [*streams]:

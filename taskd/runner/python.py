@@ -74,7 +74,7 @@ class ProcessKind(Struct, frozen=True, array_like=True):
     stored: tuple[str, ...]  # the archives that the shim gets, in the order of `FilesSpec.needed`
 
 
-class Answer(Struct, frozen=True):
+class CallsReply(Struct, frozen=True):
     """The reply of a process after it has made the calls of a task."""
 
     took: float = 0.0
@@ -84,7 +84,7 @@ class Answer(Struct, frozen=True):
 
 _encode_json = msgspec.json.Encoder().encode
 _decode_params = msgspec.json.Decoder(Params).decode
-_decode_answer = msgspec.json.Decoder(Answer).decode
+_decode_answer = msgspec.json.Decoder(CallsReply).decode
 
 
 class PythonRunner:

@@ -19,7 +19,7 @@ from taskd.client.ids import new_id
 from taskd.client.request import HttpRequest, Json
 from taskd.client.transport import Transport
 from taskd.errors import InvalidRequest
-from taskd.formats.limits import AT_ONCE_MAX, DEPENDENCIES_MAX
+from taskd.formats.limits import AT_ONCE_MAX, DEPENDENCIES_MAX, PRIORITY_MAX
 from taskd.slurm import environment, values
 from taskd.slurm import options as opt
 from taskd.slurm.job_input import JobInput
@@ -46,7 +46,7 @@ def task_of(options: GivenOptions, name: str, argv: Sequence[str]) -> Json:
         "argv": [os.fsencode(word).decode(errors="replace") for word in argv],
         "software": "slurm-job",
         "queue": queue,
-        "priority": max(-opt.PRIORITY_MAX, min(priority, opt.PRIORITY_MAX)),
+        "priority": max(-PRIORITY_MAX, min(priority, PRIORITY_MAX)),
         "labels": {"slurm": "job"},
         "env": environment.of_options(options, resources) | {"SLURM_JOB_NAME": name, "SLURM_JOB_PARTITION": queue},
         "submit_dir": current_directory(),

@@ -150,7 +150,7 @@ def upload_of(body: bytes) -> StreamedBody:
 
 
 class FakeService:
-    """Implements taskd.api.service.Service."""
+    """Implements the three parts of taskd.api.service.Service."""
 
     def __init__(self, leads: bool = True) -> None:
         self.time_slicer = TimeSlicer()
@@ -218,8 +218,11 @@ class FakeService:
         self, method: str, target: str, body: Any = None, caller: Caller = ALICE, *, is_relayed: bool = False
     ) -> ApiResponse:
         """Dispatch a request."""
-        service: Service = self
-        return await dispatch(self.request(method, target, body, caller), service, is_relayed=is_relayed)
+        return await dispatch(self.request(method, target, body, caller), self.api, is_relayed=is_relayed)
+
+    @property
+    def api(self) -> Service:
+        return Service(self, self, self, self.time_slicer, self.reads_own)
 
     def request(self, method: str, target: str, body: Any = None, caller: Caller = ALICE) -> ApiRequest:
         """The request for a target and a body."""
@@ -301,11 +304,11 @@ class FakeService:
         if self.is_stopping:
             raise Stopping()
         if self.is_leader:
-            return await dispatch(request, self, is_relayed=True)
+            return await dispatch(request, self.api, is_relayed=True)
         self.relayed.append(request)
         if self.leader is None:
             raise NoLeader()
-        return await dispatch(request, self.leader, is_relayed=True)
+        return await dispatch(request, self.leader.api, is_relayed=True)
 
     async def own_reads(self) -> OwnReads:
         return self.allowed_reads

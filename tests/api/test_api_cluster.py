@@ -130,7 +130,7 @@ async def test_only_administrators_and_owners_see_the_details_of_problems(
     module = ProblemView("handlers", 8, "worker-a", 1.0, "module shop", "", "password 1234")
     schedule = ProblemView("schedule", None, "", 1.0, "a schedule", "", "nightly", ALICE.user)
     view = service.status().with_problems([module, schedule])
-    monkeypatch.setattr(service, "cluster", lambda: view)
+    monkeypatch.setattr(service, "status", lambda: view)
     _, accepted = await service.ask("POST", "/v1/tasks", {"argv": ["true"]}, caller=caller)
     for path in ("/v1/cluster", f"/v1/tasks/{accepted['ids'][0]}/explain"):
         _, answer = await service.ask("GET", path, caller=caller)

@@ -23,7 +23,7 @@ REQUEST = ApiRequest("POST", "/v1/tasks", {}, ALICE, b'[{"argv": ["a"]}, {"argv"
 def standby(service: FakeService) -> FakeService:
     """A scheduler that has what the leader has."""
     standby = FakeService(leads=False)
-    standby.leader, standby.tasks = service, service.stored
+    standby.leader, standby.stored = service, service.stored
     standby.now += 1  # Its ids are others.
     return standby
 
@@ -188,7 +188,7 @@ async def test_a_scheduler_without_a_leader_answers_from_its_store(service: Fake
 async def test_without_a_leader_an_unknown_task_is_asked_of_another_scheduler(
     service: FakeService, standby: FakeService
 ) -> None:
-    standby.allowed_reads, standby.tasks = OwnReads.ALL, {}
+    standby.allowed_reads, standby.stored = OwnReads.ALL, {}
     task = await service.add()
     assert (await standby.ask("GET", f"/v1/tasks/{task}"))[1]["id"] == task
     assert len(standby.relayed) == 1

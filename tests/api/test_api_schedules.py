@@ -102,8 +102,8 @@ async def test_only_a_run_that_is_not_valid_any_more_is_given_up(service: FakeSe
     run = due(service, NOW_S + 10)
     service.submit_error = Overloaded()
     assert await start_run(run, service) is None
-    service.submit_error = FilesMissing("the leader lacks files")
-    assert await start_run(run, service) == RunLeftOut(run, "failed", "the leader lacks files")
+    service.submit_error = FilesMissing(["0" * 64])
+    assert await start_run(run, service) == RunLeftOut(run, "failed", service.submit_error.message)
 
 
 async def from_a_worker(service: FakeService, method: str, target: str, body: Any, caller: Caller = ALICE) -> None:

@@ -15,9 +15,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from taskd.cli.commands import doctor_machine
+from taskd.schema.cluster import ClusterView
 from taskd.system.paths import is_in_memory
 from taskd.version import VERSION
 from tests.cli.conftest import Taskd
@@ -249,7 +251,8 @@ def test_cluster_status_without_a_leader(taskd: Taskd, daemon: FakeDaemon) -> No
         f"version  {VERSION}",
     ]
     ran = taskd("cluster", "status", "--json")
-    assert (ran.code, json.loads(ran.out)) == (1, daemon.cluster)
+    assert ran.code == 1
+    assert msgspec.json.decode(ran.out, type=ClusterView) == msgspec.convert(daemon.cluster, ClusterView)
     daemon.stop()
     ran = taskd("cluster", "status")
     assert (ran.code, ran.out) == (3, "")
@@ -376,6 +379,7 @@ def findings(taskd: Taskd, *options: str) -> tuple[int, dict[str, tuple[str, str
 
 
 def test_the_doctor_finds_all_well(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
+    daemon.nodes[1]["closed"] = "outside its hours"  # So it gets no test task, which only a real daemon could run.
     code, found = findings(taskd)
     levels = {what: level for what, (level, _) in found.items()}
     assert {
@@ -391,10 +395,9 @@ def test_the_doctor_finds_all_well(taskd: Taskd, daemon: FakeDaemon, home: Path)
         "socket",
         "leader",
         "workers",
-        "tasks",
         "keys",
     } == set(levels)
-    assert (code, levels["key"], levels["daemon"], levels["leader"]) == (0, "ok", "ok", "ok")
+    assert (code, levels["key"], levels["daemon"], levels["leader"]) == (0, "ok", "ok", "ok"), str(found)
     text = taskd("doctor").out
     assert f"answers on {daemon.path}" in text
     daemon.stop()

@@ -114,7 +114,7 @@ def test_a_task_that_has_to_wait_says_why_once(start: Start, daemon: FakeDaemon)
     process = start("run", "--", "print", "hi")
     assert process.stderr is not None
     line = process.stderr.readline()
-    assert re.fullmatch(rb"taskd: task \w{8} waits: every worker that could run it is busy\n", line)
+    assert re.fullmatch(rb"taskd: task \w{8} waits: every worker that could run it is busy, and 3 .*\n", line)
     daemon.begin()
     assert process.communicate(timeout=10) == (b"hi\n", b"")
     assert process.returncode == 0
@@ -126,7 +126,7 @@ def test_following_the_logs_of_a_waiting_task_shows_the_reason(start: Start, dae
     process = start("logs", "-f", "last")
     assert process.stderr is not None
     line = process.stderr.readline()
-    assert re.fullmatch(rb"taskd: task \w{8} waits: every worker that could run it is busy\n", line)
+    assert re.fullmatch(rb"taskd: task \w{8} waits: every worker that could run it is busy, and 3 .*\n", line)
     taskd("submit", "--", "print", "another")
     daemon.begin()
     assert process.communicate(timeout=10) == (b"hi\n", b"")

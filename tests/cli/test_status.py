@@ -13,7 +13,6 @@ import time
 from collections.abc import Callable
 
 import click
-import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -54,7 +53,7 @@ FAILURES = [
 
 
 def drawn(live: Live, failures: list[Failure] = FAILURES, width: int = 80, height: int | None = 24) -> list[str]:
-    lines = frame(msgspec.to_builtins(live), msgspec.to_builtins(failures), width, height)
+    lines = frame(live, failures, width, height)
     return [click.unstyle(line) for line in lines]
 
 

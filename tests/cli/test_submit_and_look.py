@@ -242,7 +242,7 @@ def test_the_same_idempotency_key_makes_no_second_task(
 
 
 def test_a_submission_is_sent_again_with_the_same_id(taskd: Taskd, daemon: FakeDaemon) -> None:
-    daemon.refuse("/v1/tasks", 503, "no_leader", "nobody leads just now; try again.", times=2)
+    daemon.refuse("/v1/tasks", 503, "no_leader", "nobody leads just now", times=2, advice="try again")
     ran = taskd("submit", "--", "true")
     assert ran.code == 0
     assert ran.err == "taskd: nobody leads just now; trying again for 10 s\n"
@@ -408,8 +408,7 @@ def test_explain_gives_a_reason_for_every_node(taskd: Taskd, daemon: FakeDaemon)
     daemon.is_busy = True
     taskd("submit", "--", "true")
     ran = taskd("explain", "last")
-    assert "is queued: every worker that could run it is busy (Resources)" in ran.out
-    assert "3 tasks come first" in ran.out.splitlines()
+    assert "is queued: every worker that could run it is busy, and 3 tasks come first (Resources)" in ran.out
     assert "arm   when free     all 4 slots are busy" in ran.out
     assert json.loads(taskd("explain", "last", "--json").out)["reason"] == "Resources"
     never = {"node_id": 2, "name": "arm", "fits": False, "ever": False, "why": "has 0 of gpus, 64 asked"}
@@ -452,7 +451,7 @@ def test_explain_of_a_task_that_has_ended_gives_the_cause(taskd: Taskd, daemon: 
     text = "it has ended: failed (exit code 7\x1b)"
     daemon.explanations = [{"reason": "Ended", "text": text, "position": None, "until": None, "nodes": []}]
     ran = taskd("explain", "last")
-    assert ran.out == f"task {next(iter(daemon.tasks))[-8:]} has ended: failed (exit code 7\\x1b)\n"
+    assert ran.out == f"task {next(iter(daemon.tasks))[-8:]}: it has ended: failed (exit code 7\\x1b)\n"
 
 
 def test_events_are_lines(taskd: Taskd, daemon: FakeDaemon) -> None:

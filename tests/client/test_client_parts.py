@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import taskd.client
-from taskd.client.answers import Result, decode_result
+from taskd.client.answers import Result, decode_wait_line
 from taskd.client.directory import current_directory
 from taskd.client.endpoints import Chunk
 from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, ProtocolError
@@ -69,7 +69,7 @@ def test_lines_come_whole_however_they_are_cut() -> None:
 
 
 def test_a_reader_asks_only_for_missing_results() -> None:
-    reader = ResultReader(Chunk(["a", "b"], b"[1,2]"), decode_result)
+    reader = ResultReader(Chunk(["a", "b"], b"[1,2]"), decode_wait_line)
     endless = Deadline(None)
     assert reader.next_call(endless).target == "/v1/tasks?stream=1"
     assert reader.feed(b'{"id":"a","state":"succeeded"}\n{"id":"a","state":"failed"}\n') == [Result("a", "succeeded")]
@@ -85,12 +85,12 @@ def test_a_reader_asks_only_for_missing_results() -> None:
 
 
 def test_a_reader_asks_once_even_where_the_time_is_up() -> None:
-    reader = ResultReader(Chunk(["a"], None), decode_result)
+    reader = ResultReader(Chunk(["a"], None), decode_wait_line)
     assert reader.next_call(Deadline(-1)).body == b'{"ids":["a"],"timeout":0.0,"stream":true}'
     with pytest.raises(TimeoutError):
         reader.next_call(Deadline(-1))
     with pytest.raises(TimeoutError):
-        ResultReader(Chunk(["a"], b"[1]"), decode_result).next_call(Deadline(0))
+        ResultReader(Chunk(["a"], b"[1]"), decode_wait_line).next_call(Deadline(0))
 
 
 def test_a_window_hands_out_in_order_and_closes_when_full() -> None:
@@ -101,8 +101,11 @@ def test_a_window_hands_out_in_order_and_closes_when_full() -> None:
         assert chunk is not None
         sent += chunk.ids
     assert len(sent) == 8000
-    assert window.on_results([Result(sent[1])]) == []
-    assert window.on_results([Result(sent[0])]) == [Result(sent[0]), Result(sent[1])]
+    assert window.on_results([Result(sent[1], "succeeded")]) == []
+    assert window.on_results([Result(sent[0], "succeeded")]) == [
+        Result(sent[0], "succeeded"),
+        Result(sent[1], "succeeded"),
+    ]
     assert window.has_capacity
 
 
@@ -110,9 +113,9 @@ def test_a_window_does_not_hold_results_without_bound() -> None:
     window = MapWindow(groups_of(str(n) for n in range(150_000)), is_ordered=True)
     first = window.next_chunk()
     assert first is not None
-    window.on_results([Result(task_id) for task_id in first.ids[1:]])
+    window.on_results([Result(task_id, "succeeded") for task_id in first.ids[1:]])
     assert not window.has_capacity, "what waits for the first one is too much already"
-    assert len(window.on_results([Result(first.ids[0])])) == 100_000
+    assert len(window.on_results([Result(first.ids[0], "succeeded")])) == 100_000
     assert window.has_capacity
 
 

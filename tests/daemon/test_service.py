@@ -192,7 +192,7 @@ class Stage:
     def hire(self) -> None:
         worker = SimpleNamespace(
             node_id=WORKER, name="w", info=info(WORKER, "worker"), is_connected=True, drain_reason=None, assigned={},
-            offer=SimpleNamespace(slots=4, full_capacity={}, labels={}, closed=""), used={}, usage=None,
+            offer=SimpleNamespace(slots=4, full_capacity={}, labels={}, closed="", closed_by=""), used={}, usage=None,
             types=frozenset(), seen_s=1.0, has_stopped=False,
         )  # fmt: skip
         self.scheduler.registry.append(worker)

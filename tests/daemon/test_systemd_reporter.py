@@ -37,7 +37,7 @@ class Looks:
         self.is_ready = True
         self.view = view()
 
-    def cluster(self) -> ClusterView:
+    def status(self) -> ClusterView:
         return self.view
 
     def ready(self) -> Ready:

@@ -232,7 +232,9 @@ def test_one_handler_type_in_two_modules_is_a_problem(tmp_path: Path) -> None:
         (tmp_path / f"{name}.py").write_text("from taskd import task\n@task('same')\ndef run(): ...\n")
     _, problems = load_from(tmp_path, "one_of_two", "two_of_two")
     (problem,) = problems
-    assert problem.startswith("module two_of_two: HandlerError: two handlers are of type 'same', in one_of_two and two")
+    assert str(problem).startswith(
+        "module two_of_two: HandlerError: two handlers are of type 'same', in one_of_two and two"
+    )
 
 
 def test_there_is_no_current_attempt_outside_of_one() -> None:
@@ -289,7 +291,7 @@ def test_a_class_that_cannot_be_made_is_a_problem_of_its_own() -> None:
     handlers, problems = load([])
     assert set(handlers) == {"good"}
     (problem,) = problems
-    assert problem.endswith("Bad: OSError: no such device")
+    assert str(problem).endswith("Bad: OSError: no such device")
     assert Bad.type != Good.type
 
 
@@ -313,7 +315,7 @@ def test_a_module_that_fails_half_way_offers_nothing(tmp_path: Path) -> None:
     (tmp_path / "whole.py").write_text("from taskd import task\n@task\ndef whole(): ...\n")
     handlers, problems = load_from(tmp_path, "half", "no_such_module", "whole")
     assert set(handlers) == {"whole"}
-    assert problems == [
+    assert list(map(str, problems)) == [
         "module half: ImportError: no driver",
         "module no_such_module: ModuleNotFoundError: No module named 'no_such_module'",
     ]
@@ -340,7 +342,7 @@ def test_a_hint_that_cannot_be_used_removes_only_its_own_handler(tmp_path: Path)
     handlers, problems = load_from(tmp_path, "hinted")
     assert set(handlers) == {"size"}
     assert called(handlers["size"], {"job": {"size": 3}}) == 3
-    assert problems == [
+    assert list(map(str, problems)) == [
         "handler twice: UnusableHint: `amount: Decimal` cannot be used: name 'Decimal' is not defined. "
         "Import or define it at the top of the module, not under `if TYPE_CHECKING:`"
     ]
@@ -369,4 +371,4 @@ def test_handlers_of_one_name_from_a_factory_are_not_offered() -> None:
             return number * factor
 
     handlers, problems = load([])
-    assert (handlers, "several handlers of this name" in problems[0]) == ({}, True)
+    assert (handlers, "several handlers of this name" in str(problems[0])) == ({}, True)

@@ -166,7 +166,7 @@ def received(hint: Any, value: Any) -> Any:
 
 def returned(value: Any) -> Any:
     """What the client gets if a handler returns this."""
-    return decode_result(b'{"result":%b}' % to_json(value, "result", is_result=True)).result
+    return decode_result(b'{"id":"","state":"","result":%b}' % to_json(value, "result", is_result=True)).result
 
 
 def exact(value: Any) -> Any:

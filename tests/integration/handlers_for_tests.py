@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
+import runpy
 import time
+from contextlib import suppress
 
 from taskd import Client, TaskHandler, current, task
 
@@ -106,3 +108,13 @@ class Shout(TaskHandler):
 @task("submit_and_wait")
 def submit_and_wait() -> None:
     Client().submit_command(["true"]).result()
+
+
+@task("observe")
+def observe(colour: str = "") -> dict[str, object]:
+    """What a handler sees of the options of its task."""
+    observer = runpy.run_path(os.path.join(os.path.dirname(__file__), "programs", "observer.py"))
+    seen = {**observer["observe"](), "params": {"colour": colour}, "index": current().index}
+    with suppress(LookupError):  # The secrets of a handler are not variables.
+        seen["env"]["WORD"] = current().secret("WORD")
+    return seen

@@ -6,27 +6,26 @@ import os
 import signal
 import threading
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
 
 from taskd.cli.commands import doctor_tasks
 from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK
 from taskd.cli.commands.doctor_tasks import run_tasks
-from taskd.cli.session import Session
+from taskd.cli.session import Session, as_answer
+from taskd.schema.cluster import NodeView
 from tests.support.cluster import Cluster, cluster, eventually, supervisor_pid
 
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with cluster(tmp_path_factory.mktemp("doctor"), 2, env={"TASKD_WORKER_SLOTS": "1"}) as made:
-        eventually(lambda: sum("files" in node["labels"] for node in nodes(made)) == 2)
+        eventually(lambda: sum("files" in node.labels for node in nodes(made)) == 2)
         yield made
 
 
-def nodes(lab: Cluster) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = lab.head.ok("GET", "/v1/nodes")["nodes"]
-    return found
+def nodes(lab: Cluster) -> list[NodeView]:
+    return as_answer(lab.head.ok("GET", "/v1/nodes")["nodes"], list[NodeView])
 
 
 def findings(lab: Cluster) -> dict[str, str]:
@@ -47,7 +46,7 @@ def test_a_task_runs_on_each_worker_and_does_not_become_last(lab: Cluster) -> No
 
 def test_without_workers_nothing_is_run(lab: Cluster) -> None:
     with Session(str(lab.head.socket)) as session:
-        assert run_tasks(session, [node for node in nodes(lab) if "worker" not in node["roles"]]) == []
+        assert run_tasks(session, [node for node in nodes(lab) if "worker" not in node.roles]) == []
 
 
 def test_a_busy_worker_is_a_note(lab: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -79,25 +79,24 @@ def test_a_bad_setting_is_refused_with_the_line_to_write(
 
 
 @pytest.mark.parametrize(
-    ("state", "reason", "is_sent", "is_sent_by_schedule"),
+    ("state", "reason_code", "is_sent", "is_sent_by_schedule"),
     [
         ("succeeded", "", True, False),
         ("failed", "", True, True),
         ("timed_out", "", True, True),
         ("cancelled", "", False, False),
-        ("cancelled", "1 succeeded, 2 cancelled", False, False),
-        ("cancelled", "0a1b2c3d (fetch) failed", True, True),
+        ("cancelled", "dependency", True, True),
     ],
 )
-def test_which_ends_send_a_message(state: str, reason: str, is_sent: bool, is_sent_by_schedule: bool) -> None:
-    results = [Result("id", state, reason=reason)]
+def test_which_ends_send_a_message(state: str, reason_code: str, is_sent: bool, is_sent_by_schedule: bool) -> None:
+    results = [Result("id", state, reason_code=reason_code)]
     assert (message_of(MessageSubject("job"), results, only_failures=False) is not None) == is_sent
     assert (message_of(MessageSubject("job"), results, only_failures=True) is not None) == is_sent_by_schedule
 
 
 def test_the_message_about_a_large_array_is_short() -> None:
     entries = [
-        Result(state="failed", index=number, reason=f"error {number}\x1b" + "x" * 1000, parameters={"n": str(number)})
+        Result("", "failed", index=number, reason=f"error {number}\x1b" + "x" * 1000, parameters={"n": str(number)})
         for number in range(1000)
     ]
     message = message_of(MessageSubject("job"), [Result("0a1b2c3d", "failed"), *entries], only_failures=False)

@@ -296,7 +296,7 @@ async def test_handlers_are_offered_with_summary_and_schema(stage: HandlerStage)
 async def test_a_module_that_cannot_be_loaded_is_left_out(tmp_path: Path, module: str, problem: str) -> None:
     async with HandlerStage(tmp_path, modules=(module, "staged")) as stage:
         (told,) = stage.pool.problems
-        assert problem in told
+        assert problem in str(told)
         assert "half" not in {handler.type for handler in stage.pool.handlers}
         assert await stage.result("add", left=1) == 2
 
@@ -305,7 +305,7 @@ async def test_a_module_that_never_ends_is_left_out(tmp_path: Path, monkeypatch:
     monkeypatch.setattr("taskd.runner.handlers.pool.LOAD_S_FIRST", 2.0)
     monkeypatch.setattr("taskd.runner.handlers.pool.LOAD_S_MAX", 2.5)
     async with HandlerStage(tmp_path, modules=("endless", "moody")) as stage:
-        assert stage.pool.problems == ("module endless took more than 2.5 s",)
+        assert list(map(str, stage.pool.problems)) == ["module endless took more than 2.5 s"]
         assert await stage.result("mood") == "good"
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from taskd.handler.declaration import LoadProblem
 from taskd.protocol.messages import HandlerInfo
 from taskd.runner.handlers.messages import Ready, Setup
 from taskd.runner.handlers.process_manager import ProcessManager
@@ -16,7 +17,7 @@ from taskd.runner.handlers.process_manager import ProcessManager
 SETUP = Setup(("app",), (), (), calls_max=0, memory_bytes_max=0, start_share_max=1.0)
 GOOD = Ready((HandlerInfo("send", b"{}"),), (), pid=1)
 EMPTY = Ready((), (), pid=1)
-BROKEN = Ready((), ("app: SyntaxError",), pid=1, has_failed_steps=True)
+BROKEN = Ready((), (LoadProblem("app", "SyntaxError"),), pid=1, has_failed_steps=True)
 
 
 class ScriptedChild:

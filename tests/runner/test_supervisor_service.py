@@ -104,8 +104,8 @@ async def test_nothing_starts_twice_by_one_name(service: subprocess.Popen[bytes]
         stream = FrameStream(connection)
         null_fd = os.open(os.devnull, os.O_RDWR)
         for _ in range(2):
-            message = msg.StartProcess("name", command, 2)
-            stream.send(msg.encode(message), (os.dup(null_fd), os.dup(null_fd)))
+            message = msg.StartProcess(name="name", command=command, descriptors=2)
+            stream.send(msg.encode(message), (os.dup(null_fd), os.dup(null_fd), os.eventfd(1, os.EFD_NONBLOCK)))
         stream.flush()
         os.close(null_fd)
         await until((directory / "out").read_text)

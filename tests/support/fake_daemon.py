@@ -85,7 +85,7 @@ class FakeDaemon:
         self.durability = ["replicated"]  # of what is submitted: the last holds on
         self.is_busy = False  # new tasks wait until `begin`
         self._keys: dict[str, str] = {}  # the id behind each idempotency key
-        self._refusals: list[tuple[str, int, str, str]] = []
+        self._refusals: list[tuple[str, int, str, str, str]] = []
         self._break_after: list[int] = []
         self._changed: asyncio.Condition
         self._loop: asyncio.AbstractEventLoop
@@ -113,9 +113,9 @@ class FakeDaemon:
     def __exit__(self, *error: object) -> None:
         self.stop()
 
-    def refuse(self, path: str, status: int, code: str, message: str = "no", times: int = 1) -> None:
+    def refuse(self, path: str, status: int, code: str, message: str = "no", times: int = 1, advice: str = "") -> None:
         """Answer the next requests to this path with an error."""
-        self._refusals += [(path, status, code, message)] * times
+        self._refusals += [(path, status, code, message, advice)] * times
 
     def break_stream(self, *lines: int) -> None:
         """Cut the connection of the next streams of results after so many lines each, 0 for at once."""
@@ -227,10 +227,10 @@ class FakeDaemon:
         self.bodies.append(json.loads(body) if body else None)
         await self._notify()
         for refusal in self._refusals:
-            path, status, code, message = refusal
+            path, status, code, message, advice = refusal
             if request.path == path:
                 self._refusals.remove(refusal)
-                return error(status, code, message)
+                return error(status, code, message, advice=advice)
         response: web.StreamResponse = await handler(request)
         return response
 
@@ -569,7 +569,7 @@ class FakeDaemon:
         while True:
             for written, text in task["written"][sent:]:
                 if stream == "both" or (stream == written and "lines" in request.query):
-                    line = {"stream": written, "data": base64.b64encode(text.encode()).decode()}
+                    line = {"stream": written, "data": base64.b64encode(text.encode()).decode(), "attempt": 1}
                     await response.write(json.dumps(line).encode() + b"\n")
                 elif stream == written:
                     await response.write(text.encode())
@@ -729,8 +729,9 @@ def entry_id(array_id: str, number: int) -> str:
     return f"{array_id[:15]}8{array_id[16:30]}{number:06x}"
 
 
-def error(status: int, code: str, message: str, field: str | None = None) -> web.Response:
-    return web.json_response({"error": {"code": code, "message": message, "field": field}}, status=status)
+def error(status: int, code: str, message: str, field: str | None = None, advice: str = "") -> web.Response:
+    body = {"code": code, "message": message, "field": field, "advice": advice}
+    return web.json_response({"error": body}, status=status)
 
 
 def _exit_code(task: Json) -> int | None:
@@ -830,6 +831,7 @@ LIVE: Json = {
     "curves": {"step_s": 5, "running": [], "waiting": [], "ended": [], "failed": []},
 }  # fmt: skip
 EXPLANATION: Json = {
-    "reason": "Resources", "text": "every worker that could run it is busy", "position": 3, "until": None,
+    "reason": "Resources", "text": "every worker that could run it is busy, and 3 tasks come first", "position": 3,
+    "until": None,
     "nodes": [{"node_id": 2, "name": "arm", "fits": False, "ever": True, "why": "all 4 slots are busy"}],
 }  # fmt: skip

@@ -17,6 +17,7 @@ def sweep(failing: set[int]) -> list[Result]:
     grid = enumerate(product(["0.1", "0.01"], "12345"), 1)
     return [
         Result(
+            id="",
             index=number,
             parameters={"model": "big", "lr": lr, "seed": seed},
             state="failed" if number in failing else "succeeded",
@@ -43,7 +44,7 @@ def test_failures_are_named_by_what_they_have_in_common(failing: set[int], which
 def test_no_key_of_a_result_is_lost_in_a_row() -> None:
     values = {"lr": 0.001, "seed": 8, "state": "TX", "loss": "NaN"}
     row = row_of(
-        Result(index=1, state="succeeded", parameters={"lr": "1e-3", "seed": "7", "index": "a"}, result=values)
+        Result(id="", index=1, state="succeeded", parameters={"lr": "1e-3", "seed": "7", "index": "a"}, result=values)
     )
     assert math.isnan(row.pop("loss"))
     assert row == {
@@ -66,7 +67,7 @@ def test_text_that_is_a_number_sorts_as_one_and_missing_values_come_last() -> No
 
 
 def test_only_a_large_waste_of_memory_is_reported() -> None:
-    results = [Result(state="succeeded", memory_peak=peak << 20) for peak in (100, 200)]
+    results = [Result("", "succeeded", memory_peak=peak << 20) for peak in (100, 200)]
     assert memory_advice(results, 8 << 30).startswith("each task reserved 8GiB of memory, and the largest used 200MiB")
     assert memory_advice(results, 700 << 20) == ""
 
@@ -74,4 +75,4 @@ def test_only_a_large_waste_of_memory_is_reported() -> None:
 @pytest.mark.parametrize("value", ["..", "/etc", "a/../../b", ".ssh", "", "C:x"])
 def test_a_value_from_the_daemon_cannot_choose_another_directory(value: str) -> None:
     with pytest.raises(InvalidRequest, match="cannot be a part of --to"):
-        directory_for("{lr}", Result(index=1, parameters={"lr": value}))
+        directory_for("{lr}", Result("", "succeeded", index=1, parameters={"lr": value}))

@@ -218,11 +218,11 @@ async def _view(row: MetadataRow, service: Service) -> ScheduleView:
         skipped = watermark.number
         reason = watermark.value.decode()
     return ScheduleView(
-        schedule.tasks,
-        schedule.cron,
-        schedule.every_s,
-        schedule.zone,
-        schedule.missed,
+        tasks=schedule.tasks,
+        cron=schedule.cron,
+        every=schedule.every_s,
+        zone=schedule.zone,
+        missed=schedule.missed,
         overlap=schedule.overlap,
         paused=schedule.paused,
         name=row.name,

@@ -15,19 +15,19 @@ from taskd.api.service import ApiRequest, ApiResponse, OwnReads, Service
 from taskd.api.submit import entry_files
 from taskd.api.task_views import result_of_row
 from taskd.core.tasks.constraints import FILES_LABEL, PYTHON_LABEL, SOFTWARE_LABEL, is_label_key
-from taskd.core.tasks.spec import FilesSpec, ProjectSpec, ReturnedFiles
+from taskd.core.tasks.spec import FilesSpec, ProjectSpec
 from taskd.errors import Forbidden, InvalidRequest, NotFound, TooLarge
 from taskd.files import after_files
 from taskd.files.archive import decompress
 from taskd.formats.limits import INPUT_BYTES_MAX
 from taskd.schema.cluster import FreeRequest
-from taskd.schema.tasks import FILES_MAX, ProjectRequest, Submission, SubmitDirectory
+from taskd.schema.tasks import FILES_MAX, FilesView, ProjectRequest, Submission, SubmitDirectory
 
 
 class _FilesOfResult(msgspec.Struct):
     """The part of a TaskResult that names its files."""
 
-    files: ReturnedFiles | None = None
+    files: FilesView | None = None
 
 
 _free_request = msgspec.json.Decoder(FreeRequest)

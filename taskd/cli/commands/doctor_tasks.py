@@ -16,7 +16,7 @@ from taskd.cli.exit_codes import text_of
 from taskd.cli.output import clean, plural
 from taskd.cli.session import Session
 from taskd.client import endpoints
-from taskd.client.answers import decode_result
+from taskd.client.answers import decode_wait_line
 from taskd.client.errors import ApiError
 from taskd.client.files.task_files import FetchedFiles, TaskFiles
 from taskd.client.ids import new_id
@@ -140,7 +140,7 @@ class _Trial:
         self._session.ask(endpoints.submit(endpoints.encode(tasks)))
 
     def _take_result(self, line: bytes) -> None:
-        result = decode_result(line)
+        result = decode_wait_line(line)
         if result.id not in self._open:
             return
         if not result.is_success:

@@ -61,4 +61,4 @@ def _fit_text(fit: NodeFit) -> str:
         return "not known"
     if not fit.ever:
         return click.style("never", fg="red")
-    return click.style("when free" if fit.get("connected", True) else "when back", fg="yellow")
+    return click.style("when free" if fit.connected else "when back", fg="yellow")

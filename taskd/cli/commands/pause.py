@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import click
 
 from taskd.cli.output import clean, plural
@@ -12,6 +10,7 @@ from taskd.cli.session import Session, daemon_beside, pass_session
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
 from taskd.client.request import HttpRequest
+from taskd.schema.cluster import OwnWorker
 
 
 @click.command("pause", epilog="\b\nExamples:\n  taskd pause\n  taskd pause --for 2h --stop")
@@ -24,7 +23,7 @@ def pause(session: Session, duration_s: float, stop: bool) -> None:
     For administrators, and for members of the group in the setting [worker] pause_group.
     """
     found = _ask(session, endpoints.pause(duration_s, stop))
-    count = found["running"]
+    count = found.running
     goes_on = f" {plural(count, 'task')} {'continues' if count == 1 else 'continue'}."
     if stop:
         goes_on = f" {plural(count, 'task')} {'ends' if count == 1 else 'end'} here and will run elsewhere."
@@ -38,20 +37,20 @@ def resume(session: Session) -> None:
     click.echo(_state(_ask(session, endpoints.end_pause())))
 
 
-def _ask(session: Session, call: HttpRequest) -> Any:
+def _ask(session: Session, call: HttpRequest) -> OwnWorker:
     """Send a request to this machine's worker, which may be a second daemon next to a scheduler."""
     if session.transport.is_remote:
         raise click.UsageError("this is for the machine where you type it; for another one: taskd node drain NAME")
     try:
-        return session.ask(call)
+        return session.read(call, OwnWorker)
     except ApiError as error:
         worker = daemon_beside(session.transport.path, "worker") if error.code == "conflict" else None
         if worker is None:
             raise
     with worker:
-        return worker.ask(call)
+        return worker.read(call, OwnWorker)
 
 
-def _state(found: dict[str, Any]) -> str:
-    closed = f"is {clean(found['closed'])}: no new task starts here." if found["closed"] else "takes new tasks."
-    return f"{clean(found['name'])} {closed}"
+def _state(found: OwnWorker) -> str:
+    closed = f"is {clean(found.closed)}: no new task starts here." if found.closed else "takes new tasks."
+    return f"{clean(found.name)} {closed}"

@@ -17,11 +17,11 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import PurePosixPath
 from typing import Any, NamedTuple
 
-from taskd.client.arrays import ITEMS_MAX
 from taskd.client.files.archives import Archives
 from taskd.client.files.file_sets import LARGE_BYTES, FileSet, Source, size_of
 from taskd.errors import InvalidRequest
 from taskd.files.archive import NAMES_MAX, HashingWriter, Member, Sink, write
+from taskd.formats.limits import ENTRIES_MAX
 from taskd.formats.placeholders import Placeholders, fill_item
 
 HEADERS_BYTES = 6 * tarfile.BLOCKSIZE  # About what an archive of one file takes in addition to the content.
@@ -86,8 +86,8 @@ def _numbers(text: str) -> Iterator[int]:
     for part in text.split(","):
         found = _RANGE.fullmatch(part)
         numbers = range(int(found[1]), int(found[2] or found[1]) + 1, int(found[3] or 1)) if found else ()
-        if not 0 < len(numbers) <= ITEMS_MAX:
-            raise InvalidRequest(f"{part[:40]!r} is not a range of at most {ITEMS_MAX:,} numbers, such as 1-400")
+        if not 0 < len(numbers) <= ENTRIES_MAX:
+            raise InvalidRequest(f"{part[:40]!r} is not a range of at most {ENTRIES_MAX:,} numbers, such as 1-400")
         yield from numbers
 
 

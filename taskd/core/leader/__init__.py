@@ -1,0 +1,1 @@
+"""What the leader decides: placement, retries, dependencies and schedules."""

@@ -1,0 +1,1 @@
+"""How the rows of the leader reach its standbys."""

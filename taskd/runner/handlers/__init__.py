@@ -1,0 +1,1 @@
+"""Python handlers: their processes, and the calls that these get."""

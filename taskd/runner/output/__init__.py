@@ -1,0 +1,1 @@
+"""The output of attempts on a worker: storing it, and reading it."""

@@ -1,1 +1,1 @@
-
+"""A worker's journal of its attempts."""

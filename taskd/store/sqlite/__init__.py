@@ -1,1 +1,1 @@
-
+"""A scheduler's database in SQLite."""

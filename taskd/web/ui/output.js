@@ -62,7 +62,7 @@ export class Output {
     if (this.stream === "both") {
       for await (const line of lines(response)) {
         const { error, stream, data, attempt, missing } = JSON.parse(line);
-        if (error) throw new Error(error.message);
+        if (error) throw new Error([error.message, error.advice].filter(Boolean).join("; "));
         const notice = `\n[taskd: ${missing} bytes are missing here: the worker has not kept them]\n`;
         if (missing) this.take(stream, new TextEncoder().encode(notice), attempt);
         this.take(stream, bytesOf(data), attempt);
