@@ -334,6 +334,10 @@ def _http(task: Submission) -> HttpCall:
         if unknown := [secret for secret in SECRET_REFERENCE.findall(value) if secret not in task.secrets]:
             text = f"${{{unknown[0]}}} stands for a secret that the task does not have: add --secret {unknown[0]}=NAME"
             raise InvalidRequest(text, field=f"http.headers.{name}")
+    named = {secret for value in target.headers.values() for secret in SECRET_REFERENCE.findall(value)}
+    if unused := sorted(task.secrets.keys() - named):
+        text = f"the call would not use this secret: write ${{{unused[0]}}} in one of its headers"
+        raise InvalidRequest(text, field=f"secrets.{unused[0]}")
     return HttpCall(target.url, target.method, target.headers, target.expect_status)
 
 
