@@ -221,3 +221,9 @@ def short_list(names: Sequence[str], at_most: int) -> str:
     """The first `at_most` names for a message, with an ellipsis if there are more: "a, b, …"."""
     more = ", …" if len(names) > at_most else ""
     return ", ".join(names[:at_most]) + more
+
+
+def message_in(answer: Mapping[str, Any]) -> str:
+    """The text for people in the JSON of an error answer: the problem and the advice."""
+    error = answer["error"]
+    return TaskdError(str(error["message"]), advice=str(error.get("advice", ""))).message

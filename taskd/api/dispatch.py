@@ -53,7 +53,7 @@ async def _by_route(route: Route, request: ApiRequest, service: Service, *, is_r
             raise NoLeader("leadership has just changed", advice="try again")
         return await _answer(route, request, service)
     except Stopping as error:
-        return error_response(NoLeader(error.message) if is_relayed else error)
+        return error_response(NoLeader(error.problem, advice=error.advice) if is_relayed else error)
     except TaskdError as error:
         return error_response(error)
     except Exception:

@@ -48,7 +48,7 @@ def visible(row: TaskRow, user: str) -> TaskRow:
         exclusive=spec.exclusive,
     )
     attempts = [replace(attempt, report=b"", reason="") for attempt in record.attempts[-1:]]
-    record = replace(record, attempts=attempts, reason="")
+    record = replace(record, attempts=attempts, reason="", reason_code="")
     return replace(row, type="", name="", priority=0, spec=encode(shown), record=encode(record))
 
 
@@ -167,7 +167,9 @@ class _OwnWatch:
 
     async def next(self, timeout_s: float) -> list[Change]:
         return [
-            change if change.owner == self._user else replace(change, report=b"", reason="", name="", omitted_bytes=0)
+            change
+            if change.owner == self._user
+            else replace(change, report=b"", reason="", reason_code="", name="", omitted_bytes=0)
             for change in await self._watch.next(timeout_s)
         ]
 

@@ -17,6 +17,7 @@ from taskd.client.client import AnyClient, Client, Handle
 from taskd.client.endpoints import Filters
 from taskd.client.errors import TaskdError, TaskError
 from taskd.client.files.retry import retry_task
+from taskd.client.files.task_files import names_files
 from taskd.client.request import ANSWER_S, Deadline, HttpRequest
 from taskd.client.result_table import row_of
 from taskd.client.results import DoneAndPending, MapWindow, TaskReference
@@ -193,7 +194,8 @@ class AsyncClient(AnyClient[AsyncTransport]):
 
     async def submit_command(self, command: Sequence[str] | str, /, **options: Unpack[Options]) -> AsyncHandle:
         """See `Client.submit_command`."""
-        return await self._submit(submission.command(command, await self._named(submission.checked(options), command)))
+        named = await self._named(submission.checked(options), command)
+        return await self._submit(submission.command(command, named), has_files=names_files(named))
 
     async def submit_http(self, url: str, params: Any = None, /, **options: Unpack[HttpOptions]) -> AsyncHandle:
         """See `Client.submit_http`."""
@@ -224,7 +226,8 @@ class AsyncClient(AnyClient[AsyncTransport]):
         """
         command = task if isinstance(task, list | tuple) else ()
         fields = submission.array_fields(task, self._options, options)
-        return await self._submit(submission.array(task, await self._named(fields, command, is_array=True)))
+        named = await self._named(fields, command, is_array=True)
+        return await self._submit(submission.array(task, named), has_files=names_files(named))
 
     def schedule(self, name: str, **times: Unpack[Times]) -> Scheduled[Awaitable[ScheduleView]]:
         """Prepare a schedule, which submits a task periodically. This method sends no request.
@@ -269,7 +272,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
         yield batch
         body = batch._batch.close()
         if batch._batch.tasks:
-            batch._batch.on_accepted(await self._accept(body))
+            batch._batch.on_accepted(await self._accept(body, self.files.has_named_files))
 
     async def submit_many(self, task: object, params: Iterable[Mapping[str, Any]], /) -> list[AsyncHandle]:
         """See `Client.submit_many`."""
@@ -325,13 +328,15 @@ class AsyncClient(AnyClient[AsyncTransport]):
             async for result in results:
                 yield (result.exception() or result.result) if return_exceptions else result.value()
 
-    async def _submit(self, head: bytes, params: Mapping[str, Any] | None = None) -> AsyncHandle:
+    async def _submit(
+        self, head: bytes, params: Mapping[str, Any] | None = None, *, has_files: bool = False
+    ) -> AsyncHandle:
         task_id, body = submission.one(head, params)
         handle = AsyncHandle(self, task_id)
         if self._batch.is_open:
             self._batch.tasks[handle] = body
         else:
-            answer = await self._accept(body)
+            answer = await self._accept(body, has_files)
             (handle.id,) = answers.decode_acted(answer).ids  # Arrays get ids from the leader.
         return handle
 
@@ -344,9 +349,9 @@ class AsyncClient(AnyClient[AsyncTransport]):
             return options
         return await asyncio.to_thread(self.files.named, options, command=command, is_array=is_array)
 
-    async def _accept(self, body: bytes) -> bytes:
+    async def _accept(self, body: bytes, has_files: bool) -> bytes:
         call = endpoints.submit(body)
-        if self.files.has_named_files:
+        if has_files:
             return await asyncio.to_thread(self.files.submit, call)
         return await self.transport.request(call)
 

@@ -90,7 +90,9 @@ def _back_up(fleet: Fleet) -> None:
     if not here.facts.scheduler_command:
         fleet.console.warn("no backup is made, because no scheduler runs on this machine")
         return
-    if json.loads(here.taskd("cluster", "status", "--json"))["shares_database"]:
+    # Without a leader, this command prints its answer and exits with 1.
+    status = here.run(f"{shlex.join([*here.program, 'cluster', 'status', '--json'])} || test $? = 1")
+    if status.strip() and json.loads(status)["shares_database"]:
         fleet.console.warn("no backup is made, because the tasks are in PostgreSQL: back it up with pg_dump")
         return
     directory = "/var/backups" if here.scope == "system" else here.facts.user_directory

@@ -14,7 +14,7 @@ from typing import BinaryIO, Literal
 from msgspec import Struct
 
 from taskd.core.tasks.spec import ReturnedFiles, encodable
-from taskd.errors import TaskdError
+from taskd.errors import TaskdError, message_in
 from taskd.files.archive import GZIP, INLINE_BYTES_MAX, SIZE_CHECK_NAME, HashingWriter, Member, Sink, pack_results
 from taskd.files.staging import FileTransfer
 
@@ -104,7 +104,7 @@ class ResultUpload:
                 status, text = self._put(name, size_bytes)
             if status == 200:
                 return
-            problem = json.loads(text)["error"]["message"] if text[:1] == b"{" else "the local daemon does not answer"
+            problem = message_in(json.loads(text)) if text[:1] == b"{" else "the local daemon does not answer"
             if status not in BUSY:
                 raise TaskdError(problem)
             self._report("sends", 0.0, problem, is_store_full=status == STORE_FULL)

@@ -13,6 +13,8 @@ import socket
 import struct
 from typing import Any, Literal
 
+from taskd.errors import message_in
+
 CHUNK_BYTES = 64 << 10  # The largest piece of data in one frame.
 BUFFER_BYTES_MAX = 256 << 10  # An end reads no more from a source while this much waits for its destination.
 FRAME_BYTES_MAX = 1 << 20
@@ -132,7 +134,7 @@ class StreamEnd:
         elif self._received.endswith(b"}}") or len(self._received) > CHUNK_BYTES:  # An error document is complete.
             body = self._received.partition(b"\r\n\r\n")[2]
             try:
-                self.refusal = str(json.loads(body)["error"]["message"])
+                self.refusal = message_in(json.loads(body))
             except (ValueError, LookupError, TypeError):
                 self.refusal = "the answer cannot be read"
             self.close()

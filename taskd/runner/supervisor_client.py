@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import socket
 import subprocess
@@ -34,6 +35,7 @@ CONNECT_S_MAX = 30.0  # A machine that has just been switched on is slow.
 WELCOME_BYTES_MAX = 1 << 32
 RETRY_S = 0.02
 LEAVE_S_MAX = 2.0
+DISMISS_AGAIN_S = 30.0
 PROBE_S = 1.0
 # A supervisor counts as silent after this many intervals of PROBE_S. Intervals are counted instead of time, so a long
 # pause of the worker counts only once.
@@ -89,7 +91,7 @@ class SupervisorClient:
         self._on_gpus: Callable[[msg.GpuReport], None] = lambda report: None
         self._keeper: asyncio.Task[None] | None = None
         self._lost = asyncio.Event()
-        self._has_dismissed = False
+        self._dismiss_again_at = -math.inf  # monotonic
         self._protocol = 0  # the supervisor's protocol version
         # start tickets (start_ticket.py) of the processes that are not known to have started
         self._tickets: dict[str, int] = {}
@@ -116,6 +118,10 @@ class SupervisorClient:
     @property
     def _has_other_protocol(self) -> bool:
         return self._channel is not None and self._protocol != msg.PROTOCOL
+
+    @property
+    def _has_dismissed(self) -> bool:
+        return time.monotonic() < self._dismiss_again_at
 
     async def open(self) -> None:
         """Connect to the supervisor, or start one. Raises ConfigError if none works."""
@@ -285,7 +291,7 @@ class SupervisorClient:
                 continue  # The supervisor of the previous worker was just exiting.
             if isinstance(answer, msg.Welcome):
                 if not (self._is_current(answer.version, answer.protocol) or answer.held or self._has_dismissed):
-                    await self._dismiss(stream)
+                    await self._dismiss(stream, answer.protocol)
                     continue
                 break
             stream.close()
@@ -308,9 +314,10 @@ class SupervisorClient:
     def _is_current(self, version: str, protocol: int) -> bool:
         return (version, protocol) == (self._connect_message.version, msg.PROTOCOL)
 
-    async def _dismiss(self, stream: FrameStream) -> None:
+    async def _dismiss(self, stream: FrameStream, protocol: int) -> None:
         """Replace a supervisor of another version that has nothing to do, as after an upgrade."""
-        self._has_dismissed = True
+        # It may refuse, because a process is still exiting. That is harmless only if it can start our tasks.
+        self._dismiss_again_at = math.inf if protocol == msg.PROTOCOL else time.monotonic() + DISMISS_AGAIN_S
         stream.send(msg.encode(msg.Leave()))
         stream.flush()
         with contextlib.suppress(EOFError, TimeoutError):

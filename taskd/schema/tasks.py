@@ -242,7 +242,7 @@ class Accepted(Answer, frozen=True):
     existing: int = 0  # how many of the tasks existed already, found by the client's ids or Idempotency-Key
 
 
-class ErrorView(Answer, frozen=True, omit_defaults=True):
+class ErrorView(Answer, frozen=True):
     """Why an attempt failed."""
 
     type: str

@@ -335,7 +335,7 @@ class _Connection(HttpConnection):
 
 
 def _refusal() -> bytes:
-    error = Overloaded("too many connections are open already; try again later")
+    error = Overloaded("too many connections are open already", advice="try again later")
     body = error_response(error).body
     head = f"HTTP/1.1 {error.status} {HTTPStatus(error.status).phrase}\r\nContent-Type: application/json\r\n"
     return f"{head}Content-Length: {len(body)}\r\nConnection: close\r\n\r\n".encode() + body

@@ -85,7 +85,7 @@ async def _enter(held: AsyncExitStack, reservation: AbstractAsyncContextManager[
         async with asyncio.timeout(BODY_TIMEOUT_S):
             await held.enter_async_context(reservation)
     except TimeoutError:
-        raise Overloaded("too many large requests at the same time; try again later") from None
+        raise Overloaded("too many large requests at the same time", advice="try again later") from None
 
 
 def archive_size(request: web.BaseRequest) -> int:

@@ -50,7 +50,7 @@ class TokenAuthenticator:
             return caller, f"token {token.name} from {address}"
         if not self._guesses.take(address, time.monotonic()):
             self._complain(f"too many requests without a valid token: address={address}")
-            raise Overloaded("too many requests without a valid token; try again later")
+            raise Overloaded("too many requests without a valid token", advice="try again later")
         if authorization is not None:
             self._complain(f"a request without a valid token was refused: address={address}")
         raise Unauthorized(why)

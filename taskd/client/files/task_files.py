@@ -134,7 +134,7 @@ class TaskFiles:
             on_inputs(inputs)
             self.sent.on_named(options, directory, words, inputs)
             named |= inputs.fields
-        self.has_named_files |= any(named.get(name) for name in ("fetch", "input_file", *task_inputs.FIELDS))
+        self.has_named_files |= names_files(named)
         return named
 
     def gather(self, options: Mapping[str, Any], directory: str, words: Sequence[str]) -> task_inputs.TaskInputs:
@@ -450,6 +450,11 @@ class TaskFiles:
         if meter.name != name:
             raise ProtocolError("the files of the task have arrived damaged: try again")
         file.seek(0)
+
+
+def names_files(fields: Mapping[str, Any]) -> bool:
+    """Whether a task with these fields of the API has files to upload or to return."""
+    return any(fields.get(name) for name in ("fetch", "input_file", *task_inputs.FIELDS))
 
 
 def _renamed(document: Any, old: str, new: str) -> Any:

@@ -97,11 +97,13 @@ class Inbox:
         if incoming.size_bytes > BODY_BYTES_MAX:
             return TooLarge(f"a relayed body takes at most {BODY_BYTES_MAX} bytes")
         if sum(other.size_bytes for other in self._calls[incoming.node_id].values()) > BODIES_PER_PEER_BYTES_MAX:
-            return Overloaded("the requests of this node that are under way are too large together; try again later")
+            return Overloaded(
+                "the requests of this node that are under way are too large together", advice="try again later"
+            )
         while self._size_bytes > BODIES_BYTES_MAX:
             oldest = next(iter(self._unfinished), incoming)
             age_s = asyncio.get_running_loop().time() - oldest.started_s
-            full = Overloaded("the requests that are under way are too large together; try again later")
+            full = Overloaded("the requests that are under way are too large together", advice="try again later")
             if oldest is incoming or age_s < BODY_STALE_S:
                 return full
             self._give_up(oldest, full)
