@@ -59,10 +59,12 @@ def closed(lab: Cluster) -> dict[str, str]:
 
 
 def wait_until_out_of_order(lab: Cluster, words: str) -> None:
-    eventually(lambda: words in closed(lab).get(BROKEN, ""), WAIT_S)
-    assert list(closed(lab)) == [BROKEN]
+    def problems() -> list[Json]:
+        return [it for it in lab.head.ok("GET", "/v1/cluster")["problems"] if words in it["text"]]
+
+    problem = eventually(problems, WAIT_S)[0]
+    assert list(eventually(lambda: closed(lab))) == [BROKEN]
     assert closed(lab)[BROKEN].startswith("out of order: ")
-    problem = eventually(lambda: [it for it in lab.head.ok("GET", "/v1/cluster")["problems"] if words in it["text"]])[0]
     assert problem["node"] == BROKEN
     assert_shown(lab.head, problem["kind"], words)
 

@@ -43,7 +43,7 @@ def test_a_program_is_missing_on_one_of_five_workers(
 
     sweep("--", "simulate")
     assert head.ok("GET", "/v1/tasks/last")["reason"] == "100 succeeded"
-    count, _, where = sweep("--shell", "simulate").removeprefix("taskd: ").partition(" ")
+    count, _, where = sweep("--shell", "simulate").partition(" succeeded, ")[2].partition(" ")
     assert where == "failed, all on lab4, where none succeeded"
     assert int(count) <= 6
     taskd(["show", "--socket", str(head.socket), "last"])

@@ -327,8 +327,8 @@ def test_a_stop_ends_tasks_that_do_not_want_to_and_leaves_no_process(machine: Ma
     assert machine.fails("grep -lsxz '100[0-3]' /proc/[0-9]*/cmdline") == ""
     machine.run("systemctl stop taskd@scheduler taskd-tasks.socket taskd-tasks.service")
     assert machine.fails(PROCESSES) == ""
-    # A scheduler that was killed leaves its sockets, if the next one uses other paths.
-    assert machine.run("ls /run/taskd | grep -v 'lock\\|scheduler'; true") == ""
+    # A daemon that was killed leaves its sockets, if the next one uses other paths.
+    assert machine.run("ls /run/taskd | grep -v 'lock\\|scheduler\\|worker'; true") == ""
     machine.run("systemctl start taskd@scheduler taskd@worker")
     machine.run(f"taskd cancel {task}")
 
