@@ -51,6 +51,10 @@ class Workloads:
         """`taskd run -- true`, as typed in a shell."""
         self.shell(f"{TASKD} run -- true </dev/null")
 
+    def one_submission(self) -> None:
+        """`taskd submit -- true`, which is mostly the start of the command. This job does not wait for the task."""
+        self.shell(f"{TASKD} submit -- true </dev/null")
+
     def sweep(self, count: int = 300, script: str = SCRIPT) -> None:
         """Shell scripts that the workers have already, and that return no files."""
         self.shell(f"seq {count} | {TASKD} submit -q --each-line - --wait -- $PWD/script.sh {{}}", script=script)
@@ -80,6 +84,7 @@ JOBS: dict[str, Callable[[Workloads], None]] = {
     "no-ops in bulk": Workloads.noops_in_bulk,
     "single no-ops": Workloads.single_noops,
     "taskd run": Workloads.one_command,
+    "taskd submit": Workloads.one_submission,
     "sweep": Workloads.sweep,
     "sweep with files": lambda workloads: workloads.sweep_with_files(100),
 }
