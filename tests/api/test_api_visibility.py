@@ -10,10 +10,11 @@ import pytest
 from taskd.api.route import Route
 from taskd.api.routes import ROUTES
 from taskd.api.service import Caller, OwnReads
-from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, ReturnedFiles, TaskState
+from taskd.api.visibility import visible
+from taskd.core.tasks.spec import ErrorInfo, Outcome, Record, Report, ReturnedFiles, TaskState, decode_record, encode
 from taskd.schema.cluster import EventView
 from taskd.schema.tasks import ProgressView
-from tests.api.fakes import ALICE, BOB, NOW_S, ROOT, FakeService, written
+from tests.api.fakes import ALICE, BOB, NOW_S, ROOT, FakeService, raw_id, written
 
 WORD = "hush"
 ARCHIVE = "5ec7e7" * 10 + "5ec7"  # A name that opens files. It can have no word in it.
@@ -128,6 +129,14 @@ async def test_what_remains_visible() -> None:
         assert found["tasks"] == [], query  # Otherwise he could guess.
     _, own = await service.ask("GET", f"/v1/tasks?name={WORD}&limit=1000")
     assert {task["name"] for task in own["tasks"]} == {WORD}
+
+
+async def test_why_the_task_of_another_user_has_ended_is_hidden() -> None:
+    service = FakeService()
+    row = service.stored[raw_id(await service.add())]
+    row = msgspec.structs.replace(row, record=encode(Record([], reason=WORD, reason_code="dependency")))
+    record = decode_record(visible(row, BOB.user).record)
+    assert (record.reason, record.reason_code) == ("", "")
 
 
 async def test_output_of_others_is_refused_before_there_is_any() -> None:

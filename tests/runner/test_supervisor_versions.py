@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterator
+from itertools import chain, repeat
 from pathlib import Path
 
 import msgspec
@@ -11,6 +12,7 @@ import pytest
 from msgspec.inspect import Field, Type, type_info
 
 from taskd.core.tasks.spec import ErrorInfo, Outcome
+from taskd.runner import supervisor_client
 from taskd.runner.supervisor_client import FROM_BEFORE_UPGRADE
 from taskd.supervisor import messages as msg
 from taskd.supervisor.machine_check import MACHINE_ERROR
@@ -91,3 +93,24 @@ async def test_a_supervisor_with_another_protocol_finishes_its_tasks_and_is_repl
         assert (stage.supervisor.problem(), (await stage.run("true")).outcome) == (None, Outcome.OK)
     finally:
         await stage.__aexit__()
+
+
+async def test_a_supervisor_with_another_protocol_is_asked_again_if_it_has_not_left(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Stage(directory, worker="a" * 32) as before:
+        key = before.start("sh", "-c", f"until test -e {directory}/go; do sleep 0.05; done")
+        await before.start_of(key)
+        before.keeps_tasks = True
+    requests = chain([msg.Probe()], repeat(msg.Leave()))  # It ignores the first one, as while a process still exits.
+    with monkeypatch.context() as upgraded:
+        upgraded.setattr(msg, "PROTOCOL", msg.PROTOCOL + 1)
+        upgraded.setattr(msg, "Leave", lambda: next(requests))
+        upgraded.setattr(supervisor_client, "LEAVE_S_MAX", 0.1)
+        upgraded.setattr(supervisor_client, "DISMISS_AGAIN_S", 3.0)
+        stage = await Stage(directory, worker="a" * 32).__aenter__()
+        try:
+            (directory / "go").touch()
+            await until(lambda: stage.supervisor.pid != before.supervisor.pid)
+        finally:
+            await stage.__aexit__()
