@@ -6,40 +6,48 @@ after the marker is replaced. tests/test_docs.py fails if a committed page is st
 
 from __future__ import annotations
 
+import ast
 import inspect
 import json
+import os
 import posixpath
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args, get_type_hints
 
 import click
+import msgspec
 
 import taskd.client
-from taskd import handler, placeholders, task_function, testing, tokens
+from taskd import handler, testing
 from taskd.api import bodies
 from taskd.api.endpoints import tasks as task_endpoints
 from taskd.api.endpoints import wait
 from taskd.api.routes import openapi_document
-from taskd.api.server import app
+from taskd.api.server import app, tokens
 from taskd.api.submit import arrays as array_requests
 from taskd.api.submit import entry_files, validate
 from taskd.cli import exit_codes, main
-from taskd.client import files, models, schedules
+from taskd.client import answers, schedules
+from taskd.client.files import task_files
 from taskd.config.settings import RELOADABLE, SETTINGS
 from taskd.core.disk import metadata
 from taskd.core.leader import admission
 from taskd.core.tasks import arrays, bounds, scheduling_class, spec
 from taskd.daemon import file_transfers
+from taskd.errors import NO_DAEMON_EXIT_CODE
 from taskd.files import archive
+from taskd.formats import limits, placeholders
+from taskd.formats.values import format_duration, format_size
 from taskd.futures import batches, module_upload
+from taskd.handler import task_function
 from taskd.net import mesh
 from taskd.protocol import messages
 from taskd.runner import secrets
+from taskd.schema.base import Answer
 from taskd.slurm.commands import sacct, sbatch, scancel, scontrol, sinfo, squeue, srun
 from taskd.slurm.options import STEP_VARIABLES
-from taskd.values import format_duration, format_size
 
 ROOT = Path(__file__).parent.parent
 REFERENCE = ROOT / "docs" / "reference"
@@ -55,7 +63,7 @@ def commands_page() -> Iterator[str]:
     commands = dict(all_commands(main.cli, "taskd"))
     yield table(["command", "what it does"], ([command_link(path), summary(commands[path])] for path in commands))
     for path, command in commands.items():
-        context = click.Context(command, info_name=path)
+        context = click.Context(command, info_name=path, **main.cli.context_settings)
         yield f"## {path}"
         yield f"```text\n{' '.join([path, *command.collect_usage_pieces(context)])}\n```"
         yield from help_blocks(command.help or "")
@@ -84,16 +92,15 @@ def settings_page() -> Iterator[str]:
 def python_api_page() -> Iterator[str]:
     from_client = [getattr(taskd.client, name) for name in taskd.client.__all__ if name not in taskd.__all__]
     errors = [public for public in from_client if issubclass(public, Exception)]
-    views = [view for view in vars(models).values() if inspect.isclass(view) and models.View in view.__mro__[1:]]
     sections = {
         "taskd": [getattr(taskd, name) for name in taskd.__all__ if name != "__version__"],
         "taskd.client": [public for public in from_client if public not in errors] + errors,
-        "taskd.client.files": [files.TaskFiles],
+        "taskd.client.files.task_files": [task_files.TaskFiles],
         "taskd.client.schedules": [schedules.Scheduled],
-        "taskd.client.models": [view for view in views if view not in from_client],
+        **answers_by_module(),
         "taskd.futures.batches": [batches.Future],
         "taskd.handler": [handler.HandlerOptions, handler.Current, handler.Input, handler.HandlerError],
-        "taskd.task_function": [task_function.TaskSubmitter],
+        "taskd.handler.task_function": [task_function.TaskSubmitter],
         "taskd.testing": [
             testing.recorded_tasks,
             testing.TaskRecorder,
@@ -144,7 +151,7 @@ def exit_codes_page() -> Iterator[str]:
             "An error; a task without an exit code has not succeeded; or one of several tasks has not succeeded.",
         ),
         (main.WRONG_CALL, "A wrong call: an unknown command or option, or a value that is not valid."),
-        (main.NO_DAEMON, "No daemon answers."),
+        (NO_DAEMON_EXIT_CODE, "No daemon answers."),
         (
             exit_codes.TIMED_OUT,
             "The task ran longer than its `--timeout`, or the `--timeout` of `taskd wait` has passed.",
@@ -172,8 +179,8 @@ def limits_page() -> Iterator[str]:
             ("one argument or variable", f"{validate.ARGUMENT_BYTES_MAX:,} bytes"),
             ("the whole task, without its files", format_size(bounds.SPEC_BYTES_MAX)),
             ("the value of a secret", format_size(secrets.VALUE_BYTES_MAX)),
-            ("retries", spec.RETRIES_MAX),
-            ("priority", f"from {-spec.PRIORITY_MAX:,} to {spec.PRIORITY_MAX:,}"),
+            ("retries", limits.RETRIES_MAX),
+            ("priority", f"from {-limits.PRIORITY_MAX:,} to {limits.PRIORITY_MAX:,}"),
             ("tasks that it waits for (`--after`); an array counts as one", fields["after"]["maxItems"]),
             ("labels", fields["labels"]["maxProperties"]),
             ("constraints", fields["constraints"]["maxItems"]),
@@ -181,12 +188,12 @@ def limits_page() -> Iterator[str]:
             ("characters of a progress text", messages.PROGRESS_CHARS_MAX),
         ],
         "Arrays and parameter sweeps": [
-            ("entries of one array", arrays.ENTRIES_MAX),
+            ("entries of one array", limits.ENTRIES_MAX),
             ("the highest number of an entry", arrays.NUMBER_MAX),
             ("named parameters (`--each`)", placeholders.NAMES_MAX),
             ("one entry", format_size(array_requests.ENTRY_BYTES_MAX)),
             ("the whole array, with its items and paths", format_size(bounds.ARRAY_SPEC_BYTES_MAX)),
-            ("all items of one array, compressed", format_size(arrays.ITEMS_BYTES_MAX)),
+            ("all items of one array, compressed", format_size(limits.ITEMS_BYTES_MAX)),
             ("different paths that entries get with `--send {NAME}`", entry_files.PATHS_MAX),
         ],
         "Files": [
@@ -222,9 +229,9 @@ def limits_page() -> Iterator[str]:
             ("the body of a request, except a file", setting("api.body_bytes_max")),
             ("tasks in one request", bodies.TASKS_MAX),
             ("tasks in one dry run", task_endpoints.PLAN_MAX),
-            ("tasks on one page of a list", task_endpoints.PAGE_MAX),
+            ("tasks on one page of a list", limits.PAGE_TASKS_MAX),
             ("results in one answer; a stream has no limit", format_size(wait.RESULTS_BYTES_MAX)),
-            ("waiting in one request", format_duration(wait.WAIT_S_MAX)),
+            ("waiting in one request", format_duration(limits.WAIT_S_MAX)),
             ("requests per second of one user, except administrators", setting("api.requests_per_s_max")),
             ("connections of one user, except administrators", app.USER_CONNECTIONS_MAX),
         ],
@@ -275,7 +282,24 @@ def agents_page() -> Iterator[str]:
     yield table(["command", "what it does", "`--json`"], rows)
 
 
+def modules_page() -> Iterator[str]:
+    packages = sorted(path.parent for path in (ROOT / "taskd").glob("*/__init__.py"))
+    yield "## Packages"
+    rows = [(f"[`{package.name}/`](#{package.name})", first_sentence(package / "__init__.py")) for package in packages]
+    yield table(["package", "subject"], rows)
+    for package in packages:
+        yield f"### {package.name}"
+        modules = sorted(package.rglob("[!_]*.py"), key=lambda path: (path.parent, path.name))
+        yield table(["module", "subject"], [(f"`{it.relative_to(package)}`", first_sentence(it)) for it in modules])
+
+
+def first_sentence(module: Path) -> str:
+    text = " ".join(ast.get_docstring(ast.parse(module.read_text(encoding="utf-8"))).split())
+    return escaped(re.split(r"(?<=[.?])\s", text)[0])
+
+
 PAGES = {
+    "../architecture.md": modules_page,
     "agents.md": agents_page,
     "commands.md": commands_page,
     "exit-codes.md": exit_codes_page,
@@ -291,8 +315,9 @@ def generated() -> dict[Path, str]:
     """The text that each generated file should have."""
     texts = {}
     for name, blocks in PAGES.items():
-        introduction = (REFERENCE / name).read_text(encoding="utf-8").partition(MARKER)[0]
-        texts[REFERENCE / name] = "\n\n".join([introduction.rstrip(), MARKER, *blocks()]) + "\n"
+        page = Path(os.path.normpath(REFERENCE / name))
+        introduction = page.read_text(encoding="utf-8").partition(MARKER)[0]
+        texts[page] = "\n\n".join([introduction.rstrip(), MARKER, *blocks()]) + "\n"
     texts[ROOT / "llms.txt"] = llms_text(texts[REFERENCE / "agents.md"])
     return texts
 
@@ -339,7 +364,7 @@ def help_blocks(text: str) -> Iterator[str]:
 
 
 def shipped_settings() -> dict[str, tuple[str, str]]:
-    """The default and the comment of each key in config/taskd.toml. tests/test_config.py checks these defaults."""
+    """The default and the comment of each key in config/taskd.toml. A test checks these defaults."""
     settings = {}
     section = ""
     for paragraph in (ROOT / "config" / "taskd.toml").read_text(encoding="utf-8").strip().split("\n\n"):
@@ -361,6 +386,23 @@ def setting(key: str) -> str:
 # -- The Python API ----------------------------------------------------------------------------------------------------
 
 
+def answers_by_module() -> dict[str, list[type]]:
+    """The classes of the answers that the client returns, and of their parts."""
+    found: dict[str, list[type]] = {}
+    hints = [
+        decode.__self__.type
+        for decode in vars(answers).values()
+        if inspect.isbuiltin(decode) and isinstance(decode.__self__, msgspec.json.Decoder)
+    ]
+    for hint in hints:
+        hints += get_args(hint)
+        if isinstance(hint, type) and issubclass(hint, Answer):
+            hints += get_type_hints(hint).values()
+            if hint is not answers.Result and hint not in found.setdefault(hint.__module__, []):
+                found[hint.__module__].append(hint)
+    return {module: sorted(found[module], key=lambda answer: answer.__name__) for module in sorted(found)}
+
+
 def first_paragraph(public: Any) -> str:
     return next(help_blocks(public.__doc__))
 
@@ -371,7 +413,7 @@ def autodoc_directive(module: str, public: Any) -> str:
         return f".. autofunction:: {name}"
     if issubclass(public, Exception):
         return f".. autoexception:: {name}\n   :show-inheritance:"
-    if module == models.__name__:  # These docstrings do not list the fields.
+    if module.startswith("taskd.schema."):  # These docstrings do not list the fields.
         return f".. autoclass:: {name}\n   :undoc-members:"
     if public in (taskd.Client, taskd.AsyncClient, taskd.client.Handle, taskd.client.AsyncHandle):
         return f".. autoclass:: {name}\n   :inherited-members:"

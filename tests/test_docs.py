@@ -11,33 +11,21 @@ import subprocess
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
 
 import click
 import pytest
 
 from taskd.config.sources import Sources
+from tests.support.markdown import _FENCE, fences
 
 ROOT = Path(__file__).parent.parent
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.md")])
 
 _LINK = re.compile(r"(?<!!)\[[^\]]*\]\(([^()\s]+)\)")
-_FENCE = re.compile(r"^```(\S*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _SPAN = re.compile(r"`([^`\n]+)`")
 _COMMAND = re.compile(r"(?:^|[\s;&|(])(?:\$ )?taskd((?: [a-z][a-z-]*){1,2})")
 _TARGET = re.compile(r"\bmake ([a-z]+)\b")
 _OPTION = re.compile(r"(?<=\s)(--[a-z][a-z-]*)")
-
-
-class Fence(NamedTuple):
-    """A block of code."""
-
-    language: str
-    text: str
-
-
-def fences(text: str) -> list[Fence]:
-    return [Fence(*found.groups()) for found in _FENCE.finditer(text)]
 
 
 def code(text: str) -> Iterator[str]:
@@ -222,7 +210,9 @@ def test_commands_are_found_in_code_only(text, expected):
 
 
 def test_modules_that_docstrings_and_the_architecture_name_exist():
-    known = {f"/{path.relative_to(ROOT)}" for folder in ("taskd", "tests") for path in (ROOT / folder).rglob("*.py")}
+    known = {
+        f"/{path.relative_to(ROOT)}" for folder in ("taskd", "tests", "docs") for path in (ROOT / folder).rglob("*.py")
+    }
     for path in [ROOT / "docs" / "architecture.md", *(ROOT / "taskd").rglob("*.py")]:
         for name in re.findall(
             r"(?<![\w/.])(?<!python3 )(?<!python )(?<!--send )((?:[a-z_0-9]+/)*[a-z_0-9]+\.py)\b", path.read_text()

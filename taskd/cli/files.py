@@ -14,15 +14,14 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TextIO
 
 import click
 
-from taskd.cli.output import clean, note, size_text, warn
-from taskd.cli.progress import bar_text
+from taskd.cli.output import bar_text, clean, note, size_text, warn
 from taskd.client import endpoints
 from taskd.client.request import Json
 from taskd.client.windows import IS_WINDOWS
 
 if TYPE_CHECKING:
     from taskd.cli.session import Session
-    from taskd.client.files import FetchedFiles
+    from taskd.client.files.task_files import FetchedFiles
 
 BAR_DELAY_S = 0.5  # A shorter transfer shows no bar.
 REDRAW_S = 0.1
@@ -159,7 +158,7 @@ def _check_unsent(session: Session, task: Json, program: str, arguments: list[st
     words = [program, *arguments] if "/" in program else arguments
     paths = words
     if "array" in task:
-        from taskd.client.entry_files import of_first_entry
+        from taskd.client.files.entry_files import of_first_entry
 
         paths = of_first_entry(words, task["array"])
     data = tuple(os.path.basename(os.path.normpath(path)) + os.sep for path in task.get("data", ()))

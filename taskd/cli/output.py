@@ -7,16 +7,20 @@ import re
 import sys
 import time
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from taskd.client.arrays import short_id
 from taskd.client.request import Json
 
+if TYPE_CHECKING:
+    from taskd.schema.tasks import TaskView
+
 GAP_CHARS = 2  # Spaces between two columns of a table.
 FLEXIBLE_CHARS_MIN = 16  # The least width of a table's flexible column. A narrower column would be useless.
 WRAPPED_CHARS_MIN = 16
+BAR_CHARS = 20
 
 
 _STYLES = {
@@ -44,8 +48,16 @@ def print_lines(documents: Iterable[object]) -> None:
 
 def json_text(document: object, indent: int | None = None) -> str:
     """A document as JSON. Control characters that JSON allows are escaped as well."""
-    text = json.dumps(document, ensure_ascii=False, indent=indent)
+    text = json.dumps(document, ensure_ascii=False, indent=indent, default=_fields_of)
     return _CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+
+
+def _fields_of(answer: Any) -> Json:
+    """The JSON object of a class of `taskd.schema`."""
+    import msgspec
+
+    fields: Json = msgspec.to_builtins(answer)
+    return fields
 
 
 def note(text: str) -> None:
@@ -78,21 +90,27 @@ def state_text(state: str) -> str:
 short = short_id
 
 
-def name_of(task: Json) -> str:
+def name_of(task: TaskView) -> str:
     """A short id that all commands accept."""
-    return short(task["id"], task.get("array"), task.get("index"))
+    return short(task.id, task.array, task.index)
 
 
 def duration_text(seconds: float | None) -> str:
     """A duration for people; a hyphen for None."""
-    from taskd.values import format_duration
+    from taskd.formats.values import format_duration
 
     return "-" if seconds is None else format_duration(max(0.0, seconds))
 
 
+def bar_text(fraction: float) -> str:
+    """A bar for a fraction from 0 to 1: "[#####---------------]"."""
+    done = round(fraction * BAR_CHARS)
+    return f"[{'#' * done:-<{BAR_CHARS}}]"
+
+
 def size_text(size: float) -> str:
     """A size for people."""
-    from taskd.values import format_size
+    from taskd.formats.values import format_size
 
     return format_size(round(size))
 
@@ -101,7 +119,7 @@ def instant_text(seconds: float | None, now_s: float | None = None) -> str:
     """A time for people, and how long ago it was or how soon it is."""
     if seconds is None:
         return "-"
-    from taskd.values import format_instant
+    from taskd.formats.values import format_instant
 
     away_s = (time.time() if now_s is None else now_s) - seconds
     relative = f"{duration_text(away_s)} ago" if away_s >= 0 else f"in {duration_text(-away_s)}"

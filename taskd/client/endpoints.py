@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -11,17 +10,15 @@ from typing import TYPE_CHECKING, NamedTuple, TypedDict, Unpack, cast
 
 from taskd.client.http1 import query, quote
 from taskd.client.request import TIMEOUT_S, HttpRequest, Json
+from taskd.formats.limits import BODY_BYTES_MAX, PAGE_TASKS_MAX, WAIT_S_MAX
 
 if TYPE_CHECKING:
     from datetime import datetime
 
-BODY_BYTES_MAX = 16 << 20  # The daemon rejects larger requests.
 # The size of one request with many tasks: large enough for group commits, and small enough that the first results come
 # early.
 LIST_TASKS_MAX = 2000
 LIST_BYTES_MAX = 4 << 20
-WAIT_S_MAX = 86_400.0  # The longest wait in one request. Longer waits take several requests.
-PAGE_TASKS_MAX = 1000
 
 
 class Filters(TypedDict, total=False):
@@ -68,8 +65,6 @@ class Chunk(NamedTuple):
     calls: dict[str, int] | None = None
 
 
-_LINK = re.compile(rb'"after": ?\[[^]]*"(?:any:|failed:)?@')  # Finds a task that waits for an earlier task of its list.
-
 Selection = Mapping[str, Sequence[str] | Mapping[str, str]]  # ids, states, queues, types, labels
 
 # Requests without arguments: `endpoints.nodes()`.
@@ -98,9 +93,9 @@ def end_executor(executor_id: str) -> HttpRequest:
     return HttpRequest("DELETE", f"/v1/executors/{executor_id}")
 
 
-def lists_of(tasks: Iterable[bytes], is_linked: bool = False) -> Iterator[tuple[int, bytes]]:
-    """Tasks (JSON) as lists to submit, each with its length. `tasks` is read no further than needed. Tasks that wait
-    for each other (`is_linked`, or found by their `@`) stay in one list.
+def lists_of(tasks: Iterable[bytes], is_linked: Callable[[], bool] = bool) -> Iterator[tuple[int, bytes]]:
+    """Tasks (JSON) as lists to submit, each with its length. `tasks` is read no further than needed. `is_linked` says
+    whether any task so far waits for another one of them. All tasks then stay in one list.
 
     Raises ValueError for a task or for linked tasks that are larger than any request.
     """
@@ -109,10 +104,10 @@ def lists_of(tasks: Iterable[bytes], is_linked: bool = False) -> Iterator[tuple[
     for number, task in enumerate(tasks, 1):
         if len(task) + 2 > BODY_BYTES_MAX:
             raise ValueError(f"task {number} has {len(task):,} bytes, more than a request may hold")
-        is_linked = is_linked or _LINK.search(task) is not None
-        if is_linked and (number > len(part) + 1 or size + len(task) + 2 > BODY_BYTES_MAX):
+        must_stay_together = is_linked()
+        if must_stay_together and (number > len(part) + 1 or size + len(task) + 2 > BODY_BYTES_MAX):
             raise ValueError(f"task {number}: tasks that wait for each other must fit into one request")
-        if part and not is_linked and (len(part) >= LIST_TASKS_MAX or size + len(task) > LIST_BYTES_MAX):
+        if part and not must_stay_together and (len(part) >= LIST_TASKS_MAX or size + len(task) > LIST_BYTES_MAX):
             yield len(part), b"[%b]" % b",".join(part)
             part = []
             size = 0
@@ -301,7 +296,7 @@ def usage(since: float | str | datetime, until: float | str | datetime | None, b
 
 def past_time_text(moment: float | str | datetime) -> str:
     """A time of `usage` in the form of the API. A duration stays, so that it counts from the clock of the leader."""
-    from taskd.values import in_local_zone  # noqa: PLC0415  # Most commands start faster without it.
+    from taskd.formats.values import in_local_zone  # noqa: PLC0415  # Most commands start faster without it.
 
     if isinstance(moment, str):
         return moment if moment.strip().isdecimal() else in_local_zone(moment, time.time())

@@ -7,9 +7,10 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from taskd.client.models import UNFINISHED, Result
-from taskd.placeholders import parameters_text
-from taskd.values import format_size
+from taskd.client.answers import Result
+from taskd.formats.placeholders import parameters_text
+from taskd.formats.values import format_size
+from taskd.schema.tasks import UNFINISHED
 
 Row = dict[str, Any]
 
@@ -100,7 +101,7 @@ def reason_of(result: Result) -> str:
         reason = f"{result.error.type}: {result.error.message}".rstrip(": ")
     if not reason and result.state == "failed":
         reason = f"ended by signal {result.signal}" if result.signal else f"exit code {result.exit_code}"
-    return reason.partition("\n")[0].removesuffix(":")
+    return "".join(reason.splitlines()[:1]).rstrip(":")
 
 
 def failure_lines(results: Sequence[Result], reasons_max: int) -> list[str]:

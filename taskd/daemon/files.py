@@ -23,15 +23,12 @@ import aiohttp
 import msgspec
 from msgspec.structs import replace
 
-from taskd import paths, subprograms
 from taskd.api.dispatch import error_response
-from taskd.api.schema.cluster import FileStore, FreeRequest
 from taskd.api.server.socket_file import SocketFile
 from taskd.api.server.unix_listener import close_listener
-from taskd.api.service import ApiResponse
+from taskd.api.service import ApiResponse, MetadataRows
 from taskd.api.time_slicing import FairShare
 from taskd.config.settings import Config
-from taskd.core.disk.metadata import MetadataTable
 from taskd.core.events import NewTask
 from taskd.core.replication.flaps import STEADY_S, Flaps
 from taskd.core.tasks.spec import FINAL, TaskSpec, TaskState
@@ -40,19 +37,21 @@ from taskd.daemon.logs import log
 from taskd.daemon.relay.outputs import error_of
 from taskd.daemon.shell import Shell, monotonic
 from taskd.errors import ConfigError, DiskFull, FilesDamaged, FilesMissing, Overloaded, StoreError, Unavailable
-from taskd.files.archive import NAME_PATTERN
 from taskd.files.verify import VerifyingReader
 from taskd.fileserver.blob_store import RELEASED_S, UNNAMED_S, ArchiveStore
 from taskd.fileserver.main import MESSAGE_BYTES_MAX, PING, Pong, Setup, machine_error
 from taskd.fileserver.replication import Comparison
 from taskd.fileserver.schedulers import Cluster, FilesPort
-from taskd.hangs import HangDetector
+from taskd.formats.limits import ARCHIVE_NAME_PATTERN
 from taskd.net.acceptor import listener, reset
 from taskd.net.dialing import split_address
 from taskd.net.mesh import ALL_ADDRESSES, Mesh
-from taskd.private_files import read_private, save_private
 from taskd.protocol.messages import NodeInfo, Problem, TaskRow
+from taskd.schema.cluster import FileStore, FreeRequest
 from taskd.store.base import Query, Store
+from taskd.system import paths, subprograms
+from taskd.system.hangs import HangDetector
+from taskd.system.private_files import read_private, save_private
 
 PORT_DEFAULT = 7712
 PEER_CHECK_S = 0.5  # How soon the file process learns of schedulers that connect or disconnect.
@@ -79,8 +78,8 @@ OWNER_COUNTING_MAX = 8
 IDLE_S = 300.0  # Archives that were used more recently are not freed: their task or result may not be written yet.
 SEE_LOG = "see the log there: journalctl -u 'taskd*'"
 _UNFINISHED = tuple(set(TaskState) - FINAL)
-_NAMES = re.compile(NAME_PATTERN.encode())
 _decode_report = msgspec.msgpack.Decoder(Pong | Comparison).decode
+_NAMES = re.compile(ARCHIVE_NAME_PATTERN.encode())
 
 OnBytes = Callable[[int], None]
 
@@ -204,8 +203,7 @@ class Files:
                 if count % RENEWALS_AT_ONCE == 0:
                     await asyncio.sleep(0)
         if missing:
-            listed = ", ".join(missing[:MISSING_NAMED_MAX])
-            raise FilesMissing(f"the leader lacks files of this task; submit it again: {listed}")
+            raise FilesMissing(missing[:MISSING_NAMED_MAX])
         return has_copies
 
     async def _have_copies(self, names: set[str], owner: str) -> bool:
@@ -452,7 +450,7 @@ class Files:
 
     # -- Old archives --------------------------------------------------------------------------------------------------
 
-    async def keep_pruning(self, store: Store, metadata: MetadataTable, is_state_lost: Callable[[], bool]) -> None:
+    async def keep_pruning(self, store: Store, metadata: MetadataRows, is_state_lost: Callable[[], bool]) -> None:
         """Delete old archives from time to time, until cancelled. The tasks of a lost database may come back, so
         nothing is deleted meanwhile."""
         while True:
@@ -464,7 +462,7 @@ class Files:
             except (OSError, StoreError, Overloaded) as error:
                 log("error", "old files of tasks cannot be deleted", reason=str(error))
 
-    async def purge(self, store: Store, metadata: MetadataTable) -> None:
+    async def purge(self, store: Store, metadata: MetadataRows) -> None:
         """Delete archives that were not used for a long time, unless a task that is still listed or a schedule names
         them. An archive that its client has released is kept only for unfinished tasks. Raises OSError, StoreError,
         Overloaded.
@@ -508,7 +506,7 @@ class Files:
                 unknown.discard(name)
         return names - unknown
 
-    async def free(self, wanted: FreeRequest, store: Store, metadata: MetadataTable) -> None:
+    async def free(self, wanted: FreeRequest, store: Store, metadata: MetadataRows) -> None:
         """Delete archives of one owner now. Standbys delete theirs at their next purge. Raises OSError, Unavailable,
         StoreError, Overloaded."""
         archives = ArchiveStore(self._directory, self.config)
@@ -583,7 +581,7 @@ def _needed_by(spec: TaskSpec) -> tuple[str, ...]:
     return (*common, *spec.array.archives) if spec.array is not None else common
 
 
-async def _names_of_schedules(metadata: MetadataTable) -> set[str]:
+async def _names_of_schedules(metadata: MetadataRows) -> set[str]:
     """The archives that schedules name."""
     values = [schedule.value for schedule in metadata.of("schedule")]
     return await asyncio.to_thread(lambda: {name for value in values for name in _names_in(value)})

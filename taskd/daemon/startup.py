@@ -30,7 +30,6 @@ from taskd.core import events as ev
 from taskd.core.node import Node
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.schedule import ScheduledRun
-from taskd.cron import next_after
 from taskd.daemon.addresses import Addresses
 from taskd.daemon.admin.backup import Backups
 from taskd.daemon.audit import AuditLog
@@ -51,6 +50,7 @@ from taskd.daemon.store_reader import LeaderWatch
 from taskd.daemon.subscriptions import Subscriptions
 from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import NoRoom, StoreError, TaskdError
+from taskd.formats.cron import next_after
 from taskd.net.discovery import Discovery
 from taskd.net.keyring import Keys
 from taskd.net.mesh import Mesh, MeshEvent
@@ -254,7 +254,7 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Par
     service = _open_service(resources, shell, calls, audit)
 
     async def start_scheduled(run: ScheduledRun) -> None:
-        left_out = await start_run(run, service)
+        left_out = await start_run(run, service.api)
         if left_out is not None:
             shell.post_event(left_out)
 
@@ -266,7 +266,7 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Par
         stack.callback(state_loss.write_marker)  # The daemon may stop directly after its first commit.
     if resources.work is not None:
         resources.work.connect(shell.post_event)
-        resources.work.inputs.connect(lambda request: dispatch(request, service))
+        resources.work.inputs.connect(lambda request: dispatch(request, service.api))
 
     def on_run_due(effect: fx.StartRun) -> None:
         background.start(start_scheduled(effect.run))
@@ -349,7 +349,7 @@ def _open_service(resources: Resources, shell: Shell, calls: Calls, audit: Audit
                 return answer_output(request, work.read_output if work is not None else None)
         except TaskdError as error:
             return error_response(error)
-        return await dispatch(request, service, is_relayed=True)
+        return await dispatch(request, service.api, is_relayed=True)
 
     calls.serve(answer)
     return service
@@ -434,7 +434,8 @@ def start_background_work(parts: Parts) -> None:
     start(parts.service.problems.run(parts.mesh.report))
     if store is not None:
         problems = parts.service.problems
-        start(files.keep_pruning(store, parts.service.metadata, lambda: problems.own_problem(LOST_STATE) is not None))
+        metadata = parts.service.api.cluster.metadata
+        start(files.keep_pruning(store, metadata, lambda: problems.own_problem(LOST_STATE) is not None))
         start(store.watch())
         start(parts.service.feed.run())
         start(parts.service.watch_disk())
@@ -454,7 +455,7 @@ async def serve_api(parts: Parts) -> None:
     api = config.api
     user_limits = UserLimits(api.requests_per_s_max)
     local = await serve(
-        parts.service,
+        parts.service.api,
         Path(parts.resources.socket),
         api.socket_mode,
         api.socket_group,
@@ -468,7 +469,7 @@ async def serve_api(parts: Parts) -> None:
     keeping = parts.background.start(local.file.keep(local.use_unix_listener))
     stack.callback(keeping.cancel)  # This runs before `local.close` removes the file.
     if api.listen:
-        https = Https(parts.service, config, user_limits)
+        https = Https(parts.service.api, config, user_limits)
         stack.push_async_callback(https.close)
         parts.service.problems.watch(https.problems)
         if not await https.open():

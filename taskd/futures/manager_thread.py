@@ -13,17 +13,17 @@ from itertools import chain, islice
 from typing import TypeVar
 
 from taskd.client import Client, endpoints
+from taskd.client.answers import Result, decode_explanation, decode_wait_line
 from taskd.client.endpoints import Chunk
 from taskd.client.errors import ApiError, TaskdError
 from taskd.client.ids import new_id
-from taskd.client.models import Result, decode_explanation, decode_result
 from taskd.client.request import ENDLESS, FULL_DELAY_S, Deadline
 from taskd.client.result_stream import ResultStream
 from taskd.client.streams import readable
 from taskd.client.submission import groups_of
 from taskd.futures.batches import CallBatch
 from taskd.futures.outcomes import InitializerRaised, error_of_task
-from taskd.futures.task_codec import FILE_NAME, TaskCodec
+from taskd.futures.task_codec import TaskCodec
 
 Value = TypeVar("Value")
 
@@ -309,7 +309,7 @@ class ManagerThread:
 
     def _on_rejected(self, ids: list[str], error: ApiError) -> None:
         if error.code == "files_missing":
-            self._codec.on_files_lost(FILE_NAME.findall(error.message))
+            self._codec.on_files_lost(error.details["archives"])
         # "not_found" means that a former leader had the only copy of a task.
         elif not (error.code == "not_found" and self._may_run_twice):
             self._fail(ids, error)
@@ -333,7 +333,7 @@ class ManagerThread:
                 batch.finish(error)
 
     def _add_streams(self, chunks: Iterable[Chunk]) -> None:
-        self._streams += [ResultStream(self._client.transport, chunk, ENDLESS, decode_result) for chunk in chunks]
+        self._streams += [ResultStream(self._client.transport, chunk, ENDLESS, decode_wait_line) for chunk in chunks]
 
     def _close_streams(self, streams: list[ResultStream[Result]]) -> None:
         for stream in [*streams]:

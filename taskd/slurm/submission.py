@@ -19,18 +19,17 @@ from taskd.client.ids import new_id
 from taskd.client.request import HttpRequest, Json
 from taskd.client.transport import Transport
 from taskd.errors import InvalidRequest
-from taskd.running_task import parent_field
+from taskd.formats.limits import AT_ONCE_MAX, DEPENDENCIES_MAX, PRIORITY_MAX
 from taskd.slurm import environment, values
 from taskd.slurm import options as opt
 from taskd.slurm.job_input import JobInput
 from taskd.slurm.parser import GivenOptions
 from taskd.slurm.resources import ResourceRequest, resources_of
 from taskd.slurm.table import printable
+from taskd.system.running_task import parent_field
 
 GRACE_S = 30  # The time between TERM and KILL, as Slurm's KillWait.
 INLINE_BYTES_MAX = 32 << 10  # A larger input is sent as a file, because each entry of an array has a copy.
-AT_ONCE_MAX = 10_000  # The API takes no higher limit for an array.
-DEPENDENCIES_MAX = 1000  # The API takes no more for one task.
 # Hosts that fit into one constraint, which has at most 64 values and 255 characters.
 HOSTS_MAX = 64
 HOSTS_CHARS_MAX = 240
@@ -47,7 +46,7 @@ def task_of(options: GivenOptions, name: str, argv: Sequence[str]) -> Json:
         "argv": [os.fsencode(word).decode(errors="replace") for word in argv],
         "software": "slurm-job",
         "queue": queue,
-        "priority": max(-opt.PRIORITY_MAX, min(priority, opt.PRIORITY_MAX)),
+        "priority": max(-PRIORITY_MAX, min(priority, PRIORITY_MAX)),
         "labels": {"slurm": "job"},
         "env": environment.of_options(options, resources) | {"SLURM_JOB_NAME": name, "SLURM_JOB_PARTITION": queue},
         "submit_dir": current_directory(),
@@ -200,7 +199,7 @@ def submit(transport: Transport, task: Json, job: JobInput) -> tuple[str, int]:
         import site
 
         site.main()  # The commands start without installed packages, which only the transfer of files needs.
-        from taskd.client.files import TaskFiles
+        from taskd.client.files.task_files import TaskFiles
 
         files = TaskFiles(transport)
         task = task | files.named({"input": data}, is_array=True)

@@ -21,7 +21,6 @@ from typing import NoReturn
 import msgspec
 from msgspec import Struct
 
-from taskd import linux, subprograms, user_pool
 from taskd.errors import ConfigError
 from taskd.ipc.frames import FrameStream
 from taskd.ipc.loop import FrameChannel, Loop
@@ -31,6 +30,7 @@ from taskd.supervisor.owner_users import OwnerUsers
 from taskd.supervisor.process_tree import end_leftovers
 from taskd.supervisor.supervisor import STOP_GRACE_S, Supervisor
 from taskd.supervisor.users import TaskIdentity, prepare
+from taskd.system import linux, subprograms, user_pool
 from taskd.version import VERSION
 
 LISTEN_FD = 3  # The first file descriptor that the service manager passes.
@@ -175,9 +175,7 @@ class SupervisorServer:
         elif isinstance(message, msg.Configure):
             self._supervisor.on_configure(message)
         elif isinstance(message, msg.StartProcess):
-            self._supervisor.on_start(
-                message, channel.stream.take_descriptors(message.descriptors + message.has_ticket)
-            )
+            self._supervisor.on_start(message, channel.stream.take_descriptors(message.descriptors + 1))
         elif isinstance(message, msg.TerminateProcess):
             self._supervisor.on_terminate(message)
         elif isinstance(message, msg.KillProcess):
@@ -192,6 +190,10 @@ class SupervisorServer:
     def _welcome(self, channel: FrameChannel, message: msg.Connect) -> None:
         if why := self._why_not(message):
             channel.send(msg.encode(msg.Declined(why)))
+            return
+        if self._worker not in ("", message.worker) and not self._supervisor.is_idle:
+            self._supervisor.forget_all()
+            channel.send(msg.encode(msg.Declined("it is still ending the tasks of another worker", is_temporary=True)))
             return
         if self._channel is not None:
             self._channel.close()
@@ -221,9 +223,6 @@ class SupervisorServer:
             )
         if message.user not in ("", SUBMITTER, self._identity.name):
             return f"it starts tasks as {self._identity.name!r}, and the worker's task_user is {message.user!r}"
-        if self._worker not in ("", message.worker) and not self._supervisor.is_idle:
-            self._supervisor.forget_all()
-            return "it is still ending the tasks of another worker"
         return ""
 
     def _on_gone(self, channel: FrameChannel, reason: str) -> None:

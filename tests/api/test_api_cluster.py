@@ -11,9 +11,9 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from taskd.api.schema.cluster import EVENT_KINDS, EventView, PauseRequest
-from taskd.api.schema.problems import ProblemView
 from taskd.api.service import Caller
+from taskd.schema.cluster import EVENT_KINDS, EventView, PauseRequest
+from taskd.schema.problems import ProblemView
 from taskd.version import VERSION
 from tests.api.fakes import ALICE, BOB, NOW_S, ROOT, FakeService, node_view
 
@@ -129,8 +129,8 @@ async def test_only_administrators_and_owners_see_the_details_of_problems(
 ) -> None:
     module = ProblemView("handlers", 8, "worker-a", 1.0, "module shop", "", "password 1234")
     schedule = ProblemView("schedule", None, "", 1.0, "a schedule", "", "nightly", ALICE.user)
-    view = service.cluster().with_problems([module, schedule])
-    monkeypatch.setattr(service, "cluster", lambda: view)
+    view = service.status().with_problems([module, schedule])
+    monkeypatch.setattr(service, "status", lambda: view)
     _, accepted = await service.ask("POST", "/v1/tasks", {"argv": ["true"]}, caller=caller)
     for path in ("/v1/cluster", f"/v1/tasks/{accepted['ids'][0]}/explain"):
         _, answer = await service.ask("GET", path, caller=caller)

@@ -14,27 +14,13 @@ from taskd.api.ids import KEY_WINDOW_MS, KEY_WINDOWS
 from taskd.api.service import HandlerDefaults
 from taskd.api.submit.validate import ARGUMENT_BYTES_MAX, ARGUMENTS_BYTES_MAX
 from taskd.core.signing import Signer
-from taskd.core.tasks.spec import PARAMS_BYTES_MAX, Backoff, HttpCall, TaskSpec, decode_spec
+from taskd.core.tasks.spec import PARAMS_BYTES_MAX, Backoff, HttpCall, TaskSpec
 from taskd.errors import InvalidRequest, Overloaded, TooLarge
 from taskd.protocol.messages import id_text
 from tests.api.fakes import ALICE, BOB, NOW_S, FakeService, raw_id
+from tests.api.submitting import refused, spec_of
 
 HOUR = 3600.0
-
-
-async def spec_of(service: FakeService, **task: Any) -> TaskSpec:
-    task_id = await service.add(task)
-    (new,) = service.submissions[-1]
-    assert id_text(new.id) == task_id
-    assert decode_spec(new.spec_bytes) == new.spec
-    return new.spec
-
-
-async def refused(service: FakeService, *tasks: dict[str, Any]) -> tuple[int, str | None, str]:
-    """The status, the field and the message of a submission's refusal; of one task as itself, of more as a list."""
-    status, answer = await service.ask("POST", "/v1/tasks", tasks[0] if len(tasks) == 1 else list(tasks))
-    assert service.submissions == [], "nothing may be taken"
-    return status, answer["error"].get("field"), answer["error"]["message"]
 
 
 # -- Good ones ---------------------------------------------------------------------------------------------------------
@@ -205,7 +191,7 @@ async def test_a_client_supplied_id_makes_no_second_task(service: FakeService) -
     for existing in (0, 1):
         status, answer = await service.ask("POST", "/v1/tasks", {"argv": ["true"], "id": own})
         assert (status, answer["ids"], answer["existing"]) == (200, [own], existing)
-    assert len(service.tasks) == 1
+    assert len(service.stored) == 1
 
 
 async def test_a_key_names_the_same_tasks_for_a_day(service: FakeService) -> None:
@@ -267,9 +253,9 @@ async def test_a_key_reused_for_other_tasks_is_a_conflict(service: FakeService) 
     assert first["ids"][2] in answer["error"]["message"]
     own = {"argv": ["echo", "0"], "delay": 5, "id": first["ids"][0]}
     assert (await service.ask("POST", "/v1/tasks", own, BOB))[0] == 409
-    assert len(service.tasks) == 3
+    assert len(service.stored) == 3
     # Sent again later, after some have been removed, the same list is no conflict.
-    del service.tasks[raw_id(first["ids"][1])]
+    del service.stored[raw_id(first["ids"][1])]
     service.now += 60
     status, again = await service.ask("POST", target, tasks)
     assert (status, again["ids"], again["existing"]) == (200, first["ids"], 2)

@@ -16,11 +16,11 @@ from typing import Any
 
 import pytest
 
-from taskd.client.files import TaskFiles
+from taskd.client.files.task_files import TaskFiles
 from taskd.client.transport import Transport
 from tests.cli.conftest import Taskd
-from tests.cli.test_command_line import at_terminal
-from tests.client.fake_daemon import FakeDaemon
+from tests.cli.terminal import at_terminal
+from tests.support.fake_daemon import FakeDaemon
 
 Start = Callable[..., "subprocess.Popen[bytes]"]
 

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from taskd import paths
 from taskd.cli.commands.doctor_machine import Finding, _state, shared_memory
 from taskd.cli.commands.doctor_service import look_at_installation
 from taskd.config.settings import Config, NodeSection
 from taskd.install.installed import user_service
 from taskd.install.unit_files import CONFIG, KEY, unit, user_unit, user_unit_text
 from taskd.net.tls import SchedulerKey
-from tests.runner.stage import USER, needs_root, open_directory
+from taskd.system import paths
+from tests.support.stage import USER, needs_root, open_directory
 
 
 def test_the_doctor_warns_if_logout_removes_the_memory_of_tasks(tmp_path: Path) -> None:

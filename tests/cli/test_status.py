@@ -13,16 +13,15 @@ import time
 from collections.abc import Callable
 
 import click
-import msgspec
 import pytest
 from msgspec.structs import replace
 
-from taskd.api.schema.live import Failure, Live, LiveCurves, LiveNode, LiveWait
-from taskd.api.schema.problems import ProblemView
 from taskd.cli.output import cells
 from taskd.cli.status_screen import frame
+from taskd.schema.live import Failure, Live, LiveCurves, LiveNode, LiveWait
+from taskd.schema.problems import ProblemView
 from tests.cli.conftest import ROOT, Taskd
-from tests.client.fake_daemon import FakeDaemon, problem
+from tests.support.fake_daemon import FakeDaemon, problem
 
 Start = Callable[..., "subprocess.Popen[bytes]"]
 AT_S = 1_767_225_600.0
@@ -54,7 +53,7 @@ FAILURES = [
 
 
 def drawn(live: Live, failures: list[Failure] = FAILURES, width: int = 80, height: int | None = 24) -> list[str]:
-    lines = frame(msgspec.to_builtins(live), msgspec.to_builtins(failures), width, height)
+    lines = frame(live, failures, width, height)
     return [click.unstyle(line) for line in lines]
 
 

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from taskd import paths
 from taskd.config.settings import NodeSection
 from taskd.daemon import earlier_state
 from taskd.daemon.state_dir import StateDirectory, identify
 from taskd.errors import ConfigError
 from taskd.protocol.messages import Role
+from taskd.system import paths
 
 NOW_S = 1_767_225_600.0
 BOTH: tuple[Role, ...] = ("scheduler", "worker")
@@ -54,15 +54,6 @@ def refuse_and_type(command: str, roles: tuple[Role, ...] = BOTH) -> None:
             start(roles=roles)
     (line,) = (line for line in caught.value.message.splitlines() if line.strip().startswith(command))
     subprocess.run(["sh", "-c", line], check=True)
-
-
-@pytest.mark.parametrize("first", [BOTH, ("worker",)])
-def test_the_state_of_an_older_taskd_has_to_be_moved(base: Path, become: Become, first: tuple[Role, ...]) -> None:
-    become("lab1", "one")
-    start(7, state_dir=str(base))
-    refuse_and_type("mv", first)
-    assert start() == 7
-    assert [path.name for path in base.iterdir()] == ["lab1"]
 
 
 @pytest.mark.parametrize("machine_id", ["one", ""])

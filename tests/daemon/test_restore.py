@@ -9,15 +9,15 @@ from pathlib import Path
 import apsw
 import pytest
 
-from taskd.backup_file import FORMAT, BackupFile, Manifest, head, tail
 from taskd.core.tasks.spec import TaskState
 from taskd.daemon.admin.restore import restore
 from taskd.daemon.state_dir import StateDirectory, identify
 from taskd.errors import AlreadyRunning, Conflict, StoreError
+from taskd.formats.backup_file import FORMAT, BackupFile, Manifest, head, tail
 from taskd.store.sqlite import schema
 from taskd.store.sqlite.online_backup import snapshot
 from taskd.store.sqlite.store import SQLiteStore
-from tests.store.samples import commit, commit_id, task_id, task_row, unfinished
+from tests.support.store_samples import commit, commit_id, task_id, task_row, unfinished
 
 NODE = 42
 MADE_S = 1_770_000_000.0
@@ -151,7 +151,7 @@ async def test_a_newer_schema_is_refused(tmp_path):
     with contextlib.closing(await store_with(tmp_path / "old" / "taskd.db", 1)) as store:
         path = store.path
     with contextlib.closing(apsw.Connection(os.fspath(path))) as connection:
-        connection.pragma("user_version", schema.newest_version() + 1)
+        connection.pragma("user_version", schema.MIGRATIONS.newest + 1)
     backup = backup_of(path, tmp_path / "backup.tar")
     with pytest.raises(StoreError, match="newer taskd"):
         restore(backup, tmp_path / "new", is_forced=False, is_new_node=False)

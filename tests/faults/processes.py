@@ -10,13 +10,13 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 
-from taskd.subprograms import PROGRAMS
 from taskd.supervisor.process_tree import command_line_of, name_of
 from taskd.supervisor.shim_process import SHIM_NAME
+from taskd.system.subprograms import PROGRAMS
 from tests.faults.fault import Around, OnMachine
 from tests.faults.lab import HEALTHY_WORKER, WORKER, Lab
 from tests.faults.sweeps import Work
-from tests.integration.cluster import HANDLERS, eventually, supervisor_pid
+from tests.support.cluster import HANDLERS, eventually, supervisor_pid
 
 Finder = Callable[[Lab, str], list[int]]  # finds the processes of one kind on a machine
 

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from taskd.api.schema.cluster import FileStore, OwnerFiles
 from taskd.config.settings import Config, NodeSection, SchedulerSection
 from taskd.errors import Conflict, DiskFull, TooLarge
 from taskd.fileserver.blob_store import (
@@ -22,7 +21,8 @@ from taskd.fileserver.blob_store import (
     Upload,
     parse_sender,
 )
-from tests.files.nodes import named
+from taskd.schema.cluster import FileStore, OwnerFiles
+from tests.support.file_nodes import named
 
 MIB = 1 << 20
 DAY_S = 86_400.0

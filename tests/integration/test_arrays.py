@@ -7,10 +7,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from taskd import failpoints
-from tests.integration.cluster import Daemon, eventually
-from tests.integration.lan import Lan, lan, why_not
-from tests.integration.replicas import Replicas, replicas
+from taskd.system import failpoints
+from tests.support.cluster import Daemon, eventually
+from tests.support.lan import Lan, lan, why_not
+from tests.support.replicas import Replicas, replicas
 
 REASON = why_not()
 

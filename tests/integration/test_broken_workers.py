@@ -17,9 +17,9 @@ import pytest
 from taskd import Executor
 from taskd.client import Client
 from taskd.supervisor.process_tree import descendants
-from tests.integration.cluster import HANDLERS, Cluster, Daemon, eventually, supervisor_pid
-from tests.integration.problems import assert_all_well, assert_shown
-from tests.runner.stage import USER, open_directory
+from tests.support.cluster import HANDLERS, Cluster, Daemon, eventually, supervisor_pid
+from tests.support.problems import assert_all_well, assert_shown
+from tests.support.stage import USER, open_directory
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it mounts and sets limits")]
 
@@ -59,10 +59,12 @@ def closed(lab: Cluster) -> dict[str, str]:
 
 
 def wait_until_out_of_order(lab: Cluster, words: str) -> None:
-    eventually(lambda: words in closed(lab).get(BROKEN, ""), WAIT_S)
-    assert list(closed(lab)) == [BROKEN]
+    def problems() -> list[Json]:
+        return [it for it in lab.head.ok("GET", "/v1/cluster")["problems"] if words in it["text"]]
+
+    problem = eventually(problems, WAIT_S)[0]
+    assert list(eventually(lambda: closed(lab))) == [BROKEN]
     assert closed(lab)[BROKEN].startswith("out of order: ")
-    problem = eventually(lambda: [it for it in lab.head.ok("GET", "/v1/cluster")["problems"] if words in it["text"]])[0]
     assert problem["node"] == BROKEN
     assert_shown(lab.head, problem["kind"], words)
 

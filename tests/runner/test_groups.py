@@ -13,11 +13,11 @@ import msgspec
 import pytest
 
 from taskd.core.tasks.spec import Outcome
-from taskd.runner.commands import limits
+from taskd.runner.start_message import limits
 from taskd.supervisor import main
 from taskd.supervisor.cgroups import Cgroups, delegated
 from taskd.supervisor.messages import ProcessLimits
-from tests.runner.stage import Stage
+from tests.support.stage import Stage
 
 FILES = {
     "cgroup.type": "domain\n",

@@ -13,8 +13,8 @@ from taskd.core.effects import Begin
 from taskd.core.tasks.spec import Outcome, TaskSpec
 from taskd.runner.handlers import pool
 from taskd.runner.output.memory_capture import KEPT_BYTES_MAX
-from tests.runner.handler_stage import HandlerStage, result_of
-from tests.runner.stage import new_key, until
+from tests.support.handler_stage import HandlerStage, result_of
+from tests.support.stage import new_key, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -138,7 +138,7 @@ async def test_calls_waiting_behind_long_calls_go_to_the_first_free_process(tmp_
 async def test_a_call_that_prints_for_ever_does_not_fill_the_memory(stage: HandlerStage) -> None:
     key = stage.start("chatter")
     (child,) = stage.children
-    file = child._process.stdout_fd
+    file = child._process.stdout
     await until(lambda: os.fstat(file).st_size > 64 * KEPT_BYTES_MAX)
     await until(lambda: os.fstat(file).st_blocks * 512 < os.fstat(file).st_size // 4)
     stage.pool.kill(key)
@@ -181,7 +181,7 @@ async def test_a_process_that_takes_too_much_memory_is_replaced(tmp_path: Path) 
 async def test_an_impossible_memory_limit_is_reported_and_raised(tmp_path: Path) -> None:
     async with HandlerStage(tmp_path, memory_max=1 << 20) as stage:
         (problem,) = stage.pool.problems
-        assert "handler processes take" in problem
+        assert "handler processes take" in problem.step
         pids = stage.pids
         for _ in range(5):
             assert await stage.result("noop") is None

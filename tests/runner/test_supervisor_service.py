@@ -18,8 +18,8 @@ from taskd.errors import ConfigError
 from taskd.ipc.frames import FRAME_BYTES_MAX, FrameStream
 from taskd.runner.supervisor_client import ADDRESS_VARIABLE
 from taskd.supervisor import messages as msg
-from tests.runner.stage import USER, WAIT_S, Stage, is_alive, needs_root, open_directory, until
-from tests.runner.test_ending import DAEMON
+from tests.runner.programs import DAEMON
+from tests.support.stage import USER, WAIT_S, Stage, is_alive, needs_root, open_directory, until
 
 pytestmark = needs_root
 CONNECT = msg.Connect("1", "1" * 32, {})
@@ -104,8 +104,8 @@ async def test_nothing_starts_twice_by_one_name(service: subprocess.Popen[bytes]
         stream = FrameStream(connection)
         null_fd = os.open(os.devnull, os.O_RDWR)
         for _ in range(2):
-            message = msg.StartProcess("name", command, 2)
-            stream.send(msg.encode(message), (os.dup(null_fd), os.dup(null_fd)))
+            message = msg.StartProcess(name="name", command=command, descriptors=2)
+            stream.send(msg.encode(message), (os.dup(null_fd), os.dup(null_fd), os.eventfd(1, os.EFD_NONBLOCK)))
         stream.flush()
         os.close(null_fd)
         await until((directory / "out").read_text)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from taskd.api.bodies import answer
-from taskd.api.schema.tasks import Checkpoint
 from taskd.api.selection import find_own_row
 from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.api.task_views import files_view
 from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.checkpoints import newest_files
 from taskd.core.tasks.spec import ReturnedFiles, decode_record, decode_spec
 from taskd.protocol.messages import TaskRow
+from taskd.schema.tasks import Checkpoint
 
 RETRIES_FOLLOWED_MAX = 1000
 
@@ -17,7 +18,7 @@ RETRIES_FOLLOWED_MAX = 1000
 async def checkpoint(request: ApiRequest, service: Service) -> ApiResponse:
     """The newest files that an attempt of a task has returned, or else an attempt of the tasks that it retries."""
     row = await find_own_row(request, service)
-    return answer(Checkpoint(await _newest_in_chain(row, service)))
+    return answer(Checkpoint(files_view(await _newest_in_chain(row, service))))
 
 
 async def _newest_in_chain(row: TaskRow, service: Service) -> ReturnedFiles | None:
@@ -26,7 +27,9 @@ async def _newest_in_chain(row: TaskRow, service: Service) -> ReturnedFiles | No
     link = row.id if entry is None else entry.array
     for _ in range(RETRIES_FOLLOWED_MAX):
         task_id = link if entry is None else entry_id(link, entry.number)
-        rows = {found.id: found for found in await service.rows(list({link, task_id})) if found.owner == row.owner}
+        rows = {
+            found.id: found for found in await service.tasks.rows(list({link, task_id})) if found.owner == row.owner
+        }
         if task_id in rows and (files := newest_files(decode_record(rows[task_id].record).attempts)):
             return files
         link = decode_spec(rows[link].spec).retry_of if link in rows else b""

@@ -9,8 +9,6 @@ from msgspec.structs import replace
 
 from taskd.api.array_results import Chains
 from taskd.api.bodies import answer
-from taskd.api.schema.live import Failure, Failures, Me
-from taskd.api.schema.tasks import TaskView
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.streams import EVENTS_TYPE, server_sent
 from taskd.api.task_views import task_view
@@ -19,6 +17,8 @@ from taskd.core.tasks.arrays import has_number, is_array, is_entry
 from taskd.core.tasks.spec import TaskState, decode_spec
 from taskd.errors import NotFound
 from taskd.protocol.messages import TaskRow
+from taskd.schema.live import Failure, Failures, Me
+from taskd.schema.tasks import TaskView
 from taskd.store.base import DOCTOR_ID_START, Query
 
 FAILURES_MAX = 1000
@@ -39,7 +39,7 @@ async def me(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def live(request: ApiRequest, service: Service) -> ApiResponse:
     """The digest of the cluster, as server-sent events `tick`, at most two a second."""
-    stream = server_sent(service.live(request.caller), b"event: tick\ndata: %b\n\n".__mod__)
+    stream = server_sent(service.node.live(request.caller), b"event: tick\ndata: %b\n\n".__mod__)
     return ApiResponse(content_type=EVENTS_TYPE, stream=stream)
 
 
@@ -54,13 +54,13 @@ async def failures(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def _failures(service: Service) -> ApiResponse:
     groups: dict[tuple[str, ...], list[TaskView]] = {}
-    since_s = service.now_s() - FAILURES_AGE_S
+    since_s = service.node.now_s() - FAILURES_AGE_S
     seen = 0
     query = Query(states=FAILED_STATES, skips_retried=True, with_entries=True, limit=FAILURES_AT_ONCE)
     chains = Chains(service)
     before: bytes | None = b""
     while before is not None and seen < FAILURES_MAX:
-        rows, before = await service.scan(replace(query, before=before))
+        rows, before = await service.tasks.scan(replace(query, before=before))
         seen += len(rows)
         # Skip arrays: an array fails only because its entries fail, and the entries are listed.
         lately = [row for row in rows if row.finished_s > since_s and not is_array(row.id)]

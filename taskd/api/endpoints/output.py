@@ -17,8 +17,7 @@ from typing import Literal
 from msgspec import Struct
 
 from taskd.api.bodies import LINES, encode, error_line
-from taskd.api.schema.parameters import Choice, Flag, WholeNumber
-from taskd.api.schema.tasks import OutputPart
+from taskd.api.parameters import Choice, Flag, WholeNumber
 from taskd.api.selection import find_row
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.streams import close_stream
@@ -36,6 +35,7 @@ from taskd.core.tasks.spec import (
 )
 from taskd.errors import InvalidRequest, NotFound, TaskdError, Unavailable
 from taskd.protocol.messages import id_text
+from taskd.schema.tasks import OutputPart
 
 StreamName = Literal["stdout", "stderr"]
 
@@ -170,7 +170,7 @@ class _WorkerReader:
         """Raises Unavailable, NotFound."""
         wanted = self._wanted
         attempt = self._attempt
-        chunks = self._service.output(
+        chunks = self._service.tasks.output(
             wanted.task_id, attempt.number, attempt.worker, wanted.stream, self.offset, follow
         )
         try:
@@ -213,7 +213,7 @@ async def _followed(wanted: _WantedOutput, service: Service) -> _Parts:
             if state.is_final:
                 return
             if not was_open:
-                raise Unavailable("this daemon is stopping; ask again")
+                raise Unavailable("this daemon is stopping", advice="ask again")
             if attempt is not None and not is_whole:
                 number = attempt.number
                 reader = _WorkerReader(wanted, attempt, offset, service)
@@ -233,7 +233,7 @@ async def _followed(wanted: _WantedOutput, service: Service) -> _Parts:
 
 async def _read_state(wanted: _WantedOutput, number: int | None, service: Service) -> tuple[TaskState, Attempt | None]:
     """The state of the task, and its attempt with this number (None: the newest one), if it exists."""
-    rows = await service.rows([wanted.task_id])
+    rows = await service.tasks.rows([wanted.task_id])
     if not rows:
         raise NotFound(f"the task {id_text(wanted.task_id)} is no longer there")
     return TaskState(rows[0].state), _find(decode_record(rows[0].record), number)

@@ -14,8 +14,7 @@ from msgspec.structs import replace
 
 from taskd.api.bodies import LINES, decode, encode, encode_lines, error_line
 from taskd.api.ids import parse_id
-from taskd.api.schema.parameters import Span
-from taskd.api.schema.tasks import Accepted, AcceptedResults, ProgressView, TaskResult, Waited, WaitRequest
+from taskd.api.parameters import Span
 from taskd.api.selection import ROWS_AT_ONCE, find_ids, find_row
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service, Watch
 from taskd.api.task_views import result_of_row, results_of
@@ -25,9 +24,10 @@ from taskd.core.effects import Change
 from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.spec import TaskState
 from taskd.errors import InvalidRequest, NotFound, Stopping, TooLarge
+from taskd.formats.limits import WAIT_S_MAX
 from taskd.protocol.messages import id_text
+from taskd.schema.tasks import Accepted, AcceptedResults, ProgressView, TaskResult, Waited, WaitRequest
 
-WAIT_S_MAX = 86400.0
 # After this time the answer is started, so that no proxy takes the silence for a dead connection.
 SILENCE_S_MAX = 60.0
 RESULTS_BYTES_MAX = 64 << 20  # Total size of the results in one answer. A stream has no limit.
@@ -60,7 +60,7 @@ async def _later_result(task_id: bytes, wait_s: float, service: Service, caller:
         async for changes in _ended(watch, wait_s):
             yield encode((await results_of(changes[-1:], service, caller))[0])
             return
-    rows = await service.rows([task_id])
+    rows = await service.tasks.rows([task_id])
     if not rows:
         raise NotFound(f"the task {id_text(task_id)} is no longer there")
     yield encode(result_of_row(rows[0], service, caller))
@@ -163,7 +163,7 @@ async def lines(
                 await asyncio.sleep(0)
             if watched and clock() >= next_s:
                 known = {
-                    task_id: service.progress(task_id) if is_array(task_id) else service.reported(task_id)
+                    task_id: service.tasks.progress(task_id) if is_array(task_id) else service.tasks.reported(task_id)
                     for task_id in watched
                 }
                 changed = [task_id for task_id, progress in known.items() if progress not in (None, sent.get(task_id))]
@@ -173,7 +173,7 @@ async def lines(
                 sent = known
                 next_s = clock() + COUNT_S
         if missing and not watch.open:
-            yield error_line(Stopping("this daemon is stopping; ask again for the tasks that are missing here"))
+            yield error_line(Stopping(advice="ask again for the tasks that are missing here"))
 
 
 async def _first(watch: Watch, ids: list[bytes], service: Service) -> list[Change]:
@@ -182,7 +182,7 @@ async def _first(watch: Watch, ids: list[bytes], service: Service) -> list[Chang
     if watch.open + len(ended) < len(ids):
         known = {change.id for change in ended}
         for start in range(0, len(ids), ROWS_AT_ONCE):
-            known.update(row.id for row in await service.rows(ids[start : start + ROWS_AT_ONCE]))
+            known.update(row.id for row in await service.tasks.rows(ids[start : start + ROWS_AT_ONCE]))
             await asyncio.sleep(0)
         for place, task_id in enumerate(ids):
             if task_id not in known:

@@ -36,9 +36,9 @@ from taskd.errors import (
     Unauthorized,
     Unavailable,
 )
-from taskd.http_connection import HttpConnection
+from taskd.formats.limits import BODY_BYTES_MAX
+from taskd.net.http_connection import HttpConnection
 
-BODY_BYTES_MAX = 16 << 20
 IDLE_TIMEOUT_S = 75.0  # Time for a request's headers to arrive, from the start of the connection or the last answer.
 STALLED_S = 60.0  # A client that stops reading an archive is disconnected after this time.
 LINE_BYTES_MAX = 8190  # Length of the request line, and of one header.
@@ -135,7 +135,7 @@ class ApiServer:
                 response = await self._answer(request, held)
                 if response.stream is None:
                     return _whole(response, request)
-                if self._service.leads:
+                if self._service.node.leads:
                     # Release the memory of the body. A relayed request keeps it, because it may have to be sent again.
                     await held.aclose()
                 self._streams.add(scope)
@@ -143,7 +143,7 @@ class ApiServer:
         except TimeoutError:
             if scope in self._streams:
                 raise ConnectionResetError("the daemon is stopping") from None
-            return _closing_error(Unavailable("this daemon is stopping; ask again"), request)
+            return _closing_error(Unavailable("this daemon is stopping", advice="ask again"), request)
         except TaskdError as error:
             # The rest of the body may still arrive, so the start of the next request cannot be found.
             return _closing_error(error, request)
@@ -335,7 +335,7 @@ class _Connection(HttpConnection):
 
 
 def _refusal() -> bytes:
-    error = Overloaded("too many connections are open already; try again later")
+    error = Overloaded("too many connections are open already", advice="try again later")
     body = error_response(error).body
     head = f"HTTP/1.1 {error.status} {HTTPStatus(error.status).phrase}\r\nContent-Type: application/json\r\n"
     return f"{head}Content-Length: {len(body)}\r\nConnection: close\r\n\r\n".encode() + body

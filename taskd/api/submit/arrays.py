@@ -14,17 +14,18 @@ import msgspec
 from msgspec.structs import replace
 
 from taskd.api.bodies import decode
-from taskd.api.schema.parameters import parsed
-from taskd.api.schema.tasks import ArrayRequest, Submission
+from taskd.api.parameters import parsed
 from taskd.api.service import ParamsCheck, Service
 from taskd.api.submit import entry_files
 from taskd.core.events import NewTask
 from taskd.core.tasks import arrays
-from taskd.core.tasks.arrays import BLOCK_BYTES_MAX, BLOCK_ITEMS, ENTRIES_MAX, ITEMS_BYTES_MAX, NUMBER_MAX
+from taskd.core.tasks.arrays import BLOCK_BYTES_MAX, BLOCK_ITEMS, NUMBER_MAX
 from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.spec import ArraySpec, TaskSpec, encode
 from taskd.errors import InvalidRequest, TooLarge
-from taskd.placeholders import ITEM_BRACES, NAME_PATTERN, Placeholders
+from taskd.formats.limits import ENTRIES_MAX, ITEMS_BYTES_MAX
+from taskd.formats.placeholders import ITEM_BRACES, NAME_PATTERN, Placeholders
+from taskd.schema.tasks import ArrayRequest, Submission
 
 RANGES_MAX = 30_000
 COMMAS_MAX = 100_000  # Commas in the JSON of `items`, because decoding more items takes too long.
@@ -48,7 +49,7 @@ _texts = msgspec.json.Decoder(list[str])
 def array_ids(origin: bytes, service: Service) -> list[bytes]:
     """The possible ids of an array that was submitted with the id `origin`: first under the current cluster key, then
     under the previous key."""
-    return [arrays.array_id(origin, digest) for digest in service.digests(origin.hex())]
+    return [arrays.array_id(origin, digest) for digest in service.node.digests(origin.hex())]
 
 
 async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | None, service: Service) -> NewTask:
@@ -73,7 +74,7 @@ async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | 
         array = entry_files.with_archives(replace(array, send=submission.send_each), submission.entry_archives)
     spec = replace(spec, array=array)
     ids = array_ids(task.id, service)
-    known = await service.rows(ids)
+    known = await service.tasks.rows(ids)
     new = NewTask(known[0].id if known else ids[0], spec, encode(spec))
     entries = arrays.Entries(new.id, spec)
     if array.send:

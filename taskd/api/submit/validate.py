@@ -1,7 +1,7 @@
 """Checks a submission and turns it into TaskSpecs.
 
 One request can have thousands of tasks, so unset fields must cost almost nothing. A simple handler task takes about
-three microseconds here, and its params are never decoded.
+five microseconds here, and its params are never decoded.
 """
 
 from __future__ import annotations
@@ -14,8 +14,7 @@ import msgspec
 
 from taskd.api.bodies import decode, decode_part, has_list, locate, split_list
 from taskd.api.ids import parse_id, parse_own_id
-from taskd.api.schema.parameters import parsed
-from taskd.api.schema.tasks import BackoffRequest, HttpTarget, Submission
+from taskd.api.parameters import parsed
 from taskd.api.service import ApiRequest, HandlerDefaults, ParamsCheck, Service
 from taskd.api.submit.arrays import check_each
 from taskd.api.submit.dependencies import complete
@@ -38,10 +37,11 @@ from taskd.core.tasks.spec import (
     units,
 )
 from taskd.errors import InvalidRequest, TaskdError, TooLarge
-from taskd.notify_address import check_form
+from taskd.formats.notify_address import check_form
+from taskd.formats.urls import without_password
+from taskd.formats.values import duration_s, instant_s, require_zone, size_bytes
 from taskd.protocol.messages import Role
-from taskd.urls import without_password
-from taskd.values import duration_s, instant_s, require_zone, size_bytes
+from taskd.schema.tasks import BackoffRequest, HttpTarget, Submission
 
 ARGUMENT_BYTES_MAX = (128 << 10) - 1  # The limit of Linux for a single argument or variable (MAX_ARG_STRLEN).
 ARGUMENTS_BYTES_MAX = 1 << 20  # Size of a command and its environment together: half of Linux's default limit.
@@ -95,7 +95,7 @@ class SubmissionValidator:
         self._origin = request.origin
         self._service = service
         self._id_of = id_of
-        self._now_s = service.now_s()
+        self._now_s = service.node.now_s()
         self._place = 0
         self.own_ids: dict[bytes, int] = {}
         self.linked: dict[int, tuple[Submission, ParamsCheck | None]] = {}  # arrays and tasks that wait, by place
@@ -121,7 +121,7 @@ class SubmissionValidator:
         if kind is None:
             if submission.type == NOTIFY:
                 raise InvalidRequest("taskd adds tasks of this type itself: set `notify` in another task", field="type")
-            kind = self._kinds[submission.type] = service.handler(submission.type)
+            kind = self._kinds[submission.type] = service.cluster.handler(submission.type)
         if (submission.env or submission.cwd) and submission.type not in _BUILT_IN and not self._is_admin:
             # A variable such as BASH_ENV would run the submitter's code among the secrets of the handlers.
             problem = "only administrators may change the variables or the directory of a handler: use a parameter"
@@ -184,49 +184,44 @@ def _spec(task: Submission, owner: str, origin: Role, now_s: float, defaults: Ha
     on_lost = task.on_lost
     if on_lost is _UNSET:
         on_lost = "fail" if task.terminal or task.port else "retry"
-    # By position, in the order of TaskSpec: with names a task would take 4.7 µs here instead of 3.6 µs.
+    has_resources = task.cpus or task.memory or task.gpus or task.resources or task.exclusive
     return TaskSpec(
-        kind,
-        task.name if not task.name or task.name.isprintable() else _unprintable("name"),
-        queue,
-        task.priority,
-        owner,
-        now_s,
-        task.argv,
-        task.shell,
-        http,
-        params,
-        _env(task) if task.env else task.env,
-        directory_of(task, files) if task.cwd else "",
-        _resources(task) if task.cpus or task.memory or task.gpus or task.resources or task.exclusive else {},
-        _constraints(constraints) if constraints else (),
-        not_before_s,
-        _deadline_s(task, now_s, not_before_s) if task.deadline else NO_TIME_S,
-        _timeout_s(task.timeout, defaults) if task.timeout is not _UNSET or defaults.timeout_s else NO_TIME_S,
-        _GRACE_S if task.grace is _PLAIN_GRACE else _grace_s(task.grace),
-        defaults.retries if task.retries is _UNSET else task.retries,
-        (defaults.backoff or _BACKOFF) if task.backoff is _PLAIN_BACKOFF else _backoff(task.backoff),
-        on_lost,
-        _labels(task) if task.labels else task.labels,
-        b"",
-        _secrets(task) if task.secrets else task.secrets,
-        (),
-        None,
-        None,
-        files,
-        task.input,
-        task.software,
-        submit_dir_of(task, task.submit_dir) if task.submit_dir is not None else None,
-        task.umask if kind in ("command", "python") else None,
-        limits_of(task.limits, owner) if task.limits else {},
-        task.many,
-        0,
-        _parent(task.parent) if task.parent else b"",
-        _notification(task) if task.notify or task.notify_on != "end" else None,
-        task.exclusive,
-        task.terminal,
-        task.port,
-        origin,
+        type=kind,
+        name=task.name if not task.name or task.name.isprintable() else _unprintable("name"),
+        queue=queue,
+        priority=task.priority,
+        owner=owner,
+        origin=origin,
+        submitted_s=now_s,
+        argv=task.argv,
+        shell=task.shell,
+        http=http,
+        params=params,
+        many=task.many,
+        env=_env(task) if task.env else task.env,
+        secrets=_secrets(task) if task.secrets else task.secrets,
+        cwd=directory_of(task, files) if task.cwd else "",
+        submit_dir=submit_dir_of(task, task.submit_dir) if task.submit_dir is not None else None,
+        umask=task.umask if kind in ("command", "python") else None,
+        files=files,
+        input=task.input,
+        software=task.software,
+        terminal=task.terminal,
+        port=task.port,
+        resources=_resources(task) if has_resources else {},
+        exclusive=task.exclusive,
+        constraints=_constraints(constraints) if constraints else (),
+        limits=limits_of(task.limits, owner) if task.limits else {},
+        not_before_s=not_before_s,
+        deadline_s=_deadline_s(task, now_s, not_before_s) if task.deadline else NO_TIME_S,
+        timeout_s=_timeout_s(task.timeout, defaults) if task.timeout is not _UNSET or defaults.timeout_s else NO_TIME_S,
+        grace_s=_GRACE_S if task.grace is _PLAIN_GRACE else _grace_s(task.grace),
+        retries=defaults.retries if task.retries is _UNSET else task.retries,
+        backoff=(defaults.backoff or _BACKOFF) if task.backoff is _PLAIN_BACKOFF else _backoff(task.backoff),
+        on_lost=on_lost,
+        labels=_labels(task) if task.labels else task.labels,
+        parent=_parent(task.parent) if task.parent else b"",
+        notify=_notification(task) if task.notify or task.notify_on != "end" else None,
     )
 
 
@@ -339,6 +334,10 @@ def _http(task: Submission) -> HttpCall:
         if unknown := [secret for secret in SECRET_REFERENCE.findall(value) if secret not in task.secrets]:
             text = f"${{{unknown[0]}}} stands for a secret that the task does not have: add --secret {unknown[0]}=NAME"
             raise InvalidRequest(text, field=f"http.headers.{name}")
+    named = {secret for value in target.headers.values() for secret in SECRET_REFERENCE.findall(value)}
+    if unused := sorted(task.secrets.keys() - named):
+        text = f"the call would not use this secret: write ${{{unused[0]}}} in one of its headers"
+        raise InvalidRequest(text, field=f"secrets.{unused[0]}")
     return HttpCall(target.url, target.method, target.headers, target.expect_status)
 
 

@@ -18,13 +18,9 @@ from taskd.protocol.messages import AttemptKey, CommitId, Role, Term
 
 PARAMS_BYTES_MAX = 1 << 20
 RESULT_BYTES_MAX = 1 << 20
-INPUT_BYTES_MAX = 1 << 20
 OUTPUT_TAIL_BYTES = 64 << 10
 # The length limit for an error's message, and for its traceback. A record keeps up to ten errors.
 ERROR_TEXT_CHARS_MAX = 16 << 10
-PRIORITY_MAX = 1_000_000
-LIMIT_MAX = 1_000_000  # The highest value of a limit on the tasks that run at the same time.
-RETRIES_MAX = 10_000
 # Prefixes of the variables in which a worker records an attempt's devices and inputs. It reads them after a restart.
 WORKER_VARIABLES = ("TASKD_RESOURCE_", "TASKD_INPUTS")
 NOTIFY = "notify"  # The type, and the queue, of the tasks that send messages.
@@ -357,6 +353,7 @@ class Attempt(Struct, array_like=True, gc=False):
     report: bytes = b""  # msgpack of a Report
     reason: str = ""  # why the attempt was lost, in words
     signature: bytes = b""  # see AttemptKey
+    is_surplus: bool = False  # It is lost only because another leader has handed out the task too.
 
     def key(self, task_id: bytes) -> AttemptKey:
         """The key of this attempt, given the id of its task."""
@@ -375,6 +372,11 @@ class Attempt(Struct, array_like=True, gc=False):
         return self.started_s > 0 or self.outcome is not Outcome.PREEMPTED
 
 
+# Why a task has ended, for programs. dependency: a task that it waited for has ended otherwise than it had to.
+# broken_workers: all failed entries of an array ran on workers where none succeeded.
+ReasonCode = Literal["", "dependency", "broken_workers"]
+
+
 class Record(Struct, array_like=True, gc=False):
     """The part of a task that changes and is stored as one value next to the spec."""
 
@@ -385,6 +387,7 @@ class Record(Struct, array_like=True, gc=False):
     # The commit that accepted the task. A scheduler that has this commit but no row has purged the task.
     accepted: CommitId | None = None
     decided: CommitId | None = None  # the commit that ended the task
+    reason_code: ReasonCode = ""
 
     @property
     def decided_by(self) -> int:

@@ -23,9 +23,7 @@ from collections.abc import Iterator
 from types import FrameType
 from typing import NoReturn
 
-from taskd import linux
-from taskd.core.tasks.spec import encodable
-from taskd.handler import progress_reports, take_progress
+from taskd.handler.declaration import LoadProblem, progress_reports, take_progress
 from taskd.ipc.frames import READ_BYTES, framed, take_frames
 from taskd.protocol.messages import AttemptProgress
 from taskd.runner.handlers.calls import CallRunner
@@ -52,6 +50,7 @@ from taskd.runner.handlers.pool_connection import PoolConnection
 from taskd.runner.handlers.shared_memory import SharedPage
 from taskd.runner.handlers.task_log import TaskLog
 from taskd.runner.output.memory_capture import MemoryCapture
+from taskd.system import linux
 
 FLUSH_S = 0.002  # Interval between batches of results. Waking the daemon costs as much as ten short calls.
 SHORT_S = 0.0005  # Pending results are sent before any call whose type usually takes longer than this.
@@ -128,12 +127,13 @@ class HandlerProcess:
         self._memory_bytes_max = setup.memory_bytes_max
         if setup.memory_bytes_max and (memory_bytes := self._memory_bytes()) >= setup.memory_bytes_max:
             self._memory_bytes_max = 2 * memory_bytes
-            problems.append(
-                f"handler processes take {memory_bytes} bytes when they have loaded their modules, and may take"
-                f" {setup.memory_bytes_max}: they are replaced when they take twice as much as in the beginning"
+            text = (
+                f"handler processes take {memory_bytes} bytes when they have loaded their modules, "
+                f"and may take {setup.memory_bytes_max}"
             )
+            problems.append(LoadProblem(text, "they are replaced when they take twice as much as in the beginning"))
         self._page.enter("")
-        ready = Ready(described(loaded), tuple(map(encodable, problems)), os.getpid(), has_failed_steps)
+        ready = Ready(described(loaded), tuple(problems), os.getpid(), has_failed_steps)
         self._pool.send_results(framed(encode(ready)))
 
     # -- Calls ---------------------------------------------------------------------------------------------------------

@@ -1,0 +1,69 @@
+"""Translates error messages of msgspec, so that they name no Python types."""
+
+from __future__ import annotations
+
+import re
+
+from taskd.formats import placeholders
+from taskd.formats.limits import ARCHIVE_NAME_PATTERN
+
+_TYPES = {
+    "str": "text",
+    "int": "a whole number",
+    "float": "a number",
+    "bool": "true or false",
+    "null": "null",
+    "array": "a list",
+    "object": "an object",
+    "bytes": "text in base64",
+}
+_PATTERNS = {  # The regular expressions of tasks.py, in words.
+    "^https?://": "begin with http:// or https://",
+    f"^{ARCHIVE_NAME_PATTERN}$": "be a SHA-256",
+    f"^{placeholders.NAME_PATTERN}$": "be a name of letters, digits and _ that does not begin with a digit",
+    "^/": "be an absolute path",
+    "^3[.][0-9]{1,2}$": 'be a version of Python such as "3.11"',
+}
+_UNITS = {"str": "characters", "array": "items", "object": "entries"}
+_BOUNDS = {">=": "at least", "<=": "at most", ">": "more than", "<": "less than"}
+
+_GOT = re.compile(r"Expected `(?P<wanted>[^`]+)`, got `(?P<got>[^`]+)`")
+_LENGTH = re.compile(r"Expected `(?P<type>\w+)` of length (?P<sign>[<>]=) (?P<bound>\d+)")
+_RANGE = re.compile(r"Expected `(?P<type>\w+)` (?P<sign>[<>]=?) (?P<bound>[-+.\de]+)")
+_MATCHING = re.compile(r"Expected `str` matching regex '(?P<pattern>.*)'", re.DOTALL)
+_ENUM = re.compile(r"Invalid enum value (?P<value>.+)", re.DOTALL)
+NAMED_FIELD = re.compile(r"Object (?P<problem>contains unknown|missing required) field `(?P<name>.*)`", re.DOTALL)
+
+
+def in_words(message: str) -> str:
+    """A message of msgspec in plain words, without the place at its end. Unknown kinds of messages stay unchanged."""
+    if found := _GOT.fullmatch(message):
+        wanted = found["wanted"]
+        got = found["got"]
+        is_fraction = got == "float" and "int" in wanted
+        return f"must be {_names(wanted)}, not {'a fraction' if is_fraction else _names(got)}"
+    if found := _LENGTH.fullmatch(message):
+        bound = found["bound"]
+        unit = _UNITS.get(found["type"], "items")
+        if (found["sign"], bound) == (">=", "1"):
+            return "must not be empty"
+        return f"must have {_BOUNDS[found['sign']]} {int(bound):,} {unit}"
+    if found := _RANGE.fullmatch(message):
+        return f"must be {_names(found['type'])} of {_BOUNDS[found['sign']]} {_number(found['bound'])}"
+    if found := _MATCHING.fullmatch(message):
+        return f"must {_PATTERNS.get(found['pattern'], 'match ' + found['pattern'])}"
+    if found := _ENUM.fullmatch(message):
+        return f"{found['value']} is not one of the values that are allowed here"
+    if found := NAMED_FIELD.fullmatch(message):
+        is_unknown = found["problem"] == "contains unknown"
+        name = found["name"]
+        return f"there is no field {name}" if is_unknown else f"the field {name} is missing"
+    return message
+
+
+def _names(types: str) -> str:
+    return " or ".join(_TYPES.get(name.strip(), name.strip()) for name in types.split("|"))
+
+
+def _number(text: str) -> str:
+    return f"{float(text):,.15g}"

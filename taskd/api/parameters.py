@@ -1,0 +1,142 @@
+"""The parameters of a query. Each is declared once, for reading it and for the OpenAPI description."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import TypeVar
+
+from msgspec import Struct
+
+from taskd.errors import InvalidRequest
+from taskd.formats.values import duration_s
+
+Schema = dict[str, object]
+_Value = TypeVar("_Value")
+_Text = TypeVar("_Text", str, bytes)
+
+_YES = frozenset({"1", "true", "yes", ""})
+_NO = frozenset({"0", "false", "no"})
+
+
+def parsed(read: Callable[[_Text], _Value], text: _Text, field: str) -> _Value:
+    """Return `read(text)`. A ValueError becomes an InvalidRequest about `field`."""
+    try:
+        return read(text)
+    except ValueError as error:
+        raise InvalidRequest(str(error), field=field) from None
+
+
+class Parameter(Struct, frozen=True):
+    """One parameter of a query: its name, and what it is for."""
+
+    name: str
+    summary: str
+
+    def schema(self) -> Schema:
+        """The JSON Schema of this parameter."""
+        raise NotImplementedError
+
+
+class Flag(Parameter, frozen=True):
+    """Yes or no. Without a value it means yes."""
+
+    def schema(self) -> Schema:
+        return {"type": "boolean", "default": False}
+
+    def read(self, query: Mapping[str, str]) -> bool:
+        """The value of this flag in the query. Raises InvalidRequest."""
+        text = query.get(self.name, "0").lower()
+        if text in _YES:
+            return True
+        if text in _NO:
+            return False
+        raise InvalidRequest(f"{text!r} is neither 1 nor 0", field=self.name)
+
+
+class WholeNumber(Parameter, frozen=True):
+    """A whole number with bounds."""
+
+    minimum: int
+    maximum: int
+    default: int | None = None
+
+    def schema(self) -> Schema:
+        schema: Schema = {"type": "integer", "minimum": self.minimum, "maximum": self.maximum}
+        return schema if self.default is None else {**schema, "default": self.default}
+
+    def read(self, query: Mapping[str, str]) -> int | None:
+        """The number in the query, or the default. Raises InvalidRequest."""
+        text = query.get(self.name)
+        if text is None:
+            return self.default
+        # int() accepts more than digits: blanks, underscores, digits of other scripts.
+        is_number = text.isascii() and text.removeprefix("-").isdigit() and len(text) <= 20
+        if not is_number or not self.minimum <= int(text) <= self.maximum:
+            raise InvalidRequest(
+                f"{text!r} is not a whole number from {self.minimum} to {self.maximum}", field=self.name
+            )
+        return int(text)
+
+
+class Span(Parameter, frozen=True):
+    """A duration: seconds, or text such as 1m30s."""
+
+    maximum_s: float
+
+    def schema(self) -> Schema:
+        return {"type": "string", "examples": ["30", "1m30s"], "maxLength": 64}
+
+    def read(self, query: Mapping[str, str]) -> float | None:
+        """Seconds, or None if it is missing. Raises InvalidRequest."""
+        text = query.get(self.name)
+        if text is None:
+            return None
+        seconds = parsed(duration_s, text, self.name)
+        if seconds > self.maximum_s:
+            raise InvalidRequest(f"at most {self.maximum_s:g} seconds are allowed", field=self.name)
+        return seconds
+
+
+class Words(Parameter, frozen=True):
+    """One or more words, separated by commas or as a repeated field."""
+
+    def schema(self) -> Schema:
+        return {"type": "array", "items": {"type": "string"}}
+
+    def read(self, query: Mapping[str, str]) -> tuple[str, ...]:
+        """The words; empty if the field is missing or empty."""
+        text = query.get(self.name)
+        return tuple(word for word in text.split(",") if word) if text else ()
+
+
+class Choice(Parameter, frozen=True):
+    """One word of a fixed list."""
+
+    choices: tuple[str, ...]
+    default: str
+
+    def schema(self) -> Schema:
+        return {"type": "string", "enum": list(self.choices), "default": self.default}
+
+    def read(self, query: Mapping[str, str]) -> str:
+        """The word, or the default. Raises InvalidRequest."""
+        text = query.get(self.name, self.default)
+        if text not in self.choices:
+            raise InvalidRequest(f"{text!r} is not one of {', '.join(self.choices)}", field=self.name)
+        return text
+
+
+class TextLine(Parameter, frozen=True):
+    """A short text."""
+
+    length_max: int
+
+    def schema(self) -> Schema:
+        return {"type": "string", "maxLength": self.length_max}
+
+    def read(self, query: Mapping[str, str]) -> str:
+        """The text, empty if it is missing. Raises InvalidRequest."""
+        text = query.get(self.name, "")
+        if len(text) > self.length_max or not text.isprintable():
+            raise InvalidRequest(f"at most {self.length_max} printable characters are allowed", field=self.name)
+        return text

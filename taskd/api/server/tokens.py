@@ -1,0 +1,94 @@
+"""Tokens for the API over HTTPS. Each stands for one user. The daemon's file has only the SHA-256 of each token.
+Tokens have 256 random bits, so they cannot be computed from their digests.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+from msgspec import Struct
+
+from taskd.errors import ConfigError, NotFound
+from taskd.system.private_files import changing, read_private, save_private
+
+Role = Literal["user", "admin", "read-only"]
+
+PREFIX = "taskd_"  # The prefix lets people, and tools that look for leaked secrets, recognise a token.
+SECRET_BYTES = 32
+TOKENS_MAX = 1000
+
+
+class Token(Struct, frozen=True):
+    """One token. `user` owns the tasks that are submitted with it. `expires_s` is UTC, 0 for never. `sha256` is
+    hexadecimal."""
+
+    name: str
+    user: str
+    role: Role
+    made_s: float
+    expires_s: float
+    sha256: str
+
+    @property
+    def id(self) -> str:
+        """Identifies this token, also if a later token gets the same name."""
+        return self.sha256[:16]
+
+    def is_over(self, now_s: float) -> bool:
+        """Whether the token has expired."""
+        return bool(self.expires_s) and self.expires_s <= now_s
+
+
+_decode = msgspec.json.Decoder(list[Token]).decode
+
+
+def digest(secret: str) -> str:
+    """The digest that identifies a token."""
+    return hashlib.sha256(secret.encode("utf-8", "replace")).hexdigest()
+
+
+class TokenFile:
+    """The tokens of one daemon. Changes are complete or not made at all, and happen one after the other."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def load(self) -> list[Token]:
+        """All tokens, oldest first. Raises ConfigError."""
+        text = read_private(self.path)
+        if text is None:
+            return []
+        try:
+            return _decode(text)
+        except msgspec.DecodeError as error:
+            raise ConfigError(f"{self.path} is no file of tokens: {error}") from None
+
+    def make(self, name: str, user: str, role: Role, now_s: float, expires_s: float) -> str:
+        """Make a token and return its secret, which is not stored. Raises ConfigError, also if the name belongs to a
+        token that has not expired."""
+        secret = PREFIX + secrets.token_urlsafe(SECRET_BYTES)
+        with changing(self.path):
+            tokens = [token for token in self.load() if not token.is_over(now_s)]
+            if any(token.name == name for token in tokens):
+                raise ConfigError(f"there is a token {name!r} already: revoke it first, or choose another name")
+            if len(tokens) >= TOKENS_MAX:
+                raise ConfigError(f"there are {TOKENS_MAX} tokens already: revoke some")
+            self._save([*tokens, Token(name, user, role, now_s, expires_s, digest(secret))])
+        return secret
+
+    def revoke(self, name: str) -> None:
+        """Remove a token. Raises NotFound, ConfigError."""
+        with changing(self.path):
+            tokens = self.load()
+            left = [token for token in tokens if token.name != name]
+            if len(left) == len(tokens):
+                known = ", ".join(token.name for token in tokens) or "none"
+                raise NotFound(f"there is no token {name!r}; there are: {known}")
+            self._save(left)
+
+    def _save(self, tokens: list[Token]) -> None:
+        save_private(self.path, msgspec.json.format(msgspec.json.encode(tokens)).decode(), force=True)

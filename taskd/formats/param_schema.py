@@ -1,0 +1,302 @@
+"""Checks whether params fit a handler. The JSON Schema from the worker becomes a check that costs a microsecond.
+
+The schema comes from another machine, so it is not trusted: its size and depth are bounded, its names never become
+identifiers, its patterns are never run, and unknown keywords are ignored. The check is never stricter than the handler.
+A part of a schema that msgspec cannot express accepts any value, and the worker checks again.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable
+from typing import Annotated, Any, Literal, TypeGuard, Union
+
+import msgspec
+from msgspec import UNSET, Meta, UnsetType
+
+from taskd.errors import short_list
+
+SCHEMA_BYTES_MAX = 1 << 16
+DEPTH_MAX = 32
+ROUNDS_MAX = 3  # How many levels of a recursive definition are checked.
+NODES_MAX = 2000  # Parts of a schema that are looked at.
+OBJECTS_MAX = 200  # Objects with named fields. Each becomes a class, which takes 50 microseconds to make.
+VALUES_MAX = 1000  # Values in one enumeration.
+SHOWN_NAMES_MAX = 20  # Valid parameter names that the error about an unknown name lists.
+
+_NOTHING = b"{}"  # The params of a task that has none.
+_INT_MIN = -(1 << 63)  # The range of bounds that msgspec accepts.
+_INT_MAX = (1 << 63) - 1
+
+# The error messages of msgspec that we reword.
+_PLACE = re.compile(r"(.*?)(?: - at (`key` in )?`\$?([^`]*)`)?", re.DOTALL)
+_MISSING = re.compile(r"Object missing required field `(.*)`", re.DOTALL)
+_UNKNOWN = re.compile(r"Object contains unknown field `(.*)`", re.DOTALL)
+
+
+class Checker:
+    """The check for one schema (JSON text). A schema that makes no sense accepts everything."""
+
+    def __init__(self, schema: bytes) -> None:
+        self._decode: Callable[[bytes], Any] | None = None
+        self._names: tuple[str, ...] | None = None  # the names of the params, if the schema lists them
+        if len(schema) > SCHEMA_BYTES_MAX:
+            return
+        try:
+            root = msgspec.json.decode(schema)
+            builder = _Builder(root)
+            wanted = builder.type_of(root, 0)
+            if wanted is not Any:
+                self._decode = msgspec.json.Decoder(wanted).decode
+                self._names = builder.property_names(root)
+        except (msgspec.DecodeError, TypeError, ValueError, RecursionError):
+            pass  # Invalid JSON, or a union that msgspec does not support.
+
+    def check(self, params: bytes) -> str | None:
+        """None if the params fit. Otherwise a message such as "params.width: expected `int`, got `str`".
+
+        `params` is JSON text. Empty text counts as {}.
+        """
+        if self._decode is None:
+            return None
+        try:
+            self._decode(params or _NOTHING)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            return wrong_params(error, self._names)
+        return None
+
+
+def wrong_params(error: Exception, names: tuple[str, ...] | None = None, top: str = "params") -> str:
+    """Reword an error of msgspec about the value `top`. `names` are the parameters that the handler knows."""
+    if isinstance(error, RecursionError):
+        return f"{top}: nested too deeply"
+    if not isinstance(error, msgspec.ValidationError):  # The params are not valid JSON.
+        # The wording differs between versions of msgspec, and is not always readable.
+        return f"{top}: no valid UTF-8" if "utf-8" in str(error).lower() else f"{top}: {error}"
+    found = _PLACE.fullmatch(str(error))
+    assert found is not None  # The pattern matches any text.
+    what = found[1]
+    place = found[3] or ""
+    if found[2]:
+        place += " (a key)"
+    if missing := _MISSING.fullmatch(what):
+        return f"{top}{place}.{missing[1]}: is missing"
+    if unknown := _UNKNOWN.fullmatch(what):
+        return f"{top}{place}.{unknown[1]}: unknown parameter{_known(names) if not place else ''}"
+    return f"{top}{place}: {what[:1].lower()}{what[1:]}"
+
+
+def _known(names: tuple[str, ...] | None) -> str:
+    if not names:
+        return "" if names is None else "; this task takes none"
+    return f"; this task takes: {short_list(names, SHOWN_NAMES_MAX)}"
+
+
+_SCALARS: dict[str, Any] = {"string": str, "integer": int, "number": float, "boolean": bool, "null": None}
+_NUMBER_BOUNDS = {
+    "minimum": "ge",
+    "maximum": "le",
+    "exclusiveMinimum": "gt",
+    "exclusiveMaximum": "lt",
+    "multipleOf": "multiple_of",
+}
+_DEFINITIONS = "#/$defs/"
+
+
+class _Builder:
+    """Makes types for msgspec out of one schema."""
+
+    def __init__(self, root: Any) -> None:
+        definitions = root.get("$defs") if isinstance(root, dict) else None
+        self._definitions: dict[str, Any] = definitions if isinstance(definitions, dict) else {}
+        self._open: Counter[str] = Counter()  # the definitions that are being converted, to detect recursion
+        self._nodes = 0
+        self._objects = 0
+
+    def property_names(self, root: dict[str, Any]) -> tuple[str, ...] | None:
+        """The names of the top-level params, or None if the schema lists no properties."""
+        schema, _ = self._resolved(root)
+        properties = schema.get("properties")
+        return tuple(properties) if isinstance(properties, dict) else None
+
+    def type_of(self, schema: Any, depth: int) -> Any:
+        """A type that accepts every value that the schema accepts. Any if no narrower type is possible."""
+        self._nodes += 1
+        if depth > DEPTH_MAX or self._nodes > NODES_MAX or not isinstance(schema, dict):
+            return Any
+        schema, name = self._resolved(schema)
+        if not name:
+            return self._plain_type_of(schema, depth)
+        if self._open[name] >= ROUNDS_MAX:
+            return Any  # A recursive definition. The worker checks the deeper levels.
+        self._open[name] += 1
+        try:
+            return self._plain_type_of(schema, depth)
+        finally:
+            self._open[name] -= 1
+
+    def _resolved(self, schema: dict[str, Any]) -> tuple[dict[str, Any], str]:
+        """The schema itself, or the definition that it refers to and its name. A broken reference gives {}."""
+        reference = schema.get("$ref")
+        if reference is None:
+            return schema, ""
+        name = reference.removeprefix(_DEFINITIONS) if isinstance(reference, str) else ""
+        found = self._definitions.get(name)
+        return (found, name) if isinstance(found, dict) and "$ref" not in found else ({}, "")
+
+    def _plain_type_of(self, schema: dict[str, Any], depth: int) -> Any:
+        for key in ("enum", "const"):
+            if key in schema:
+                return _literal(schema["enum"] if key == "enum" else [schema["const"]])
+        for key in ("anyOf", "oneOf"):
+            if key in schema:
+                return self._union(schema, schema[key], depth)
+        kind = schema.get("type")
+        if isinstance(kind, list):
+            return self._union({}, [{**schema, "type": each} for each in kind], depth)
+        match kind:
+            case "object":
+                return self._object(schema, depth)
+            case "array":
+                return self._array(schema, depth)
+            case "integer" | "number":
+                return _limited(_SCALARS[kind], _number_bounds(schema))
+            case "string" if schema.get("format") == "decimal":
+                return str | float  # A handler accepts a Decimal as text or as a number.
+            case "string" if "contentEncoding" not in schema:
+                return _limited(str, _length_bounds(schema, "minLength", "maxLength"))
+        return _SCALARS.get(kind, Any) if isinstance(kind, str) else Any
+
+    # -- Objects -------------------------------------------------------------------------------------------------------
+
+    def _object(self, schema: dict[str, Any], depth: int, tag: tuple[str, str] | None = None) -> Any:
+        properties = schema.get("properties")
+        others = schema.get("additionalProperties", True)
+        if not isinstance(properties, dict):
+            value: Any = self.type_of(others, depth + 1)
+            return _limited(dict[str, value], _length_bounds(schema, "minProperties", "maxProperties"))
+        self._objects += 1
+        if self._objects > OBJECTS_MAX:
+            return dict[str, Any]
+        required = schema.get("required")
+        needed = {name for name in required if isinstance(name, str)} if isinstance(required, list) else set()
+        fields: list[Any] = []
+        renamed: dict[str, str] = {}
+        for number, (name, part) in enumerate(properties.items()):
+            if tag is not None and name == tag[0]:
+                continue
+            field = f"f{number}"
+            wanted = self.type_of(part, depth + 1)
+            renamed[field] = name
+            fields.append((field, wanted) if name in needed else (field, Union[wanted, UnsetType], UNSET))  # noqa: UP007  # `|` takes no Literal with None
+        tagging: dict[str, Any] = {"tag_field": tag[0], "tag": tag[1]} if tag is not None else {}
+        return msgspec.defstruct(
+            "Params", fields, rename=renamed, forbid_unknown_fields=others is False, kw_only=True, gc=False, **tagging
+        )
+
+    # -- Arrays --------------------------------------------------------------------------------------------------------
+
+    def _array(self, schema: dict[str, Any], depth: int) -> Any:
+        bounds = _length_bounds(schema, "minItems", "maxItems")
+        if schema.get("uniqueItems"):
+            bounds.pop("max_length", None)  # The handler gets a set, so a longer list with duplicates may still fit.
+        prefix = schema.get("prefixItems")
+        if not isinstance(prefix, list):
+            item: Any = self.type_of(schema.get("items"), depth + 1)
+            return _limited(list[item], bounds)
+        if prefix and bounds == {"min_length": len(prefix), "max_length": len(prefix)}:
+            items = tuple(self.type_of(part, depth + 1) for part in prefix)
+            return tuple[items]  # type: ignore[valid-type]  # made at run time
+        return _limited(list[Any], bounds)  # Some of the `prefixItems` may be missing, or more items may follow.
+
+    # -- Alternatives --------------------------------------------------------------------------------------------------
+
+    def _union(self, schema: dict[str, Any], parts: Any, depth: int) -> Any:
+        if not isinstance(parts, list) or not parts:
+            return Any
+        tagged = self._tagged(schema, parts, depth)
+        kinds = tagged if tagged is not None else [self.type_of(part, depth + 1) for part in parts]
+        if Any in kinds:
+            return Any
+        wanted: Any = Union[tuple(kinds)]  # noqa: UP007  # made at run time
+        if _is_possible(wanted):
+            return wanted
+        # msgspec cannot distinguish two types of one kind, such as two lists. So only the kind is checked.
+        wanted = Union[tuple(map(_widened, kinds))]  # noqa: UP007
+        return wanted if _is_possible(wanted) else Any
+
+    def _tagged(self, schema: dict[str, Any], parts: list[Any], depth: int) -> list[Any] | None:
+        """The alternatives of a tagged union, in which one field identifies each object. None for other unions."""
+        discriminator = schema.get("discriminator")
+        field = discriminator.get("propertyName") if isinstance(discriminator, dict) else None
+        if not isinstance(field, str):
+            return None
+        kinds: list[Any] = []
+        for part in parts:
+            found, name = self._resolved(part) if isinstance(part, dict) else ({}, "")
+            properties = found.get("properties")
+            mark = properties.get(field) if isinstance(properties, dict) else None
+            values = mark.get("enum") if isinstance(mark, dict) else None
+            if self._open[name] or not (isinstance(values, list) and len(values) == 1 and isinstance(values[0], str)):
+                return None
+            kinds.append(self._object(found, depth + 1, tag=(field, values[0])))
+        return kinds
+
+
+def _literal(values: Any) -> Any:
+    """A Literal of these values. Any unless all of them are text, integers or null."""
+    if not isinstance(values, list) or not 0 < len(values) <= VALUES_MAX:
+        return Any
+    if not all(value is None or type(value) is str or _is_int(value) for value in values):
+        return Any
+    return Literal[tuple(values)]
+
+
+def _widened(kind: Any) -> Any:
+    """The plain JSON type that a type belongs to, without its constraints."""
+    try:
+        example = msgspec.json.schema(kind)
+    except TypeError:
+        return Any
+    if "$ref" in example:
+        return dict[str, Any]
+    return {"object": dict[str, Any], "array": list[Any], **_SCALARS}.get(example.get("type", ""), Any)
+
+
+def _is_possible(kind: Any) -> bool:
+    try:
+        msgspec.json.Decoder(kind)
+    except TypeError:
+        return False
+    return True
+
+
+def _limited(kind: Any, bounds: dict[str, Any]) -> Any:
+    return Annotated[kind, Meta(**bounds)] if bounds else kind
+
+
+def _number_bounds(schema: dict[str, Any]) -> dict[str, Any]:
+    is_whole = schema["type"] == "integer"
+    bounds: dict[str, Any] = {}
+    for key, ours in _NUMBER_BOUNDS.items():
+        bound = schema.get(key)
+        if _is_int(bound) or (type(bound) is float and not is_whole):
+            bounds[ours] = bound
+    # msgspec accepts only one lower and one upper bound, and `multiple_of` must be positive.
+    if "ge" in bounds:
+        bounds.pop("gt", None)
+    if "le" in bounds:
+        bounds.pop("lt", None)
+    if bounds.get("multiple_of", 1) <= 0 or not is_whole:
+        bounds.pop("multiple_of", None)
+    return bounds
+
+
+def _length_bounds(schema: dict[str, Any], lower: str, upper: str) -> dict[str, Any]:
+    bounds = {"min_length": schema.get(lower), "max_length": schema.get(upper)}
+    return {ours: bound for ours, bound in bounds.items() if _is_int(bound) and bound >= 0}
+
+
+def _is_int(value: Any) -> TypeGuard[int]:
+    return type(value) is int and _INT_MIN <= value <= _INT_MAX

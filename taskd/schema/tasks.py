@@ -1,0 +1,534 @@
+"""The JSON of the API about tasks: requests and answers. The OpenAPI description is made from these types.
+
+Task ids are UUIDs. Times in answers are UTC seconds since 1970; requests can also use ISO 8601 with a time zone.
+Durations are seconds or text such as "1h30m", sizes are bytes or text such as "2GiB".
+"""
+
+from __future__ import annotations
+
+import builtins
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta
+
+from taskd.formats import placeholders
+from taskd.formats.limits import (
+    AMOUNT_MAX,
+    ARCHIVE_NAME_PATTERN,
+    AT_ONCE_MAX,
+    DEPENDENCIES_MAX,
+    DURATION_S_MAX,
+    ENTRIES_MAX,
+    PRIORITY_MAX,
+    RETRIES_MAX,
+    WAIT_S_MAX,
+)
+from taskd.schema.base import Answer, RequestBody, shaped_like
+from taskd.schema.problems import ProblemView
+
+FILES_MAX = 56  # Archives of one task. A worker passes them on as open files, at most 64 at once.
+ENTRY_ARCHIVES_MAX = 10_000  # Stored files for the entries of one array.
+
+UNFINISHED = ("scheduled", "waiting", "queued", "assigned", "running", "retrying", "cancelling")
+FINISHED = ("succeeded", "failed", "cancelled", "timed_out", "expired")
+
+Name = Annotated[str, Meta(max_length=255)]
+Choices = Annotated[tuple[Name, ...], Meta(max_length=1000)]
+Duration = Annotated[float, Meta(ge=0, le=DURATION_S_MAX)] | Annotated[str, Meta(max_length=64)]
+Size = Annotated[int, Meta(ge=0, le=1 << 50)] | Annotated[str, Meta(max_length=64)]
+Instant = Annotated[float, Meta(ge=0, le=1e11)] | Annotated[str, Meta(max_length=64)]
+Amount = Annotated[float, Meta(ge=0, le=AMOUNT_MAX)]
+Path = Annotated[str, Meta(max_length=4096)]
+ParameterName = Annotated[str, Meta(pattern=rf"^{placeholders.NAME_PATTERN}$")]
+ArchiveName = Annotated[str, Meta(pattern=f"^{ARCHIVE_NAME_PATTERN}$")]
+ArchiveOffsets = dict[Path, Annotated[int, Meta(ge=0, le=1 << 50)]]
+
+
+# -- Requests ----------------------------------------------------------------------------------------------------------
+
+
+class HttpTarget(RequestBody, frozen=True):
+    """The service that an `http` task calls."""
+
+    url: Annotated[str, Meta(max_length=8192, pattern="^https?://")]
+    method: Literal["GET", "POST", "PUT", "PATCH", "DELETE"] = "POST"
+    headers: Annotated[dict[Name, Annotated[str, Meta(max_length=8192)]], Meta(max_length=1000)] = {}
+    expect_status: Annotated[tuple[Annotated[int, Meta(ge=100, le=599)], ...], Meta(max_length=500)] = ()
+
+
+class BackoffRequest(RequestBody, frozen=True):
+    """The wait before the next attempt: initial x factor^(n-1), at most max, plus or minus a random part of up to
+    jitter (0..1)."""
+
+    initial: Duration = 1.0
+    factor: Annotated[float, Meta(ge=1, le=100)] = 2.0
+    max: Duration = 300.0
+    jitter: Annotated[float, Meta(ge=0, le=1)] = 0.1
+
+
+class ArrayRequest(RequestBody, frozen=True):
+    """Makes many tasks: for each of `numbers`, such as "1-400,512" or "0-100:10", or for each of `items`. An item is
+    text for a command, which replaces `{}`, and for other types an object that is merged over the params. `packed` are
+    the same items as base64 of JSON lists of 1,000, each compressed with zlib.
+
+    A command can have named parameters instead. Then each item is a list of texts, one for each of `names`. They
+    replace `{name}`, `{name.stem}` and `{name.name}` in `argv`, `name`, `fetch` and the values of `env`. A shell gets
+    them as variables."""
+
+    numbers: str = ""
+    names: Annotated[tuple[ParameterName, ...], Meta(max_length=placeholders.NAMES_MAX)] = ()
+    items: msgspec.Raw = msgspec.field(default_factory=msgspec.Raw)
+    packed: tuple[bytes, ...] = ()
+    at_once: Annotated[int, Meta(ge=0, le=AT_ONCE_MAX)] = 0  # limit on unfinished entries; 0: no limit
+    max_failures: Annotated[int, Meta(ge=0, le=ENTRIES_MAX)] | None = None  # more failures cancel the other entries
+
+
+class SubmitDirectory(RequestBody, frozen=True):
+    """The submitter's working directory.
+
+    A command without `cwd` and without files starts there if it runs as this user, on a worker where this path has the
+    same inode number.
+    """
+
+    path: Annotated[str, Meta(max_length=4096, pattern="^/")]
+    inode: Annotated[int, Meta(ge=1)]
+
+
+class ProjectRequest(RequestBody, frozen=True):
+    """Runs a task in the project that its archives contain. Paths are relative to the root of these archives."""
+
+    directory: Path = ""  # The task starts here, and `fetch` is relative to this directory.
+    # An archive with `requirements.txt`, which lists all packages with exact versions, and with wheels to install too.
+    # Each worker builds a virtual environment from it once. Without it, the fields below are not used.
+    environment: ArchiveName = ""
+    packages: Annotated[int, Meta(ge=0, le=100_000)] = 0  # how many packages that are, for messages
+    # The versions of Python that fit, the preferred one first.
+    pythons: Annotated[tuple[Annotated[str, Meta(pattern="^3[.][0-9]{1,2}$")], ...], Meta(max_length=16)] = ()
+    may_download_python: bool = False  # False: only workers that have one of `pythons` get the task.
+    python_path: Annotated[tuple[Path, ...], Meta(max_length=200)] = ()  # added to the end of sys.path
+    wheelhouse: Path = ""  # a key of `data`: packages come only from the wheels in that directory
+
+
+class Submission(RequestBody, frozen=True):
+    """One task to run. `type` is `command` (with argv or shell), `http` (with http), or the type of a handler (with
+    params)."""
+
+    type: Annotated[str, Meta(min_length=1, max_length=255)] = "command"
+    argv: tuple[str, ...] = ()
+    shell: str = ""
+    http: HttpTarget | None = None
+    params: msgspec.Raw = msgspec.field(default_factory=msgspec.Raw)
+    # A UUID that the client chose: sending it again does not make a second task.
+    id: Annotated[str, Meta(max_length=36)] = ""
+    name: Name = ""
+    # If this field is missing, the handler's `queue` applies, or "default".
+    queue: Annotated[str, Meta(min_length=1, max_length=255)] | msgspec.UnsetType = msgspec.UNSET
+    priority: Annotated[int, Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0  # among the tasks of one user
+    limits: Annotated[tuple[Name, ...], Meta(max_length=8)] = ()  # "matlab:5": at most 5 tasks that name matlab run
+    cpus: Amount = 0.0
+    memory: Size = 0
+    gpus: Amount = 0.0
+    resources: Annotated[dict[Name, Amount], Meta(max_length=32)] = {}
+    exclusive: bool = False  # The task runs alone on its worker, with all CPUs and GPUs.
+    # For `taskd run -t` and `--port`. The defaults of such a command are a `timeout` of 12 hours and `on_lost` "fail".
+    terminal: bool = False  # The command starts when a client attaches to its terminal.
+    port: bool = False  # `{port}` in the command, and TASKD_PORT, are a free port of the worker's loopback.
+    constraints: Annotated[tuple[Name, ...], Meta(max_length=32)] = ()
+    delay: Duration = 0.0
+    at: Instant = 0.0
+    deadline: Duration = 0.0  # the task must start within this time after its submission
+    timeout: Duration | msgspec.UnsetType = msgspec.UNSET  # 0: no timeout; missing: the handler's timeout, if any
+    grace: Duration = 5.0
+    # If this field is missing, the handler's `retries` applies, or 0.
+    retries: Annotated[int, Meta(ge=0, le=RETRIES_MAX)] | msgspec.UnsetType = msgspec.UNSET
+    backoff: BackoffRequest = BackoffRequest()  # If this field is missing, the handler's `backoff` applies.
+    on_lost: Literal["retry", "fail"] | msgspec.UnsetType = msgspec.UNSET  # "retry" by default
+    env: Annotated[dict[Name, str], Meta(max_length=100_000)] = {}
+    # Maps an environment variable (or a ${VARIABLE} in HTTP headers) to the name of a secret.
+    secrets: Annotated[dict[Name, Name], Meta(max_length=32)] = {}
+    cwd: Annotated[str, Meta(max_length=4096)] = ""
+    submit_dir: SubmitDirectory | None = None
+    # The umask of a command or function. Null means 0o022 (18 in JSON).
+    umask: Annotated[int, Meta(ge=0, le=0o777)] | None = None
+    # For a command, `send` names archives to unpack in its working directory, and `fetch` has patterns of the files to
+    # return. For a function, `send` lists all files that its params name.
+    send: Annotated[tuple[ArchiveName, ...], Meta(max_length=FILES_MAX)] = ()
+    fetch: Annotated[tuple[Annotated[str, Meta(min_length=1, max_length=255)], ...], Meta(max_length=100)] = ()
+    # Archives that are unpacked once on each worker, by the path of the link that the task gets. Each holds one file or
+    # directory, with the same base name as the link.
+    data: Annotated[dict[Path, ArchiveName], Meta(max_length=16)] = {}
+    project: ProjectRequest | None = None
+    resume: bool = False  # An attempt starts with the newest files that an earlier attempt returned. Needs `fetch`.
+    # For an array of commands: paths with placeholders. Each entry gets the files that they name for it.
+    send_each: Annotated[tuple[Path, ...], Meta(max_length=16)] = ()
+    # The files that hold these paths: one tar archive for each path, at the given offset of an uploaded file.
+    entry_archives: dict[ArchiveName, ArchiveOffsets] = {}
+    after_files: bool = False  # The files that the tasks in `after` have returned are in inputs/NAME or inputs/NUMBER.
+    # Standard input of a command: up to 1 MiB as base64 (`input`), or the name of a file that was uploaded like an
+    # archive (`input_file`).
+    input: bytes = b""
+    input_file: ArchiveName = ""
+    software: Name = ""  # the name of an entry in the worker's [worker.software], to run the command with
+    labels: Annotated[dict[Name, Name], Meta(max_length=64)] = {}
+    # Tasks that must have succeeded before, or ended (`any:ID`), or ended without success (`failed:ID`). `@name` is an
+    # earlier task of the same list.
+    after: Annotated[tuple[Name, ...], Meta(max_length=DEPENDENCIES_MAX)] = ()
+    # An Apprise URL that gets a message at the end. Tasks of one request with the same URL share one message.
+    notify: str = ""
+    notify_on: Literal["end", "failure"] = "end"  # `failure`: no message is sent if all tasks have succeeded.
+    array: ArrayRequest | None = None
+    many: bool = False  # The params are a list, and one process calls the handler with each of them.
+    parent: Annotated[str, Meta(max_length=36)] = ""  # the id of the running task that submits this one
+
+
+class Selection(RequestBody, frozen=True):
+    """Tasks by id (or an unambiguous end of an id, or `last`), or by their properties. All given fields must match;
+    several values of one field match any of them. `states` also takes `unfinished` and `finished`."""
+
+    ids: tuple[Name, ...] = ()
+    states: Choices = ()
+    queues: Choices = ()
+    types: Choices = ()
+    owners: Choices = ()
+    names: Choices = ()
+    labels: Annotated[dict[Name, Name], Meta(max_length=64)] = {}
+    # The id of an array: selects its entries, which are left out otherwise.
+    within: Name = msgspec.field(default="", name="in")
+    cursor: Annotated[str, Meta(max_length=36)] = ""  # where an earlier call stopped
+
+
+class FileReplacement(RequestBody, frozen=True):
+    """Other files for the retries of some tasks. `send`, `data` and `project` are as in a submission, and together
+    replace all three of the old task. Only the owner of the tasks may replace files."""
+
+    ids: tuple[Name, ...]  # whole ids of old tasks, as a plan of the retry lists them
+    send: Annotated[tuple[ArchiveName, ...], Meta(max_length=FILES_MAX)] = ()
+    data: Annotated[dict[Path, ArchiveName], Meta(max_length=16)] = {}
+    project: ProjectRequest | None = None
+    entry_archives: dict[ArchiveName, ArchiveOffsets] = {}  # Paths that are not in here keep their old archives.
+
+
+class RetryRequest(Selection, frozen=True):
+    """The tasks to retry. A task that `files` does not name is retried with the files that were sent before."""
+
+    files: tuple[FileReplacement, ...] = ()
+
+
+class WaitRequest(RequestBody, frozen=True):
+    """Wait until these tasks have ended, at most `timeout` seconds. With `stream`, the answer has one line for each
+    task as it ends."""
+
+    ids: tuple[Name, ...]
+    timeout: Annotated[float, Meta(ge=0, le=WAIT_S_MAX)] = 30.0
+    stream: bool = False
+
+
+class DrainRequest(RequestBody, frozen=True):
+    """Why a node should get no new tasks."""
+
+    reason: Annotated[str, Meta(max_length=1000)] = ""
+
+
+# -- Answers -----------------------------------------------------------------------------------------------------------
+
+
+class Accepted(Answer, frozen=True):
+    """The accepted tasks, in the order of the request. `durability`: they are on one disk (`local`) or more
+    (`replicated`)."""
+
+    ids: list[str]
+    durability: Literal["local", "replicated"] = "local"
+    existing: int = 0  # how many of the tasks existed already, found by the client's ids or Idempotency-Key
+
+
+class ErrorView(Answer, frozen=True):
+    """Why an attempt failed."""
+
+    type: str
+    message: str = ""
+    traceback: str = ""
+
+
+class AttemptView(Answer, frozen=True):
+    """One attempt of a task. `outcome` is null while it is open."""
+
+    number: int
+    worker: int
+    worker_name: str
+    dispatched: float
+    started: float | None
+    ended: float | None
+    outcome: str | None
+    fence: str  # the fencing token that the task also finds in its environment
+    exit_code: int | None = None
+    signal: int | None = None
+    error: ErrorView | None = None
+    reason: str = ""
+    stdout_tail: str = ""
+    stderr_tail: str = ""
+    stdout_bytes: int = 0
+    stderr_bytes: int = 0
+    memory_peak_bytes: int = 0
+    cpu_s: float = 0.0
+    missed_submit_dir: bool = False  # The attempt started in its private directory, not in `submit_dir`.
+    warnings: tuple[str, ...] = ()  # for example, that leftover processes of the attempt were killed
+
+
+class FilesView(Answer, frozen=True):
+    """The archive of the files that a command has returned. A small archive is in `data`, as gzip in base64, and not in
+    the file store. Other users see neither its name nor its data."""
+
+    name: str
+    bytes: int
+    count: int
+    data: builtins.bytes | None = None
+
+
+class TaskResult(Answer, frozen=True):
+    """How a task ended: the answer of `result`, `wait` and submissions with `wait`. `result` can be any JSON."""
+
+    id: str
+    state: str
+    result: Any = None
+    exit_code: int | None = None
+    signal: int | None = None
+    error: ErrorView | None = None
+    reason: str = ""  # why the task ended in this state; for a failed command, its last line on stderr
+    attempts: int = 0
+    provisional: bool = False  # the task ended while a scheduler was away, and that scheduler may have another result
+    name: str = ""
+    index: int | None = None  # for an entry of an array: the entry's number
+    array: str | None = None  # for an entry of an array: the array's id
+    files: FilesView | None = None
+    retried_as: str | None = None
+    warnings: tuple[str, ...] = ()  # the warnings of the last attempt
+    # For an entry of an array: its named parameters, its line as `item`, or the params of its handler as text.
+    parameters: dict[str, str] = {}
+    seconds: float | None = None  # how long the last attempt ran. Null in the answers of `wait`, except for entries
+    memory_peak: int | None = None  # bytes; null if unknown
+    # `dependency`: a task that it waited for has ended otherwise than it had to. `broken_workers`: all failed entries
+    # of an array ran on workers where none succeeded. Otherwise empty.
+    reason_code: str = ""
+
+
+class ProgressView(Answer, frozen=True):
+    """How far an attempt has come: the fraction that is done, from 0 to 1, and a text. The task reports them while its
+    code runs. Before and afterwards they are the worker's, and `phase` is `getting_files`, `unpacking`, `installing`,
+    `starting`, `blocked` or `sending_results`. `idle_s` is for how many seconds that phase has made no progress."""
+
+    fraction: float | None
+    text: str
+    phase: str | None = None
+    idle_s: int = 0
+
+
+class TaskView(Answer, frozen=True):
+    """A task in a list."""
+
+    id: str
+    type: str  # empty if the caller may only see the state of this task
+    name: str
+    state: str
+    queue: str
+    priority: int
+    owner: str
+    submitted: float
+    changed: float
+    finished: float | None
+    attempt: int  # number of attempts so far
+    worker: int | None  # the node id of the newest attempt's worker
+    worker_name: str | None
+    started: float | None
+    exit_code: int | None
+    reason: str  # why the task ended in this state; for a failed command, its last line on stderr
+    labels: dict[str, str]
+    command: str  # the command line, URL or type of the handler, shortened
+    provisional: bool = False  # the task ended while a scheduler was away, and that scheduler may have another result
+    # The newest task that is a retry of this one; searches for a state leave out retried tasks.
+    retried_as: str | None = None
+    # For an array: the counts of its entries (total, to_come, queued, running, succeeded, failed, cancelled).
+    count: dict[str, int] | None = None
+    array: str | None = None  # for an entry of an array: the array's id
+    index: int | None = None  # for an entry of an array: the entry's number
+    progress: ProgressView | None = None  # what the running task last reported, if anything
+    job_number: int | None = None  # the number of a Slurm job, which can be used in place of the id
+    array_job_number: int | None = None  # for an entry of an array: the array's `job_number`
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the task has ended."""
+        return self.state not in UNFINISHED
+
+
+class TaskDetail(TaskView, frozen=True):
+    """A task with all its fields."""
+
+    argv: list[str] = []
+    shell: str = ""
+    http: Annotated[dict[str, Any], shaped_like(HttpTarget)] | None = None
+    params: Any = None
+    env: dict[str, str] = {}  # only the owner and administrators see the values
+    secrets: dict[str, str] = {}  # names, not values
+    cwd: str = ""
+    submit_dir: str = ""
+    resources: dict[str, float] = {}  # memory in bytes
+    exclusive: bool = False
+    terminal: bool = False
+    port: bool = False
+    constraints: list[str] = []
+    not_before: float | None = None
+    deadline: float | None = None
+    timeout: float = 0.0
+    grace: float = 0.0
+    retries: int = 0
+    backoff: Annotated[dict[str, Any], shaped_like(BackoffRequest)] | None = None
+    on_lost: str = "retry"
+    retry_of: str | None = None
+    due: float | None = None  # time of the next attempt, or when the task may start
+    signal: int | None = None
+    error: ErrorView | None = None
+    result: Any = None
+    attempts: list[AttemptView] = []
+    after: list[str] = []  # the tasks that this task waits for: "ID", "any:ID" or "failed:ID"
+    array_spec: dict[str, str | int | None] | None = None  # numbers, at_once, max_failures, and any names with commas
+    parameters: dict[str, str] = {}  # for an entry of an array with `names`: its values
+    item: str | None = None  # for an entry of an array: the entry's item
+    send: list[str] = []  # only the owner and administrators see the names of the archives
+    fetch: list[str] = []
+    resume: bool = False
+    send_each: list[str] = []  # for an array: the paths with placeholders, of which each entry gets its own files
+    after_files: bool = False
+    data: dict[str, str] = {}  # the same holds for these archives, and for the environment of the project
+    project: Annotated[dict[str, Any], shaped_like(ProjectRequest)] | None = None
+    input_bytes: int = 0
+    input_file: str = ""  # shown only to the owner and administrators
+    software: str = ""
+    limits: list[str] = []
+    notify_task: str | None = None  # the id of the task that sends the message about this task's end
+
+
+class TaskPage(Answer, frozen=True):
+    """One page of tasks, newest first. `cursor` is for the next page; null at the end."""
+
+    tasks: list[TaskView]
+    cursor: str | None
+
+
+class Plan(Answer, frozen=True):
+    """What a submission would become, with each value as taskd understood it. Nothing was submitted, so there are no
+    ids."""
+
+    tasks: list[TaskDetail]
+    count: int = 0  # how many tasks would run. An array counts with its entries.
+    commands: list[str] = []  # for one array of commands: the first 20 as lines for a shell
+    explanation: Explanation | None = None  # for a single task: why it would wait if it were ready now
+
+
+class Attempts(Answer, frozen=True):
+    """All attempts of a task, oldest first."""
+
+    attempts: list[AttemptView]
+
+
+class Waited(Answer, frozen=True):
+    """The results of the tasks that have ended, in the order of the request, and how many have not ended."""
+
+    results: list[TaskResult]
+    pending: int
+
+
+class AcceptedResults(Accepted, frozen=True):
+    """The answer to a submission with `wait`: the accepted tasks, the results of those that ended in time, and how many
+    did not."""
+
+    results: list[TaskResult] = []
+    pending: int = 0
+
+
+class OutputPart(Answer, frozen=True):
+    """A part of the output: bytes that an attempt wrote, as base64."""
+
+    stream: Literal["stdout", "stderr"]
+    data: bytes
+    attempt: int
+    missing: int = 0  # bytes just before `data` that the worker has dropped or lost
+
+
+class NewStream(Answer, frozen=True):
+    """A stream into an attempt on the machine `worker`. The client connects to it within 10 s, at the socket for files,
+    with `GET /v1/streams/{stream}/client`."""
+
+    stream: str
+    worker: str
+
+
+class AffectedTasks(Answer, frozen=True):
+    """The tasks that a call changed or made. If more are selected than one call handles, `cursor`
+    is for the next call; else it is null."""
+
+    ids: list[str]
+    cursor: str | None = None
+
+
+class RetriedTasks(AffectedTasks, frozen=True):
+    """The new tasks. `retry_of` has the old task for each of `ids`. `old_files` are the new tasks that run with the
+    files that were sent before, even if these have changed since."""
+
+    retry_of: list[str] = []
+    old_files: list[str] = []
+
+
+class RetryPlan(Answer, frozen=True):
+    """The tasks and arrays whose files the caller can replace in a retry, each with its own `retry_of`."""
+
+    with_files: dict[str, str | None]
+
+
+class Checkpoint(Answer, frozen=True):
+    """The newest files that a task has returned, or else a task that it retries. With `resume`, the next attempt starts
+    with these files."""
+
+    files: FilesView | None
+
+
+class NodeFit(Answer, frozen=True):
+    """Why a node does not run a task now. `ever`: whether it could if it were idle and connected; null if it is away
+    and its offer is unknown."""
+
+    node_id: int
+    name: str
+    fits: bool
+    ever: bool | None
+    why: str
+    connected: bool = True
+
+
+class Explanation(Answer, frozen=True):
+    """Why a task is waiting. `reason` is one of a fixed list of words; `text` explains it to people."""
+
+    id: str
+    state: str
+    reason: str
+    text: str
+    position: int | None  # how many ready tasks are ahead of this task, among those that a connected worker could run
+    until: float | None  # when the reason will end by itself, if known
+    nodes: list[NodeFit]
+    problems: tuple[ProblemView, ...] = ()  # problems of the whole cluster; listed only while the task waits
+
+
+class ErrorBody(Answer, frozen=True, omit_defaults=True):
+    """What is wrong, where, and what to do next. Programs decide by `code`, `field` and `details`. People read
+    `message` and `advice`, whose words can change. With `files_missing`, `details` has the `archives` to upload."""
+
+    code: str
+    message: str
+    field: str | None = None
+    advice: str = ""
+    details: dict[str, Any] = {}
+
+
+class ErrorAnswer(Answer, frozen=True):
+    """The body of every error answer."""
+
+    error: ErrorBody

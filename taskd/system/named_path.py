@@ -1,0 +1,96 @@
+"""Reads files whose paths a person has named. They may be on a network disk that hangs, so no event loop touches them.
+
+See docs/decisions/0097-stored-files-are-checked-again.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import OrderedDict
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any, TypeVar
+
+from taskd.errors import DiskHangs
+from taskd.protocol.messages import Problem
+from taskd.system.own_thread import in_own_thread
+
+HANGS_S = 15.0  # Reading a few small files takes less, even on a busy machine, or if a disk has to spin up.
+IDLE_S = 1.0  # The thread waits this long for another call, because a thread for each call would be slow.
+
+Result = TypeVar("Result")
+
+
+class NamedPath:
+    """Runs the calls that touch one path, one after the other. A disk that hangs so holds only one thread.
+
+    Args:
+        what: The path, for people. It follows the words "the disk of".
+        consequence: What does not work while the disk hangs.
+    """
+
+    def __init__(self, what: str, consequence: str) -> None:
+        self.on_recovered: Callable[[], object] = lambda: None  # called when a call ends that took too long
+        self._what = what
+        self._text = f"{consequence}, because the disk of {what} does not answer"
+        self._waiting: OrderedDict[Future[Any], Callable[[], Any]] = OrderedDict()
+        self._has_thread = False
+        self._changed = threading.Condition()  # protects the two attributes above
+        self._running: Future[Any] | None = None
+        self._hanging: asyncio.Future[Any] | None = None  # the call behind which a caller has given up
+
+    async def run(self, call: Callable[[], Result]) -> Result:
+        """The result of a call in another thread. Raises DiskHangs after HANGS_S, OSError, and what the call raises."""
+        future = Future[Result]()
+        try:
+            self._submit(future, call)
+            async with asyncio.timeout(HANGS_S):
+                return await asyncio.wrap_future(future)
+        except TimeoutError:
+            if future.done() and not future.cancelled():  # This process may have been suspended.
+                return future.result()
+            if self._hanging is None and (running := self._running) is not None and not running.done():
+                self._hanging = asyncio.wrap_future(running)
+                self._hanging.add_done_callback(self._on_answer)
+            raise DiskHangs(self._text) from None
+        finally:
+            with self._changed:
+                self._waiting.pop(future, None)
+
+    def problems(self) -> list[Problem]:
+        """The problem of this disk, from when a call has taken too long until that call ends."""
+        if self._hanging is None:
+            return []
+        return [Problem("disk", self._text, "check that disk or its server: sudo dmesg | tail", subject=self._what)]
+
+    def _on_answer(self, call: asyncio.Future[Any]) -> None:
+        call.exception()  # Its caller has left. Otherwise asyncio would log the error.
+        self._hanging = None
+        self.on_recovered()
+
+    def _submit(self, future: Future[Result], call: Callable[[], Result]) -> None:
+        """Raises OSError if no thread can be started."""
+        with self._changed:
+            if not self._has_thread:
+                thread = in_own_thread(self._serve)
+                if thread.done():
+                    thread.result()
+                self._has_thread = True
+            self._waiting[future] = call
+            self._changed.notify()
+
+    def _serve(self) -> None:
+        while True:
+            with self._changed:
+                if not self._changed.wait_for(lambda: self._waiting, IDLE_S):
+                    self._has_thread = False
+                    return
+                future, call = self._waiting.popitem(last=False)
+            if future.set_running_or_notify_cancel():
+                self._running = future
+                try:
+                    future.set_result(call())
+                except Exception as error:  # The caller gets it from the future.
+                    future.set_exception(error)
+                self._running = None

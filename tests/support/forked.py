@@ -1,0 +1,152 @@
+"""Daemons that are forked off a process which has imported taskd already: that saves most of what a start costs.
+
+The server is Python's own, of `multiprocessing`. It starts with the first daemon. The supervisor of a worker's tasks is
+forked off as well.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import importlib
+import json
+import multiprocessing
+import os
+import signal
+import subprocess
+import sys
+from multiprocessing import forkserver, resource_tracker
+from pathlib import Path
+from typing import NoReturn
+
+import msgspec
+
+from taskd.runner.supervisor_client import SupervisorClient
+from taskd.supervisor import main as supervisor
+from taskd.system import failpoints
+
+# Among them is what taskd imports when it is needed.
+PRELOADED = ["taskd.cli.commands.start", "taskd.daemon.main", "uvloop", __name__]
+CLONE_NEWNET = 0x40000000
+NAMESPACES = Path("/run/netns")
+_PR_SET_NAME = 15
+
+_context = multiprocessing.get_context("forkserver")
+_context.set_forkserver_preload(PRELOADED)
+
+
+def stop_server() -> None:
+    """End the server and its helper; the next daemon starts them again. No daemon may be running."""
+    # As Python's own tests do: there is no public way.
+    forkserver._forkserver._stop()  # type: ignore[attr-defined]
+    resource_tracker._resource_tracker._stop()  # type: ignore[attr-defined]
+
+
+class ForkedProcess:
+    """`python -m taskd ARGUMENTS`, with the methods of subprocess.Popen that tests need."""
+
+    def __init__(self, arguments: list[str], env: dict[str, str], log: Path, namespace: str | None = None) -> None:
+        """`namespace`: the name of a network namespace to run in."""
+        self._process = _context.Process(target=_run, args=(arguments, env, log, os.getcwd(), namespace), daemon=True)
+        self._process.start()
+        assert self._process.pid is not None
+        self.pid = self._process.pid
+
+    def poll(self) -> int | None:
+        """The exit code, or None while it runs."""
+        return self._process.exitcode
+
+    def wait(self, timeout: float | None = None) -> int:
+        """The exit code, once it has ended. Raises subprocess.TimeoutExpired."""
+        self._process.join(timeout)
+        code = self.poll()
+        if code is None:
+            raise subprocess.TimeoutExpired("taskd", timeout or 0.0)
+        return code
+
+    def send_signal(self, number: int) -> None:
+        """Send it a signal, unless it has ended."""
+        if self.poll() is None:
+            os.kill(self.pid, number)
+
+    def kill(self) -> None:
+        """kill -9."""
+        self.send_signal(signal.SIGKILL)
+
+
+def _run(arguments: list[str], env: dict[str, str], log: Path, directory: str, namespace: str | None) -> None:
+    """Become the daemon."""
+    with log.open("ab") as file:
+        os.dup2(file.fileno(), 1)
+        os.dup2(file.fileno(), 2)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    os.setpgid(0, 0)  # Ctrl-C can be for it alone.
+    if namespace is not None:
+        enter_namespace(namespace)
+    os.chdir(directory)
+    os.environ.clear()
+    os.environ.update(env)
+    importlib.reload(failpoints)  # It reads the environment when it is imported.
+    _fork_supervisor()
+    sys.argv = ["taskd", *arguments]
+    importlib.import_module("taskd.cli.main").main()
+
+
+def _fork_supervisor() -> None:
+    """Fork a process that becomes the daemon's supervisor when the daemon starts one. Now, while there are neither
+    threads nor files."""
+    order, orders = os.pipe()
+    pid = os.fork()
+    if pid == 0:
+        _become_supervisor(order)
+    os.close(order)
+    start_as_usual = SupervisorClient._start
+
+    def start(supervisor: SupervisorClient) -> _ForkedSupervisor:
+        SupervisorClient._start = start_as_usual  # type: ignore[method-assign]  # should this one die
+        with open(orders, "w") as pipe:
+            json.dump([str(supervisor._log_path), msgspec.json.encode(supervisor._settings).decode()], pipe)
+        return _ForkedSupervisor(pid)
+
+    SupervisorClient._start = start  # type: ignore[method-assign, assignment]
+
+
+class _ForkedSupervisor:
+    """With the methods of subprocess.Popen that the worker needs."""
+
+    def __init__(self, pid: int) -> None:
+        self._pid = pid
+        self._has_ended = False
+
+    def poll(self) -> int | None:
+        """Not None when it has ended."""
+        self._has_ended = self._has_ended or os.waitpid(self._pid, os.WNOHANG)[0] != 0
+        return 0 if self._has_ended else None
+
+
+def _become_supervisor(order: int) -> NoReturn:
+    os.setsid()
+    os.dup2(order, 0)
+    os.closerange(3, 1 << 30)
+    with open(0, closefd=False) as pipe:
+        wanted = pipe.read()
+    if not wanted:
+        sys.exit()  # The daemon has ended, or found a supervisor that runs already.
+    log, settings = json.loads(wanted)
+    for descriptor, path, flags in ((0, os.devnull, os.O_RDONLY), (1, log, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)):
+        opened = os.open(path, flags)
+        os.dup2(opened, descriptor)
+        os.close(opened)
+    os.dup2(1, 2)
+    ctypes.CDLL(None).prctl(_PR_SET_NAME, b"supervisor")
+    gc.freeze()  # Otherwise the supervisor looks through all modules of the daemon.
+    supervisor.main([settings])
+    sys.exit()
+
+
+def enter_namespace(namespace: str) -> None:
+    """Move this thread into a network namespace."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    with (NAMESPACES / namespace).open() as file:
+        if libc.setns(file.fileno(), CLONE_NEWNET) != 0:
+            raise OSError(ctypes.get_errno(), f"cannot enter the network namespace {namespace}")

@@ -1,0 +1,152 @@
+"""A pool of handler processes on the stage: starts calls, remembers what is told of them, and waits for it."""
+
+from __future__ import annotations
+
+import pwd
+import subprocess
+import sys
+import sysconfig
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from taskd.core.effects import Begin
+from taskd.core.tasks.spec import Outcome, TaskSpec
+from taskd.protocol.messages import AttemptKey
+from taskd.runner.base import WorkerContext
+from taskd.runner.handlers.child import Child
+from taskd.runner.handlers.pool import HandlerPool
+from tests.support.stage import USER, Audience, End, is_there, new_key, open_directory, supervisor_client, until
+
+MODULES = Path(__file__).parents[1] / "runner/modules"
+SYSTEM_PYTHON = "/usr/bin/python3"
+
+
+class HandlerStage(Audience):
+    """A pool with the handlers of modules/staged.py."""
+
+    def __init__(
+        self,
+        directory: Path,
+        processes: int = 1,
+        modules: tuple[str, ...] = ("staged",),
+        *,
+        user: str = "",
+        **settings: Any,
+    ) -> None:
+        super().__init__()
+        self.place = WorkerContext(directory, str(directory / "taskd.sock"), uuid.uuid4().hex)
+        self.supervisor = supervisor_client(self.place, user)
+        self.processes = processes
+        self.pool = HandlerPool(
+            self.place, self.on_progress, self.supervisor, processes=processes, modules=modules, path=[str(MODULES)],
+            **settings,
+        )  # fmt: skip
+
+    async def __aenter__(self) -> HandlerStage:
+        await self.supervisor.open()
+        await self.pool.open()
+        await self.pool.load(lambda: None)
+        await self.until_whole()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.pool.close()
+        await self.supervisor.close()
+
+    async def as_new(self) -> HandlerStage:
+        """Itself, without what an earlier test has left."""
+        for child in self.pool._process_manager.children:
+            for begin in tuple(child.outstanding.values()):
+                self.pool.kill(begin.key)
+        await until(lambda: not any(child.outstanding for child in self.pool._process_manager.children))
+        await self.until_whole()
+        self.forget()
+        return self
+
+    def begin(self, type: str, **params: Any) -> Begin:
+        return Begin(new_key(), TaskSpec(type=type, params=msgspec.json.encode(params)))
+
+    def start(self, type: str, **params: Any) -> AttemptKey:
+        """Start one call."""
+        begin = self.begin(type, **params)
+        self.pool.start([begin])
+        return begin.key
+
+    def start_all(self, *begins: Begin) -> list[AttemptKey]:
+        """Start calls together, in this order."""
+        self.pool.start(list(begins))
+        return [begin.key for begin in begins]
+
+    async def run(self, type: str, **params: Any) -> End:
+        """Make a call and wait for its end."""
+        return await self.end_of(self.start(type, **params))
+
+    async def result(self, type: str, **params: Any) -> Any:
+        """What a call returns."""
+        return result_of(await self.run(type, **params))
+
+    @property
+    def children(self) -> list[Child]:
+        """The processes that can be given calls."""
+        return [child for child in self.pool._process_manager.children if child.takes_calls]
+
+    @property
+    def pids(self) -> set[int]:
+        return {child.pid for child in self.children}
+
+    async def until_whole(self) -> None:
+        """Wait until there are as many processes as there should be, and no others."""
+        if self.pool.handlers:
+            await until(lambda: len(self.children) == self.processes == len(self.pool._process_manager.children))
+
+
+def result_of(end: End) -> Any:
+    assert end.outcome is Outcome.OK, (end.outcome, end.report)
+    return msgspec.json.decode(end.report.result)
+
+
+async def until_gone(*pids: int) -> None:
+    """Wait until no such process exists."""
+    await until(lambda: not any(map(is_there, pids)))
+
+
+def _can_run(python: str) -> bool:
+    """Whether the task user can run this Python, with taskd."""
+    code = f"import sys; sys.path.append({str(MODULES.parents[2])!r}); import taskd.runner.handlers.process"
+    who = pwd.getpwnam(USER)
+    try:
+        done = subprocess.run(
+            [python, "-P", "-c", code], user=who.pw_uid, group=who.pw_gid, extra_groups=[], cwd="/",
+            capture_output=True, check=False,
+        )  # fmt: skip
+    except PermissionError:
+        return False
+    return done.returncode == 0
+
+
+@contextmanager
+def python_for_everybody() -> Iterator[None]:
+    """Start processes of taskd with a Python that every user may run: often the one of a checkout is somebody's own."""
+    if _can_run(sys.executable):
+        yield
+        return
+    with open_directory() as directory, pytest.MonkeyPatch.context() as patch:
+        made = subprocess.run(
+            [SYSTEM_PYTHON, "-m", "venv", "--without-pip", directory / "venv"], capture_output=True, check=False
+        )
+        wanted = f"python{sys.version_info.major}.{sys.version_info.minor}"
+        packages = directory / "venv" / "lib" / wanted / "site-packages"
+        if made.returncode != 0 or not packages.is_dir():
+            pytest.skip(f"user {USER} can run neither {sys.executable} nor another {wanted}")
+        (packages / "ours.pth").write_text(f"{sysconfig.get_path('purelib')}\n{MODULES.parents[2]}\n")
+        directory.chmod(0o755)
+        if not _can_run(str(directory / "venv/bin/python")):
+            pytest.skip(f"user {USER} cannot read taskd's own files")
+        patch.setattr(sys, "executable", str(directory / "venv/bin/python"))
+        yield

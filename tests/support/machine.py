@@ -1,0 +1,187 @@
+"""A Debian machine that boots a real systemd: a root made by debootstrap, kept in a cache, run by systemd-nspawn.
+
+Each machine is the same root under an overlay in memory, by default with a network that has nothing but `lo`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import signal
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from taskd.supervisor.process_tree import name_of
+from tests.support.stage import descendants
+
+SUITE = "bookworm"
+PACKAGES = "systemd,systemd-sysv,dbus,python3"  # Python is for clients and tasks. The package does not need it.
+TOOLS = ("debootstrap", "systemd-nspawn", "nsenter")
+MAKE_TIMEOUT_S = 900
+BOOT_TIMEOUT_S = 120.0
+COMMAND_TIMEOUT_S = 120.0
+
+
+def why_impossible() -> str:
+    """Why no machine can be booted here; empty where one can."""
+    if os.geteuid() != 0:
+        return "booting a machine takes root"
+    missing = [tool for tool in TOOLS if shutil.which(tool) is None]
+    if missing:
+        return f"there is no {', '.join(missing)}: apt install debootstrap systemd-container"
+    if not Path("/run").is_dir() or shutil.which("dpkg-deb") is None:
+        return "there is no dpkg-deb"
+    return ""
+
+
+def cache() -> Path:
+    """Where roots are kept between runs."""
+    return Path(os.environ.get("TASKD_TESTS_CACHE", "/var/cache/taskd-tests"))
+
+
+def debian_root(packages: str = PACKAGES) -> Path | str:
+    """The root of a fresh Debian with systemd, made where it is not there yet; or in words why there is none."""
+    root = cache() / f"{SUITE}-{packages.replace(',', '-')}"
+    if root.exists():
+        return root
+    making = root.with_name(f"{root.name}.{os.getpid()}")
+    making.parent.mkdir(parents=True, exist_ok=True)
+    command = ["debootstrap", "--variant=minbase", f"--include={packages}", SUITE, str(making)]
+    try:
+        done = subprocess.run(command, capture_output=True, text=True, timeout=MAKE_TIMEOUT_S, check=False)
+        if done.returncode:
+            return f"debootstrap failed: {(done.stdout + done.stderr)[-400:]}"
+        try:
+            making.rename(root)
+        except OSError:  # Another run was quicker.
+            if not root.exists():
+                raise
+    finally:
+        shutil.rmtree(making, ignore_errors=True)
+    return root
+
+
+def _own_cgroup() -> Path:
+    """Our control group in the unified hierarchy, wherever that is mounted."""
+    mounts = (line.split() for line in Path("/proc/self/mounts").read_text().splitlines())
+    root = next(path for _, path, kind, *_ in mounts if kind == "cgroup2")
+    return Path(root + Path("/proc/self/cgroup").read_text().partition("0::")[2].strip())
+
+
+class Machine:
+    """One booted machine."""
+
+    def __init__(
+        self, root: Path, shared: Path, name: str = "taskd-test", namespace: str = "", *, keeps_changes: bool = False
+    ) -> None:
+        """`shared`: a directory that the machine sees as /mnt, and cannot write to. `namespace`: its network
+        namespace, if it is to reach other machines. `keeps_changes`: the root is its own, and it writes there."""
+        self._log = shared.parent / f"{name}.log"
+        network = f"--network-namespace-path=/run/netns/{namespace}" if namespace else "--private-network"
+        # Each systemd needs a control group of its own, or it would take the services of another machine for its own.
+        self._cgroup = _own_cgroup() / f"{name}-{os.getpid()}"
+        self._cgroup.mkdir()
+        command = [
+            "sh", "-c", f'echo $$ > {self._cgroup}/cgroup.procs && exec "$@"', "sh",
+            "systemd-nspawn", "--quiet", "--boot", f"--directory={root}", network,
+            "--volatile=no" if keeps_changes else "--volatile=overlay",
+            "--register=no", "--keep-unit", "--console=pipe", f"--machine={name}-{os.getpid()}",
+            f"--bind-ro={shared}:/mnt", "--link-journal=no",
+        ]  # fmt: skip
+        with self._log.open("wb") as log:
+            self._process = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT,
+                env={**os.environ, "SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1"},
+            )  # fmt: skip
+        try:
+            self._init = self._find_init()
+            self._wait_for_boot()
+        except BaseException:
+            self.kill()
+            raise
+
+    def run(self, command: str, check: bool = True) -> str:
+        """The standard output of a shell command. Notes on stderr, such as why a task waits, depend on timing."""
+        done = self._shell(command)
+        assert done.returncode == 0 or not check, f"{command}: {done.returncode}\n{done.stdout}{done.stderr}"
+        return done.stdout.strip()
+
+    def fails(self, command: str) -> str:
+        """The standard output and error of a command that has to fail."""
+        done = self._shell(command)
+        assert done.returncode != 0, f"{command} did not fail\n{done.stdout}{done.stderr}"
+        return (done.stdout + done.stderr).strip()
+
+    def until(self, command: str, timeout_s: float = 60.0) -> str:
+        """Ask again and again until a command succeeds."""
+        end = time.monotonic() + timeout_s
+        while True:
+            done = self._shell(command)
+            if done.returncode == 0:
+                return done.stdout.strip()
+            assert time.monotonic() < end, f"{command}: {done.stdout}{done.stderr}"
+            time.sleep(0.1)
+
+    @contextlib.contextmanager
+    def slow_loopback(self, bytes_per_s: int) -> Iterator[None]:
+        """The daemons of this machine reach each other at this speed while the block lasts."""
+        qdisc = ["nsenter", "-t", str(self._init), "-n", "tc", "qdisc"]
+        rule = ["tbf", "rate", f"{bytes_per_s}bps", "burst", "128k", "latency", "500ms"]
+        subprocess.run([*qdisc, "add", "dev", "lo", "root", *rule], check=True)
+        try:
+            yield
+        finally:
+            subprocess.run([*qdisc, "del", "dev", "lo", "root"], check=True)
+
+    def power_off(self) -> None:
+        """In good order, with TERM as nspawn has it; by force where that takes too long."""
+        if self._process.poll() is None:
+            with open(os.devnull, "wb") as null:
+                subprocess.run(
+                    ["nsenter", "-t", str(self._init), "-a", "-r", "-w", "--", "systemctl", "poweroff"],
+                    stdin=subprocess.DEVNULL, stdout=null, stderr=null, timeout=COMMAND_TIMEOUT_S, check=False,
+                )  # fmt: skip
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._process.wait(60)
+        self.kill()
+
+    def kill(self) -> None:
+        """Pull the plug."""
+        if self._process.poll() is None:
+            for pid in descendants(self._process.pid):
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+        self._process.kill()
+        self._process.wait(60)
+        for group, _, _ in os.walk(self._cgroup, topdown=False):
+            with contextlib.suppress(OSError):
+                os.rmdir(group)
+
+    def _shell(self, command: str) -> subprocess.CompletedProcess[str]:
+        inside = ["nsenter", "-t", str(self._init), "-a", "-r", "-w", "--", "/bin/sh", "-c", command]
+        environment = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8", "SYSTEMD_PAGER": ""}
+        return subprocess.run(
+            inside, stdin=subprocess.DEVNULL, capture_output=True, text=True,
+            timeout=COMMAND_TIMEOUT_S, env=environment, check=False,
+        )  # fmt: skip
+
+    def _find_init(self) -> int:
+        """The process that is systemd there. Before it there is a child for a moment that has nspawn's name."""
+        end = time.monotonic() + BOOT_TIMEOUT_S
+        while time.monotonic() < end:
+            assert self._process.poll() is None, f"systemd-nspawn ended:\n{self._log.read_text()}"
+            for pid in descendants(self._process.pid):
+                if name_of(pid) in ("systemd", "init"):
+                    return pid
+            time.sleep(0.02)
+        raise AssertionError(f"systemd did not start:\n{self._log.read_text()}")
+
+    def _wait_for_boot(self) -> None:
+        end = time.monotonic() + BOOT_TIMEOUT_S
+        while self._shell("systemctl is-system-running").stdout.strip() not in ("running", "degraded"):
+            assert self._process.poll() is None, f"systemd-nspawn ended:\n{self._log.read_text()}"
+            assert time.monotonic() < end, f"it does not come up:\n{self._log.read_text()}"
+            time.sleep(0.05)
