@@ -170,12 +170,13 @@ async def test_a_task_in_full(service: FakeService) -> None:
     assert answer["secrets"] == {"TOKEN": "api"}
     assert (answer["deadline"], answer["timeout"], answer["retries"]) == (NOW_S + 60, 60, 2)
     assert answer["backoff"] == {"initial": 1, "factor": 2, "max": 300, "jitter": 0.1}
-    assert (answer["result"], answer["error"]) == ({"a": 1.0}, {"type": "ExitStatus", "message": "2"})
+    assert (answer["result"], answer["error"]) == ({"a": 1.0}, {"type": "ExitStatus", "message": "2", "traceback": ""})
     (attempt,) = answer["attempts"]
     assert attempt == {
         "number": 1, "worker": 8, "worker_name": "worker-a", "dispatched": NOW_S, "started": NOW_S, "ended": NOW_S,
         "outcome": "exit_nonzero", "fence": f"3.7.99.5.1.{task.replace('-', '')}", "exit_code": 2, "signal": None,
-        "error": {"type": "ExitStatus", "message": "2"}, "reason": "", "stdout_tail": "café \ufffd", "stderr_tail": "",
+        "error": {"type": "ExitStatus", "message": "2", "traceback": ""},
+        "reason": "", "stdout_tail": "café \ufffd", "stderr_tail": "",
         "stdout_bytes": 7, "stderr_bytes": 0, "memory_peak_bytes": 1 << 20, "cpu_s": 0.5,
         "missed_submit_dir": False, "warnings": [],
     }  # fmt: skip
