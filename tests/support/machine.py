@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import secrets
 import shutil
 import signal
 import subprocess
@@ -82,7 +83,7 @@ class Machine:
         self._log = shared.parent / f"{name}.log"
         network = f"--network-namespace-path=/run/netns/{namespace}" if namespace else "--private-network"
         # Each systemd needs a control group of its own, or it would take the services of another machine for its own.
-        self._cgroup = _own_cgroup() / f"{name}-{os.getpid()}"
+        self._cgroup = _own_cgroup() / f"{name}-{secrets.token_hex(4)}"
         self._cgroup.mkdir()
         command = [
             "sh", "-c", f'echo $$ > {self._cgroup}/cgroup.procs && exec "$@"', "sh",
