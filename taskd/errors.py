@@ -43,6 +43,17 @@ class TaskdError(Exception):
         self.message = f"{problem.rstrip('.')}; {advice}" if advice else problem
         super().__init__(self.message)
 
+    def __reduce__(self) -> tuple[object, ...]:
+        return _restored, (type(self), self.args, self.__dict__)
+
+
+def _restored(cls: type[TaskdError], args: tuple[object, ...], state: dict[str, object]) -> TaskdError:
+    """Restore a pickled error. Process pools pickle the errors of their tasks."""
+    error = cls.__new__(cls, *args)
+    error.args = args
+    error.__dict__.update(state)
+    return error
+
 
 class InvalidRequest(TaskdError):
     """The request is not valid."""

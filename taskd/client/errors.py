@@ -53,9 +53,6 @@ class ApiError(TaskdError):
         """The message. For an invalid request, it begins with the field that is wrong."""
         return f"{self.field}: {self.message}" if self.status == 400 and self.field else self.message
 
-    def __reduce__(self) -> tuple[object, ...]:
-        return _restored, (type(self), self.args, self.__dict__)
-
 
 class ConnectionLost(NoDaemon):
     """The connection ended before the answer was complete. The request may or may not have been carried out."""
@@ -76,9 +73,6 @@ class TaskError(TaskdError):
         super().__init__(message)
         self.task_id = task_id
         self.reason = reason
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return _restored, (type(self), self.args, self.__dict__)
 
 
 class TaskFailed(TaskError):
@@ -135,11 +129,3 @@ class TaskExpired(TaskError):
     """A task had not started when its `deadline` passed. The arguments and attributes are those of TaskError."""
 
     code = "task_expired"
-
-
-def _restored(cls: type[TaskdError], args: tuple[object, ...], state: dict[str, object]) -> TaskdError:
-    """Restore a pickled error. Process pools pickle the errors of their tasks."""
-    error = cls.__new__(cls, *args)
-    error.args = args
-    error.__dict__.update(state)
-    return error

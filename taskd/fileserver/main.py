@@ -54,6 +54,7 @@ from taskd.net.handshake_limits import source_of
 from taskd.net.http_connection import HttpConnection, error_document
 from taskd.net.keyring import KeyRing, parse_keys
 from taskd.protocol.messages import NodeInfo
+from taskd.system.descriptors import probe_descriptors
 
 NICE = 10
 IDLE_S = 75.0  # Time for the headers of a request to arrive.
@@ -70,7 +71,6 @@ FETCH_S = 10.0  # And this long for files that only a standby may have. Then its
 USER_CHARS_MAX = 256  # Length of a user name. Limited, because a worker key can invent names, and they are stored.
 MESSAGE_BYTES_MAX = 1 << 18
 PING = b"ping"  # A message from the daemon. The file process answers with a Pong.
-FREE_DESCRIPTORS_MIN = 16
 
 # Headers from the daemon and from other file processes.
 USER_HEADER = "X-Taskd-User"  # The user who is charged for the archive, percent-encoded.
@@ -373,10 +373,10 @@ class FileProcess:
 
 def _fault(directory: Path) -> str:
     """Why this process cannot work with the store in `directory`. Empty if it can."""
+    _, shortage = probe_descriptors()
+    if shortage is not None:
+        return shortage.strerror or str(shortage)
     try:
-        with contextlib.ExitStack() as opened:
-            for _ in range(FREE_DESCRIPTORS_MIN):
-                opened.enter_context(socket.socket(socket.AF_UNIX))
         return os.strerror(errno.EROFS) if os.statvfs(directory).f_flag & os.ST_RDONLY else ""
     except FileNotFoundError:  # The first archive creates the directory.
         return ""

@@ -18,12 +18,12 @@ import msgspec
 
 from taskd.errors import FilesDamaged
 from taskd.formats.values import format_size
-from taskd.ipc.frames import close_all
 from taskd.protocol.messages import Problem
 from taskd.supervisor.children import ChildProcesses
 from taskd.supervisor.users import TaskIdentity
 from taskd.supervisor.workdirs import Workdirs
 from taskd.system import linux
+from taskd.system.descriptors import probe_descriptors
 
 # The error type of an attempt that has ended because of the machine. It is returned if it has not started, else lost.
 MACHINE_ERROR = "MachineError"
@@ -31,7 +31,6 @@ MACHINE_ERROR = "MachineError"
 FREE_BYTES_MIN = 1 << 20
 PART_OF_DISK = 64  # On a small disk, the required free space is the disk's size divided by this number.
 FREE_INODES_MIN = 16  # An attempt has three directories and up to six files of taskd.
-FREE_DESCRIPTORS_MIN = 16
 FREE_PROCESSES_MIN = 2  # a shim and its command
 TEST_FILE_BYTES = 8192  # Some file systems keep smaller files without a block of their own.
 HELPER_S_MAX = 30.0
@@ -100,21 +99,16 @@ def disk_problem(name: str, error: OSError) -> Problem | None:
 
 def check_descriptors(who: str, margin: int) -> Problem | None:
     """The problem, if this process cannot open some more files. `who` is the process name to show."""
-    opened: list[int] = []
-    try:
-        for _ in range(margin * FREE_DESCRIPTORS_MIN):
-            opened.append(os.open("/", os.O_PATH | os.O_CLOEXEC))
-    except OSError as error:
-        if error.errno == errno.ENFILE:
-            advice = f"raise the limit of the system: sudo sysctl fs.file-max={1 << 24}"
-            return Problem("file_descriptors", "the machine has too many open files", advice, who)
-        limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        text = f"{who} has too few file descriptors: {len(opened)} of {limit} are free"
-        advice = f"raise its limit: sudo prlimit --pid {os.getpid()} --nofile={max(65_536, 2 * limit)}"
-        return Problem("file_descriptors", text, advice, who)
-    finally:
-        close_all(opened)
-    return None
+    free_count, error = probe_descriptors(margin)
+    if error is None:
+        return None
+    if error.errno == errno.ENFILE:
+        advice = f"raise the limit of the system: sudo sysctl fs.file-max={1 << 24}"
+        return Problem("file_descriptors", "the machine has too many open files", advice, who)
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    text = f"{who} has too few file descriptors: {free_count} of {limit} are free"
+    advice = f"raise its limit: sudo prlimit --pid {os.getpid()} --nofile={max(65_536, 2 * limit)}"
+    return Problem("file_descriptors", text, advice, who)
 
 
 def check_processes(who: str, pid: int, margin: int) -> Problem | None:

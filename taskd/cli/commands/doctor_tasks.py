@@ -36,7 +36,6 @@ RETURNED = "returned.bin"
 NAMES_SHOWN_MAX = 10
 ID_START = "00000000-d0c7"  # See DOCTOR_ID_START in store/base.py.
 WHAT = "tasks"
-NODE_LABEL = "node"
 
 
 def run_tasks(session: Session, nodes: list[NodeView]) -> list[Finding]:
@@ -181,7 +180,7 @@ def _task(task_id: str, worker: NodeView, archive: str) -> Json:
         "shell": f"echo begin && cat {SENT} >{RETURNED}",
         "send": [archive],
         "fetch": [RETURNED],
-        "constraints": [f"node={worker.labels[NODE_LABEL]}"],
+        "constraints": [f"node={worker.labels['node']}"],
         # The task ends even if this command is killed.
         "deadline": 2 * TIME_S_MAX,
         "timeout": 2 * TIME_S_MAX,

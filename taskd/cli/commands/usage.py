@@ -1,4 +1,4 @@
-"""taskd usage: who has used how much."""
+"""taskd usage: the resources used by each user, queue or machine."""
 
 from __future__ import annotations
 

@@ -98,10 +98,8 @@ class ClusterViews:
 
     def handlers(self) -> list[HandlerView]:
         """All types of handlers, by type and version. Handlers with an invalid schema are left out."""
-        scheduler = self._node.scheduler
-        assert scheduler is not None
         found: dict[tuple[str, str, bytes, int, float], HandlerView] = {}
-        for worker in scheduler.registry:
+        for worker in self._scheduler.registry:
             if not worker.is_connected:
                 continue
             for handler in worker.offer.handlers:

@@ -24,6 +24,9 @@ export async function signIn() {
   if (answer.ok) localStorage.setItem(SECRET, (await answer.json()).secret);
 }
 
+/** An error of the API as text: the problem, and the advice. */
+export const errorText = ({ message, advice }) => [message, advice].filter(Boolean).join("; ");
+
 /** The response to a request. Raises an error with the `status`, 0 if there was no answer. */
 export async function open(method, path, body, signal) {
   const headers = { Authorization: `Bearer ${localStorage.getItem(SECRET)}`, ...(body && JSON_TYPE) };
@@ -34,7 +37,7 @@ export async function open(method, path, body, signal) {
   if (response.ok) return response;
   if (response.status === 401) live.state = "signed out";
   const { error } = await response.json().catch(() => ({}));
-  const text = [error?.message ?? `The answer was ${response.status}`, error?.advice].filter(Boolean).join("; ");
+  const text = errorText({ message: `The answer was ${response.status}`, ...error });
   throw Object.assign(new Error(text), { status: response.status });
 }
 

@@ -1,7 +1,7 @@
 // The output of a task as text with colours. It keeps the newest lines, however much the task writes.
 
 import Anser from "./lib/anser.js";
-import { Stream, chunks, lines, open } from "./api.js";
+import { Stream, chunks, errorText, lines, open } from "./api.js";
 
 const LINES_MAX = 20_000;
 const CHARS_MAX = 4 << 20;
@@ -62,7 +62,7 @@ export class Output {
     if (this.stream === "both") {
       for await (const line of lines(response)) {
         const { error, stream, data, attempt, missing } = JSON.parse(line);
-        if (error) throw new Error([error.message, error.advice].filter(Boolean).join("; "));
+        if (error) throw new Error(errorText(error));
         const notice = `\n[taskd: ${missing} bytes are missing here: the worker has not kept them]\n`;
         if (missing) this.take(stream, new TextEncoder().encode(notice), attempt);
         this.take(stream, bytesOf(data), attempt);
