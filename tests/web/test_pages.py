@@ -119,6 +119,7 @@ def test_selected_tasks_are_retried_with_the_keyboard(visit: Visit, lab: Replica
     page = visit().page
     page.keyboard.press("/")
     page.keyboard.type("failed name=bad\n")
+    page.locator("footer code", has_text="taskd list").wait_for()  # Until then, a link may be on the overview.
     page.get_by_role("link", name="bad", exact=True).wait_for()
     assert page.url.endswith("#/tasks?state=failed&name=bad")
     assert page.locator("footer code").inner_text() == "taskd list --state failed --name bad"
