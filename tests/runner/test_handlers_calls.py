@@ -309,6 +309,17 @@ async def test_a_module_that_never_ends_is_left_out(tmp_path: Path, monkeypatch:
         assert await stage.result("mood") == "good"
 
 
+async def test_a_replacement_that_hangs_in_an_import_is_replaced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("taskd.runner.handlers.process_manager.START_S_FIRST", 2.0)
+    async with HandlerStage(tmp_path, processes=1, modules=("hangs_once", "moody")) as stage:
+        (tmp_path / "taskd.sock.hang").touch()
+        await stage.run("crash")
+        assert await stage.result("mood") == "good"
+        assert not (tmp_path / "taskd.sock.hang").exists()
+
+
 async def test_a_module_that_takes_long_delays_its_own_handlers_alone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import signal
 import time
 from collections.abc import Callable
@@ -13,6 +14,7 @@ import msgspec
 
 from taskd.handler.declaration import LoadProblem
 from taskd.protocol.messages import HandlerInfo
+from taskd.runner.base import say
 from taskd.runner.handlers.child import Child
 from taskd.runner.handlers.messages import Ready, Setup
 from taskd.supervisor.machine_check import MACHINE_ERROR
@@ -24,6 +26,10 @@ FAILURES_MAX = 3  # After this many failed starts in a row, waiting calls fail.
 PROVED_S = 10.0  # A start counts as successful if the process lived this long, or completed a call.
 LEAVE_S_MAX = 2.0  # Time for the exit hooks of idle processes when the pool closes.
 CLOSE_S_MAX = 15.0
+# A process that is not ready after this time is replaced. The time doubles with each try, because many processes that
+# start together on a busy machine may need more.
+START_S_FIRST = 60.0
+START_S_MAX = 480.0
 LOAD_AGAIN_S = 2.0  # Retry interval while the machine cannot start the process that loads the modules.
 
 
@@ -45,6 +51,8 @@ class ProcessManager:
         self._loader: Child | None = None  # the process that finds out which handlers exist
         self._reloaded_at: float | None = None  # monotonic: when the last reload began
         self._count = count
+        self._start_s = START_S_FIRST
+        self._start_timers: dict[Child, asyncio.TimerHandle] = {}  # of processes that are not ready yet
         self._failures = 0  # failed starts in a row
         self._is_filling = False  # Whether missing processes are started. False before loading and after `close`.
         self._filler: asyncio.Handle | None = None
@@ -187,6 +195,8 @@ class ProcessManager:
     def on_ready(self, child: Child, ready: Ready) -> None:
         """A process can be given calls."""
         self._changed.set()
+        self._cancel_start_timer(child)
+        self._start_s = max(START_S_FIRST, min(2 * (time.monotonic() - child.started_at), START_S_MAX))
         if child is self._loader:
             self._loader = None
             self._on_loaded(child, ready)
@@ -248,6 +258,7 @@ class ProcessManager:
     def on_exit(self, child: Child) -> None:
         """Replace a process that has ended, with a delay if it ended early."""
         self.children.remove(child)
+        self._cancel_start_timer(child)
         self._changed.set()
         if not self._is_filling or child is self._loader:
             return
@@ -274,11 +285,24 @@ class ProcessManager:
         if len(staying) >= self._count + successors:
             return
         try:
-            self.children.append(self._start_child(self.setup))
+            child = self._start_child(self.setup)
         except OSError as error:
             self._fail(f"handler processes cannot be started: {error}", is_machine_at_fault=True)
         else:
+            self.children.append(child)
+            self._start_timers[child] = self._loop.call_later(self._start_s, self._on_slow_start, child, self._start_s)
             self._filler = self._loop.call_soon(self._fill_again)
+
+    def _on_slow_start(self, child: Child, waited_s: float) -> None:
+        reason = f"{child.page.step or 'its start'} has not ended after {waited_s:.0f} s"
+        say(logging.WARNING, "a handler process does not get ready, and is replaced", reason=reason)
+        self._start_s = min(2 * waited_s, START_S_MAX)
+        child.is_proved = True  # Waiting calls must not fail for a hang that may pass.
+        child.kill()
+
+    def _cancel_start_timer(self, child: Child) -> None:
+        if (timer := self._start_timers.pop(child, None)) is not None:
+            timer.cancel()
 
     def _fail(self, why: str, is_machine_at_fault: bool) -> None:
         self.is_machine_at_fault = is_machine_at_fault
