@@ -38,6 +38,11 @@ class ChildProcesses:
         linux.prctl(linux.PR_SET_CHILD_SUBREAPER, 1)
         loop.on_signal(signal.SIGCHLD, self._reap)
 
+    @property
+    def unkillable(self) -> list[int]:
+        """The children that were killed at least KILL_S_MAX ago, and have not ended."""
+        return sorted(self._unkillable)
+
     def fork(self, work: Callable[[], None], on_exit: OnExit, keep: Sequence[int] = ()) -> int:
         """Call `work` in a new process, and return its id. Raises OSError.
 

@@ -12,7 +12,7 @@ import os
 import resource
 import shlex
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -34,8 +34,10 @@ FREE_INODES_MIN = 16  # An attempt has three directories and up to six files of 
 FREE_PROCESSES_MIN = 2  # a shim and its command
 TEST_FILE_BYTES = 8192  # Some file systems keep smaller files without a block of their own.
 HELPER_S_MAX = 30.0
+PIDS_SHOWN_MAX = 5
 
-_DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.EUCLEAN, errno.ESTALE, errno.ENOTCONN)
+_DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.EUCLEAN, errno.ESTALE)
+_LOST_SERVER_ERRNOS = (errno.ENOTCONN, errno.ECONNABORTED, errno.EHOSTDOWN)  # of FUSE and of network file systems
 _LIMIT_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.EAGAIN, errno.ENOMEM)
 _SUPERVISOR = "the supervisor of tasks"
 _decode_problems = msgspec.msgpack.Decoder(list[Problem]).decode
@@ -43,7 +45,8 @@ _decode_problems = msgspec.msgpack.Decoder(list[Problem]).decode
 
 def error_type(error: Exception) -> str:
     """The error type to report for an attempt that could not start or deliver because of this exception."""
-    if isinstance(error, FilesDamaged) or (isinstance(error, OSError) and error.errno in _DISK_ERRNOS + _LIMIT_ERRNOS):
+    numbers = (*_DISK_ERRNOS, *_LOST_SERVER_ERRNOS, *_LIMIT_ERRNOS)
+    if isinstance(error, FilesDamaged) or (isinstance(error, OSError) and error.errno in numbers):
         return MACHINE_ERROR
     return type(error).__name__
 
@@ -141,6 +144,15 @@ def _process_problem(who: str, pid: int) -> Problem:
     return Problem("processes", f"{who} cannot start processes: a limit of processes or memory is reached", advice, who)
 
 
+def unkillable_problems(pids: Sequence[int]) -> list[Problem]:
+    """The problem of processes that the kernel does not end. Other tasks can still run."""
+    if not pids:
+        return []
+    text = f"{len(pids)} killed process{'es of tasks do' if len(pids) > 1 else ' of a task does'} not end"
+    command = f"ps -o pid,user,wchan:20,args -p {','.join(map(str, pids[:PIDS_SHOWN_MAX]))}"
+    return [Problem("no_progress", text, f"repair the disk or device that hangs, or reboot: {command}", "unkillable")]
+
+
 class SupervisorCheck:
     """The checks of the supervisor. A child process runs them as the task user, in a directory below `path`."""
 
@@ -164,7 +176,7 @@ class SupervisorCheck:
 
         def on_found(problems: list[Problem]) -> None:
             self._workdirs.remove(directory, self._user.uid)
-            on_done(problems)
+            on_done(problems + unkillable_problems(self._children.unkillable))
 
         try:
             self._start_helper(directory, margin, processes_max, on_found)

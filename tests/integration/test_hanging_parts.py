@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import resource
 import signal
+import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,7 @@ from tests.support.cluster import Cluster, Daemon, eventually
 from tests.support.lan import Lan, lan, why_not
 from tests.support.problems import assert_all_well, assert_shown, problems_of
 from tests.support.replicas import Replicas, leader_at, replicas
+from tests.support.stage import needs_root
 
 pytestmark = pytest.mark.slow
 ADD = {"type": "add", "params": {"left": 1, "right": 2}}
@@ -186,3 +188,22 @@ def test_a_worker_that_cannot_reach_the_standby_is_a_problem(lab: Replicas, netw
     assert [it["node"] for it in problems_of(leader, "scheduler_port")] == ["worker1"]
     standby.kill()
     eventually(lambda: not problems_of(leader, "scheduler_port"), 10)  # The worker is not at fault any more.
+
+
+@needs_root
+def test_a_process_that_cannot_be_killed_is_a_problem(made: Cluster, tmp_path: Path) -> None:
+    def kinds() -> list[str]:
+        return [problem["kind"] for problem in made.head.ok("GET", "/v1/cluster")["problems"]]
+
+    mount = "truncate -s 16M image && mkfs.ext4 -q image && mkdir disk && mount -o loop image disk"
+    if subprocess.run(["sh", "-c", mount], check=False).returncode:
+        pytest.skip("no file system can be mounted")
+    with ExitStack() as stack, Client(made.head.socket) as client:
+        stack.callback(subprocess.run, ["umount", "--lazy", "disk"], check=True)
+        with ExitStack() as frozen:
+            subprocess.run(["fsfreeze", "--freeze", "disk"], check=True)
+            frozen.callback(subprocess.run, ["fsfreeze", "--unfreeze", "disk"], check=True)
+            client.submit_command(["touch", f"{tmp_path}/disk/file"], timeout=1, grace=0.1)
+            eventually(lambda: kinds() == ["no_progress"], 90)
+            client.submit_command(["true"]).result(timeout=60)
+        eventually(lambda: not kinds(), HEALS_S)

@@ -61,6 +61,7 @@ class WorkerHealth:
         self._supervisor = supervisor
         self._on_ended = on_ended
         self._problems: dict[tuple[str, str], Problem] = {}  # by kind and subject
+        self._others: list[Problem] = []  # what the checks have found, but does not keep tasks from running
         self._seen_at: dict[tuple[str, str], float] = {}  # monotonic
         self._held: list[AttemptEnded] = []
         self._check_wanted = asyncio.Event()
@@ -68,7 +69,7 @@ class WorkerHealth:
 
     def problems(self) -> list[Problem]:
         """What the last checks have found, the oldest problem first. Never blocks."""
-        return list(self._problems.values())
+        return [*self._problems.values(), *self._others]
 
     @property
     def why_closed(self) -> str:
@@ -130,7 +131,10 @@ class WorkerHealth:
 
     def _update(self, found: list[Problem]) -> None:
         now = monotonic()
+        self._others = [problem for problem in found if problem.kind not in _SUMMARIES]
         for problem in found:
+            if problem in self._others:
+                continue
             key = problem.kind, problem.subject
             if key not in self._problems:
                 log("error", "this worker takes no tasks", reason=problem.text, advice=problem.advice)
