@@ -49,7 +49,7 @@ def _round_trip(directory: Path, scale: float, entrance: int) -> Iterator[Figure
             yield Figure(f"{where}: GET /v1/tasks/last/files", seconds(_read_returned, daemon, size_mib), "s")
         assert filecmp.cmp(sent, directory / "back.bin", shallow=False)
         yield Figure(f"{where}: slowest other request", max(delays_s) * 1000, "ms")
-        growth_mib = {pid: _status_mib(pid, "VmHWM") - before_mib[pid] for pid in processes}
+        growth_mib = {pid: status_mib(pid, "VmHWM") - before_mib[pid] for pid in processes}
         for pid, name in processes.items():
             yield Figure(f"{where}: growth of {name}", growth_mib[pid], "MiB")
         assert max(growth_mib.values()) <= GROWTH_MAX_MIB
@@ -112,10 +112,10 @@ def _processes_of(daemon: Daemon) -> Iterator[tuple[int, str]]:
 def _reset_peak(pid: int) -> float:
     """Start a new measurement of the peak resident memory, and return the present value in MiB."""
     Path(f"/proc/{pid}/clear_refs").write_text("5")
-    return _status_mib(pid, "VmRSS")
+    return status_mib(pid, "VmRSS")
 
 
-def _status_mib(pid: int, field: str) -> float:
+def status_mib(pid: int, field: str) -> float:
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith(f"{field}:")) / 1024
 

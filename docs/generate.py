@@ -194,11 +194,17 @@ def limits_page() -> Iterator[str]:
             ("one entry", format_size(array_requests.ENTRY_BYTES_MAX)),
             ("the whole array, with its items and paths", format_size(bounds.ARRAY_SPEC_BYTES_MAX)),
             ("all items of one array, compressed", format_size(limits.ITEMS_BYTES_MAX)),
-            ("different paths that entries get with `--send {NAME}`", entry_files.PATHS_MAX),
+            ("different paths that entries get with `--send {NAME}`", entry_files.ENTRY_PATHS_MAX),
         ],
         "Files": [
-            ("all files of all tasks; files that a worker keeps", setting("node.files_max")),
-            ("files and directories in one `--send`, and in a result", archive.NAMES_MAX),
+            (
+                "all files of all tasks; files that a worker keeps",
+                "a quarter of the disk by default: [`node.files_max`](settings.md#nodefiles_max)",
+            ),
+            (
+                "files and directories in `--send` and `--project` together, in one `--data`, and in a result",
+                archive.NAMES_MAX,
+            ),
             ("levels of directories", archive.DEPTH_MAX),
             ("patterns of `--fetch`", fields["fetch"]["maxItems"]),
             ("paths of `--data`", fields["data"]["maxProperties"]),

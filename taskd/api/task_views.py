@@ -194,7 +194,7 @@ def _without_names(files: FilesSpec) -> FilesSpec:
         files,
         send=(HIDDEN,) * len(files.send),
         input=HIDDEN if files.input else "",
-        data=dict.fromkeys(files.data, HIDDEN),
+        data=dict.fromkeys(files.data, (HIDDEN,)),
         project=project,
     )
 
@@ -263,7 +263,7 @@ def _spec_fields(spec: TaskSpec) -> dict[str, Any]:
         "resume": files.resume,
         "send_each": list(spec.array.send) if spec.array is not None else [],
         "after_files": files.after_files,
-        "data": files.data,
+        "data": files.data_parts,
         "project": None if files.project is None else ProjectRequest(**asdict(files.project)),
         "notify_task": id_text(spec.notify.task) if spec.notify is not None and spec.notify.task else None,
         "input_bytes": len(spec.input),

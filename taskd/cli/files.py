@@ -21,7 +21,7 @@ from taskd.client.windows import IS_WINDOWS
 
 if TYPE_CHECKING:
     from taskd.cli.session import Session
-    from taskd.client.files.task_files import FetchedFiles
+    from taskd.client.files.fetched_files import FetchedFiles
 
 BAR_DELAY_S = 0.5  # A shorter transfer shows no bar.
 REDRAW_S = 0.1
@@ -147,8 +147,9 @@ def check_words(session: Session, task: Json) -> None:
         pattern = QUOTE if "fetch" in task else SEND
         hint = pattern if "--" in arguments else f"To run it: chmod +x {name}; write ./{name}"
         raise click.UsageError(f"{program} is a file, not a program. {hint}")
-    for name in filter(os.path.isfile, task.get("fetch", ()) if "array" in task else ()):
-        warn(f"--fetch {name} is one file. {QUOTE}")
+    if "array" in task and "{" not in session.results_to:
+        for name in filter(os.path.isfile, task.get("fetch", ())):
+            warn(f"--fetch {name} is one name for all tasks. To get each task's file, use --to 'runs/{{#}}'. {QUOTE}")
     if not task.keys() & {"cwd", "send", "project"}:
         _check_unsent(session, task, program, arguments)
 

@@ -75,7 +75,7 @@ class GroupedCommand(click.Command):
         "What to run": ("shell", "type", "params", "http", "http_method", "http_header", "from_json", "from_toml"),
         "Interactive": ("tty", "port"),
         "Many times": ("each", "array", "each_line", "null", "at_once", "max_failures"),
-        "Files and variables": ("no_input",),
+        "Files and variables": ("to", "no_input"),
         "Where": (),
         "When": (),
         "When it fails": (),

@@ -24,7 +24,8 @@ from taskd.system.paths import ROLE_SOCKET_NAMES
 
 if TYPE_CHECKING:
     from taskd.client.async_transport import AsyncTransport
-    from taskd.client.files.task_files import FetchedFiles
+    from taskd.client.files.fetched_files import FetchedFiles
+    from taskd.client.files.task_files import TaskFiles
     from taskd.schema.base import Answer
     from taskd.schema.tasks import TaskView
 
@@ -43,6 +44,8 @@ class Session:
             raise click.UsageError("--socket names a daemon on this machine and --access one on another: give one")
         self._access = access
         self.transport = Transport(socket, access=access, on_trouble=self._on_trouble)
+        self.results_to = ""  # the value of --to for these files; empty: where their patterns start
+        self.files: TaskFiles | None = None  # uploads the files of the tasks that are submitted
         self.returned: FetchedFiles | None = None  # writes the files of the tasks that are submitted
         self._has_warned = False
         self.before_warning: Callable[[], None] = lambda: None
@@ -82,7 +85,7 @@ class Session:
 
     def submit(self, call: HttpRequest) -> Any:
         """Like `ask`, for a submission. Sends the files that the leader lacks for it."""
-        return self.ask(call) if self.returned is None else json.loads(self.returned.files.submit(call))
+        return self.ask(call) if self.files is None else json.loads(self.files.submit(call))
 
     def whole_ids(self, texts: Iterable[str], deadline: Deadline = ENDLESS) -> list[str]:
         """Whole ids for ends of ids, `last`, and tasks of arrays such as `last.1-20`, without duplicates."""

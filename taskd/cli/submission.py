@@ -23,7 +23,7 @@ from taskd.client.errors import ApiError
 from taskd.client.ids import new_id
 from taskd.client.request import Json
 from taskd.client.windows import IS_WINDOWS, worker_path
-from taskd.errors import ConfigError
+from taskd.errors import ConfigError, InvalidRequest
 from taskd.formats.limits import RETRIES_MAX
 from taskd.formats.urls import without_password
 from taskd.system.running_task import parent_field
@@ -231,16 +231,39 @@ def with_files(session: Session, task: Json, directory: str = "") -> Json:
         options["array"] = task["array"]  # Its items fill the placeholders in `send`.
     from taskd.cli.files import show_bytes
     from taskd.cli.task_inputs import report_inputs
-    from taskd.client.files.task_files import FetchedFiles, TaskFiles, words_of
+    from taskd.client.files.fetched_files import FetchedFiles
+    from taskd.client.files.task_files import TaskFiles, words_of
 
     patterns = options["fetch"] if isinstance(options.get("fetch"), list | tuple) else ()
-    others = session.returned or FetchedFiles(TaskFiles(session.transport, show_bytes), (), "")
-    session.returned = FetchedFiles(others.files, [*others.patterns, *map(str, patterns)], directory or ".")
-    others.files.submitted_ns = time.time_ns()
+    files = session.files = session.files or TaskFiles(session.transport, show_bytes)
+    start = directory or "."
+    all_patterns = [*(session.returned.patterns if session.returned else ()), *map(str, patterns)]
+    session.returned = FetchedFiles(files, all_patterns, session.results_to or start, start=start)
+    files.submitted_ns = time.time_ns()
     words = words_of(task.get("argv") or task.get("shell") or ())
     on_inputs = functools.partial(report_inputs, task=task, words=words, directory=directory)
-    named = others.files.named(options, directory, command=words, is_array="array" in task, on_inputs=on_inputs)
+    named = files.named(options, directory, command=words, is_array="array" in task, on_inputs=on_inputs)
     return {name: value for name, value in task.items() if name not in options} | named
+
+
+def to_option(function: Function) -> Function:
+    """Add --to. The command gives its value to `Session.results_to`, and calls `check_to`."""
+    text = "Write the files of --fetch to this directory; {#} and {NAME} are filled for each task."
+    return click.option("--to", default="", metavar="DIR", help=text)(function)
+
+
+def check_to(session: Session, task: Json | None) -> None:
+    """Raise UsageError if --to cannot work. Call this after `with_files`, with the task if there is only one."""
+    if not session.results_to:
+        return
+    if session.returned is None or not session.returned.patterns:
+        raise click.UsageError("--to is for the files of --fetch: name them, as in --fetch '*.csv'")
+    from taskd.client.files.fetch_directory import check_template
+
+    try:
+        check_template(session.results_to, None if task is None else task.get("array", {}).get("names", ()))
+    except InvalidRequest as error:
+        raise click.UsageError(error.message) from None
 
 
 def encode(task: Json) -> bytes:

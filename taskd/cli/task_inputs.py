@@ -6,13 +6,14 @@ import os
 import posixpath
 import re
 import shlex
+from collections import Counter
 from collections.abc import Sequence
 
 import click
 
 from taskd.cli.files import INTERPRETER
 from taskd.cli.output import clean, plural, size_text, warn
-from taskd.client.files.file_sets import size_of
+from taskd.client.files.file_sets import FileSet, size_of
 from taskd.client.files.task_inputs import TaskInputs, left_out_results
 from taskd.client.request import Json
 from taskd.errors import short_list
@@ -36,11 +37,19 @@ def report_inputs(inputs: TaskInputs, task: Json, words: Sequence[str], director
         _check_absolute_paths(words, inputs.root)
     click.get_current_context().meta[_LEFT_OUT] = [_from_start(name, inputs) for name in inputs.sent.left_out]
     if size_of(inputs.sent.files) > COPIED_BYTES_MAX:
-        largest = max(inputs.sent.archives(), key=size_of)[0]
-        path = shlex.quote(os.path.relpath(largest.path))
+        path = shlex.quote(os.path.relpath(_largest_top(inputs.sent)))
         _warn_once(f"each task gets its own copy of these files. If tasks only read {path}, give it as --data {path}")
     if inputs.environment is not None and inputs.environment.may_download_python:
         _warn_once(f"no worker has Python {inputs.environment.pythons[0]} yet: each one tries to download it")
+
+
+def _largest_top(sent: FileSet) -> str:
+    """The path of the largest file or directory at the top of the task's directory."""
+    sizes = Counter[str]()
+    for member in sent.files:
+        sizes[member.name.partition("/")[0]] += member.size
+    top = sizes.most_common(1)[0][0]
+    return sent.members[top].path if top in sent.members else top
 
 
 def explain_missing_file(reason: str) -> None:
@@ -54,7 +63,7 @@ def explain_missing_file(reason: str) -> None:
 def summary(inputs: TaskInputs) -> str:
     """One line, such as "sending 14 files (120 KiB); packages: 41 from uv.lock; left out 2: .env, runs/"."""
     parts = []
-    if "send" in inputs.fields:
+    if "send" in inputs.fields and (inputs.sent.has_directory or inputs.sent.files):
         parts.append(_count(len(inputs.sent.files), size_of(inputs.sent.files)))
     if shared := [file for files in inputs.data.values() for file in files.files]:
         parts.append(f"{_count(len(shared), size_of(shared))} of data")

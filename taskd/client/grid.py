@@ -72,7 +72,8 @@ def check_use(names: Sequence[str], task: Mapping[str, Any]) -> None:
             )
     for word, part in _IN_BRACES.findall(text):
         if word in names and part and part.removeprefix(".") not in PARTS:
-            raise ValueError(f"{{{word}{part}}} is not known: write {{{word}}}, {{{word}.stem}} or {{{word}.name}}")
+            known = ", ".join(f"{{{word}.{other}}}" for other in PARTS)
+            raise ValueError(f"{{{word}{part}}} is not known: write {{{word}}}, or one of {known}")
         by_lower_case = {name.lower(): name for name in names}
         if word not in names and (close := get_close_matches(word.lower(), by_lower_case, 1, SIMILARITY_MIN)):
             name = by_lower_case[close[0]]

@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 import sys
-from collections.abc import Callable, Iterable
 from pathlib import PureWindowsPath
-from typing import TYPE_CHECKING, BinaryIO
 
-from taskd.errors import InvalidRequest, ProtocolError
-
-if TYPE_CHECKING:
-    from tarfile import TarInfo
+from taskd.errors import InvalidRequest
 
 IS_WINDOWS = sys.platform == "win32"
 # Ctrl-C does not interrupt a wait for a socket on Windows. Python notices it between two waits of this length.
@@ -56,47 +50,3 @@ def _is_short_name(name: str, directory: str) -> bool:
     if "~" not in name or not os.path.lexists(os.path.join(directory, name)):
         return False
     return name.casefold() not in map(str.casefold, os.listdir(directory))
-
-
-def unpack_by_path(file: BinaryIO, directory: str, wanted: Callable[[TarInfo], bool]) -> list[str]:
-    """Write the regular files and directories of an archive, and return the names of the files.
-
-    Windows cannot open a file relative to an open directory, as `archive.unpack` does. So links that are already in
-    `directory` are followed, unless `wanted` rejects the name. Links and modes in the archive are dropped. Raises
-    ProtocolError, and OSError with the name in the archive.
-    """
-    from taskd.files.archive import OURS, modified_ns, read_members  # noqa: PLC0415  # Most commands have no files.
-
-    written = []
-    for member, content in read_members(file):
-        if not wanted(member):
-            continue
-        if why := why_invalid(member.name, directory):
-            raise ProtocolError(f"the archive has the file {member.name!r}, but {why}")
-        path = os.path.join(directory, *member.name.split("/"))
-        try:
-            if member.isdir():
-                os.makedirs(path, exist_ok=True)
-            elif member.isreg():
-                _replace(path, f"{OURS}{os.urandom(8).hex()}", content, modified_ns(member))
-                written.append(member.name)
-        except OSError as error:
-            error.filename = member.name
-            raise
-    return written
-
-
-def _replace(path: str, temporary_name: str, content: Iterable[bytes], modified_ns: int) -> None:
-    """Write a file completely or not at all. Missing directories are created."""
-    parent = os.path.dirname(path)
-    os.makedirs(parent, exist_ok=True)
-    temporary = os.path.join(parent, temporary_name)
-    try:
-        with open(temporary, "xb") as file:
-            file.writelines(content)
-        os.utime(temporary, ns=(modified_ns, modified_ns))
-        os.replace(temporary, path)
-    except BaseException:
-        with contextlib.suppress(OSError):
-            os.unlink(temporary)
-        raise

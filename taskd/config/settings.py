@@ -55,7 +55,7 @@ class NodeSection(Struct, frozen=True):
     socket: Annotated[str, rules.file_path()] = ""
     key_file: Annotated[str, rules.file_path()] = ""
     key_grace: Annotated[float, rules.duration(0, 366 * _DAY_S)] = _DAY_S
-    files_max: Annotated[int, rules.size(1 << 20, _PIB)] = 10 << 30
+    files_max: Annotated[int, rules.size(0, _PIB)] = 0
     log_level: Annotated[str, rules.word("debug", "info", "warning", "error")] = "info"
     log_format: Annotated[str, rules.word("auto", "text", "json")] = "auto"
 

@@ -73,6 +73,7 @@ EXIT_WAIT_S = 2.0
 ROWS_MAX = 1000  # Rows in one read.
 RENEWALS_AT_ONCE = 100  # Archives that are renewed in one turn of the event loop.
 COUNTS_AT_ONCE = 4  # Concurrent requests for the copies of one submission. The file process limits our connections.
+COUNTING_S_MAX = 20.0  # A silent standby delays each of these requests, and a client waits 30 s for its submission.
 COUNTING_MAX = 24  # Submissions that make such requests at the same time.
 OWNER_COUNTING_MAX = 8
 IDLE_S = 300.0  # Archives that were used more recently are not freed: their task or result may not be written yet.
@@ -140,6 +141,11 @@ class Files:
         # Held while an archive is deleted, so that no task that needs the archive is accepted meanwhile.
         self._deleting = asyncio.Lock()
         self._counting = FairShare(COUNTING_MAX, OWNER_COUNTING_MAX)
+
+    @property
+    def bytes_max(self) -> int:
+        """`[node] files_max`, or its default for this disk. Raises OSError."""
+        return ArchiveStore(self._directory, self.config).bytes_max
 
     # -- For tasks -----------------------------------------------------------------------------------------------------
 
@@ -219,7 +225,10 @@ class Files:
                     copied.add(name)
 
         async with self._counting.hold(owner, 1), open_session(self.socket) as session:
-            await asyncio.gather(*(ask_for_some(session) for _ in range(COUNTS_AT_ONCE)))
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(COUNTING_S_MAX), asyncio.TaskGroup() as group:
+                    for _ in range(COUNTS_AT_ONCE):
+                        group.create_task(ask_for_some(session))
         return copied == names
 
     async def usage(self) -> FileStore:

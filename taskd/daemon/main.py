@@ -362,7 +362,7 @@ class Daemon:
             parts.shell.post_event(ev.SettingsChanged(scheduler_settings(config)))
         if (work := parts.resources.work) is not None:
             work.change(config.worker)
-            work.supervisor.limit_data(config.node.files_max)
+            work.supervisor.limit_data(parts.resources.files.bytes_max)
             work.report_offer()
         log("info", "configuration reloaded", changed=",".join(reloaded), needs_restart=",".join(waiting))
 

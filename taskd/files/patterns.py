@@ -2,10 +2,12 @@
 
 `*`, `?` and `[...]` match within one name, and `**` matches any number of directories. None of them matches a dot at
 the beginning of a name. A name also matches a pattern that is exactly this name, such as `Film [1080p].mkv`.
+A name that begins with `../` only matches a pattern that begins with as many.
 """
 
 from __future__ import annotations
 
+import glob
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from itertools import product
@@ -32,8 +34,28 @@ def for_any_entry(pattern: str) -> list[str]:
     return ["".join(map(add, parts, (*items, ""))) for items in product(("*", "*/**/*"), repeat=len(parts) - 1)]
 
 
+def split_parents(path: str) -> tuple[int, str]:
+    """How many `..` a pattern or a name begins with, and its rest."""
+    steps = [step for step in path.split("/") if step not in ("", ".")]
+    parents = next((place for place, step in enumerate(steps) if step != ".."), len(steps))
+    return parents, "/".join(steps[parents:])
+
+
+def from_root(start: str, pattern: str) -> str:
+    """A pattern for the directory `start`, as one for the root that `start` is relative to.
+
+    A pattern that leads above the root keeps its other `..`, so no name below the root matches it.
+    """
+    parents, rest = split_parents(pattern)
+    steps = [glob.escape(step) for step in start.split("/") if step]
+    above = [".."] * (parents - len(steps))
+    return "/".join([*steps[: max(0, len(steps) - parents)], *above, rest])
+
+
 def _follow(name: str, pattern: str) -> tuple[bool, bool]:
     """Whether the pattern matches the path or one of its parents, and whether a longer path could match."""
+    if name.startswith("../") and split_parents(name)[0] != split_parents(pattern)[0]:
+        return False, False
     steps = [step for step in pattern.split("/") if step not in ("", ".")]
     if steps[-1:] == [ANY_DIRECTORIES]:
         steps.append("*")

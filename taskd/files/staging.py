@@ -5,26 +5,32 @@ This runs in the shim, as the user of the task. So it can read and write what th
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
+import posixpath
+import shlex
 import shutil
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
-from tarfile import TarInfo
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
 from typing import BinaryIO
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from taskd.core.tasks.spec import ProjectSpec
 from taskd.errors import InvalidRequest
 from taskd.files import after_files
-from taskd.files.archive import Member, State, find_results, state_of, unpack
-from taskd.files.patterns import matches
+from taskd.files.archive import Member, read_members
+from taskd.files.checkpoint import NOTHING_LEFT, RoundTrip
+from taskd.files.new_tree import NewTree
+from taskd.files.patterns import from_root, matches, split_parents
+from taskd.files.results import ResultSearch, SentTree, State, result_name, state_of
+from taskd.files.tar import Header
 from taskd.files.verify import verified
 
 # Disk space that large files must leave free. With less, the disk guard may end the largest task.
 SPARE_BYTES = 32 << 20
-_NO_STATE: State = (0, 0, 0, 0)
 
 
 class FileTransfer(Struct, array_like=True, frozen=True):
@@ -34,7 +40,7 @@ class FileTransfer(Struct, array_like=True, frozen=True):
     key: str  # the task's key for `socket` (see keys.py)
     fetch: tuple[str, ...] = ()  # patterns of the files to return
     has_input: bool = False
-    data: dict[str, str] = {}  # see FilesSpec
+    data: dict[str, tuple[str, ...]] = {}  # `FilesSpec.data_parts`
     project: ProjectSpec | None = None
     resume: bool = False
     after_files: bool = False
@@ -50,7 +56,7 @@ class StoredFiles(Struct, frozen=True):
     """The descriptors of the files that a task needs."""
 
     send: Sequence[int]
-    data: dict[str, int]  # by the path of the link
+    data: dict[str, dict[str, int]]  # by the path of the link, and by the name of the part
     environment: int | None
     input: int | None
     checkpoint: int | None  # the files that an earlier attempt has returned
@@ -66,8 +72,11 @@ class StoredFiles(Struct, frozen=True):
         earlier = rest.pop() if transfer.after_files else None
         input_file = rest.pop() if transfer.has_input else None
         environment = rest.pop() if transfer.project is not None and transfer.project.environment else None
-        sent = len(rest) - len(transfer.data)
-        data = dict(zip(transfer.data, rest[sent:], strict=True))
+        sent = len(rest) - sum(map(len, transfer.data.values()))
+        of_data = iter(rest[sent:])
+        data = {
+            link: dict(zip(parts, islice(of_data, len(parts)), strict=True)) for link, parts in transfer.data.items()
+        }
         names = dict(zip(descriptors, transfer.names, strict=False))
         return cls(rest[:sent], data, environment, input_file, checkpoint, earlier, names)
 
@@ -88,63 +97,73 @@ class Staging:
         self._transfer = transfer
         self._directory = directory
         self._on_bytes = on_bytes
-        self._sent: dict[str, State] = {}  # Files that have not changed since they were unpacked are not returned.
+        self._sent: dict[str, State] = {}  # What has not changed since it was unpacked is not returned.
+        self._sent_links: dict[str, Header] = {}
+        self._has_resumed = False  # True: the attempt has started with the files of an earlier one.
 
     def unpack(self, archives: Sequence[int]) -> None:
         """Put the files of these open archives into the directory."""
-        for descriptor in archives:
-            names = self.unpack_into(self._directory, descriptor)
-            if doubled := self._sent.keys() & names:
-                raise InvalidRequest(f"two of the files to send have the name {min(doubled)!r}: rename one")
-            self._sent |= dict.fromkeys(names, _NO_STATE)
-        # Only now, because the target of a link may be in a later archive.
-        self._sent = {name: _state_behind_link(f"{self._directory}/{name}") for name in self._sent}
+        self.require_space(archives)
+        with self.new_tree(self._directory) as tree:
+            for descriptor in archives:
+                with self.open_stored(descriptor) as archive:
+                    tree.unpack(archive, self._note_sent)
         os.makedirs(os.path.join(self._directory, self._transfer.directory), exist_ok=True)
+        self._sent_links = tree.links
+        for name in (*tree.links, *tree.directories):
+            self._sent[name] = _state_behind_link(f"{self._directory}/{name}")
+
+    def _note_sent(self, name: str, status: os.stat_result) -> None:
+        self._sent[name] = state_of(status)
 
     def unpack_after_files(self, descriptor: int) -> None:
         """Put the files of earlier tasks in place. Call this after `unpack`. Like sent files, they are returned only if
         they have changed."""
+        self.require_space([descriptor])
         inputs = os.path.join(self._transfer.directory, after_files.DIRECTORY)
         os.makedirs(f"{self._directory}/{inputs}", exist_ok=True)
-        with self._open(descriptor) as archives:
+        with self.open_stored(descriptor) as archives:
             for name in after_files.directories(archives):
-                path = f"{self._directory}/{inputs}/{name}"
-                if os.path.lexists(path):
-                    raise InvalidRequest(f"{inputs}/{name} was sent, and is also for an earlier task: rename one")
-                os.mkdir(path)
-                directory_fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-                try:
-                    # Results have no links, unless a hostile worker has made the archive.
-                    written = unpack(archives, directory_fd, lambda member: not member.issym(), on_bytes=self._on_bytes)
-                finally:
-                    os.close(directory_fd)
-                self._sent |= {f"{inputs}/{name}/{file}": state_of(os.stat(f"{path}/{file}")) for file in written}
+                self._unpack_results(archives, f"{inputs}/{name}")
+
+    def _unpack_results(self, archive: BinaryIO, top: str) -> None:
+        """A name loses its `..`, unless the task has returned both `a` and `../a`."""
+        if os.path.lexists(f"{self._directory}/{top}"):
+            raise InvalidRequest(f"{top} was sent, and is also for an earlier task: rename one")
+        os.mkdir(f"{self._directory}/{top}")
+
+        def note_sent(name: str, status: os.stat_result) -> None:
+            self._note_sent(f"{top}/{name}", status)
+
+        with self.new_tree(f"{self._directory}/{top}") as tree:
+            for header, content in read_members(archive):
+                parents, name = split_parents(result_name(header.name))
+                if not name or header.is_link:  # Results have no links, unless a hostile worker has made the archive.
+                    continue
+                is_second = parents and header.is_file and os.path.lexists(f"{self._directory}/{top}/{name}")
+                tree.add(header if is_second else replace(header, name=name), content, note_sent)
 
     def restore(self, checkpoint: int) -> None:
         """Put the files of an earlier attempt where that attempt had them. Call this after `unpack`: the files replace
-        sent ones, and so count as changed."""
+        sent ones, and count as changed."""
+        self.require_space([checkpoint])
+        with self.open_stored(checkpoint) as archive:
+            self._has_resumed = self._round_trip().restore(archive, self._on_bytes)
 
-        def could_be_returned(member: TarInfo) -> bool:
-            # Another worker has made this archive. It must not replace the program, or add links.
-            return not member.issym() and matches(member.name, self._transfer.fetch)
+    def _round_trip(self) -> RoundTrip:
+        sent = SentTree(self._sent, self._sent_links)
+        return RoundTrip(self._directory, self._transfer.directory, self._transfer.fetch, sent)
 
-        start = os.path.join(self._directory, self._transfer.directory)
-        directory_fd = os.open(start, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    @contextlib.contextmanager
+    def new_tree(self, directory: str, *, is_read_only: bool = False) -> Iterator[NewTree]:
+        """Yield a tree for any empty directory, and finish it afterwards."""
+        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
         try:
-            with self._open(checkpoint) as archive:
-                # Results were read through links. The only links so far were sent, and stay inside the directory.
-                unpack(archive, directory_fd, could_be_returned, follows_links=True, on_bytes=self._on_bytes)
+            tree = NewTree(descriptor, self._on_bytes, is_read_only=is_read_only)
+            yield tree
+            tree.finish()
         finally:
-            os.close(directory_fd)
-
-    def unpack_into(self, directory: str, descriptor: int) -> list[str]:
-        """Put the files of an open archive into any directory, and return their names."""
-        directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
-        try:
-            with self._open(descriptor) as archive:
-                return unpack(archive, directory_fd, on_bytes=self._on_bytes)
-        finally:
-            os.close(directory_fd)
+            os.close(descriptor)
 
     def link_data(self, name: str, target: str) -> None:
         """Give the task a link to data that it shares with other tasks."""
@@ -156,38 +175,59 @@ class Staging:
 
     def copy_input(self, descriptor: int, file: BinaryIO) -> None:
         """Copy the standard input of the command. The original belongs to the daemon, and must stay as it is."""
-        with self._open(descriptor) as original:
+        self.require_space([descriptor])
+        with self.open_stored(descriptor) as original:
             shutil.copyfileobj(original, file)
 
-    def find_results(self, warn: Callable[[str], None]) -> list[Member]:
-        """The files to return: those that match the patterns, unless they were sent and have not changed."""
+    def find_results(self, warn: Callable[[str], None], *, has_succeeded: bool) -> list[Member]:
+        """The members of the archive to return: what matches the patterns, unless it was sent and has not changed."""
         for name in self._transfer.data:  # Data is never returned.
             if os.path.islink(link := f"{self._directory}/{name}"):
                 os.unlink(link)
-        start = os.path.join(self._transfer.directory, "")
-        unchanged = {name.removeprefix(start): state for name, state in self._sent.items() if name.startswith(start)}
-        return find_results(os.path.join(self._directory, start), self._transfer.fetch, unchanged, warn)
+        sent = SentTree(self._sent, self._sent_links)
+        search = ResultSearch(self._directory, self._transfer.directory, self._transfer.fetch, sent, warn)
+        search.run()
+        if search.unmatched and has_succeeded:  # After a failure, this would only repeat that failure.
+            warn(f"no file matches --fetch {shlex.join(search.unmatched)}")
+        members = search.members()
+        if not self._transfer.resume:
+            return members
+        members += self._round_trip().notes(search)
+        return members or ([NOTHING_LEFT] if self._has_resumed else [])
 
-    def first_written(self) -> str:
-        """The top-level name of a file that the command has made or changed in its working directory; empty if there is
-        none. Hidden files and Python's caches do not count."""
-        start = os.path.join(self._directory, self._transfer.directory)
-        for parent, directories, files in os.walk(start):
-            directories[:] = sorted(name for name in directories if name[0] != "." and name != "__pycache__")
-            for path in sorted(os.path.join(parent, name) for name in files if name[0] != "."):
-                name = os.path.relpath(path, self._directory)
-                if name not in self._transfer.data and self._sent.get(name) != _state_behind_link(path):
-                    return os.path.relpath(path, start).partition("/")[0]
+    def first_unfetched(self) -> str:
+        """A file or directory that the command has made or changed, and that no pattern matches; empty if there is
+        none. The name starts where the command has started. Hidden files and Python's caches do not count."""
+        start = self._transfer.directory
+        patterns = [from_root(start, pattern) for pattern in self._transfer.fetch]
+        with contextlib.suppress(OSError, RecursionError):  # This is only for a hint.
+            for name in self._names_not_matching(patterns):
+                state = _state_behind_link(f"{self._directory}/{name}")
+                if name not in self._transfer.data and self._sent.get(name) != state:
+                    parents, rest = split_parents(posixpath.relpath(f"/{name}", f"/{start}"))
+                    return "../" * parents + (rest if patterns else rest.partition("/")[0])
         return ""
 
-    def _open(self, descriptor: int) -> AbstractContextManager[BinaryIO]:
-        """Open a stored file for reading, if the disk has space for a copy. Closing raises FilesDamaged."""
-        size = os.fstat(descriptor).st_size
+    def _names_not_matching(self, patterns: Sequence[str]) -> Iterator[str]:
+        def is_of_interest(prefix: str, entry: str) -> bool:
+            return entry[0] != "." and entry != "__pycache__" and not matches(prefix + entry, patterns)
+
+        for parent, directories, files in os.walk(self._directory):
+            prefix = f"{parent}/".removeprefix(f"{self._directory}/")
+            directories[:] = sorted(entry for entry in directories if is_of_interest(prefix, entry))
+            yield from sorted(prefix + entry for entry in files if is_of_interest(prefix, entry))
+
+    def require_space(self, archives: Sequence[int]) -> None:
+        """Raise OSError unless the disk has space for a copy of these open files."""
+        size = sum(os.fstat(descriptor).st_size for descriptor in archives)
         needed_bytes = size + min(size, SPARE_BYTES)
         disk = os.statvfs(self._directory)
         if (free_bytes := disk.f_bavail * disk.f_frsize) < needed_bytes:
             text = f"the disk of this worker has {free_bytes >> 20} MiB free, and they need {needed_bytes >> 20} MiB"
             raise OSError(errno.ENOSPC, text)
+
+    def open_stored(self, descriptor: int) -> contextlib.AbstractContextManager[BinaryIO]:
+        """Open a stored file for reading. Closing raises FilesDamaged."""
         if descriptor in self._names:
             return verified(descriptor, self._names[descriptor])
         return open(descriptor, "rb", closefd=False)

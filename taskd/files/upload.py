@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import socket
-import stat
 import time
 import zlib
 from collections.abc import Callable, Sequence
@@ -15,7 +14,8 @@ from msgspec import Struct
 
 from taskd.core.tasks.spec import ReturnedFiles, encodable
 from taskd.errors import TaskdError, message_in
-from taskd.files.archive import GZIP, INLINE_BYTES_MAX, SIZE_CHECK_NAME, HashingWriter, Member, Sink, pack_results
+from taskd.files.archive import GZIP, INLINE_BYTES_MAX, SIZE_CHECK_NAME, HashingWriter, Member, Sink
+from taskd.files.results import pack_results, result_name
 from taskd.files.staging import FileTransfer
 
 STORE_FULL = 507
@@ -45,7 +45,7 @@ class ResultUpload:
     """The results of one attempt on their way to the store.
 
     Args:
-        found: The files to return; at least one.
+        found: The members of the archive; at least one.
         on_progress: Called while bytes move, and before each wait.
         wait: Called with the reason while a daemon, a scheduler or disk space is missing. It pauses before the next
             try, or raises to give up.
@@ -60,7 +60,8 @@ class ResultUpload:
     ) -> None:
         self._transfer = transfer
         self._found = found
-        self._size_bytes = sum(member.status.st_size for member in found if stat.S_ISREG(member.status.st_mode))
+        self._size_bytes = sum(member.size for member in found)
+        self._names = list(filter(None, (result_name(member.name) for member in found)))
         self._on_progress = on_progress
         self._wait = wait
 
@@ -77,7 +78,7 @@ class ResultUpload:
             _ProgressSink(start, self._size_bytes, lambda fraction: self._report("packs", fraction))
         )
         count = pack_results(self._found, archive, warn)
-        if not count:
+        if not count and len(self._names) == len(self._found):
             return None
         if archive.bytes <= INLINE_BYTES_MAX:
             compressed = zlib.compress(start.content, wbits=GZIP)
@@ -87,10 +88,10 @@ class ResultUpload:
         return ReturnedFiles(archive.name, archive.bytes, count)
 
     def _report(self, step: Step, fraction: float, waits_because: str = "", *, is_store_full: bool = False) -> None:
-        first_name = encodable(self._found[0].name)
+        first_name = encodable(self._names[0] if self._names else "")
         self._on_progress(
             DeliveryProgress(
-                len(self._found), self._size_bytes, first_name, step, fraction, waits_because, is_store_full
+                len(self._names), self._size_bytes, first_name, step, fraction, waits_because, is_store_full
             )
         )
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Any, BinaryIO
 
 from taskd.errors import FilesDamaged, ProtocolError
-from taskd.files.archive import HashingWriter
+from taskd.files.archive import READ_BYTES, HashingWriter
 
 PART_BYTES = 1 << 20
 
@@ -65,7 +65,7 @@ def verified(descriptor: int, name: str) -> Iterator[BinaryIO]:
     The file is also verified if the block fails, because damage can cause any error of unpacking.
     """
     reader = VerifyingReader(descriptor, name)
-    with io.BufferedReader(reader) as file:
+    with io.BufferedReader(reader, READ_BYTES) as file:
         try:
             yield file
         except (OSError, ProtocolError):

@@ -28,6 +28,7 @@ from taskd.config.settings import Config
 from taskd.errors import Conflict, DiskFull, TooLarge
 from taskd.files.archive import HashingWriter
 from taskd.formats.limits import ARCHIVE_NAME_PATTERN
+from taskd.formats.values import format_size
 from taskd.schema.cluster import FileStore, OwnerFiles
 from taskd.system.private_files import sync_directory
 
@@ -35,6 +36,7 @@ NAME = re.compile(ARCHIVE_NAME_PATTERN)
 UNNAMED_S = 3600.0
 FOR_EVER_S = 3660 * 86_400.0  # If finished tasks are kept for ever, their archives are kept this long.
 RELEASED_S = 0.0  # A released archive gets this time of last use, so that it counts as expired.
+DISK_SHARE = 0.25  # The part of its disk that a store may fill, unless files_max is set.
 USER_SHARE = 0.75  # One user's share of the space that the others leave, so the next user always finds space.
 USERS_SENT_SHARE = 0.85  # The part of the store that users' uploads may fill. Administrators can send more.
 # The part of the store that submitted files may fill. The rest is for results, so that they still fit.
@@ -86,15 +88,31 @@ class ArchiveStore:
 
     def __init__(self, directory: Path, config: Config, *, is_cache: bool = False) -> None:
         self._directory = directory
-        self._bytes_max = config.node.files_max
+        self._files_max = config.node.files_max
         self._free_min_bytes = config.scheduler.free_disk_min_bytes
         self._keep_s = config.scheduler.finished_age_max or FOR_EVER_S
         self._is_cache = is_cache
-        self.count_max = self._bytes_max // FILE_BYTES
         self._sizes: dict[str, tuple[int, Sender]] = {}  # by file name: the size on disk, and the sender
         # Bytes used, by (machine, user). None stands for all machines or all users.
         self._taken: Counter[tuple[str | None, str | None]] = Counter()
         self._counted_at = 0.0
+
+    @property
+    def bytes_max(self) -> int:
+        """`[node] files_max`, or its default. Raises OSError."""
+        if self._files_max:
+            return self._files_max
+        disk = self._disk()
+        return int(disk.f_blocks * disk.f_frsize * DISK_SHARE)
+
+    @property
+    def count_max(self) -> int:
+        """How many archives fit. Raises OSError."""
+        return self.bytes_max // FILE_BYTES
+
+    def _disk(self) -> os.statvfs_result:
+        # The directory may be a disk of its own. If it does not exist yet, a full disk has no room to make it.
+        return os.statvfs(self._directory if self._directory.exists() else self._directory.parent)
 
     def open(self) -> None:
         """Remove what an earlier process did not finish, and count what each sender has. Raises OSError."""
@@ -209,7 +227,7 @@ class ArchiveStore:
         for user, size in sizes.most_common(OWNERS_SHOWN_MAX):
             free_bytes = max(min(self._free_bytes(sender, is_result=False).values()) for sender in senders[user])
             owners.append(OwnerFiles(user, size, size + max(int(free_bytes), 0)))
-        return FileStore(sizes.total(), self._bytes_max, owners)
+        return FileStore(sizes.total(), self.bytes_max, owners)
 
     # -- Uploads -------------------------------------------------------------------------------------------------------
 
@@ -232,8 +250,7 @@ class ArchiveStore:
         return self._begin(name, size + FILE_BYTES, sender, time.time() if used_s is None else used_s)
 
     def _make_space(self, size: int, sender: Sender, is_result: bool) -> None:
-        # The directory may be a disk of its own. If it does not exist yet, a full disk has no room to make it.
-        disk = os.statvfs(self._directory if self._directory.exists() else self._directory.parent)
+        disk = self._disk()
         free = disk.f_bavail * disk.f_frsize - self._free_min_bytes
         if self._is_cache:
             self._evict(size, free)
@@ -250,19 +267,19 @@ class ArchiveStore:
     def _check_space(self, size: int, free: int, sender: Sender, is_result: bool) -> None:
         user_share = USER_SHARE if sender.is_limited else 1.0
         machine_share = SOURCE_SHARE if sender.machine else 1.0
-        size_max = int(self._bytes_max * min(_share_of_all(sender, is_result), user_share) * machine_share)
+        size_max = int(self.bytes_max * min(_share_of_all(sender, is_result), user_share) * machine_share)
         if size > size_max:
             raise TooLarge(
                 f"these files have {size >> 20} MiB. {self._setting()}, which allows {size_max >> 20} MiB for them: "
                 "raise it, or use a shared disk"
             )
         if free < size:
-            raise self._nearly_full()
+            raise self._nearly_full(size, free)
         if size > min(self._free_bytes(sender, is_result).values()) and time.monotonic() - self._counted_at > RECOUNT_S:
             self._recount()
         for part, free_bytes in self._free_bytes(sender, is_result).items():
             if size > free_bytes:
-                raise self._full(part, FREE_ADVICE)
+                raise self._full(size, part, FREE_ADVICE)
 
     def _free_bytes(self, sender: Sender, is_result: bool) -> dict[str, float]:
         """The bytes that each limit leaves to this sender. The keys describe the limits for an error message.
@@ -271,9 +288,9 @@ class ArchiveStore:
         """
         share = _share_of_all(sender, is_result)
         user_share = USER_SHARE if sender.is_limited else 1.0
-        parts: dict[str | None, float] = {None: self._bytes_max}
+        parts: dict[str | None, float] = {None: self.bytes_max}
         if sender.machine:
-            parts[sender.machine] = self._bytes_max * SOURCE_SHARE
+            parts[sender.machine] = self.bytes_max * SOURCE_SHARE
         free_bytes = {}
         for machine, bytes_max in parts.items():
             taken = self._taken[machine, None]
@@ -290,9 +307,9 @@ class ArchiveStore:
         It shrinks if the disk is nearly full, because tasks unpack their files on that disk.
         """
         free += self._taken[None, None] - size
-        limit = min(self._bytes_max, free)
+        limit = min(self.bytes_max, free)
         if free < size:
-            raise self._nearly_full()
+            raise self._nearly_full(size, free)
         if size <= limit < self._taken[None, None] + size:
             if time.monotonic() - self._counted_at > RECOUNT_S:
                 self._recount()
@@ -301,7 +318,7 @@ class ArchiveStore:
                     self.path(old).unlink(missing_ok=True)
                     self._forget(old)
         if self._taken[None, None] + size > limit:
-            raise self._full("it", "Wait until old files are deleted, or raise it")
+            raise self._full(size, "it", "Wait until old files are deleted, or raise it")
 
     def _recount(self) -> None:
         self._counted_at = time.monotonic()
@@ -310,13 +327,19 @@ class ArchiveStore:
                 self._forget(gone)
 
     def _setting(self) -> str:
-        return f"[node] files_max on {os.uname().nodename} is {self._bytes_max >> 20} MiB"
+        default = "" if self._files_max else " (a quarter of its disk)"
+        return f"[node] files_max on {os.uname().nodename} is {self.bytes_max >> 20} MiB{default}"
 
-    def _full(self, part: str, advice: str) -> DiskFull:
-        return DiskFull(f"no room for these files: {self._setting()}, and {part} is full. {advice}")
+    def _full(self, size: int, part: str, advice: str) -> DiskFull:
+        return DiskFull(
+            f"no room for these files ({format_size(size)}): {self._setting()}, and {part} is full. {advice}"
+        )
 
-    def _nearly_full(self) -> DiskFull:
-        return DiskFull(f"the disk of {self._directory} on {os.uname().nodename} is nearly full: make room there")
+    def _nearly_full(self, size: int, free: int) -> DiskFull:
+        return DiskFull(
+            f"the disk of {self._directory} on {os.uname().nodename} is nearly full: these files need "
+            f"{format_size(size)}, and it has room for {format_size(max(0, free))}. Make room there"
+        )
 
     def end(self, upload: Upload) -> None:
         """Update the counts after an upload was kept or dropped."""

@@ -4,7 +4,7 @@ through the event loop that sends heartbeats. The daemon starts it at the first 
 It answers `HEAD`, `GET`, `PUT` and `DELETE /v1/files/NAME` on files.sock and, on schedulers, on the file port with TLS.
 A node that does not lead passes on what it gets to the leader. Schedulers can also ask each other for the list of their
 archives, `GET /v1/files/`. The daemon of the leader gets from that path what each owner has, and asks with
-`POST /v1/files/NAME` how many copies an archive has.
+`POST /v1/files/NAME` how many copies an archive has. The leader asks its standbys with a `POST` whether they have room.
 
 It also carries the streams of `taskd exec`, `-t` and `--port`: see streams.py.
 """
@@ -256,6 +256,10 @@ class FileProcess:
                 return await self._put(request, name, _sender(request, client, task), is_result)
             case "DELETE":
                 return await self._delete(request, client, name)
+            case "POST" if client.is_scheduler:
+                sender = parse_sender(request.headers.get(replication.SENDER_HEADER, ""))
+                self._store.check_room(int(request.headers.get(replication.SIZE_HEADER, 0)), sender)
+                return web.Response()
             case "POST" if is_local_admin:
                 return await self._count_copies(name)
         raise NotFound
@@ -306,8 +310,11 @@ class FileProcess:
         if is_result:
             self._store.renew(name)  # The same archive may have arrived earlier, and be about to expire.
         size = archive_size(request)
-        if name == SIZE_CHECK_NAME:
+        if name == SIZE_CHECK_NAME or not self._store.path(name).exists():
             self._store.check_room(size, sender, is_result=is_result)
+            if not is_result:  # One copy of finished work is better than none.
+                await self._copies.check_room(size, sender)
+        if name == SIZE_CHECK_NAME:
             return web.json_response({"copies": 0})
         if not self._store.path(name).exists():
             upload = self._store.receive(name, size, sender=sender, is_result=is_result)

@@ -15,8 +15,9 @@ from typing import Any, TypeVar
 import aiohttp
 from msgspec import Struct
 
-from taskd.errors import Conflict, NoLeader, NotFound, TaskdError, TooSlow, Unavailable
-from taskd.fileserver.blob_store import NAME, RELEASED_S, ArchiveStore, Upload, parse_sender
+from taskd.errors import Conflict, DiskFull, NoLeader, NotFound, TaskdError, TooLarge, TooSlow, Unavailable, message_in
+from taskd.files.archive import SIZE_CHECK_NAME
+from taskd.fileserver.blob_store import NAME, RELEASED_S, ArchiveStore, Sender, Upload, parse_sender
 from taskd.fileserver.schedulers import CONNECT_S, Cluster, FilesPort, OtherSchedulers
 
 SILENCE_S = 60.0  # A transfer without progress is given up after this time.
@@ -24,13 +25,16 @@ SILENCE_S = 60.0  # A transfer without progress is given up after this time.
 COPY_BYTES_PER_S_MIN = 1 << 20
 # Time for a standby to confirm a release. A slower standby learns of the release from the next comparison.
 RELEASE_S = 5.0
+ROOM_S = 5.0  # Time for a standby to say whether it has room. Its file process may have to start first.
 COMPARE_S = 60.0
 COMPARE_AGAIN_S = 2.0  # Pause between two comparisons while copies are missing.
 USED_HEADER = "X-Taskd-Used"  # Sent to a standby: when the archive was last used on the leader.
 # Sent to another scheduler: who is charged for the archive, so that the users' shares still apply under the next
 # leader.
 SENDER_HEADER = "X-Taskd-Sender"
+SIZE_HEADER = "X-Taskd-Size"  # Sent to a standby: the bytes for which it is asked whether it has room.
 
+_REFUSALS = {kind.status: kind for kind in (TooLarge, DiskFull)}
 # A client waits for the copies, and for 30 s in all. A silent standby fetches the archive later.
 _QUESTION_TIMEOUT = aiohttp.ClientTimeout(sock_connect=CONNECT_S, sock_read=CONNECT_S)
 _Result = TypeVar("_Result")
@@ -82,6 +86,25 @@ class Copies:
     async def copy(self, name: str) -> int:
         """Try to copy an archive to all connected schedulers. Returns the number of its copies."""
         return await _shared(self._copying, name, lambda: self._copy(name))
+
+    async def check_room(self, size: int, sender: Sender) -> None:
+        """Raise TooLarge or DiskFull if a connected scheduler would refuse so many bytes from this sender.
+
+        A scheduler that does not answer refuses nothing, so it cannot stop the cluster.
+        """
+        ports = self._others.cluster.schedulers
+        for refusal in await asyncio.gather(*(self._refusal_of(port, size, sender) for port in ports)):
+            if refusal is not None:
+                raise refusal
+
+    async def _refusal_of(self, port: FilesPort, size: int, sender: Sender) -> TaskdError | None:
+        headers = {SIZE_HEADER: str(size), SENDER_HEADER: sender.text}
+        timeout = aiohttp.ClientTimeout(ROOM_S)
+        with contextlib.suppress(Unavailable):
+            async with self._others.ask(port, "POST", SIZE_CHECK_NAME, headers=headers, timeout=timeout) as response:
+                if kind := _REFUSALS.get(response.status):
+                    return kind(f"the scheduler {port.name} must keep a copy, but {message_in(await response.json())}")
+        return None
 
     async def release(self, name: str) -> None:
         """Release an archive here and on all connected schedulers, as far as that works.
@@ -204,12 +227,13 @@ class Copies:
     async def _listing_of(self, port: FilesPort) -> dict[str, float]:
         """Raises Unavailable."""
         listing: dict[str, float] = {}
+        count_max = self._store.count_max
         async with self._others.ask(port, "GET", "", timeout=aiohttp.ClientTimeout(SILENCE_S)) as response:
             response.raise_for_status()
             try:
                 async for line in response.content:
                     name, used_s = line.decode().split()
-                    if not NAME.fullmatch(name) or len(listing) > self._store.count_max:
+                    if not NAME.fullmatch(name) or len(listing) > count_max:
                         raise ValueError(name)
                     listing[name] = float(used_s)
             except ValueError:

@@ -1,4 +1,4 @@
-"""The placeholders of an array with named parameters: `{lr}`, `{video.stem}`, `{video.name}`, and `{#}` for the number.
+"""The placeholders of an array with named parameters: `{lr}`, `{video.stem}`, `{video.dir}`, and `{#}` for the number.
 
 Only declared names are placeholders, so the braces of awk and JSON stay. `${lr}` belongs to a shell and stays too.
 `{{lr}}` stands for the text `{lr}`. This module is pure: the leader fills entries with it, and clients check commands.
@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 NAME_PATTERN = "[A-Za-z_][A-Za-z0-9_]{0,63}"  # A name can also be that of a variable in a shell.
 NAMES_MAX = 64
 NUMBER = "#"
-PARTS = ("stem", "name")
+PARTS = ("stem", "name", "dir")
 ITEM_BRACES = re.compile(r"\{\{#?\}\}|\{#?\}")  # The placeholders of an array without names.
 
 
@@ -41,16 +41,21 @@ class Placeholders:
             if found["key"] == NUMBER:
                 return str(number)
             name, _, part = found["key"].partition(".")
-            return convert(_part_of(values[name], part))
+            value = _part_of(values[name], part)
+            # The name of a file, such as "-rf" from "./-rf.png", must not become an option.
+            is_option = not found.start() and value.startswith("-") and not values[name].startswith("-")
+            return convert(f"./{value}" if is_option else value)
 
         return self._pattern.sub(replacement, text) if "{" in text else text
 
 
 def _part_of(path: str, part: str) -> str:
-    """The whole path, its last name, or that name without its last extension."""
+    """The whole path, its directory, its last name, or that name without its last extension."""
     if not part:
         return path
-    name = path.rstrip("/").rpartition("/")[2]
+    directory, _, name = path.rstrip("/").rpartition("/")
+    if part == "dir":
+        return directory.rstrip("/") or ("/" if path.startswith("/") else ".")  # as dirname(1) does
     return name if part == "name" else name.rpartition(".")[0] or name
 
 

@@ -31,7 +31,7 @@ def upload_files(files: TaskFiles, options: Mapping[str, Any], python: str) -> E
     found: list[TaskInputs] = []
     named = files.named(options, command=sys.argv[:1], on_inputs=found.append)
     send = named.pop("send", [])
-    archives = [*send, *named.get("data", {}).values()]
+    archives = [*send, *(name for parts in named.get("data", {}).values() for name in parts)]
     project = named.get("project", {})
     if project.get("environment"):
         if python not in project["pythons"]:

@@ -187,7 +187,7 @@ class CommandRunner:
                 access_key,
                 files.fetch,
                 bool(files.input),
-                files.data,
+                files.data_parts,
                 files.project,
                 files.resume,
                 files.after_files,

@@ -177,7 +177,7 @@ class PythonRunner:
         program = python if "/" in python else self.pythons.get(python, f"python{python or 3}")
         if files.environment:
             program = "python3"  # The shim puts the project's environment first in PATH.
-        transfer = FileTransfer(socket="", key="", data=files.data, project=files.project, names=stored)
+        transfer = FileTransfer(socket="", key="", data=files.data_parts, project=files.project, names=stored)
         line = command_line(spec, (program, "-c", START), transfer if stored else None, self.context, self.supervisor)
         return ProcessKind(spec.owner, spec.origin, line, spec.resources, params.executor, params.modules, stored)
 

@@ -50,7 +50,7 @@ def start_message(
         user=spec.owner if context.runs_as_submitter else "",
         owner=spec.owner,
         origin=spec.origin,
-        cached=cache_keys(line.files, stored) if line.files is not None else (),
+        cached=cache_keys(line.files, stored) if line.files is not None else {},
     )
 
 

@@ -28,7 +28,9 @@ from taskd.schema.base import Answer, RequestBody, shaped_like
 from taskd.schema.problems import ProblemView
 
 FILES_MAX = 56  # Archives of one task. A worker passes them on as open files, at most 64 at once.
+SEND_EACH_MAX = 16
 ENTRY_ARCHIVES_MAX = 10_000  # Stored files for the entries of one array.
+ENTRY_PATHS_MAX = 100_000  # Paths in these files. Each list of tasks decodes them.
 
 UNFINISHED = ("scheduled", "waiting", "queued", "assigned", "running", "retrying", "cancelling")
 FINISHED = ("succeeded", "failed", "cancelled", "timed_out", "expired")
@@ -42,6 +44,7 @@ Amount = Annotated[float, Meta(ge=0, le=AMOUNT_MAX)]
 Path = Annotated[str, Meta(max_length=4096)]
 ParameterName = Annotated[str, Meta(pattern=rf"^{placeholders.NAME_PATTERN}$")]
 ArchiveName = Annotated[str, Meta(pattern=f"^{ARCHIVE_NAME_PATTERN}$")]
+DataParts = Annotated[tuple[ArchiveName, ...], Meta(min_length=1, max_length=FILES_MAX)]
 ArchiveOffsets = dict[Path, Annotated[int, Meta(ge=0, le=1 << 50)]]
 
 
@@ -73,8 +76,8 @@ class ArrayRequest(RequestBody, frozen=True):
     the same items as base64 of JSON lists of 1,000, each compressed with zlib.
 
     A command can have named parameters instead. Then each item is a list of texts, one for each of `names`. They
-    replace `{name}`, `{name.stem}` and `{name.name}` in `argv`, `name`, `fetch` and the values of `env`. A shell gets
-    them as variables."""
+    replace `{name}`, `{name.stem}`, `{name.name}` and `{name.dir}` in `argv`, `name`, `fetch` and the values of `env`.
+    A shell gets them as variables."""
 
     numbers: str = ""
     names: Annotated[tuple[ParameterName, ...], Meta(max_length=placeholders.NAMES_MAX)] = ()
@@ -155,13 +158,13 @@ class Submission(RequestBody, frozen=True):
     # return. For a function, `send` lists all files that its params name.
     send: Annotated[tuple[ArchiveName, ...], Meta(max_length=FILES_MAX)] = ()
     fetch: Annotated[tuple[Annotated[str, Meta(min_length=1, max_length=255)], ...], Meta(max_length=100)] = ()
-    # Archives that are unpacked once on each worker, by the path of the link that the task gets. Each holds one file or
-    # directory, with the same base name as the link.
-    data: Annotated[dict[Path, ArchiveName], Meta(max_length=16)] = {}
+    # What is unpacked once on each worker, by the path of the link that the task gets: one archive, or a list of parts.
+    # Together they hold one file or directory, with the same base name as the link.
+    data: Annotated[dict[Path, ArchiveName | DataParts], Meta(max_length=16)] = {}
     project: ProjectRequest | None = None
     resume: bool = False  # An attempt starts with the newest files that an earlier attempt returned. Needs `fetch`.
     # For an array of commands: paths with placeholders. Each entry gets the files that they name for it.
-    send_each: Annotated[tuple[Path, ...], Meta(max_length=16)] = ()
+    send_each: Annotated[tuple[Path, ...], Meta(max_length=SEND_EACH_MAX)] = ()
     # The files that hold these paths: one tar archive for each path, at the given offset of an uploaded file.
     entry_archives: dict[ArchiveName, ArchiveOffsets] = {}
     after_files: bool = False  # The files that the tasks in `after` have returned are in inputs/NAME or inputs/NUMBER.
@@ -204,7 +207,7 @@ class FileReplacement(RequestBody, frozen=True):
 
     ids: tuple[Name, ...]  # whole ids of old tasks, as a plan of the retry lists them
     send: Annotated[tuple[ArchiveName, ...], Meta(max_length=FILES_MAX)] = ()
-    data: Annotated[dict[Path, ArchiveName], Meta(max_length=16)] = {}
+    data: Annotated[dict[Path, ArchiveName | DataParts], Meta(max_length=16)] = {}
     project: ProjectRequest | None = None
     entry_archives: dict[ArchiveName, ArchiveOffsets] = {}  # Paths that are not in here keep their old archives.
 
@@ -399,7 +402,7 @@ class TaskDetail(TaskView, frozen=True):
     resume: bool = False
     send_each: list[str] = []  # for an array: the paths with placeholders, of which each entry gets its own files
     after_files: bool = False
-    data: dict[str, str] = {}  # the same holds for these archives, and for the environment of the project
+    data: dict[str, tuple[str, ...]] = {}  # the same holds for these, and for the environment of the project
     project: Annotated[dict[str, Any], shaped_like(ProjectRequest)] | None = None
     input_bytes: int = 0
     input_file: str = ""  # shown only to the owner and administrators

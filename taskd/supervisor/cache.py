@@ -2,6 +2,9 @@
 
 This is the supervisor's side. It makes an empty entry for the user of a task, and removes entries that no process uses.
 Shims fill the entries (cache_entry.py). See docs/decisions/0071-projects.md.
+
+Versions of data share the files of their common parts. Beside each version, the file ENTRY.parts has the sizes of its
+parts. It is not inside the entry, because a task could forge it there.
 """
 
 from __future__ import annotations
@@ -11,7 +14,8 @@ import hashlib
 import os
 import shutil
 import time
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 import msgspec
@@ -28,13 +32,16 @@ UNUSED_S_MAX = 30 * 86400.0
 ROOM_PART = 0.1
 ROOM_BYTES_MAX = 10 << 30
 _UV = "uv"
+_PARTS_SUFFIX = ".parts"
+
+Wanted = Mapping[msg.CacheKey, Mapping[str, int]]  # see `StartProcess.cached`
 
 
 class _StoredEntry(NamedTuple):
     used_s: float  # UTC
     path: str
     uid: int
-    size_bytes: int
+    sizes: dict[str, int]  # in bytes. Entries with the same key in here share those bytes.
     is_data: bool
     is_complete: bool
 
@@ -48,11 +55,9 @@ class WorkerCache:
         self._has_copied_uv = False
         self._in_use: dict[str, list[str]] = {}  # the paths of the entries that each process uses
 
-    def acquire(
-        self, process: str, wanted: Sequence[tuple[msg.CacheKey, int]], shim: ShimKey
-    ) -> dict[msg.CacheKey, str]:
-        """The paths of the entries in `StartProcess.cached`, which are kept until `release`. New entries are empty."""
-        paths = {key: self._path_of(key, size_bytes, shim) for key, size_bytes in wanted}
+    def acquire(self, process: str, wanted: Wanted, shim: ShimKey) -> dict[msg.CacheKey, str]:
+        """The paths of the wanted entries, which are kept until `release`. New entries are empty."""
+        paths = {key: self._path_of(key, shim) for key in wanted}
         if not paths:
             return {}
         self._in_use[process] = list(paths.values())
@@ -62,9 +67,23 @@ class WorkerCache:
             for path in new:
                 os.mkdir(path, 0o700)
                 os.chown(path, shim.user.uid, shim.user.gid)
+        for key, sizes in wanted.items():
+            if sizes and not _read_parts(paths[key]):
+                with open(paths[key] + _PARTS_SUFFIX, "wb") as file:
+                    file.write(msgspec.json.encode({_digest(part, shim): size for part, size in sizes.items()}))
         if any(recorded_bytes(path) is None for path in paths.values()):
             self.trim(shim.common.settings.data_bytes_max)
         return paths
+
+    def find_parts(self, wanted: Wanted, shim: ShimKey) -> dict[str, str]:
+        """For the parts of wanted data that is not unpacked yet: the newest complete entry of this owner that has them.
+
+        Such an entry may be removed at any time, so that an old version never keeps a new one from fitting.
+        """
+        new = (sizes for key, sizes in wanted.items() if sizes and recorded_bytes(self._path_of(key, shim)) is None)
+        parts = {_digest(part, shim): part for sizes in new for part in sizes}
+        entries = sorted(entry for entry in self._entries() if entry.is_complete) if parts else []
+        return {parts[digest]: entry.path for entry in entries for digest in entry.sizes if digest in parts}
 
     def release(self, process: str) -> None:
         """Record that a process has ended, and that its entries were in use until now."""
@@ -72,13 +91,8 @@ class WorkerCache:
             with contextlib.suppress(OSError):
                 os.utime(path)
 
-    def _path_of(self, key: msg.CacheKey, size_bytes: int, shim: ShimKey) -> str:
-        """Owners never share an entry, even if their tasks run as the same user.
-
-        The size of data is a part of the name, because a task could forge a size that is stored in the entry.
-        """
-        identity = msgspec.msgpack.encode((key, shim.user.uid, shim.owner, shim.origin))
-        return f"{self._directory}/{key.kind}-{size_bytes}-{hashlib.sha256(identity).hexdigest()[:32]}"
+    def _path_of(self, key: msg.CacheKey, shim: ShimKey) -> str:
+        return f"{self._directory}/{key.kind}-{_digest(key, shim)}"
 
     def uv(self) -> str:
         """The path of a copy of uv. Users of tasks may have no access to the place where taskd is installed."""
@@ -95,6 +109,7 @@ class WorkerCache:
 
         Data is removed while all data together exceeds `data_bytes_max`. If the disk is short of space, environments
         and their downloads are removed before data. Any entry is removed after UNUSED_S_MAX, or beyond UNUSED_MAX.
+        Data that a killed shim has left incomplete is always removed.
         """
         if not os.path.isdir(self._directory):
             return
@@ -102,16 +117,25 @@ class WorkerCache:
         entries = sorted(self._entries(), key=lambda entry: (entry.is_data, entry.used_s))
         unused = [entry for entry in entries if entry.path not in in_use]
         surplus = {entry.path for entry in sorted(unused)[:-UNUSED_MAX]}
-        excess_bytes = sum(entry.size_bytes for entry in entries if entry.is_data) - data_bytes_max
-        coming_bytes = sum(entry.size_bytes for entry in entries if entry.path in in_use and not entry.is_complete)
+        holders = Counter(share for entry in entries for share in entry.sizes)
+        data = {share: size for entry in entries if entry.is_data for share, size in entry.sizes.items()}
+        excess_bytes = sum(data.values()) - data_bytes_max
+        there = {share for entry in entries if entry.is_complete for share in entry.sizes}
+        coming = {share for entry in entries if entry.path in in_use for share in entry.sizes} - there
+        coming_bytes = sum(data.get(share, 0) for share in coming)
         # Space that is being freed does not show yet, and would be freed a second time.
         missing_bytes = 0 if self._workdirs.is_removing else self._missing_bytes() + coming_bytes
         for entry in unused:
-            is_expired = entry.path in surplus or time.time() - entry.used_s > UNUSED_S_MAX
+            is_abandoned = entry.is_data and not entry.is_complete
+            is_expired = is_abandoned or entry.path in surplus or time.time() - entry.used_s > UNUSED_S_MAX
             if is_expired or missing_bytes > 0 or (entry.is_data and excess_bytes > 0):
+                with contextlib.suppress(FileNotFoundError):
+                    os.unlink(entry.path + _PARTS_SUFFIX)
                 self._workdirs.discard(entry.path, entry.uid)
-                missing_bytes -= entry.size_bytes
-                excess_bytes -= entry.size_bytes if entry.is_data else 0
+                holders.subtract(entry.sizes.keys())
+                freed_bytes = sum(size for share, size in entry.sizes.items() if not holders[share])
+                missing_bytes -= freed_bytes
+                excess_bytes -= freed_bytes if entry.is_data else 0
 
     def _missing_bytes(self) -> int:
         """How much more of the disk should be free. Negative if it has enough space."""
@@ -125,18 +149,28 @@ class WorkerCache:
                     yield _read_entry(entry)
 
 
+def _digest(what: object, shim: ShimKey) -> str:
+    """Owners never share an entry or a part, even if their tasks run as the same user."""
+    return hashlib.sha256(msgspec.msgpack.encode((what, shim.user.uid, shim.owner, shim.origin))).hexdigest()[:32]
+
+
 def _read_entry(entry: os.DirEntry[str]) -> _StoredEntry:
     status = entry.stat(follow_symlinks=False)
-    kind, _, rest = entry.name.partition("-")
-    size_text = rest.partition("-")[0]
     recorded = recorded_bytes(entry.path)
+    is_data = entry.name.startswith("data-")
     return _StoredEntry(
-        used_s=min(
-            status.st_mtime, status.st_ctime
-        ),  # A task can set the first time to the future, but not the second.
+        # A task can set the first time to the future, but not the second.
+        used_s=min(status.st_mtime, status.st_ctime),
         path=entry.path,
         uid=status.st_uid,
-        size_bytes=int(size_text) if kind == "data" and size_text.isdecimal() else recorded or 0,
-        is_data=kind == "data",
+        sizes=(_read_parts(entry.path) if is_data else {}) or {entry.name: recorded or 0},
+        is_data=is_data,
         is_complete=recorded is not None,
     )
+
+
+def _read_parts(entry: str) -> dict[str, int]:
+    """The sizes of an entry's parts, by `_digest`. Empty if the file is missing or damaged."""
+    with contextlib.suppress(FileNotFoundError, ValueError), open(entry + _PARTS_SUFFIX, "rb") as file:
+        return msgspec.json.decode(file.read(), type=dict[str, int])
+    return {}

@@ -1,7 +1,7 @@
 """One directory of the worker's cache (cache.py), as a shim fills it.
 
 An entry is filled in its final place, because virtual environments cannot be moved. The shim holds a lock meanwhile,
-and writes a marker last. So an entry without a marker was interrupted, and the next shim empties it.
+and writes a marker last. So an entry without a marker was interrupted, and the next shim fills it again.
 """
 
 from __future__ import annotations
@@ -12,10 +12,9 @@ import os
 from collections.abc import Callable, Iterator
 
 from taskd.supervisor.task_files import read_if_possible
-from taskd.supervisor.workdirs import remove_contents
 from taskd.system import linux
 
-MARKER = "complete"  # This file has the size of the entry in bytes.
+MARKER = "complete"  # This file has the size of the entry in bytes; 0 for data.
 _MARKER_BYTES_MAX = 20
 
 
@@ -43,14 +42,6 @@ def _try_to_lock(descriptor: int) -> bool:
     except BlockingIOError:
         return False
     return True
-
-
-def clear(path: str) -> None:
-    """Empty an entry, its marker first. Raises OSError."""
-    with contextlib.suppress(FileNotFoundError):
-        os.unlink(f"{path}/{MARKER}")
-    if not remove_contents(path):
-        raise OSError(f"the directory {path} cannot be emptied")
 
 
 def used_bytes(path: str) -> int:

@@ -18,7 +18,7 @@ from msgspec import Struct
 from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import AttemptProgress, Problem, SignalTarget
 
-PROTOCOL = 7
+PROTOCOL = 8
 UMASK_DEFAULT = 0o022
 
 Kind = TypeVar("Kind")
@@ -106,8 +106,9 @@ class StartProcess(SupervisorMessage, frozen=True):
     origin: str = ""
     timeout_s: float = 0.0  # from the start until the command has exited. 0: no limit
     grace_s: float = 0.0  # time between TERM and KILL, after the timeout
-    # The directories of the cache that the process needs, each with the size that it will have in bytes, or 0.
-    cached: tuple[tuple[CacheKey, int], ...] = ()
+    # The directories of the cache that the process needs, each with the sizes in bytes of the archives that will be
+    # unpacked there. Only data has such sizes.
+    cached: dict[CacheKey, dict[str, int]] = {}
     stored: int = 0  # for a process that is not a command: how many of its open files belong to its FileTransfer
     # For a process that is not a command: the positions of the open files that it must not share with the worker. It
     # gets a pipe in place of each, and the shim copies from that pipe to the file.

@@ -144,6 +144,7 @@ class ShimAttempt:
             self._kill_leftovers()
             self._explain_failure()
             self._send_results()
+            self._warn_of_lost_files()
             status = self.processes.status
         except Interrupted:
             status = -self._signal  # As if the signal had reached the command at its first instruction.
@@ -357,11 +358,10 @@ class ShimAttempt:
     def _send_results(self) -> None:
         """Deliver the files to return. No signal for the command ends this step: see delivery.py."""
         if not self._transfer.fetch:
-            self._warn_of_lost_files()
             return
         self._supervisor.send(shim_msg.DeliveryBegan(self._report(self.processes.status)))
         try:
-            if found := self._staging.find_results(self._warn):
+            if found := self._staging.find_results(self._warn, has_succeeded=self.processes.status == 0):
                 upload = ResultUpload(self._transfer, found, self._report_delivery, self._wait_for_files)
                 self._returned = upload.run(self._warn)
         except (OSError, TaskdError, Interrupted) as error:
@@ -378,7 +378,7 @@ class ShimAttempt:
     def _warn_of_lost_files(self) -> None:
         """A project's command looks as if it ran in the user's own directory, but its files are about to be deleted."""
         is_project = self._start.is_command and self._transfer.project is not None
-        if is_project and self.processes.status == 0 and (name := self._staging.first_written()):
+        if is_project and self.processes.status == 0 and (name := self._staging.first_unfetched()):
             self._warn(f"the command wrote {name}, which was not returned. Next time, add --fetch {shlex.quote(name)}")
 
     def _close(self) -> None:

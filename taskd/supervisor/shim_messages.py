@@ -28,6 +28,7 @@ class Assign(SupervisorMessage, frozen=True):
     has_cgroup: bool
     memory_bytes: int | None  # a limit that the shim has to enforce, because no control group does
     cached: dict[CacheKey, str]  # the path of each directory in `start.cached`
+    unpacked_parts: dict[str, str]  # for parts of data that is not unpacked yet: a directory that already has them
     uv: str  # the path of a copy of uv that the shim's user can run; empty if the process needs no environment
 
 

@@ -81,6 +81,7 @@ class SupervisedProcess:
         with self._ending_on_error():
             try:
                 cached = cache.acquire(start.name, start.cached, key)
+                unpacked_parts = cache.find_parts(start.cached, key)
                 uv = cache.uv() if any(wanted.kind == "environment" for wanted in cached) else ""
                 if start.limits is not None and cgroups is not None:
                     self._group = cgroups.make(start.name, start.limits, key.common.settings.cpus_are_shared)
@@ -94,7 +95,8 @@ class SupervisedProcess:
             self.started_s = time.time()
             self._setup = SetupProgress(self.shim.pid, time.monotonic())
             self._start_timeout()
-            self.shim.send(shim_msg.Assign(start, self._group is not None, memory_bytes, cached, uv), self._files)
+            assignment = shim_msg.Assign(start, self._group is not None, memory_bytes, cached, unpacked_parts, uv)
+            self.shim.send(assignment, self._files)
             self._files = []
             self.start = replace(start, command=b"")  # Shims that are forked later need no copy of its secrets.
 

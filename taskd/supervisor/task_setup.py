@@ -10,7 +10,8 @@ import errno
 import glob
 import os
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
@@ -21,7 +22,8 @@ from msgspec.structs import replace
 from taskd.core.tasks.spec import ProjectSpec
 from taskd.errors import FilesDamaged, InvalidRequest
 from taskd.files.staging import FileTransfer, Staging, StoredFiles
-from taskd.supervisor import cache_entry, unpacked_data
+from taskd.supervisor import cache_entry, checked_copy, data_copy, installed_files
+from taskd.supervisor.checked_copy import Describe, Description
 from taskd.supervisor.command import SETUP_FAILED_STATUS, NotStarted
 from taskd.supervisor.machine_check import MACHINE_ERROR, check_disk
 from taskd.supervisor.messages import CacheKey
@@ -58,18 +60,26 @@ class _BuildFailure(Struct, frozen=True):
     array: str  # the id of the array whose entry has failed; empty for other tasks
 
 
-def cache_keys(transfer: FileTransfer, stored: Sequence[int]) -> tuple[tuple[CacheKey, int], ...]:
+def cache_keys(transfer: FileTransfer, stored: Sequence[int]) -> dict[CacheKey, dict[str, int]]:
     """The value of `StartProcess.cached` for a task. `stored` are its open files. Raises OSError."""
-    data = StoredFiles.of(transfer, stored).data
-    sizes = {CacheKey("data", transfer.data[link]): os.fstat(descriptor).st_size for link, descriptor in data.items()}
+    data = StoredFiles.of(transfer, stored).data.values()
+    wanted = {_data_key(parts): _sizes_of(parts) for parts in data}
     if transfer.project is not None and transfer.project.environment:
-        sizes |= {_environment_key(transfer, transfer.project): 0, DOWNLOADS: 0}
-    return tuple(sizes.items())
+        wanted |= {_environment_key(transfer, transfer.project): {}, DOWNLOADS: {}}
+    return wanted
+
+
+def _sizes_of(parts: Mapping[str, int]) -> dict[str, int]:
+    return {name: os.fstat(descriptor).st_size for name, descriptor in parts.items()}
+
+
+def _data_key(parts: Iterable[str]) -> CacheKey:
+    return CacheKey("data", " ".join(parts))
 
 
 def _environment_key(transfer: FileTransfer, project: ProjectSpec) -> CacheKey:
-    wheelhouse = transfer.data.get(project.wheelhouse, "")
-    return CacheKey("environment", " ".join((project.environment, wheelhouse, *project.pythons, *project.python_path)))
+    wheelhouse = transfer.data.get(project.wheelhouse, ())
+    return CacheKey("environment", " ".join((project.environment, *wheelhouse, *project.pythons, *project.python_path)))
 
 
 class TaskSetup:
@@ -94,6 +104,7 @@ class TaskSetup:
     ) -> None:
         self._host = host
         self._cached = assignment.cached
+        self._unpacked_parts = assignment.unpacked_parts
         self._uv = assignment.uv
         self._transfer = transfer
         self._staging = staging
@@ -105,8 +116,8 @@ class TaskSetup:
 
     def run(self, stored: StoredFiles) -> dict[str, str]:
         """Link the data and provide the environment. Returns the variables that activate the environment."""
-        for link, archive in stored.data.items():
-            self._staging.link_data(link, self._unpacked(link, archive))
+        for link, parts in stored.data.items():
+            self._staging.link_data(link, self._unpacked(link, parts))
         project = self._transfer.project
         if project is None or stored.environment is None:
             return {}
@@ -115,85 +126,96 @@ class TaskSetup:
         path = f"{environment}/bin:{variables.get('PATH', os.defpath)}"
         return {"VIRTUAL_ENV": environment, "PATH": path, PROJECT_VARIABLE: self._root}
 
-    @contextlib.contextmanager
-    def _locked(self, entry: str, step: SetupStep) -> Iterator[int]:
-        """Lock an entry for this step, and yield the descriptor. Waiting for the lock does not count as progress."""
-        self._step = step
-        self._host.report_step(replace(step, text=f"{step.text} for another task first", activity="none"))
-        with cache_entry.locked(entry, self._host.pause) as lock:
-            self._host.report_step(step)
-            yield lock
+    def _copy_in(self, entry: str, step: SetupStep, describe: Describe, make: Callable[[str, int], Description]) -> str:
+        """The path of an entry's checked content, which stays until the attempt has ended.
+
+        The first task that needs the content calls `make`, with an empty directory and the lock of the entry. Waiting
+        for that lock does not count as progress.
+        """
+        copy = checked_copy.open_if_recent(entry, describe)
+        if copy is None:
+            self._step = step
+            self._host.report_step(replace(step, text=f"{step.text} for another task first", activity="none"))
+            with cache_entry.locked(entry, self._host.pause) as lock:
+                self._host.report_step(replace(step, text="checks its files in the cache"))
+
+                def make_reported(path: str) -> Description:
+                    self._host.report_step(step)
+                    return make(path, lock)
+
+                copy = checked_copy.open_or_make(entry, describe, make_reported, lambda: self._mark_complete(entry))
+        self._host.close_at_end(copy.lock)
+        return copy.path
 
     def _mark_complete(self, entry: str) -> None:
-        size_bytes = cache_entry.used_bytes(entry)
+        """The supervisor knows the size of data from its parts."""
+        size_bytes = 0 if self._step.phase == "unpacking" else cache_entry.used_bytes(entry)
         self._host.report_step(replace(self._step, text=f"{self._step.text}: writes to the disk", activity="disk"))
         cache_entry.mark_complete(entry, size_bytes)
         self._host.report_step(self._step)
 
     # -- Data ----------------------------------------------------------------------------------------------------------
 
-    def _unpacked(self, link: str, archive: int) -> str:
-        """The path of the data for a link. The first task that needs the data unpacks it."""
-        entry = self._cached[CacheKey("data", self._transfer.data[link])]
+    def _unpacked(self, link: str, parts: dict[str, int]) -> str:
+        """The path of the data for a link."""
+        entry = self._cached[_data_key(parts)]
+        maker = data_copy.CopyMaker(entry, parts, self._staging)
+        others = {part: other for part, other in self._unpacked_parts.items() if part in parts}
+        step = SetupStep("unpacking", f"unpacks {link}")
+        try:
+            copy = self._copy_in(entry, step, data_copy.describe, lambda path, _: maker.make(path, others))
+        except FileNotFoundError:
+            raise FilesDamaged(f"the data {link!r} was removed from the cache while it was unpacked") from None
         name = os.path.basename(link)
-
-        def unpack_into(directory: str) -> None:
-            self._host.report_step(SetupStep("unpacking", f"unpacks {link}"))
-            self._staging.unpack_into(directory, archive)
-
-        copy = unpacked_data.open_if_recent(entry)
-        if copy is None:
-            verb = "unpacks" if cache_entry.recorded_bytes(entry) is None else "checks"
-            try:
-                with self._locked(entry, SetupStep("unpacking", f"{verb} {link}")):
-                    copy = unpacked_data.open_or_unpack(entry, unpack_into, self._mark_complete)
-            except FileNotFoundError:
-                raise FilesDamaged(f"the data {link!r} was removed from the cache while it was unpacked") from None
-        self._host.close_at_end(copy.lock)
-        if not os.path.lexists(f"{copy.path}/{name}"):
+        if not os.path.lexists(f"{copy}/{name}"):
             raise InvalidRequest(f"the archive of the data {link!r} does not contain {name!r}")
-        return f"{copy.path}/{name}"
+        return f"{copy}/{name}"
 
     # -- The environment -----------------------------------------------------------------------------------------------
 
     def _environment(self, project: ProjectSpec, archive: int) -> str:
-        """The path of the virtual environment. The first task that needs the environment builds it."""
+        """The path of the virtual environment."""
         entry = self._cached[_environment_key(self._transfer, project)]
-        if not _is_usable(entry):
-            packages = "1 package" if project.packages == 1 else f"{project.packages} packages"
-            with self._locked(entry, SetupStep("installing", f"installs {packages}")) as lock:
-                if not _is_usable(entry):
-                    self._raise_recent_failure(entry)
-                    self._build(project, archive, entry, lock)
-        return f"{entry}/venv"
+        packages = "1 package" if project.packages == 1 else f"{project.packages} packages"
+        step = SetupStep("installing", f"installs {packages}")
+        return f"{self._copy_in(entry, step, _describe_environment, partial(self._build, project, archive))}/venv"
 
-    def _build(self, project: ProjectSpec, archive: int, entry: str, lock: int) -> None:
+    def _build(self, project: ProjectSpec, archive: int, copy: str, lock: int) -> Description:
+        entry = os.path.dirname(copy)
+        self._raise_recent_failure(entry)
         try:
             refuse_foreign_files(Path(entry), Path(entry).parent.stat().st_uid)
         except InvalidRequest as error:
             raise _not_built(
                 f"this worker cannot install packages below its state directory: {error.message}"
             ) from None
-        cache_entry.clear(entry)
-        os.mkdir(f"{entry}/source")
-        self._staging.unpack_into(f"{entry}/source", archive)
-        os.chdir(entry)  # In the project's directory, uv would prefer the project's settings to the worker's.
-        variables = self._uv_variables(entry)
-        with open("uv.log", "w+", encoding="utf-8", errors="replace") as log:
-            for arguments in self._uv_commands(project):
-                self._host.report_step(replace(self._step, activity="tool"))
-                # uv inherits the lock. If the shim is killed, the next build then waits until this one has stopped.
-                status = self._host.run_tool([self._uv, *arguments], variables, [0, *[log.fileno()] * 2, lock])
-                if status < 0:  # This says nothing about the project.
-                    message = f"its packages cannot be installed: uv was killed by the signal {-status}"
-                    raise NotStarted(MACHINE_ERROR, message, SETUP_FAILED_STATUS)
-                if status:
-                    log.seek(0)
-                    raise self._failure(entry, log.read().strip() or f"uv ended with the status {status}")
-        self._host.report_step(self._step)
+        os.mkdir(f"{copy}/source")
+        with self._staging.new_tree(f"{copy}/source") as tree, self._staging.open_stored(archive) as file:
+            tree.unpack(file)
+        os.chdir(copy)  # In the project's directory, uv would prefer the project's settings to the worker's.
+        create, install = self._uv_commands(project)
+        self._run_uv(create, copy, lock)
+        self._run_uv(install, copy, lock)
+        if damaged := installed_files.damaged_packages("venv"):  # uv does not notice damage in its own cache.
+            self._run_uv([*install, "--no-cache", *(f"--reinstall-package={name}" for name in damaged)], copy, lock)
         _add_own_code(project.python_path)
         self._mark_complete(self._cached[DOWNLOADS])
-        self._mark_complete(entry)
+        return _describe_environment(copy)
+
+    def _run_uv(self, arguments: list[str], copy: str, lock: int) -> None:
+        self._host.report_step(replace(self._step, activity="tool"))
+        with open("uv.log", "w+", encoding="utf-8", errors="replace") as log:
+            # uv inherits the lock. If the shim is killed, the next build then waits until this one has stopped.
+            status = self._host.run_tool(
+                [self._uv, *arguments], self._uv_variables(copy), [0, *[log.fileno()] * 2, lock]
+            )
+            if status < 0:  # This says nothing about the project.
+                message = f"its packages cannot be installed: uv was killed by the signal {-status}"
+                raise NotStarted(MACHINE_ERROR, message, SETUP_FAILED_STATUS)
+            if status:
+                log.seek(0)
+                raise self._failure(os.path.dirname(copy), log.read().strip() or f"uv ended with the status {status}")
+        self._host.report_step(self._step)
 
     def _uv_commands(self, project: ProjectSpec) -> list[list[str]]:
         found = find_pythons(self._worker_variables.get("PATH", os.defpath))
@@ -209,7 +231,7 @@ class TaskSetup:
             install += ["--index-strategy", "unsafe-best-match"]  # as pip does; the versions are exact in any case
         return [create, install]
 
-    def _uv_variables(self, entry: str) -> dict[str, str]:
+    def _uv_variables(self, copy: str) -> dict[str, str]:
         credentials = {
             name: value for name, value in self._task_variables.items() if name.startswith(CREDENTIALS_PREFIX)
         }
@@ -218,7 +240,7 @@ class TaskSetup:
             **self._worker_variables,
             **credentials,
             "UV_CACHE_DIR": f"{self._cached[DOWNLOADS]}/uv",
-            "UV_PYTHON_INSTALL_DIR": f"{entry}/python",
+            "UV_PYTHON_INSTALL_DIR": f"{copy}/python",
             "TASKD_TASK_DIR": self._root,  # The requirements name the project's own wheels with this variable.
         }
 
@@ -226,7 +248,6 @@ class TaskSetup:
         """The error for a failed build, which is also recorded for the tasks that wait for this build."""
         self._host.report_step(self._step)
         problem = check_disk(entry, "Python environments", margin=1)
-        cache_entry.clear(entry)
         if cause := _lack_of_space_in(output) or (problem and problem.text):
             return NotStarted(MACHINE_ERROR, f"its packages cannot be installed: {cause}", SETUP_FAILED_STATUS)
         if len(output) > MESSAGE_CHARS_MAX:  # The beginning names the package, and the end the cause.
@@ -269,6 +290,5 @@ def _not_built(message: str) -> NotStarted:
     return NotStarted("EnvironmentFailed", message, SETUP_FAILED_STATUS)
 
 
-def _is_usable(entry: str) -> bool:
-    """Whether an environment is complete, and its Python was not removed since."""
-    return cache_entry.recorded_bytes(entry) is not None and os.path.exists(f"{entry}/venv/bin/python")
+def _describe_environment(copy: str) -> Description:
+    return installed_files.describe(f"{copy}/venv")

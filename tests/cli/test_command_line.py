@@ -392,7 +392,7 @@ def test_words_that_the_shell_has_replaced_and_missing_programs_are_refused(
     daemon.cluster["roles"] = ["scheduler", "worker"]  # The only worker is this user's own, and starts tasks here.
     assert "this machine only" not in taskd("submit", "--", "python3", "sim.py").err
     ran = taskd(*array, "--send", "sim.py", "--fetch", "1.csv", "--", "true")
-    assert (ran.code, "--fetch 1.csv is one file. Quote a pattern" in ran.err) == (0, True)
+    assert (ran.code, "--fetch 1.csv is one name for all tasks" in ran.err) == (0, True)
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,8 @@ from typing import Any, BinaryIO
 import pytest
 
 from taskd.client.answers import Result
-from taskd.client.files.task_files import FetchedFiles, TaskFiles
+from taskd.client.files.fetched_files import FetchedFiles
+from taskd.client.files.task_files import TaskFiles
 from taskd.client.transport import Transport
 from taskd.errors import Forbidden, InvalidRequest
 from taskd.schema.tasks import FilesView
@@ -80,7 +81,7 @@ def test_missing_files_are_reported(tmp_path: Path) -> None:
     for state in ("succeeded", "succeeded", "failed", "running", "queued"):
         assert returned.take(Result("task", state, array="sweep")) == []
     assert returned.sentences() == [
-        f"{tmp_path}/1.csv is a directory here. To get all: taskd fetch task1 --to 'runs/{{#}}'",
+        f"{tmp_path}/1.csv is a directory here. To get the file: taskd fetch task1 --to other",
         "2 tasks have returned no file that matches --fetch '*.csv'",
         "1 task has not succeeded",
         "2 tasks have not ended: taskd wait sweep",

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import io
-import os
 import signal
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
 
 from taskd.cli.exit_codes import signal_text
 from taskd.cli.main import run
-from taskd.client.windows import unpack_by_path, why_invalid
-from taskd.errors import ProtocolError
+from taskd.client.windows import why_invalid
 
 IMPORT_WITHOUT_UNIX = """
 import importlib, os, pkgutil, select, signal, socket, sys
@@ -68,11 +64,8 @@ def test_signals_have_the_names_of_linux() -> None:
     "name",
     [r"..\up", r"\\host\share", "C:drive", "a/file:stream", "NUL", "a/com1.txt/b", "con .x", "dot.", "a /b", "a\nb"],
 )
-def test_a_name_that_windows_would_misread_is_not_unpacked(name: str, tmp_path: Path) -> None:
-    archive = io.BytesIO(tarfile.TarInfo(name).tobuf() + bytes(1024))
-    with pytest.raises(ProtocolError, match="Windows"):
-        unpack_by_path(archive, str(tmp_path), bool)
-    assert os.listdir(tmp_path) == []
+def test_a_name_that_windows_would_misread_is_invalid(name: str, tmp_path: Path) -> None:
+    assert "Windows" in why_invalid(name, str(tmp_path))
 
 
 @pytest.mark.parametrize("name", ["console.log", "com10", ".env", "Film [1080p].mkv", "out/größe~1.txt"])

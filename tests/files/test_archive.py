@@ -13,8 +13,12 @@ import pytest
 
 from taskd.errors import InvalidRequest, ProtocolError
 from taskd.files import archive
-from taskd.files.archive import HashingWriter, find_results, pack_results, state_of, unpack
+from taskd.files.archive import HashingWriter, read_headers
+from taskd.files.new_tree import NewTree
 from taskd.files.patterns import matches
+from taskd.files.results import ResultSearch, SentTree, pack_results, state_of
+from taskd.files.tar import Header
+from taskd.files.writing import replace_file
 from tests.support.packing import write_paths
 
 
@@ -22,6 +26,21 @@ def packed(*paths: object) -> io.BytesIO:
     file = io.BytesIO()
     write_paths(paths, file)
     return io.BytesIO(file.getvalue())
+
+
+def unpack(file: io.BytesIO, directory: int) -> list[str]:
+    """Unpack as a worker does, and return the names of the regular files."""
+    written: list[str] = []
+    tree = NewTree(directory)
+    tree.unpack(file, lambda name, status: written.append(name))
+    tree.finish()
+    return written
+
+
+def found_in(directory, patterns, sent=None, warn=print):
+    search = ResultSearch(str(directory), "", patterns, SentTree(sent or {}, {}), warn)
+    search.run()
+    return search
 
 
 def name_of(*paths: object) -> str:
@@ -133,6 +152,10 @@ def test_two_files_with_one_name_are_not_sent(tmp_path):
         ("?ssh/*", "", ".ssh/authorized_keys"),
         ("*/*.csv", "a/b.csv", "b.csv"),
         (".hidden*", ".hidden-1", "hidden"),
+        (".", "a", "../a"),
+        (".*", ".a", "../a"),
+        ("..", "../a", "../../a"),
+        ("./../out/*", "../out/a", "out/a"),
     ],
 )
 def test_patterns(pattern, wanted, not_wanted):
@@ -143,7 +166,7 @@ def test_patterns(pattern, wanted, not_wanted):
 def results(directory, *patterns, skip=None):
     """The contents of the files that would be returned, by name, and the warnings."""
     file, warnings = io.BytesIO(), []
-    count = pack_results(find_results(str(directory), patterns, skip or {}, warnings.append), file, warnings.append)
+    count = pack_results(found_in(directory, patterns, skip, warnings.append).members(), file, warnings.append)
     file.seek(0)
     with tarfile.open(fileobj=file) as tar:
         files = {member.name: (tar.extractfile(member) or io.BytesIO()).read() for member in tar}
@@ -163,7 +186,7 @@ def test_times_keep_their_fractions(here, here_fd, tmp_path, name):
     source = fill(tmp_path / "source", {name: "1"})
     os.utime(source / name, ns=(0, 1_700_000_000_000_000_001))
     file = io.BytesIO()
-    pack_results(find_results(str(source), ["."], {}, print), file, print)
+    pack_results(found_in(source, ["."]).members(), file, print)
     assert unpack(io.BytesIO(file.getvalue()), here_fd) == [name]
     assert (here / name).stat().st_mtime_ns == 1_700_000_000_000_000_001
 
@@ -192,7 +215,7 @@ def test_links_among_results_bring_their_content(here, tmp_path):
     fill(here, {"checkpoints/7.pt": "7"})
     (here / "best.pt").symlink_to("checkpoints/7.pt")
     (here / "out").symlink_to(scratch)
-    assert results(here, "best.pt", "out/*") == ({"best.pt": b"7", "out/far": b"1"}, [])
+    assert results(here, "best.pt", "out/*") == ({"best.pt": b"7", "out": b"", "out/far": b"1"}, [])
 
 
 def test_nothing_is_left_out_of_results(here):
@@ -214,8 +237,8 @@ def test_each_result_that_is_missing_is_named(here):
         "not returned: 'out/dangling' cannot be read: No such file or directory",
         "not returned: 'out/loop' is a link to a directory that contains it",
         "not returned: 'out/pipe' is neither a file nor a directory",
-        "no file matches --fetch model.pt, '*.log'",
     ]
+    assert found_in(here, ["out", "model.pt", "*.log"]).unmatched == ["model.pt", "*.log"]
 
 
 @pytest.mark.parametrize("pattern", ["*", "*.csv", "**/*.csv", "a/**/c*", "*/*", "**/.h*", "?/[bc]/*", "**/b/*"])
@@ -231,20 +254,17 @@ def test_patterns_select_what_bash_selects(here, pattern):
 def test_a_file_that_changes_meanwhile_has_the_size_that_it_had(here, text, sent):
     fill(here, {"a": "1234"})
 
-    class Meddler(io.BytesIO):
-        def write(self, data: bytes) -> int:  # type: ignore[override]
-            (here / "a").write_text(text)
-            return super().write(data)
-
-    file = Meddler()
-    assert pack_results(find_results(str(here), ["*"], {}, print), file, print) == 1
+    found = found_in(here, ["*"]).members()
+    (here / "a").write_text(text)
+    file = io.BytesIO()
+    assert pack_results(found, file, print) == 1
     assert file.getvalue()[-(512 + 1024) :] == sent.ljust(512 + 1024, b"\0")
 
 
-def test_unpacking_replaces_files_and_does_not_write_into_them(here, here_fd, tmp_path):
+def test_a_file_is_replaced_and_not_written_into(here):
     fill(here, {"log": "old"})
     with (here / "log").open() as old:
-        assert unpack(packed(fill(tmp_path / "new", {"log": "new"}) / "log"), here_fd) == ["log"]
+        replace_file(str(here / "log"), Header("log", 0o644), [b"new"])
         assert old.read() == "old"
     assert (here / "log").read_text() == "new"
     assert names(here) == ["log"]
@@ -277,28 +297,25 @@ def link(name: str, target: str) -> tarfile.TarInfo:
 def test_nothing_is_written_elsewhere(here, here_fd, name):
     with pytest.raises(ProtocolError, match="another directory"):
         unpack(hostile("good", name, size=1), here_fd)
-    assert names(here) == []  # Not even the good one, because the archive is checked first.
+    assert names(here.parent) == ["here", "here/good"]
 
 
-def test_only_requested_files_are_written(here, here_fd):
-    evil = hostile(".bashrc", "result.csv", "result.csv.sh", ".ssh/authorized_keys", size=1)
-    assert unpack(evil, here_fd, lambda member: matches(member.name, ["*.csv"])) == ["result.csv"]
-    assert names(here) == ["result.csv"]
-
-
-def test_nothing_is_written_through_a_link(here, here_fd, tmp_path):
-    outside = fill(tmp_path / "outside", {"file": "precious"})
-    (here / "out").symlink_to(outside)
-    (here / "file").symlink_to(outside / "file")
-    with pytest.raises(NotADirectoryError, match="out/file"):
-        unpack(hostile("out/file", size=1), here_fd)
-    unpack(hostile("file", size=1), here_fd)
-    assert (here / "file").read_bytes() == b"x"
-    assert (outside / "file").read_text() == "precious"
-    # Links of the archive itself, also if one leads to the other.
-    evil = hostile(link("a", str(outside)), link("b/up", ".."), link("b/out", "up/.."), link("ok", "a"), "a/x")
-    assert unpack(evil, here_fd) == ["a/x", "b/up", "ok"]
-    assert names(outside) == ["file"]
+@pytest.mark.parametrize(
+    "members",
+    [
+        [link("a", "/tmp"), "a/x"],
+        [link("b/up", ".."), link("b/out", "up/..")],
+        [link("a", "b"), "b/y", "a/x"],
+        [link("deep/er/a", "../.."), link("deep/er/a/out", "../..")],
+        [link("a", "b"), "a"],
+        ["twice", "twice"],
+    ],
+)
+def test_nothing_is_written_through_a_link_or_twice(here, here_fd, members):
+    with pytest.raises(InvalidRequest, match=r"leads out|two of the files"):
+        unpack(hostile(*members, size=1), here_fd)
+    assert all(path.resolve().is_relative_to(here) for path in here.rglob("*"))
+    assert not (here / "b/x").exists()
 
 
 def test_devices_owners_and_special_bits_are_dropped(here, here_fd):
@@ -311,7 +328,7 @@ def test_devices_owners_and_special_bits_are_dropped(here, here_fd):
     assert (status.st_mode & 0o7777, status.st_uid) == (0o755, os.getuid())
 
 
-def test_archives_that_promise_too_much_are_refused_at_once(here, here_fd, monkeypatch):
+def test_archives_that_promise_too_much_are_refused_at_once(monkeypatch):
     huge = hostile("good", size=1).getvalue()[:1024] + hostile("huge", size=1 << 40).getvalue()
     long_name = hostile("name", size=8192, type=tarfile.GNUTYPE_LONGNAME).getvalue()[:512]
     monkeypatch.setattr(archive, "NAMES_MAX", 3)
@@ -327,16 +344,14 @@ def test_archives_that_promise_too_much_are_refused_at_once(here, here_fd, monke
         io.BytesIO(b"not tar" * 100),
     ):
         with pytest.raises(ProtocolError):
-            unpack(evil, here_fd)
-    assert names(here) == []
+            list(read_headers(evil))
 
 
-def test_directories_that_an_archive_only_implies_are_bounded_too(here, here_fd, monkeypatch):
-    monkeypatch.setattr(archive, "NAMES_MAX", 10)
+def test_directories_that_an_archive_only_implies_are_bounded_too(monkeypatch):
+    monkeypatch.setattr(archive, "IMPLIED_MAX", 9)
     for evil in (hostile("a/b/c/d/e/f/file", "g/h/i/j/k/l/file", size=1), hostile("d/" * 201 + "file", size=1)):
         with pytest.raises(ProtocolError):
-            unpack(evil, here_fd)
-    assert names(here) == []
+            list(read_headers(evil))
 
 
 def test_a_small_archive_cannot_grow_beyond_its_bound():

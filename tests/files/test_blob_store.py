@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 import time
 from contextlib import ExitStack
 from pathlib import Path
@@ -176,3 +177,10 @@ def test_one_user_cannot_take_the_whole_part_of_a_machine(tmp_path: Path) -> Non
         with pytest.raises(DiskFull, match="the share of bob"):
             store.receive("1" * 64, MIB, sender=Sender("bob", machine="lab2"))
         stack.callback(store.receive("2" * 64, MIB, sender=Sender("ana", machine="lab2"), is_result=True).drop)
+
+
+def test_the_default_size_is_a_quarter_of_the_disk(tmp_path: Path) -> None:
+    store = ArchiveStore(tmp_path / "files", Config())
+    assert store.bytes_max == shutil.disk_usage(tmp_path).total // 4
+    with pytest.raises(TooLarge, match=rf"is {store.bytes_max >> 20} MiB \(a quarter of its disk\)"):
+        store.check_room(store.bytes_max, Sender("ada"))

@@ -97,8 +97,23 @@ def test_a_copy_that_fails_is_counted_and_reported(make: Make) -> None:
     head, standby = make(1, "scheduler"), make(2, "scheduler", files_max=1000)
     for node in (head, standby):
         node.tell(head, head, standby)
-    assert head.ask("PUT", NAME, CONTENT) == head.ask("POST", NAME) == (200, b'{"copies": 1}')
+    assert head.ask("PUT", NAME, CONTENT, **TASK) == head.ask("POST", NAME) == (200, b'{"copies": 1}')
     head.wait_for_report("n2 lacks 1 archive")
+
+
+@pytest.mark.parametrize(("files_max", "status"), [(1 << 20, 413), (5 << 20, 507)])
+def test_the_leader_accepts_only_files_that_each_standby_can_store(make: Make, files_max: int, status: int) -> None:
+    head, roomy, small = make(1, "scheduler"), make(2, "scheduler"), make(3, "scheduler", files_max=files_max)
+    for node in (head, roomy, small):
+        node.tell(head, head, roomy, small)
+    earlier = bytes(files_max // 2)
+    assert head.ask("PUT", named(earlier), earlier) == (200, b'{"copies": 3}')
+    refused, answer = head.ask("PUT", NAME, CONTENT)
+    assert (refused, head.has(CONTENT)) == (status, False)
+    assert b"the scheduler n3 must keep a copy" in answer
+    assert f"is {files_max >> 20} MiB".encode() in answer
+    small.stop()
+    assert head.ask("PUT", NAME, CONTENT) == (200, b'{"copies": 2}')
 
 
 def test_a_worker_fetches_from_a_standby_while_there_is_no_leader(make: Make) -> None:

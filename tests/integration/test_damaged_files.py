@@ -16,7 +16,7 @@ import pytest
 import taskd
 from taskd.cli.main import run as command_line
 from taskd.client import ApiError, Client, TaskFailed
-from taskd.supervisor.unpacked_data import QUICK_NAMES_MAX, RECORD
+from taskd.supervisor.checked_copy import QUICK_NAMES_MAX, RECORD
 from tests.support.cluster import Daemon, eventually
 from tests.support.replicas import Replicas, replicas
 

@@ -12,7 +12,7 @@ import pytest
 
 from taskd.cli.main import run as taskd
 from taskd.client import ApiError, AsyncClient, Client
-from taskd.client.files.file_sets import LARGE_BYTES
+from taskd.client.files.parts import LARGE_BYTES
 from tests.support.cluster import Cluster
 from tests.support.https_cluster import access_of, https_cluster
 

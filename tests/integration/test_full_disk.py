@@ -132,7 +132,7 @@ def test_returned_files_wait_for_space_at_the_worker_and_at_the_user(disk: Path,
         eventually(lambda: daemon.ok("GET", f"/v1/tasks/{task.id}")["state"] == "running")
         fill(disk)
         status, answer = send(daemon, b"sent")
-        assert (status, "is nearly full: make room there" in answer) == (507, True)
+        assert (status, "is nearly full: these files need" in answer) == (507, True)
         os.truncate(disk / "big", (disk / "big").stat().st_size - (1 << 20))  # For what the task writes to stderr.
         may_end.touch()
         eventually(lambda: b"files have to wait" in task.output("stderr"))

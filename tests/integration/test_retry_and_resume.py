@@ -147,7 +147,7 @@ def test_each_entry_resumes_on_its_own_through_attempts_and_retries(here: Path) 
 def test_attempts_without_files_do_not_hide_a_large_checkpoint(here: Path) -> None:
     script = """
     if [ $TASKD_ATTEMPT = 1 ] && [ ! -e model ]; then head -c 200000 /dev/urandom > model; exit 1; fi
-    wc -c < model; rm model; exit 1
+    wc -c < model; truncate -s 8T model; exit 1  # Too large to be returned.
     """
     with Client() as client:
         task = client.submit_command(script, fetch=["model"], resume=True, retries=12, backoff=0)

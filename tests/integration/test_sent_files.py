@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import os
 import signal
 import tarfile
 from contextlib import closing
 from pathlib import Path
-from tarfile import BLOCKSIZE
 
 import pytest
 
@@ -219,15 +219,16 @@ def test_a_task_of_another_user_has_its_files_and_returns_some(here: Path) -> No
 
 def test_files_that_change_while_they_are_sent_are_sent_again(shared: Cluster, here: Path) -> None:
     changes: list[str] = []
+    Path("data/a").write_bytes(bytes(600_000))
 
     def change(done: int, size: int | None) -> None:
-        if done == BLOCKSIZE and changes:  # The directory is sent, the size of the file is not known yet.
+        if size and changes:  # The first file is being sent, and the second one is not open yet.
             Path("data/factor").write_text(changes.pop(0))
 
     with Client(shared.head.socket) as client:
         client.files = TaskFiles(client.transport, change)
-        for content in ("longer\n" * 50_000, "shorter\n"):
-            Path("data/factor").write_text(f"not {content}")
+        for content in ("longer\n" * 50_000, "shorter\n", "as long\n" * 100):
+            Path("data/factor").write_text("earlier\n" * 100)
             changes.append(content)
             task = client.submit_command(["cat", "data/factor"], send=["data"])
             task.result()
@@ -249,3 +250,120 @@ def test_results_of_any_size_come_back_by_the_client_and_by_the_api(shared: Clus
         with tarfile.open(fileobj=connection.getresponse(), mode="r|") as archive:
             assert [archive.extractfile(member).read() for member in archive] == [content]
     assert Path("back/copy").read_bytes() == content
+
+
+def test_results_go_to_another_folder_in_one_command(
+    shared: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
+    os.makedirs("2024/may")
+    os.mkdir("out")
+    for name in ("-rf.png", "2024/may/b.png"):
+        Path(name).write_text(name)
+    each = ["submit", "--each", "photo=**/*.png", "--send", "{photo}", "--wait"]
+    beside = "{photo.dir}/{photo.stem}.jpg"
+    assert taskd([*each, "--fetch", beside, "--to", "small", "--", "cp", "{photo}", beside]) == 0
+    assert taskd([*each, "--fetch", "out/", "--", "cp", "{photo}", "out/{photo.stem}.jpg"]) == 0
+    assert taskd([*each, "--fetch", "*.jpg", "--to", "by/{photo.dir}", "--", "cp", "{photo}", "{photo.stem}.jpg"]) == 0
+    assert taskd(["run", "-n", "--fetch", "out/", "--to", "one", "--", "touch", "out/c.jpg"]) == 0
+    assert sorted(map(str, Path().rglob("*.jpg"))) == [
+        *("by/-rf.jpg", "by/2024/may/b.jpg", "one/out/c.jpg", "out/-rf.jpg", "out/b.jpg"),
+        *("small/-rf.jpg", "small/2024/may/b.jpg"),
+    ]
+    capfd.readouterr()
+    assert taskd(["run", "-n", "--fetch", "out/", "--", "true"]) == 0
+    assert "no file matches --fetch out/" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("line", "text"),
+    [
+        ("submit --fetch a --to b", "--to needs --wait"),
+        ("run -n --to b", "--to is for the files of --fetch"),
+        ("run -n --fetch a --to sim.sh/b", "is not a directory that you can write to"),
+        ("submit --wait --each lr=1,2 -e A={lr} --fetch a --to {rate}", "{rate} is not known"),
+        ("run -n --fetch ../a", "is not below the directory of the task"),
+    ],
+)
+def test_a_folder_that_cannot_get_results_is_refused_before_the_work(
+    shared: Cluster,
+    here: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+    line: str,
+    text: str,
+) -> None:
+    monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
+    assert taskd([*line.split(), "--", "true"]) == 2
+    assert text in " ".join(capfd.readouterr().err.split())
+
+
+def test_results_come_back_from_anywhere_in_a_project(
+    shared: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
+    os.mkdir(".git")
+    monkeypatch.chdir("data")
+    run = ["run", "-n", "--project", "--shell", "mkdir -p ../results; echo 1 > ../results/a.csv; echo 2 > own.csv"]
+    assert taskd([*run, "--fetch", "own.csv"]) == 0
+    assert "wrote ../results/a.csv, which was not returned" in capfd.readouterr().err
+    assert taskd([*run, "--fetch", "../../results"]) == 2
+    capfd.readouterr()
+    assert taskd([*run, "--fetch", "../results/", "--fetch", "own.csv"]) == 0
+    assert "not returned" not in capfd.readouterr().err
+    assert (here / "results/a.csv").read_text() == "1\n"
+
+    (here / "results/a.csv").unlink()
+    assert taskd(["fetch", "last", "--to", "copy"]) == 0
+    assert sorted(map(str, Path("copy").rglob("*.csv"))) == ["copy/own.csv", "copy/results/a.csv"]
+    with contextlib.chdir("copy"):
+        assert taskd(["fetch", "last"]) == 0
+    assert not Path("results").exists(), "the pattern was not typed in that directory"
+    monkeypatch.setenv("XDG_CACHE_HOME", str(here / "other-machine"))
+    assert taskd(["fetch", "last", "--force"]) == 0
+    assert Path("results/a.csv").exists()
+    assert not (here / "results/a.csv").exists(), "only a pattern that the user has typed leads upwards"
+
+
+def test_a_name_that_comes_from_two_levels_of_a_project_is_not_lost(
+    shared: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
+    os.mkdir(".git")
+    monkeypatch.chdir("data")
+    line = "echo up > ../a; echo own > a; mkdir -p $(printf 'deep/%.0s' $(seq 1100)); true"
+    assert (
+        taskd(
+            ["run", "-n", "--name", "x", "--project", "--fetch", "../a", "--fetch", "a", "--to", "o", "--shell", line]
+        )
+        == 125
+    )
+    assert Path("o/a").read_text() == "own\n"
+    assert "../a would be a second o/a" in capfd.readouterr().err
+    assert (
+        taskd(["run", "-n", "--after", "last", "--after-files", "--shell", "cd inputs/x; cat a .taskd-parent/a"]) == 0
+    )
+    assert capfd.readouterr().out == "own\nup\n"
+
+
+@pytest.mark.parametrize(
+    ("fetch", "line", "code", "expected"),
+    [
+        ("ck/", "mkdir ck/2; echo new > ck/2/m; ln -sfn 2 ck/latest", 0, {"ck/1/m": "old", "ck/latest/m": "new"}),
+        ("ck/", "rm ck/latest; mkdir ck/latest; echo new > ck/latest/m", 0, {"ck/1/m": "old", "ck/latest/m": "new"}),
+        ("ck/", "mkdir ck/2; echo new > ck/2/n; ln -sfn 2 ck/latest; false", 1, {"ck/1/n": None, "ck/2/n": "new"}),
+        ("ck/*/m", "mkdir ck/2; echo new > ck/2/m; ln -sfn 2 ck/latest", 125, {"ck/1/m": "old", "ck/2/m": "new"}),
+        ("ck/latest/", "echo new > ck/latest/m", 0, {"ck/1/m": "new"}),
+        ("ck/", "rm ck/1/m; mkdir ck/1/m; echo new | tee ck/1/m/x ck/z", 0, {"ck/1/m/x": "new", "ck/z": "new"}),
+        ("**/x", "rm ck/1/m; mkdir ck/1/m; echo new | tee ck/1/m/x x", 125, {"ck/1/m": "old", "x": "new"}),
+    ],
+)
+def test_a_link_or_file_in_the_place_of_a_returned_directory(
+    shared: Cluster, here: Path, fetch: str, line: str, code: int, expected: dict[str, str | None]
+) -> None:
+    os.makedirs("ck/1")
+    Path("ck/1/m").write_text("old\n")
+    os.symlink("1", "ck/latest")
+    options = ["--socket", str(shared.head.socket), "--send", "ck", "--fetch", fetch]
+    assert taskd(["run", "-n", *options, "--shell", line]) == code
+    assert {name: Path(name).read_text().strip() if os.path.exists(name) else None for name in expected} == expected

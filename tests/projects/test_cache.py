@@ -22,6 +22,14 @@ from taskd.supervisor.users import TaskIdentity
 DATA_BYTES_MAX = 100
 
 
+def wanted(name: str, kind: Any, size_bytes: int) -> dict[CacheKey, dict[str, int]]:
+    return {CacheKey(kind, name): dict.fromkeys(name.split(), size_bytes) if kind == "data" else {}}
+
+
+def shim_of(owner: str, origin: str = "scheduler") -> ShimKey:
+    return ShimKey(TaskIdentity.own(), owner, origin, ProcessEnvironment({}, Configure(data_bytes_max=DATA_BYTES_MAX)))
+
+
 class Machine:
     """A cache on a disk whose free space the test sets."""
 
@@ -36,9 +44,8 @@ class Machine:
         shutil.rmtree(path)
 
     def start(self, name: str, kind: Any, size_bytes: int, owner: str = "ada", origin: str = "scheduler") -> Path:
-        common = ProcessEnvironment({}, Configure(data_bytes_max=DATA_BYTES_MAX))
-        wanted = [(CacheKey(kind, name), size_bytes if kind == "data" else 0)]
-        (path,) = self.cache.acquire(name, wanted, ShimKey(TaskIdentity.own(), owner, origin, common)).values()
+        """Each word of the name of data is a part of this size."""
+        (path,) = self.cache.acquire(name, wanted(name, kind, size_bytes), shim_of(owner, origin)).values()
         self.paths[name] = Path(path)
         Path(path, MARKER).write_text(str(size_bytes))
         return Path(path)
@@ -74,6 +81,27 @@ def test_new_data_replaces_the_data_that_was_unused_for_longest(machine: Machine
     machine.used("older", "data", 30, ago_s=2)
     machine.start("coming", "data", 30)
     assert machine.kept() == ["packages", "running", "newer", "coming"]
+
+
+def test_parts_that_versions_share_count_once(machine: Machine) -> None:
+    machine.used("a b c", "data", 20, ago_s=3)
+    machine.used("a b d", "data", 20, ago_s=2)
+    machine.used("a b e", "data", 20, ago_s=1)
+    assert len(machine.kept()) == 3
+    machine.start("a b f", "data", 20)
+    assert machine.kept() == ["a b d", "a b e", "a b f"]
+    machine.start("a b f", "data", 20, owner="bob")
+    assert machine.kept() == ["a b f"]
+
+
+def test_parts_are_only_taken_from_complete_versions_of_the_same_owner(machine: Machine) -> None:
+    machine.used("a b", "data", 1, ago_s=2)
+    machine.used("b c", "data", 1, ago_s=1)
+    (machine.start("d", "data", 1) / MARKER).unlink()
+    machine.start("e", "data", 1, owner="bob")
+    machine.start("f", "data", 1, origin="worker")
+    found = machine.cache.find_parts(wanted("a b d e f", "data", 1), shim_of("ada"))
+    assert found == {"a": str(machine.paths["a b"]), "b": str(machine.paths["b c"])}
 
 
 def test_unused_environments_go_first_when_the_disk_is_short(machine: Machine) -> None:

@@ -69,7 +69,7 @@ def test_the_total_size_is_checked_before_a_file_is_read(tmp_path: Path) -> None
 
 def test_all_archives_of_a_large_array_stay_known() -> None:
     archives = Archives()
-    archives.expect(KNOWN_MAX + 1, 0)
+    archives.expect(KNOWN_MAX + 1)
     for number in range(KNOWN_MAX + 1):
         archives.name("", lambda file, number=number: file.write(b"%d" % number))  # type: ignore[misc]
     assert len(archives.known) == KNOWN_MAX + 1

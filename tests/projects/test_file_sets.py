@@ -14,7 +14,7 @@ import pytest
 from taskd.cli.task_inputs import summary
 from taskd.client.files import archives
 from taskd.client.files.archives import Archives
-from taskd.client.files.file_sets import ARCHIVES_MAX, LARGE_BYTES
+from taskd.client.files.parts import LARGE_BYTES
 from taskd.client.files.task_inputs import TaskInputs, gather
 from taskd.client.user_cache import Records
 from taskd.errors import InvalidRequest
@@ -178,29 +178,13 @@ def test_options_that_cannot_work_are_refused(root: Path, options: dict[str, Any
         inputs(**options)
 
 
-def test_an_edit_changes_only_the_archive_of_small_files(root: Path) -> None:
-    fill(root, {"main.py": "1", "weights": bytes(LARGE_BYTES), "images/1": bytes(LARGE_BYTES)})
-    before = inputs(send=["."]).fields["send"]
-    fill(root, {"main.py": "2", "new.py": ""})
-    after = inputs(send=["."]).fields["send"]
-    assert [old == new for old, new in zip(before, after, strict=True)] == [False, True, True]
-
-
-def test_a_task_has_a_limited_number_of_archives(root: Path) -> None:
-    for number in range(ARCHIVES_MAX + 3):
-        with open(str(number), "wb") as file:
-            file.truncate(LARGE_BYTES + number)
-    groups = inputs(send=["."]).sent.archives()
-    assert (len(groups), [member.name for member in groups[0]]) == (ARCHIVES_MAX, ["0", "1", "2", "3"])
-
-
 def test_large_files_are_read_again_only_after_a_change(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def read_bytes() -> int:
         return int(Path("/proc/thread-self/io").read_text().split()[1])
 
     def name_and_reads() -> tuple[str, int]:
         before = read_bytes()
-        return inputs(data=["big"]).fields["data"]["big"], (read_bytes() - before) // (4 * LARGE_BYTES)
+        return inputs(data=["big"]).fields["data"]["big"][0], (read_bytes() - before) // (4 * LARGE_BYTES)
 
     fill(root, {"big": b"a" * 4 * LARGE_BYTES})
     monkeypatch.setattr(archives, "RACY_NS", 10**15)
@@ -230,6 +214,88 @@ def test_all_of_gits_rules_apply_also_to_a_project_in_a_subdirectory(
 def test_an_ignored_directory_for_results_arrives_empty(root: Path) -> None:
     fill(root, {".gitignore": "results/\ndata/", "results/old": "", "data/table": ""})
     assert sorted(inputs(project=True, fetch=["results/*.csv"]).sent.members) == [".gitignore", "results"]
+
+
+def test_the_directories_that_fetch_names_exist_if_they_exist_here(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    fill(root, {"run/out/old": "", "run/a/b/c/old": "", "run/file": "", "far/old": "", "run/set/x/old": ""})
+    monkeypatch.chdir("run")
+    Path("scratch").symlink_to(root / "far")
+    fetch = ["out/", "a/b/*/x", "file", "absent/", "scratch/{#}/", "set/x", "../far"]
+    assert sorted(inputs(fetch=fetch, data=["set"]).sent.members) == ["a", "a/b", "out", "scratch"]
+    assert not inputs(fetch=["*.csv"]).fields
+
+
+def git(*words: object, **options: Any) -> None:
+    subprocess.run(["git", "-c", "user.name=a", "-c", "user.email=a@b", *map(str, words)], check=True, **options)
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
+def test_git_decides_also_where_our_reading_of_its_files_would_differ(root: Path) -> None:
+    git("init", "-q", "main")
+    git("-C", "main", "commit", "-q", "--allow-empty", "-m", "first")
+    git("-C", "main", "worktree", "add", "-q", root / "tree")
+    git("-C", "main", "config", "core.excludesFile", root / "rules")
+    git("-C", "main", "config", "core.ignoreCase", "true")
+    fill(root, {"rules": "by-config", "main/.git/info/exclude": "by-info", "tree/.gitignore": "*.LOG\n[[:digit:]]"})
+    fill(root / "tree", dict.fromkeys(["by-config", "by-info", "a.log", "7", "kept", "sub/by-info", "sub/kept"], ""))
+    assert sent(send=["tree/."]) == [".gitignore", "kept", "sub/kept"]
+    assert sent(send=["tree/sub"]) == ["sub/kept"]
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
+def test_inner_repositories_and_directories_that_are_sent_anyway(root: Path) -> None:
+    git("init", "-q")
+    git("init", "-q", "inner")
+    fill(root, {".gitignore": ".*\n*.log\nruns/", ".taskdignore": "!runs/", "main": "", "logs/a.log": ""})
+    fill(root, dict.fromkeys(["inner/.env", "inner/new", "inner/tracked.log", "runs/1/model", "runs/1/a.log"], ""))
+    git("-C", "inner", "add", "tracked.log")
+    assert sent(send=["."]) == ["inner/new", "inner/tracked.log", "main", "runs/1/model"]
+    assert "logs" in inputs(send=["."]).sent.members
+    git("add", "-f", "runs/1/a.log")
+    assert sent(send=["runs"]) == ["runs/1/a.log", "runs/1/model"]
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
+def test_what_git_does_not_list_by_its_name_is_still_decided_rightly(root: Path) -> None:
+    git("init", "-q")
+    fill(root, {".gitignore": ".*\nsecrets/", ".taskdignore": "!config", "secrets/keep": "", "secrets/config": ""})
+    fill(root, {"vendor/code": "", "Util": ""})
+    git("add", "-f", "secrets/keep", "Util")
+    git("update-index", "--add", "--cacheinfo", f"160000,{'1' * 40},vendor")
+    git("config", "core.ignoreCase", "true")
+    os.rename("Util", "util")
+    assert sent(send=["."]) == ["secrets/keep", "util", "vendor/code"]
+    assert sent(send=["vendor"]) == ["vendor/code"]
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
+def test_git_has_a_time_limit(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("taskd.client.files.ignore_rules.GIT_S_MAX", 0.5)
+    git("init", "-q")
+    os.mkfifo(".gitignore")
+    with pytest.raises(InvalidRequest, match="git has not answered"):
+        sent(send=["."])
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
+def test_a_repository_cannot_run_a_program_by_lacking_an_object(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("GIT_NO_LAZY_FETCH", raising=False)
+    git("init", "-q")
+    fill(root, {"main": ""})
+    git("update-index", "--add", "--cacheinfo", f"100644,{'1' * 40},.gitignore")
+    git("update-index", "--skip-worktree", ".gitignore")
+    for setting in (
+        ("core.repositoryFormatVersion", "1"),
+        ("extensions.partialClone", "origin"),
+        ("remote.origin.url", "host:path"),
+        ("protocol.ssh.allow", "always"),
+        ("core.sshCommand", f"touch {root.parent}/has-run #"),
+    ):
+        git("config", *setting)
+    assert sent(send=["."]) == ["main"]
+    assert not (root.parent / "has-run").exists()
+    git("ls-files", "--others", "--exclude-standard", capture_output=True)
+    assert (root.parent / "has-run").exists(), "by hand, the attack works"
 
 
 def test_an_id_from_the_daemon_cannot_forge_a_record(root: Path) -> None:

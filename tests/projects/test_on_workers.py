@@ -90,6 +90,18 @@ def test_entries_build_once_on_each_worker_and_an_edit_builds_nothing(root: Path
     assert index.worker_requests["together"] == 2
 
 
+@pytest.mark.sampled
+@pytest.mark.parametrize("damage", ['echo "VERSION = 0" > "$module"', 'rm "$module"', 'rm -r "$VIRTUAL_ENV/lib"'])
+def test_a_damaged_environment_is_built_again(root: Path, index: Index, client: Client, damage: str) -> None:
+    index.add(name := f"damaged{len(damage)}", "1.0")
+    fill(root, {"requirements.txt": name})
+    show = f"python -B -c 'import {name}; print({name}.VERSION)'"
+    for line in (f'{show}; module=$(ls "$VIRTUAL_ENV"/lib/*/site-packages/{name}.py); {damage}', show):
+        task = client.submit_command(line, constraints=["node=worker1"])
+        task.result(timeout=60)
+        assert task.output() == b"1.0\n"
+
+
 def test_the_build_is_explained_and_is_not_a_part_of_the_time_limit(root: Path, index: Index, client: Client) -> None:
     index.add("slow", "1.0")
     fill(root, {"requirements.txt": "slow"})

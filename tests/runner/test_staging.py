@@ -238,7 +238,7 @@ async def test_files_that_cannot_be_put_in_place_are_an_error_with_the_cause(sta
     twice = (files.keep(sim / "data"), files.keep(f"{sim}/."))
     nonsense = hashlib.sha256(b"x" * 600).hexdigest()
     files.archives[nonsense] = b"x" * 600
-    for send, cause in ((twice, "have the name 'data': rename one"), ((nonsense,), "not a tar archive")):
+    for send, cause in ((twice, "have the name 'data'"), ((nonsense,), "not a tar archive")):
         end = await stage.run("true", files=FilesSpec(send))
         assert (end.outcome, end.report.exit_code) == (Outcome.SPAWN_FAILED, 125)
         assert cause in end.error.message

@@ -10,9 +10,8 @@ from taskd.api.time_slicing import TimeSlicer
 from taskd.core.tasks.arrays import BLOCK_ITEMS, Entries, numbers_from
 from taskd.core.tasks.spec import ArraySpec, EntryArchives, encode
 from taskd.errors import InvalidRequest, TooLarge
-from taskd.schema.tasks import ENTRY_ARCHIVES_MAX, Submission
+from taskd.schema.tasks import ENTRY_ARCHIVES_MAX, ENTRY_PATHS_MAX, Submission
 
-PATHS_MAX = 100_000  # Each list of tasks decodes them.
 BYTES_MAX = 4 << 20  # The paths and the names of their archives. With the items they must fit into one frame.
 
 
@@ -29,9 +28,9 @@ def with_archives(array: ArraySpec, archives: EntryArchives) -> ArraySpec:
     if len(archives) > ENTRY_ARCHIVES_MAX or len(encode(archives)) > BYTES_MAX:
         text = f"the files of an array's entries can have {ENTRY_ARCHIVES_MAX} archives, and {BYTES_MAX} bytes of paths"
         raise TooLarge(f"{text}: make several arrays", field="entry_archives")
-    if sum(map(len, archives.values())) > PATHS_MAX:
+    if sum(map(len, archives.values())) > ENTRY_PATHS_MAX:
         raise TooLarge(
-            f"the entries of an array can have {PATHS_MAX} paths: make several arrays", field="entry_archives"
+            f"the entries of an array can have {ENTRY_PATHS_MAX} paths: make several arrays", field="entry_archives"
         )
     return replace(array, archives=archives)
 

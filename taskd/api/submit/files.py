@@ -19,6 +19,7 @@ from taskd.core.tasks.spec import FilesSpec, ProjectSpec
 from taskd.errors import Forbidden, InvalidRequest, NotFound, TooLarge
 from taskd.files import after_files
 from taskd.files.archive import decompress
+from taskd.files.patterns import from_root
 from taskd.formats.limits import INPUT_BYTES_MAX
 from taskd.schema.cluster import FreeRequest
 from taskd.schema.tasks import FILES_MAX, FilesView, ProjectRequest, Submission, SubmitDirectory
@@ -117,9 +118,12 @@ def files_of(task: Submission) -> FilesSpec:
     if task.input and task.input_file:
         raise InvalidRequest("give either `input` or `input_file`, not both", field="input_file")
     for pattern in task.fetch:
-        if pattern.startswith("/") or ".." in pattern.split("/"):
-            raise InvalidRequest(f"{pattern!r} is not below the directory of the task", field="fetch")
-    for link in task.data:
+        if pattern.startswith("/") or ".." in from_root(_start_of(task), pattern).split("/"):
+            where = "inside the project" if task.project is not None else "below the directory of the task"
+            raise InvalidRequest(f"{pattern!r} is not {where}", field="fetch")
+    for link, parts in task.data.items():
+        if not isinstance(parts, str) and len(set(parts)) < len(parts):
+            raise InvalidRequest(f"{link!r} has the same part twice", field="data")
         _check_inner_path(link, "data")
         if not link or any(link.startswith(f"{other}/") for other in task.data):
             raise InvalidRequest(f"{link!r} is the task's directory, or is inside other data", field="data")
@@ -145,9 +149,13 @@ def _check_after_files(task: Submission) -> None:
     if task.cwd.startswith("/"):
         text = "the files arrive in the task's own directory, and this command would start in another one"
         raise InvalidRequest(f"{text}: leave out `cwd`", field="after_files")
-    start = task.project.directory if task.project is not None else ""
-    if f"{start}/{after_files.DIRECTORY}".lstrip("/") in task.data:
+    if f"{_start_of(task)}/{after_files.DIRECTORY}".lstrip("/") in task.data:
         raise InvalidRequest(f"the files of earlier tasks arrive in {after_files.DIRECTORY}/: rename it", field="data")
+
+
+def _start_of(task: Submission) -> str:
+    """The directory in which a command starts, relative to its files."""
+    return task.project.directory if task.project is not None else ""
 
 
 def _project(task: Submission, project: ProjectRequest) -> ProjectSpec:

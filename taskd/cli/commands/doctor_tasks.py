@@ -18,7 +18,8 @@ from taskd.cli.session import Session
 from taskd.client import endpoints
 from taskd.client.answers import decode_wait_line
 from taskd.client.errors import ApiError
-from taskd.client.files.task_files import FetchedFiles, TaskFiles
+from taskd.client.files.fetched_files import FetchedFiles
+from taskd.client.files.task_files import TaskFiles
 from taskd.client.ids import new_id
 from taskd.client.request import Deadline, Json
 from taskd.errors import TaskdError

@@ -19,7 +19,7 @@ from taskd.cli.following import Printer, follow, raw_option
 from taskd.cli.grouped_help import GroupedCommand
 from taskd.cli.output import clean, short, warn
 from taskd.cli.session import Session, pass_session
-from taskd.cli.submission import conditions, encode, refusal, task_options, with_files
+from taskd.cli.submission import check_to, conditions, encode, refusal, task_options, to_option, with_files
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
 from taskd.client.ids import new_id
@@ -61,6 +61,7 @@ Ctrl-C cancels the task.""",
 @click.option("-n", "--no-input", "has_no_input", is_flag=True, help="Send no standard input, like ssh -n: in loops.")
 @click.option("-t", "--tty", "has_terminal", is_flag=True, help="Give the command your terminal, like ssh -t.")
 @click.option("--port", "has_port", is_flag=True, help="Forward a local port to {port} of the command.")
+@to_option
 @task_options
 @pass_session
 def run(
@@ -72,6 +73,7 @@ def run(
     has_no_input: bool,
     has_terminal: bool,
     has_port: bool,
+    to: str,
     options: Json,
 ) -> int:
     """Run a command on the cluster, print its output and end with its exit code."""
@@ -85,7 +87,9 @@ def run(
     check_words(session, {**task, **options})
     if not has_no_input and "input" not in options and is_input(sys.stdin):
         options["input"] = "-"
+    session.results_to = to
     task = with_files(session, {**task, **conditions(session, options), "id": new_id()})
+    check_to(session, task)
     session.retry_for()
     return Run(session, task, Printer(is_raw=is_raw)).run()
 
@@ -156,8 +160,9 @@ class Run:
         if forwarder is not None and not self._signal:
             forwarder.finish()
         returned = self._session.returned
-        if returned and returned.patterns and (result.get("files") or result["state"] == "succeeded"):
-            returned = returned.files.collect(self._id, ".", returned.patterns)
+        files = self._session.files
+        if files and returned and returned.patterns and (result.get("files") or result["state"] == "succeeded"):
+            returned = files.collect(self._id, self._session.results_to or ".", returned.patterns)
             report_fetched(returned)
         print_warnings(Counter(result.get("warnings", ())))
         if self._signal:
@@ -194,7 +199,7 @@ class Run:
         """
         if sys.platform != "win32" and self._signal and number == signal.SIGHUP:
             return  # The shell and the terminal each send a SIGHUP.
-        if self._signal or (self._session.returned and self._session.returned.files.is_sending):
+        if self._signal or (self._session.files and self._session.files.is_sending):
             raise KeyboardInterrupt
         self._signal = number
         if self._is_submitted:

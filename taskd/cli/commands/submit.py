@@ -17,7 +17,18 @@ from taskd.cli.grouped_help import GroupedCommand
 from taskd.cli.output import clean, note, plural, print_json, short, warn
 from taskd.cli.parameters import DOCUMENT, PAIR, count
 from taskd.cli.session import Session, pass_session
-from taskd.cli.submission import conditions, encode, json_of, lists_of, objects_in, refusal, task_options, with_files
+from taskd.cli.submission import (
+    check_to,
+    conditions,
+    encode,
+    json_of,
+    lists_of,
+    objects_in,
+    refusal,
+    task_options,
+    to_option,
+    with_files,
+)
 from taskd.client import endpoints
 from taskd.client.arrays import is_array
 from taskd.client.errors import ApiError
@@ -151,6 +162,7 @@ gets the files of --fetch, and `taskd fetch` does so later.""",
     "--idempotency-key", "key", metavar="TEXT", help="Submit only once within a day, however often this key is sent."
 )
 @click.option("--wait", is_flag=True, help="Wait for the end. Print the output or result of a single task.")
+@to_option
 @click.option("--dry-run", is_flag=True, help="Check everything and show what would be submitted.")
 @click.option("--json", "as_json", is_flag=True, help="Print the answer as JSON.")
 @click.option("-q", "--quiet", is_flag=True, help="Print only ids.")
@@ -160,13 +172,18 @@ def submit(
     *,
     key: str | None,
     wait: bool,
+    to: str,
     dry_run: bool,
     as_json: bool,
     quiet: bool,
     **work: Any,
 ) -> int:
     """Submit a task, or many, and print their ids."""
+    if to and not wait:
+        raise click.UsageError(f"--to needs --wait. Or get the files later: taskd fetch ID --to {shlex.quote(to)}")
+    session.results_to = to
     found = read_work(session, **work)
+    check_to(session, found.one)
     session.transport.retry_timeout_s = RETRY_TIMEOUT_S
     if dry_run:
         return _show_plan(session, list(found.tasks) if found.one is None else [found.one], as_json=as_json)

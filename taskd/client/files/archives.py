@@ -8,9 +8,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from taskd.client.files.file_sets import LARGE_BYTES, size_of
+from taskd.client.files.parts import LARGE_BYTES, weight_of
 from taskd.client.user_cache import Records
-from taskd.files.archive import NS_PER_S, HashingWriter, Member, Sink, state_of, write
+from taskd.files.archive import HashingWriter, Member, Sink, write
+from taskd.files.tar import NS_PER_S, name_bytes
 
 KNOWN_MAX = 1000
 KNOWN_WITH_ENTRIES_MAX = 50_000  # The limit grows up to this, for the archives of the entries of arrays.
@@ -37,7 +38,7 @@ class Archives:
     """The archives that one client has named most recently. Methods raise InvalidRequest and OSError.
 
     Args:
-        check_size: Gets the size in bytes of large files before they are read. Its errors are passed on.
+        check_size: Gets the size in bytes from `check_total`, if that is large. Its errors are passed on.
     """
 
     def __init__(self, check_size: Callable[[int], object] = lambda size_bytes: None) -> None:
@@ -45,16 +46,17 @@ class Archives:
         self.known: dict[str, KnownArchive] = {}  # by name
         self._known_max = KNOWN_MAX
 
-    def expect(self, count: int, least_bytes: int) -> None:
-        """Prepare for naming many archives that are submitted together, and check their total size."""
-        if least_bytes >= CHECKED_BYTES:
-            self._check_size(least_bytes)
+    def expect(self, count: int) -> None:
+        """Prepare for naming many archives that are submitted together."""
         self._known_max = min(self._known_max + count, KNOWN_WITH_ENTRIES_MAX)
 
-    def name(self, what: str, pack: Packer, least_bytes: int = 0) -> str:
-        """The name of the archive that `pack` writes, which has at least `least_bytes`."""
+    def check_total(self, least_bytes: int) -> None:
+        """Check the size of all files of a task, before they are read."""
         if least_bytes >= CHECKED_BYTES:
             self._check_size(least_bytes)
+
+    def name(self, what: str, pack: Packer) -> str:
+        """The name of the archive that `pack` writes."""
         hasher = HashingWriter()
         pack(hasher)
         return self._add(hasher.name, KnownArchive(what, pack, hasher.bytes))
@@ -63,16 +65,15 @@ class Archives:
         """The name of an archive of files. Large files are not read if they are unchanged since an earlier call, also
         of another process."""
         pack = partial(write, members)
-        if size_of(members) < LARGE_BYTES:
+        if weight_of(members) < LARGE_BYTES:
             return self.name(what, pack)
-        states = [(member.name, member.path, member.status.st_mode, state_of(member.status)) for member in members]
-        fingerprint = hashlib.sha256(ascii(states).encode()).hexdigest()
+        fingerprint = _fingerprint(members)
         if remembered := _NAMES.recall(fingerprint):
             name, size_bytes = remembered
             return self._add(name, KnownArchive(what, pack, size_bytes, fingerprint))
-        changed_ns = max(max(member.status.st_mtime_ns, member.status.st_ctime_ns) for member in members)
+        changed_ns = max(max(member.modified_ns, member.changed_ns) for member in members)
         is_settled = abs(time.time_ns() - changed_ns) > RACY_NS
-        name = self.name(what, pack, size_of(members))
+        name = self.name(what, pack)
         if is_settled:
             _NAMES.remember({fingerprint: [name, self.known[name].size_bytes]})
         return name
@@ -91,3 +92,11 @@ class Archives:
         if len(self.known) > self._known_max:
             del self.known[next(iter(self.known))]
         return name
+
+
+def _fingerprint(members: Sequence[Member]) -> str:
+    """A value that changes with each of these files, even if a program restores its modification time."""
+    states = [
+        f"{it.name}\0{it.path}\0{it.mode} {it.inode} {it.size} {it.modified_ns} {it.changed_ns}\0" for it in members
+    ]
+    return hashlib.sha256(name_bytes("".join(states))).hexdigest()

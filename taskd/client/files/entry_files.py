@@ -10,7 +10,6 @@ import json
 import os
 import posixpath
 import re
-import tarfile
 import zlib
 from binascii import a2b_base64
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -18,13 +17,16 @@ from pathlib import PurePosixPath
 from typing import Any, NamedTuple
 
 from taskd.client.files.archives import Archives
-from taskd.client.files.file_sets import LARGE_BYTES, FileSet, Source, size_of
+from taskd.client.files.file_sets import FileSet, Source, size_of
+from taskd.client.files.parts import LARGE_BYTES
 from taskd.errors import InvalidRequest
-from taskd.files.archive import NAMES_MAX, HashingWriter, Member, Sink, write
+from taskd.files.archive import HashingWriter, Member, Sink, write
+from taskd.files.tar import BLOCK_BYTES
 from taskd.formats.limits import ENTRIES_MAX
 from taskd.formats.placeholders import Placeholders, fill_item
+from taskd.schema.tasks import ENTRY_PATHS_MAX
 
-HEADERS_BYTES = 6 * tarfile.BLOCKSIZE  # About what an archive of one file takes in addition to the content.
+HEADERS_BYTES = 6 * BLOCK_BYTES  # About what an archive of one file takes in addition to the content.
 # Joined archives get larger if there would be more than this many. At most twice as many result, which the API allows.
 ARCHIVES_WANTED_MAX = 4000
 _RANGE = re.compile(r" *([0-9]{1,8})(?:-([0-9]{1,8}))? *(?::0*([1-9][0-9]{0,7}) *)?")
@@ -48,8 +50,8 @@ def find_paths(send: Sequence[str], array: Mapping[str, Any]) -> EntryPaths:
     paths: dict[str, None] = {}
     for number, item in _items(array):
         paths |= dict.fromkeys(fill(template, number, item) for template in templates)
-        if len(paths) > NAMES_MAX:
-            raise InvalidRequest(f"the entries of one array can have {NAMES_MAX:,} files: make several arrays")
+        if len(paths) > ENTRY_PATHS_MAX:
+            raise InvalidRequest(f"the entries of one array can have {ENTRY_PATHS_MAX:,} files: make several arrays")
     for path in paths:
         _check_path(path)
     return EntryPaths(templates, list(paths))
@@ -144,11 +146,11 @@ class EntryFiles:
                 del found.members[member.name]
 
     def name_archives(self, archives: Archives) -> dict[str, dict[str, int]]:
-        """The value of the field `entry_archives`. The total size is checked before any file is read."""
+        """The value of the field `entry_archives`."""
         parts = {path: list(found.members.values()) for path, found in self._sets.items()}
         sizes = {path: size_of(members) + HEADERS_BYTES for path, members in parts.items()}
         groups = list(_groups(sizes))
-        archives.expect(len(groups), sum(map(size_of, parts.values())))
+        archives.expect(len(groups))
         named: dict[str, dict[str, int]] = {}
         for paths in groups:
             if len(paths) == 1:

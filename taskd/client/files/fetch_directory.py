@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from taskd.client.answers import Result
 from taskd.errors import InvalidRequest
-from taskd.formats.placeholders import NAME_PATTERN, Placeholders
+from taskd.formats.placeholders import NAME_PATTERN, PARTS, Placeholders
+
+_PLACEHOLDER = re.compile(rf"(?<!\{{)\{{((?:{NAME_PATTERN})?)(?:\.(?:{'|'.join(PARTS)}))?\}}")
 
 
 def directory_for(template: str, result: Result) -> str:
@@ -15,13 +18,31 @@ def directory_for(template: str, result: Result) -> str:
     if "{" not in template:
         return template
     names = valid_names(result.parameters)
-    for word in re.findall(rf"(?<!\{{)\{{((?:{NAME_PATTERN})?)(?:\.stem|\.name)?\}}", template):
+    _check_names(template, names)
+    if result.index is None:
+        return template.replace("{#}", result.id)
+    directory = Placeholders(names).fill(template, result.parameters, result.index, _checked)
+    if directory.split("/").count("..") > template.split("/").count(".."):
+        raise InvalidRequest(f"--to {template} would become {directory}: use {{#}}")
+    return directory
+
+
+def check_template(template: str, names: Sequence[str] | None) -> None:
+    """Raise InvalidRequest if files cannot be written there. `names` are the task's parameters, if they are known."""
+    if names is not None:
+        _check_names(template, names)
+    existing = os.path.abspath(template if "{" not in template else os.path.dirname(template.partition("{")[0]))
+    while not os.path.lexists(existing) and existing != os.path.dirname(existing):
+        existing = os.path.dirname(existing)
+    if not (os.path.isdir(existing) and os.access(existing, os.W_OK)):
+        raise InvalidRequest(f"--to {template}: {existing} is not a directory that you can write to")
+
+
+def _check_names(template: str, names: Sequence[str]) -> None:
+    for word in _PLACEHOLDER.findall(template):
         if word not in names:
             known = ", ".join(f"{{{name}}}" for name in ("#", *names))
             raise InvalidRequest(f"--to {template}: {{{word}}} is not known; these are: {known}")
-    if result.index is None:
-        return template.replace("{#}", result.id)
-    return Placeholders(names).fill(template, result.parameters, result.index, _checked)
 
 
 def valid_names(names: Iterable[str]) -> list[str]:
@@ -31,6 +52,7 @@ def valid_names(names: Iterable[str]) -> list[str]:
 
 def _checked(value: str) -> str:
     """The values come from the daemon. They must not lead out of the directory that the user has typed."""
-    if any(not part or part.startswith(".") for part in value.split("/")) or re.search(r"[\\:\0]", value):
+    steps = [step for step in value.split("/") if step != "."]
+    if any(not step or step.startswith(".") for step in steps) or re.search(r"[\\:\0]", value):
         raise InvalidRequest(f"the value {value!r} cannot be a part of --to: use {{#}}, or the value's .stem")
     return value

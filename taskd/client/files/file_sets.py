@@ -1,21 +1,21 @@
-"""Chooses the files that travel with a task, and divides them into archives."""
+"""Chooses the files that travel with a task."""
 
 from __future__ import annotations
 
 import os
 import stat
-from collections import defaultdict
+import sys
 from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
 from taskd.errors import InvalidRequest
-from taskd.files.archive import DEPTH_MAX, NAMES_MAX, OURS, Member
+from taskd.files.archive import DEPTH_MAX, NAMES_MAX, OURS, Member, leads_out
 
 if TYPE_CHECKING:
     from taskd.client.files.ignore_rules import IgnoreRules
 
-LARGE_BYTES = 1 << 20  # A top-level file or directory of this size gets an archive of its own.
-ARCHIVES_MAX = 32
+_LINK_ADVICE = "name it with --data or --send, or leave it out in .taskdignore"
+_DATA_LINK_ADVICE = "give --data a directory that also has the target, or replace the link by a copy"
 
 
 class Source(NamedTuple):
@@ -35,89 +35,86 @@ class FileSet:
 
     def __init__(self, without: Collection[str] = (), *, is_filtered: bool = True) -> None:
         self.members: dict[str, Member] = {}  # by name in the task's directory
+        self.sources: list[list[Member]] = []  # the same members, by the source that has brought them
         self.has_directory = False  # whether one of the sources is a directory
+        self.left_out: list[str] = []  # The names that are ignored. The name of a directory ends with a slash.
         self._without = without
         self._is_filtered = is_filtered
-        self._excluded: list[Member] = []
 
     @property
     def files(self) -> list[Member]:
         """The members that are not directories."""
-        return [member for member in self.members.values() if not stat.S_ISDIR(member.status.st_mode)]
-
-    @property
-    def left_out(self) -> list[str]:
-        """The names that ignore files exclude. The name of a directory ends with a slash."""
-        return [member.name + ("/" if stat.S_ISDIR(member.status.st_mode) else "") for member in self._excluded]
-
-    def add_empty(self, name: str) -> None:
-        """Add a directory from `left_out` without its contents."""
-        self._add_member(next(member for member in self._excluded if f"{member.name}/" == name))
+        return [member for member in self.members.values() if not stat.S_ISDIR(member.mode)]
 
     def add(self, source: Source, named: Collection[str] = ()) -> None:
         """Add a source, even if it is ignored or a link. `named` are the names of the other sources."""
         path = os.path.realpath(source.path, strict=True)
-        status = os.lstat(path)
-        if not (stat.S_ISREG(status.st_mode) or stat.S_ISDIR(status.st_mode)):
+        top = _member(source.name, path, os.lstat(path))
+        if not (top.is_file or top.is_directory):
             raise InvalidRequest(f"{source.path} is neither a file nor a directory")
-        top = Member(source.name, "", path, status)
+        self.sources.append([])
         self._add_member(top)
-        if stat.S_ISDIR(status.st_mode):
-            # Imported here, because sending single files does not have to wait for pathspec.
+        if not top.is_directory:
+            return
+        self.has_directory = True
+        rules = None
+        if self._is_filtered:
+            # Imported here, because single files and data do not have to wait for pathspec.
             from taskd.client.files.ignore_rules import IgnoreRules  # noqa: PLC0415
 
-            self.has_directory = True
-            rules = IgnoreRules.above(path, is_named=bool(source.name)) if self._is_filtered else None
-            self._add_contents(top, rules, named)
+            rules = IgnoreRules.above(path, is_named=bool(source.name))
+        self._add_contents(top, f"{source.name}/".lstrip("/"), rules, {*named, *self._without})
 
-    def _add_contents(self, directory: Member, rules: IgnoreRules | None, named: Collection[str]) -> None:
-        if directory.inner_name.count("/") + 2 >= DEPTH_MAX:
-            top = directory.inner_name.partition("/")[0]
-            raise InvalidRequest(f"{top!r} has more than {DEPTH_MAX} levels of directories")
-        if rules is not None:
-            rules = rules.with_files_of(directory.path)
-        for entry in sorted(os.listdir(directory.path)):
-            path = os.path.join(directory.path, entry)
+    def add_empty(self, directory: Source) -> None:
+        """Add a directory without its contents. It may be a link here."""
+        self.sources.append([])
+        self._add_member(_member(directory.name, directory.path, os.stat(directory.path)))
+
+    def _add_contents(self, directory: Member, top: str, rules: IgnoreRules | None, skipped: Collection[str]) -> None:
+        """`top` is the beginning of all names of this source. No link may lead out of it."""
+        prefix = f"{directory.name}/".lstrip("/")
+        if prefix.count("/") + 2 >= DEPTH_MAX:
+            inner = prefix.removeprefix(top).partition("/")[0]
+            raise InvalidRequest(f"{inner!r} has more than {DEPTH_MAX} levels of directories")
+        parent = os.path.join(directory.path, "")
+        for entry in sorted(os.listdir(parent)):
             try:
-                member = Member(directory.top, f"{directory.inner_name}/{entry}".lstrip("/"), path, os.lstat(path))
+                member = _member(prefix + entry, parent + entry, os.lstat(parent + entry))
             except FileNotFoundError:
                 continue  # The file was removed in the meantime.
-            is_directory = stat.S_ISDIR(member.status.st_mode)
-            if member.name in named or self._is_skipped(member):
+            kind = stat.S_IFMT(member.mode)
+            if kind not in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK) or member.name in skipped:
                 continue
-            if rules is not None and rules.exclude(entry, is_directory=is_directory):
-                self._excluded.append(member)
+            if rules is not None and is_never_sent(member.path, may_be_directory=kind != stat.S_IFREG):
                 continue
+            if rules is not None and rules.exclude(entry, is_directory=kind == stat.S_IFDIR):
+                self.left_out.append(member.name + ("/" if kind == stat.S_IFDIR else ""))
+                continue
+            if kind == stat.S_IFLNK and leads_out(member.name.removeprefix(top), member.target):
+                advice = _LINK_ADVICE if self._is_filtered else _DATA_LINK_ADVICE
+                raise InvalidRequest(f"{member.path!r} is a link that leads out of the directory: {advice}")
             self._add_member(member)
-            if is_directory:
-                self._add_contents(member, rules.inside(entry) if rules is not None else None, named)
-
-    def _is_skipped(self, member: Member) -> bool:
-        if stat.S_IFMT(member.status.st_mode) not in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK):
-            return True
-        return member.name in self._without or (self._is_filtered and is_never_sent(member.path))
+            if kind == stat.S_IFDIR:
+                self._add_contents(member, top, rules.inside(member.path) if rules is not None else None, skipped)
 
     def _add_member(self, member: Member) -> None:
         if not member.name:
             return
         other = self.members.setdefault(member.name, member)
-        if other.path != member.path:
+        if other is member:
+            self.sources[-1].append(member)
+        elif other.path != member.path:
             text = f"{other.path} and {member.path} are both {member.name!r}"
             raise InvalidRequest(f"{text}: rename one, or send their directories")
         if len(self.members) > NAMES_MAX:
-            raise InvalidRequest(f"there are more than {NAMES_MAX} files: pack them into one, or use .taskdignore")
+            raise InvalidRequest(f"there are more than {NAMES_MAX:,} files: pack them into one, or use a shared disk")
 
-    def archives(self) -> list[list[Member]]:
-        """The members of each archive. Large top-level files and directories of the sources get their own archives, so
-        that a change in another place does not send them again."""
-        groups: defaultdict[tuple[str, str], list[Member]] = defaultdict(list)
-        for member in self.members.values():
-            groups[member.top, member.inner_name.partition("/")[0]].append(member)
-        sizes = {key: size_of(members) for key, members in groups.items()}
-        largest = sorted(groups, key=sizes.__getitem__, reverse=True)[: ARCHIVES_MAX - 1]
-        separate = [groups.pop(key) for key in sorted(largest) if sizes[key] >= LARGE_BYTES]
-        rest = sorted((member for members in groups.values() for member in members), key=lambda member: member.name)
-        return [rest, *separate] if rest or not separate else separate
+
+def _member(name: str, path: str, status: os.stat_result) -> Member:
+    if not stat.S_ISDIR(status.st_mode):
+        return Member.of(name, path, status)
+    # A directory has no time, because files that are not sent change that time too.
+    return Member(name, stat.S_IFDIR | 0o755 if sys.platform == "win32" else status.st_mode, path=path)
 
 
 def collect(sources: Collection[Source], without: Collection[str] = ()) -> FileSet:
@@ -135,13 +132,14 @@ def _is_at_its_place_in(inner: Source, outer: Source) -> bool:
     return inner != outer and inner.name.startswith(prefix) and os.path.realpath(place) == os.path.realpath(inner.path)
 
 
-def is_never_sent(path: str) -> bool:
+def is_never_sent(path: str, *, may_be_directory: bool = True) -> bool:
     """Whether an entry of a directory is of no use on another machine: git's data, a cache, or an environment."""
     name = os.path.basename(path)
-    is_environment = any(os.path.exists(os.path.join(path, mark)) for mark in ("pyvenv.cfg", "conda-meta"))
-    return is_environment or name in (".git", "__pycache__") or name.startswith(OURS)
+    if name in (".git", "__pycache__") or name.startswith(OURS):
+        return True
+    return may_be_directory and any(os.path.exists(os.path.join(path, mark)) for mark in ("pyvenv.cfg", "conda-meta"))
 
 
 def size_of(members: Iterable[Member]) -> int:
     """The bytes in the files among these members."""
-    return sum(member.status.st_size for member in members if stat.S_ISREG(member.status.st_mode))
+    return sum(member.size for member in members)

@@ -1,13 +1,18 @@
-"""Which files `.gitignore` and `.taskdignore` exclude. Both have the syntax of gitignore(5).
+"""Which files of a directory are left out, by git and by `.taskdignore`, which has the syntax of gitignore(5).
 
-As in git, the rules of git do not apply to a file that git tracks. Those of `.taskdignore` do.
+`.taskdignore` has the last word. Otherwise git is asked. Our own reading of `.gitignore` decides only where git gives
+no answer: without git or a repository, about directories in which git lists nothing, in an ignored directory that is
+sent anyway, and about untracked files of a repository inside another one.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import shlex
 import subprocess
+import sys
+import unicodedata
 from collections.abc import Iterable, Mapping
 from pathlib import Path, PurePath
 from typing import Any, NamedTuple
@@ -15,24 +20,32 @@ from typing import Any, NamedTuple
 from pathspec import GitIgnoreSpec
 
 from taskd.client.project.discovery import directories_upwards
+from taskd.errors import InvalidRequest
 
 OWN_FILE_NAME = ".taskdignore"
-# Later lines win. So `!name` in .taskdignore sends a file that git ignores.
-FILE_NAMES = (".gitignore", OWN_FILE_NAME)
+GIT_FILE_NAME = ".gitignore"
+GIT_S_MAX = 120.0  # Git waits for ever if a .gitignore is a pipe.
 # A path is checked with one of these names appended, which no file can have: see `_for_the_entry_itself`.
 _DIRECTORY = "\0d"
 _FILE = "\0f"
 _ANY_NAME = "any-name-8f3a"  # A rule that matches this name matches all files of a directory.
+# The settings of a repository must not make git run a program. `ls-files` would run the monitor that they name, and
+# the command that fetches missing objects.
+_GIT_OPTIONS = ("-c", "core.fsmonitor=")
+_GIT_VARIABLES = {"GIT_ALLOW_PROTOCOL": "none"}
+_OTHER_REPOSITORY_VARIABLES = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE")  # Git sets these for its hooks.
 
 
 class IgnoreRules(NamedTuple):
     """What is excluded in one directory."""
 
-    patterns: _Patterns  # of all ignore files
-    own_patterns: _Patterns  # only those of .taskdignore
-    # The entries that git tracks, or in which it tracks files. Each has such a mapping of its own entries.
-    tracked: Mapping[str, Any]
-    is_ignored: bool = False  # The patterns exclude this directory, so only its tracked files are sent.
+    git_patterns: _Patterns
+    own_patterns: _Patterns
+    # The entries that git has listed, or in which it has listed files. Each has such a mapping of its own entries.
+    listed: Mapping[str, Any]
+    lists_all: bool = False  # True: `listed` has each file that git does not ignore. False: only the tracked ones.
+    is_ignored: bool = False  # Git's patterns exclude this directory, so only its tracked files are sent.
+    ignores_case: bool = False  # Git may list a file in another case or form of Unicode than the disk has.
 
     @classmethod
     def above(cls, directory: str, *, is_named: bool) -> IgnoreRules:
@@ -44,45 +57,83 @@ class IgnoreRules(NamedTuple):
         """
         path = PurePath(directory)
         none = cls(_Patterns(), _Patterns(), {})
-        if root := _repository_of(path):
-            rules = none._replace(patterns=_Patterns().with_files([_global_file(), str(root / ".git/info/exclude")]))
-            tracked = {} if root == path else _tracked_in(directory)  # In a root, `with_files_of` asks git.
+        if repository := _repository_of(path):
+            root = repository
+            rules = none._replace(
+                git_patterns=_Patterns().with_files([_global_file(), str(root / ".git/info/exclude")])
+            )
         else:
-            rules = none
             root = _first_with(OWN_FILE_NAME, reversed(directories_upwards(Path(path)))) or path
-            tracked = {}
+            rules = none
+        is_ignored = False  # whether git or a rule of ours has something against this directory
         for name in path.relative_to(root).parts:
             rules = rules._with_patterns_of(str(root))
-            rules = none if rules.exclude(name, is_directory=True) else rules.inside(name)
+            is_excluded = rules.exclude(name, is_directory=True)
+            is_ignored = is_ignored or is_excluded or bool(rules.git_patterns.decide(name, is_directory=True))
+            rules = none if is_excluded else rules._inside_patterns(name)
             root /= name
-        return none if is_named and rules.exclude(_ANY_NAME, is_directory=False) else rules._replace(tracked=tracked)
+        if is_named and rules.exclude(_ANY_NAME, is_directory=False):
+            is_ignored = True
+            rules = none
+        if repository is not None:
+            rules = rules._with_list_of(directory, lists_all=not is_ignored)
+        return rules._with_patterns_of(directory)
 
-    def with_files_of(self, directory: str) -> IgnoreRules:
-        """These rules, and those in the files of the directory to which they apply. Raises OSError."""
-        rules = self._with_patterns_of(directory)
-        is_repository = os.path.exists(os.path.join(directory, ".git"))
-        return rules._replace(tracked=_tracked_in(directory)) if is_repository else rules
-
-    def _with_patterns_of(self, directory: str) -> IgnoreRules:
-        return self._replace(
-            patterns=self.patterns.with_files([os.path.join(directory, name) for name in FILE_NAMES]),
-            own_patterns=self.own_patterns.with_files([os.path.join(directory, OWN_FILE_NAME)]),
-        )
-
-    def inside(self, name: str) -> IgnoreRules:
-        """The same rules, for a subdirectory."""
-        return IgnoreRules(
-            self.patterns.inside(name),
-            self.own_patterns.inside(name),
-            self.tracked.get(name, {}),
-            is_ignored=self.is_ignored or self.patterns.exclude(name, is_directory=True),
-        )
+    def inside(self, directory: str) -> IgnoreRules:
+        """The rules for a subdirectory that is not excluded, by its path. Raises OSError."""
+        rules = self._inside_patterns(os.path.basename(directory))
+        if os.path.exists(os.path.join(directory, ".git")):
+            # Git knows nothing of the rules outside of this repository, and those apply to its untracked files too.
+            rules = rules._with_list_of(directory, lists_all=not rules.git_patterns.levels)
+        return rules._with_patterns_of(directory)
 
     def exclude(self, name: str, *, is_directory: bool) -> bool:
         """Whether an entry of the directory is excluded."""
-        if name in self.tracked:
-            return self.own_patterns.exclude(name, is_directory=is_directory)
-        return self.is_ignored or self.patterns.exclude(name, is_directory=is_directory)
+        is_listed = self._key_of(name) in self.listed
+        if self.is_ignored and not is_listed:
+            return True  # As in git, no `!` brings back a file of an ignored directory.
+        if (decision := self.own_patterns.decide(name, is_directory=is_directory)) is not None:
+            return decision
+        if is_listed:
+            return False
+        if self.lists_all and not is_directory:
+            return True
+        return bool(self.git_patterns.decide(name, is_directory=is_directory))
+
+    def _inside_patterns(self, name: str) -> IgnoreRules:
+        is_ignored = self.is_ignored or bool(self.git_patterns.decide(name, is_directory=True))
+        is_sent_anyway = is_ignored and self.own_patterns.decide(name, is_directory=True) is False
+        listed = self.listed.get(self._key_of(name))
+        is_submodule = listed == {}  # Git lists it as if it were a file.
+        return self._replace(
+            git_patterns=self.git_patterns.inside(name),
+            own_patterns=self.own_patterns.inside(name),
+            listed=listed or {},
+            lists_all=self.lists_all and not (is_sent_anyway or is_submodule),
+            is_ignored=is_ignored and not is_sent_anyway,
+        )
+
+    def _key_of(self, name: str) -> str:
+        return _folded(name) if self.ignores_case else name
+
+    def _with_patterns_of(self, directory: str) -> IgnoreRules:
+        return self._replace(
+            git_patterns=self.git_patterns.with_files([os.path.join(directory, GIT_FILE_NAME)]),
+            own_patterns=self.own_patterns.with_files([os.path.join(directory, OWN_FILE_NAME)]),
+        )
+
+    def _with_list_of(self, directory: str, *, lists_all: bool) -> IgnoreRules:
+        """An empty list is no answer: git may be missing, or refuse the repository."""
+        listed: dict[str, Any] = {}
+        options = ["--cached", "--others", "--exclude-standard"] if lists_all else []
+        paths = _git("-C", directory, "ls-files", "-z", *options)
+        ignores_case = sys.platform != "linux" or "true" in _git("-C", directory, "config", "--bool", "core.ignoreCase")
+        for path in (_folded(paths) if ignores_case else paths).split("\0"):
+            entries = listed
+            for name in path.split("/"):
+                if name not in ("", "."):  # Inside a submodule that is not checked out, git lists only "./".
+                    entries = entries.setdefault(name, {})
+        return self._replace(listed=listed, lists_all=lists_all and bool(listed), ignores_case=ignores_case)
 
 
 class _Patterns(NamedTuple):
@@ -102,13 +153,13 @@ class _Patterns(NamedTuple):
     def inside(self, name: str) -> _Patterns:
         return _Patterns(tuple((f"{prefix}{name}/", spec) for prefix, spec in self.levels))
 
-    def exclude(self, name: str, *, is_directory: bool) -> bool:
-        """The innermost file with a matching pattern decides."""
+    def decide(self, name: str, *, is_directory: bool) -> bool | None:
+        """Whether an entry is excluded; None if no pattern matches. The innermost file with a match decides."""
         for prefix, spec in reversed(self.levels):
             decision = spec.check_file(f"{prefix}{name}/{_DIRECTORY if is_directory else _FILE}").include
             if decision is not None:
                 return decision
-        return False
+        return None
 
 
 def _repository_of(path: PurePath) -> PurePath | None:
@@ -123,25 +174,30 @@ def _first_with(name: str, directories: Iterable[PurePath]) -> PurePath | None:
     return next((directory for directory in directories if os.path.exists(directory / name)), None)
 
 
-def _tracked_in(directory: str) -> dict[str, Any]:
-    """The value of `IgnoreRules.tracked`. Empty if git is not installed, or refuses the repository."""
-    tree: dict[str, Any] = {}
-    # With core.fsmonitor, the settings of a repository would name a program that `ls-files` runs.
-    for path in filter(None, _git("-C", directory, "-c", "core.fsmonitor=", "ls-files", "-z").split("\0")):
-        entries = tree
-        for name in path.split("/"):
-            entries = entries.setdefault(name, {})
-    return tree
-
-
 def _git(*arguments: str) -> str:
-    """What git prints; nothing if it is not installed."""
-    command = ["git", *arguments]
+    """What git prints; nothing if it fails, or is not installed. Raises InvalidRequest."""
+    variables = {name: value for name, value in os.environ.items() if name not in _OTHER_REPOSITORY_VARIABLES}
+    command = ["git", *_GIT_OPTIONS, *arguments]
     try:
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
-    except OSError:
+        done = subprocess.run(
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            env=variables | _GIT_VARIABLES,
+            check=True,
+            timeout=GIT_S_MAX,
+        )
+    except subprocess.TimeoutExpired:
+        raise InvalidRequest(
+            f"git has not answered within {GIT_S_MAX:g} s. Try it by hand: {shlex.join(command)}"
+        ) from None
+    except (OSError, subprocess.CalledProcessError):
         return ""
     return os.fsdecode(done.stdout)
+
+
+def _folded(name: str) -> str:
+    return unicodedata.normalize("NFC", name).casefold()
 
 
 def _global_file() -> str:
@@ -152,14 +208,14 @@ def _global_file() -> str:
 
 
 def _for_the_entry_itself(line: str) -> str:
-    """Rewrite a rule so that it ends with _DIRECTORY or _FILE. Empty for a comment, and for a line that git skips.
+    """Rewrite a rule so that it ends with _DIRECTORY or _FILE. Empty for a comment, and for a line that is skipped.
 
     In git, `!logs` keeps the directory `logs`, and other rules still apply to its files. In pathspec, a rule that
     matches a directory also decides about everything in it.
     """
     negation = "!" if line.startswith("!") else ""
     pattern = re.sub(r"(?<!\\) +$", "", line.removeprefix("!"))
-    if line.startswith("#") or not pattern.strip("/"):
+    if line.startswith("#") or not pattern.strip("/") or "[[:" in pattern:  # pathspec cannot read classes
         return ""
     last_name = _DIRECTORY if pattern.endswith("/") else "\0?"
     pattern = pattern.removesuffix("/")

@@ -104,6 +104,8 @@ class Retry:
         present: dict[str, Origin] = {}  # by the id of the old task
         for origin, task_ids in tasks_by_origin.items():
             inputs = self._present_inputs(origin, task_ids[0])
+            if not inputs.fields:
+                continue  # The task had only a directory for its results, which is gone here.
             replacements.append({"ids": task_ids, **inputs.fields})
             self._changes |= dict.fromkeys(sent_files.changes_since(origin.snapshot, inputs))
             present |= dict.fromkeys(task_ids, origin._replace(snapshot=self._files.sent.save_snapshot(inputs)))

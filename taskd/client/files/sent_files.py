@@ -9,11 +9,15 @@ import hashlib
 import json
 import os
 import zlib
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import groupby
 from typing import Any, NamedTuple
 
 from taskd.client.files.task_inputs import FIELDS, TaskInputs
 from taskd.client.user_cache import Records
+from taskd.files.archive import Member
+from taskd.files.tar import name_bytes
 
 NAMES_MAX = 500  # Names in one snapshot. With more files, a name stands for a whole directory.
 DEPTH_MAX = 8
@@ -34,7 +38,7 @@ class Origin(NamedTuple):
     project: bool
     words: tuple[str, ...]  # the command, if the task has a project: it may name a script with its own packages
     snapshot: str = ""  # the key of the state that the files had
-    fetch: tuple[str, ...] = ()  # These patterns decide which ignored directories are sent empty.
+    fetch: tuple[str, ...] = ()  # The directories that these patterns name are sent, without their contents.
     entry_paths: str = ""  # the key for `recall_entry_paths`, if the entries of an array have their own files
 
     @property
@@ -89,10 +93,9 @@ class SentFiles:
 
     def save_snapshot(self, inputs: TaskInputs) -> str:
         """Remember the state of these files, and return its key."""
-        depth = DEPTH_MAX
-        while len(checksums := _checksums(inputs, depth)) > NAMES_MAX:
-            depth -= 1
-        snapshot = FileStates(depth, checksums)
+        files = _by_directory(inputs)
+        depth = next(depth for depth in range(DEPTH_MAX, -1, -1) if _count_names(files, depth) <= NAMES_MAX)
+        snapshot = FileStates(depth, _checksums(files, inputs, depth))
         key = hashlib.sha256(json.dumps(snapshot).encode()).hexdigest()[:16]
         if key != self._saved_snapshot:  # Many tasks in a row usually have the same files.
             _SNAPSHOTS.remember({key: snapshot})
@@ -133,7 +136,7 @@ def changes_since(snapshot_key: str, inputs: TaskInputs) -> list[str]:
     if remembered is None:
         return ["unknown files"]
     depth, old = remembered
-    new = _checksums(inputs, depth)
+    new = _checksums(_by_directory(inputs), inputs, depth)
     return [
         *(name for name in sorted(new.keys() & old.keys()) if new[name] != old[name]),
         *(f"{name} (new)" for name in sorted(new.keys() - old.keys())),
@@ -145,16 +148,35 @@ def _archives_key(fields: Mapping[str, Any]) -> str:
     return json.dumps([fields.get(name) for name in FIELDS], sort_keys=True)
 
 
-def _checksums(inputs: TaskInputs, depth: int) -> dict[str, int]:
-    states = {member.name: member.status for member in (*inputs.sent.files, *inputs.entries.files)}
-    for link, shared in inputs.data.items():
-        states |= {f"{link}/{member.inner_name}".rstrip("/"): member.status for member in shared.files}
-    checksums: dict[str, int] = {}
-    for name, status in states.items():
-        parts = name.split("/")
-        group = name if len(parts) <= depth else f"{'/'.join(parts[:depth]) or '.'}/"
-        state = ascii((name, status.st_size, status.st_mode, status.st_mtime_ns))
-        checksums[group] = zlib.crc32(state.encode(), checksums.get(group, 0))
+def _by_directory(inputs: TaskInputs) -> dict[tuple[str, ...], list[Member]]:
+    """The files of a task, by the path of their directory in the task's directory."""
+    # The names of data start at the directory that has its link.
+    sets = [("", [*inputs.sent.files, *inputs.entries.files])]
+    sets += [(link.rpartition("/")[0], shared.files) for link, shared in inputs.data.items()]
+    found = defaultdict[tuple[str, ...], list[Member]](list)
+    for parent, files in sets:
+        for directory, members in groupby(files, lambda member: member.name.rpartition("/")[0]):
+            found[tuple(filter(None, f"{parent}/{directory}".split("/")))] += members
+    return found
+
+
+def _count_names(files: Mapping[tuple[str, ...], Sequence[Member]], depth: int) -> int:
+    single_files = sum(len(members) for directory, members in files.items() if len(directory) < depth)
+    return single_files + len({directory[:depth] for directory in files if len(directory) >= depth})
+
+
+def _checksums(files: Mapping[tuple[str, ...], Sequence[Member]], inputs: TaskInputs, depth: int) -> dict[str, int]:
+    groups = defaultdict[str, list[Member]](list)
+    for directory, members in files.items():
+        if len(directory) >= depth:
+            groups[f"{'/'.join(directory[:depth]) or '.'}/"] += members
+            continue
+        for member in members:
+            groups["/".join((*directory, member.name.rpartition("/")[2]))].append(member)
+    checksums = {
+        name: zlib.crc32(name_bytes("".join([f"{it.name} {it.size} {it.mode} {it.modified_ns} " for it in members])))
+        for name, members in groups.items()
+    }
     if environment := inputs.fields.get("project", {}).get("environment"):
         checksums[PACKAGES] = zlib.crc32(environment.encode())
     return checksums

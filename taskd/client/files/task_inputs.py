@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-import glob
 import os
 import posixpath
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from taskd.client.files.archives import Archives
 from taskd.client.files.entry_files import EntryFiles, EntryPaths, find_paths
-from taskd.client.files.file_sets import FileSet, Source, collect
+from taskd.client.files.file_sets import FileSet, Source, collect, size_of
+from taskd.client.files.parts import divide
 from taskd.errors import InvalidRequest
 from taskd.files.archive import write_contents
-from taskd.files.patterns import matches
+from taskd.files.patterns import from_root, matches, split_parents
+from taskd.files.tar import BLOCK_BYTES
 
 if TYPE_CHECKING:
     from taskd.client.project.environment import ProjectEnvironment
@@ -86,20 +87,22 @@ def gather(
         raise InvalidRequest(f"{min(doubled)} is in --data and in --send: give it only once")
     sent = collect(dict.fromkeys(sources), without={*shared, *entries.reserved_names})
     entries.leave_out(sent, shared)
-    for name in left_out_results(sent, layout.start, options.get("fetch", ())):
-        if name.endswith("/"):
-            sent.add_empty(name)  # The program may expect the directory for its results to exist, as it does here.
+    _add_result_directories(sent, layout, options.get("fetch", ()), shared)
+    every_set = (sent, *shared.values())
+    archives.check_total(size_of(entries.files) + sum(_packed_bytes(files) for files in every_set))
 
     fields: dict[str, Any] = {}
     if entry_paths.templates:
         fields["send_each"] = entry_paths.templates
     if entries.wanted.paths:
         fields["entry_archives"] = entries.name_archives(archives)
-    if sources:
+    sent_parts, data_parts = divide(sent.sources, [files.sources[0] for files in shared.values()])
+    if sent_parts:
         what = " ".join(source.path for source in sources)
-        fields["send"] = [archives.name_files(what, members) for members in sent.archives()]
+        fields["send"] = [archives.name_files(what, part) for part in sent_parts]
     if shared:
-        fields["data"] = {link: archives.name_files(link, [*files.members.values()]) for link, files in shared.items()}
+        of_links = zip(shared, data_parts, strict=True)
+        fields["data"] = {link: [archives.name_files(link, part) for part in parts] for link, parts in of_links}
     if layout.root:
         fields["project"] = {"directory": layout.start}
     if environment is not None:
@@ -108,9 +111,34 @@ def gather(
     return TaskInputs(fields, sent, shared, layout.root, layout.start, environment, entries)
 
 
+def _packed_bytes(files: FileSet) -> int:
+    """The least that the archives of these files take."""
+    return size_of(files.members.values()) + BLOCK_BYTES * len(files.members)
+
+
+def _add_result_directories(sent: FileSet, layout: _Layout, fetch: Sequence[object], data: Collection[str]) -> None:
+    """Add the directories that the patterns of `fetch` begin with, if they exist here. A program may expect them."""
+    for pattern in fetch:
+        parents, rest = split_parents(str(pattern).replace(os.sep, "/"))
+        base = layout.start.split("/") if layout.start else []
+        if parents > len(base) or str(pattern).startswith("/"):
+            continue  # The daemon refuses this pattern.
+        name = "/".join(base[: len(base) - parents])
+        path = os.path.join(layout.directory, *[".."] * parents)
+        for step in rest.split("/"):
+            name = f"{name}/{step}".lstrip("/")
+            path = os.path.join(path, step)
+            if step in ("", "..") or name in data or not os.path.isdir(path):
+                break
+            if name not in sent.members:
+                sent.add_empty(Source(path, name))
+            elif not sent.members[name].is_directory:
+                break
+
+
 def left_out_results(sent: FileSet, start: str, fetch: Sequence[object]) -> list[str]:
     """The names in `sent.left_out` that a pattern of `fetch` matches, or begins with. Patterns start at `start`."""
-    patterns = [f"{glob.escape(start)}/{pattern}".lstrip("/") for pattern in fetch]
+    patterns = [from_root(start, str(pattern)) for pattern in fetch]
     beginnings = tuple(posixpath.normpath(f"{start}/{pattern}".lstrip("/")) + "/" for pattern in fetch)
 
     def is_fetched(name: str) -> bool:

@@ -192,9 +192,9 @@ class FilesSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     send: tuple[str, ...] = ()  # archives that are unpacked where the task begins
     fetch: tuple[str, ...] = ()  # patterns of the files that the task returns to its user
     input: str = ""  # the SHA-256 name of the file that is the task's standard input
-    # Archives that tasks only read, by the path of the link that a task gets. Each holds one file or directory, with
-    # the same base name as the link.
-    data: dict[str, str] = {}
+    # What tasks only read, by the path of the link that a task gets: one archive, or several parts. Together they hold
+    # one file or directory, with the same base name as the link.
+    data: dict[str, str | tuple[str, ...]] = {}
     project: ProjectSpec | None = None
     resume: bool = False  # An attempt starts with the newest files that an earlier one returned (see checkpoints.py).
     # For an entry, the archives of `ArraySpec.send`: the name of a stored file, and an offset in it.
@@ -207,10 +207,16 @@ class FilesSpec(Struct, frozen=True, omit_defaults=True, gc=False):
         return self.project.environment if self.project is not None else ""
 
     @property
+    def data_parts(self) -> dict[str, tuple[str, ...]]:
+        """`data`, with a single archive as the only part."""
+        return {link: (parts,) if isinstance(parts, str) else parts for link, parts in self.data.items()}
+
+    @property
     def needed(self) -> tuple[str, ...]:
         """All files that the worker must have before the command starts, in the order in which a shim gets them."""
         own = [name for name, _ in self.own]
-        return (*self.send, *own, *self.data.values(), *filter(None, (self.environment, self.input)))
+        data = [name for parts in self.data_parts.values() for name in parts]
+        return (*self.send, *own, *data, *filter(None, (self.environment, self.input)))
 
 
 class ReturnedFiles(Struct, frozen=True, gc=False, forbid_unknown_fields=True):

@@ -44,10 +44,10 @@ async def open_after_files(results_path: str, archives: Files, on_bytes: OnBytes
             for directory, name in await asyncio.to_thread(_append_small, lines, joined):
                 descriptor = await archives.open(name, on_bytes, verifies=True)
                 with open(descriptor, "rb") as archive:  # noqa: ASYNC230  # it is already open
-                    _require_room(joined, os.fstat(archive.fileno()).st_size, archives.config.node.files_max)
+                    _require_room(joined, os.fstat(archive.fileno()).st_size, archives.bytes_max)
                     await asyncio.to_thread(append, joined, directory, archive, on_bytes)
             on_bytes(sum(map(len, lines)))
-            _require_room(joined, 0, archives.config.node.files_max)
+            _require_room(joined, 0, archives.bytes_max)
         joined.flush()
         descriptor = os.dup(joined.fileno())
     os.lseek(descriptor, 0, os.SEEK_SET)

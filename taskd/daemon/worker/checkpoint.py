@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import tarfile
 
 import msgspec
 
@@ -12,12 +11,11 @@ from taskd.daemon.files import Files, OnBytes
 from taskd.daemon.relay.calls import Answer
 from taskd.daemon.relay.outputs import error_of
 from taskd.errors import NotFound
+from taskd.files import tar
 from taskd.files.archive import decompress
 from taskd.protocol.messages import id_text
 from taskd.schema.tasks import Checkpoint
 from taskd.system import linux
-
-EMPTY_ARCHIVE = bytes(2 * tarfile.BLOCKSIZE)
 
 
 async def open_checkpoint(task_id: bytes, owner: str, ask: Answer, archives: Files, on_bytes: OnBytes) -> int:
@@ -30,7 +28,7 @@ async def open_checkpoint(task_id: bytes, owner: str, ask: Answer, archives: Fil
         raise error if response.status in (429, 503) else NotFound(error.message)
     files = msgspec.json.decode(response.body, type=Checkpoint).files
     if files is None:
-        return _in_memory(EMPTY_ARCHIVE)
+        return _in_memory(tar.END)
     if files.data is not None:
         return _in_memory(decompress(files.data))
     return await archives.open(files.name, on_bytes, verifies=True)

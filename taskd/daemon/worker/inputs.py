@@ -136,8 +136,7 @@ class Inputs:
                 spec = replace(spec, after=(), env={**spec.env, INPUTS_VARIABLE: await asyncio.shield(file)})
             if spec.files is not None:
                 fetch.what = "its files"
-                for name in spec.files.needed:
-                    stored.append(await self.task_archives.open(name, key, spec, fetch.add))
+                stored += await self.task_archives.open(spec.files.needed, key, spec, fetch.add)
                 for descriptor, (_, offset) in zip(stored[len(spec.files.send) :], spec.files.own, strict=False):
                     # The shim reads one archive from here on. It refuses an empty rest.
                     os.lseek(descriptor, min(offset, os.fstat(descriptor).st_size), os.SEEK_SET)

@@ -82,7 +82,7 @@ class WorkerRunners:
         settings = self._settings = replace(settings, task_user=task_user(settings))
         is_for_submitters = settings.task_user == SUBMITTER
         context = WorkerContext(directory, socket, store_id.hex(), is_for_submitters)
-        self.supervisor = _supervisor_client(context, settings, files.config.node.files_max)
+        self.supervisor = _supervisor_client(context, settings, files.bytes_max)
         self._devices = Devices(settings)
         self.software = Software(settings)
         self.gpus = GpuMonitor(self._devices, self.supervisor.query_gpus, self._check_gpus)

@@ -7,18 +7,21 @@ functions, which no shim reads.
 
 from __future__ import annotations
 
+import asyncio
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from time import monotonic
 
 from taskd.core.tasks.spec import Outcome, TaskSpec, decode_report
 from taskd.daemon.files import Files, OnBytes
+from taskd.ipc.frames import close_all
 from taskd.protocol.messages import AttemptEnded, AttemptKey
 from taskd.supervisor.machine_check import MACHINE_ERROR
 
 VERIFY_S = 60.0  # A large file of functions is verified at most this often.
 QUICK_BYTES_MAX = 1 << 20  # So few bytes take a few milliseconds, and are verified for each attempt.
 SUSPECTED_MAX = 10_000
+DOWNLOADS_AT_ONCE = 2  # For one attempt. One archive arrives while the other is synced to the disk.
 
 
 class TaskArchives:
@@ -30,8 +33,26 @@ class TaskArchives:
         self._suspected: set[str] = set()
         self._verified_at: dict[str, float] = {}  # for large files of functions; monotonic
 
-    async def open(self, name: str, key: AttemptKey, spec: TaskSpec, on_bytes: OnBytes) -> int:
-        """Open an archive for an attempt. Raises as `Files.open` does."""
+    async def open(self, names: Sequence[str], key: AttemptKey, spec: TaskSpec, on_bytes: OnBytes) -> list[int]:
+        """Open the archives of an attempt, in this order. Raises as `Files.open` does."""
+        opened: dict[int, int] = {}
+        waiting = enumerate(names)
+
+        async def open_some() -> None:
+            for place, name in waiting:
+                opened[place] = await self._open(name, key, spec, on_bytes)
+
+        try:
+            async with asyncio.TaskGroup() as group:
+                for _ in range(min(len(names), DOWNLOADS_AT_ONCE) - 1):
+                    group.create_task(open_some())
+                await open_some()
+        except BaseException as error:
+            close_all(opened.values())
+            raise (error.exceptions[0] if isinstance(error, ExceptionGroup) else error) from None
+        return [opened[place] for place in range(len(names))]
+
+    async def _open(self, name: str, key: AttemptKey, spec: TaskSpec, on_bytes: OnBytes) -> int:
         self._opened.setdefault(key, []).append(name)
         self._verified_at = {known: at for known, at in self._verified_at.items() if monotonic() - at < VERIFY_S}
         is_for_functions = spec.type == "python" and spec.files is not None and name in spec.files.send

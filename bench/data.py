@@ -1,0 +1,170 @@
+"""`make bench NAME=data`: data sets with `--data`, in turns with `rsync -a` over ssh and `sync`. Needs root and sshd.
+
+A time is from the command to the first line of the task. The client is on the scheduler's machine, so the bytes are
+encrypted once, as with rsync. All sides share the processors and the disk of this machine.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from statistics import median
+
+from bench import figures
+from bench.figures import Figure, seconds
+from bench.large_files import status_mib
+from bench.workloads import TASKD
+from taskd.client.files.archives import RACY_NS
+from taskd.supervisor.process_tree import descendants
+from tests.support.cluster import Cluster, cluster, eventually, free_port
+
+ROUNDS = 3
+EDITS = 10
+FILES_IN_DIRECTORY = 1000
+WORKER = {"TASKD_WORKER_TASK_USER": "self"}
+
+
+def small_files(directory: Path, scale: float) -> Iterator[Figure]:
+    """50,000 files of 8 KB."""
+    return _beside_rsync(directory, round(50_000 * scale), 8000)
+
+
+def large_files(directory: Path, scale: float) -> Iterator[Figure]:
+    """20 files of 100 MB."""
+    return _beside_rsync(directory, 20, round(10**8 * scale))
+
+
+def _beside_rsync(directory: Path, count: int, size: int) -> Iterator[Figure]:
+    what = f"{count:,} files of {size:,} bytes"
+    times: dict[str, list[tuple[float, float]]] = {"first time": [], "unchanged": [], "one file added": []}
+    growths: dict[str, float] = {}
+    with _sshd(directory) as ssh:
+        for turn in range(ROUNDS):
+            home = directory / f"turn-{turn}"
+            _make_set(home / "set", count, size)
+            with _warm_cluster(home) as made:
+
+                def both() -> tuple[float, float]:
+                    ours_s = _run(made, "echo")[0]  # called only in this turn
+                    os.sync()
+                    return ours_s, seconds(_rsync, ssh, home)  # noqa: B023
+
+                times["first time"].append(both())
+                times["unchanged"] += [both() for _ in range(3)]
+                held = [_held_bytes(daemon.home) for daemon in made.daemons]
+                for edit in range(EDITS):
+                    place = count * (2 * edit + 1) // (2 * EDITS)
+                    (home / "set" / f"{_name_of(place)}-new").write_bytes(os.urandom(8000))
+                    times["one file added"].append(both())
+                for daemon, before in zip(made.daemons, held, strict=True):
+                    growth = _held_bytes(daemon.home) / before
+                    growths[daemon.role] = max(growth, growths.get(daemon.role, 0.0))
+            shutil.rmtree(home)
+    for role, growth in growths.items():
+        yield Figure(f"{what}: the {role}'s disk after {EDITS} edits", growth, "times")
+    for name, pairs in times.items():
+        took_s = median(ours for ours, _ in pairs)
+        yield Figure(f"{what}: {name}", took_s, "s", took_s / median(ours / rsync for ours, rsync in pairs), "rsync")
+
+
+def million(directory: Path, scale: float) -> Iterator[Figure]:
+    """A million files of 100 bytes arrive complete."""
+    count = round(10**6 * scale)
+    _make_set(directory / "set", count, 100)
+    checksum = "cd set && find . -type f | LC_ALL=C sort | xargs cat | sha256sum"
+    expected = subprocess.check_output(["sh", "-c", checksum], cwd=directory)
+    with _warm_cluster(directory) as made:
+        took_s, client_mib, output = _run(made, f"echo; {checksum}")
+        assert output == expected
+        yield Figure(f"{count:,} files: first time", took_s, "s")
+        yield Figure(f"{count:,} files: peak memory of the client", client_mib, "MiB")
+        for daemon in made.daemons:
+            assert daemon.process is not None
+            pid = daemon.process.pid
+            yield Figure(f"{count:,} files: peak memory of the {daemon.role}", status_mib(pid, "VmHWM"), "MiB")
+            largest_mib = max(status_mib(child, "VmHWM") for child in descendants(pid))
+            yield Figure(f"{count:,} files: and of its largest child process", largest_mib, "MiB")
+        yield Figure(f"{count:,} files: unchanged", _run(made, "echo")[0], "s")
+        (directory / "set/new").touch()
+        yield Figure(f"{count:,} files: one file added", _run(made, "echo")[0], "s")
+
+
+def _name_of(number: int) -> str:
+    return f"{number // FILES_IN_DIRECTORY:04}/{number:07}.jpg"
+
+
+def _make_set(top: Path, count: int, size: int) -> None:
+    for number in range(count):
+        path = top / _name_of(number)
+        if number % FILES_IN_DIRECTORY == 0:
+            path.parent.mkdir(parents=True)
+        path.write_bytes(os.urandom(size))
+    os.sync()
+    time.sleep(RACY_NS / 10**9)  # A real data set is older than that.
+
+
+@contextmanager
+def _warm_cluster(home: Path) -> Iterator[Cluster]:
+    """A scheduler and a worker whose file processes have started."""
+    with cluster(home, 1, env=WORKER) as made:
+        (home / "tiny").touch()
+        _run(made, "echo", data="tiny")
+        yield made
+
+
+def _run(made: Cluster, shell: str, data: str = "set") -> tuple[float, float, bytes]:
+    """The seconds until the first line of a task, the peak memory of its client in MiB, and the other lines."""
+    command = [TASKD, "run", "-n", "--socket", str(made.head.socket), "--data", data, "--shell", shell]
+    variables = {**os.environ, "XDG_CACHE_HOME": str(made.directory / "cache")}
+    begun = time.perf_counter()
+    with subprocess.Popen(
+        command, cwd=made.directory, env=variables, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
+    ) as client:
+        assert client.stdout is not None
+        assert client.stdout.readline()
+        took_s = time.perf_counter() - begun
+        rest = client.stdout.read()
+        _, status, usage = os.wait4(client.pid, 0)
+        client.returncode = os.waitstatus_to_exitcode(status)
+    assert client.returncode == 0
+    return took_s, usage.ru_maxrss / 1024, rest
+
+
+def _rsync(ssh: list[str], home: Path) -> None:
+    subprocess.run(["rsync", "-a", "-e", shlex.join(ssh), "set/", f"127.0.0.1:{home}/copy"], cwd=home, check=True)
+    os.sync()
+
+
+def _held_bytes(path: Path) -> int:
+    """A file with several hard links counts once."""
+    return int(subprocess.check_output(["du", "--summarize", "--block-size=1", path]).split()[0])
+
+
+@contextmanager
+def _sshd(directory: Path) -> Iterator[list[str]]:
+    """Run a server on loopback, and yield the command that connects to it."""
+    key = directory / "ssh-key"
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
+    os.makedirs("/run/sshd", exist_ok=True)
+    port = str(free_port())
+    settings = ["ListenAddress=127.0.0.1", f"AuthorizedKeysFile={key}.pub", "StrictModes=no", "PidFile=none"]
+    settings.append(f"SetEnv=HOME={directory}")  # The start-up files of the user's shell would count for rsync.
+    server = ["/usr/sbin/sshd", "-D", "-f", os.devnull, "-h", str(key), "-p", port, *(f"-o{it}" for it in settings)]
+    ssh = ["ssh", "-q", "-F", os.devnull, "-p", port, "-i", str(key)]
+    ssh += ["-oStrictHostKeyChecking=no", f"-oUserKnownHostsFile={os.devnull}"]
+    with subprocess.Popen(server) as process:
+        try:
+            eventually(lambda: subprocess.run([*ssh, "127.0.0.1", "true"], check=False).returncode == 0)
+            yield ssh
+        finally:
+            process.terminate()
+
+
+if __name__ == "__main__":
+    figures.main("data", __doc__, [small_files, large_files, million])

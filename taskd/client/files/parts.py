@@ -1,0 +1,84 @@
+"""Divides the files of a task into archives, so that a change sends only the part that has it.
+
+The cuts depend only on names and sizes. So no record of an earlier submission is needed, and a new file moves at most
+two cuts. They are chosen by priority sampling (Duffield, Lund and Thorup, 2007), with the hash of a name as its random
+number. See docs/decisions/0099-large-directories-travel-in-parts.md.
+"""
+
+from __future__ import annotations
+
+import heapq
+import zlib
+from collections.abc import Collection, Iterator, Sequence
+from itertools import pairwise
+from operator import attrgetter
+
+from taskd.files.archive import Member
+from taskd.files.tar import name_bytes
+from taskd.schema.tasks import FILES_MAX, SEND_EACH_MAX
+
+NAME_BYTES = 4096  # What a member weighs in addition to its content.
+LARGE_BYTES = 1 << 20  # Files of this size share no part with smaller ones. Parts weigh at least this much on average.
+WHOLE_BYTES_MAX = 8 << 20  # A source up to this weight is not divided.
+PARTS_MAX = 16
+# The archives of `send` and `data` together. The others are for the list of packages, and for the files of an array's
+# entry or the arguments of a function.
+ARCHIVES_MAX = FILES_MAX - 1 - SEND_EACH_MAX
+_HASHES = 1 << 32
+_MIXER = 2654435761  # Knuth's multiplier. The CRCs of similar names have a pattern, which it removes.
+
+Members = Sequence[Member]
+
+
+def weight_of(members: Collection[Member]) -> int:
+    """About the bytes that these members take on a disk. The time to move them grows in the same way."""
+    return sum([member.size for member in members]) + NAME_BYTES * len(members)
+
+
+def divide(sent: Sequence[Members], data: Sequence[Members]) -> tuple[list[Members], list[list[Members]]]:
+    """The archives for the sources of `send` together, and those for each source of `data`.
+
+    The first archive of `send` has all its small sources.
+    """
+    by_weight = sorted(sent, key=weight_of, reverse=True)
+    large = [source for source in by_weight[: ARCHIVES_MAX - len(data) - 1] if weight_of(source) > WHOLE_BYTES_MAX]
+    small = by_weight[len(large) :]
+    together: list[Members] = []
+    if small:
+        together.append(sorted((member for source in small for member in source), key=attrgetter("name")))
+    sources = [_SortedSource(members) for members in (*large, *data)]
+    parts_max = PARTS_MAX
+    while parts_max > 1 and len(together) + sum(source.count(parts_max) for source in sources) > ARCHIVES_MAX:
+        parts_max -= 1
+    divided = [source.parts(parts_max) for source in sources]
+    return [*together, *(part for parts in divided[: len(large)] for part in parts)], divided[len(large) :]
+
+
+class _SortedSource:
+    """The members of one file or directory, in the order of its parts: small ones first, and then by name."""
+
+    def __init__(self, members: Members) -> None:
+        by_name = sorted(members, key=attrgetter("name"))
+        self._members = by_name
+        self._cuts: list[int] = []  # positions in `_members`, the best first
+        if weight_of(members) > WHOLE_BYTES_MAX:
+            self._members = sorted(by_name, key=lambda member: member.size >= LARGE_BYTES)
+            self._cuts = [position for _, position in heapq.nsmallest(PARTS_MAX - 1, self._possible_cuts())]
+
+    def count(self, parts_max: int) -> int:
+        return min(len(self._cuts) + 1, parts_max)
+
+    def parts(self, parts_max: int) -> list[Members]:
+        bounds = [0, *sorted(self._cuts[: parts_max - 1]), len(self._members)]
+        return [self._members[start:end] for start, end in pairwise(bounds)]
+
+    def _possible_cuts(self) -> Iterator[tuple[float, int]]:
+        """The rank and the position of each. A cut weighs as much as its two neighbours, so a huge file is alone."""
+        for position, (before, after) in enumerate(pairwise(self._members), 1):
+            if before.size < LARGE_BYTES <= after.size:
+                yield -1.0, position
+                continue
+            chance = zlib.crc32(name_bytes(after.name)) * _MIXER % _HASHES / _HASHES
+            rank = chance / (before.size + after.size + 2 * NAME_BYTES)
+            if rank < 0.5 / LARGE_BYTES:
+                yield rank, position

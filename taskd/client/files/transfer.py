@@ -1,0 +1,108 @@
+"""The mechanics of uploads and downloads: their progress, their announced size, and two uploads at a time."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from taskd.client.windows import WAIT_STEP_S
+from taskd.errors import InvalidRequest
+from taskd.files.archive import Sink
+
+# Gets how many bytes of a transfer were moved, and its size. Gets (0, 0) when the transfer has ended or failed.
+OnBytes = Callable[[int, int], object]
+
+
+class _GivenUp(Exception):
+    """The transfer that an upload belongs to has failed."""
+
+
+class FilesChanged(InvalidRequest):
+    """Files do not give the archive that was named after them."""
+
+
+class UploadBody:
+    """The body of an upload, whose size was announced. Raises `too_long` instead of writing more."""
+
+    def __init__(self, connection: Sink, size: int, too_long: Exception, on_sent: Callable[[int], object]) -> None:
+        self.sent_bytes = 0
+        self._connection = connection
+        self._size = size
+        self._too_long = too_long
+        self._on_sent = on_sent
+
+    def write(self, data: bytes, /) -> None:
+        """Send the next bytes."""
+        if self.sent_bytes + len(data) > self._size:
+            raise self._too_long
+        self._connection.write(data)
+        self.sent_bytes += len(data)
+        self._on_sent(self.sent_bytes)
+
+
+class TransferProgress:
+    """Reports the bytes of one transfer, which may have several archives in several threads."""
+
+    def __init__(self, total_bytes: int, on_bytes: OnBytes) -> None:
+        self._total_bytes = total_bytes
+        self._on_bytes = on_bytes
+        self._moved_bytes = 0
+        self._by_archive: dict[str, int] = {}
+        self._has_ended = False
+        self._lock = threading.Lock()
+
+    def update(self, name: str, moved_bytes: int) -> None:
+        """Record the bytes of one archive. The number may fall, because an upload can start again.
+
+        Raises an error after the end of the transfer, which ends the upload of another thread.
+        """
+        with self._lock:
+            if self._has_ended:
+                raise _GivenUp
+            self._moved_bytes += moved_bytes - self._by_archive.get(name, 0)
+            self._by_archive[name] = moved_bytes
+            self._on_bytes(self._moved_bytes, self._total_bytes)
+
+    def __enter__(self) -> TransferProgress:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        with self._lock:
+            self._has_ended = True
+            self._on_bytes(0, 0)
+
+
+def two_at_a_time(upload: Callable[[str], None], names: Sequence[str]) -> None:
+    """Call `upload` for each name, and raise the first error.
+
+    One archive is packed and sent while the leader syncs and copies the other. A pool of threads would keep the program
+    from ending at Ctrl-C, until its uploads have been answered.
+    """
+    waiting = deque(names)
+    errors: list[BaseException] = []
+
+    def upload_some() -> None:
+        try:
+            while not errors and (name := _take(waiting)):
+                upload(name)
+        except BaseException as error:
+            errors.append(error)
+
+    if len(names) == 1:
+        upload(names[0])
+        return
+    other = threading.Thread(target=upload_some, name="taskd-upload", daemon=True)
+    other.start()
+    upload_some()
+    while not errors and other.is_alive():
+        other.join(WAIT_STEP_S)
+    if errors:
+        raise errors[0]
+
+
+def _take(names: deque[str]) -> str:
+    with suppress(IndexError):
+        return names.popleft()
+    return ""

@@ -1,0 +1,110 @@
+"""Unpacks archives into a new directory on a worker. Owners, devices and set-user-id bits are dropped."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Callable, Iterable
+from typing import BinaryIO
+
+from taskd.errors import InvalidRequest
+from taskd.files.archive import leads_out, read_members
+from taskd.files.tar import PERMISSIONS, Header
+from taskd.files.writing import OnBytes, write_content
+
+WRITE_BITS = stat.S_IWUSR | stat.S_IWGRP | stat.S_IWOTH
+
+OnFile = Callable[[str, os.stat_result], object]
+
+
+class NewTree:
+    """Fills a directory that is empty and private, from one or more archives.
+
+    Links are made last, in `finish`. So until then no path in the tree can lead out of it. The owner may always list
+    and enter a directory. Methods raise ProtocolError, InvalidRequest, and OSError with the name in the archive.
+
+    Args:
+        directory: An open directory, which the caller closes.
+        on_bytes: Called with the size of each piece that is written.
+        is_read_only: Nothing gets write bits. Otherwise the owner may write into each directory.
+    """
+
+    def __init__(self, directory: int, on_bytes: OnBytes = bool, *, is_read_only: bool = False) -> None:
+        self.directories: dict[str, int | None] = {}  # with their permissions; None if no archive has named them
+        self.links: dict[str, Header] = {}
+        self._top = directory
+        self._on_bytes = on_bytes
+        self._mask = PERMISSIONS & ~WRITE_BITS if is_read_only else PERMISSIONS
+
+    def unpack(self, archive: BinaryIO, on_file: OnFile = lambda name, status: None) -> None:
+        """Add all members of an archive. `on_file` gets the name and the status of each regular file."""
+        for header, content in read_members(archive):
+            self.add(header, content, on_file)
+
+    def add(self, header: Header, content: Iterable[bytes] = (), on_file: OnFile = lambda name, status: None) -> None:
+        """Add one member."""
+        try:
+            self._make_directory(header.name.rpartition("/")[0])
+            if header.is_file:
+                on_file(header.name, self._write_file(header, content))
+            elif header.is_directory:
+                self._make_directory(header.name)
+                self.directories[header.name] = header.mode & PERMISSIONS
+            elif header.is_link:
+                self._note_link(header)
+        except OSError as error:
+            raise _explained(error, header.name) from None
+
+    def add_hard_link(self, name: str, other_tree: int) -> None:
+        """Add the regular file that has this name in another open directory."""
+        try:
+            self._make_directory(name.rpartition("/")[0])
+            os.link(name, name, src_dir_fd=other_tree, dst_dir_fd=self._top, follow_symlinks=False)
+        except OSError as error:
+            raise _explained(error, name) from None
+        self._on_bytes(0)
+
+    def finish(self) -> None:
+        """Make the links, and give the directories their permissions."""
+        for name, link in self.links.items():
+            try:
+                os.symlink(link.target, name, dir_fd=self._top)
+                os.utime(name, ns=(link.modified_ns,) * 2, dir_fd=self._top, follow_symlinks=False)
+            except OSError as error:
+                raise _explained(error, name) from None
+        for name, permissions in self.directories.items():
+            mode = os.stat(name, dir_fd=self._top).st_mode if permissions is None else permissions
+            os.chmod(name, (mode | stat.S_IRWXU) & self._mask, dir_fd=self._top)
+
+    def _make_directory(self, name: str) -> None:
+        if name and name not in self.directories:
+            self._make_directory(name.rpartition("/")[0])
+            os.mkdir(name, dir_fd=self._top)
+            self.directories[name] = None
+
+    def _note_link(self, header: Header) -> None:
+        if leads_out(header.name, header.target):
+            raise InvalidRequest(f"{header.name!r} is a link that leads out of the directory")
+        if self.links.setdefault(header.name, header) is not header:
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
+
+    def _write_file(self, header: Header, content: Iterable[bytes]) -> os.stat_result:
+        permissions = header.mode & self._mask
+        descriptor = os.open(header.name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, permissions, dir_fd=self._top)
+        try:
+            write_content(descriptor, content, self._on_bytes)
+            os.utime(descriptor, ns=(header.modified_ns,) * 2)
+            status = os.fstat(descriptor)
+            if stat.S_IMODE(status.st_mode) == permissions:
+                return status
+            os.fchmod(descriptor, permissions)  # The umask has removed bits.
+            return os.fstat(descriptor)
+        finally:
+            os.close(descriptor)
+
+
+def _explained(error: OSError, name: str) -> Exception:
+    if error.errno == errno.EEXIST:
+        return InvalidRequest(f"two of the files to send have the name {name!r}, or one needs it as a directory")
+    return OSError(error.errno, error.strerror, name)

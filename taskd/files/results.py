@@ -1,0 +1,208 @@
+"""Finds the files that a command returns, and names them for its archive.
+
+In an archive of results, names start at the directory in which the command has started. A project's command may also
+return files from above that directory. A tar file should not contain `..`, so PARENT stands for it.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from taskd.errors import InvalidRequest
+from taskd.files.archive import DEPTH_MAX, NAMES_MAX, OURS, ArchiveWriter, Member, Sink
+from taskd.files.patterns import from_root, matches, may_contain_match, split_parents
+from taskd.files.tar import Header
+
+PARENT = f"{OURS}parent"
+NOTES = f"{OURS}resume"  # The members below this name are only for the next attempt: see checkpoint.py.
+
+# Errors that a command can cause. After any other error, the results would be incomplete by a fault of the machine.
+_ERRNOS_OF_ONE_FILE = (errno.ENOENT, errno.EACCES, errno.EPERM, errno.ELOOP, errno.ENOTDIR, errno.ENAMETOOLONG)
+
+State = tuple[int, int, int, int, int]
+Warn = Callable[[str], object]
+
+
+def state_of(status: os.stat_result) -> State:
+    """A value that changes with the content or the mode of a file, even if a program restores its modification time.
+    Its first number is the mode."""
+    return status.st_mode, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+
+
+def result_name(stored_name: str) -> str:
+    """The name of a member as its user knows it, with `../` for PARENT. Empty for a note."""
+    if not stored_name.startswith(OURS):
+        return stored_name
+    parts = stored_name.split("/")
+    parents = next((place for place, part in enumerate(parts) if part != PARENT), len(parts))
+    if parents == len(parts) or parts[parents] == NOTES:
+        return ""
+    return "/".join([*[".."] * parents, *parts[parents:]])
+
+
+class SentTree(NamedTuple):
+    """What was in the private directory of an attempt before its checkpoint, by names that start there."""
+
+    states: Mapping[str, State]  # of files and directories, and of the targets of links
+    links: Mapping[str, Header]
+
+
+class FoundLink(NamedTuple):
+    """A link that the search has followed, or has tried to follow."""
+
+    member: Member
+    behind: list[str]  # the names of the matches that were reached through the link
+
+
+class ResultSearch:
+    """Finds what matches the patterns of `fetch`. Links are followed. All names here start at `root`.
+
+    Args:
+        root: The private directory of the attempt.
+        start: The directory in which the command has started, relative to `root`.
+        patterns: They start at `start`.
+        sent: What is returned only if it has changed.
+        warn: Gets a sentence for each file that cannot be returned.
+    """
+
+    def __init__(self, root: str, start: str, patterns: Sequence[str], sent: SentTree, warn: Warn) -> None:
+        self.changed: dict[str, Member] = {}  # the files and empty directories to return
+        self.unchanged: set[str] = set()  # the matches that are as they were sent
+        self.links: list[FoundLink] = []  # only those that are not behind another link
+        self.directories: list[Member] = []  # those that match or contain a match, and are not behind a link
+        self._root = root
+        self._start = start
+        self._typed = {from_root(start, pattern): pattern for pattern in patterns}
+        self._patterns = list(self._typed)
+        self._unmatched = list(self._patterns)
+        self._sent = sent
+        self._warn = warn
+
+    def run(self) -> None:
+        """Fill the public attributes. Raises InvalidRequest, OSError."""
+        self._search_in("", self._root, (os.stat(self._root),), None)
+
+    @property
+    def unmatched(self) -> list[str]:
+        """The patterns that match nothing."""
+        return [self._typed[pattern] for pattern in self._unmatched]
+
+    def members(self) -> list[Member]:
+        """The members for `changed`, with their names in the archive. Those without `..` come first.
+
+        A directory with contents is a member only where the user may have a link that now leads to the wrong place.
+        """
+        named = (replace(member, name=self._stored_name(member.name)) for member in self._in_place_of_links())
+        files = (replace(member, name=self._stored_name(name)) for name, member in self.changed.items())
+        members = [member for member in (*named, *files) if member.name]
+        return sorted(members, key=lambda member: member.name.count(f"{PARENT}/"))
+
+    def _in_place_of_links(self) -> Iterator[Member]:
+        """The command's new or changed links to directories, and its directories that were sent as links."""
+        for link, behind in self.links:
+            sent = self._sent.links.get(link.name)
+            if behind and behind != [link.name] and (sent is None or sent.target != link.target):
+                yield Member(link.name, stat.S_IFDIR | 0o755)
+        yield from (it for it in self.directories if it.name in self._sent.links and it.name not in self.changed)
+
+    def _stored_name(self, name: str) -> str:
+        """The name from the start, as the fitting pattern with the fewest `..` spells it."""
+        if not self._start:
+            return name
+        fitting = [pattern for pattern in self._patterns if matches(name, [pattern])]
+        fitting = fitting or [pattern for pattern in self._patterns if may_contain_match(name, [pattern])]
+        parents = min(split_parents(self._typed[pattern])[0] for pattern in fitting)
+        rest = name.split("/")[max(0, self._start.count("/") + 1 - parents) :]
+        return "/".join([*[PARENT] * parents, *rest]) if rest else ""
+
+    def _search_in(self, name: str, path: str, parents: tuple[os.stat_result, ...], link: FoundLink | None) -> None:
+        """`parents` ends with the status of this directory. `link` is the first link on the way here."""
+        entries = sorted(os.listdir(path))
+        if name and not entries and matches(name, self._patterns):
+            self._add(name, path, parents[-1], link)
+        for entry in entries:
+            inner = f"{name}/{entry}" if name else entry
+            is_match = matches(inner, self._patterns)
+            if not is_match and not may_contain_match(inner, self._patterns):
+                continue
+            try:
+                self._look_at(inner, f"{path}/{entry}", parents, link, is_match=is_match)
+            except _NotReturned as problem:
+                self._warn(f"not returned: {problem}")
+            except OSError as error:
+                if error.errno not in _ERRNOS_OF_ONE_FILE:
+                    raise
+                if is_match or error.errno != errno.ENOENT:
+                    self._warn(f"not returned: {inner!r} cannot be read: {error.strerror}")
+
+    def _look_at(
+        self, name: str, path: str, parents: tuple[os.stat_result, ...], link: FoundLink | None, *, is_match: bool
+    ) -> None:
+        if name.rpartition("/")[2] in (PARENT, NOTES):
+            raise _NotReturned(f"{name!r} is a name that taskd uses itself")
+        status = os.lstat(path)
+        if stat.S_ISLNK(status.st_mode):
+            if link is None:
+                link = FoundLink(Member.of(name, path, status), [])
+                self.links.append(link)
+            # Resolve the text of the link. Otherwise a link in /proc/self/fd could lead to files that the task cannot
+            # reach.
+            path = os.path.realpath(path, strict=True)
+            status = os.lstat(path)
+        if not stat.S_ISDIR(status.st_mode):
+            if is_match and not stat.S_ISREG(status.st_mode):
+                raise _NotReturned(f"{name!r} is neither a file nor a directory")
+            if is_match:
+                self._add(name, path, status, link)
+            return
+        if any(os.path.samestat(status, parent) for parent in parents):
+            raise _NotReturned(f"{name!r} is a link to a directory that contains it")
+        if len(parents) + 1 >= DEPTH_MAX:
+            raise _NotReturned(f"{name.partition('/')[0]!r} has more than {DEPTH_MAX} levels of directories")
+        count = len(self.changed)
+        self._search_in(name, path, (*parents, status), link)
+        if link is None and (is_match or len(self.changed) > count):
+            self.directories.append(Member.of(name, path, status))
+
+    def _add(self, name: str, path: str, status: os.stat_result, link: FoundLink | None) -> None:
+        if link is not None:
+            link.behind.append(name)
+        if state_of(status) == self._sent.states.get(name):
+            self.unchanged.add(name)
+            if stat.S_ISDIR(status.st_mode):
+                return  # A directory for results that has stayed empty deserves the warning.
+        else:
+            self.changed[name] = Member.of(name, path, status)
+        self._unmatched = [pattern for pattern in self._unmatched if not matches(name, [pattern])]
+        if len(self.changed) > NAMES_MAX:
+            raise InvalidRequest(f"there are more than {NAMES_MAX:,} files: pack them into one")
+
+
+class _NotReturned(Exception):
+    """One match cannot be returned. The others can."""
+
+
+def pack_results(members: Sequence[Member], file: Sink, warn: Warn) -> int:
+    """Write an archive of results, and return how many members it has, without notes.
+
+    `warn` gets a sentence for each file that cannot be read. Raises InvalidRequest, OSError.
+    """
+    if len(members) > NAMES_MAX:
+        raise InvalidRequest(f"there are more than {NAMES_MAX:,} files: pack them into one")
+    writer = ArchiveWriter(file)
+    count = 0
+    for member in members:
+        try:
+            writer.add(member)
+        except (FileNotFoundError, PermissionError) as error:
+            warn(f"not returned: {result_name(member.name)!r} cannot be read: {error.strerror}")
+        else:
+            count += bool(result_name(member.name))
+    writer.end()
+    return count

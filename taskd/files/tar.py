@@ -1,0 +1,208 @@
+"""The headers of tar files: written in the pax format, and read in the pax, ustar and GNU formats. See pax(1p).
+
+Python's `tarfile` needs more time for the headers of a small file than the kernel needs to store the file. Tests
+compare this module with `tarfile` and with GNU tar.
+"""
+
+from __future__ import annotations
+
+import re
+import stat
+import struct
+from collections.abc import Iterator
+from functools import lru_cache
+from typing import BinaryIO
+
+from msgspec import Struct
+
+from taskd.errors import ProtocolError
+
+BLOCK_BYTES = 512
+END = bytes(2 * BLOCK_BYTES)  # The end of an archive, and so also an empty archive.
+NS_PER_S = 10**9
+PATH_BYTES_MAX = 4096  # Linux rejects longer paths.
+EXTENSION_BYTES_MAX = 16 << 10  # Size of one pax header, or of one long name in GNU tar.
+PAX_KEYS_MAX = 100  # Keys in the pax headers of one member.
+FILE_BYTES_MAX = 1 << 50
+PERMISSIONS = 0o777  # The bits of a mode that travel: not set-user-id, set-group-id or sticky.
+
+# Name, mode, user, group, size, time, checksum, type, link target, format, and the beginning of a long name.
+_FIELDS = struct.Struct("100s8s8s8s12s12s8sc100s8s80x155s12x")
+_CHECKSUM = slice(148, 156)
+_NO_CHECKSUM = b" " * 8
+_NO_OWNER = b"0000000"
+_USTAR = b"ustar\x0000"
+_NAME_BYTES = 100
+_NUMBER_MAX = 8**11 - 1  # The largest size or time that fits into its field. Later times are reduced to this one.
+_PAX = b"x"
+_FLAGS = {stat.S_IFREG: b"0", stat.S_IFLNK: b"2", stat.S_IFDIR: b"5"}
+_TYPES = {flag: kind for kind, flag in _FLAGS.items()} | {b"\0": stat.S_IFREG, b"7": stat.S_IFREG}
+_GNU_KEYS = {b"L": b"path", b"K": b"linkpath"}  # GNU's types of headers, with the pax key that has the same meaning.
+_UNSUPPORTED_FLAGS = (b"1", b"S")  # hard links and sparse files
+_PAX_RECORD = re.compile(rb"([0-9]{1,8}) ([^=]+)=")
+_PAX_NUMBER = re.compile(rb"(-?[0-9]{1,20})(?:\.([0-9]{0,30}))?")
+
+
+class Header(Struct, gc=False):
+    """What an archive says about a file, a directory or a link."""
+
+    name: str
+    mode: int  # the type and the permissions, as in `st_mode`. Devices and pipes have no type.
+    size: int = 0  # of the content, in bytes
+    modified_ns: int = 0  # since 1970
+    target: str = ""  # of a link
+
+    @property
+    def is_file(self) -> bool:
+        """Whether this is a regular file."""
+        return stat.S_ISREG(self.mode)
+
+    @property
+    def is_directory(self) -> bool:
+        """Whether this is a directory."""
+        return stat.S_ISDIR(self.mode)
+
+    @property
+    def is_link(self) -> bool:
+        """Whether this is a symbolic link."""
+        return stat.S_ISLNK(self.mode)
+
+
+def padding(size: int) -> bytes:
+    """What follows content of this size, up to the next header."""
+    return bytes(-size % BLOCK_BYTES)
+
+
+def name_bytes(name: str) -> bytes:
+    """A name as archives have it. A name that is not UTF-8 keeps its bytes."""
+    return name.encode("utf-8", "surrogateescape")
+
+
+def name_text(name: bytes) -> str:
+    """The reverse of `name_bytes`."""
+    return name.decode("utf-8", "surrogateescape")
+
+
+def encode(header: Header) -> bytes:
+    """The blocks that come before the content of a file, directory or link."""
+    name = name_bytes(header.name)
+    target = name_bytes(header.target)
+    seconds, nanoseconds = divmod(max(0, header.modified_ns), NS_PER_S)
+    seconds = min(seconds, _NUMBER_MAX)
+    records = b""
+    if nanoseconds:  # `make` compares fractions of seconds too.
+        records += _pax_record(b"mtime", b"%d.%09d" % (seconds, nanoseconds))
+    if len(name) > _NAME_BYTES or not name.isascii():
+        records += _pax_record(b"path", name)
+    if len(target) > _NAME_BYTES or not target.isascii():
+        records += _pax_record(b"linkpath", target)
+    size = header.size
+    if size > _NUMBER_MAX:
+        records += _pax_record(b"size", b"%d" % size)
+        size = 0
+    block = _block(name, header.mode & PERMISSIONS, size, seconds, _FLAGS[stat.S_IFMT(header.mode)], target)
+    if not records:
+        return block
+    return _pax_block(len(records)) + records + padding(len(records)) + block
+
+
+@lru_cache(maxsize=256)
+def _pax_block(size: int) -> bytes:
+    return _block(b"././@PaxHeader", 0, size, 0, _PAX, b"")
+
+
+def _block(name: bytes, mode: int, size: int, seconds: int, flag: bytes, target: bytes) -> bytes:
+    numbers = (b"%07o" % mode, _NO_OWNER, _NO_OWNER, b"%011o" % size, b"%011o" % seconds)
+    block = _FIELDS.pack(name, *numbers, _NO_CHECKSUM, flag, target, _USTAR, b"")
+    return b"%s%06o\0 %s" % (block[: _CHECKSUM.start], _sum_of(block), block[_CHECKSUM.stop :])
+
+
+def _sum_of(block: bytes) -> int:
+    return sum(block.translate(None, b"\0"))
+
+
+def _pax_record(key: bytes, value: bytes) -> bytes:
+    """A record begins with its length, which includes the digits of that length."""
+    rest = b" %s=%s\n" % (key, value)
+    digits = len(str(len(rest) + len(str(len(rest)))))
+    return b"%d%s" % (len(rest) + digits, rest)
+
+
+def headers(file: BinaryIO) -> Iterator[Header]:
+    """The header of each member. The caller reads the content and the padding after each. Raises ProtocolError."""
+    extended: dict[bytes, bytes] = {}
+    while (block := read_exactly(file, BLOCK_BYTES)) != END[:BLOCK_BYTES]:
+        flag, name, mode, size, seconds, target = _read_block(block)
+        if flag == _PAX or flag in _GNU_KEYS:
+            if not 0 <= size <= EXTENSION_BYTES_MAX or len(extended) > PAX_KEYS_MAX:
+                raise ProtocolError("the archive is damaged: a size in it is impossible")
+            data = read_exactly(file, size + -size % BLOCK_BYTES)[:size]
+            extended |= _pax_records(data) if flag == _PAX else {_GNU_KEYS[flag]: _until_nul(data)}
+            continue
+        if flag in _UNSUPPORTED_FLAGS or b"sparse" in b" ".join(extended):
+            raise ProtocolError("the archive has hard links or sparse files: use `tar --hard-dereference`, without -S")
+        name = extended.get(b"path", name)
+        target = extended.get(b"linkpath", target)
+        size = _billionths(extended[b"size"]) // NS_PER_S if b"size" in extended else size
+        modified_ns = _billionths(extended[b"mtime"]) if b"mtime" in extended else seconds * NS_PER_S
+        extended = {}
+        if not 0 <= size <= FILE_BYTES_MAX or len(name) > PATH_BYTES_MAX or len(target) > PATH_BYTES_MAX:
+            raise ProtocolError("the archive is damaged: a size in it is impossible")
+        if b"\0" in name + target:
+            raise ProtocolError("the archive is damaged: a name in it contains a NUL character")
+        kind = stat.S_IFDIR if flag == b"\0" and name.endswith(b"/") else _TYPES.get(flag, 0)
+        modified_ns = max(0, min(modified_ns, (_NUMBER_MAX + 1) * NS_PER_S - 1))
+        yield Header(name_text(name), kind | mode & PERMISSIONS, size, modified_ns, name_text(target))
+
+
+@lru_cache(maxsize=8)  # Most pax headers of an archive begin with the same block.
+def _read_block(block: bytes) -> tuple[bytes, bytes, int, int, int, bytes]:
+    """The type, name, mode, size, time and link target. Raises ProtocolError."""
+    name, mode, _, _, size, seconds, checksum, flag, target, form, prefix = _FIELDS.unpack(block)
+    if _number(checksum) != _sum_of(block) - sum(checksum) + sum(_NO_CHECKSUM):
+        raise ProtocolError("this is not a tar archive: a checksum is wrong")
+    name = _until_nul(name)
+    if form == _USTAR and prefix[0]:
+        name = _until_nul(prefix) + b"/" + name
+    return flag, name, _number(mode), _number(size), _number(seconds), _until_nul(target)
+
+
+def read_exactly(file: BinaryIO, size: int) -> bytes:
+    """Raises ProtocolError if the file ends earlier."""
+    if len(data := file.read(size)) < size:
+        raise ProtocolError("the archive is incomplete")
+    return data
+
+
+def _until_nul(field: bytes) -> bytes:
+    return field.partition(b"\0")[0]
+
+
+def _number(field: bytes) -> int:
+    """An octal number, or a binary one as GNU tar writes it for large values. Raises ProtocolError."""
+    if field[0] >= 0x80:
+        return int.from_bytes(field[1:]) if field[0] == 0x80 else int.from_bytes(field, signed=True)
+    try:
+        return int(field.strip(b"\0 ") or b"0", 8)
+    except ValueError:
+        raise ProtocolError("this is not a tar archive: a number cannot be read") from None
+
+
+def _billionths(text: bytes) -> int:
+    """A decimal number of a pax header, times 10**9. Raises ProtocolError."""
+    found = _PAX_NUMBER.fullmatch(text)
+    if found is None:
+        raise ProtocolError("the archive is damaged: a size or a time in it is not a number")
+    return int(found[1] + (found[2] or b"").ljust(9, b"0")[:9])
+
+
+def _pax_records(data: bytes) -> dict[bytes, bytes]:
+    """The records `LENGTH KEY=VALUE` of a pax header. Raises ProtocolError."""
+    records = {}
+    while data:
+        start = _PAX_RECORD.match(data)
+        if start is None or not start.end() < (length := int(start[1])) <= len(data):
+            raise ProtocolError("the archive is damaged: a pax header in it cannot be read")
+        records[start[2]] = data[start.end() : length - 1]
+        data = data[length:]
+    return records

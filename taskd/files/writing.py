@@ -1,0 +1,71 @@
+"""Writes members of archives among files that are already there: the user's own, or those that a task has sent."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections.abc import Callable, Iterable, Iterator
+
+from taskd.files.archive import OURS
+from taskd.files.tar import PERMISSIONS, Header
+
+OnBytes = Callable[[int], object]
+
+
+def write_content(descriptor: int, content: Iterable[bytes], on_bytes: OnBytes) -> None:
+    """Write to an open file, and call `on_bytes` with the size of each piece. Raises ProtocolError, OSError."""
+    written = 0
+    for piece in content:
+        written = os.write(descriptor, piece)
+        while written < len(piece):
+            written += os.write(descriptor, piece[written:])
+        on_bytes(written)
+    if not written:
+        on_bytes(0)  # A million empty files take time too.
+
+
+def replace_file(path: str, header: Header, content: Iterable[bytes], on_bytes: OnBytes = bool) -> None:
+    """Write a regular file completely or not at all, in place of any older one. The umask applies.
+
+    Missing directories are created, and links to directories are followed. Raises ProtocolError, and OSError with this
+    path.
+    """
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+    permissions = header.mode & PERMISSIONS
+    if sys.platform == "win32":  # There, a file without a write bit could not be replaced later.
+        flags |= os.O_BINARY
+        permissions = 0o666
+    with _renamed_to(path) as temporary:
+        descriptor = os.open(temporary, flags, permissions)
+        try:
+            write_content(descriptor, content, on_bytes)
+        finally:
+            os.close(descriptor)
+        os.utime(temporary, ns=(header.modified_ns,) * 2)
+
+
+def replace_by_link(path: str, header: Header) -> None:
+    """Make a symbolic link in place of any older file or link. Only for Linux. Raises OSError with this path."""
+    with _renamed_to(path) as temporary:
+        os.symlink(header.target, temporary)
+        os.utime(temporary, ns=(header.modified_ns,) * 2, follow_symlinks=False)
+
+
+@contextlib.contextmanager
+def _renamed_to(path: str) -> Iterator[str]:
+    """Yield a temporary path beside `path`, and rename it afterwards."""
+    parent = os.path.dirname(path)
+    temporary = os.path.join(parent, f"{OURS}{os.urandom(8).hex()}")
+    try:
+        if not os.path.isdir(parent):
+            os.makedirs(parent, exist_ok=True)
+        yield temporary
+        os.replace(temporary, path)
+    except BaseException as error:
+        with contextlib.suppress(OSError):
+            os.unlink(temporary)
+        if isinstance(error, OSError):
+            error.filename = path
+            error.filename2 = None
+        raise

@@ -1,0 +1,77 @@
+"""How the files of a task are divided into archives."""
+
+from __future__ import annotations
+
+import random
+import stat
+from statistics import mean
+
+import pytest
+
+from taskd.client.files.parts import ARCHIVES_MAX, PARTS_MAX, WHOLE_BYTES_MAX, Members, divide, weight_of
+from taskd.files.archive import Member
+
+MIB = 1 << 20
+
+
+def file(name: str, size: int = 8000) -> Member:
+    return Member(name, stat.S_IFREG | 0o644, size)
+
+
+def images(top: str, count: int = 4000) -> list[Member]:
+    return [file(f"{top}/{number:06}.jpg") for number in range(count)]
+
+
+def parts_of(members: Members) -> list[Members]:
+    return divide([], [members])[1][0]
+
+
+def new_parts(before: Members, after: Members) -> list[Members]:
+    old = parts_of(before)
+    return [part for part in parts_of(after) if part not in old]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_an_edit_changes_few_parts_and_loses_no_file(seed: int) -> None:
+    chance = random.Random(seed)
+    sizes = chance.choice([[0], [100, 20_000], [10, MIB - 1, MIB, 50 * MIB]])
+    before = [file(f"set/{chance.random()}", chance.choice(sizes)) for _ in range(chance.choice([5, 40, 3000]))]
+    after = [*before, file(f"set/{chance.random()}", chance.choice(sizes))]
+    chance.shuffle(after)
+    parts = parts_of(after)
+    assert all(parts)
+    assert len(parts) <= PARTS_MAX
+    assert sorted(member.name for part in parts for member in part) == sorted(member.name for member in after)
+    if weight_of(before) > WHOLE_BYTES_MAX:
+        assert len(new_parts(before, after)) <= 5
+
+
+def test_one_more_image_sends_about_an_eighth() -> None:
+    shares = []
+    for number in range(30):
+        before = images(f"set{number}")
+        (part, *_) = new_parts(before, [*before, file(f"set{number}/{number * 130:06}b.jpg")])
+        shares.append(len(part) / len(before))
+    assert mean(shares) < 0.16
+
+
+def test_an_edit_of_code_sends_no_large_file() -> None:
+    large = [file("model.bin", 500 * MIB), file("src/table.csv", 2 * MIB), file("src/table.db", 90 * MIB)]
+    code = [file(name) for name in ("main.py", "model.py", *(f"src/{number}.py" for number in range(50)))]
+    parts = parts_of([*large, *code])
+    assert parts[-3:] == [[member] for member in large]
+    assert len(parts) <= 6, "small files are not cut into many small archives"
+
+
+def test_small_sources_share_one_archive() -> None:
+    sent, data = divide([[file("b")], images("set"), [file("a")]], [images("small", 10)])
+    assert sent[0] == [file("a"), file("b")]
+    assert (len(sent), len(data[0])) == (1 + PARTS_MAX, 1)
+
+
+@pytest.mark.parametrize(("sent_count", "data_count"), [(3, 0), (0, 16), (5, 5), (100, 16)])
+def test_a_task_has_a_limited_number_of_archives(sent_count: int, data_count: int) -> None:
+    sources = [[file(f"{top}/{number}", 9 * MIB) for number in range(20)] for top in range(sent_count + data_count)]
+    sent, data = divide(sources[:sent_count], sources[sent_count:])
+    assert ARCHIVES_MAX - len(sources) < len(sent) + sum(map(len, data)) <= ARCHIVES_MAX
+    assert sum(map(len, sent)) == 20 * sent_count

@@ -1,0 +1,26 @@
+"""Prints one line of JSON that describes a directory: the mode, the time and the content of each name in it."""
+
+import hashlib
+import json
+import os
+import stat
+import sys
+
+
+def describe(top):
+    found = {}
+    for parent, directories, files in os.walk(top):
+        for path in (os.path.join(parent, name) for name in (*directories, *files)):
+            status = os.lstat(path)
+            content = ""
+            if stat.S_ISLNK(status.st_mode):
+                content = os.readlink(path)
+            elif stat.S_ISREG(status.st_mode):
+                with open(path, "rb") as file:
+                    content = hashlib.sha256(file.read()).hexdigest()
+            found[os.path.relpath(path, top)] = [stat.filemode(status.st_mode), status.st_mtime_ns, content]
+    return found
+
+
+if __name__ == "__main__":
+    print(json.dumps(describe(sys.argv[1])))
