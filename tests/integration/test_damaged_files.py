@@ -161,7 +161,13 @@ def test_a_client_gets_results_from_the_copy_that_is_intact(made: Replicas, clie
 
 
 def change(path: Path) -> None:
+    path.chmod(0o644)
     path.write_bytes(b"SMALL")
+    path.chmod(0o444)
+
+
+def change_mode(path: Path) -> None:
+    path.chmod(0o555)
 
 
 def remove_copy(path: Path) -> None:
@@ -172,9 +178,9 @@ def remove_cache(path: Path) -> None:
     shutil.rmtree(path.parents[3])
 
 
-@pytest.mark.parametrize("how", [Path.unlink, change, remove_copy, remove_cache])
+@pytest.mark.parametrize("how", [Path.unlink, change, change_mode, remove_copy, remove_cache])
 def test_unpacked_data_that_differs_is_unpacked_again(client: Client, how: Callable[[Path], None]) -> None:
-    path = Path(output_of(client, "chmod -R u+w set/ set/..; realpath set/b", data=["set"]))
+    path = Path(output_of(client, "chmod u+w set/ set/..; realpath set/b", data=["set"]))
     assert output_of(client, "realpath set/b", data=["set"]) == str(path)
     how(path)
     assert output_of(client, "cat set/b", data=["set"]) == "small"
