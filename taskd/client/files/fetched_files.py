@@ -22,7 +22,7 @@ from taskd.client.windows import IS_WINDOWS, why_invalid
 from taskd.errors import Forbidden, short_list
 from taskd.files.archive import decompress, read_headers, read_members
 from taskd.files.patterns import ANY_DIRECTORIES, for_any_entry, matches, split_parents
-from taskd.files.results import result_name
+from taskd.files.results import State, result_name, state_of
 from taskd.files.tar import Header
 from taskd.files.writing import replace_file
 from taskd.formats.placeholders import Placeholders
@@ -81,6 +81,7 @@ class FetchedFiles:
         self._force = force
         self._resumes: dict[str, bool] = {}  # by the id of a task or an array
         self._new_directories: dict[tuple[str, str], str] = {}  # by their parent and their task
+        self._written_states: set[State] = set()
         self._replaced: list[str] = []  # the paths of local files that were replaced
         self._diverted: dict[str, list[str]] = {}  # by task: the files that were written elsewhere, to keep local ones
         self._unsuccessful_paths: set[str] = set()  # the written paths whose task has not succeeded
@@ -220,6 +221,7 @@ class FetchedFiles:
                 replace_file(path, member, content)
                 paths[path] = None
                 self.written[path] = None
+                self._written_states.add(state_of(os.stat(path)))
         if not result.is_success:
             self._unsuccessful_paths.update(paths)
         if (result.array or result.id) in self.passed_on:
@@ -300,7 +302,7 @@ class FetchedFiles:
             )
         is_edited = member.is_file and _was_changed_since(path, self._files.submitted_ns)
         # We may have written this very file a moment ago, under another name that a link gives it.
-        if is_edited and os.stat(path).st_mtime_ns != member.modified_ns:
+        if is_edited and state_of(os.stat(path)) not in self._written_states:
             return (
                 f"{shown} was changed here while the task ran, and is kept. "
                 f"To replace it: taskd fetch {task} {shlex.quote(member.name)}"
