@@ -49,19 +49,13 @@ def _beside_rsync(directory: Path, count: int, size: int) -> Iterator[Figure]:
             home = directory / f"turn-{turn}"
             _make_set(home / "set", count, size)
             with _warm_cluster(home) as made:
-
-                def both() -> tuple[float, float]:
-                    ours_s = _run(made, "echo")[0]  # called only in this turn
-                    os.sync()
-                    return ours_s, seconds(_rsync, ssh, home)  # noqa: B023
-
-                times["first time"].append(both())
-                times["unchanged"] += [both() for _ in range(3)]
+                times["first time"].append(_time_both(made, ssh, home))
+                times["unchanged"] += [_time_both(made, ssh, home) for _ in range(3)]
                 held = [_held_bytes(daemon.home) for daemon in made.daemons]
                 for edit in range(EDITS):
                     place = count * (2 * edit + 1) // (2 * EDITS)
                     (home / "set" / f"{_name_of(place)}-new").write_bytes(os.urandom(8000))
-                    times["one file added"].append(both())
+                    times["one file added"].append(_time_both(made, ssh, home))
                 for daemon, before in zip(made.daemons, held, strict=True):
                     growth = _held_bytes(daemon.home) / before
                     growths[daemon.role] = max(growth, growths.get(daemon.role, 0.0))
@@ -116,6 +110,13 @@ def _warm_cluster(home: Path) -> Iterator[Cluster]:
         (home / "tiny").touch()
         _run(made, "echo", data="tiny")
         yield made
+
+
+def _time_both(made: Cluster, ssh: list[str], home: Path) -> tuple[float, float]:
+    """The seconds that taskd takes for the set, and those that rsync takes."""
+    ours_s = _run(made, "echo")[0]
+    os.sync()
+    return ours_s, seconds(_rsync, ssh, home)
 
 
 def _run(made: Cluster, shell: str, data: str = "set") -> tuple[float, float, bytes]:

@@ -235,7 +235,9 @@ def with_files(session: Session, task: Json, directory: str = "") -> Json:
     from taskd.client.files.task_files import TaskFiles, words_of
 
     patterns = options["fetch"] if isinstance(options.get("fetch"), list | tuple) else ()
-    files = session.files = session.files or TaskFiles(session.transport, show_bytes)
+    if session.files is None:
+        session.files = TaskFiles(session.transport, show_bytes)
+    files = session.files
     start = directory or "."
     all_patterns = [*(session.returned.patterns if session.returned else ()), *map(str, patterns)]
     session.returned = FetchedFiles(files, all_patterns, session.results_to or start, start=start)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+import unicodedata
 from pathlib import PureWindowsPath
 
 from taskd.errors import InvalidRequest
@@ -43,6 +44,11 @@ def why_invalid(name: str, directory: str) -> str:
             return f"{part} is the short name of another file"
         parent = os.path.join(parent, part)
     return ""
+
+
+def folded(path: str) -> str:
+    """A form that is equal for paths that macOS or Windows may take for the same, such as a.txt and A.txt."""
+    return unicodedata.normalize("NFD", path).casefold()
 
 
 def _is_short_name(name: str, directory: str) -> bool:

@@ -75,7 +75,7 @@ class RoundTrip:
         if is_as_sent and found.changed.keys().isdisjoint(link.behind):
             return None  # The next attempt gets this link anyway, or a newer one.
         originals = (os.path.relpath(os.path.realpath(f"{self._root}/{inner}"), self._root) for inner in link.behind)
-        if all(other in found.changed or other in found.unchanged or self._is_as_sent(other) for other in originals):
+        if all(other in found.changed or self._is_as_sent(other) for other in originals):
             return replace(link.member, target=target)
         return None
 

@@ -48,8 +48,12 @@ def from_root(start: str, pattern: str) -> str:
     """
     parents, rest = split_parents(pattern)
     steps = [glob.escape(step) for step in start.split("/") if step]
-    above = [".."] * (parents - len(steps))
-    return "/".join([*steps[: max(0, len(steps) - parents)], *above, rest])
+    if parents <= len(steps):
+        directories = steps[: len(steps) - parents]
+    else:
+        levels_above_root = parents - len(steps)
+        directories = [".."] * levels_above_root
+    return "/".join([*directories, rest])
 
 
 def _follow(name: str, pattern: str) -> tuple[bool, bool]:

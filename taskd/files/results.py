@@ -73,7 +73,6 @@ class ResultSearch:
 
     def __init__(self, root: str, start: str, patterns: Sequence[str], sent: SentTree, warn: Warn) -> None:
         self.changed: dict[str, Member] = {}  # the files and empty directories to return
-        self.unchanged: set[str] = set()  # the matches that are as they were sent
         self.links: list[FoundLink] = []  # only those that are not behind another link
         self.directories: list[Member] = []  # those that match or contain a match, and are not behind a link
         self._root = root
@@ -173,19 +172,21 @@ class ResultSearch:
     def _add(self, name: str, path: str, status: os.stat_result, link: FoundLink | None) -> None:
         if link is not None:
             link.behind.append(name)
-        if state_of(status) == self._sent.states.get(name):
-            self.unchanged.add(name)
-            if stat.S_ISDIR(status.st_mode):
-                return  # A directory for results that has stayed empty deserves the warning.
-        else:
+        if state_of(status) != self._sent.states.get(name):
             self.changed[name] = Member.of(name, path, status)
+        elif stat.S_ISDIR(status.st_mode):
+            return  # A directory for results that has stayed empty deserves the warning.
         self._unmatched = [pattern for pattern in self._unmatched if not matches(name, [pattern])]
-        if len(self.changed) > NAMES_MAX:
-            raise InvalidRequest(f"there are more than {NAMES_MAX:,} files: pack them into one")
+        _check_count(len(self.changed))
 
 
 class _NotReturned(Exception):
     """One match cannot be returned. The others can."""
+
+
+def _check_count(count: int) -> None:
+    if count > NAMES_MAX:
+        raise InvalidRequest(f"there are more than {NAMES_MAX:,} files: pack them into one")
 
 
 def pack_results(members: Sequence[Member], file: Sink, warn: Warn) -> int:
@@ -193,8 +194,7 @@ def pack_results(members: Sequence[Member], file: Sink, warn: Warn) -> int:
 
     `warn` gets a sentence for each file that cannot be read. Raises InvalidRequest, OSError.
     """
-    if len(members) > NAMES_MAX:
-        raise InvalidRequest(f"there are more than {NAMES_MAX:,} files: pack them into one")
+    _check_count(len(members))
     writer = ArchiveWriter(file)
     count = 0
     for member in members:

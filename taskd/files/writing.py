@@ -54,7 +54,7 @@ def replace_by_link(path: str, header: Header) -> None:
 
 @contextlib.contextmanager
 def _renamed_to(path: str) -> Iterator[str]:
-    """Yield a temporary path beside `path`, and rename it afterwards."""
+    """Yield a temporary path in the same directory. If the block succeeds, that file replaces `path`."""
     parent = os.path.dirname(path)
     temporary = os.path.join(parent, f"{OURS}{os.urandom(8).hex()}")
     try:

@@ -3,8 +3,8 @@
 This is the supervisor's side. It makes an empty entry for the user of a task, and removes entries that no process uses.
 Shims fill the entries (cache_entry.py). See docs/decisions/0071-projects.md.
 
-Versions of data share the files of their common parts. Beside each version, the file ENTRY.parts has the sizes of its
-parts. It is not inside the entry, because a task could forge it there.
+When two versions of a data set have a part in common, its files are stored only once. The sizes of a version's parts
+are recorded in ENTRY.parts. That file is kept outside the entry, where tasks cannot change it.
 """
 
 from __future__ import annotations

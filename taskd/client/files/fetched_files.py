@@ -9,7 +9,6 @@ import re
 import shlex
 import tempfile
 import time
-import unicodedata
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -18,7 +17,7 @@ from typing import BinaryIO, Protocol
 from taskd.client.answers import Result
 from taskd.client.arrays import short_id
 from taskd.client.files.fetch_directory import directory_for, valid_names
-from taskd.client.windows import IS_WINDOWS, why_invalid
+from taskd.client.windows import IS_WINDOWS, folded, why_invalid
 from taskd.errors import Forbidden, short_list
 from taskd.files.archive import decompress, read_headers, read_members
 from taskd.files.patterns import ANY_DIRECTORIES, for_any_entry, matches, split_parents
@@ -85,7 +84,7 @@ class FetchedFiles:
         self._replaced: list[str] = []  # the paths of local files that were replaced
         self._diverted: dict[str, list[str]] = {}  # by task: the files that were written elsewhere, to keep local ones
         self._unsuccessful_paths: set[str] = set()  # the written paths whose task has not succeeded
-        self._spellings: dict[str, str] = {}  # the path of each accepted file, by its `_folded` form
+        self._spellings: dict[str, str] = {}  # the path of each accepted file, by its `folded` form
 
     def sentences(self) -> list[str]:
         """Describe the files that were replaced, written elsewhere or are missing: one sentence for each reason."""
@@ -280,7 +279,7 @@ class FetchedFiles:
         else:
             self.problem = problem or self.problem
         if not problem and member.is_file:
-            self._spellings[_folded(path)] = path
+            self._spellings[folded(path)] = path
             if os.path.lexists(path):
                 self._replaced.append(path)
         return not problem
@@ -294,7 +293,7 @@ class FetchedFiles:
             return f"{shown} came from several tasks. To get all: taskd fetch {task} --to 'runs/{{#}}'"
         if not member.is_directory and os.path.isdir(path):
             return f"{shown} is a directory here. To get the file: taskd fetch {task} --to other"
-        other = self._spellings.get(_folded(path), path)
+        other = self._spellings.get(folded(path), path)
         if other != path and _is_same_file(other, path):
             return (
                 f"{shown} was not written, because this file system takes it for {os.path.normpath(other)}. "
@@ -339,11 +338,6 @@ def _with_items_for_names(pattern: str, result: Result) -> str:
     for directory in whole_directories:
         pattern = pattern.replace(directory, "{}")
     return Placeholders(names).fill(pattern.replace("{#}", "{}"), dict.fromkeys(names, "{}"), 0) if names else pattern
-
-
-def _folded(path: str) -> str:
-    """A form that is equal for paths that macOS or Windows may take for the same, such as a.txt and A.txt."""
-    return unicodedata.normalize("NFD", path).casefold()
 
 
 def _is_same_file(first: str, second: str) -> bool:

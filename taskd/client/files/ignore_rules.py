@@ -12,7 +12,6 @@ import re
 import shlex
 import subprocess
 import sys
-import unicodedata
 from collections.abc import Iterable, Mapping
 from pathlib import Path, PurePath
 from typing import Any, NamedTuple
@@ -20,6 +19,7 @@ from typing import Any, NamedTuple
 from pathspec import GitIgnoreSpec
 
 from taskd.client.project.discovery import directories_upwards
+from taskd.client.windows import folded
 from taskd.errors import InvalidRequest
 
 OWN_FILE_NAME = ".taskdignore"
@@ -114,7 +114,7 @@ class IgnoreRules(NamedTuple):
         )
 
     def _key_of(self, name: str) -> str:
-        return _folded(name) if self.ignores_case else name
+        return folded(name) if self.ignores_case else name
 
     def _with_patterns_of(self, directory: str) -> IgnoreRules:
         return self._replace(
@@ -123,12 +123,15 @@ class IgnoreRules(NamedTuple):
         )
 
     def _with_list_of(self, directory: str, *, lists_all: bool) -> IgnoreRules:
-        """An empty list is no answer: git may be missing, or refuse the repository."""
+        """Ask git which files the directory has.
+
+        If git lists nothing, the patterns decide, because git may be missing or may have refused the repository.
+        """
         listed: dict[str, Any] = {}
         options = ["--cached", "--others", "--exclude-standard"] if lists_all else []
         paths = _git("-C", directory, "ls-files", "-z", *options)
         ignores_case = sys.platform != "linux" or "true" in _git("-C", directory, "config", "--bool", "core.ignoreCase")
-        for path in (_folded(paths) if ignores_case else paths).split("\0"):
+        for path in (folded(paths) if ignores_case else paths).split("\0"):
             entries = listed
             for name in path.split("/"):
                 if name not in ("", "."):  # Inside a submodule that is not checked out, git lists only "./".
@@ -194,10 +197,6 @@ def _git(*arguments: str) -> str:
     except (OSError, subprocess.CalledProcessError):
         return ""
     return os.fsdecode(done.stdout)
-
-
-def _folded(name: str) -> str:
-    return unicodedata.normalize("NFC", name).casefold()
 
 
 def _global_file() -> str:

@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterator, Sequence
 from itertools import pairwise
 from operator import attrgetter
 
+from taskd.client.files.file_sets import size_of
 from taskd.files.archive import Member
 from taskd.files.tar import name_bytes
 from taskd.schema.tasks import FILES_MAX, SEND_EACH_MAX
@@ -32,7 +33,7 @@ Members = Sequence[Member]
 
 def weight_of(members: Collection[Member]) -> int:
     """About the bytes that these members take on a disk. The time to move them grows in the same way."""
-    return sum([member.size for member in members]) + NAME_BYTES * len(members)
+    return size_of(members) + NAME_BYTES * len(members)
 
 
 def divide(sent: Sequence[Members], data: Sequence[Members]) -> tuple[list[Members], list[list[Members]]]:

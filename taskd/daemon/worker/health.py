@@ -133,7 +133,7 @@ class WorkerHealth:
         now = monotonic()
         self._others = [problem for problem in found if problem.kind not in _SUMMARIES]
         for problem in found:
-            if problem in self._others:
+            if problem.kind not in _SUMMARIES:
                 continue
             key = problem.kind, problem.subject
             if key not in self._problems:
