@@ -76,3 +76,16 @@ def test_only_a_large_waste_of_memory_is_reported() -> None:
 def test_a_value_from_the_daemon_cannot_choose_another_directory(value: str) -> None:
     with pytest.raises(InvalidRequest, match="cannot be a part of --to"):
         directory_for("{lr}", Result("", "succeeded", index=1, parameters={"lr": value}))
+
+
+@pytest.mark.parametrize(
+    ("template", "first", "second"), [("{a}{b}", ".", "ssh"), ("{a}{b}", "x/.", "git"), (".{a}/{b}", ".", "x")]
+)
+def test_values_cannot_be_joined_to_a_hidden_directory_or_a_parent(template: str, first: str, second: str) -> None:
+    with pytest.raises(InvalidRequest, match="would become"):
+        directory_for(template, Result("", "succeeded", index=1, parameters={"a": first, "b": second}))
+
+
+def test_the_user_can_type_a_hidden_directory() -> None:
+    result = Result("", "succeeded", index=1, parameters={"a": "./x"})
+    assert directory_for("../.runs/{a}", result) == "../.runs/./x"

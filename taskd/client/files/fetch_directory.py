@@ -22,9 +22,15 @@ def directory_for(template: str, result: Result) -> str:
     if result.index is None:
         return template.replace("{#}", result.id)
     directory = Placeholders(names).fill(template, result.parameters, result.index, _checked)
-    if directory.split("/").count("..") > template.split("/").count(".."):
+    has_new_parent = directory.split("/").count("..") > template.split("/").count("..")
+    if has_new_parent or _count_hidden(directory) > _count_hidden(template):
         raise InvalidRequest(f"--to {template} would become {directory}: use {{#}}")
     return directory
+
+
+def _count_hidden(path: str) -> int:
+    """How many names in the path begin with a dot. The values "." and "ssh" are harmless alone, but not joined."""
+    return sum(step.startswith(".") and step != "." for step in path.split("/"))
 
 
 def check_template(template: str, names: Sequence[str] | None) -> None:
