@@ -15,7 +15,7 @@ from taskd.client.answers import Result
 from taskd.client.files.fetched_files import FetchedFiles
 from taskd.client.files.task_files import TaskFiles
 from taskd.client.transport import Transport
-from taskd.errors import Forbidden, InvalidRequest
+from taskd.errors import Forbidden, InvalidRequest, ProtocolError
 from taskd.schema.tasks import FilesView
 
 
@@ -47,6 +47,14 @@ def test_only_names_that_the_user_asked_for_are_written(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.rglob("*") if path.is_file()] == ["a.csv"]
     with pytest.raises(Forbidden):
         returned.take(result(2))
+
+
+def test_nothing_is_written_from_an_archive_with_a_bad_name_further_on(tmp_path: Path) -> None:
+    files: Any = Archives("good", "../evil")
+    (tmp_path / "to").mkdir()
+    with pytest.raises(ProtocolError):
+        FetchedFiles(files, ["*"], tmp_path / "to").take(result(1, "one"))
+    assert list(tmp_path.rglob("*")) == [tmp_path / "to"]
 
 
 def test_the_second_task_does_not_replace_the_files_of_the_first(tmp_path: Path) -> None:
