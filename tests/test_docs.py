@@ -155,7 +155,7 @@ def test_every_variable_of_a_command_is_documented():
         r"^\| `(TASKD_\w+)` \|", (ROOT / "docs/reference/environment-variables.md").read_text(), re.MULTILINE
     )
     assert documented == list(dict.fromkeys(documented))
-    assert {*documented} == {*variables, "TASKD_INPUTS", "TASKD_PORT", "TASKD_PROJECT_DIR"}
+    assert {*documented} == {*variables, "TASKD_INPUTS", "TASKD_PORT"}
 
 
 def test_generated_pages_are_not_stale():

@@ -28,6 +28,7 @@ from taskd.core.tasks.spec import (
     FilesSpec,
     HttpCall,
     Outcome,
+    ProjectSpec,
     Record,
     Report,
     ReturnedFiles,
@@ -47,6 +48,7 @@ from taskd.schema.tasks import (
     ErrorView,
     FilesView,
     HttpTarget,
+    LocalPackageRequest,
     ProjectRequest,
     TaskDetail,
     TaskResult,
@@ -228,6 +230,11 @@ def planned(task: NewTask, service: Service) -> TaskDetail:
     return TaskDetail(**common, **_spec_fields(spec), due=spec.not_before_s or None)
 
 
+def _project_view(project: ProjectSpec) -> ProjectRequest:
+    packages = tuple(LocalPackageRequest(**asdict(package)) for package in project.local_packages)
+    return ProjectRequest(**asdict(project) | {"local_packages": packages})
+
+
 def _spec_fields(spec: TaskSpec) -> dict[str, Any]:
     backoff = spec.backoff
     http = spec.http
@@ -264,7 +271,7 @@ def _spec_fields(spec: TaskSpec) -> dict[str, Any]:
         "send_each": list(spec.array.send) if spec.array is not None else [],
         "after_files": files.after_files,
         "data": files.data_parts,
-        "project": None if files.project is None else ProjectRequest(**asdict(files.project)),
+        "project": None if files.project is None else _project_view(files.project),
         "notify_task": id_text(spec.notify.task) if spec.notify is not None and spec.notify.task else None,
         "input_bytes": len(spec.input),
         "input_file": files.input,

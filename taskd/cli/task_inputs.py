@@ -32,6 +32,8 @@ def report_inputs(inputs: TaskInputs, task: Json, words: Sequence[str], director
     _check_left_out(inputs, words, directory)
     if inputs.sent.has_directory or inputs.data or inputs.entries.wanted.paths:
         _warn_once(summary(inputs))
+    for note in inputs.notes:
+        _warn_once(clean(note))
     _check_earlier_results(inputs, task, directory)
     if inputs.root:
         _check_absolute_paths(words, inputs.root)

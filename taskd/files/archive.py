@@ -7,11 +7,14 @@ sent once. Hostile archives are read here too.
 from __future__ import annotations
 
 import hashlib
+import io
 import os
+import shutil
 import stat
 import sys
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
 from typing import BinaryIO, Protocol
 
 from taskd.errors import InvalidRequest, ProtocolError
@@ -102,10 +105,15 @@ def write(members: Iterable[Member], file: Sink) -> None:
     writer.end()
 
 
-def write_contents(contents: Mapping[str, bytes], file: Sink) -> None:
-    """Write an archive of files that are in memory, by name."""
+def write_contents(contents: Mapping[str, bytes | Path], file: Sink) -> None:
+    """Write an archive of these bytes and files, by name. It has no times or modes of theirs. Raises OSError."""
     for name, content in sorted(contents.items()):
-        file.write(tar.encode(Header(name, stat.S_IFREG | 0o644, len(content))) + content + tar.padding(len(content)))
+        with io.BytesIO(content) if isinstance(content, bytes) else content.open("rb") as source:
+            size = source.seek(0, os.SEEK_END)
+            source.seek(0)
+            file.write(tar.encode(Header(name, stat.S_IFREG | 0o644, size)))
+            shutil.copyfileobj(source, file)
+            file.write(tar.padding(size))
     file.write(tar.END)
 
 

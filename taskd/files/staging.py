@@ -165,6 +165,19 @@ class Staging:
         finally:
             os.close(descriptor)
 
+    @contextlib.contextmanager
+    def changes_as_sent(self) -> Iterator[None]:
+        """Treat what is written meanwhile as if it had been sent. What a build makes is no result of the command."""
+        before = dict(self._states())
+        yield
+        self._sent.update((name, state) for name, state in self._states() if before.get(name) != state)
+
+    def _states(self) -> Iterator[tuple[str, State]]:
+        for parent, directories, files in os.walk(self._directory):
+            prefix = f"{parent}/".removeprefix(f"{self._directory}/")
+            for name in (*directories, *files):
+                yield prefix + name, _state_behind_link(f"{parent}/{name}")
+
     def link_data(self, name: str, target: str) -> None:
         """Give the task a link to data that it shares with other tasks."""
         path = f"{self._directory}/{name}"

@@ -9,7 +9,7 @@ from pathlib import PurePath
 from typing import Any, NamedTuple
 
 from taskd.client.files.task_files import TaskFiles
-from taskd.client.files.task_inputs import TaskInputs
+from taskd.client.files.task_inputs import TaskInputs, warn_of_notes
 from taskd.errors import InvalidRequest
 
 
@@ -30,6 +30,8 @@ def upload_files(files: TaskFiles, options: Mapping[str, Any], python: str) -> E
     """
     found: list[TaskInputs] = []
     named = files.named(options, command=sys.argv[:1], on_inputs=found.append)
+    for inputs in found:
+        warn_of_notes(inputs)
     send = named.pop("send", [])
     archives = [*send, *(name for parts in named.get("data", {}).values() for name in parts)]
     project = named.get("project", {})

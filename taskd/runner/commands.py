@@ -256,7 +256,7 @@ def _prints_result(spec: TaskSpec) -> bool:
 def _advice_for_missing_module(spec: TaskSpec) -> str:
     """What to change if this task does not find a Python module. Empty if the task has chosen its own software."""
     if spec.files is not None and spec.files.environment:
-        return "a Python module is missing: add its package to the project's dependencies, or its file with --send"
+        return "a Python module is missing: list its package in the project's dependencies (your own as `-e .`)"
     if spec.files is not None and spec.files.project is not None:
         return "a Python module is missing: list the project's packages in requirements.txt or pyproject.toml"
     if not spec.env.keys().isdisjoint(("VIRTUAL_ENV", "CONDA_PREFIX", "SLURM_JOB_ID")):

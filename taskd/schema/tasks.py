@@ -98,18 +98,28 @@ class SubmitDirectory(RequestBody, frozen=True):
     inode: Annotated[int, Meta(ge=1)]
 
 
+class LocalPackageRequest(RequestBody, frozen=True):
+    """A directory of the project that is built and installed for each attempt."""
+
+    path: Path = ""
+    is_editable: bool = False  # True: as with `pip install -e`.
+    name: Annotated[str, Meta(max_length=255, pattern=r"^[A-Za-z0-9._-]*$(?!\n)")] = ""  # may be empty
+    # Given to build plugins that would ask git for the version. Empty for other packages.
+    version: Annotated[str, Meta(max_length=255, pattern=r"^[A-Za-z0-9.!+_-]*$(?!\n)")] = ""
+
+
 class ProjectRequest(RequestBody, frozen=True):
     """Runs a task in the project that its archives contain. Paths are relative to the root of these archives."""
 
     directory: Path = ""  # The task starts here, and `fetch` is relative to this directory.
-    # An archive with `requirements.txt`, which lists all packages with exact versions, and with wheels to install too.
-    # Each worker builds a virtual environment from it once. Without it, the fields below are not used.
+    # An archive with `environment/packages.txt`, which lists all packages with exact versions as a requirements.txt
+    # does. Workers build virtual environments from it. Without it, the fields below are not used.
     environment: ArchiveName = ""
     packages: Annotated[int, Meta(ge=0, le=100_000)] = 0  # how many packages that are, for messages
     # The versions of Python that fit, the preferred one first.
     pythons: Annotated[tuple[Annotated[str, Meta(pattern="^3[.][0-9]{1,2}$")], ...], Meta(max_length=16)] = ()
     may_download_python: bool = False  # False: only workers that have one of `pythons` get the task.
-    python_path: Annotated[tuple[Path, ...], Meta(max_length=200)] = ()  # added to the end of sys.path
+    local_packages: Annotated[tuple[LocalPackageRequest, ...], Meta(max_length=200)] = ()
     wheelhouse: Path = ""  # a key of `data`: packages come only from the wheels in that directory
 
 

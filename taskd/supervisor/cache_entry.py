@@ -25,23 +25,25 @@ def recorded_bytes(path: str) -> int | None:
 
 
 @contextlib.contextmanager
-def locked(path: str, wait: Callable[[], None]) -> Iterator[int]:
-    """Hold the lock of an entry, and yield its descriptor. `wait` is called while another shim has the lock."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+def locked(path: str, wait: Callable[[], None]) -> Iterator[None]:
+    """Hold the lock of an entry. `wait` is called while another shim has the lock. Raises OSError."""
+    while (descriptor := try_lock(path)) is None:
+        wait()
     try:
-        while not _try_to_lock(descriptor):
-            wait()
-        yield descriptor
+        yield
     finally:
         os.close(descriptor)
 
 
-def _try_to_lock(descriptor: int) -> bool:
+def try_lock(directory: str) -> int | None:
+    """The descriptor that holds the lock of a directory; None if another shim has the lock. Raises OSError."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        return False
-    return True
+        os.close(descriptor)
+        return None
+    return descriptor
 
 
 def used_bytes(path: str) -> int:

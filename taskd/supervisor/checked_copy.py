@@ -1,4 +1,4 @@
-"""The content of one entry of the worker's cache, data or a Python environment, as a shim checks and makes it.
+"""The data in one entry of the worker's cache, as a shim checks and makes it.
 
 A cleaner of old files or a task may change the content at any time. So the entry has a record with checksums of names,
 sizes, modes and times. Content that differs is made again, in a new directory: running tasks hold a shared lock on
@@ -53,31 +53,55 @@ class _Record(Struct, frozen=True):
     description: Description
 
 
-Describe = Callable[[str], Description]  # Gets the path of a copy, and may raise OSError.
-
-
 def checksum_of(name: str, status: os.stat_result) -> int:
     """What one file adds to a Description."""
     return zlib.crc32(b"%s %d %d %d" % (name_bytes(name), status.st_mode, status.st_size, status.st_mtime_ns))
 
 
-def open_if_recent(entry: str, describe: Describe) -> Copy | None:
+def describe(copy: str) -> Description:
+    """Links are not followed. Raises OSError."""
+    names = 0
+    files_checksum = 0
+    others_checksum = 0
+    prefixes = [""]
+    while prefixes:
+        prefix = prefixes.pop()
+        directory = os.open(f"{copy}/{prefix}", _OPEN_DIRECTORY)
+        try:
+            with os.scandir(directory) as entries:
+                for entry in entries:
+                    name = prefix + entry.name
+                    names += 1
+                    if entry.is_file(follow_symlinks=False):
+                        files_checksum += checksum_of(name, entry.stat(follow_symlinks=False))
+                    elif entry.is_dir(follow_symlinks=False):
+                        # The size and time of a directory also change with a file that was added and removed again.
+                        others_checksum += zlib.crc32(name_bytes(name))
+                        prefixes.append(f"{name}/")
+                    else:
+                        others_checksum += checksum_of(name, entry.stat(follow_symlinks=False))
+        finally:
+            os.close(directory)
+    return Description(names, files_checksum, others_checksum)
+
+
+def open_if_recent(entry: str) -> Copy | None:
     """The content, unless it is missing or has to be checked. This is quick, and needs no lock on the entry."""
     try:
         age_s = time.time() - os.stat(f"{entry}/{RECORD}").st_mtime
     except OSError:
         return None
-    return _open(entry, describe, checks_any_size=False) if abs(age_s) < CHECK_S else None
+    return _open(entry, checks_any_size=False) if abs(age_s) < CHECK_S else None
 
 
-def open_or_make(entry: str, describe: Describe, make: Describe, mark_complete: Callable[[], object]) -> Copy:
+def open_or_make(entry: str, make: Callable[[str], Description]) -> Copy:
     """The content, which is checked, and made again if it differs. The caller holds the lock of the entry.
 
-    `make` fills an empty directory, and describes it. Raises OSError, and what `make` and `mark_complete` raise.
+    `make` fills an empty directory, and describes it. Raises OSError, and what `make` raises.
     """
-    if copy := open_if_recent(entry, describe):  # Another shim has done the work meanwhile.
+    if copy := open_if_recent(entry):  # Another shim has done the work meanwhile.
         return copy
-    if copy := _open(entry, describe, checks_any_size=True):
+    if copy := _open(entry, checks_any_size=True):
         with contextlib.suppress(OSError):  # The next attempt checks again.
             os.utime(f"{entry}/{RECORD}")
         _remove_unused_copies(entry)
@@ -91,7 +115,7 @@ def open_or_make(entry: str, describe: Describe, make: Describe, mark_complete: 
         record = _Record(os.path.basename(path), make(path))
         with open(f"{entry}/{RECORD}", "wb") as file:
             file.write(msgspec.json.encode(record))
-        mark_complete()
+        cache_entry.mark_complete(entry, 0)  # The supervisor knows the size of data from its parts.
     except Exception:
         _remove_unused_copies(entry)  # Otherwise a disk that this copy has filled would stay full.
         raise
@@ -104,7 +128,7 @@ def newest_copy(entry: str) -> str:
     return "" if record is None else f"{entry}/{record.directory}"
 
 
-def _open(entry: str, describe: Describe, *, checks_any_size: bool) -> Copy | None:
+def _open(entry: str, *, checks_any_size: bool) -> Copy | None:
     """The newest copy; None if there is none, or it differs from its record."""
     record = _read_record(entry)
     if record is None:

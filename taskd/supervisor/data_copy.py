@@ -1,4 +1,4 @@
-"""Makes one copy of a data set from its parts, and describes a copy so that a change is noticed. This runs in a shim.
+"""Makes one copy of a data set from its parts. This runs in a shim.
 
 A part that another version has already unpacked is not read: its files get hard links. For that, each entry of the
 cache has a listing of each of its parts. See docs/decisions/0099-large-directories-travel-in-parts.md.
@@ -10,7 +10,6 @@ import contextlib
 import io
 import os
 import stat
-import zlib
 from collections.abc import Mapping
 
 import msgspec
@@ -21,7 +20,7 @@ from taskd.files import tar
 from taskd.files.archive import read_members
 from taskd.files.new_tree import NewTree
 from taskd.files.staging import Staging
-from taskd.supervisor.checked_copy import Description, checksum_of, newest_copy
+from taskd.supervisor.checked_copy import Description, checksum_of, describe, newest_copy
 from taskd.supervisor.workdirs import remove_contents
 
 _OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
@@ -105,30 +104,3 @@ def _link(tree: NewTree, part: str, other_entry: str) -> _Listing:
 
 def _listing_path(entry: str, part: str) -> str:
     return f"{entry}/part-{part}"
-
-
-def describe(copy: str) -> Description:
-    """Links are not followed. Raises OSError."""
-    names = 0
-    files_checksum = 0
-    others_checksum = 0
-    prefixes = [""]
-    while prefixes:
-        prefix = prefixes.pop()
-        directory = os.open(f"{copy}/{prefix}", _OPEN_DIRECTORY)
-        try:
-            with os.scandir(directory) as entries:
-                for entry in entries:
-                    name = prefix + entry.name
-                    names += 1
-                    if entry.is_file(follow_symlinks=False):
-                        files_checksum += checksum_of(name, entry.stat(follow_symlinks=False))
-                    elif entry.is_dir(follow_symlinks=False):
-                        # The size and time of a directory also change with a file that was added and removed again.
-                        others_checksum += zlib.crc32(tar.name_bytes(name))
-                        prefixes.append(f"{name}/")
-                    else:
-                        others_checksum += checksum_of(name, entry.stat(follow_symlinks=False))
-        finally:
-            os.close(directory)
-    return Description(names, files_checksum, others_checksum)

@@ -18,7 +18,7 @@ from msgspec import Struct
 from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import AttemptProgress, Problem, SignalTarget
 
-PROTOCOL = 8
+PROTOCOL = 9
 UMASK_DEFAULT = 0o022
 
 Kind = TypeVar("Kind")

@@ -34,6 +34,7 @@ from taskd.supervisor import messages as msg
 from taskd.supervisor import shim_messages as shim_msg
 from taskd.supervisor.children import KILL_POLL_S, KILL_S_MAX
 from taskd.supervisor.descendants import Descendants
+from taskd.supervisor.installer import TOOL_S_MAX, ToolEnd, not_built
 from taskd.supervisor.machine_check import MACHINE_ERROR, check_space, error_type
 from taskd.supervisor.output import OutputCopier, OutputLost
 from taskd.supervisor.sessions import Sessions
@@ -47,7 +48,6 @@ CHECK_S = 1.0  # Interval between checks of progress and memory.
 ALIVE_S = 3.0  # Interval between two ShimAlive.
 RETRY_S = 1.0  # Retry interval while files cannot be transferred, or output cannot be written.
 SETUP_POLL_S = 0.1  # Interval between tries to get the lock of an entry of the cache.
-TOOL_S_MAX = 2 * 3600.0  # Time limit for installing packages. The task's own limit does not apply to that.
 LEFTOVERS_S = 2.0  # Time to wait for processes that a command leaves behind, such as `tee` after `exec > >(tee log)`.
 ATTACH_S_MAX = 60.0
 LAST_OUTPUT_S = 10.0  # Time for clients to read the last output of their sessions.
@@ -196,9 +196,7 @@ class ShimAttempt:
         self._unpacked_bytes += size_bytes
         if time.monotonic() >= self._check_at:
             self._supervisor.send(shim_msg.SetupAdvanced(self._unpacked_bytes))
-            self._handle_events(0)
-            if self._signal:
-                raise Interrupted
+            self._raise_if_ending()
 
     def _copier_for(self, position: int) -> OutputCopier:
         bytes_max: int | None = None  # for answers to the worker
@@ -212,7 +210,7 @@ class ShimAttempt:
             self._assignment,
             self._transfer,
             self._staging,
-            root=self._directory.work,
+            directory=self._directory,
             worker_variables={**self._common.variables, "TMPDIR": self._directory.tmp},
             task_variables=self._line.environment,
         )
@@ -273,9 +271,7 @@ class ShimAttempt:
         if line.has_terminal:
             terminal, environment["TERM"] = self._wait_for_terminal()
             files = [stdin or terminal, terminal, terminal]
-        self._handle_events(0)
-        if self._signal:
-            raise Interrupted
+        self._raise_if_ending()
         self.processes.add_first(command.start_process(line, environment, files, self._cgroup))
         os.chdir("/")  # A file system cannot be unmounted while it has our working directory.
         self._sessions.on_task_started(self.processes.first_pid)
@@ -335,7 +331,7 @@ class ShimAttempt:
             until = min(time.monotonic() + wait_s, self._kill_at)
             self._wait_while(lambda: self.processes.are_alive and not self._must_hurry, until)
         if self.processes.are_alive and not self._signal and (names := self.processes.names()):
-            self._warn(
+            self.warn(
                 f"the command left processes behind, which were killed after {LEFTOVERS_S:g} s: {', '.join(names)}. "
                 "If they have work to do, end the script with `wait`"
             )
@@ -361,15 +357,15 @@ class ShimAttempt:
             return
         self._supervisor.send(shim_msg.DeliveryBegan(self._report(self.processes.status)))
         try:
-            if found := self._staging.find_results(self._warn, has_succeeded=self.processes.status == 0):
+            if found := self._staging.find_results(self.warn, has_succeeded=self.processes.status == 0):
                 upload = ResultUpload(self._transfer, found, self._report_delivery, self._wait_for_files)
-                self._returned = upload.run(self._warn)
+                self._returned = upload.run(self.warn)
         except (OSError, TaskdError, Interrupted) as error:
             message = f"its results cannot be returned: {_describe(error)}"
             if self.processes.status == 0:
                 self._fail(error_info(error_type(error), message))
             else:
-                self._warn(message)  # The command's own failure is the error.
+                self.warn(message)  # The command's own failure is the error.
 
     def _report_delivery(self, progress: DeliveryProgress) -> None:
         if self._supervisor.is_writable:  # The files must not wait for a supervisor that does not read.
@@ -379,7 +375,7 @@ class ShimAttempt:
         """A project's command looks as if it ran in the user's own directory, but its files are about to be deleted."""
         is_project = self._start.is_command and self._transfer.project is not None
         if is_project and self.processes.status == 0 and (name := self._staging.first_unfetched()):
-            self._warn(f"the command wrote {name}, which was not returned. Next time, add --fetch {shlex.quote(name)}")
+            self.warn(f"the command wrote {name}, which was not returned. Next time, add --fetch {shlex.quote(name)}")
 
     def _close(self) -> None:
         os.chdir("/")
@@ -428,33 +424,44 @@ class ShimAttempt:
         self._supervisor.send(step)
 
     def pause(self) -> None:
-        self._handle_events(SETUP_POLL_S)
-        if self._signal:
-            raise Interrupted
+        self._raise_if_ending(SETUP_POLL_S)
 
     def close_at_end(self, descriptor: int) -> None:
         self._open_files.append(descriptor)
 
-    def run_tool(self, argv: Sequence[str], variables: dict[str, str], files: Sequence[int]) -> int:
+    def run_tool(
+        self, argv: Sequence[str], variables: dict[str, str], files: Sequence[int], *, has_limits: bool
+    ) -> ToolEnd:
         tool = Descendants()
-        tool.add_first(command.start_process(msg.CommandLine(tuple(argv), {}), variables, files, None))
+        cgroup = self._cgroup if has_limits else None
+        tool.add_first(command.start_process(msg.CommandLine(tuple(argv), {}), variables, files, cgroup))
+        memory_bytes_max = self._memory_bytes_max if has_limits else None
         give_up_at = time.monotonic() + TOOL_S_MAX
         try:
             while tool.status is None:
                 if time.monotonic() > give_up_at:
-                    message = f"the project's packages were not installed after {TOOL_S_MAX / 3600:g} hours"
-                    raise command.NotStarted("EnvironmentFailed", message, command.SETUP_FAILED_STATUS)
+                    raise not_built(f"the project's packages were not installed after {TOOL_S_MAX / 3600:g} hours")
+                if memory_bytes_max is not None and tool.exceed(memory_bytes_max):
+                    self._ends_as = Outcome.OOM
+                    self._fail(out_of_memory(memory_bytes_max))
                 self.pause()
                 tool.reap()
+            self._raise_if_ending()  # The supervisor may have killed the tool together with the control group.
         finally:
             self._kill_all(tool)
-        return tool.status
+        return ToolEnd(tool.status, tool.cpu_s)
 
     # -- Waiting -------------------------------------------------------------------------------------------------------
 
     def _wait_while(self, condition: Callable[[], bool], until: float = math.inf) -> None:
         while condition() and (now := time.monotonic()) < until:
             self._handle_events(max(0.0, min(until, self._timeout_at, self._kill_at, self._check_at) - now))
+
+    def _raise_if_ending(self, wait_s: float = 0.0) -> None:
+        """Before the command starts: handle events, and raise Interrupted if the attempt has to end."""
+        self._handle_events(wait_s)
+        if self._signal:
+            raise Interrupted
 
     def _handle_events(self, timeout_s: float) -> None:
         """Wait for an event, and do everything that is due."""
@@ -594,7 +601,7 @@ class ShimAttempt:
         self._error = self._error or error
         self._send_signal(signal.SIGKILL)
 
-    def _warn(self, text: str) -> None:
+    def warn(self, text: str) -> None:
         # Make room for the newest warning, because the last warnings are summaries.
         self._warnings[WARNINGS_MAX - 1 :] = []
         self._warnings.append(encodable(text[:WARNING_CHARS_MAX]))

@@ -34,6 +34,7 @@ class AttemptDirectory:
     """The paths of one attempt, in the empty directory of its shim. The private directory has only the task's files."""
 
     def __init__(self, path: str) -> None:
+        self.path = path
         self.work = f"{path}/work"
         self.tmp = os.path.join(path, "tmp")
         self.input = f"{path}/input"

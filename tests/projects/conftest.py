@@ -1,11 +1,16 @@
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.support.package_index import Index, running_index
+from taskd.client import Client
+from tests.support.cluster import Cluster, cluster
+from tests.support.package_index import Index, Taskd, running_index
 
 
 @pytest.fixture(scope="module")
@@ -18,9 +23,46 @@ def index() -> Iterator[Index]:
 def root(tmp_path: Path, index: Index, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The empty directory of a project, as the current directory of a user whose uv has only the test's index."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.delenv("VIRTUAL_ENV", raising=False)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "settings"))
+    monkeypatch.setenv("PIP_CONFIG_FILE", os.devnull)
+    for name in ("VIRTUAL_ENV", "CONDA_PREFIX", "PIP_INDEX_URL", "PIP_EXTRA_INDEX_URL", "PIP_FIND_LINKS"):
+        monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("UV_DEFAULT_INDEX", index.url)
     monkeypatch.setenv("UV_PYTHON_DOWNLOADS", "manual")
     (tmp_path / "project/.git").mkdir(parents=True)
     monkeypatch.chdir(tmp_path / "project")
     return tmp_path / "project"
+
+
+@pytest.fixture(scope="module")
+def lab(tmp_path_factory: pytest.TempPathFactory, index: Index) -> Iterator[Cluster]:
+    settings = {
+        "UV_DEFAULT_INDEX": index.worker_url,
+        "TASKD_WORKER_ENVIRONMENT": "PATH,HOME,UV_DEFAULT_INDEX",
+        "TASKD_WORKER_SLOTS": "16",
+        "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin",
+    }
+    with cluster(tmp_path_factory.mktemp("lab"), 2, env=settings) as made:
+        yield made
+
+
+@pytest.fixture(autouse=True)
+def open_index(index: Index) -> None:
+    """A test that has failed may have left the index closed."""
+    index.is_open_to_workers.set()
+
+
+@pytest.fixture
+def client(lab: Cluster, root: Path) -> Iterator[Client]:
+    with Client(lab.head.socket, project=True) as made:
+        yield made
+
+
+@pytest.fixture
+def taskd(lab: Cluster, root: Path) -> Taskd:
+    def run(*arguments: str) -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "-m", "taskd", *arguments]
+        variables = {**os.environ, "TASKD_SOCKET": str(lab.head.socket)}
+        return subprocess.run(command, env=variables, input="", capture_output=True, text=True, check=False)
+
+    return run

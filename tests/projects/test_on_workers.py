@@ -8,7 +8,6 @@ import re
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -16,47 +15,10 @@ import pytest
 from taskd.client import Client
 from taskd.supervisor import process_tree
 from taskd.system.private_files import save_private
-from taskd.system.uv_program import find_uv
-from tests.support.cluster import Cluster, cluster, eventually
+from tests.projects.samples import UV_BUILD
+from tests.support.cluster import Cluster, eventually
 from tests.support.inbox import running_inbox
-from tests.support.package_index import Index, fill, pyproject, wheel
-from tests.support.stage import needs_root
-
-Taskd = Callable[..., subprocess.CompletedProcess[str]]
-
-
-@pytest.fixture(scope="module")
-def lab(tmp_path_factory: pytest.TempPathFactory, index: Index) -> Iterator[Cluster]:
-    settings = {
-        "UV_DEFAULT_INDEX": index.worker_url,
-        "TASKD_WORKER_ENVIRONMENT": "PATH,HOME,UV_DEFAULT_INDEX",
-        "TASKD_WORKER_SLOTS": "10",
-        "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin",
-    }
-    with cluster(tmp_path_factory.mktemp("lab"), 2, env=settings) as made:
-        yield made
-
-
-@pytest.fixture(autouse=True)
-def open_index(index: Index) -> None:
-    """A test that has failed may have left the index closed."""
-    index.is_open_to_workers.set()
-
-
-@pytest.fixture
-def client(lab: Cluster, root: Path) -> Iterator[Client]:
-    with Client(lab.head.socket, project=True) as made:
-        yield made
-
-
-@pytest.fixture
-def taskd(lab: Cluster, root: Path) -> Taskd:
-    def run(*arguments: str) -> subprocess.CompletedProcess[str]:
-        command = [sys.executable, "-m", "taskd", *arguments]
-        variables = {**os.environ, "TASKD_SOCKET": str(lab.head.socket)}
-        return subprocess.run(command, env=variables, input="", capture_output=True, text=True, check=False)
-
-    return run
+from tests.support.package_index import Index, Taskd, fill, pyproject, wheel
 
 
 def test_a_project_runs_as_in_its_own_environment(root: Path, index: Index, taskd: Taskd, monkeypatch) -> None:
@@ -67,39 +29,15 @@ def main():
     print(first.VERSION, importlib.metadata.version("own"), open("../data/table").read(), os.path.exists("../.env"))
     open("result", "w").write("done")
 """
-    fill(root, {"pyproject.toml": pyproject("own", "first", more="scripts.train = 'own:main'"), "src/own.py": main})
+    table = pyproject("own", "first", more=f"scripts.train = 'own:main'\n{UV_BUILD}")
+    fill(root, {"pyproject.toml": table, "src/own/__init__.py": main})
     fill(root, {".gitignore": ".env\ndata", ".env": "", "data/table": "rows", "runs/result": "old", "runs/kept": "1"})
     monkeypatch.chdir("runs")
     kept = os.stat("kept")
     ran = taskd("run", "--project", "--data", "../data", "--fetch", "*", "--", "train")
     assert (ran.returncode, ran.stdout) == (0, "1.0 1.2 rows False\n"), ran.stderr
-    assert "of data; 1 package from pyproject.toml; left out 1 ignored: .env\n" in ran.stderr
+    assert "of data; 2 packages from pyproject.toml; left out 1 ignored: .env\n" in ran.stderr
     assert (Path("result").read_text(), os.stat("kept").st_ino) == ("done", kept.st_ino)
-
-
-def test_entries_build_once_on_each_worker_and_an_edit_builds_nothing(root: Path, index: Index, client: Client) -> None:
-    index.add("together", "1.0")
-    fill(root, {"requirements.txt": "together", "main.sh": 'test -f "$VIRTUAL_ENV"/lib/*/site-packages/together.py'})
-    index.is_open_to_workers.clear()
-    sweep = client.array(["sh", "main.sh"], numbers="1-20")
-    eventually(lambda: index.worker_requests["together"] == 2)
-    index.is_open_to_workers.set()
-    assert sweep.outcome().is_success
-    fill(root, {"main.sh": "python -c 'import together'"})
-    assert client.array(["sh", "main.sh"], numbers="1-2").outcome().is_success
-    assert index.worker_requests["together"] == 2
-
-
-@pytest.mark.sampled
-@pytest.mark.parametrize("damage", ['echo "VERSION = 0" > "$module"', 'rm "$module"', 'rm -r "$VIRTUAL_ENV/lib"'])
-def test_a_damaged_environment_is_built_again(root: Path, index: Index, client: Client, damage: str) -> None:
-    index.add(name := f"damaged{len(damage)}", "1.0")
-    fill(root, {"requirements.txt": name})
-    show = f"python -B -c 'import {name}; print({name}.VERSION)'"
-    for line in (f'{show}; module=$(ls "$VIRTUAL_ENV"/lib/*/site-packages/{name}.py); {damage}', show):
-        task = client.submit_command(line, constraints=["node=worker1"])
-        task.result(timeout=60)
-        assert task.output() == b"1.0\n"
 
 
 def test_the_build_is_explained_and_is_not_a_part_of_the_time_limit(root: Path, index: Index, client: Client) -> None:
@@ -190,7 +128,8 @@ import model, taskd
 with taskd.Executor(project=True, data=["data"]) as pool:
     print(*pool.map(model.train, [1]))
 """
-    fill(root, {"requirements.txt": "pooled", "data/table": "rows", "src/shop/__main__.py": ""})
+    fill(root, {"pyproject.toml": pyproject("shop", "pooled", more=UV_BUILD), "data/table": "rows"})
+    fill(root / "src/shop", {"__init__.py": "", "__main__.py": ""})
     fill(root / "scripts", {"model.py": model, "settings": "fast", "main.py": main})
     variables = {**os.environ, "TASKD_SOCKET": str(lab.head.socket)}
     ran = subprocess.run(
@@ -241,7 +180,7 @@ def test_files_that_are_missing_lost_or_at_risk_are_named(root: Path, taskd: Tas
 def test_a_file_that_is_edited_while_the_task_runs_is_kept(root: Path, taskd: Taskd) -> None:
     fill(root, {"notes": "old"})
     ran = taskd("run", "--project", "--fetch", "notes", "--shell", f"echo task > notes; echo mine > {root}/notes")
-    assert (ran.returncode, Path("notes").read_text()) == (125, "mine\n")
+    assert (ran.returncode, Path("notes").read_text()) == (125, "mine\n"), ran.stderr
 
 
 @pytest.mark.slow
@@ -266,28 +205,3 @@ print(json.dumps({"loss": lr * seed}))
     rows = csv.DictReader(taskd("results", "last", "--sort", "loss", "--csv").stdout.splitlines())
     expected = sorted((lr * seed, lr, seed) for lr in (0.1, 0.01, 0.001) for seed in range(1, 5))
     assert [(float(row["loss"]), float(row["lr"]), int(row["seed"])) for row in rows] == expected
-
-
-def test_the_projects_files_hide_no_module_that_they_do_not_hide_under_uv_run(root: Path, index: Index, taskd: Taskd):
-    index.add("alpha", "1.0")
-    show = "import alpha, colorsys, importlib.util as u; print(alpha.VERSION, colorsys.ONE_SIXTH, u.find_spec('beta'))"
-    fill(root, {"pyproject.toml": '[project]\nname = "p"\nversion = "1"\ndependencies = ["alpha"]', "run/a.py": show})
-    fill(root, dict.fromkeys(["alpha.py", "colorsys.py", "src/__init__.py", "src/alpha.py", "src/beta.py"], ""))
-
-    ran = taskd("run", "--project", "--", "python", "run/a.py")
-
-    by_hand = subprocess.check_output([find_uv(), "run", "-q", "--python", sys.executable, "run/a.py"], text=True)
-    assert ran.stdout == by_hand, ran.stderr
-
-
-@needs_root
-def test_a_worker_does_not_start_uv_below_the_settings_of_another_user(root: Path, lab: Cluster, taskd: Taskd) -> None:
-    planted = lab.head.home.parent / "uv.toml"
-    planted.touch()
-    os.chown(planted, 4242, 4242)
-    fill(root, {"requirements.txt": "", "pyproject.toml": pyproject("planted")})
-    try:
-        ran = taskd("run", "--project", "--", "true")
-    finally:
-        planted.unlink()
-    assert (ran.returncode, f"{planted} belongs to another user" in ran.stderr) == (125, True), ran.stderr

@@ -30,13 +30,23 @@ def packages(index: Index) -> None:
 
 def environment(*words: str, pythons: tuple[str, ...] = ("3.11",)) -> ProjectEnvironment:
     wheelhouse = str(Path("wheelhouse").absolute()) if Path("wheelhouse").exists() else ""
-    found = environment_of(find_project(str(Path.cwd()), words), wheelhouse, lambda: set(pythons))
+    found, _ = environment_of(find_project(str(Path.cwd()), words), wheelhouse, lambda: set(pythons))
     assert found is not None
     return found
 
 
+def notes(*variables: str) -> list[str]:
+    return environment_of(find_project(str(Path.cwd()), ()), "", lambda: {"3.11"}, variables)[1]
+
+
+def package_list(found: ProjectEnvironment) -> list[str]:
+    content = found.contents["environment/packages.txt"]
+    assert isinstance(content, bytes)
+    return content.decode().splitlines()[1:]
+
+
 def pins(found: ProjectEnvironment) -> list[str]:
-    return [line.split()[0] for line in found.contents["requirements.txt"].decode().splitlines()]
+    return [line.split()[0] for line in package_list(found)]
 
 
 def lock() -> None:
@@ -155,13 +165,13 @@ def test_the_header_of_a_script_replaces_the_projects_packages(root: Path) -> No
     assert (pins(found), found.pythons) == (["leaf==1.0"], ["3.10", "3.12"])
 
 
-def test_own_packages_are_on_the_path_and_only_their_dependencies_are_installed(root: Path) -> None:
+def test_own_packages_are_named_apart_from_the_list(root: Path) -> None:
     sources = "[tool.uv.sources]\ninner = { path = 'libs/inner' }"
     fill(root, {"pyproject.toml": pyproject("own", "inner", more=sources), "src/own.py": ""})
     fill(root, {"libs/inner/pyproject.toml": pyproject("inner", "leaf")})
     found = environment()
-    assert (pins(found), found.python_path) == (["leaf==2.0"], ["", "src", "libs/inner"])
-    assert sorted(found.contents) == ["inner-1.2-py3-none-any.whl", "own-1.2-py3-none-any.whl", "requirements.txt"]
+    assert pins(found) == ["leaf==2.0"]
+    assert found.local_packages == [{"path": "libs/inner", "is_editable": False, "name": "inner", "version": ""}]
     fill(root, {"libs/inner/pyproject.toml": pyproject("inner", "leaf<2")})
     assert pins(environment()) == ["leaf==1.0"]
 
@@ -198,14 +208,78 @@ def test_a_wheelhouse_has_to_be_complete_for_linux(root: Path, is_locked: bool) 
     assert pins(environment()) == ["leaf==2.0", "tree==1.0"]
 
 
+def test_a_wheelhouse_has_to_have_what_builds_the_project(root: Path) -> None:
+    build = "[build-system]\nrequires = ['builder']\nbuild-backend = 'builder'"
+    fill(root, {"pyproject.toml": pyproject("own", "leaf", more=build)})
+    fill(root / "wheelhouse", dict([wheel("leaf", "2.0")]))
+    with pytest.raises(InvalidRequest, match=r"wheelhouse lacks what builds the project \(builder\)"):
+        environment()
+    fill(root / "wheelhouse", dict([wheel("builder", "1.0")]))
+    assert pins(environment()) == ["leaf==2.0"]
+
+
+def test_a_workspace_without_a_project_needs_a_lock_file(root: Path) -> None:
+    fill(root, {"pyproject.toml": "tool.uv.workspace.members = ['a']", "a/pyproject.toml": pyproject("a", "leaf")})
+    with pytest.raises(InvalidRequest, match="type `uv lock`"):
+        environment()
+    lock()
+    assert pins(environment()) == ["leaf==2.0"]
+
+
+def test_the_versions_of_an_activated_conda_environment_are_preferred(root: Path, monkeypatch) -> None:
+    files = ["conda-meta/python-3.12.4-h0_0.json", "lib/python3.12/site-packages/leaf-1.0.dist-info/METADATA"]
+    monkeypatch.setenv("CONDA_PREFIX", str(fill(root.parent / "conda", dict.fromkeys(files, ""))))
+    fill(root, {"requirements.txt": "leaf"})
+    found = environment(pythons=("3.11", "3.12"))
+    assert (pins(found), found.pythons) == (["leaf==1.0"], ["3.12", "3.11"])
+
+
+@pytest.mark.parametrize(
+    ("files", "variables", "note"),
+    [
+        ({"environment.yml": ""}, {}, "environment.yml is not read: list the packages from PyPI in requirements.txt"),
+        ({"Pipfile": ""}, {}, "Pipfile is not read: type `pipenv requirements > requirements.txt`"),
+        (
+            {"../settings/pip/pip.conf": "[global]\nindex-url = https://ann:secret@pypi.example.org/simple"},
+            {"PIP_CONFIG_FILE": ""},
+            "write `--index-url https://pypi.example.org/simple` into requirements.txt",
+        ),
+        ({}, {"PIP_EXTRA_INDEX_URL": "https://example.org/"}, "https://example.org from PIP_EXTRA_INDEX_URL is not"),
+        ({"requirements.txt": "--extra-index-url ${OURS}\nleaf"}, {"OURS": "INDEX"}, "lacks: add --secret OURS"),
+        ({"requirements.txt": "--pre\nleaf"}, {}, "uv ignores --pre"),
+        ({}, {"PYTHONPATH": "src"}, "add --env PYTHONPATH=src"),
+        ({"../settings/uv/uv.toml": "no-binary-package = ['x']"}, {}, "workers do not read no-binary-package in"),
+        (
+            {"requirements.txt": "leaf>1", ".venv/pyvenv.cfg": "version = 3.11.1"}
+            | {".venv/lib/python3.11/site-packages/leaf-1.0.dist-info/METADATA": ""},
+            {},
+            "leaf 2.0 instead of 1.0",
+        ),
+    ],
+)
+def test_what_does_not_reach_the_worker_is_named_in_one_line(
+    root: Path, index: Index, monkeypatch: pytest.MonkeyPatch, files, variables: dict[str, str], note: str
+) -> None:
+    fill(root, {"requirements.txt": "leaf"})
+    assert notes() == []
+    fill(root, files)
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value.replace("INDEX", index.url))
+    line = notes()[0]
+    assert (note in line, "\n" in line, "ann:" in line) == (True, False, False), line
+
+
+def test_a_variable_that_the_task_has_needs_no_note(root: Path, index: Index, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OURS", index.url)
+    monkeypatch.setenv("PYTHONPATH", "src")
+    fill(root, {"requirements.txt": "--index-url ${OURS}\nleaf"})
+    assert notes("OURS", "PYTHONPATH") == []
+    assert package_list(environment())[0] == "--extra-index-url ${OURS}"
+
+
 def test_only_the_projects_own_indexes_reach_the_workers(root: Path, index: Index) -> None:
     fill(root, {"requirements.txt": f"--extra-index-url {index.url}/\nleaf"})
-    assert (
-        environment()
-        .contents["requirements.txt"]
-        .decode()
-        .startswith(f"--extra-index-url {index.url}/\nleaf==2.0 --hash=")
-    )
+    assert package_list(environment())[0] == f"--extra-index-url {index.url}/"
     fill(root, {"requirements.txt": "--find-links vendor\nleaf"})
     with pytest.raises(InvalidRequest, match="from vendor, which the workers do not have"):
         environment()

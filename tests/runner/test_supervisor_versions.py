@@ -20,7 +20,7 @@ from tests.support.stage import Stage, until
 
 # What a supervisor needs to start a process. After a change of these types, raise PROTOCOL, and write both here.
 STARTING = msg.Configure | msg.StartProcess, msg.CommandLine
-STARTING_CHECKSUM = {8: 4176184183}
+STARTING_CHECKSUM = {9: 618119789}
 
 # The messages about tasks that are running, with their fields in order. Only add names at the ends.
 FIELDS = {

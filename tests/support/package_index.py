@@ -2,30 +2,95 @@
 
 from __future__ import annotations
 
+import functools
+import importlib.metadata
 import io
+import re
+import subprocess
+import tarfile
 import threading
 import zipfile
+from base64 import urlsafe_b64encode
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from hashlib import sha256
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
+from packaging.requirements import Requirement
 
-def wheel(name: str, version: str, *metadata: str) -> tuple[str, bytes]:
-    """The file name and the content of a package whose module has only `VERSION`."""
+Taskd = Callable[..., subprocess.CompletedProcess[str]]  # runs the command line with these arguments
+# A build backend whose package has one module. A source archive appends `build_wheel`, which computes its VERSION.
+_BACKEND = """
+import os, zipfile
+def write(directory, name, value):
+    info = f"{name}-1.0.dist-info"
+    with zipfile.ZipFile(f"{directory}/{name}-1.0-py3-none-any.whl", "w") as file:
+        file.writestr(f"{name}.py", f"VERSION = {value!r}")
+        file.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\\nName: {name}\\nVersion: 1.0\\n")
+        file.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\\nRoot-Is-Purelib: true\\nTag: py3-none-any\\n")
+        file.writestr(f"{info}/RECORD", f"{name}.py,,\\n{info}/METADATA,,\\n{info}/WHEEL,,\\n{info}/RECORD,,\\n")
+    return f"{name}-1.0-py3-none-any.whl"
+"""
+
+
+def wheel(name: str, version: str, *metadata: str, says: str = "") -> tuple[str, bytes]:
+    """The file name and the content of a package whose module has only `VERSION`: its version, or else `says`."""
+    lines = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}", *metadata, ""]
+    files = {f"{name}.py": f"VERSION = {says or version!r}\n", f"{name}-{version}.dist-info/METADATA": "\n".join(lines)}
+    return _packed(name, version, {path: text.encode() for path, text in files.items()})
+
+
+def _packed(name: str, version: str, files: dict[str, bytes]) -> tuple[str, bytes]:
     info = f"{name}-{version}.dist-info"
-    files = {
-        f"{name}.py": f"VERSION = {version!r}\n",
-        f"{info}/METADATA": "\n".join(["Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}", *metadata, ""]),
-        f"{info}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
+    files[f"{info}/WHEEL"] = b"Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
+    digests = {
+        path: urlsafe_b64encode(sha256(content).digest()).decode().rstrip("=") for path, content in files.items()
     }
-    files[f"{info}/RECORD"] = "".join(f"{path},,\n" for path in (*files, f"{info}/RECORD"))
+    record = "".join(f"{path},sha256={digests[path]},{len(content)}\n" for path, content in files.items())
+    files[f"{info}/RECORD"] = f"{record}{info}/RECORD,,\n".encode()
     content = io.BytesIO()
     with zipfile.ZipFile(content, "w") as archive:
-        for path, text in files.items():
-            archive.writestr(zipfile.ZipInfo(path), text)
+        for path, data in files.items():
+            archive.writestr(zipfile.ZipInfo(path), data)
     return f"{name}-{version}-py3-none-any.whl", content.getvalue()
+
+
+def source_files(name: str, expression: str) -> dict[str, str]:
+    """The files of a package whose build computes its `VERSION`. The expression can use `os` and `settings`."""
+    build = "[build-system]\nrequires = []\nbuild-backend = 'backend'\nbackend-path = ['.']\n"
+    hook = f"""
+def build_wheel(directory, config_settings=None, metadata_directory=None):
+    settings = config_settings or {{}}
+    return write(directory, {name!r}, {expression})
+"""
+    return {"pyproject.toml": f"[project]\nname = '{name}'\nversion = '1.0'\n{build}", "backend.py": _BACKEND + hook}
+
+
+def source_archive(name: str, expression: str) -> tuple[str, bytes]:
+    """The file name and the content of a source distribution with `source_files`."""
+    content = io.BytesIO()
+    with tarfile.open(fileobj=content, mode="w:gz") as archive:
+        for path, text in source_files(name, expression).items():
+            member = tarfile.TarInfo(f"{name}-1.0/{path}")
+            member.size = len(text)
+            archive.addfile(member, io.BytesIO(text.encode()))
+    return f"{name}-1.0.tar.gz", content.getvalue()
+
+
+@functools.cache
+def installed_wheels(*names: str) -> dict[str, bytes]:
+    """Wheels of real packages in pure Python and of their dependencies, made from those that run the tests."""
+    wheels = {}
+    for distribution in map(importlib.metadata.distribution, names):
+        paths = [path for path in distribution.files or () if path.suffix != ".pyc" and ".." not in path.parts]
+        files = {str(path): path.read_binary() for path in paths if path.name not in ("RECORD", "INSTALLER")}
+        info = next(path.parent.stem for path in paths if path.name == "METADATA" and len(path.parts) == 2)
+        wheels.update([_packed(info.partition("-")[0], distribution.version, files)])
+        needs = map(Requirement, distribution.requires or ())
+        wheels |= installed_wheels(*(need.name for need in needs if not need.marker or need.marker.evaluate()))
+    return wheels
 
 
 class Index(ThreadingHTTPServer):
@@ -38,6 +103,7 @@ class Index(ThreadingHTTPServer):
         self.wheels: dict[str, bytes] = {}
         self.hidden_from_workers: set[str] = set()  # names of packages
         self.worker_requests = Counter[str]()  # by the name of the package
+        self.worker_downloads = Counter[str]()  # by the name of the file
         self.is_open_to_workers = threading.Event()
         self.is_open_to_workers.set()
 
@@ -52,18 +118,22 @@ class _IndexHandler(BaseHTTPRequestHandler):
     server: Index
 
     def do_GET(self) -> None:
-        who, name = self.path.strip("/").split("/")
+        who, name, *file = self.path.strip("/").split("/")
         wheels = self.server.wheels
         if who == "worker":
-            self.server.worker_requests[name] += 1
+            if not file:
+                self.server.worker_requests[name] += 1
+            elif self.command == "GET" and not file[0].endswith(".metadata"):
+                self.server.worker_downloads[file[0]] += 1
             self.server.is_open_to_workers.wait()
             wheels = {} if name in self.server.hidden_from_workers else wheels
-        links = [f'<a href="/files/{file}">{file}</a>' for file in wheels if file.startswith(f"{name}-")]
-        body = wheels.get(name, b"") if who == "files" else "".join(links).encode()
+        own = [file for file in wheels if re.sub(r"[_.]", "-", file.partition("-")[0]).lower() == name]
+        links = [_link(f"/{who}/{name}", file, wheels[file]) for file in own]
+        body = _content(wheels, file[0]) if file else "".join(links).encode()
         self.send_response(200 if body else 404)
-        self.send_header("Content-Type", "application/zip" if who == "files" else "text/html")
+        self.send_header("Content-Type", "application/octet-stream" if file else "text/html")
         self.send_header("Content-Length", str(len(body)))
-        self.send_header("Cache-Control", "no-store")
+        self.send_header("Cache-Control", "max-age=86400, immutable" if file else "max-age=0")
         self.end_headers()
         if self.command == "GET":
             self.wfile.write(body)
@@ -72,6 +142,20 @@ class _IndexHandler(BaseHTTPRequestHandler):
 
     def log_message(self, format: str, *arguments: object) -> None:
         pass
+
+
+def _link(directory: str, file: str, content: bytes) -> str:
+    metadata = ' data-core-metadata="true"' if file.endswith(".whl") else ""
+    return f'<a href="{directory}/{file}#sha256={sha256(content).hexdigest()}"{metadata}>{file}</a>'
+
+
+def _content(wheels: dict[str, bytes], file: str) -> bytes:
+    """As on PyPI, the metadata of a wheel is also a file of its own (PEP 658)."""
+    content = wheels.get(file.removesuffix(".metadata"), b"")
+    if not content or not file.endswith(".metadata"):
+        return content
+    with zipfile.ZipFile(io.BytesIO(content)) as archive:
+        return archive.read(min((name for name in archive.namelist() if name.endswith("/METADATA")), key=len))
 
 
 @contextmanager
@@ -97,5 +181,5 @@ def fill(directory: Path, files: dict[str, str | bytes]) -> Path:
 
 
 def pyproject(name: str, *dependencies: str, python: str = ">=3.9", more: str = "") -> str:
-    table = f'[project]\nname = "{name}"\nversion = "1.2"\nrequires-python = "{python}"\n'
+    table = f'[project]\nname = "{name}"\nversion = "1.2"\ndescription = ""\nrequires-python = "{python}"\n'
     return f"{table}dependencies = {list(dependencies)}\n{more}"

@@ -6,7 +6,8 @@ from __future__ import annotations
 from http import HTTPStatus
 
 import msgspec
-from msgspec.structs import asdict, replace
+from msgspec import convert
+from msgspec.structs import replace
 
 from taskd.api.bodies import answer, decode
 from taskd.api.endpoints.cluster import TAR_TYPE
@@ -170,9 +171,9 @@ def _project(task: Submission, project: ProjectRequest) -> ProjectSpec:
         raise InvalidRequest("an environment needs at least one version of Python", field="project.pythons")
     if project.wheelhouse and project.wheelhouse not in task.data:
         raise InvalidRequest(f"{project.wheelhouse!r} is not in `data`", field="project.wheelhouse")
-    for path in project.python_path:
-        _check_inner_path(path, "project.python_path")
-    return ProjectSpec(**asdict(project))
+    for package in project.local_packages:
+        _check_inner_path(package.path, "project.local_packages")
+    return convert(project, ProjectSpec, from_attributes=True)
 
 
 def _check_inner_path(path: str, field: str) -> None:

@@ -91,7 +91,7 @@ class TaskFiles:
         *,
         command: Sequence[object] | str = (),
         is_array: bool = False,
-        on_inputs: Callable[[task_inputs.TaskInputs], object] = lambda inputs: None,
+        on_inputs: Callable[[task_inputs.TaskInputs], object] = task_inputs.warn_of_notes,
     ) -> dict[str, Any]:
         """Replace `send`, `data`, `project` and a large `input` by the names of archives. Nothing is uploaded yet.
 

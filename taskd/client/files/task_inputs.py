@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import posixpath
+import warnings
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import PurePath
@@ -36,6 +37,7 @@ class TaskInputs(NamedTuple):
     start: str  # the task's working directory, relative to its files
     environment: ProjectEnvironment | None
     entries: EntryFiles  # the files that only some entries of an array get
+    notes: list[str]  # for the user: what the project has here, and will not have on a worker
 
 
 def gather(
@@ -48,8 +50,8 @@ def gather(
     """Find the files of a task, and name their archives. Nothing is uploaded.
 
     Args:
-        options: The options of the task. Those in OPTIONS are read, `fetch` and `array`. A retry has `entry_paths`
-            instead of `array`.
+        options: The options of the task. Those in OPTIONS are read, `fetch`, `array`, `env` and `secrets`. A retry has
+            `entry_paths` instead of `array`.
         directory: Where relative paths start. For a project, the task starts at the same place.
         words: The words of the task's command, among which a script with its own dependencies may be.
         archives: Gets the archives.
@@ -63,6 +65,7 @@ def gather(
     sources: list[Source] = []
     data = _paths(options, "data")
     environment = None
+    notes: list[str] = []
     if _wants_project(options):
         # Imported here, because other tasks do not have to wait for the libraries that read projects.
         from taskd.client.project.discovery import find_project  # noqa: PLC0415
@@ -72,11 +75,13 @@ def gather(
         layout = _Layout(layout.directory, project.root)
         wheelhouse = os.path.join(project.root, WHEELHOUSE)
         has_wheelhouse = os.path.isdir(wheelhouse)
-        environment = environment_of(project, wheelhouse if has_wheelhouse else "", worker_pythons)
+        variables = [*(options.get("env") or ()), *(options.get("secrets") or ())]
+        environment, notes = environment_of(project, wheelhouse if has_wheelhouse else "", worker_pythons, variables)
         sources.append(Source(project.root, ""))
         data += [wheelhouse] if has_wheelhouse else []
-        if environment is not None:
-            sources += [layout.source(os.path.join(project.root, path)) for path in environment.own_wheels]
+        if environment is not None:  # The packages that the project installs are sent even if git ignores them.
+            paths = filter(None, (package["path"] for package in environment.local_packages))
+            sources += [layout.source(os.path.join(project.root, path)) for path in paths]
 
     send = _paths(options, "send")
     entry_paths = find_paths(send, options["array"]) if options.get("array") else EntryPaths()
@@ -108,7 +113,13 @@ def gather(
     if environment is not None:
         name = archives.name("the list of packages", partial(write_contents, environment.contents))
         fields["project"] |= environment.fields(name, WHEELHOUSE if WHEELHOUSE in shared else "")
-    return TaskInputs(fields, sent, shared, layout.root, layout.start, environment, entries)
+    return TaskInputs(fields, sent, shared, layout.root, layout.start, environment, entries, notes)
+
+
+def warn_of_notes(inputs: TaskInputs) -> None:
+    """Show the notes to the user of a Python program."""
+    for note in inputs.notes:
+        warnings.warn(f"taskd: {note}", stacklevel=1)
 
 
 def _packed_bytes(files: FileSet) -> int:

@@ -16,6 +16,7 @@ from taskd.errors import InvalidRequest
 LOCK = "uv.lock"
 PYPROJECT = "pyproject.toml"
 REQUIREMENTS = "requirements.txt"
+UV_SETTINGS = "uv.toml"
 SCRIPT_BYTES_MAX = 1 << 20  # The header of a script is looked for in this part of its file.
 # The metadata block of PEP 723.
 _SCRIPT_HEADER = re.compile(r"^# /// script\n((?:#(?: .*)?\n)+?)# ///$", re.MULTILINE)
@@ -67,15 +68,29 @@ def find_project(directory: str, words: Sequence[str] = ()) -> Project:
 
 
 def read_metadata(path: Path) -> dict[str, Any]:
-    """The TOML of a pyproject.toml or of the header of a script; empty if there is none. Raises InvalidRequest."""
-    if not path.is_file() or path.name == REQUIREMENTS:
+    """The content of a TOML file or of the header of a script; empty if there is none. Raises InvalidRequest."""
+    if not os.path.isfile(path) or path.name == REQUIREMENTS:
         return {}
     try:
-        if path.name == PYPROJECT:
+        if path.suffix == ".toml":
             return tomllib.loads(path.read_text("utf-8-sig"))
         return tomllib.loads("".join(line[2:] or "\n" for line in _header_of(path).splitlines(keepends=True)))
     except ValueError as error:
         raise InvalidRequest(f"{path} is not valid TOML: {error}") from None
+
+
+def uv_settings(path: Path) -> dict[str, Any]:
+    """The settings of uv in a uv.toml, a pyproject.toml or a script. Raises InvalidRequest."""
+    metadata = read_metadata(path)
+    is_uv_toml = path.suffix == ".toml" and path.name != PYPROJECT
+    return metadata if is_uv_toml else dict(metadata.get("tool", {}).get("uv", {}))
+
+
+def is_only_for_uv(metadata: dict[str, Any]) -> bool:
+    """Whether a pyproject.toml describes no project, but has a workspace or groups that `uv run` installs."""
+    tools = metadata.get("tool", {})
+    has_packages = "dependency-groups" in metadata or "workspace" in tools.get("uv", {})
+    return has_packages and "project" not in metadata and "poetry" not in tools
 
 
 def directories_upwards(start: Path) -> list[Path]:
@@ -105,12 +120,12 @@ def _manifest_in(directory: Path) -> Path | None:
         return directory / PYPROJECT
     if (directory / REQUIREMENTS).is_file():
         return directory / REQUIREMENTS
-    return directory / PYPROJECT if project else None
+    return directory / PYPROJECT if project or is_only_for_uv(metadata) else None
 
 
 def _workspace_of(package: Path, candidates: list[Path]) -> Path:
     for above in candidates[candidates.index(package) + 1 :]:
-        workspace = read_metadata(above / PYPROJECT).get("tool", {}).get("uv", {}).get("workspace", {})
+        workspace = uv_settings(above / PYPROJECT).get("workspace", {})
         name = package.relative_to(above).as_posix()
         is_member = any(fnmatchcase(name, pattern) for pattern in workspace.get("members", ()))
         if is_member and not any(fnmatchcase(name, pattern) for pattern in workspace.get("exclude", ())):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -14,7 +13,9 @@ from packaging.markers import InvalidMarker, Marker
 from packaging.utils import canonicalize_name
 
 _INCLUDE = re.compile(r"(?:-r|-c|--requirement|--constraint)[ =]*(.+)")
-_INDEX = re.compile(r"(-i|--index-url|--extra-index-url|-f|--find-links)[ =]*(.+)")
+_OPTION = re.compile(r"(-i|-f|--[a-z-]+)[ =]*(.*)")
+_LONG_OPTIONS = {"-i": "--index-url", "-f": "--find-links"}
+_ORIGIN = re.compile(r"\s*# from (\S+)")  # `uv pip compile --emit-index-annotation` writes this below a package.
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*(?===| @ )")
 
 
@@ -25,6 +26,12 @@ class Pin(NamedTuple):
     name: str  # in canonical form; empty for a path without a name
     marker: str  # the condition under which the package is needed, such as "sys_platform == 'win32'"
     path: Path | None  # the directory or file on this machine, if the package is one
+    indexes: tuple[str, ...] = ()  # the URLs of the indexes that this version was resolved from
+
+    @property
+    def is_editable(self) -> bool:
+        """Whether a directory is installed as with `pip install -e`."""
+        return self.line.startswith("-e ")
 
     @property
     def version(self) -> str:
@@ -44,18 +51,27 @@ class Pin(NamedTuple):
 
 def read_pins(text: str, directory: Path) -> list[Pin]:
     """The packages in the output of uv. Relative paths start at `directory`."""
-    pins = []
-    for line in _logical_lines(text):
+    pins: list[Pin] = []
+    for commented in _joined_lines(text):
+        if origin := _ORIGIN.fullmatch(commented):
+            pins[-1] = pins[-1]._replace(indexes=(origin[1],))
+        if not (line := _without_comment(commented)) or line.startswith("--"):
+            continue
         target, _, marker = line.partition(" --hash=")[0].removeprefix("-e ").partition(" ; ")
         found = _NAME.match(target)
         location = target.partition(" @ ")[2] if found else target
         path = None
         if location.startswith("file:"):
-            path = directory / url2pathname(urlsplit(location).path)
+            path = directory / path_of_url(location)
         elif location and "://" not in location:
             path = directory / location
         pins.append(Pin(line, canonicalize_name(found[0]) if found else "", marker.strip(), path))
     return pins
+
+
+def path_of_url(url: str) -> Path:
+    """The path in a `file:` URL."""
+    return Path(url2pathname(urlsplit(url).path))
 
 
 def with_includes(path: Path) -> list[Path]:
@@ -70,20 +86,24 @@ def with_includes(path: Path) -> list[Path]:
     return found
 
 
-def index_options(path: Path) -> Iterator[tuple[bool, str]]:
-    """The sources of packages that one requirements file names: whether each is an index, and its URL or path."""
-    for line in _lines_of(path):
-        if found := _INDEX.fullmatch(line):
-            yield found[1] not in ("-f", "--find-links"), shlex.split(found[2])[0]
+def options_in(path: Path) -> Iterator[tuple[str, str]]:
+    """The long name and the value of each line with an option, in a requirements file and in those that it includes."""
+    for file in with_includes(path):
+        for line in _lines_of(file):
+            if found := _OPTION.fullmatch(line):
+                yield _LONG_OPTIONS.get(found[1], found[1]), found[2].strip("\"'")
 
 
 def _lines_of(path: Path) -> list[str]:
     content = path.read_bytes()
     is_utf_16 = content.startswith((b"\xff\xfe", b"\xfe\xff"))  # `pip freeze >FILE` in PowerShell writes this.
-    return _logical_lines(content.decode("utf-16" if is_utf_16 else "utf-8-sig", "replace"))
+    lines = _joined_lines(content.decode("utf-16" if is_utf_16 else "utf-8-sig", "replace"))
+    return list(filter(None, map(_without_comment, lines)))
 
 
-def _logical_lines(text: str) -> list[str]:
-    """The lines without comments, with continued lines joined."""
-    lines = re.sub(r"\s*\\\r?\n\s*", " ", text).splitlines()
-    return [stripped for line in lines if (stripped := re.sub(r"(^|\s)#.*", "", line).strip())]
+def _joined_lines(text: str) -> list[str]:
+    return re.sub(r"\s*\\\r?\n\s*", " ", text).splitlines()
+
+
+def _without_comment(line: str) -> str:
+    return re.sub(r"(^|\s)#.*", "", line).strip()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+from collections import defaultdict
 from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import NamedTuple
@@ -18,12 +19,20 @@ from packaging.utils import canonicalize_name
 from packaging.version import Version
 
 from taskd.client.project import uv_commands
-from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, Project, read_metadata
+from taskd.client.project.discovery import (
+    PYPROJECT,
+    REQUIREMENTS,
+    UV_SETTINGS,
+    Project,
+    is_only_for_uv,
+    read_metadata,
+    uv_settings,
+)
+from taskd.client.project.local_environment import LocalEnvironment
 from taskd.client.project.requirements import Pin, read_pins, with_includes
 from taskd.client.user_cache import Records
 from taskd.errors import InvalidRequest
 
-ENVIRONMENT_DIRECTORIES = (".venv", "venv")
 _LOCKED_PACKAGE = r'^name = "([\w.-]+)"\nversion = "([\w.!]+)"'
 _OTHER_LISTS = {
     REQUIREMENTS: r"^([\w.-]+)==([\w.!]+)(?:\s|;|$)",
@@ -31,7 +40,8 @@ _OTHER_LISTS = {
     "pdm.lock": _LOCKED_PACKAGE,
 }
 # Patterns of the files that can list the dependencies of a package.
-_PACKAGE_FILES = (PYPROJECT, "setup.py", "setup.cfg", "*requirements*", "requirements/*", "poetry.lock", "pdm.lock")
+_PACKAGE_FILES = (PYPROJECT, UV_SETTINGS, "setup.py", "setup.cfg", "*requirements*", "requirements/*", *_OTHER_LISTS)
+_IN_UV_LOCK = re.compile(r'^name = "(.+)"\nversion = "(.+)"\nsource = \{ registry = "(.+)" \}', re.MULTILINE)
 
 _RESOLUTIONS = Records("resolutions")  # by manifest: a Resolution, and the digest of what it was made from
 
@@ -47,27 +57,13 @@ class Resolution(NamedTuple):
         """The packages. Paths in a lock file start at its directory, and other paths at that of the manifest."""
         listed_in = project.lock or project.manifest
         assert listed_in is not None
-        return read_pins(self.requirements, listed_in.parent)
-
-
-class LocalEnvironment(NamedTuple):
-    """The virtual environment in which the user runs the project on this machine. Both fields may be empty."""
-
-    python: str  # its minor version
-    versions: dict[str, str]  # by the canonical name of each package
-
-    @classmethod
-    def of(cls, project: Project) -> LocalEnvironment:
-        """Read the environment in the project's root, or else the one that is activated."""
-        names = [*ENVIRONMENT_DIRECTORIES, os.environ.get("VIRTUAL_ENV") or ".venv"]
-        for name in () if project.is_script else names:
-            if (settings := Path(project.root, name, "pyvenv.cfg")).is_file():
-                found = re.search(r"^version\w* *= *(3\.[0-9]+)", settings.read_text("utf-8", "replace"), re.MULTILINE)
-                patterns = ("lib/*/site-packages/*.dist-info", "Lib/site-packages/*.dist-info")
-                stems = sorted(path.stem for pattern in patterns for path in settings.parent.glob(pattern))
-                pairs = (stem.rpartition("-") for stem in stems)
-                return cls(found[1] if found else "", {canonicalize_name(name): version for name, _, version in pairs})
-        return cls("", {})
+        pins = read_pins(self.requirements, listed_in.parent)
+        if project.lock is None:
+            return pins
+        indexes = defaultdict(list)  # `uv export` does not name them.
+        for name, version, url in _IN_UV_LOCK.findall(project.lock.read_text("utf-8", "replace")):
+            indexes[name, version].append(url)
+        return [pin._replace(indexes=tuple(indexes[pin.name, pin.version])) for pin in pins]
 
 
 def resolution_of(
@@ -75,10 +71,12 @@ def resolution_of(
 ) -> Resolution:
     """Resolve a project that has a manifest, or recall the last answer. Raises InvalidRequest, OSError."""
     key = hashlib.sha256(os.fsencode(str(project.manifest))).hexdigest()
-    conditions = (project, sorted(worker_pythons), local, sorted(os.listdir(wheelhouse)) if wheelhouse else None)
+    wheels = sorted(os.listdir(wheelhouse)) if wheelhouse else None
+    uv_variables = sorted(item for item in os.environ.items() if item[0].startswith("UV_"))
+    conditions = (project, sorted(worker_pythons), local, wheels, uv_variables)
     # A package keeps its version from the user's environment, or else from the last answer, as long as that fits.
-    # Versions such as 2.5.1+cpu are for one platform, and are only on special indexes.
-    preferred = {name: version for name, version in local.versions.items() if "+" not in version}
+    # A version such as 2.5.1+cpu is only on a special index. Elsewhere, 2.5.1 is the nearest.
+    preferred = {name: version.partition("+")[0] for name, version in local.versions.items()}
     preferred |= _versions_in_other_lists(project)
     if remembered := _RESOLUTIONS.recall(key):
         digest, *fields = remembered
@@ -86,7 +84,7 @@ def resolution_of(
         if digest == _digest(project, last, conditions):
             return last
         preferred = {pin.name: pin.version for pin in reversed(last.pins(project)) if pin.version} | preferred
-    resolution = _resolve(project, wheelhouse, worker_pythons, local.python, preferred)
+    resolution = _resolve(project, wheelhouse, worker_pythons, local, preferred)
     _RESOLUTIONS.remember({key: [_digest(project, resolution, conditions), *resolution]})
     return resolution
 
@@ -123,47 +121,52 @@ def _dependency_files(package: Path) -> list[Path]:
 
 
 def _resolve(
-    project: Project, wheelhouse: str, worker_pythons: Collection[str], local_python: str, preferred: dict[str, str]
+    project: Project,
+    wheelhouse: str,
+    worker_pythons: Collection[str],
+    local: LocalEnvironment,
+    preferred: dict[str, str],
 ) -> Resolution:
     pythons = _fitting(project, worker_pythons)
     may_download = not pythons
     if may_download:
         pythons = _pythons_to_download(project, worker_pythons, has_wheelhouse=bool(wheelhouse))
-    locked = uv_commands.export(project, with_hashes=not wheelhouse) if project.lock is not None else None
+    assert project.manifest is not None
+    locked = None
+    if project.lock is not None:
+        locked = uv_commands.export(project, with_hashes=not wheelhouse)
+    elif project.is_script and uv_settings(project.manifest) and not wheelhouse:
+        locked = uv_commands.resolve_script(project)
+    elif project.manifest.name == PYPROJECT and is_only_for_uv(read_metadata(project.manifest)):
+        raise InvalidRequest(f"{project.manifest} has no table [project], so it needs a lock file: type `uv lock`")
     if locked is not None and not wheelhouse:
-        return Resolution(locked, _by_preference(pythons, local_python), may_download)
+        return Resolution(locked, _by_preference(pythons, local.python), may_download)
+    # As by hand, a package of the project is installed if the user has installed it, even if no file lists it.
+    unlisted = [f"{'-e ' if editable else ''}{path.as_uri()}" for path, editable in local.directories.items()]
     errors = []
     # The packages may need a newer Python than the oldest that the workers have, or the wheelhouse may be for one.
-    for python in _by_preference(pythons, local_python) if wheelhouse else pythons:
+    for python in _by_preference(pythons, local.python) if wheelhouse else pythons:
         try:
             if wheelhouse:
-                return Resolution(_in_wheelhouse(project, locked, wheelhouse, python), [python], may_download)
-            requirements = uv_commands.resolve(project, python, preferred)
+                return Resolution(_in_wheelhouse(project, locked, unlisted, wheelhouse, python), [python], may_download)
+            requirements = uv_commands.resolve(project, unlisted, python, preferred)
         except uv_commands.UvFailed as error:
             errors.append(error)
             if not wheelhouse and "Python" not in error.output:
                 raise
         else:
-            return Resolution(requirements, _by_preference(pythons[len(errors) :], local_python), may_download)
+            return Resolution(requirements, _by_preference(pythons[len(errors) :], local.python), may_download)
     raise errors[-1]
 
 
-def _in_wheelhouse(project: Project, locked: str | None, wheelhouse: str, python: str) -> str:
+def _in_wheelhouse(project: Project, locked: str | None, unlisted: list[str], wheelhouse: str, python: str) -> str:
     """The requirements for a wheelhouse. Packages from git and other URLs have to be there as wheels."""
     if locked is None:
-        return uv_commands.resolve_in_wheelhouse(project, None, wheelhouse, python)
+        return uv_commands.resolve_in_wheelhouse(project, unlisted, wheelhouse, python)
     pins = [pin for pin in read_pins(locked, Path(project.root)) if pin.applies(python)]
-    wanted = "".join(f"{pin.line if pin.version else pin.name}\n" for pin in pins if pin.path is None)
+    wanted = [pin.line if pin.version else pin.name for pin in pins if pin.path is None]
     own = "".join(f"{pin.line}\n" for pin in pins if pin.path is not None)
-    return own + uv_commands.resolve_in_wheelhouse(project, wanted, wheelhouse, python)
-
-
-def own_indexes(project: Project) -> list[str]:
-    """The URLs in `[[tool.uv.index]]` of the manifest and of the workspace."""
-    assert project.manifest is not None
-    files = [project.manifest] if project.is_script else [project.manifest, Path(project.root, PYPROJECT)]
-    tables = [table for file in files for table in read_metadata(file).get("tool", {}).get("uv", {}).get("index", ())]
-    return list(dict.fromkeys(str(table["url"]) for table in tables if "url" in table))
+    return own + uv_commands.find_in_wheelhouse(project, wanted, wheelhouse, python)
 
 
 # -- Versions of Python ------------------------------------------------------------------------------------------------

@@ -172,17 +172,26 @@ class Entry(Struct, frozen=True, omit_defaults=True, gc=False):
     parameters: dict[str, str] = {}  # the entry's values, if its array has `names`
 
 
+class LocalPackage(Struct, frozen=True, omit_defaults=True, gc=False):
+    """A directory of the project that is installed into its environment for each attempt."""
+
+    path: str = ""  # relative to the root
+    is_editable: bool = False
+    name: str = ""  # Empty: only the build knows the name.
+    version: str = ""  # Only for a version that comes from git, because the worker has no repository.
+
+
 class ProjectSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     """The project in which a task runs. Its root is the directory in which the task's archives are unpacked."""
 
     directory: str = ""  # where the task starts, relative to the root
-    # An archive with `requirements.txt`, which lists all packages with exact versions, and with wheels to install too.
+    # An archive that lists all packages with exact versions: see files/environment_archive.py.
     # Empty: the project has no Python environment, and the fields below are not used.
     environment: str = ""
     packages: int = 0  # how many packages the environment has, for messages
     pythons: tuple[str, ...] = ()  # the versions of Python that fit, such as "3.11"; the preferred one first
     may_download_python: bool = False  # False: only workers that have one of `pythons` get the task.
-    python_path: tuple[str, ...] = ()  # the directories at the end of sys.path, relative to the root
+    local_packages: tuple[LocalPackage, ...] = ()
     wheelhouse: str = ""  # the key in `FilesSpec.data` of the only source of packages. Empty: the worker's index
 
 

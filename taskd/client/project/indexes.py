@@ -1,0 +1,104 @@
+"""The package indexes that a project names itself. All other packages come from the worker's own index."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, UV_SETTINGS, Project, uv_settings
+from taskd.client.project.requirements import Pin, options_in
+from taskd.errors import InvalidRequest
+from taskd.formats.urls import without_password
+
+INDEX_OPTIONS = ("--index-url", "--extra-index-url", "--find-links")  # of a requirements.txt
+Index = dict[str, Any]  # a table of `[[tool.uv.index]]`
+
+
+def index_lines(project: Project) -> list[str]:
+    """The options that give a worker the indexes of a requirements.txt, in addition to its own index."""
+    assert project.manifest is not None
+    options = options_in(project.manifest) if project.manifest.name == REQUIREMENTS else ()
+    return [
+        f"{option.replace('--index-url', '--extra-index-url')} {_remote(value)}"
+        for option, value in options
+        if option in INDEX_OPTIONS
+    ]
+
+
+def default_index(project: Project) -> str:
+    """The URL with which a requirements.txt replaces the default index; empty if it has none."""
+    assert project.manifest is not None
+    options = dict(options_in(project.manifest)) if project.manifest.name == REQUIREMENTS else {}
+    return os.path.expandvars(options.get("--index-url", ""))
+
+
+def own_indexes(project: Project, directories: Iterable[Path]) -> list[Index]:
+    """The indexes in uv's settings of the project, and of its packages in these directories.
+
+    Raises InvalidRequest if one is a directory of this machine.
+    """
+    assert project.manifest is not None
+    root = Path(project.root)
+    files = [project.manifest, root / UV_SETTINGS, *(directory / PYPROJECT for directory in (root, *directories))]
+    return [index for file in dict.fromkeys(files) for index in _indexes_in(uv_settings(file))]
+
+
+def _indexes_in(settings: Mapping[str, Any]) -> Iterator[Index]:
+    for location in settings.get("find-links", ()):
+        _remote(location)
+    urls = [*settings.get("extra-index-url", ()), *filter(None, [settings.get("index-url")])]
+    for index in (*settings.get("index", ()), *({"url": url} for url in urls)):
+        yield {**index, "url": _remote(str(index.get("url")))}
+
+
+def _remote(location: str) -> str:
+    if not location.startswith(("http://", "https://", "${")):
+        text = f"the project takes packages from {without_password(location)}, which the workers do not have"
+        raise InvalidRequest(f"{text}: put all its wheels into the directory wheelhouse/ of the project")
+    return location
+
+
+def plain_url(url: str) -> str:
+    """The URL of an index without its login and last slash, so that it can be compared and shown."""
+    return re.sub(r"(?<=://)[^/]*@", "", url).rstrip("/")
+
+
+def index_pins(pins: Iterable[Pin], indexes: Sequence[Index]) -> str:
+    """A pyproject.toml that ties each package to the one of these indexes that it was resolved from.
+
+    Without it, a worker would not use an index that is `explicit`, or only named in the header of a script. Empty if no
+    package comes from these indexes.
+    """
+    by_url = {plain_url(index["url"]): index for index in reversed(indexes)}
+    used: dict[str, Index] = {}
+    sources: dict[str, list[dict[str, str]]] = {}
+    requirements = []
+    for pin in pins:
+        if url := next((url for url in map(plain_url, pin.indexes) if url in by_url), ""):
+            name = _unused_name(by_url[url], used.values())
+            index = used.setdefault(url, {**by_url[url], "name": name, "explicit": True, "default": False})
+            sources.setdefault(pin.name, []).append({"index": index["name"], "marker": pin.marker})
+            requirements.append(pin.line.partition(" --hash=")[0])
+    project = {"name": "taskd-index-pins", "version": "0", "dependencies": requirements}
+    settings = {"index": list(used.values()), "sources": sources}
+    return f"project = {_toml(project)}\ntool.uv = {_toml(settings)}\n" if used else ""
+
+
+def _unused_name(index: Index, others: Iterable[Index]) -> str:
+    """An index keeps its name if it can, because uv finds its login by that name."""
+    taken = [other["name"] for other in others]
+    return str(index["name"]) if index.get("name") not in (None, *taken) else f"taskd-index-{len(taken)}"
+
+
+def _toml(value: object) -> str:
+    """A value in one line of TOML. Empty strings in tables are left out."""
+    if isinstance(value, dict):
+        pairs = (f"{json.dumps(key)} = {_toml(item)}" for key, item in value.items() if item != "")
+        return f"{{{', '.join(pairs)}}}"
+    if isinstance(value, list):
+        return f"[{', '.join(map(_toml, value))}]"
+    return json.dumps(value, ensure_ascii=False, default=str)

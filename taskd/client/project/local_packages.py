@@ -1,0 +1,111 @@
+"""The packages whose source is a directory of the project. A worker builds them again for each attempt."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import subprocess
+from collections.abc import Iterable
+from pathlib import Path
+from typing import NamedTuple
+
+from packaging.utils import canonicalize_name
+
+from taskd.client.project import uv_commands
+from taskd.client.project.discovery import PYPROJECT, Project, read_metadata
+from taskd.client.project.local_environment import LocalEnvironment
+from taskd.client.project.requirements import Pin
+from taskd.client.user_cache import Records
+
+# Build plugins that ask git for the version. Workers give the first kind the version: see VERSION_VARIABLES there.
+_TAKES_VERSION = re.compile(
+    r"""setuptools[-_]scm|use_scm_version|flit[-_]scm|hatch[-_]vcs|dynamic[-_]versioning|\bpbr\b|source *= *["']scm"""
+)
+_NEEDS_REPOSITORY = re.compile(r"versioneer|versioningit|git[-_]versioning")
+_DEFAULT_BUILD_SYSTEM = {"requires": ["setuptools>=40.8.0"]}  # of PEP 518, as pip and uv read it
+# These backends ask for the package `editables` only when they make an editable installation.
+_NEED_EDITABLES = ("hatchling.build", "pdm.backend")
+_GIT_S_MAX = 60.0
+
+_VERSIONS = Records("git-versions")  # by directory and state of the repository
+
+
+class LocalDirectory(NamedTuple):
+    """One such package on this machine."""
+
+    path: Path
+    is_editable: bool
+
+    @property
+    def name(self) -> str:
+        """The canonical name; empty if only a build can tell it."""
+        metadata = read_metadata(self.path / PYPROJECT)
+        table = metadata.get("project") or metadata.get("tool", {}).get("poetry", {})
+        return canonicalize_name(str(table.get("name", "")))
+
+    @property
+    def build_requirements(self) -> list[str]:
+        """What a build needs, as far as that can be known without one."""
+        system = read_metadata(self.path / PYPROJECT).get("build-system", _DEFAULT_BUILD_SYSTEM)
+        needs_editables = self.is_editable and system.get("build-backend") in _NEED_EDITABLES
+        return [*system.get("requires", ()), *(["editables"] if needs_editables else [])]
+
+    @property
+    def needs_repository(self) -> bool:
+        """Whether the version comes from git, by a plugin that cannot be told the version."""
+        return bool(_NEEDS_REPOSITORY.search(self._build_files_text()))
+
+    def version_from_git(self, project: Project, local: LocalEnvironment) -> str:
+        """The version that the package has by hand, if it comes from git; else empty. Raises UvFailed, OSError."""
+        has_fixed_version = "version" in read_metadata(self.path / PYPROJECT).get("project", {})
+        text = self._build_files_text()
+        if (has_fixed_version and "poetry" not in text) or not _TAKES_VERSION.search(text):
+            return ""
+        if self.path in local.directories and self.name in local.versions:
+            return local.versions[self.name]
+        key = hashlib.sha256(ascii((self.path, text, _git_state(self.path))).encode()).hexdigest()
+        if (version := _VERSIONS.recall(key)) is None:
+            version = uv_commands.built_version(project, self.path)
+            _VERSIONS.remember({key: version})
+        return str(version)
+
+    def _build_files_text(self) -> str:
+        files = filter(Path.is_file, (self.path / name for name in (PYPROJECT, "setup.py", "setup.cfg")))
+        return "\n".join(file.read_text("utf-8", "replace") for file in files)
+
+
+def local_directories(
+    project: Project, pins: Iterable[Pin], python: str, local: LocalEnvironment
+) -> list[LocalDirectory]:
+    """The directories that are installed on Linux with this minor version of Python."""
+    found = {
+        Path(os.path.normpath(pin.path)): pin.is_editable
+        for pin in pins
+        if pin.path is not None and pin.path.is_dir() and pin.applies(python)
+    }
+    assert project.manifest is not None
+    if (own := project.manifest.parent) in local.directories:
+        found.setdefault(own, local.directories[own])
+    if _is_package(project.manifest):
+        found.setdefault(own, True)
+    return [LocalDirectory(*item) for item in found.items()]
+
+
+def _is_package(manifest: Path) -> bool:
+    """Whether `uv run` or `poetry install` installs the project itself: see "Project packaging" in uv's manual."""
+    metadata = read_metadata(manifest) if manifest.name == PYPROJECT else {}
+    tools = metadata.get("tool", {})
+    is_buildable = "build-system" in metadata and tools.get("poetry", {}).get("package-mode", True)
+    return bool(tools.get("uv", {}).get("package", is_buildable))
+
+
+def _git_state(directory: Path) -> bytes:
+    """What a version is made from. Empty without git."""
+    command = ["git", "describe", "--tags", "--long", "--dirty", "--always"]
+    try:
+        return subprocess.run(
+            command, cwd=directory, stdin=subprocess.DEVNULL, capture_output=True, timeout=_GIT_S_MAX, check=False
+        ).stdout
+    except (OSError, subprocess.TimeoutExpired):
+        return b""

@@ -1,0 +1,164 @@
+"""Names what counts when the user runs the project by hand, but does not reach the worker.
+
+Each note is one line, and says what to do instead.
+"""
+
+from __future__ import annotations
+
+import configparser
+import contextlib
+import os
+import re
+import sys
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, UV_SETTINGS, Project, read_metadata, uv_settings
+from taskd.client.project.indexes import INDEX_OPTIONS, plain_url
+from taskd.client.project.local_environment import LocalEnvironment
+from taskd.client.project.requirements import options_in
+from taskd.errors import short_list
+
+NAMED_MAX = 3
+PYPI = "https://pypi.org/simple"
+_UNREAD_LISTS = {
+    "environment.yml": "list the packages from PyPI in requirements.txt, or see docs/how-to/conda-and-containers.md",
+    "environment.yaml": "list the packages from PyPI in requirements.txt, or see docs/how-to/conda-and-containers.md",
+    "Pipfile": "type `pipenv requirements > requirements.txt`",
+    "setup.py": "write the line `-e .` into requirements.txt",
+}
+_IGNORED_BY_UV = ("--pre", "--prefer-binary", "--trusted-host", "--use-feature")  # options of a requirements.txt
+# The settings of uv that change what is built, by the start of their names.
+_BUILD_SETTINGS = ("config-settings", "extra-build-", "no-binary", "no-build", "build-constraint")
+
+
+def notes_on(project: Project, local: LocalEnvironment, variables: Collection[str], *, uses_index: bool) -> list[str]:
+    """The notes that need no resolution. `variables` are the names of those that the task gets."""
+    notes = [*_unread_lists(project), *_python_path(project, variables)]
+    if project.manifest is not None:
+        notes += [*_requirement_options(project.manifest), *_build_settings(project)]
+        if uses_index and project.lock is None and not project.is_script:
+            notes += _pip_indexes(project, local)
+    return notes
+
+
+def missing_variables(package_list: str, variables: Collection[str]) -> Iterator[str]:
+    """Notes on variables in URLs, which uv expands on the worker."""
+    for name in dict.fromkeys(re.findall(r"\$\{([A-Z0-9_]+)\}", package_list)):
+        if name not in variables:
+            yield f"a URL in the project's requirements uses ${{{name}}}, which the task lacks: add --secret {name}"
+
+
+def other_versions(versions: dict[str, str], local: LocalEnvironment, listed_in: str) -> Iterator[str]:
+    """A note if the task gets other versions than the user has. `versions` are the task's, by name."""
+    changes = [
+        f"{name} {version} instead of {local.versions[name]}"
+        for name, version in versions.items()
+        if local.versions.get(name, version) != version
+    ]
+    if changes:
+        yield (
+            f"the task gets other versions than {local.path} has: {short_list(changes, NAMED_MAX)}. "
+            f"To get the same, update that environment, or name the versions and their index in {listed_in}"
+        )
+
+
+def _unread_lists(project: Project) -> Iterator[str]:
+    has_other_list = project.manifest is not None
+    for name, advice in _UNREAD_LISTS.items():
+        # A setup.py beside a list is often not meant to be installed. Users of uv.lock use neither conda nor pipenv.
+        is_superseded = project.lock or project.is_script or (has_other_list and name == "setup.py")
+        if Path(project.root, name).is_file() and not is_superseded:
+            yield f"{name} is not read: {advice}"
+    if project.manifest is not None and project.manifest.name == PYPROJECT and project.lock is None:
+        poetry = read_metadata(project.manifest).get("tool", {}).get("poetry", {})
+        if tables := [name for name in ("group", "dev-dependencies", "source") if name in poetry]:
+            yield (
+                f"[tool.poetry.{tables[0]}] is not read: list such packages in [dependency-groups] under `dev`, "
+                "and indexes in [[tool.uv.index]]"
+            )
+
+
+def _python_path(project: Project, variables: Collection[str]) -> Iterator[str]:
+    entries = [Path(entry).absolute() for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry]
+    own = [os.path.relpath(entry) for entry in entries if entry.is_relative_to(project.root)]
+    if own and "PYTHONPATH" not in variables:
+        yield f"your PYTHONPATH does not reach the task: add --env PYTHONPATH={':'.join(own)}"
+
+
+def _requirement_options(manifest: Path) -> Iterator[str]:
+    options = dict(options_in(manifest)) if manifest.name == REQUIREMENTS else {}
+    for option in filter(options.__contains__, _IGNORED_BY_UV):
+        yield f"uv ignores {option} in {REQUIREMENTS}: remove it, or write uv's own setting into {UV_SETTINGS}"
+
+
+def _build_settings(project: Project) -> Iterator[str]:
+    """Workers read only the settings in the project's root."""
+    assert project.manifest is not None
+    header = [project.manifest] if project.is_script else []
+    for file in (*header, *_uv_files_outside(project)):
+        if names := [name for name in uv_settings(file) if name.startswith(_BUILD_SETTINGS)]:
+            yield f"workers do not read {names[0]} in {file}: move it to {Path(project.root, UV_SETTINGS)}"
+
+
+def _uv_files_outside(project: Project) -> list[Path]:
+    above = [directory / UV_SETTINGS for directory in Path(project.root).parents]
+    named = filter(None, [os.environ.get("UV_CONFIG_FILE")])
+    return [*above, _user_settings() / "uv" / UV_SETTINGS, Path("/etc/uv", UV_SETTINGS), *map(Path, named)]
+
+
+def _user_settings() -> Path:
+    variable = "APPDATA" if sys.platform == "win32" else "XDG_CONFIG_HOME"
+    return Path(os.environ.get(variable) or os.path.expanduser("~/.config"))
+
+
+def _pip_indexes(project: Project, local: LocalEnvironment) -> list[str]:
+    """Without pip's index, uv could take a stranger's package of the same name from PyPI."""
+    assert project.manifest is not None
+    files = (project.manifest, Path(project.root, UV_SETTINGS), *_uv_files_outside(project))
+    known = [PYPI, *(value for name, value in os.environ.items() if name.startswith("UV_"))]
+    known += [str(uv_settings(file)) for file in files]
+    known += [value for _, value in options_in(project.manifest)] if project.manifest.name == REQUIREMENTS else []
+    for source, option, url in _pip_options(local):
+        if not any(plain_url(url) in plain_url(text) for text in known):
+            if not url.startswith(("http://", "https://")):
+                advice = "put the project's wheels into its directory wheelhouse/"
+            elif project.manifest.name == REQUIREMENTS:
+                advice = f"write `{option} {plain_url(url)}` into {REQUIREMENTS}"
+            else:
+                advice = f"name it in [[tool.uv.index]] of {PYPROJECT}"
+            return [
+                f"{plain_url(url)} from {source} is not used, because only pip reads that. If you need it, {advice}"
+            ]
+    return []
+
+
+def _pip_options(local: LocalEnvironment) -> Iterator[tuple[str, str, str]]:
+    """Each index of pip's configuration: where it is named, the option, and the URL."""
+    settings = {str(file): _read_pip_file(file) for file in _pip_files(local)}
+    for option in INDEX_OPTIONS:
+        variable = f"PIP_{option[2:].replace('-', '_').upper()}"
+        values = {variable: os.environ.get(variable, "")}
+        values |= {file: found.get(option[2:], "") for file, found in settings.items()}
+        yield from ((source, option, url) for source, value in values.items() for url in value.split())
+
+
+def _pip_files(local: LocalEnvironment) -> list[Path]:
+    """See "Configuration" in pip's manual."""
+    named = os.environ.get("PIP_CONFIG_FILE", "")
+    if named == os.devnull:
+        return []
+    home = Path(os.path.expanduser("~"))
+    directories = [local.path, _user_settings() / "pip", home / ".pip", home / "pip"]
+    directories += [home / "Library/Application Support/pip", Path("/etc/xdg/pip"), Path("/etc")]
+    directories += [Path(shared, "pip")] if (shared := os.environ.get("PROGRAMDATA")) else []
+    name = "pip.ini" if sys.platform == "win32" else "pip.conf"
+    return [*map(Path, filter(None, [named])), *(directory / name for directory in directories if directory)]
+
+
+def _read_pip_file(file: Path) -> dict[str, str]:
+    parser = configparser.RawConfigParser()
+    with contextlib.suppress(configparser.Error, ValueError):  # pip cannot use this file either.
+        parser.read(file, "utf-8")
+    sections = filter(parser.has_section, ("global", "install"))
+    return {name.replace("_", "-"): value for section in sections for name, value in parser.items(section)}

@@ -1,0 +1,158 @@
+"""How a worker makes, shares and repairs the environments of projects."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from taskd.client import Client
+from taskd.client.project import environment
+from tests.projects.samples import EXTENSION, FLIT, SETUP_EXTENSION, SETUPTOOLS, UV_BUILD
+from tests.support.cluster import Cluster, eventually
+from tests.support.package_index import Index, Taskd, fill, installed_wheels, pyproject, source_files, wheel
+
+ON_ONE_WORKER = ("--project", "--constraint", "node=worker1")
+# Ends when as many entries have started as its first argument says. The second is the directory in which they meet.
+MEET = """
+import os, sys, time, own
+open(f"{sys.argv[2]}/{os.getpid()}", "w").write(sys.prefix)
+while len(os.listdir(sys.argv[2])) < int(sys.argv[1]):
+    time.sleep(0.05)
+assert own.__file__.startswith(os.getcwd())
+"""
+
+
+@pytest.fixture(scope="module", autouse=True)
+def backends(index: Index) -> None:
+    index.wheels |= installed_wheels("setuptools", "flit-core")
+
+
+def output_of(client: Client, line: str) -> bytes:
+    task = client.submit_command(line, constraints=["node=worker1"])
+    task.result(timeout=60)
+    return task.output()
+
+
+def test_sixteen_entries_at_once_download_each_package_once(root: Path, index: Index, lab: Cluster) -> None:
+    """Also the build backend. Each entry has an environment of its own, with the project from its own directory."""
+    index.add("together", "1.0")
+    fill(root, {"pyproject.toml": pyproject("own", "together", more=FLIT), "own.py": "import together", "a.py": MEET})
+    (meeting := root.parent / "meeting").mkdir()
+    index.worker_downloads.clear()
+    index.is_open_to_workers.clear()
+    with Client(lab.head.socket, project=True, constraints=["node=worker1"]) as client:
+        sweep = client.array(["python", "a.py", "16", str(meeting)], numbers="1-16")
+        eventually(lambda: index.worker_requests["together"])
+        index.is_open_to_workers.set()
+        assert sweep.outcome().is_success
+    assert len({path.read_text() for path in meeting.iterdir()}) == 16
+    assert index.worker_downloads == dict.fromkeys(["together-1.0-py3-none-any.whl", *installed_wheels("flit-core")], 1)
+
+
+def test_later_starts_need_no_network_and_leave_nothing_in_the_cache(
+    root: Path, index: Index, lab: Cluster, client: Client
+) -> None:
+    index.add("once", "1.0")
+    sources = f"[tool.uv.sources]\ninner.path = 'inner'\n{FLIT}"
+    fill(root, {"pyproject.toml": pyproject("own", "once", "inner", more=sources), "own.py": "print(0)"})
+    fill(root / "inner", dict(source_files("inner", "open('value').read()"), value="0"))
+    run = partial(output_of, client, "python -c 'import once, own, inner; print(inner.VERSION)'")
+    assert run() == b"0\n0\n"
+    index.is_open_to_workers.clear()
+    counts = []
+    for edit in "123":
+        fill(root, {"own.py": f"print({edit})", "inner/value": edit})
+        assert run() == f"{edit}\n{edit}\n".encode()
+        counts.append(sum(len(files) for top, _, files in os.walk(lab.directory) if "/uv/" in top))
+    assert len(set(counts)) == 1
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    "damage",
+    [
+        'echo "VERSION = 0.0  " > "$site/NAME.py"',  # The same size. The file is a link to the one in uv's cache.
+        'rm "$site/NAME.py"',
+        'rm -r "$VIRTUAL_ENV/lib"',
+        'rm "$VIRTUAL_ENV/bin/python"',
+        'echo "import os; os._exit(3)" > "$site/added.pth"',
+        'mkdir "$site/NAME"; touch "$site/NAME/__init__.py"',
+    ],
+)
+def test_a_task_that_changes_its_environment_does_no_harm_to_the_next(
+    root: Path, index: Index, client: Client, damage: str
+) -> None:
+    index.add(name := f"damaged{len(damage)}", "1.0")
+    fill(root, {"requirements.txt": name})
+    show = f"python -B -c 'import {name}; print({name}.VERSION)'"
+    change = f'site=$(echo "$VIRTUAL_ENV"/lib/*/site-packages); {damage.replace("NAME", name)}'
+    assert [output_of(client, line) for line in (f"{show}; {change}", show)] == [b"1.0\n"] * 2
+
+
+def test_no_settings_above_the_tasks_directory_are_read(root: Path, index: Index, lab: Cluster, taskd: Taskd) -> None:
+    index.add("unplanted", "1.0")
+    fill(root, {"pyproject.toml": pyproject("own", "unplanted", more=UV_BUILD), "src/own/__init__.py": ""})
+    planted = {"uv.toml": "no TOML", "pyproject.toml": "no TOML", ".python-version": "/bin/false"}
+    fill(lab.directory, dict(planted))
+    try:
+        ran = taskd("run", "--project", "--", "python", "-c", "import own, unplanted")
+    finally:
+        for name in planted:
+            (lab.directory / name).unlink()
+    assert ran.returncode == 0, ran.stderr
+
+
+def test_the_build_of_the_project_is_held_to_the_limits_of_the_task(root: Path, taskd: Taskd) -> None:
+    fill(root, {"requirements.txt": "./big", **{f"big/{k}": v for k, v in _greedy_package().items()}})
+    assert taskd("run", *ON_ONE_WORKER, "--", "true").returncode == 0
+    ran = taskd("run", *ON_ONE_WORKER, "--memory", "100M", "--", "true")
+    assert (ran.returncode != 0, "memory" in ran.stderr.lower()) == (True, True), ran.stderr
+
+
+def _greedy_package() -> dict[str, str]:
+    return source_files("big", "(lambda held: __import__('time').sleep(3) or len(held))(b'x' * (400 << 20))")
+
+
+def test_a_build_that_fails_shows_its_error_and_harms_no_later_task(root: Path, taskd: Taskd) -> None:
+    fill(root, {"requirements.txt": "./part"})
+    fill(root / "part", dict(source_files("part", "int(open('value').read())"), value="typo"))
+    ran = taskd("run", *ON_ONE_WORKER, "--", "true")
+    assert (ran.returncode, "the project cannot be built" in ran.stderr, "typo" in ran.stderr) == (125, True, True)
+    fill(root, {"part/value": "7"})
+    assert taskd("run", *ON_ONE_WORKER, "--", "python", "-c", "import part; print(part.VERSION)").stdout == "7\n"
+
+
+@pytest.mark.slow
+def test_a_slow_build_is_named_with_the_way_out(root: Path, taskd: Taskd) -> None:
+    burn = "any(__import__('time').process_time() > 10.5 for _ in iter(int, 1))"
+    fill(root, {"requirements.txt": "./part"})
+    fill(root / "part", dict(source_files("part", burn)))
+    assert "make a wheel with `uv build --wheel`" in taskd("run", "--project", "--", "true").stderr
+
+
+@pytest.mark.slow
+def test_the_files_of_a_build_are_no_results(root: Path, taskd: Taskd) -> None:
+    table = pyproject("own", more=f"{SETUPTOOLS}[tool.setuptools]\npackages = []")
+    fill(root, {"pyproject.toml": table, "setup.py": SETUP_EXTENSION, "fast.c": EXTENSION})
+    before = set(os.listdir(root))
+    ran = taskd("run", "--project", "--fetch", "*", "--shell", "python -B -c 'import fast' > result")
+    assert (ran.returncode, set(os.listdir(root)) - before) == (0, {"result"}), ran.stderr
+
+
+def test_a_project_is_built_from_its_wheelhouse(root: Path, index: Index, client: Client) -> None:
+    fill(root, {"pyproject.toml": pyproject("own", "housed", more=FLIT), "src/own.py": "import housed; print(1)"})
+    fill(root / "wheelhouse", dict([wheel("housed", "1.0")]) | installed_wheels("flit-core"))
+    index.is_open_to_workers.clear()
+    assert output_of(client, "python -c 'import own'") == b"1\n"
+
+
+def test_a_task_in_the_form_of_an_older_version_fails_with_a_sentence(
+    root: Path, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fill(root, {"requirements.txt": ""})
+    monkeypatch.setattr(environment, "_contents", lambda *_: {"requirements.txt": b"numpy==2.0\n"})
+    outcome = client.submit_command(["true"]).outcome()
+    assert "submit the task, or add the schedule, again" in outcome.reason

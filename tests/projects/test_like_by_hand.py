@@ -1,0 +1,81 @@
+"""Each sample project runs by hand, with `uv run` or with pip, and as a task. All that it can observe is equal."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from taskd.system.uv_program import find_uv
+from tests.projects.samples import OBSERVER, SAMPLES, Sample
+from tests.support.package_index import Index, Taskd, fill, installed_wheels, running_index, source_archive, wheel
+
+BACKENDS = ("editables", "flit-core", "hatch-vcs", "hatchling", "pdm-backend", "poetry-core", "setuptools-scm")
+
+
+@pytest.fixture(scope="module")
+def private(index: Index) -> Iterator[Index]:
+    """A second index. It has other files than the first for some names and versions."""
+    index.wheels |= installed_wheels("setuptools", "wheel", *BACKENDS)
+    index.wheels.update([wheel("alpha", "1.0"), wheel("alpha", "2.0"), wheel("beta", "1.0"), wheel("twin", "1.0")])
+    index.wheels.update([wheel("storage", "1.0"), source_archive("storage", "'built'")])
+    index.wheels.update([source_archive("scatter", "__import__('alpha').VERSION")])
+    index.wheels.update([source_archive("solver", "os.getenv('WITH_GPU') or settings.get('mode')")])
+    index.add("strict", "1.0", "Requires-Dist: alpha<2")
+    with running_index() as second:
+        second.wheels.update([wheel("secret", "1.0"), wheel("alpha", "1.5")])
+        second.wheels.update(wheel(name, "1.0", says="private") for name in ("twin", "alpha"))
+        yield second
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("sample", SAMPLES.values(), ids=SAMPLES)
+def test_a_task_sees_what_the_same_command_sees_by_hand(
+    root: Path, index: Index, private: Index, taskd: Taskd, sample: Sample, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = {"ROOT": "", "tools/observe.py": OBSERVER, ".gitignore": ".venv\n*.egg-info\n_version.py\nuv.lock\n*.so\n"}
+    texts = {name: it.replace("PRIVATE", private.url) for name, it in sample.files.items() if isinstance(it, str)}
+    _commit(fill(root, {**files, **sample.files, **texts}))
+    monkeypatch.chdir(root / sample.directory)
+    command = [*sample.command.split(), *sample.modules.split()]
+    task = ["run", "--project", "--", *(["python"] if command[0].endswith(".py") else []), *command]
+
+    # Before, the client resolves alone. Afterwards there is an environment, and perhaps a lock file.
+    before = [taskd(*task)] if sample.is_listed else []
+    by_hand = _by_hand(sample, command, root, index)
+    after = taskd(*task)
+
+    assert sample.expected in by_hand
+    for ran in (*before, after):
+        if sample.refusal:
+            assert (ran.returncode, sample.refusal in ran.stderr) == (2, True), ran.stderr
+        else:
+            assert (ran.returncode, ran.stdout) == (0, by_hand), ran.stderr
+            remarks = [
+                line for line in ran.stderr.splitlines() if not line.startswith(("taskd: sending", "taskd: worker"))
+            ]
+            assert remarks == []
+
+
+def _commit(root: Path) -> None:
+    git = ["git", "-C", str(root), "-c", "user.name=A", "-c", "user.email=a@example.org"]
+    for arguments in ("init", "add .", "commit -m first", "tag v3.4"):
+        _output(*git, *arguments.split())
+
+
+def _by_hand(sample: Sample, command: list[str], root: Path, index: Index) -> str:
+    if not sample.install:
+        return _output(find_uv(), "run", "--python", sys.executable, *command)
+    _output(sys.executable, "-m", "venv", "--without-pip", str(root / ".venv"))
+    pip = [sys.executable, "-m", "pip", "--python", str(root / ".venv"), "install", "--no-cache-dir"]
+    _output(*pip, "--index-url", index.url, *sample.install.split())
+    return _output(str(root / ".venv/bin" / command[0]), *command[1:])
+
+
+def _output(*command: str) -> str:
+    ran = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    assert ran.returncode == 0, ran.stderr
+    return ran.stdout
