@@ -227,8 +227,8 @@ def with_files(session: Session, task: Json, directory: str = "") -> Json:
             options["input"] = file
     if not options:
         return task
-    if "array" in task:
-        options["array"] = task["array"]  # Its items fill the placeholders in `send`.
+    # The items of an array fill the placeholders in `send`, and the settings of a project can need variables.
+    options |= {name: task[name] for name in ("array", "env", "secrets") if name in task}
     from taskd.cli.files import show_bytes
     from taskd.cli.task_inputs import report_inputs
     from taskd.client.files.fetched_files import FetchedFiles

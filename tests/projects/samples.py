@@ -169,6 +169,15 @@ DEPENDENCIES = {
     "requirements": pip(
         "-r a/more.txt\nbeta", {"a/more.txt": "-c less.txt\nalpha", "a/less.txt": "alpha<2"}, "", "1.0"
     ),
+    "installed-but-not-listed": pip("alpha", {}, "beta", "beta 1.0")._replace(
+        install=f"{LISTED} beta", is_listed=False
+    ),
+    "list-in-a-subdirectory": Sample(
+        {"a/requirements.txt": "alpha<2"}, "alpha", "alpha 1.0", "-r a/requirements.txt", is_listed=False
+    ),
+    "extra-installed-by-hand": uv(f"optional-dependencies.gpu = ['beta']\n{FLIT}", SRC, "beta", "beta 1.0")._replace(
+        install="-e .[gpu]", is_listed=False
+    ),
     "nothing": pip("", {}, "alpha", "alpha is missing"),
     "marker": pip("alpha ; sys_platform == 'win32'\nbeta", {}, "alpha beta", "alpha is missing"),
     "extra-is-left-out": uv("optional-dependencies.gpu = ['beta']", {}, "beta", "beta is missing"),

@@ -138,6 +138,15 @@ with taskd.Executor(project=True, data=["data"]) as pool:
     assert (ran.stdout, ran.stderr) == ("('1.0', 'fast', 'rows')\n", "")
 
 
+def test_a_note_ends_when_its_advice_is_followed(root: Path, taskd: Taskd, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", "lib")
+    fill(root, {"requirements.txt": "", "lib/own.py": ""})
+    command = ("--", "python", "-B", "-c", "import own")
+    assert "add --env PYTHONPATH=lib" in taskd("run", "--project", *command).stderr
+    ran = taskd("run", "--project", "--env", "PYTHONPATH=lib", *command)
+    assert (ran.returncode, "PYTHONPATH" in ran.stderr) == (0, False), ran.stderr
+
+
 def test_a_missing_module_ends_with_the_hint_to_add_project(taskd: Taskd) -> None:
     ran = taskd("run", "--", "python3", "-c", "import not_installed")
     assert ran.stderr.endswith("To send your project with its packages, add --project\n")

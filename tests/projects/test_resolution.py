@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import venv
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from taskd.system.uv_program import find_uv
 from tests.support.package_index import Index, fill, pyproject, wheel
 from tests.support.stage import needs_root
 
+SITE = ".venv/lib/python3.11/site-packages"
 HEADER = '# /// script\n# requires-python = ">=3.10"\n#\n# dependencies = ["leaf<2"]\n# ///\n'
 
 
@@ -251,9 +253,22 @@ def test_the_versions_of_an_activated_conda_environment_are_preferred(root: Path
         ({"../settings/uv/uv.toml": "no-binary-package = ['x']"}, {}, "workers do not read no-binary-package in"),
         (
             {"requirements.txt": "leaf>1", ".venv/pyvenv.cfg": "version = 3.11.1"}
-            | {".venv/lib/python3.11/site-packages/leaf-1.0.dist-info/METADATA": ""},
+            | {f"{SITE}/leaf-1.0.dist-info/METADATA": ""},
             {},
             "leaf 2.0 instead of 1.0",
+        ),
+        (
+            {".venv/pyvenv.cfg": "version = 3.11.1", f"{SITE}/unpublished-1.0.dist-info/METADATA": ""},
+            {},
+            "the task does not get unpublished from",
+        ),
+        (
+            {
+                ".venv/pyvenv.cfg": "version = 3.11.1",
+                f"{SITE}/tree-1.0.dist-info/direct_url.json": '{"url": "file:///a"}',
+            },
+            {},
+            "the task does not get tree from",
         ),
     ],
 )
@@ -267,6 +282,20 @@ def test_what_does_not_reach_the_worker_is_named_in_one_line(
         monkeypatch.setenv(name, value.replace("INDEX", index.url))
     line = notes()[0]
     assert (note in line, "\n" in line, "ann:" in line) == (True, False, False), line
+
+
+def test_only_the_projects_own_environment_adds_packages_and_only_unlisted_ones(root: Path, monkeypatch) -> None:
+    fill(root, {"requirements.txt": "windows ; sys_platform == 'win32'"})
+    venv.create(root / ".venv", symlinks=True)
+    fill(root / SITE, {"leaf-1.0.dist-info/METADATA": "", "windows-1.0.dist-info/METADATA": ""})
+    found = environment()
+    assert (pins(found), found.packages, found.listed_in) == (
+        ["leaf==1.0", "windows==1.0"],
+        1,
+        "requirements.txt and .venv",
+    )
+    monkeypatch.setenv("VIRTUAL_ENV", str((root / ".venv").rename(root.parent / "for-everything")))
+    assert pins(environment()) == ["windows==1.0"]
 
 
 def test_a_variable_that_the_task_has_needs_no_note(root: Path, index: Index, monkeypatch: pytest.MonkeyPatch) -> None:

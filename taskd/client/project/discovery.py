@@ -17,6 +17,7 @@ LOCK = "uv.lock"
 PYPROJECT = "pyproject.toml"
 REQUIREMENTS = "requirements.txt"
 UV_SETTINGS = "uv.toml"
+ENVIRONMENTS = (".venv", "venv", "env")  # the usual names of a project's own virtual environment
 SCRIPT_BYTES_MAX = 1 << 20  # The header of a script is looked for in this part of its file.
 # The metadata block of PEP 723.
 _SCRIPT_HEADER = re.compile(r"^# /// script\n((?:#(?: .*)?\n)+?)# ///$", re.MULTILINE)
@@ -27,6 +28,7 @@ class Project(NamedTuple):
 
     root: str  # the directory that is sent
     # The file that lists the packages: a pyproject.toml, a requirements.txt or a script. None if there is none.
+    # A project that has only a virtual environment counts as having an empty requirements.txt, which does not exist.
     manifest: Path | None = None
     lock: Path | None = None  # the lock file of the manifest, if it has one
     requires_python: str = ""  # such as ">=3.10"
@@ -60,7 +62,8 @@ def find_project(directory: str, words: Sequence[str] = ()) -> Project:
         requires = str(read_metadata(script).get("requires-python", ""))
         return Project(str(root), script, lock if lock.exists() else None, requires)
     if package is None:
-        return Project(str(root))
+        has_environment = any((root / name / "pyvenv.cfg").is_file() for name in ENVIRONMENTS)
+        return Project(str(root), root / REQUIREMENTS, None, "", pinned) if has_environment else Project(str(root))
     manifest = _manifest_in(package)
     is_locked = manifest == package / PYPROJECT and (root / LOCK).exists()
     requires = str(read_metadata(package / PYPROJECT).get("project", {}).get("requires-python", ""))

@@ -24,7 +24,7 @@ _BUILD_OPTIONS = ("--no-binary", "--only-binary")  # of a requirements.txt
 class ProjectEnvironment(NamedTuple):
     """The environment of one project."""
 
-    listed_in: str  # the name of the file that the versions come from, for messages
+    listed_in: str  # the names of the file and the environment that the packages come from, for messages
     contents: dict[str, bytes | Path]  # the files of its archive: see environment_archive.py
     packages: int
     pythons: list[str]
@@ -74,8 +74,11 @@ def environment_of(
     directories = local_directories(project, all_pins, python, local)
     if wheelhouse and (requirements := [line for directory in directories for line in directory.build_requirements]):
         uv_commands.require_build_tools(project, requirements, wheelhouse, python)
+    listed_in = (project.lock or project.manifest).name
+    sources = [listed_in] if project.manifest.exists() else []
+    sources += [local.path.name] if local.path and (resolution.has_unlisted or not sources) else []
     environment = ProjectEnvironment(
-        listed_in=(project.lock or project.manifest).name,
+        listed_in=" and ".join(sources),
         contents=_contents(project, options, pins, [] if wheelhouse else _own_indexes(project, directories)),
         packages=len(needed) + len(directories),
         pythons=resolution.pythons,
@@ -85,7 +88,8 @@ def environment_of(
     notes += not_carried.missing_variables("\n".join([*options, *(pin.line for pin in needed)]), variables)
     if project.lock is None:  # `uv run` would update the user's environment.
         versions = {pin.name: pin.version for pin in needed if pin.version}
-        notes += not_carried.other_versions(versions, local, environment.listed_in)
+        notes += not_carried.other_versions(versions, local, listed_in)
+        notes += [] if wheelhouse else not_carried.missing_packages(all_pins, local, listed_in)
     if any(directory.needs_repository for directory in directories):
         notes.append("the project's version comes from git, which is not sent. If the version matters, add --send .git")
     return environment, notes

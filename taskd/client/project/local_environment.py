@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from packaging.utils import canonicalize_name
 
-from taskd.client.project.discovery import Project
+from taskd.client.project.discovery import ENVIRONMENTS, Project
 from taskd.client.project.requirements import path_of_url
 
 
@@ -24,27 +24,43 @@ class LocalEnvironment(NamedTuple):
     versions: dict[str, str] = {}  # noqa: RUF012  # by the canonical name of each package
     # The directories of the project from which a package was installed, and whether it is editable.
     directories: dict[Path, bool] = {}  # noqa: RUF012
+    # Only for a virtual environment inside the project, which serves nothing else: the names of the packages that are
+    # not from these directories, and whether each has come from an index.
+    others: dict[str, bool] = {}  # noqa: RUF012
 
     @classmethod
     def of(cls, project: Project) -> LocalEnvironment:
         """Read the environment in the project's root, or else the one that is activated. Raises OSError."""
-        names = (".venv", "venv", os.environ.get("VIRTUAL_ENV"), "env", os.environ.get("CONDA_PREFIX"))
+        names = (*ENVIRONMENTS, os.environ.get("VIRTUAL_ENV"), os.environ.get("CONDA_PREFIX"))
         root = Path(project.root)
         for name in () if project.is_script else filter(None, names):
-            if python := _python_of(path := root / name):
-                sites = [
-                    site for pattern in ("lib/*/site-packages", "Lib/site-packages") for site in path.glob(pattern)
-                ]
-                versions = dict(sorted(pair for site in sites for pair in _versions_in(site)))
-                directories = {
-                    root / directory.relative_to(root.resolve()): is_editable
-                    for site in sites
-                    for directory, is_editable in sorted(_directories_in(site))
-                    # pip clones repositories into the environment.
-                    if directory.is_relative_to(root.resolve()) and not directory.is_relative_to(path.resolve())
-                }
-                return cls(path, python, versions, directories)
+            if python := _python_of(root / name):
+                return cls._read(root, root / name, python)
         return cls()
+
+    @classmethod
+    def _read(cls, root: Path, path: Path, python: str) -> LocalEnvironment:
+        sites = [site for pattern in ("lib/*/site-packages", "Lib/site-packages") for site in path.glob(pattern)]
+        versions: dict[str, str] = {}
+        directories: dict[Path, bool] = {}
+        others: dict[str, bool] = {}
+        for package in sorted(package for site in sites for package in _packages_in(site)):
+            versions |= {package.name: package.version} if package.version else {}
+            source = path_of_url(package.url).resolve() if package.url.startswith("file:") else path.resolve()
+            # pip clones repositories into the environment.
+            if source.is_dir() and source.is_relative_to(root.resolve()) and not source.is_relative_to(path.resolve()):
+                directories[root / source.relative_to(root.resolve())] = package.is_editable
+            else:
+                others[package.name] = not package.url
+        is_own = path.is_relative_to(root) and (path / "pyvenv.cfg").is_file()
+        return cls(path, python, versions, directories, others if is_own else {})
+
+
+class _Package(NamedTuple):
+    name: str  # in canonical form
+    version: str
+    url: str = ""  # empty for a package from an index
+    is_editable: bool = False
 
 
 def _python_of(environment: Path) -> str:
@@ -57,19 +73,16 @@ def _python_of(environment: Path) -> str:
     return found[1] if found else ""
 
 
-def _versions_in(site_packages: Path) -> Iterator[tuple[str, str]]:
+def _packages_in(site_packages: Path) -> Iterator[_Package]:
+    """See "Recording the Direct URL Origin of installed distributions" in the Python Packaging User Guide."""
     for path in site_packages.glob("*-*.*-info"):  # NAME-VERSION.dist-info, or NAME-VERSION-py3.11.egg-info
         if found := re.fullmatch(r"(.+?)-([0-9][^-]*)(?:-py.+)?", path.stem):
-            yield canonicalize_name(found[1]), found[2]
-
-
-def _directories_in(site_packages: Path) -> Iterator[tuple[Path, bool]]:
-    """See "Recording the Direct URL Origin of installed distributions" in the Python Packaging User Guide."""
-    for path in site_packages.glob("*.dist-info/direct_url.json"):
-        with contextlib.suppress(ValueError, LookupError, TypeError):
-            origin = json.loads(path.read_bytes())
-            if "dir_info" in origin and (directory := path_of_url(origin["url"]).resolve()).is_dir():
-                yield directory, bool(origin["dir_info"].get("editable"))
+            package = _Package(canonicalize_name(found[1]), found[2])
+            with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
+                origin = json.loads((path / "direct_url.json").read_bytes())
+                is_editable = bool(origin.get("dir_info", {}).get("editable"))
+                package = package._replace(url=str(origin["url"]), is_editable=is_editable)
+            yield package
     for path in site_packages.glob("*.egg-link"):  # Older versions of pip write this for a setup.py.
-        if (directory := Path(*path.read_text("utf-8", "replace").splitlines()).resolve()).is_dir():
-            yield directory, True
+        directory = Path(*path.read_text("utf-8", "replace").splitlines()).absolute()
+        yield _Package(canonicalize_name(path.stem), "", directory.as_uri(), is_editable=True)

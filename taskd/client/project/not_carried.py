@@ -10,13 +10,15 @@ import contextlib
 import os
 import re
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
+
+from packaging.utils import canonicalize_name
 
 from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, UV_SETTINGS, Project, read_metadata, uv_settings
 from taskd.client.project.indexes import INDEX_OPTIONS, plain_url
 from taskd.client.project.local_environment import LocalEnvironment
-from taskd.client.project.requirements import options_in
+from taskd.client.project.requirements import Pin, options_in
 from taskd.errors import short_list
 
 NAMED_MAX = 3
@@ -27,6 +29,7 @@ _UNREAD_LISTS = {
     "Pipfile": "type `pipenv requirements > requirements.txt`",
     "setup.py": "write the line `-e .` into requirements.txt",
 }
+_IN_EACH_ENVIRONMENT = {"pip", "setuptools", "wheel"}
 _IGNORED_BY_UV = ("--pre", "--prefer-binary", "--trusted-host", "--use-feature")  # options of a requirements.txt
 # The settings of uv that change what is built, by the start of their names.
 _BUILD_SETTINGS = ("config-settings", "extra-build-", "no-binary", "no-build", "build-constraint")
@@ -63,8 +66,18 @@ def other_versions(versions: dict[str, str], local: LocalEnvironment, listed_in:
         )
 
 
+def missing_packages(pins: Iterable[Pin], local: LocalEnvironment, listed_in: str) -> Iterator[str]:
+    """A note if the project's own virtual environment has packages that the task does not get."""
+    known = {canonicalize_name(pin.name or (pin.path.name.partition("-")[0] if pin.path else "")) for pin in pins}
+    if names := sorted(local.others.keys() - known - _IN_EACH_ENVIRONMENT):
+        yield (
+            f"the task does not get {short_list(names, NAMED_MAX)} from {local.path}. "
+            f"If it needs one of these, list it in {listed_in}"
+        )
+
+
 def _unread_lists(project: Project) -> Iterator[str]:
-    has_other_list = project.manifest is not None
+    has_other_list = project.manifest is not None and project.manifest.exists()
     for name, advice in _UNREAD_LISTS.items():
         # A setup.py beside a list is often not meant to be installed. Users of uv.lock use neither conda nor pipenv.
         is_superseded = project.lock or project.is_script or (has_other_list and name == "setup.py")

@@ -95,7 +95,7 @@ def options_in(path: Path) -> Iterator[tuple[str, str]]:
 
 
 def _lines_of(path: Path) -> list[str]:
-    content = path.read_bytes()
+    content = path.read_bytes() if path.exists() else b""
     is_utf_16 = content.startswith((b"\xff\xfe", b"\xfe\xff"))  # `pip freeze >FILE` in PowerShell writes this.
     lines = _joined_lines(content.decode("utf-16" if is_utf_16 else "utf-8-sig", "replace"))
     return list(filter(None, map(_without_comment, lines)))

@@ -6,9 +6,11 @@ of the project get the same packages.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 import re
+import sys
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 from pathlib import Path
@@ -52,6 +54,7 @@ class Resolution(NamedTuple):
     requirements: str  # as uv has written them, with paths on this machine
     pythons: list[str]  # minor versions, the preferred one first
     may_download_python: bool
+    has_unlisted: bool = False  # True: some packages are only there because the user's environment has them.
 
     def pins(self, project: Project) -> list[Pin]:
         """The packages. Paths in a lock file start at its directory, and other paths at that of the manifest."""
@@ -155,8 +158,20 @@ def _resolve(
             if not wheelhouse and "Python" not in error.output:
                 raise
         else:
-            return Resolution(requirements, _by_preference(pythons[len(errors) :], local.python), may_download)
+            found = Resolution(requirements, _by_preference(pythons[len(errors) :], local.python), may_download)
+            if installed := _only_installed(found.pins(project), local):
+                with contextlib.suppress(uv_commands.UvFailed):  # Then a note names them: see not_carried.py.
+                    requirements = uv_commands.resolve(project, [*unlisted, *installed], python, preferred)
+                    return found._replace(requirements=requirements, has_unlisted=True)
+            return found
     raise errors[-1]
+
+
+def _only_installed(pins: Iterable[Pin], local: LocalEnvironment) -> list[str]:
+    """The packages that the user has installed from an index, but not listed. Those of other systems may not fit."""
+    listed = {pin.name for pin in pins}
+    names = [name for name, is_from_index in local.others.items() if is_from_index and name not in listed]
+    return names if sys.platform == "linux" else []
 
 
 def _in_wheelhouse(project: Project, locked: str | None, unlisted: list[str], wheelhouse: str, python: str) -> str:

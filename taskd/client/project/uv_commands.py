@@ -120,7 +120,7 @@ def _inputs(project: Project) -> list[str]:
     defaults = settings.get("default-groups", ["dev"])
     defined = {*metadata.get("dependency-groups", ()), *(["dev"] if "dev-dependencies" in settings else [])}
     groups = [group for group in sorted(defined) if defaults == "all" or group in defaults]
-    return [str(project.manifest), *(f"--group={group}" for group in groups)]
+    return [str(project.manifest), *(f"--group={group}" for group in groups)] if project.manifest.exists() else []
 
 
 def _compile(
