@@ -11,12 +11,15 @@ import csv
 import glob
 import hashlib
 import os
-import zlib
+import stat
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from taskd.files.tar import name_bytes
 from taskd.supervisor.checked_copy import Description, checksum_of
+from taskd.supervisor.task_files import read_if_possible
+
+_TOPS = ("pyvenv.cfg", "bin/*", "lib/*/site-packages/*")  # patterns of the names that decide what a program finds
+_ORIGIN_BYTES_MAX = 1 << 16
 
 
 class _ListedFile(NamedTuple):
@@ -27,16 +30,43 @@ class _ListedFile(NamedTuple):
     status: os.stat_result | None  # None: the file is missing.
 
 
-def describe(environment: str) -> Description:
-    """Also notices a new program, module or .pth file. Raises OSError, also if the environment's Python is gone."""
+def describe(environment: str, *, without_local: bool) -> Description:
+    """Also notices a new program, module or .pth file. Raises OSError, also if the environment's Python is gone.
+
+    `without_local` leaves out the packages that were installed from a directory.
+    """
     os.stat(f"{environment}/bin/python")
-    checksums = [checksum_of(file.path, file.status) for file in _listed_files(environment) if file.status]
-    checksums.append(checksum_of("pyvenv.cfg", os.stat(f"{environment}/pyvenv.cfg")))
-    names = [
-        name for pattern in ("bin/*", "lib/*/site-packages/*") for name in glob.glob(pattern, root_dir=environment)
+    files = list(_listed_files(environment))
+    left_out = set(_local_infos(environment)) if without_local else set()
+    checksums = [checksum_of(file.path, file.status) for file in files if file.status and file.info not in left_out]
+    listed = {_top_of(file) for file in files}
+    tops = [path for pattern in _TOPS for path in glob.glob(f"{glob.escape(environment)}/{pattern}")]
+    others = [
+        checksum_of(path, os.lstat(path)) for path in tops if path not in listed and not path.endswith("/__pycache__")
     ]
-    names_checksum = sum(zlib.crc32(name_bytes(name)) for name in names if not name.endswith("/__pycache__"))
-    return Description(len(checksums), sum(checksums), names_checksum)
+    return Description(len(checksums), sum(checksums), sum(others))
+
+
+def _top_of(file: _ListedFile) -> str:
+    """The file, or its directory in site-packages."""
+    site_packages = os.path.dirname(file.info)
+    top = file.path[len(site_packages) + 1 :].partition("/")[0]
+    return os.path.normpath(file.path) if top == ".." else f"{site_packages}/{top}"
+
+
+def local_packages(environment: str) -> list[str]:
+    """The names of the packages that were installed from a directory. Raises OSError."""
+    return sorted(map(_name_of, _local_infos(environment)))
+
+
+def _local_infos(environment: str) -> Iterator[str]:
+    for path in glob.glob(f"{glob.escape(environment)}/lib/*/site-packages/*.dist-info/direct_url.json"):
+        if b'"dir_info"' in read_if_possible(path, _ORIGIN_BYTES_MAX):
+            yield os.path.dirname(path)
+
+
+def _name_of(info: str) -> str:
+    return os.path.basename(info).partition("-")[0]
 
 
 def damaged_packages(environment: str) -> list[str]:
@@ -45,7 +75,7 @@ def damaged_packages(environment: str) -> list[str]:
     unpacked_ns = {info: _modified_ns(f"{info}/METADATA") for info in {file.info for file in files}}
     # Two packages may install the same file, and then one of them lists another content.
     intact = {file.path for file in files if _is_intact(file, unpacked_ns[file.info])}
-    return sorted({os.path.basename(file.info).partition("-")[0] for file in files if file.path not in intact})
+    return sorted({_name_of(file.info) for file in files if file.path not in intact})
 
 
 def _modified_ns(path: str) -> int:
@@ -55,7 +85,7 @@ def _modified_ns(path: str) -> int:
 def _is_intact(file: _ListedFile, unpacked_ns: int) -> bool:
     """An environment has hard links to uv's cache, so a task that writes into a file changes the cache too. Such a file
     is newer than the rest of its package, and only then is its content read."""
-    if file.status is None or file.size not in ("", str(file.status.st_size)):
+    if file.status is None or file.size not in ("", str(file.status.st_size)) or not file.status.st_mode & stat.S_IRUSR:
         return False
     algorithm, _, listed = file.digest.partition("=")
     if algorithm != "sha256" or file.status.st_mtime_ns <= unpacked_ns:

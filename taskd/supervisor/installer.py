@@ -11,6 +11,7 @@ import errno
 import fcntl
 import glob
 import os
+import re
 import shutil
 import signal
 import time
@@ -22,6 +23,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from taskd.files import environment_archive
 from taskd.supervisor import cache_entry
 from taskd.supervisor.command import SETUP_FAILED_STATUS, NotStarted
 from taskd.supervisor.machine_check import MACHINE_ERROR, check_disk
@@ -29,9 +31,10 @@ from taskd.supervisor.shim_messages import SetupStep
 from taskd.supervisor.task_files import AttemptDirectory, read_if_possible
 from taskd.system.uv_program import uv_variables
 
-TOOL_S_MAX = 2 * 3600.0  # Time limit for one run of uv. The task's own limit does not apply to that.
+TOOL_S_MAX = 2 * 3600.0  # Time limit for all runs of uv in an attempt. The task's own limit does not apply to that.
 FAILURE_KEPT_S = 60.0  # For this time after a failed build, other entries of the same array fail without a new build.
 MESSAGE_BYTES_MAX = 3000  # of uv's output, in an error
+BUILD_BYTES_MAX = 10 << 30  # A build of the project is not expected to fill more of the disk.
 # uv searches upwards for settings and for a workspace. It stops at a project that has settings, even empty ones.
 _END_OF_SEARCH = '[project]\nname = "taskd-attempt"\nversion = "0"\n[tool.uv]\n'
 
@@ -105,6 +108,7 @@ class Installer:
         self._variables = {
             **uv_variables(),
             "UV_LOCK_TIMEOUT": f"{TOOL_S_MAX:.0f}",  # Another attempt may build the same package for a long time.
+            "UV_LINK_MODE": "hardlink",  # Symbolic links would break when the cache is cleaned.
             **variables,
             "UV_CACHE_DIR": self._cache,
             "UV_PYTHON_INSTALL_DIR": f"{places.entry}/python",
@@ -136,11 +140,17 @@ class Installer:
     def install(self, step: SetupStep, arguments: Sequence[str]) -> None:
         """Run uv in the project's copy, for the listed packages."""
         self._run_until_success(_Run(step, arguments, self.root, {}))
+        if self._has_downloaded:
+            self._tidy_cache(step)
+
+    def forget(self, step: SetupStep, packages: Sequence[str]) -> None:
+        """Remove damaged packages from uv's cache, even while another uv uses it."""
+        self._run(_Run(step, ["cache", "clean", "--force", *packages], self.scratch, {}))
 
     def build(self, step: SetupStep, arguments: Sequence[str], variables: Mapping[str, str]) -> float:
         """Run uv for the project's own packages, within the task's limits. Returns the CPU seconds of the build."""
         cpu_s = self._run_until_success(_Run(step, arguments, self.root, variables, is_own_code=True))
-        self._remove_own_builds(step)
+        self._tidy_cache(step)
         return cpu_s
 
     def record_sizes(self, step: SetupStep, new_place: str) -> None:
@@ -154,7 +164,6 @@ class Installer:
 
     def _run_until_success(self, run: _Run) -> float:
         """Try without the network, and then with it. Returns the CPU seconds of the run that succeeded."""
-        self._wait_for_downloads(run.step)
         end = self._run(run, "--offline")
         if end.status and self._is_offline:
             raise self._failure(run, end)
@@ -168,10 +177,6 @@ class Installer:
             return end.cpu_s
         with self._lock_of_entry(run.step):
             return self._run_online(run)
-
-    def _wait_for_downloads(self, step: SetupStep) -> None:
-        with self._lock_of_entry(step):
-            pass
 
     def _run_online(self, run: _Run) -> float:
         self._has_downloaded = True
@@ -211,10 +216,10 @@ class Installer:
             raise _machine_error(f"uv was killed by the signal {-end.status}")
         return end
 
-    def _remove_own_builds(self, step: SetupStep) -> None:
-        """uv would keep the build from each attempt's directory for ever, and has no command that removes it.
+    def _tidy_cache(self, step: SetupStep) -> None:
+        """Remove what killed runs have left, and the builds from the directories of attempts.
 
-        While another uv uses the cache, this is left to a later attempt.
+        uv has no command for these builds. While another uv uses the cache, all this is left to a later attempt.
         """
         with contextlib.suppress(OSError), open(f"{self._cache}/.lock", "rb") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -225,10 +230,12 @@ class Installer:
             self._run(_Run(step, ["cache", "prune"], self.scratch, {"UV_LOCK_TIMEOUT": "0"}))
 
     def _failure(self, run: _Run, end: ToolEnd) -> NotStarted:
-        """The error for a failed run. If the list is at fault, it is recorded for the tasks that wait for this one."""
-        output = self._output() or f"uv ended with the status {end.status}"
+        """The error for a failed run. If the list is at fault, it is recorded for the other entries of the array."""
+        output = self._without_logins(self._output()) or f"uv ended with the status {end.status}"
         problem = check_disk(self.entry, "Python environments", margin=1)
-        if cause := _lack_of_space_in(output) or (problem and problem.text):
+        # A build of the project can print anything. That must not take a worker with a good disk away from others.
+        is_credible = not run.is_own_code or shutil.disk_usage(self.entry).free < BUILD_BYTES_MAX
+        if cause := (is_credible and _lack_of_space_in(output)) or (problem and problem.text):
             return _machine_error(cause)
         if run.is_own_code:
             return not_built(f"the project cannot be built:\n{output}")
@@ -243,17 +250,26 @@ class Installer:
             return read_if_possible(self._log, MESSAGE_BYTES_MAX).decode(errors="replace")
         beginning = read_if_possible(self._log, MESSAGE_BYTES_MAX // 3)
         end = read_if_possible(self._log, MESSAGE_BYTES_MAX * 2 // 3, is_end=True)
-        return f"{beginning.decode(errors='replace')}\n…\n{end.decode(errors='replace')}"
+        whole_lines = beginning.rpartition(b"\n")[0], end.partition(b"\n")[2]  # A cut login would not be hidden.
+        return "\n…\n".join(part.decode(errors="replace") for part in whole_lines)
+
+    def _without_logins(self, output: str) -> str:
+        """Show variables that are part of a URL by their name. uv hides only a well-formed password."""
+        package_list = Path(self._variables[environment_archive.TOP_VARIABLE], environment_archive.PACKAGES)
+        in_urls = set(re.findall(r"\$\{(\w+)\}", package_list.read_text("utf-8", "replace")))
+        for name, value in self._variables.items():
+            if name in in_urls or re.fullmatch(r"UV_\w*(INDEX|URL|LINKS|PASSWORD)", name):
+                for word in value.split():
+                    output = output.replace(re.sub(r"^[\w-]+=(?=http)", "", word).rstrip("/") or word, f"${{{name}}}")
+        return output
 
     def _raise_recent_failure(self) -> None:
-        """Raise the error of a run that this attempt has waited for, or that another entry of its array has made."""
+        """Raise the error that another entry of the array has met. Other tasks may have other variables."""
         with contextlib.suppress(msgspec.DecodeError):
             text = read_if_possible(f"{self.entry}/failure", 10 * MESSAGE_BYTES_MAX)
             failure = msgspec.json.decode(text, type=_BuildFailure)
-            is_same_array = failure.array == self._variables.get("TASKD_ARRAY_ID")
-            is_retry = self._variables.get("TASKD_ATTEMPT") != "1"
-            kept_s = FAILURE_KEPT_S if is_same_array and not is_retry else 0.0
-            if self._started_s < failure.failed_s + kept_s:
+            kept_s = FAILURE_KEPT_S if self._variables.get("TASKD_ATTEMPT") == "1" else 0.0
+            if failure.array == self._variables.get("TASKD_ARRAY_ID") and self._started_s < failure.failed_s + kept_s:
                 raise not_built(failure.message)
 
 

@@ -61,17 +61,27 @@ class PythonEnvironment:
         place, lock = self._take_free_place()
         venv = f"{place}/venv"
         record = Path(place, "record")  # It exists only while uv is not at work.
-        is_intact = _matches(venv, record)
+        description = read_if_possible(str(record), _RECORD_BYTES_MAX)
+        is_intact = self._matches(venv, description)
         if is_intact and not self._project.local_packages:
             return venv
         record.unlink(missing_ok=True)
         with self._installer.session(lock):
             if not is_intact:
-                self._make(place, SetupStep("installing", f"installs {packages}"))
+                description = self._make(place, SetupStep("installing", f"installs {packages}"))
             if self._project.local_packages:
                 self._add_local_packages(venv)
-        record.write_bytes(_description(venv))
+        record.write_bytes(description)
         return venv
+
+    def _describe(self, venv: str) -> bytes:
+        """The project's own packages do not count, because each attempt replaces them."""
+        return msgspec.json.encode(installed_files.describe(venv, without_local=bool(self._project.local_packages)))
+
+    def _matches(self, venv: str, description: bytes) -> bool:
+        with contextlib.suppress(OSError):
+            return bool(description) and description == self._describe(venv)
+        return False
 
     def _take_free_place(self) -> tuple[str, int]:
         """The first directory of the entry that no other attempt has locked, and its lock."""
@@ -83,19 +93,23 @@ class PythonEnvironment:
                 return place, lock
         raise AssertionError
 
-    def _make(self, place: str, step: SetupStep) -> None:
+    def _make(self, place: str, step: SetupStep) -> bytes:
+        """Make an environment with the listed packages. Returns its description."""
         venv = f"{place}/venv"
         remove_contents(place)
         try:
             self._installer.make_venv(step, ["venv", "--no-project", "--python", self._python, venv])
             self._installer.install(step, self._sync_arguments(venv))
+            description = self._describe(venv)  # A task can change shared files at any time, so the check comes second.
             if damaged := installed_files.damaged_packages(venv):  # uv does not notice damage in its own cache.
-                again = ["--no-cache", *(f"--reinstall-package={name}" for name in damaged)]
-                self._installer.install(step, [*self._sync_arguments(venv), *again])
+                self._installer.forget(step, damaged)
+                self._installer.install(step, [*self._sync_arguments(venv), *_again(damaged)])
+                description = self._describe(venv)
         except Exception:
             remove_contents(place)  # Otherwise a disk that these files have filled would stay full.
             raise
         self._installer.record_sizes(step, place)
+        return description
 
     def _add_local_packages(self, venv: str) -> None:
         """Build the project's own packages. Those with a version from git need a run of uv for each version."""
@@ -105,11 +119,13 @@ class PythonEnvironment:
             remove_contents(str(bytecode))
         installed: list[LocalPackage] = []
         cpu_s = 0.0
+        earlier = installed_files.local_packages(venv)
         for version in sorted({package.version for package in self._project.local_packages}):
             group = [package for package in self._project.local_packages if package.version == version]
             installed += group
             # uv would keep an earlier build from a directory of the same path, unless its `cache-keys` have changed.
-            again = [f"--reinstall-package={package.name}" for package in group if package.name]
+            again = _again([*(package.name for package in group if package.name), *earlier])
+            earlier = []
             arguments = [*self._sync_arguments(venv), self._requirements_for(installed), *again]
             cpu_s += self._installer.build(
                 step, arguments, dict.fromkeys(VERSION_VARIABLES, version) if version else {}
@@ -127,7 +143,8 @@ class PythonEnvironment:
         with path.open("w", encoding="ascii") as file:
             for package in packages:
                 url = Path(self._installer.root, package.path).as_uri()
-                print(f"-e {url}" if package.is_editable else url, file=file)
+                named = f"{package.name} @ {url}" if package.name else url  # Settings for a build go by the name.
+                print(f"-e {named}" if package.is_editable else named, file=file)
         return str(path)
 
     def _sync_arguments(self, venv: str) -> list[str]:
@@ -135,21 +152,14 @@ class PythonEnvironment:
         names = (environment_archive.PACKAGES, environment_archive.INDEX_PINS)
         files = filter(os.path.exists, (f"{self._package_list}/{name}" for name in names))
         arguments = ["pip", "sync", "--python", venv, "--allow-empty-requirements", *files]
+        arguments += ["--verify-hashes", "--no-require-hashes"]  # A directory has no hash.
         if self._project.wheelhouse:
             wheelhouse = os.path.realpath(f"{self._installer.root}/{self._project.wheelhouse}")
             return [*arguments, "--no-index", "--find-links", wheelhouse]
-        if b"\n--extra-index-url " in Path(self._package_list, environment_archive.PACKAGES).read_bytes():
-            return [*arguments, "--index-strategy", "unsafe-best-match"]  # as pip, for which that line was written
+        if os.path.exists(f"{self._package_list}/{environment_archive.EQUAL_INDEXES}"):
+            return [*arguments, "--index-strategy", "unsafe-best-match"]
         return arguments
 
 
-def _description(venv: str) -> bytes:
-    return msgspec.json.encode(installed_files.describe(venv))
-
-
-def _matches(venv: str, record: Path) -> bool:
-    """Whether the environment is as the last installation has left it."""
-    with contextlib.suppress(OSError):
-        recorded = read_if_possible(str(record), _RECORD_BYTES_MAX)
-        return bool(recorded) and recorded == _description(venv)
-    return False
+def _again(names: Sequence[str]) -> list[str]:
+    return [f"--reinstall-package={name}" for name in names]

@@ -130,6 +130,7 @@ class ShimAttempt:
         self._returned: ReturnedFiles | None = None
         self._missed_submit_dir = False
         self._is_in_setup = False  # True: the time limit is suspended.
+        self._tools_end_at = math.inf
         self._unpacked_bytes = 0  # by the current step of the setup
         self._activation: dict[str, str] = {}  # the variables that activate the project's environment
 
@@ -436,10 +437,10 @@ class ShimAttempt:
         cgroup = self._cgroup if has_limits else None
         tool.add_first(command.start_process(msg.CommandLine(tuple(argv), {}), variables, files, cgroup))
         memory_bytes_max = self._memory_bytes_max if has_limits else None
-        give_up_at = time.monotonic() + TOOL_S_MAX
+        self._tools_end_at = min(self._tools_end_at, time.monotonic() + TOOL_S_MAX)
         try:
             while tool.status is None:
-                if time.monotonic() > give_up_at:
+                if time.monotonic() > self._tools_end_at:
                     raise not_built(f"the project's packages were not installed after {TOOL_S_MAX / 3600:g} hours")
                 if memory_bytes_max is not None and tool.exceed(memory_bytes_max):
                     self._ends_as = Outcome.OOM

@@ -256,6 +256,17 @@ BUILD_SETTINGS = {
         "near",
         "alpha<2",
     ),
+    "settings-for-a-setup-py": uv(
+        "[tool.uv]\nsources.near.path = 'near'\nextra-build-dependencies.near = ['alpha']",
+        {"near/setup.py": "import alpha, setuptools; setuptools.setup(name='near')", "near/near.py": OWN},
+        "near",
+        "near own",
+        "near",
+    )._replace(is_listed=False),
+    "symbolic-links": uv(
+        f"{FLIT}[tool.uv]\nlink-mode = 'symlink'\npip.require-hashes = true", SRC, "own alpha", "own own"
+    ),
+    "other-target": uv("[tool.uv.pip]\ntarget = 'vendor'", {}, "alpha", "alpha 2.0")._replace(refusal="`pip.target`"),
     "extra-build-variables": uv(
         "[tool.uv.extra-build-variables]\nsolver.WITH_GPU = 'yes'", {}, "solver", "solver yes", "solver"
     ),
@@ -267,6 +278,12 @@ BUILD_SETTINGS = {
 INDEXES = {
     "extra-index-url": pip("--extra-index-url PRIVATE\nsecret\nalpha", {}, "secret alpha", "alpha 2.0"),
     "index-url": pip("-i PRIVATE\ntwin", {}, "twin", "twin private"),
+    "index-url-for-a-build": pip(
+        "-i PRIVATE\n./near",
+        below("near", source_files("near", "__import__('alpha').VERSION", "alpha")),
+        "near",
+        "near 1.5",
+    ),
     "find-links": pip("-f PRIVATE/secret/\nsecret", {}, "secret", "secret 1.0"),
     "find-links-directory": pip(
         "-f vendor\nkept", {f"vendor/{name}": it for name, it in [wheel("kept", "1.0")]}, "", "kept"

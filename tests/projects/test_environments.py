@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import zlib
 from functools import partial
 from pathlib import Path
 
@@ -10,7 +12,7 @@ import pytest
 
 from taskd.client import Client
 from taskd.client.project import environment
-from tests.projects.samples import EXTENSION, FLIT, SETUP_EXTENSION, SETUPTOOLS, UV_BUILD
+from tests.projects.samples import EXTENSION, FLIT, SETUP_EXTENSION, SETUPTOOLS, UV_BUILD, backend
 from tests.support.cluster import Cluster, eventually
 from tests.support.package_index import Index, Taskd, fill, installed_wheels, pyproject, source_files, wheel
 
@@ -78,6 +80,8 @@ def test_later_starts_need_no_network_and_leave_nothing_in_the_cache(
         'rm "$site/NAME.py"',
         'rm -r "$VIRTUAL_ENV/lib"',
         'rm "$VIRTUAL_ENV/bin/python"',
+        'chmod 0 "$site/NAME.py"',
+        'ln -sf /bin/false "$VIRTUAL_ENV/bin/python"',
         'echo "import os; os._exit(3)" > "$site/added.pth"',
         'mkdir "$site/NAME"; touch "$site/NAME/__init__.py"',
     ],
@@ -85,11 +89,46 @@ def test_later_starts_need_no_network_and_leave_nothing_in_the_cache(
 def test_a_task_that_changes_its_environment_does_no_harm_to_the_next(
     root: Path, index: Index, client: Client, damage: str
 ) -> None:
-    index.add(name := f"damaged{len(damage)}", "1.0")
+    index.add(name := f"damaged{zlib.crc32(damage.encode())}", "1.0")
     fill(root, {"requirements.txt": name})
     show = f"python -B -c 'import {name}; print({name}.VERSION)'"
     change = f'site=$(echo "$VIRTUAL_ENV"/lib/*/site-packages); {damage.replace("NAME", name)}'
     assert [output_of(client, line) for line in (f"{show}; {change}", show)] == [b"1.0\n"] * 2
+
+
+def test_damage_to_the_downloads_is_repaired_there(root: Path, index: Index, client: Client) -> None:
+    fill(root, {"pyproject.toml": pyproject("own", "flit-core", more=FLIT), "own.py": ""})
+    output_of(client, 'echo "raise SystemExit" >> "$(echo "$VIRTUAL_ENV"/lib/*/site-packages/flit_core/buildapi.py)"')
+    assert output_of(client, "python -c 'import own, flit_core.buildapi; print(1)'") == b"1\n"
+
+
+def test_damage_during_a_build_is_not_taken_for_the_right_state(root: Path, index: Index, client: Client) -> None:
+    index.add("shared", "1.0")
+    show = "python -B -c 'import shared; print(shared.VERSION)'"
+    fill(root, {"requirements.txt": "shared\n./part"})
+    fill(root / "part", dict(source_files("part", "os.system(open('step').read())"), step="true"))
+    path = output_of(client, "python -B -c 'import shared; print(shared.__file__)'").decode().strip()
+    fill(root, {"part/step": f"echo VERSION = 0 >> {path}"})
+    assert output_of(client, show) == b"0\n"
+    fill(root, {"part/step": "true"})
+    assert output_of(client, show) == b"1.0\n"
+
+
+@pytest.mark.parametrize("build", [FLIT, pytest.param(SETUPTOOLS, marks=pytest.mark.slow)], ids=["flit", "setuptools"])
+def test_an_environment_is_not_made_again_without_a_cause(root: Path, client: Client, build: str) -> None:
+    table = pyproject("own", "flit-core", more=f"scripts.own = 'own:main'\n{build}")
+    fill(root, {"pyproject.toml": table, "own.py": "def main(): pass"})
+    line = 'own; python -c "import flit_core.buildapi"; stat -c %y "$VIRTUAL_ENV/pyvenv.cfg"'
+    assert len({output_of(client, line) for _ in range(3)}) == 1
+
+
+def test_a_token_in_a_url_is_not_in_the_error(root: Path, index: Index, taskd: Taskd, monkeypatch) -> None:
+    index.add("hidden", "1.0")
+    monkeypatch.setenv("OURS", index.url)
+    fill(root, {"requirements.txt": "--index-url ${OURS}\nhidden"})
+    for variables in (["OURS=http://127.0.0.1:9/hunter2"], [f"OURS={index.url}", "UV_INDEX=http://ann:hun/ter2@host"]):
+        ran = taskd("run", "--project", "--env=UV_HTTP_RETRIES=0", *(f"--env={it}" for it in variables), "--", "true")
+        assert (ran.returncode, "ter2" in ran.stderr, "${" in ran.stderr) == (125, False, True), ran.stderr
 
 
 def test_no_settings_above_the_tasks_directory_are_read(root: Path, index: Index, lab: Cluster, taskd: Taskd) -> None:
@@ -118,9 +157,13 @@ def _greedy_package() -> dict[str, str]:
 
 def test_a_build_that_fails_shows_its_error_and_harms_no_later_task(root: Path, taskd: Taskd) -> None:
     fill(root, {"requirements.txt": "./part"})
-    fill(root / "part", dict(source_files("part", "int(open('value').read())"), value="typo"))
+    fill(root / "part", dict(source_files("part", "int(open('value').read())"), value="No space left on device"))
     ran = taskd("run", *ON_ONE_WORKER, "--", "true")
-    assert (ran.returncode, "the project cannot be built" in ran.stderr, "typo" in ran.stderr) == (125, True, True)
+    assert (ran.returncode, "the project cannot be built" in ran.stderr, "ValueError" in ran.stderr) == (
+        125,
+        True,
+        True,
+    )
     fill(root, {"part/value": "7"})
     assert taskd("run", *ON_ONE_WORKER, "--", "python", "-c", "import part; print(part.VERSION)").stdout == "7\n"
 
@@ -140,6 +183,24 @@ def test_the_files_of_a_build_are_no_results(root: Path, taskd: Taskd) -> None:
     before = set(os.listdir(root))
     ran = taskd("run", "--project", "--fetch", "*", "--shell", "python -B -c 'import fast' > result")
     assert (ran.returncode, set(os.listdir(root)) - before) == (0, {"result"}), ran.stderr
+
+
+@pytest.mark.slow
+def test_data_files_that_git_lists_are_named_and_can_be_sent(root: Path, index: Index, taskd: Taskd) -> None:
+    index.wheels |= installed_wheels("setuptools-scm")
+    build = backend("setuptools.build_meta", "setuptools", "setuptools-scm")
+    fill(root, {"requirements.txt": ".", "pyproject.toml": pyproject("own", more=f"{build}[tool.setuptools_scm]")})
+    fill(root, {"src/own/__init__.py": "print(open(f'{__path__[0]}/table').read())", "src/own/table": "rows"})
+    subprocess.run("git init -q; git add .; git -c user.name=A -c user.email=a@b commit -qm a", shell=True, check=True)
+    assert "add --send .git" in taskd("run", "--project", "--", "true").stderr
+    ran = taskd("run", "--project", "--send", ".git", "--", "python", "-c", "import own")
+    assert (ran.stdout, "--send" in ran.stderr) == ("rows\n", False), ran.stderr
+
+
+def test_a_program_is_warned_of_ignored_files_in_its_packages(root: Path, client: Client) -> None:
+    fill(root, {".gitignore": "*.local\nruns", "own/__init__.py": "", "own/a.local": "", "runs/old": ""})
+    with pytest.warns(UserWarning, match="not sent: own/a.local. If"):
+        client.submit_command(["true"])
 
 
 def test_a_project_is_built_from_its_wheelhouse(root: Path, index: Index, client: Client) -> None:

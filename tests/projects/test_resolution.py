@@ -120,16 +120,33 @@ def prepare_metadata_for_build_wheel(directory, config_settings=None):
     os.mkdir(f"{directory}/own-1.dist-info")
     with open(f"{directory}/own-1.dist-info/METADATA", "w") as file:
         print("Metadata-Version: 2.1", "Name: own", "Version: 1", sep="\\n", file=file)
-        print("Requires-Dist:", open("requirements.in").read(), file=file)
+        print("Requires-Dist:", open("needs.cfg").read(), file=file)
     return "own-1.dist-info"
 prepare_metadata_for_build_editable = prepare_metadata_for_build_wheel
 """
     build = "[build-system]\nrequires = []\nbuild-backend = 'backend'\nbackend-path = ['.']\n"
-    table = "[project]\nname = 'own'\nversion = '1'\ndynamic = ['dependencies']"
+    table = "[project]\nname = 'own'\nversion = '1'\ndynamic = ['dependencies']\n[tool.own]\nfile = 'needs.cfg'"
     fill(root, {"pyproject.toml": build + table, "backend.py": backend})
     for wanted in ("leaf==1.0", "leaf==2.0"):
-        fill(root, {"requirements.in": wanted})
+        fill(root, {"needs.cfg": wanted})
         assert pins(environment()) == [wanted]
+
+
+def test_the_dependencies_of_a_wheel_that_is_built_again_are_read_again(root: Path) -> None:
+    fill(root, {"requirements.txt": "./mine-1.0-py3-none-any.whl"})
+    for wanted in ("leaf==1.0", "leaf==2.0"):
+        fill(root, dict([wheel("mine", "1.0", f"Requires-Dist: {wanted}")]))
+        assert wanted in pins(environment())
+
+
+def test_another_commit_than_the_installed_one_is_named(root: Path) -> None:
+    upstream = fill(root.parent / "upstream", {"pyproject.toml": pyproject("moved")})
+    commit = "git init -q; git add .; git -c user.name=A -c user.email=a@b commit -qm a"
+    subprocess.run(commit, cwd=upstream, shell=True, check=True)
+    origin = '{"url": "https://example.org", "vcs_info": {"commit_id": "0123456789"}}'
+    fill(root, {"requirements.txt": f"moved @ git+{upstream.as_uri()}", ".venv/pyvenv.cfg": "version = 3.11.1"})
+    fill(root / SITE, {"moved-1.2.dist-info/direct_url.json": origin})
+    assert "instead of 01234567" in notes()[0]
 
 
 def test_versions_are_resolved_once_for_all_platforms(root: Path, index: Index) -> None:
@@ -249,6 +266,7 @@ def test_the_versions_of_an_activated_conda_environment_are_preferred(root: Path
         ({}, {"PIP_EXTRA_INDEX_URL": "https://example.org/"}, "https://example.org from PIP_EXTRA_INDEX_URL is not"),
         ({"requirements.txt": "--extra-index-url ${OURS}\nleaf"}, {"OURS": "INDEX"}, "lacks: add --secret OURS"),
         ({"requirements.txt": "--pre\nleaf"}, {}, "uv ignores --pre"),
+        ({}, {"PIP_CONSTRAINT": "a.txt"}, "set UV_CONSTRAINT instead"),
         ({}, {"PYTHONPATH": "src"}, "add --env PYTHONPATH=src"),
         ({"../settings/uv/uv.toml": "no-binary-package = ['x']"}, {}, "workers do not read no-binary-package in"),
         (

@@ -57,9 +57,9 @@ def _packed(name: str, version: str, files: dict[str, bytes]) -> tuple[str, byte
     return f"{name}-{version}-py3-none-any.whl", content.getvalue()
 
 
-def source_files(name: str, expression: str) -> dict[str, str]:
+def source_files(name: str, expression: str, *requires: str) -> dict[str, str]:
     """The files of a package whose build computes its `VERSION`. The expression can use `os` and `settings`."""
-    build = "[build-system]\nrequires = []\nbuild-backend = 'backend'\nbackend-path = ['.']\n"
+    build = f"[build-system]\nrequires = {list(requires)}\nbuild-backend = 'backend'\nbackend-path = ['.']\n"
     hook = f"""
 def build_wheel(directory, config_settings=None, metadata_directory=None):
     settings = config_settings or {{}}

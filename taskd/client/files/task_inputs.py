@@ -14,7 +14,7 @@ from taskd.client.files.archives import Archives
 from taskd.client.files.entry_files import EntryFiles, EntryPaths, find_paths
 from taskd.client.files.file_sets import FileSet, Source, collect, size_of
 from taskd.client.files.parts import divide
-from taskd.errors import InvalidRequest
+from taskd.errors import InvalidRequest, short_list
 from taskd.files.archive import write_contents
 from taskd.files.patterns import from_root, matches, split_parents
 from taskd.files.tar import BLOCK_BYTES
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 OPTIONS = ("send", "data", "project")
 FIELDS = (*OPTIONS, "entry_archives")  # The fields of the API that name their archives.
 WHEELHOUSE = "wheelhouse"
+NAMED_MAX = 3
 
 
 class TaskInputs(NamedTuple):
@@ -76,7 +77,10 @@ def gather(
         wheelhouse = os.path.join(project.root, WHEELHOUSE)
         has_wheelhouse = os.path.isdir(wheelhouse)
         variables = [*(options.get("env") or ()), *(options.get("secrets") or ())]
-        environment, notes = environment_of(project, wheelhouse if has_wheelhouse else "", worker_pythons, variables)
+        sends_git = any(os.path.basename(os.path.normpath(path)) == ".git" for path in _paths(options, "send"))
+        environment, notes = environment_of(
+            project, wheelhouse if has_wheelhouse else "", worker_pythons, variables, sends_git=sends_git
+        )
         sources.append(Source(project.root, ""))
         data += [wheelhouse] if has_wheelhouse else []
         if environment is not None:  # The packages that the project installs are sent even if git ignores them.
@@ -117,8 +121,13 @@ def gather(
 
 
 def warn_of_notes(inputs: TaskInputs) -> None:
-    """Show the notes to the user of a Python program."""
-    for note in inputs.notes:
+    """Show the notes to the user of a Python program, who sees no list of the files that were left out."""
+    notes = list(inputs.notes)
+    packages = {posixpath.dirname(name) for name in inputs.sent.members if name.endswith("/__init__.py")}
+    if names := [name for name in inputs.sent.left_out if posixpath.dirname(name.rstrip("/")) in packages]:
+        listed = short_list(names, NAMED_MAX)
+        notes.append(f"ignored files in your packages are not sent: {listed}. If tasks need them, add them to `send`")
+    for note in notes:
         warnings.warn(f"taskd: {note}", stacklevel=1)
 
 

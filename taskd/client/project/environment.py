@@ -18,6 +18,7 @@ from taskd.client.project.resolution import resolution_of
 from taskd.errors import InvalidRequest
 from taskd.files import environment_archive
 
+_OTHER_TARGETS = {"target", "prefix", "python-platform", "python-version"}  # settings of `uv pip`
 _BUILD_OPTIONS = ("--no-binary", "--only-binary")  # of a requirements.txt
 
 
@@ -44,7 +45,12 @@ class ProjectEnvironment(NamedTuple):
 
 
 def environment_of(
-    project: Project, wheelhouse: str, worker_pythons: Callable[[], set[str]], variables: Collection[str] = ()
+    project: Project,
+    wheelhouse: str,
+    worker_pythons: Callable[[], set[str]],
+    variables: Collection[str] = (),
+    *,
+    sends_git: bool = False,
 ) -> tuple[ProjectEnvironment | None, list[str]]:
     """The environment of a project, or None if it lists no packages; and notes on what does not reach the workers.
 
@@ -53,6 +59,7 @@ def environment_of(
         wheelhouse: The directory from which all packages have to come. Empty: they come from indexes.
         worker_pythons: Returns the minor versions of Python that the workers have.
         variables: The names of the task's environment variables, including its secrets.
+        sends_git: The task gets the project's directory .git.
 
     Raises:
         InvalidRequest: Workers could not build the environment, as far as this machine can know.
@@ -62,6 +69,7 @@ def environment_of(
     notes = not_carried.notes_on(project, local, variables, uses_index=not wheelhouse)
     if project.manifest is None:
         return None, notes
+    _refuse_other_targets(project)
     options = _option_lines(project, has_wheelhouse=bool(wheelhouse))
     try:
         resolution = resolution_of(project, wheelhouse, worker_pythons(), local)
@@ -87,12 +95,21 @@ def environment_of(
     )
     notes += not_carried.missing_variables("\n".join([*options, *(pin.line for pin in needed)]), variables)
     if project.lock is None:  # `uv run` would update the user's environment.
-        versions = {pin.name: pin.version for pin in needed if pin.version}
-        notes += not_carried.other_versions(versions, local, listed_in)
+        notes += not_carried.other_versions(needed, local, listed_in)
         notes += [] if wheelhouse else not_carried.missing_packages(all_pins, local, listed_in)
-    if any(directory.needs_repository for directory in directories):
-        notes.append("the project's version comes from git, which is not sent. If the version matters, add --send .git")
+    if not sends_git and any(directory.needs_repository for directory in directories):
+        notes.append("the project's build asks git for its version or its data files. If they matter, add --send .git")
     return environment, notes
+
+
+def _refuse_other_targets(project: Project) -> None:
+    """Workers run `uv pip`, which has settings that `uv run` ignores."""
+    for file in (Path(project.root, name) for name in (PYPROJECT, UV_SETTINGS)):
+        if names := sorted(_OTHER_TARGETS & set(uv_settings(file).get("pip", ()))):
+            raise InvalidRequest(
+                f"with `pip.{names[0]}` in {file}, uv would not install for the task's own Python: "
+                "remove it, and give it to `uv pip` as an option where you need it"
+            )
 
 
 def _option_lines(project: Project, *, has_wheelhouse: bool) -> list[str]:
@@ -128,6 +145,8 @@ def _contents(
             marker = f" ; {pin.marker}" if pin.marker else ""
             lines.append(f"file://${{{environment_archive.TOP_VARIABLE}}}/{quote(name)}{marker}")
     contents[environment_archive.PACKAGES] = "".join(f"{line}\n" for line in lines).encode()
+    if options and indexes.has_extra_index(project):
+        contents[environment_archive.EQUAL_INDEXES] = b""
     if index_pins := indexes.index_pins(pins, own_indexes):
         contents[environment_archive.INDEX_PINS] = index_pins.encode()
     return {f"{environment_archive.TOP}/{name}": content for name, content in contents.items()}

@@ -20,20 +20,26 @@ Index = dict[str, Any]  # a table of `[[tool.uv.index]]`
 
 def index_lines(project: Project) -> list[str]:
     """The options that give a worker the indexes of a requirements.txt, in addition to its own index."""
-    assert project.manifest is not None
-    options = options_in(project.manifest) if project.manifest.name == REQUIREMENTS else ()
     return [
         f"{option.replace('--index-url', '--extra-index-url')} {_remote(value)}"
-        for option, value in options
+        for option, value in _options(project)
         if option in INDEX_OPTIONS
     ]
 
 
 def default_index(project: Project) -> str:
     """The URL with which a requirements.txt replaces the default index; empty if it has none."""
+    return os.path.expandvars(dict(_options(project)).get("--index-url", ""))
+
+
+def has_extra_index(project: Project) -> bool:
+    """Whether a requirements.txt lets pip choose among several indexes. Otherwise its one index has to come first."""
+    return "--extra-index-url" in dict(_options(project))
+
+
+def _options(project: Project) -> Iterable[tuple[str, str]]:
     assert project.manifest is not None
-    options = dict(options_in(project.manifest)) if project.manifest.name == REQUIREMENTS else {}
-    return os.path.expandvars(options.get("--index-url", ""))
+    return options_in(project.manifest) if project.manifest.name == REQUIREMENTS else ()
 
 
 def own_indexes(project: Project, directories: Iterable[Path]) -> list[Index]:

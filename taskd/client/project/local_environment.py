@@ -16,14 +16,28 @@ from taskd.client.project.discovery import ENVIRONMENTS, Project
 from taskd.client.project.requirements import path_of_url
 
 
+class InstalledPackage(NamedTuple):
+    """One package of that environment."""
+
+    name: str  # in canonical form
+    version: str
+    url: str = ""  # empty for a package from an index
+    is_editable: bool = False
+    commit: str = ""  # of a package from a git repository
+
+    def requirement(self, directory: Path) -> str:
+        """The line of a requirements.txt that installs it from this directory."""
+        return f"{'-e ' if self.is_editable else ''}{self.name} @ {directory.as_uri()}"
+
+
 class LocalEnvironment(NamedTuple):
     """What is installed in that environment. All fields are empty if there is none."""
 
     path: Path | None = None
     python: str = ""  # its minor version
     versions: dict[str, str] = {}  # noqa: RUF012  # by the canonical name of each package
-    # The directories of the project from which a package was installed, and whether it is editable.
-    directories: dict[Path, bool] = {}  # noqa: RUF012
+    directories: dict[Path, InstalledPackage] = {}  # noqa: RUF012  # the packages from directories of the project
+    commits: dict[str, str] = {}  # noqa: RUF012
     # Only for a virtual environment inside the project, which serves nothing else: the names of the packages that are
     # not from these directories, and whether each has come from an index.
     others: dict[str, bool] = {}  # noqa: RUF012
@@ -42,25 +56,20 @@ class LocalEnvironment(NamedTuple):
     def _read(cls, root: Path, path: Path, python: str) -> LocalEnvironment:
         sites = [site for pattern in ("lib/*/site-packages", "Lib/site-packages") for site in path.glob(pattern)]
         versions: dict[str, str] = {}
-        directories: dict[Path, bool] = {}
+        directories: dict[Path, InstalledPackage] = {}
         others: dict[str, bool] = {}
-        for package in sorted(package for site in sites for package in _packages_in(site)):
+        packages = sorted(package for site in sites for package in _packages_in(site))
+        for package in packages:
             versions |= {package.name: package.version} if package.version else {}
             source = path_of_url(package.url).resolve() if package.url.startswith("file:") else path.resolve()
             # pip clones repositories into the environment.
             if source.is_dir() and source.is_relative_to(root.resolve()) and not source.is_relative_to(path.resolve()):
-                directories[root / source.relative_to(root.resolve())] = package.is_editable
+                directories[root / source.relative_to(root.resolve())] = package
             else:
                 others[package.name] = not package.url
         is_own = path.is_relative_to(root) and (path / "pyvenv.cfg").is_file()
-        return cls(path, python, versions, directories, others if is_own else {})
-
-
-class _Package(NamedTuple):
-    name: str  # in canonical form
-    version: str
-    url: str = ""  # empty for a package from an index
-    is_editable: bool = False
+        commits = {package.name: package.commit for package in packages if package.commit}
+        return cls(path, python, versions, directories, commits, others if is_own else {})
 
 
 def _python_of(environment: Path) -> str:
@@ -73,16 +82,17 @@ def _python_of(environment: Path) -> str:
     return found[1] if found else ""
 
 
-def _packages_in(site_packages: Path) -> Iterator[_Package]:
+def _packages_in(site_packages: Path) -> Iterator[InstalledPackage]:
     """See "Recording the Direct URL Origin of installed distributions" in the Python Packaging User Guide."""
     for path in site_packages.glob("*-*.*-info"):  # NAME-VERSION.dist-info, or NAME-VERSION-py3.11.egg-info
         if found := re.fullmatch(r"(.+?)-([0-9][^-]*)(?:-py.+)?", path.stem):
-            package = _Package(canonicalize_name(found[1]), found[2])
+            package = InstalledPackage(canonicalize_name(found[1]), found[2])
             with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
                 origin = json.loads((path / "direct_url.json").read_bytes())
                 is_editable = bool(origin.get("dir_info", {}).get("editable"))
-                package = package._replace(url=str(origin["url"]), is_editable=is_editable)
+                commit = str(origin.get("vcs_info", {}).get("commit_id", ""))
+                package = package._replace(url=str(origin["url"]), is_editable=is_editable, commit=commit)
             yield package
     for path in site_packages.glob("*.egg-link"):  # Older versions of pip write this for a setup.py.
         directory = Path(*path.read_text("utf-8", "replace").splitlines()).absolute()
-        yield _Package(canonicalize_name(path.stem), "", directory.as_uri(), is_editable=True)
+        yield InstalledPackage(canonicalize_name(path.stem), "", directory.as_uri(), is_editable=True)

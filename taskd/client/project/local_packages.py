@@ -13,9 +13,9 @@ from typing import NamedTuple
 from packaging.utils import canonicalize_name
 
 from taskd.client.project import uv_commands
-from taskd.client.project.discovery import PYPROJECT, Project, read_metadata
+from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, Project, read_metadata
 from taskd.client.project.local_environment import LocalEnvironment
-from taskd.client.project.requirements import Pin
+from taskd.client.project.requirements import Pin, named_paths
 from taskd.client.user_cache import Records
 
 # Build plugins that ask git for the version. Workers give the first kind the version: see VERSION_VARIABLES there.
@@ -23,9 +23,13 @@ _TAKES_VERSION = re.compile(
     r"""setuptools[-_]scm|use_scm_version|flit[-_]scm|hatch[-_]vcs|dynamic[-_]versioning|\bpbr\b|source *= *["']scm"""
 )
 _NEEDS_REPOSITORY = re.compile(r"versioneer|versioningit|git[-_]versioning")
+_LISTS_FILES = re.compile(r"setuptools[-_]scm|use_scm_version|setuptools[-_]git|\bpbr\b")
 _DEFAULT_BUILD_SYSTEM = {"requires": ["setuptools>=40.8.0"]}  # of PEP 518, as pip and uv read it
 # These backends ask for the package `editables` only when they make an editable installation.
 _NEED_EDITABLES = ("hatchling.build", "pdm.backend")
+_DIRECTORY_IN_LOCK = re.compile(
+    r'^name = "(.+)"\n(?:version = .+\n)?source = \{ (?:directory|editable) = "(.+)" \}', re.MULTILINE
+)
 _GIT_S_MAX = 60.0
 
 _VERSIONS = Records("git-versions")  # by directory and state of the repository
@@ -36,13 +40,7 @@ class LocalDirectory(NamedTuple):
 
     path: Path
     is_editable: bool
-
-    @property
-    def name(self) -> str:
-        """The canonical name; empty if only a build can tell it."""
-        metadata = read_metadata(self.path / PYPROJECT)
-        table = metadata.get("project") or metadata.get("tool", {}).get("poetry", {})
-        return canonicalize_name(str(table.get("name", "")))
+    name: str  # in canonical form; empty if only a build can tell it
 
     @property
     def build_requirements(self) -> list[str]:
@@ -53,8 +51,9 @@ class LocalDirectory(NamedTuple):
 
     @property
     def needs_repository(self) -> bool:
-        """Whether the version comes from git, by a plugin that cannot be told the version."""
-        return bool(_NEEDS_REPOSITORY.search(self._build_files_text()))
+        """Whether a build asks git for a version that it cannot be told, or for the files to copy into the package."""
+        text = self._build_files_text()
+        return bool(_NEEDS_REPOSITORY.search(text) or (not self.is_editable and _LISTS_FILES.search(text)))
 
     def version_from_git(self, project: Project, local: LocalEnvironment) -> str:
         """The version that the package has by hand, if it comes from git; else empty. Raises UvFailed, OSError."""
@@ -62,8 +61,8 @@ class LocalDirectory(NamedTuple):
         text = self._build_files_text()
         if (has_fixed_version and "poetry" not in text) or not _TAKES_VERSION.search(text):
             return ""
-        if self.path in local.directories and self.name in local.versions:
-            return local.versions[self.name]
+        if (installed := local.directories.get(self.path)) and installed.version:
+            return installed.version
         key = hashlib.sha256(ascii((self.path, text, _git_state(self.path))).encode()).hexdigest()
         if (version := _VERSIONS.recall(key)) is None:
             version = uv_commands.built_version(project, self.path)
@@ -86,10 +85,28 @@ def local_directories(
     }
     assert project.manifest is not None
     if (own := project.manifest.parent) in local.directories:
-        found.setdefault(own, local.directories[own])
+        found.setdefault(own, local.directories[own].is_editable)
     if _is_package(project.manifest):
         found.setdefault(own, True)
-    return [LocalDirectory(*item) for item in found.items()]
+    names = {path: package.name for path, package in local.directories.items()} | _listed_names(project)
+    return [
+        LocalDirectory(path, is_editable, _own_name(path) or names.get(path, "")) for path, is_editable in found.items()
+    ]
+
+
+def _own_name(directory: Path) -> str:
+    metadata = read_metadata(directory / PYPROJECT)
+    table = metadata.get("project") or metadata.get("tool", {}).get("poetry", {})
+    return canonicalize_name(str(table.get("name", "")))
+
+
+def _listed_names(project: Project) -> dict[Path, str]:
+    """The names that the project's list gives to directories."""
+    assert project.manifest is not None
+    if project.lock is not None:
+        found = _DIRECTORY_IN_LOCK.findall(project.lock.read_text("utf-8", "replace"))
+        return {project.lock.parent / path: name for name, path in found}
+    return named_paths(project.manifest) if project.manifest.name == REQUIREMENTS else {}
 
 
 def _is_package(manifest: Path) -> bool:

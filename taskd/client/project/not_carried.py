@@ -29,6 +29,10 @@ _UNREAD_LISTS = {
     "Pipfile": "type `pipenv requirements > requirements.txt`",
     "setup.py": "write the line `-e .` into requirements.txt",
 }
+_UNUSED_VARIABLES = {
+    "PIP_CONSTRAINT": "set UV_CONSTRAINT instead",
+    "UV_ENV_FILE": "give the task these variables with --env or --secret",
+}
 _IN_EACH_ENVIRONMENT = {"pip", "setuptools", "wheel"}
 _IGNORED_BY_UV = ("--pre", "--prefer-binary", "--trusted-host", "--use-feature")  # options of a requirements.txt
 # The settings of uv that change what is built, by the start of their names.
@@ -38,6 +42,7 @@ _BUILD_SETTINGS = ("config-settings", "extra-build-", "no-binary", "no-build", "
 def notes_on(project: Project, local: LocalEnvironment, variables: Collection[str], *, uses_index: bool) -> list[str]:
     """The notes that need no resolution. `variables` are the names of those that the task gets."""
     notes = [*_unread_lists(project), *_python_path(project, variables)]
+    notes += [f"{name} is not used: {advice}" for name, advice in _UNUSED_VARIABLES.items() if os.environ.get(name)]
     if project.manifest is not None:
         notes += [*_requirement_options(project.manifest), *_build_settings(project)]
         if uses_index and project.lock is None and not project.is_script:
@@ -52,13 +57,17 @@ def missing_variables(package_list: str, variables: Collection[str]) -> Iterator
             yield f"a URL in the project's requirements uses ${{{name}}}, which the task lacks: add --secret {name}"
 
 
-def other_versions(versions: dict[str, str], local: LocalEnvironment, listed_in: str) -> Iterator[str]:
-    """A note if the task gets other versions than the user has. `versions` are the task's, by name."""
-    changes = [
-        f"{name} {version} instead of {local.versions[name]}"
-        for name, version in versions.items()
-        if local.versions.get(name, version) != version
-    ]
+def other_versions(pins: Iterable[Pin], local: LocalEnvironment, listed_in: str) -> Iterator[str]:
+    """A note if the task gets other versions or commits than the user has."""
+    changes = []
+    for pin in pins:
+        wanted, own = (
+            (pin.commit[:8], local.commits.get(pin.name, "")[:8])
+            if pin.commit
+            else (pin.version, local.versions.get(pin.name))
+        )
+        if wanted and own and wanted != own:
+            changes.append(f"{pin.name} {wanted} instead of {own}")
     if changes:
         yield (
             f"the task gets other versions than {local.path} has: {short_list(changes, NAMED_MAX)}. "

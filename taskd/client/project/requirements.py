@@ -39,12 +39,19 @@ class Pin(NamedTuple):
         found = re.match(r"[^ ;=]+==([^ ;]+)", self.line)
         return found[1] if found else ""
 
+    @property
+    def commit(self) -> str:
+        """The commit of a package from a git repository; else empty."""
+        found = re.search(r" @ git\+\S+@([0-9a-f]{40})", self.line)
+        return found[1] if found else ""
+
     def applies(self, python: str) -> bool:
-        """Whether Linux with this minor version of Python needs the package."""
+        """Whether Linux with this minor version of Python needs the package, on a usual processor."""
         linux = {"sys_platform": "linux", "platform_system": "Linux", "os_name": "posix"}
         try:
             versions = {"python_version": python, "python_full_version": f"{python}.99"}
-            return not self.marker or Marker(self.marker).evaluate(linux | versions)
+            systems = ({**linux, **versions, "platform_machine": processor} for processor in ("x86_64", "aarch64"))
+            return not self.marker or any(map(Marker(self.marker).evaluate, systems))
         except InvalidMarker:
             return True
 
@@ -84,6 +91,13 @@ def with_includes(path: Path) -> list[Path]:
                 if included not in found and included.is_file():
                     found.append(included)
     return found
+
+
+def named_paths(path: Path) -> dict[Path, str]:
+    """The names in the lines `NAME @ ./DIRECTORY` of a requirements file. uv leaves them out of its answer."""
+    lines = (line for file in with_includes(path) for line in _lines_of(file))
+    found = filter(None, (re.match(r"(?:-e +)?([\w.-]+)(?:\[.*\])? *@ *(\.\S*)", line) for line in lines))
+    return {path.parent / match[2]: canonicalize_name(match[1]) for match in found}
 
 
 def options_in(path: Path) -> Iterator[tuple[str, str]]:

@@ -43,6 +43,7 @@ _OTHER_LISTS = {
 }
 # Patterns of the files that can list the dependencies of a package.
 _PACKAGE_FILES = (PYPROJECT, UV_SETTINGS, "setup.py", "setup.cfg", "*requirements*", "requirements/*", *_OTHER_LISTS)
+_CODE_AND_TEXT = (".py", ".pyx", ".c", ".cpp", ".cu", ".h", ".md", ".rst")
 _IN_UV_LOCK = re.compile(r'^name = "(.+)"\nversion = "(.+)"\nsource = \{ registry = "(.+)" \}', re.MULTILINE)
 
 _RESOLUTIONS = Records("resolutions")  # by manifest: a Resolution, and the digest of what it was made from
@@ -113,14 +114,20 @@ def _digest(project: Project, resolution: Resolution, conditions: object) -> str
     digest = hashlib.sha256(ascii((conditions, read_metadata(project.manifest))).encode())
     for file in filter(Path.is_file, files):
         digest.update(hashlib.sha256(file.read_bytes()).digest())
+    for archive in filter(Path.is_file, packages):  # a wheel, which may be large
+        digest.update(ascii((archive.stat().st_size, archive.stat().st_mtime_ns)).encode())
     return digest.hexdigest()
 
 
 def _dependency_files(package: Path) -> list[Path]:
     files = [file for pattern in _PACKAGE_FILES for file in sorted(package.glob(pattern))]
-    setuptools = read_metadata(package / PYPROJECT).get("tool", {}).get("setuptools", {})
-    named = setuptools.get("dynamic", {}).get("dependencies", {}).get("file", [])
-    return files + [package / name for name in ([named] if isinstance(named, str) else named)]
+    project = read_metadata(package / PYPROJECT).get("project")
+    if project is not None and not any("dependencies" in name for name in project.get("dynamic", ())):
+        return files
+    # A build may read the dependencies from any file that its settings name. Code and texts change too often.
+    settings = filter(Path.is_file, (package / name for name in (PYPROJECT, "setup.py", "setup.cfg")))
+    words = {word for file in settings for word in re.findall(r"\w[\w./-]{0,200}", file.read_text("utf-8", "replace"))}
+    return files + [package / word for word in sorted(words) if not word.endswith(_CODE_AND_TEXT)]
 
 
 def _resolve(
@@ -145,7 +152,7 @@ def _resolve(
     if locked is not None and not wheelhouse:
         return Resolution(locked, _by_preference(pythons, local.python), may_download)
     # As by hand, a package of the project is installed if the user has installed it, even if no file lists it.
-    unlisted = [f"{'-e ' if editable else ''}{path.as_uri()}" for path, editable in local.directories.items()]
+    unlisted = [package.requirement(path) for path, package in local.directories.items()]
     errors = []
     # The packages may need a newer Python than the oldest that the workers have, or the wheelhouse may be for one.
     for python in _by_preference(pythons, local.python) if wheelhouse else pythons:
