@@ -204,7 +204,7 @@ TABLE = {
         full=Installing(Full(WORKER, "worker", free_bytes=3 * MIB)),  # its disk
         read_only=Installing(ReadOnly(WORKER, "worker/cache")),
         damaged=CRASHES,
-        flaps="it runs once for each environment: see `gone`",
+        flaps="it runs only before a task starts: see `gone`",
     ),
     "command": left_out(USER_CODE),
     "executor_process": left_out(USER_CODE),

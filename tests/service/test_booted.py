@@ -21,7 +21,7 @@ import pytest
 from taskd.version import VERSION
 from tests.support.machine import Machine, debian_root
 from tests.support.package import PROGRAM, ran, why_not
-from tests.support.package_index import fill, wheel
+from tests.support.package_index import fill, source_files, wheel
 
 UNITS = ("taskd@scheduler", "taskd@worker")
 # No process of the package is left: the pattern does not find itself.
@@ -58,7 +58,8 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
         shutil.copytree(Path(found.origin).parent, shared / "python" / package)
     shutil.copy(Path(__file__).with_name("whoami_server.py"), shared)
     name, content = wheel("leaf", "1.0")
-    fill(shared / "project", {"requirements.txt": "leaf", f"wheelhouse/{name}": content})
+    fill(shared / "project", {"requirements.txt": "leaf\n./part", f"wheelhouse/{name}": content})
+    fill(shared / "project/part", dict(source_files("part", "os.getuid()")))
     booted = Machine(root, shared)
     try:
         booted.run("dpkg -i /mnt/*.deb")
@@ -196,6 +197,10 @@ def test_each_user_gets_an_own_environment_for_a_project(machine: Machine) -> No
     assert annas.startswith("/var/lib/taskd-tasks/cache/")
     assert annas != carls
     assert "Permission denied" in machine.fails(f"runuser -u carl -- taskd run -- cat {annas}")
+    is_built_by_the_tasks_user = (
+        "taskd run --project -- python -c 'import os, part; print(part.VERSION == os.getuid())'"
+    )
+    assert machine.run(f"cd /srv/project && runuser -u anna -- {is_built_by_the_tasks_user}") == "True"
 
 
 def test_a_task_submits_as_its_owner_and_never_as_an_administrator(machine: Machine) -> None:

@@ -74,7 +74,8 @@ def resolution_of(
     project: Project, wheelhouse: str, worker_pythons: Collection[str], local: LocalEnvironment
 ) -> Resolution:
     """Resolve a project that has a manifest, or recall the last answer. Raises InvalidRequest, OSError."""
-    key = hashlib.sha256(os.fsencode(str(project.manifest))).hexdigest()
+    # Another version of taskd may share the cache, and have other fields.
+    key = hashlib.sha256(ascii((project.manifest, Resolution._fields)).encode()).hexdigest()
     wheels = sorted(os.listdir(wheelhouse)) if wheelhouse else None
     uv_variables = sorted(item for item in os.environ.items() if item[0].startswith("UV_"))
     conditions = (project, sorted(worker_pythons), local, wheels, uv_variables)
