@@ -23,6 +23,8 @@ _PATTERNS = {  # The regular expressions of tasks.py, in words.
     f"^{placeholders.NAME_PATTERN}$": "be a name of letters, digits and _ that does not begin with a digit",
     "^/": "be an absolute path",
     "^3[.][0-9]{1,2}$": 'be a version of Python such as "3.11"',
+    "^[A-Za-z0-9._-]*$": "be the name of a Python package",
+    "^[A-Za-z0-9.!+_-]*$": "be the version of a Python package",
 }
 _UNITS = {"str": "characters", "array": "items", "object": "entries"}
 _BOUNDS = {">=": "at least", "<=": "at most", ">": "more than", "<": "less than"}

@@ -103,9 +103,9 @@ class LocalPackageRequest(RequestBody, frozen=True):
 
     path: Path = ""
     is_editable: bool = False  # True: as with `pip install -e`.
-    name: Annotated[str, Meta(max_length=255, pattern=r"^[A-Za-z0-9._-]*$(?!\n)")] = ""  # may be empty
+    name: Annotated[str, Meta(max_length=255, pattern="^[A-Za-z0-9._-]*$")] = ""  # may be empty
     # Given to build plugins that would ask git for the version. Empty for other packages.
-    version: Annotated[str, Meta(max_length=255, pattern=r"^[A-Za-z0-9.!+_-]*$(?!\n)")] = ""
+    version: Annotated[str, Meta(max_length=255, pattern="^[A-Za-z0-9.!+_-]*$")] = ""
 
 
 class ProjectRequest(RequestBody, frozen=True):
