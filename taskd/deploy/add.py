@@ -15,7 +15,7 @@ from taskd.deploy.cluster import Node, connected_node, list_nodes, wait_for_node
 from taskd.deploy.fleet import Fleet
 from taskd.deploy.inventory import AddedMachine, change_inventory, read_inventory
 from taskd.deploy.machine import ManagedMachine
-from taskd.deploy.machine_facts import PYTHON
+from taskd.deploy.machine_facts import PYTHON_VERSION
 from taskd.deploy.program import Program
 from taskd.deploy.shell import MachineFailed
 from taskd.errors import NO_DAEMON_EXIT_CODE, ConfigError
@@ -67,6 +67,7 @@ class Addition:
         self._config = settings.load(path if path.exists() else None, {})
         self._keys: dict[str, str] = {}  # by role
         self._trusting: list[ManagedMachine] = []  # the machines that get task_user = "self"
+        self._bundles: dict[ManagedMachine, str] = {}  # see `ManagedMachine.bundle_for`
         self._installed: set[ManagedMachine] = set()
         self._added_before = read_inventory()
 
@@ -80,6 +81,7 @@ class Addition:
         fleet.each(lambda machine: self._check(machine, names))
         if surveyed:
             self._console.table(_COLUMNS, map(self._row, surveyed))
+        fleet.assemble_bundles(self._program, self._bundles)
         if not fleet.machines:
             return
         self._ask_about_trust()
@@ -108,16 +110,19 @@ class Addition:
         if "scheduler" in machine.roles and self._key_role(machine) != "scheduler":
             raise MachineFailed("it has a scheduler. If it may get the scheduler key, add --role scheduler,worker")
         machine.check_fit(self._program)
+        self._bundles[machine] = machine.bundle_for(self._program)
 
     def _row(self, machine: ManagedMachine) -> list[str]:
         facts = machine.facts
         is_clock_right = abs(facts.clock_offset_s) <= CLOCK_OFFSET_S_MAX
         plan = f"{'repair' if machine.roles else 'install'} the {machine.scope} service"
+        if self._bundles.get(machine):
+            plan += " from a bundle"
         return [
             machine.label,
             facts.architecture,
             facts.glibc or "-",
-            PYTHON.removeprefix("python") if machine.python else "-",
+            PYTHON_VERSION if machine.python else "-",
             str(facts.systemd or "-"),
             facts.sudo,
             "ok" if is_clock_right else f"{facts.clock_offset_s:+.0f}s",
@@ -198,7 +203,10 @@ class Addition:
             else:
                 limits = (f"--deadline={TRIAL_TIMEOUT}", f"--timeout={TRIAL_TIMEOUT}")
                 where = f"--constraint=node={machine.node_name}"
-                self._here.taskd("run", "--name=node add", where, *limits, "--", "true")
+                try:
+                    self._here.taskd("run", "--name=node add", where, *limits, "--", "true")
+                except MachineFailed as error:
+                    raise MachineFailed(f"{error.message}\n{machine.last_log_lines()}".strip()) from None
         if "scheduler" in nodes:
             parts.append("a scheduler")
         self._console.say(f"{machine.label} ready: {', '.join(filter(None, parts))}")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
@@ -11,6 +11,8 @@ from typing import Protocol, TypeVar
 
 from taskd.deploy.inventory import read_inventory
 from taskd.deploy.machine import ManagedMachine
+from taskd.deploy.machine_facts import PYTHON_VERSION
+from taskd.deploy.program import Program
 from taskd.deploy.shell import MachineFailed, MachineShell, Unreachable
 from taskd.errors import ConfigError
 
@@ -86,6 +88,13 @@ class Fleet:
             self.failures.setdefault(machine.label, error)
             if machine in self.machines:
                 self.machines.remove(machine)
+
+    def assemble_bundles(self, program: Program, bundles: Mapping[ManagedMachine, str]) -> None:
+        """`bundles` are the results of `bundle_for`. A machine whose bundle cannot be made is left out from now."""
+        for processor in sorted(set(filter(None, bundles.values()))):
+            machines = [machine for machine, wanted in bundles.items() if wanted == processor]
+            self.console.say(f"assembling the bundle for {processor}: Python {PYTHON_VERSION} and taskd's packages")
+            self.each(lambda machine: program.archive(bundles[machine]), machines)
 
     def report_failures(self) -> None:
         for label, error in self.failures.items():

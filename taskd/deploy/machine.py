@@ -116,12 +116,16 @@ class ManagedMachine:
         else:
             self.check_room_for(program)
 
+    def bundle_for(self, program: Program) -> str:
+        """The processor whose bundle it gets; empty if it gets a plain copy or nothing. Raises MachineFailed."""
+        return "" if self.has_own_program or self._has_copy(program) else program.bundle_for(self.facts, self.python)
+
     def check_room_for(self, program: Program) -> None:
         """Raises MachineFailed if a copy would not fit, or would not run."""
-        if why := program.why_unfit(self.facts, self.python):
-            raise MachineFailed(why)
-        needed = program.size_bytes + FREE_BYTES_MIN
-        if self.free_bytes < needed and not self._has_copy(program):
+        if self._has_copy(program):
+            return
+        needed = program.size_bytes(program.bundle_for(self.facts, self.python)) + FREE_BYTES_MIN
+        if self.free_bytes < needed:
             raise MachineFailed(f"its disk is full: {self.programs} needs {format_size(needed >> 20 << 20)}")
 
     # -- Steps ---------------------------------------------------------------------------------------------------------
@@ -133,7 +137,9 @@ class ManagedMachine:
     def copy(self, program: Program) -> str:
         """Make a copy of the program, unless there is one. Returns the path that starts it."""
         if not self._has_copy(program):
-            self.run(program.unpack_script(self.programs, self.python), program.archive())
+            processor = program.bundle_for(self.facts, self.python)
+            script = program.unpack_script(self.programs, self.python, is_bundle=bool(processor))
+            self.run(script, program.archive(processor))
         return self.command_of(program)
 
     def provide(self, program: Program) -> list[str]:
@@ -167,7 +173,8 @@ class ManagedMachine:
         return self.shell.run(script, stdin, with_sudo=self.facts.sudo != "root", timeout_s=timeout_s)
 
     def _has_copy(self, program: Program) -> bool:
-        checks = f"[ -x {shlex.quote(self.command_of(program))} ] && echo taskd-is-there; true"
+        """Whether a copy is there and starts. An upgrade of the system may have removed its Python."""
+        checks = f"{shlex.quote(self.command_of(program))} --version >/dev/null 2>&1 && echo taskd-is-there; true"
         if self.scope == "user" and self.facts.is_home_shared:
             checks = f"directory={shlex.quote(self.facts.user_directory)}{_OWN_DIRECTORY}{checks}"
         return "taskd-is-there" in self.shell.run(checks)

@@ -14,7 +14,8 @@ from msgspec import Struct
 
 from taskd.deploy.shell import MachineFailed, MachineShell
 
-PYTHON = f"python{sys.version_info.major}.{sys.version_info.minor}"
+PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
+PYTHON = f"python{PYTHON_VERSION}"
 TIMEOUT_S = 60.0
 _PREFIX = "taskd-fact "  # The files of a login shell may print other lines.
 

@@ -1,7 +1,8 @@
 """Packs the taskd that is running into an archive, for machines that have no internet, git or pip.
 
 The folder of the executable is packed as it is. From an installation by pip or uv, the packages of taskd and of its
-dependencies are packed; the other machine unpacks them into a virtual environment of its own Python.
+dependencies are packed; the other machine unpacks them into a virtual environment of its own Python. A machine that
+cannot run these gets a bundle instead (bundle.py).
 """
 
 from __future__ import annotations
@@ -14,21 +15,25 @@ import platform
 import shlex
 import sys
 import tarfile
+import tempfile
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from packaging.requirements import Requirement
 
+from taskd.deploy import bundle
 from taskd.deploy.machine_facts import PYTHON, Survey
+from taskd.deploy.shell import MachineFailed
 from taskd.errors import ConfigError
+from taskd.system.programs import BUNDLED_PYTHON
 from taskd.system.subprograms import is_self_contained
 from taskd.system.uv_program import find_uv
 from taskd.version import VERSION
 
 DISTRIBUTION = "taskd-cluster"
 USE_THE_EXECUTABLE = "the executable needs no Python: `make binary` builds it, then use dist/taskd-folder/taskd"
-_SITE_PACKAGES = f"lib/{PYTHON}/site-packages"
+_BY_HAND = "install taskd there by hand, as docs/how-to/install.md shows"
 
 # A directory gets its name only when it is complete. The variables are set by `Program.unpack_script`.
 _UNPACK = """
@@ -44,14 +49,23 @@ if ! "$partial/taskd" 2>/dev/null; then
     echo "no program can run from $programs: is its file system mounted with noexec?" >&2
     exit 1
 fi
-[ -z "$python" ] || "$python" -I -m venv --without-pip "$partial"
+[ -z "$python" ] || [ -n "$bundled" ] || "$python" -I -m venv --without-pip "$partial"
 tar -xzf - --no-same-owner --warning=no-timestamp -C "$partial"
+if [ -n "$bundled" ]; then
+    ln -s "../$bundled/bin/$python" "$partial/bin/python"
+    echo "home = $partial/$bundled/bin" >"$partial/pyvenv.cfg"
+fi
 if [ -n "$python" ]; then
     printf '#!/bin/sh\\nexec "%s/bin/python" -P -m taskd "$@"\\n' "$programs/$name" >"$partial/taskd"
-    "$partial/bin/python" -I -m compileall -qq -j0 "$partial/lib" || true
+    "$partial/bin/python" -I -m compileall -qq -j0 "$partial/lib" ${bundled:+"$partial/$bundled/lib/$python"} || true
+    "$partial/bin/python" -I -c 'import taskd.daemon.main'
+fi
+if [ -n "$bundled" ]; then
+    printf 'home = %s\\ninclude-system-site-packages = false\\n' "$programs/$name/$bundled/bin" >"$partial/pyvenv.cfg"
 fi
 chmod 755 "$partial" "$partial/taskd"
 sync -f "$partial"
+rm -rf "${programs:?}/${name:?}"  # a copy that no longer starts
 mv -T "$partial" "$programs/$name"
 """
 
@@ -61,42 +75,89 @@ class Program:
 
     Attributes:
         name: The name of a copy's directory: the version, and a digest that tells two builds of one version apart.
-        size_bytes: The size of a copy.
     """
 
     def __init__(self) -> None:
         self._files = dict(_files_of_folder() if is_self_contained() else _files_of_packages())
         self.name = f"{VERSION}-{_digest(self._files)}"
-        self.size_bytes = sum(path.stat().st_size for path in self._files.values())
-        self._archive = b""
+        self._archives: dict[str, bytes | MachineFailed] = {}  # by the argument of `archive`
         self._lock = threading.Lock()
 
-    def why_unfit(self, machine: Survey, python: str) -> str:
-        """Why a copy would not run on a machine that has this Python; empty if it would."""
-        glibc = platform.libc_ver()[1]
-        if machine.architecture != platform.machine():
-            return f"its processor is {machine.architecture}, not {platform.machine()}: install taskd there by hand"
-        if _numbers(machine.glibc) < _numbers(glibc):
-            return f"its C library is older than glibc {glibc}: run `make binary` on the oldest system, and use that"
-        if not python and not is_self_contained():
-            return f"it has no {PYTHON}, which this installation of taskd needs. Install that, or {USE_THE_EXECUTABLE}"
-        return ""
+    def bundle_for(self, machine: Survey, python: str) -> str:
+        """The processor whose bundle a machine with this Python needs; empty if it can run a plain copy.
 
-    def unpack_script(self, programs: str, python: str) -> str:
+        Raises MachineFailed if it can run neither.
+        """
+        glibc = platform.libc_ver()[1]
+        is_alike = machine.architecture == platform.machine() and _numbers(machine.glibc) >= _numbers(glibc)
+        if is_alike and (python or is_self_contained()):
+            return ""
+        if machine.architecture not in bundle.PROCESSORS:
+            processors = " and ".join(bundle.PROCESSORS)
+            raise MachineFailed(
+                f"its processor is {machine.architecture}, and there are bundles only for {processors}: {_BY_HAND}"
+            )
+        if _numbers(machine.glibc) < _numbers(bundle.GLIBC_MIN):
+            raise MachineFailed(f"its C library is not glibc {bundle.GLIBC_MIN} or newer: {_BY_HAND}")
+        if is_self_contained():
+            raise MachineFailed(
+                f"this executable needs the processor {platform.machine()} and glibc {glibc}: build it on the oldest "
+                "system, or install taskd here with `uv tool install .`, which serves all machines"
+            )
+        return machine.architecture
+
+    def size_bytes(self, bundle_for: str) -> int:
+        """About how much of the disk a copy takes, or the bundle for this processor."""
+        return bundle.SIZE_BYTES if bundle_for else sum(path.stat().st_size for path in self._files.values())
+
+    def unpack_script(self, programs: str, python: str, *, is_bundle: bool = False) -> str:
         """The script that reads `archive` from its standard input, and makes a copy in the directory `programs`."""
-        variables = {"programs": programs, "name": self.name, "python": "" if is_self_contained() else python}
+        variables = {
+            "programs": programs,
+            "name": self.name,
+            "python": PYTHON if is_bundle else "" if is_self_contained() else python,
+            "bundled": BUNDLED_PYTHON if is_bundle else "",
+        }
         return "".join(f"{name}={shlex.quote(value)}\n" for name, value in variables.items()) + _UNPACK
 
-    def archive(self) -> bytes:
-        """A compressed tar archive. It is made once, also if several threads ask."""
+    def archive(self, bundle_for: str = "") -> bytes:
+        """A compressed tar archive with a plain copy, or with the bundle for this processor. Raises MachineFailed.
+
+        Each is tried once, also if several threads ask.
+        """
         with self._lock:
-            if not self._archive:
-                content = io.BytesIO()
-                with tarfile.open(fileobj=content, mode="w:gz", compresslevel=1, dereference=True) as archive:
-                    for name, path in self._files.items():
-                        archive.add(path, name, filter=_readable_by_all)
-                self._archive = content.getvalue()
-            return self._archive
+            if bundle_for not in self._archives:
+                try:
+                    self._archives[bundle_for] = (
+                        self._pack_bundle(bundle_for) if bundle_for else _pack(self._files, keeps_links=False)
+                    )
+                except MachineFailed as error:
+                    self._archives[bundle_for] = error
+            if isinstance(archive := self._archives[bundle_for], MachineFailed):
+                raise archive
+            return archive
+
+    def _pack_bundle(self, processor: str) -> bytes:
+        own = {
+            name: path.resolve()
+            for name, path in self._files.items()
+            if name.startswith(f"{bundle.SITE_PACKAGES}/taskd")
+        }
+        with tempfile.TemporaryDirectory(prefix="taskd-bundle-") as directory:
+            return _pack(bundle.assemble(Path(directory), processor, pinned_dependencies()) | own, keeps_links=True)
+
+
+def pinned_dependencies() -> list[str]:
+    """The installed packages that taskd needs, such as "click==8.1.7". Raises ConfigError."""
+    return [f"{name}=={it.version}" for name, it in _distributions().items() if name != DISTRIBUTION]
+
+
+def _pack(paths: Mapping[str, Path], *, keeps_links: bool) -> bytes:
+    content = io.BytesIO()
+    with tarfile.open(fileobj=content, mode="w:gz", compresslevel=1, dereference=not keeps_links) as archive:
+        for name, path in paths.items():
+            archive.add(path, name, filter=_readable_by_all)
+    return content.getvalue()
 
 
 def _files_of_folder() -> Iterator[tuple[str, Path]]:
@@ -110,7 +171,7 @@ def _files_of_folder() -> Iterator[tuple[str, Path]]:
 
 def _files_of_packages() -> Iterator[tuple[str, Path]]:
     # An editable installation does not list the files of the package, and its other files lead to the checkout.
-    yield from _files_below(Path(__file__).parents[1], f"{_SITE_PACKAGES}/taskd")
+    yield from _files_below(Path(__file__).parents[1], f"{bundle.SITE_PACKAGES}/taskd")
     yield "bin/uv", Path(find_uv())
     for name, distribution in _distributions().items():
         if distribution.files is None:
@@ -119,7 +180,7 @@ def _files_of_packages() -> Iterator[tuple[str, Path]]:
             is_wanted = file.parts[0].endswith(".dist-info") if name == DISTRIBUTION else file.parts[0] != ".."
             path = Path(str(file.locate()))
             if is_wanted and path.is_file():
-                yield f"{_SITE_PACKAGES}/{file}", path
+                yield f"{bundle.SITE_PACKAGES}/{file}", path
 
 
 def _distributions() -> dict[str, importlib.metadata.Distribution]:
@@ -161,7 +222,7 @@ def _digest(files: dict[str, Path]) -> str:
 
 
 def _readable_by_all(member: tarfile.TarInfo) -> tarfile.TarInfo:
-    member.mode = 0o755 if member.mode & 0o100 else 0o644
+    member.mode = 0o755 if member.mode & 0o100 or member.isdir() else 0o644
     member.mtime = int(member.mtime)
     return member
 

@@ -13,7 +13,8 @@ short=${host%%.*}
 fact time_s "$(date +%s)"
 fact host "$host"
 fact system "$(uname -s)"
-fact architecture "$(uname -m)"
+# A kernel with 64 bits can run a system with 32, as on many a Raspberry Pi.
+fact architecture "$(uname -m)$([ "$(getconf LONG_BIT 2>/dev/null)" = 32 ] && uname -m | grep -q 64 && echo /32)"
 fact glibc "$(getconf GNU_LIBC_VERSION 2>/dev/null | cut -d' ' -f2)"
 [ -d /run/systemd/system ] && fact systemd "$(systemctl --version | sed -n '1s/^systemd \([0-9]*\).*/\1/p')"
 fact system_python "$(PATH=/usr/bin:/usr/local/bin command -v "$python")"

@@ -39,19 +39,29 @@ def upgrade_machines(fleet: Fleet) -> None:
     failed_before = set(fleet.failures)
     machines = [it for it in (here, *fleet.machines) if not _is_current(it, program, nodes)]
     commands: dict[ManagedMachine, list[str]] = {}
+    bundles: dict[ManagedMachine, str] = {}
 
-    def prepare(machine: ManagedMachine) -> None:
+    def check(machine: ManagedMachine) -> None:
         machine.check_installed()
         machine.check_fit(program)
+        bundles[machine] = machine.bundle_for(program)
+
+    def prepare(machine: ManagedMachine) -> None:
         commands[machine] = machine.provide(program)
         machine.run(shlex.join([*commands[machine], "config", "check"]))
 
+    def stop_at_failure() -> None:
+        if fleet.failures.keys() - failed_before:
+            raise ConfigError(NOT_UPGRADED)
+
+    fleet.each(check, machines)
+    fleet.assemble_bundles(program, bundles)
+    stop_at_failure()
     if any("scheduler" in machine.roles for machine in machines):
         _back_up(fleet)
     for step in (prepare, lambda machine: machine.install(commands[machine], machine.roles)):
         fleet.each(step, machines)
-        if fleet.failures.keys() - failed_before:
-            raise ConfigError(NOT_UPGRADED)
+        stop_at_failure()
     _restart_together(fleet, machines)
     _wait_until_back(fleet, machines)
 

@@ -20,17 +20,21 @@ class StepFailed(TaskdError):
 
 
 class Steps:
-    """Changes a machine, or a disk image below `root`. `say` gets one line for each step. All methods can raise
-    StepFailed."""
+    """Changes a machine, or a disk image below `root`. All methods can raise StepFailed.
 
-    def __init__(self, root: Path, is_dry: bool, say: Callable[[str], None]) -> None:
+    `say` gets one line for each step. Unless `is_verbose`, it gets only those about things that are left to the user.
+    """
+
+    def __init__(self, root: Path, is_dry: bool, say: Callable[[str], None], *, is_verbose: bool = True) -> None:
         self.root = root
         self.is_image = root != Path("/")
         self.is_dry = is_dry
         self._say = say
+        self._is_verbose = is_verbose
 
     def report(self, verb: str, what: str) -> None:
-        self._say(f"{verb:8} {what}")
+        if self._is_verbose or verb == "skip":
+            self._say(f"{verb:8} {what}")
 
     def check_systemd(self) -> None:
         """Raises ConfigError."""

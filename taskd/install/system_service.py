@@ -27,11 +27,13 @@ from taskd.install.unit_files import (
     files,
     settings_file,
     unit,
+    user_unit,
 )
 from taskd.install.user_service import enabled_roles
 from taskd.net.keyring import Keys, load_keys
 from taskd.system import paths, user_pool
 
+GROUPS = ("taskd", "taskd-admin")  # of the user who installs the service
 _UNITS = "etc/systemd/system"
 _VENDOR_UNITS = "usr/lib/systemd/system"
 _TASKS = ("taskd-tasks.socket", "taskd-tasks.service", "taskd.slice")
@@ -45,13 +47,31 @@ class SystemService:
         self._steps = steps
         self._sudo_user = sudo_user
 
+    def check(self, request: InstallRequest) -> None:
+        """Raise the TaskdError that `install` would raise before its first change. The program need not exist yet."""
+        self._check_permitted()
+        by_hand = self._cluster_to_take_over(request)
+        self._checked_keys(request, by_hand)
+        if missing := [
+            role for role in self._roles_of_user_service() if role not in request.roles and not self._is_enabled(role)
+        ]:
+            raise ConfigError(f"your own service has the role {missing[0]}, and ends now: use --role scheduler,worker")
+        if by_hand is not None:
+            takeover.check_idle(by_hand)
+            if (config := Path(by_hand.config, paths.CONFIG_NAME)).exists():
+                settings.load(config, {})
+
     def install(self, request: InstallRequest) -> None:
         """Start roles with the machine. Raises TaskdError."""
-        self._check_permitted()
+        self.check(request)
         steps = self._steps
         os.umask(0o022)  # sudo keeps a stricter umask of its user, and the service must read what is made here.
         by_hand = self._cluster_to_take_over(request)
         keys = self._checked_keys(request, by_hand)
+        user_roles = self._roles_of_user_service()
+        if user_roles:
+            units = [user_unit(paths.host_name(), role) for role in STOP_ORDER if role in user_roles]
+            self._run_as_user("systemctl", "--user", "stop", *units)
         if by_hand is not None:
             takeover.stop_daemons(steps, by_hand)
         written = [self._put(file) for file in files(request.program, is_package=False)]
@@ -67,12 +87,15 @@ class SystemService:
             steps.report("store", f"the key of cluster {keys.current.fingerprint} in {self._key_path()}")
             has_changed |= not steps.is_dry and store_key(self._key_path(), keys)
         if self._sudo_user is not None:
-            steps.run("gpasswd", "--add", self._sudo_user.pw_name, "taskd")
+            for group in GROUPS:
+                steps.run("gpasswd", "--add", self._sudo_user.pw_name, group)
         use_copy(steps, SYSTEM_PROGRAMS, request.program, SYSTEM_COMMAND)
         if not steps.is_image:
             steps.run("systemctl", "daemon-reload")
         units = [unit(role) for role in request.roles]
         steps.run("systemctl", *root, "enable", "--quiet", *units)
+        if user_roles:  # Late, because this process may run from that service's copy of taskd.
+            self._run_as_user(*request.program, "service", "remove", "--role", ",".join(user_roles))
         if request.is_now and not steps.is_image:
             # The supervisor is not restarted here: the worker replaces an old supervisor when no task is running.
             for name in units:  # In one call, the worker would be away for as long as the scheduler restarts.
@@ -122,7 +145,7 @@ class SystemService:
             raise ConfigError("installing the system's service takes root; --dry-run shows what would be done")
         self._steps.check_systemd()
 
-    # -- A cluster that was started by hand ----------------------------------------------------------------------------
+    # -- The cluster of the user who has typed sudo --------------------------------------------------------------------
 
     def _cluster_to_take_over(self, request: InstallRequest) -> paths.Places | None:
         """The directories of the user who has typed sudo, if that user has a key and the service has never run."""
@@ -131,15 +154,22 @@ class SystemService:
         places = takeover.places_of(self._sudo_user)
         if not os.access(Path(places.config, paths.KEY_NAME), os.R_OK):  # On NFS, root may not read it.
             return None
-        if roles := enabled_roles(Path(places.config).parent):
-            raise ConfigError(
-                f"{self._sudo_user.pw_name} has a user service. Remove it first, without sudo; its tasks are kept: "
-                f"taskd service remove --role {','.join(roles)}"
-            )
         places = places._replace(state=str(takeover.state_with_tasks(places, self._sudo_user.pw_uid)))
         if os.path.exists(Path(places.state, "scheduler")) and "scheduler" not in request.roles:
             raise ConfigError(f"{places.state} has the tasks of a scheduler: use --role scheduler,worker")
         return places
+
+    def _roles_of_user_service(self) -> list[str]:
+        if self._sudo_user is None:
+            return []
+        xdg_config = Path(takeover.places_of(self._sudo_user).config).parent
+        return enabled_roles(xdg_config) if os.access(xdg_config / "systemd/user", os.R_OK) else []
+
+    def _run_as_user(self, *command: str) -> None:
+        user = self._sudo_user
+        assert user is not None
+        variables = (f"HOME={user.pw_dir}", f"XDG_RUNTIME_DIR=/run/user/{user.pw_uid}", f"PATH={os.defpath}")
+        self._steps.run("runuser", "--user", user.pw_name, "--", "env", "--ignore-environment", *variables, *command)
 
     def _checked_keys(self, request: InstallRequest, by_hand: paths.Places | None) -> Keys | None:
         """The key to store, if any. Raises ConfigError if this machine belongs to another cluster."""

@@ -1,4 +1,4 @@
-"""Lets a service continue the work of the daemons that a user has started by hand."""
+"""Lets a service continue the work of the daemons that a user has started, by hand or as a service of that user."""
 
 from __future__ import annotations
 
@@ -43,15 +43,23 @@ def state_with_tasks(places: paths.Places, uid: int) -> Path:
     return local / "state" if is_used else Path(places.state)
 
 
+def check_idle(places: paths.Places) -> None:
+    """Raise Conflict if the daemons that use this state directory run tasks."""
+    if _daemons(places) and (running := _running_tasks(places)):
+        raise Conflict(
+            f"your present daemon runs tasks on this machine: {running}. Try again when they have ended, or stop "
+            "that daemon, which starts them again later: with Ctrl-C, or `systemctl --user stop 'taskd*'`"
+        )
+
+
+def _daemons(places: paths.Places) -> set[int]:
+    return {pid for role in ROLES if (pid := _lock_holder(Path(places.state, role, "lock"))) is not None}
+
+
 def stop_daemons(steps: Steps, places: paths.Places) -> None:
     """Stop the daemons that use this state directory. Raises Conflict if they run tasks, StepFailed."""
-    pids = {pid for role in ROLES if (pid := _lock_holder(Path(places.state, role, "lock"))) is not None}
-    if pids and (running := _running_tasks(places)):
-        raise Conflict(
-            f"a daemon that was started by hand runs tasks on this machine: {running}. Try again when they have "
-            "ended, or stop that daemon with Ctrl-C, which starts them again later"
-        )
-    for pid in pids:
+    check_idle(places)
+    for pid in _daemons(places):
         steps.report("stop", f"the daemon that was started by hand (process {pid})")
         if not steps.is_dry:
             _stop(pid)

@@ -53,17 +53,33 @@ class UserService:
         self._worker_drop_ins = str(self._xdg_config / "systemd/user" / f"{_unit('worker')}.d")
         self._command = Path.home() / ".local/bin/taskd"
 
-    def install(self, request: InstallRequest) -> None:
-        """Start roles with the machine. Raises TaskdError."""
-        steps = self._steps
-        steps.check_systemd()
+    def check(self, request: InstallRequest) -> None:
+        """Raise the TaskdError that `install` would raise before its first change. The program need not exist yet.
+
+        This turns lingering on, because nothing else shows whether the user may have it.
+        """
+        self._steps.check_systemd()
         key_path = settings.key_path(settings.load())
         if request.keys is not None:
             check_same_cluster(key_path, request.keys)
         self._enable_lingering()
+        if not self._is_running():
+            by_hand = Path(self._places.state)
+            if (by_hand / "scheduler").exists() and "scheduler" not in (
+                *request.roles,
+                *enabled_roles(self._xdg_config),
+            ):
+                raise ConfigError(f"{by_hand} has the tasks of a scheduler: use --role scheduler,worker")
+            takeover.check_idle(self._places)
+
+    def install(self, request: InstallRequest) -> None:
+        """Start roles with the machine. Raises TaskdError."""
+        self.check(request)
+        steps = self._steps
+        key_path = settings.key_path(settings.load())
         self._make_directory()
-        if not any(is_active("--user", _unit(role)) for role in ROLES):
-            self._take_over(request.roles)
+        if not self._is_running():
+            self._take_over()
         text = user_unit_text(request.program, paths.host_name(), self._directory, self._state)
         has_changed = steps.write(self._template, text)
         steps.write(f"{self._worker_drop_ins}/{ORDER_FILE}", ORDER.format(scheduler=_unit("scheduler")))
@@ -142,10 +158,11 @@ class UserService:
                 raise ConfigError(f"systemd runs no services for {user}: {asked.stderr.strip()}")
             time.sleep(POLL_S)
 
-    def _take_over(self, roles: Sequence[str]) -> None:
+    def _is_running(self) -> bool:
+        return any(is_active("--user", _unit(role)) for role in ROLES)
+
+    def _take_over(self) -> None:
         by_hand = Path(self._places.state)
-        if (by_hand / "scheduler").exists() and "scheduler" not in (*roles, *enabled_roles(self._xdg_config)):
-            raise ConfigError(f"{by_hand} has the tasks of a scheduler: use --role scheduler,worker")
         takeover.stop_daemons(self._steps, self._places)
         takeover.move_scheduler(self._steps, by_hand, self._state)
         takeover.move_worker_identity(self._steps, by_hand, self._state)

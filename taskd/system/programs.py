@@ -10,8 +10,10 @@ import contextlib
 import errno
 import os
 import stat
+import sys
 
 PYTHON_VERSIONS = tuple(f"3.{minor}" for minor in range(9, 20))
+BUNDLED_PYTHON = "python"  # the directory of the Python in a bundle of taskd: see deploy/bundle.py
 SHELL = "/bin/sh"
 NOT_EXECUTABLE_STATUS = 126
 NOT_FOUND_STATUS = 127
@@ -137,10 +139,11 @@ def _head(program: str) -> bytes:
 def find_pythons(path: str) -> dict[str, str]:
     """The first program in the directories of `path` for each version of Python, such as "3.11".
 
-    Scripts are skipped, because version managers install them even for versions that are missing.
+    The Python of taskd's bundle comes last. Scripts are skipped, because version managers install them even for
+    versions that are missing.
     """
     found: dict[str, str] = {}
-    for directory in path.split(os.pathsep):
+    for directory in (*path.split(os.pathsep), f"{sys.prefix}/{BUNDLED_PYTHON}/bin"):
         for version in PYTHON_VERSIONS:
             program = f"{directory}/python{version}"
             with contextlib.suppress(OSError), open(program, "rb") as file:

@@ -1,13 +1,14 @@
 """A lab of booted Debian machines with sshd and no route out. They keep their disks over a reboot.
 
-The user anna works on lab1, where she has taskd in her home directory, and logs in to the others with a key.
+The user anna works on lab1, and logs in to the others with a key.
 """
 
 from __future__ import annotations
 
+import json
 import shlex
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -64,6 +65,7 @@ class Lab:
 
     def install_tool(self, name: str, edit: str = "true") -> None:
         """Give anna a new taskd on lab1. `edit` is a line that changes its package."""
+        (self.shared / "taskd.tar.gz").write_bytes(self.program.archive())
         (self.shared / "unpack.sh").write_text(self.program.unpack_script(f"{TOOLS}/{name}", "/usr/bin/python3"))
         copy = f"{TOOLS}/{name}/{self.program.name}"
         self.anna(f"sh /mnt/unpack.sh < /mnt/taskd.tar.gz && cd {copy}/lib/*/site-packages/taskd && {edit}")
@@ -76,15 +78,38 @@ def as_anna(line: str) -> str:
     return f"cd /home/anna && {as_user} env {environment} sh -c {shlex.quote(line)} 2>&1"
 
 
+def wait_until_up(lab: Lab, nodes: int) -> None:
+    lab.anna_until(f"""test "$(taskd node list --json | grep -c '"state": "up"')" = {nodes}""")
+
+
+def start_long_commands(lab: Lab, names: list[str]) -> list[str]:
+    """One command on each machine, which runs until `end_long_commands`."""
+    waiting = "until [ -e /var/lib/released ]; do sleep 0.2; done"
+    ids = [lab.anna(f"taskd submit --constraint node={name} --shell '{waiting}'") for name in names]
+    for task_id in ids:
+        lab.anna_until(f"""taskd show {task_id} --json | grep -q '"state": "running"'""")
+    return ids
+
+
+def end_long_commands(lab: Lab, numbers: list[int], ids: list[str]) -> None:
+    for number in numbers:
+        lab[number].run("touch /var/lib/released")
+    lab.anna(f"taskd wait --timeout 1m {' '.join(ids)}")
+    for number in numbers:
+        lab[number].run("rm /var/lib/released")
+    for task_id in ids:
+        assert [it["outcome"] for it in json.loads(lab.anna(f"taskd show {task_id} --json"))["attempts"]] == ["ok"]
+
+
 @contextmanager
-def booted_lab(base: Path, directory: Path) -> Iterator[Lab]:
+def booted_lab(roots: Sequence[Path], directory: Path) -> Iterator[Lab]:
+    """`roots` are the systems of the COUNT machines. None has taskd yet."""
     with ExitStack() as stack:
         network = stack.enter_context(lan(COUNT))
         network.route(IN_OTHER_SUBNET)
         lab = Lab(directory, network)
         lab.shared.mkdir()
-        (lab.shared / "taskd.tar.gz").write_bytes(lab.program.archive())
-        for number in range(1, COUNT + 1):
+        for number, base in enumerate(roots, 1):
             stack.enter_context(_own_root(base, directory / f"lab{number}"))
         stack.callback(lab.kill_all)
         for number in range(1, COUNT + 1):
@@ -98,7 +123,6 @@ def booted_lab(base: Path, directory: Path) -> Iterator[Lab]:
             lab.anna(f"printf 'Host lab{number}\\n HostName {address(number)}\\n' >> .ssh/config")
             lab.anna(f"ssh-keyscan -t ed25519 {address(number)} >> .ssh/known_hosts")
         lab[1].run("loginctl enable-linger anna")  # She has no session, because the tests do not log in.
-        lab.install_tool("first")
         yield lab
 
 

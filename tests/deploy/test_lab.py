@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import json
 import re
 import shlex
 import time
@@ -12,7 +11,16 @@ from itertools import count
 
 import pytest
 
-from tests.deploy.lab import COUNT, PACKAGES, Lab, address, booted_lab
+from tests.deploy.lab import (
+    COUNT,
+    PACKAGES,
+    Lab,
+    address,
+    booted_lab,
+    end_long_commands,
+    start_long_commands,
+    wait_until_up,
+)
 from tests.support.machine import debian_root, why_impossible
 
 pytestmark = [pytest.mark.skipif(bool(why_impossible()), reason=why_impossible()), pytest.mark.timeout(900)]
@@ -33,13 +41,10 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     base = debian_root(PACKAGES)
     if isinstance(base, str):
         pytest.skip(base)
-    with booted_lab(base, tmp_path_factory.mktemp("lab")) as made:
+    with booted_lab([base] * COUNT, tmp_path_factory.mktemp("lab")) as made:
+        made.install_tool("first")
         made.anna(f"printf %s {shlex.quote(SSH_WRAPPER)} > .local/bin/ssh && chmod +x .local/bin/ssh")
         yield made
-
-
-def wait_until_up(lab: Lab, nodes: int) -> None:
-    lab.anna_until(f"""test "$(taskd node list --json | grep -c '"state": "up"')" = {nodes}""")
 
 
 def at_terminal(line: str, answer: str) -> str:
@@ -47,25 +52,6 @@ def at_terminal(line: str, answer: str) -> str:
     asked = "until grep -qsE 'Password|y/N' typescript; do sleep 0.1; done"
     ended = "until [ -e ended ]; do sleep 0.1; done"
     return f"rm -f typescript ended; ({asked}; echo {answer}; {ended}) | script -qfc '{line}; touch ended'"
-
-
-def start_long_commands(lab: Lab, names: list[str]) -> list[str]:
-    """One command on each machine, which runs until `end_long_commands`."""
-    waiting = "until [ -e /var/lib/released ]; do sleep 0.2; done"
-    ids = [lab.anna(f"taskd submit --constraint node={name} --shell '{waiting}'") for name in names]
-    for task_id in ids:
-        lab.anna_until(f"""taskd show {task_id} --json | grep -q '"state": "running"'""")
-    return ids
-
-
-def end_long_commands(lab: Lab, numbers: list[int], ids: list[str]) -> None:
-    for number in numbers:
-        lab[number].run("touch /var/lib/released")
-    lab.anna(f"taskd wait --timeout 1m {' '.join(ids)}")
-    for number in numbers:
-        lab[number].run("rm /var/lib/released")
-    for task_id in ids:
-        assert [it["outcome"] for it in json.loads(lab.anna(f"taskd show {task_id} --json"))["attempts"]] == ["ok"]
 
 
 def start_by_hand(lab: Lab, taskd: str, number: int) -> None:
@@ -221,8 +207,8 @@ def test_the_service_of_the_system_takes_over_the_cluster_of_a_user(lab: Lab) ->
     lab.anna("tools/*/taskd service install --role scheduler,worker --now", number=3)
     lab.anna("until tools/*/taskd run -- true; do sleep 0.2; done", number=3)
     install = "sudo tools/*/taskd service install --role scheduler,worker --now"
-    assert "has a user service" in lab.anna_fails(install, number=3)
-    lab.anna(f"tools/*/taskd service remove --role scheduler,worker && {install}", number=3)
+    assert "use --role scheduler,worker" in lab.anna_fails(install.replace("scheduler,", ""), number=3)
+    lab.anna(install, number=3)
     assert lab[3].run("/usr/local/bin/taskd key fingerprint") == key
     assert "earlier" in lab.anna("/usr/local/bin/taskd list --all", number=3)
     assert lab.anna("/usr/local/bin/taskd run -- whoami", number=3).splitlines()[-1] == "taskd-task-01"

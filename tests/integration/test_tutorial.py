@@ -23,13 +23,10 @@ PAGES = ("README.md", "docs/tutorials/first-sweep.md", "docs/tutorials/reliable-
 # Commands that this test does not run, and why.
 NOT_RUN = {
     "git clone … taskd && cd taskd": "the test already runs in a checkout",
-    "uv tool install .": "it needs a package index; tests/packaging/test_wheel.py installs the package",
-    "taskd service install --role scheduler,worker --now": "it needs systemd; see tests/deploy",
-    "taskd node add lab2 lab3": "it needs ssh and systemd; see tests/deploy",
+    'uv tool install . && export PATH="$HOME/.local/bin:$PATH"': "it needs a package index; see tests/deploy",
+    'sudo "$(which taskd)" service install --role scheduler,worker --now': "it needs systemd; see tests/deploy",
     "make demo": "it starts a cluster of its own, and checks its results itself",
     "make test": "it would run the tests inside a test",
-    "sudo python3 -m venv /opt/taskd && sudo /opt/taskd/bin/pip install .": "it changes the machine",
-    "sudo /opt/taskd/bin/taskd service install --role scheduler,worker --now": "it needs systemd; see tests/service",
 }
 # These commands show a state that the cluster reaches a moment later, so they are repeated until it is reached.
 REPEATED = ("taskd status", "taskd cluster status")
@@ -44,7 +41,6 @@ class Lab:
         self._directory = directory
         self._leader_address = f"127.0.0.1:{free_port()}"
         self._daemons: dict[str, Terminal] = {}
-        self._clipboard = ""
 
     def follow(self, step: Step) -> None:
         """Type a command, and compare its output with the page."""
@@ -52,8 +48,14 @@ class Lab:
             return
         if step.command.startswith("cd "):
             self.work /= step.command.removeprefix("cd ")
-        elif step.command.startswith("taskd start"):
-            self._start(step)
+        elif step.command.startswith(
+            "taskd service install"
+        ):  # tests/deploy types this and the next on booted machines.
+            self._start(step.machine, "scheduler,worker", "lab1 is ready for tasks")
+        elif step.command.startswith("taskd node add"):
+            machines, _, roles = step.command.removeprefix("taskd node add ").partition(" --role ")
+            for machine in machines.split():
+                self._add(machine, roles or "worker")
         else:
             self._run(step)
 
@@ -65,13 +67,16 @@ class Lab:
         for machine in list(self._daemons):
             self.switch_off(machine)
 
-    def _start(self, step: Step) -> None:
-        if step.machine in self._daemons:
-            self._daemons.pop(step.machine).end()  # The page says: press Ctrl-C.
-        daemon = self._daemons[step.machine] = self._open(f"exec {step.command}", step.machine)
-        shown = [*(step.shown or ()), "…"]  # A daemon continues to print.
-        daemon.read_until(lambda screen: is_like(screen, shown))
-        assert is_like(daemon.screen, shown), f"`{step.command}` has printed:\n{daemon.screen}"
+    def _start(self, machine: str, roles: str, last_line: str) -> None:
+        daemon = self._daemons[machine] = self._open(f"exec taskd start --role {roles}", machine)
+        daemon.read_until(lambda screen: last_line in screen)
+        assert last_line in daemon.screen
+
+    def _add(self, machine: str, roles: str) -> None:
+        key = self._directory / f"{machine}.key"
+        self._run(Step(f"taskd key show --role {roles.partition(',')[0]} > {key}", "lab1", None))
+        self._run(Step(f"taskd key import < {key}", machine, None))
+        self._start(machine, roles, "joined lab1")
 
     def _run(self, step: Step) -> None:
         end_s = time.monotonic() + START_TIMEOUT_S
@@ -82,16 +87,11 @@ class Lab:
                 break
             time.sleep(0.5)
         assert is_right, f"`{step.command}` has ended with {code}, and printed:\n{screen}"
-        if step.command.startswith("taskd key show"):
-            self._clipboard = screen.splitlines()[0]
 
     def _type(self, step: Step) -> tuple[str, int]:
         """Returns the screen and the exit code."""
         terminal = self._open(step.command, step.machine)
         try:
-            if step.command.startswith("taskd key import"):
-                terminal.read_until(lambda screen: "Paste the key" in screen)
-                terminal.type(self._clipboard)
             terminal.read_until()
             return terminal.screen, terminal.process.wait(TIMEOUT_S)
         finally:
@@ -141,7 +141,6 @@ def read(page: str, replacements: Mapping[str, str]) -> str:
 @pytest.mark.slow
 def test_the_readme(lab: Lab) -> None:
     shutil.copytree(ROOT / "examples/sweep", lab.work / "examples/sweep", ignore=shutil.ignore_patterns("model-*"))
-    lab.follow(Step("taskd start --role scheduler,worker", "lab1", ["…", "lab1 is ready for tasks"]))
     for step in steps_of(read("README.md", {})):
         lab.follow(step)
 
@@ -174,9 +173,6 @@ def test_the_first_sweep(lab: Lab) -> None:
         if "lab4 0/2 lost" in [" ".join(line.split()) for line in step.shown or ()]:
             lab.switch_off("lab4")
         lab.follow(step)
-        if step.machine == "lab2":  # The page says: the same on the other machines.
-            for machine in ("lab3", "lab4", "lab5"):
-                lab.follow(Step(step.command, machine, step.shown))
     assert len(list(lab.work.glob("points-*"))) == 7
     assert len((lab.work / "results.csv").read_text().splitlines()) == 7
 

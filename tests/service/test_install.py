@@ -106,10 +106,10 @@ def test_removal_after_two_installations_leaves_the_files_of_the_user(image: Pat
 
     (image / "etc/taskd/taskd.toml").write_text("# mine\n")
     (image / "etc/systemd/system/taskd@.service").write_text("# of an older version\n")
-    said = taskd("install", "--role", "worker", *options)
+    said = taskd("install", "--role", "worker", "--verbose", *options)
     assert [line for line in said if not line.startswith(("keep", "run"))] == [
         "replace  /etc/systemd/system/taskd@.service",
-        "now: systemctl start taskd@worker.service",
+        f"installed: taskd starts when {image} is booted",
     ]
     assert tree(image) == {**installed, "etc/taskd/taskd.toml": "# mine\n"}
 
@@ -135,9 +135,9 @@ def test_removal_after_two_installations_leaves_the_files_of_the_user(image: Pat
 @needs_systemd
 def test_both_roles_are_installed_and_removed_together(image: Path) -> None:
     both = ("--role", "scheduler,worker", "--root", str(image))
-    said = taskd("install", *both, "--program", PROGRAM)
+    said = taskd("install", *both, "--verbose", "--program", PROGRAM)
     assert len(set(said)) == len(said), "each step is done once"
-    assert said[-1] == "now: systemctl start taskd@scheduler.service taskd@worker.service"
+    assert taskd("install", *both, "--program", PROGRAM) == said[-1:]
     wanted = image / "etc/systemd/system/multi-user.target.wants"
     assert {path.name for path in wanted.iterdir()} == {"taskd@scheduler.service", "taskd@worker.service"}
     subprocess.run(["systemctl", f"--root={image}", "enable", "--quiet", "taskd-forward@shop"], check=True)

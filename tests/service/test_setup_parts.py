@@ -53,14 +53,22 @@ def test_a_script_gets_its_input_and_its_error_is_raised() -> None:
         MachineShell().run("echo 'taskd: no room' >&2; exit 1")
 
 
-def test_a_machine_that_cannot_run_a_copy_is_refused() -> None:
+def test_a_machine_that_cannot_run_a_copy_gets_a_bundle_or_is_refused() -> None:
     here = survey(MachineShell())
     program = Program()
     assert (here.architecture, here.clock_offset_s) == (platform.machine(), 0)
-    assert program.why_unfit(here, sys.executable) == ""
-    assert "its processor is vax" in program.why_unfit(replace(here, architecture="vax"), sys.executable)
-    assert "older than glibc" in program.why_unfit(replace(here, glibc="2.9"), sys.executable)
-    assert "make binary" in program.why_unfit(here, "")
+    other = "aarch64" if here.architecture == "x86_64" else "x86_64"
+    assert program.bundle_for(here, sys.executable) == ""
+    assert program.bundle_for(here, "") == here.architecture
+    assert program.bundle_for(replace(here, glibc="2.28"), sys.executable) == here.architecture
+    assert program.bundle_for(replace(here, architecture=other), sys.executable) == other
+    for facts, why in [
+        (replace(here, architecture="aarch64/32"), "its processor is aarch64/32"),
+        (replace(here, glibc="2.9"), "not glibc 2.28 or newer"),
+        (replace(here, glibc=""), "not glibc 2.28 or newer"),
+    ]:
+        with pytest.raises(MachineFailed, match=why):
+            program.bundle_for(facts, sys.executable)
 
 
 @pytest.mark.slow

@@ -43,14 +43,14 @@ def cache() -> Path:
     return Path(os.environ.get("TASKD_TESTS_CACHE", "/var/cache/taskd-tests"))
 
 
-def debian_root(packages: str = PACKAGES) -> Path | str:
+def debian_root(packages: str = PACKAGES, suite: str = SUITE) -> Path | str:
     """The root of a fresh Debian with systemd, made where it is not there yet; or in words why there is none."""
-    root = cache() / f"{SUITE}-{packages.replace(',', '-')}"
+    root = cache() / f"{suite}-{packages.replace(',', '-')}"
     if root.exists():
         return root
     making = root.with_name(f"{root.name}.{os.getpid()}")
     making.parent.mkdir(parents=True, exist_ok=True)
-    command = ["debootstrap", "--variant=minbase", f"--include={packages}", SUITE, str(making)]
+    command = ["debootstrap", "--variant=minbase", f"--include={packages}", suite, str(making)]
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=MAKE_TIMEOUT_S, check=False)
         if done.returncode:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import sys
 from pathlib import Path
@@ -48,7 +49,8 @@ Examples:
   sudo "$(which taskd)" service install --role scheduler,worker --now
   taskd service install --role worker --dry-run
 
-It takes over the key and the tasks of a daemon that you have started by hand. It is safe to repeat.""",
+It takes over the key and the tasks of a daemon that you have started, by hand or as a service of your user.
+It is safe to repeat.""",
 )
 @_roles
 @click.option("--now", "is_now", is_flag=True, help="Also start it now, and wait until it is ready.")
@@ -57,6 +59,7 @@ It takes over the key and the tasks of a daemon that you have started by hand. I
 @click.option("--task-user", metavar="USER", help="Write [worker] task_user into the settings.")
 @click.option("--key-from-stdin", "reads_key", is_flag=True, help="Store the key that `taskd key show` has printed.")
 @click.option("--program", metavar="PATH", help="Path of the program for the service. Default: this one, or a copy.")
+@click.option("--verbose", "is_verbose", is_flag=True, help="Print each step.")
 @_dry
 @_root
 def install(
@@ -68,6 +71,7 @@ def install(
     task_user: str | None,
     reads_key: bool,
     program: str | None,
+    is_verbose: bool,
     is_dry: bool,
     root: str,
 ) -> None:
@@ -75,24 +79,37 @@ def install(
     from taskd.config import settings
     from taskd.install.request import InstallRequest
     from taskd.install.steps import Steps
-    from taskd.install.unit_files import unit, user_unit
-    from taskd.install.user_service import LIMITS
     from taskd.net.keyring import parse_keys
 
     given = {"network.join": list(join), "node.cluster": cluster, "worker.task_user": task_user}
     values = {key: value for key, value in given.items() if value}
     settings.load(os.devnull, {}, values)  # Raises the error for a wrong value before anything is changed.
     keys = parse_keys(sys.stdin.read(1 << 16)) if reads_key else None
-    steps = Steps(Path(root), is_dry, click.echo)
-    words = _program_for(steps, program)
-    _service_for(steps).install(InstallRequest(roles, words, is_now, keys, values))
-    if not _is_for_system(steps):
-        click.echo(f"this is a service of your user: {LIMITS}")
-    elif "SUDO_USER" in os.environ:
-        click.echo(f"{os.environ['SUDO_USER']} can use the service after the next login, or after `newgrp taskd`")
-    if not is_dry and not is_now:
-        units = map(unit, roles) if _is_for_system(steps) else ["--user", *(user_unit(host_name(), it) for it in roles)]
-        click.echo(f"now: systemctl start {' '.join(units)}")
+    steps = Steps(Path(root), is_dry, click.echo, is_verbose=is_verbose or is_dry)
+    installed = _service_for(steps)
+    request = InstallRequest(roles, (), is_now, keys, values)
+    installed.check(request)
+    installed.install(dataclasses.replace(request, program=_program_for(steps, program)))
+    if not is_dry:
+        click.echo(_last_line(steps, roles, is_now=is_now))
+
+
+def _last_line(steps: Steps, roles: tuple[Role, ...], *, is_now: bool) -> str:
+    """What the user has now, and what to type next."""
+    from taskd.install.unit_files import unit, user_unit
+
+    if steps.is_image:
+        return f"installed: taskd starts when {steps.root} is booted"
+    is_system = _is_for_system(steps)
+    if not is_now:
+        units = map(unit, roles) if is_system else ["--user", *(user_unit(host_name(), role) for role in roles)]
+        return f"installed, but not started. Next: {'sudo ' if is_system else ''}systemctl start {' '.join(units)}"
+    needs_login = is_system and os.environ.get("SUDO_UID", "0") != "0"
+    following = "taskd run -- hostname" if len(roles) > 1 else "taskd status"
+    return (
+        f"ready: {host_name()} runs taskd for {'all users in the group taskd' if is_system else 'you alone'}. "
+        f"Next: {'log in again, and type ' if needs_login else ''}{following}"
+    )
 
 
 @service.command("remove")
@@ -148,7 +165,6 @@ def _program_for(steps: Steps, given: str | None) -> list[str]:
     except ConfigError:
         if steps.is_image:
             raise
-    steps.check_systemd()
     here = ManagedMachine(MachineShell(), avoids_sudo=True)
     here.scope = "system" if _is_for_system(steps) else "user"
     program = Program()
@@ -156,6 +172,8 @@ def _program_for(steps: Steps, given: str | None) -> list[str]:
     if steps.is_dry:
         return [here.command_of(program)]
     here.check_room_for(program)
+    if sys.stderr.isatty():
+        note(f"copying taskd to {here.programs}, which takes some seconds")
     return [here.copy(program)]
 
 

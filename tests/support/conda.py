@@ -1,0 +1,39 @@
+"""Pythons from conda-forge."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.support.machine import cache
+
+TIMEOUT_S = 900
+
+
+def why_no_conda() -> str:
+    """Why these Pythons cannot be had here; empty if they can."""
+    return "" if shutil.which("micromamba") else "there is no micromamba"
+
+
+def conda_python(version: str, processor: str = "x86_64") -> Path:
+    """The directory of a Python, which is kept for later runs."""
+    prefix = cache() / f"conda-{version}-{processor}"
+    if not (prefix / "complete").exists():
+        shutil.rmtree(prefix, ignore_errors=True)
+        platform = "linux-64" if processor == "x86_64" else f"linux-{processor}"
+        options = ["--quiet", "--yes", "--root-prefix", prefix.with_name("mamba"), "--platform", platform]
+        command = [
+            "micromamba",
+            "create",
+            *options,
+            "--prefix",
+            prefix,
+            "--channel",
+            "conda-forge",
+            f"python={version}",
+        ]
+        subprocess.run(list(map(str, command)), stdout=sys.stderr, timeout=TIMEOUT_S, check=True)
+        (prefix / "complete").touch()
+    return prefix
