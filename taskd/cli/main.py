@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 from collections.abc import Collection
@@ -273,6 +274,16 @@ def _print_error(error: Exception) -> int:
     return 1
 
 
+def _give_back_bytecode() -> None:
+    """Under sudo, Python makes directories for root in a user's installation. Then uv cannot upgrade or remove it."""
+    files = (getattr(module, "__dict__", {}).get("__cached__") for module in list(sys.modules.values()))
+    for directory in {os.path.dirname(file) for file in files if isinstance(file, str)}:
+        with contextlib.suppress(OSError):
+            above = os.stat(os.path.dirname(directory))
+            if above.st_uid != 0 and os.lstat(directory).st_uid == 0:
+                os.lchown(directory, above.st_uid, above.st_gid)
+
+
 def main() -> None:
     """Run the command line and end the process."""
     args = sys.argv[1:]
@@ -280,6 +291,8 @@ def main() -> None:
         sys.exit(run(args))
     prepare_standard_streams()
     code = run(args)
+    if "SUDO_UID" in os.environ:
+        _give_back_bytecode()
     # An orderly exit of the interpreter would take a tenth of the time of `taskd submit`.
     sys.stderr.flush()
     os._exit(code)

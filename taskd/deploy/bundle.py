@@ -41,7 +41,7 @@ def assemble(directory: Path, processor: str, pins: Sequence[str]) -> dict[str, 
     _run_uv(
         ["pip", "install", *options, "--link-mode", "copy", "--target", str(packages), *pins],
         f"the packages of taskd for {processor}",
-        "set UV_DEFAULT_INDEX to a mirror of PyPI",
+        "[[index]]",
     )
     installed = {
         f"{SITE_PACKAGES}/{path.name}": path for path in packages.iterdir() if path.name not in ("bin", ".lock")
@@ -65,12 +65,12 @@ def _download_python(directory: Path, processor: str) -> Path:
     _run_uv(
         ["python", "install", "--no-bin", "--install-dir", str(directory), _key(processor, PYTHON_VERSION)],
         f"Python {PYTHON_VERSION} for {processor}",
-        "set UV_PYTHON_INSTALL_MIRROR to a mirror",
+        "python-install-mirror",
     )
     return next(directory.glob(_key(processor, f"{PYTHON_VERSION}.*")))
 
 
-def _run_uv(arguments: Sequence[str], what: str, advice: str) -> None:
+def _run_uv(arguments: Sequence[str], what: str, setting: str) -> None:
     """uv runs in the root directory, because another user could have put settings into any directory above another."""
     try:
         done = subprocess.run(
@@ -88,5 +88,8 @@ def _run_uv(arguments: Sequence[str], what: str, advice: str) -> None:
     except (OSError, subprocess.TimeoutExpired) as error:
         cause = str(error)
     if cause:
-        text = f"it needs {what}, which uv cannot download on this machine. Connect it to the internet, or {advice}"
+        text = (
+            f"it needs {what}, which uv cannot download on this machine. "
+            f"Connect it to the internet, or name a mirror with `{setting}` in /etc/uv/uv.toml"
+        )
         raise MachineFailed("\n".join([text, *cause.strip().splitlines()[:_ERROR_LINES_MAX]]))

@@ -54,6 +54,7 @@ tar -xzf - --no-same-owner --warning=no-timestamp -C "$partial"
 if [ -n "$bundled" ]; then
     ln -s "../$bundled/bin/$python" "$partial/bin/python"
     echo "home = $partial/$bundled/bin" >"$partial/pyvenv.cfg"
+    "$partial/bin/python" -I -B -m taskd.deploy.relocate "$programs/$name/$bundled"
 fi
 if [ -n "$python" ]; then
     printf '#!/bin/sh\\nexec "%s/bin/python" -P -m taskd "$@"\\n' "$programs/$name" >"$partial/taskd"

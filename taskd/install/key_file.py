@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from taskd.errors import ConfigError
 from taskd.net.keyring import Keys, load_keys
+from taskd.system import paths
 
 
 def check_same_cluster(path: Path, keys: Keys) -> None:
     """Raises ConfigError if the file has the key of another cluster."""
     before = load_keys(path)
     if before is not None and before.current.fingerprint not in keys.lineage:
+        sudo = "sudo " if os.geteuid() == 0 and path.is_relative_to(paths.SYSTEM.state) else ""
         raise ConfigError(
             f"this machine belongs to another cluster, {before.current.fingerprint}. To move it to this one, "
-            f"stop taskd there and delete its key {path}, or type there: taskd service remove --purge --role ROLE"
+            f"stop taskd there and delete its key {path}, or type there: {sudo}taskd service remove --purge --role ROLE"
         )
 
 

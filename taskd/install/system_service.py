@@ -52,12 +52,20 @@ class SystemService:
         self._check_permitted()
         by_hand = self._cluster_to_take_over(request)
         self._checked_keys(request, by_hand)
-        if missing := [
-            role for role in self._roles_of_user_service() if role not in request.roles and not self._is_enabled(role)
-        ]:
+        user_roles = self._roles_of_user_service()
+        if user_roles and by_hand is None:
+            raise ConfigError(
+                "your own service cannot be taken over: root does not find its key in ~/.config/taskd, or the system's "
+                "service exists too. To go on without its tasks, first type without sudo: "
+                f"taskd service remove --role {','.join(user_roles)}"
+            )
+        if missing := [role for role in user_roles if role not in request.roles]:
             raise ConfigError(f"your own service has the role {missing[0]}, and ends now: use --role scheduler,worker")
         if by_hand is not None:
             takeover.check_idle(by_hand)
+            old, new = (Path(places.state, "scheduler") for places in (by_hand, paths.SYSTEM))
+            if os.path.isdir(old) and os.path.isdir(new):
+                raise ConfigError(f"both {old} and {new} have tasks: move the one away that you do not want")
             if (config := Path(by_hand.config, paths.CONFIG_NAME)).exists():
                 settings.load(config, {})
 
@@ -68,10 +76,9 @@ class SystemService:
         os.umask(0o022)  # sudo keeps a stricter umask of its user, and the service must read what is made here.
         by_hand = self._cluster_to_take_over(request)
         keys = self._checked_keys(request, by_hand)
-        user_roles = self._roles_of_user_service()
-        if user_roles:
+        if user_roles := self._roles_of_user_service():  # After an interruption, a reboot must not start it again.
             units = [user_unit(paths.host_name(), role) for role in STOP_ORDER if role in user_roles]
-            self._run_as_user("systemctl", "--user", "stop", *units)
+            self._run_as_user("systemctl", "--user", "disable", "--now", "--quiet", *units)
         if by_hand is not None:
             takeover.stop_daemons(steps, by_hand)
         written = [self._put(file) for file in files(request.program, is_package=False)]
@@ -94,12 +101,13 @@ class SystemService:
             steps.run("systemctl", "daemon-reload")
         units = [unit(role) for role in request.roles]
         steps.run("systemctl", *root, "enable", "--quiet", *units)
-        if user_roles:  # Late, because this process may run from that service's copy of taskd.
-            self._run_as_user(*request.program, "service", "remove", "--role", ",".join(user_roles))
         if request.is_now and not steps.is_image:
             # The supervisor is not restarted here: the worker replaces an old supervisor when no task is running.
             for name in units:  # In one call, the worker would be away for as long as the scheduler restarts.
                 steps.run("systemctl", "restart" if has_changed else "start", name)
+        if self._sudo_user is not None and os.path.isfile(takeover.user_template(takeover.places_of(self._sudo_user))):
+            # Last, because this process may run from that service's copy of taskd.
+            self._run_as_user(*request.program, "service", "remove", "--role", ",".join(ROLES))
 
     def remove(self, roles: Sequence[str], is_purge: bool) -> None:
         """Remove the service. State, settings and key stay, unless `is_purge`. Raises StepFailed, ConfigError."""

@@ -16,7 +16,7 @@ from taskd.client import endpoints
 from taskd.client.transport import Transport
 from taskd.errors import Conflict, TaskdError
 from taskd.install.steps import StepFailed, Steps
-from taskd.install.unit_files import ROLES, user_unit
+from taskd.install.unit_files import ROLES, state_in_user_unit, user_unit
 from taskd.system import linux, paths
 from taskd.system.private_files import read_private, save_private
 
@@ -36,11 +36,23 @@ def has_other_machines(places: paths.Places) -> bool:
     return has_units or any(path.is_dir() and path != own_state for path in own_state.parent.glob("*"))
 
 
+def user_template(places: paths.Places) -> Path:
+    """The file of the units of a user's service on this machine."""
+    return Path(places.config).parent / "systemd/user" / user_unit(paths.host_name(), "")
+
+
 def state_with_tasks(places: paths.Places, uid: int) -> Path:
-    """The state directory of a user. A service on a machine with a shared home directory has it on a local disk."""
-    local = Path(f"/var/tmp/taskd-{uid}")  # noqa: S108  # Its owner is checked.
-    is_used = os.path.exists(local / "state/scheduler") and local.lstat().st_uid == uid
-    return local / "state" if is_used else Path(places.state)
+    """The state directory of a user: that of the user's service, also of a removed one that had a shared home."""
+    named = Path(state_in_user_unit(text) or places.state) if (text := _text_of(user_template(places))) else None
+    local = Path(f"/var/tmp/taskd-{uid}/state")  # noqa: S108  # Its owner is checked.
+    for state in filter(None, (named, local)):
+        if os.path.isdir(state) and state.lstat().st_uid == state.parent.lstat().st_uid == uid:
+            return state
+    return Path(places.state)
+
+
+def _text_of(path: Path) -> str:
+    return path.read_text(errors="replace") if os.path.isfile(path) and os.access(path, os.R_OK) else ""
 
 
 def check_idle(places: paths.Places) -> None:

@@ -21,7 +21,13 @@ RELEASES = "https://github.com/astral-sh/python-build-standalone/releases/downlo
 def fill_mirror(directory: Path, processor: str, seen_as: Path) -> dict[str, str]:
     """Returns the variables that let uv use it, on a machine that has the directory at `seen_as`."""
     tags = ["manylinux_2_28", "manylinux_2_27", "manylinux_2_26", "manylinux_2_24", "manylinux2014", "manylinux1"]
-    options = ["--quiet", "--quiet", "--only-binary=:all:", "--no-deps", *(f"--platform={tag}_{processor}" for tag in tags)]
+    options = [
+        "--quiet",
+        "--quiet",
+        "--only-binary=:all:",
+        "--no-deps",
+        *(f"--platform={tag}_{processor}" for tag in tags),
+    ]
     wanted = [f"--dest={directory}/wheels", "setuptools", *pinned_dependencies()]
     subprocess.run([sys.executable, "-m", "pip", "download", *options, *wanted], timeout=TIMEOUT_S, check=True)
     with tarfile.open(directory / "python.tar.gz", "w:gz", compresslevel=1) as archive:

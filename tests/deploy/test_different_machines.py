@@ -60,7 +60,7 @@ def test_the_lines_of_the_readme_make_a_shared_cluster_and_none_is_undone(lab: L
     *own, shared, add = (step.command.replace("git clone … taskd", "cp -r /mnt/taskd .") for step in steps_of(section))
 
     said = at_login(lab, "anna", *own, "taskd run --name earlier -- true", "taskd key fingerprint")
-    assert "\nready: lab1 runs taskd for you alone. Next: taskd run -- hostname\n" in said
+    assert "\nready: lab1 runs tasks for you alone. Next: taskd run -- hostname\n" in said
     key = said.splitlines()[-1]
 
     (task,) = start_long_commands(lab, ["lab1"])
@@ -68,8 +68,15 @@ def test_the_lines_of_the_readme_make_a_shared_cluster_and_none_is_undone(lab: L
     lab[1].fails("test -e /usr/local/lib/taskd")
     end_long_commands(lab, [1], [task])
 
+    lab.anna("mv .config/taskd/cluster.key .")
+    assert "your own service cannot be taken over" in lab.anna_fails(shared)
+    lab.anna("mv cluster.key .config/taskd")
+    lab[1].run("mkdir -p /etc/tmpfiles.d/taskd.conf")  # This interrupts it, when the user's service has stopped.
+    lab.anna_fails(shared)
+    lab[1].run("rmdir /etc/tmpfiles.d/taskd.conf")
+
     expected = (
-        "ready: lab1 runs taskd for all users in the group taskd. Next: log in again, and type taskd run -- hostname"
+        "ready: lab1 runs tasks for all users in the group taskd. Next: log in again, and type taskd run -- hostname"
     )
     assert at_login(lab, "anna", shared) == expected
     assert at_login(lab, "anna", "taskd run -- hostname 2>/dev/null") == "lab1"
@@ -119,6 +126,9 @@ def test_projects_and_executors_work_on_all(lab: Lab) -> None:
     for name in NAMES:
         command = "python -c 'import leaf, sqlite3, ssl; print(leaf.VERSION)' 2>/dev/null"
         assert lab.anna(f"cd project && taskd run --project --constraint node={name} -- {command}") == "1.0"
+        headers = "python -c 'import sysconfig; print(sysconfig.get_config_var(\"INCLUDEPY\"))' 2>/dev/null"
+        directory = lab.anna(f"cd project && taskd run --project --constraint node={name} -- {headers}")
+        lab[int(name[-1])].run(f"test -d {directory} || test {directory} = /usr/include/python3.11")
         call = f"taskd.Executor(constraints=['node={name}']).submit(socket.gethostname)"
         program = f"import socket, taskd; print({call}.result())"
         assert lab.anna(f".local/share/uv/tools/*/bin/python -c {shlex.quote(program)}") == name
@@ -155,4 +165,5 @@ def test_a_first_machine_with_uvs_python_needs_no_download_of_it(lab: Lab) -> No
     lab.anna(". /mnt/mirror.sh && cp -r /mnt/taskd . && /mnt/uv tool install --python 3.11 ./taskd", number=4)
     said = lab.anna('sudo "$(which taskd)" service install --role scheduler,worker --now', number=4)
     assert said.startswith("ready: lab4")
+    lab.anna("/mnt/uv tool install --reinstall --python 3.11 ./taskd", number=4)  # Root has left nothing in the way.
     assert lab.anna("taskd run -- hostname 2>/dev/null", number=4) == "lab4"

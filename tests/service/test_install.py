@@ -200,7 +200,7 @@ def test_files_of_the_system_package_are_not_written_again(image: Path) -> None:
         path = image / file.path
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(file.text)
-    said = taskd("install", "--role", "scheduler", "--root", str(image), "--program", "/usr/bin/taskd")
+    said = taskd("install", "--role", "scheduler", "--root", str(image), "--program", "/usr/bin/taskd", "--verbose")
     assert not (image / "etc/systemd/system/taskd@.service").exists()
     assert sum("the system's package has it" in line for line in said) == 8
 

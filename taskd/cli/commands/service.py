@@ -13,7 +13,7 @@ import click
 from taskd.cli.commands.start import ROLE, Role
 from taskd.cli.output import clean, note, print_json, print_table
 from taskd.errors import ConfigError
-from taskd.system.paths import host_name
+from taskd.system.paths import host_name, places
 
 if TYPE_CHECKING:
     from taskd.install.steps import Steps
@@ -107,7 +107,7 @@ def _last_line(steps: Steps, roles: tuple[Role, ...], *, is_now: bool) -> str:
     needs_login = is_system and os.environ.get("SUDO_UID", "0") != "0"
     following = "taskd run -- hostname" if len(roles) > 1 else "taskd status"
     return (
-        f"ready: {host_name()} runs taskd for {'all users in the group taskd' if is_system else 'you alone'}. "
+        f"ready: {host_name()} runs tasks for {'all users in the group taskd' if is_system else 'you alone'}. "
         f"Next: {'log in again, and type ' if needs_login else ''}{following}"
     )
 
@@ -121,26 +121,28 @@ def remove(roles: tuple[Role, ...], is_purge: bool, is_dry: bool, root: str) -> 
     """Stop a daemon and undo its installation; tasks, settings and key are kept."""
     from taskd.install.steps import Steps
 
-    _service_for(Steps(Path(root), is_dry, click.echo)).remove(roles, is_purge)
+    _service_for(Steps(Path(root), is_dry, click.echo), is_removal=True).remove(roles, is_purge)
 
 
 def _is_for_system(steps: Steps) -> bool:
     return os.geteuid() == 0 or steps.is_image
 
 
-def _service_for(steps: Steps) -> SystemService | UserService:
+def _service_for(steps: Steps, *, is_removal: bool = False) -> SystemService | UserService:
     import pwd
 
     from taskd.deploy.machine_facts import survey
     from taskd.deploy.shell import MachineShell
     from taskd.install.system_service import SystemService
+    from taskd.install.takeover import user_template
     from taskd.install.user_service import UserService
 
     if _is_for_system(steps):
         uid = int(os.environ.get("SUDO_UID", "0"))
         return SystemService(steps, pwd.getpwuid(uid) if uid and not steps.is_image else None)
     facts = survey(MachineShell())
-    if facts.scope == "system" and facts.roles:
+    has_own = is_removal and user_template(places()).exists()  # The system's service has just taken it over.
+    if facts.scope == "system" and facts.roles and not has_own:
         raise ConfigError("this machine has the system's service: to change that, type the command with sudo")
     return UserService(steps, Path(facts.user_directory), is_home_shared=facts.is_home_shared)
 
