@@ -22,7 +22,7 @@ LINT = $(BIN)/ruff check . && { $(BIN)/ruff format --check --quiet . || { echo "
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help executables check test format docs demo sim venv clean test-slow test-postgres test-faults test-applications test-web test-guest test-deploy test-container test-windows test-others test-workflows fuzz bench soak binary deb release picture web-pictures web-libs
+.PHONY: help executables check test format docs demo sim venv clean test-slow test-postgres test-faults test-applications test-web test-guest test-deploy test-pythons test-container test-windows test-others test-workflows fuzz bench soak binary deb release picture web-pictures web-libs
 
 # What a benchmark or a soak test needs beyond the tools for developing.
 NEEDS_celery := $(VENV)/.applications
@@ -90,8 +90,11 @@ test-web: $(VENV)/.browses $(WEB)/node_modules ## The dashboard in a real browse
 test-guest: $(VENV)/.develops ## Limits of tasks in a real cgroup v2: a guest of QEMU's, in a minute or two; skipped where there is none
 	@$(BIN)/python -m tests.guest; code=$$?; [ $$code = 77 ] || exit $$code
 
-test-deploy: $(VENV)/.develops ## node add, upgrade, remove and key rotate on five booted machines with sshd; needs root; ten minutes
+test-deploy: $(VENV)/.develops ## node add, upgrade, remove and key rotate on booted machines with sshd, also of different ages; needs root and micromamba; ten minutes
 	$(BIN)/pytest -r s -x tests/deploy $(ARGS)
+
+test-pythons: $(VENV)/.develops ## The tests of the worker on Python 3.11 to 3.14 from conda-forge, and on Debian's; needs root and micromamba; ten minutes
+	$(BIN)/python -m tests.pythons --jobs $(TESTS_AT_ONCE) $(ARGS)
 
 test-container: $(VENV)/.develops ## Builds packaging/Containerfile on a base from debootstrap, and runs it; needs root and buildah; five minutes
 	$(BIN)/pytest -r s tests/others/container.py $(ARGS)

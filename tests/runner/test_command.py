@@ -191,7 +191,7 @@ async def test_a_failed_start_says_why_and_has_the_exit_code_of_a_shell(stage: S
         ({"argv": ("/",)}, 126, "it is a directory"),
         ({"argv": ("true",), "cwd": "/no/such"}, 1, "cannot enter the working directory '/no/such'"),
         ({"argv": ("true",), "cwd": f"{place}/plain"}, 1, "Not a directory"),
-        ({"argv": ("echo", "a\0b")}, 126, "null byte"),
+        ({"argv": ("echo", "a\0b")}, 126, "embedded null"),
         ({"argv": ("true",), "env": {"A=B": "c"}}, 126, "illegal environment variable name"),
         ({"argv": ("echo", "x" * (4 << 20))}, 126, "are too long"),
         ({"argv": ("",)}, 127, "nothing to run"),

@@ -17,6 +17,7 @@ from taskd.core.effects import Begin
 from taskd.core.tasks.spec import ERROR_TEXT_CHARS_MAX, OUTPUT_TAIL_BYTES, RESULT_BYTES_MAX, Entry, Outcome, TaskSpec
 from taskd.protocol.messages import AttemptProgress
 from taskd.runner.handlers.messages import ProgressReported
+from taskd.system import linux
 from tests.support.handler_stage import MODULES, HandlerStage, result_of
 from tests.support.stage import descendants, new_key, until
 
@@ -173,7 +174,8 @@ async def test_a_process_has_its_own_group_and_inherits_only_the_variables_of_th
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DATABASE_PASSWORD", "secret")
-    of_the_daemon = os.memfd_create("of_the_daemon", 0)  # inheritable
+    of_the_daemon = linux.memfd_create("of_the_daemon")
+    os.set_inheritable(of_the_daemon, True)
     try:
         async with HandlerStage(tmp_path) as stage:
             (child,) = stage.children

@@ -250,7 +250,7 @@ async def test_an_exception_in_a_shim_ends_its_attempt(directory: Path) -> None:
     async with Stage(directory) as stage:
         end = await stage.run("true", cwd="a\0b")  # The API lets no such directory through.
         assert (end.outcome, end.error.type) == (Outcome.EXCEPTION, "ShimFailed")
-        assert "null byte" in end.error.traceback
+        assert "embedded null" in end.error.traceback
         assert (await stage.run("true")).outcome is Outcome.OK
 
 

@@ -127,7 +127,7 @@ class _ForkedSupervisor:
 def _become_supervisor(order: int) -> NoReturn:
     os.setsid()
     os.dup2(order, 0)
-    os.closerange(3, 1 << 30)
+    os.closerange(3, max(map(int, os.listdir("/proc/self/fd"))) + 1)  # conda's Python closes each number.
     with open(0, closefd=False) as pipe:
         wanted = pipe.read()
     if not wanted:

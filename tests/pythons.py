@@ -1,0 +1,56 @@
+"""`make test-pythons`: the tests of the worker, on the Pythons of conda-forge and on Debian's.
+
+They are built differently: conda's lack some functions of `os`, for example.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from taskd.system.uv_program import find_uv, uv_variables
+from tests.support.conda import conda_python, why_no_conda
+
+PYTHONS = ("3.11", "3.12", "3.13", "3.14", "debian")
+TESTS = (
+    "tests/runner",
+    "tests/integration/test_main_path.py",
+    "tests/integration/test_executor.py",
+    "tests/projects/test_on_workers.py",
+)
+ENVIRONMENTS = Path("build/pythons").absolute()
+
+
+def passes(name: str, arguments: list[str]) -> bool:
+    """Install the checkout for one of PYTHONS, and run pytest with these arguments."""
+    python = Path("/usr/bin/python3") if name == "debian" else conda_python(name, os.uname().machine) / "bin/python3"
+    venv = ENVIRONMENTS / name
+    for command in (
+        ["venv", "--allow-existing", "--python", str(python), str(venv)],
+        ["pip", "install", "--compile-bytecode", "--python", str(venv), "--editable", ".[dev]"],
+    ):
+        subprocess.run([find_uv(), "--quiet", *command], env={**uv_variables(), **os.environ}, check=True)
+    print(f"== {name}: {python}", flush=True)
+    activated = {**os.environ, "PATH": f"{venv / 'bin'}{os.pathsep}{os.environ['PATH']}"}
+    return subprocess.run([venv / "bin/pytest", "-q", *arguments], env=activated, check=False).returncode == 0
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--python", action="append", choices=PYTHONS, help="may be repeated (default: all)")
+    parser.add_argument("--jobs", default="2", help="how many tests run at once")
+    parser.add_argument("tests", nargs="*", default=TESTS)
+    options = parser.parse_args()
+    if why := why_no_conda():
+        print(f"conda-forge's Pythons are skipped: {why}")
+    names = [name for name in options.python or PYTHONS if name == "debian" or not why]
+    arguments = ["-n", options.jobs, "--dist", "loadfile", *options.tests]
+    if failed := [name for name in names if not passes(name, arguments)]:
+        sys.exit(f"failed on: {', '.join(failed)}")
+
+
+if __name__ == "__main__":
+    main()
