@@ -1,0 +1,88 @@
+"""`make bench NAME=fleet`: 120 real workers on a LAN of network namespaces, and a sweep during which the leader dies.
+
+All nodes find each other by mDNS. It needs root, and about 100 MiB of memory for each worker.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+
+from bench import figures
+from bench.figures import Figure
+from tests.support.cluster import Cluster, Daemon, eventually
+from tests.support.lan import lan, why_not
+
+WORKERS = 120
+SLOTS = 2
+ROUNDS = 2  # Each slot runs this many tasks of a sweep.
+TASK_S = 5
+STARTED_AT_ONCE = 10
+TIMEOUT_S = 600.0
+SCRIPT = f'sleep {TASK_S}; echo "$(cat input) $TASKD_INDEX" > "result-$TASKD_INDEX"'
+
+
+def fleet(directory: Path, scale: float) -> Iterator[Figure]:
+    count = math.ceil(WORKERS * scale)
+    with lan(count + 2) as network, closing(Cluster(directory)) as cluster:
+        cluster.env = {"TASKD_WORKER_SLOTS": str(SLOTS)}
+        leader, standby = (
+            cluster.add(f"head{number}", "scheduler", prefix=network.prefix(number)).start() for number in (1, 2)
+        )
+        workers = [cluster.add(f"lab{n}", "worker", prefix=network.prefix(n + 2)) for n in range(1, count + 1)]
+        begun = time.perf_counter()
+        for first in range(0, count, STARTED_AT_ONCE):
+            for worker in [worker.start(wait=False) for worker in workers[first : first + STARTED_AT_ONCE]]:
+                eventually(worker.is_ready, TIMEOUT_S)
+        eventually(lambda: leader.ok("GET", "/v1/cluster")["workers"] == count, TIMEOUT_S)
+        yield Figure(f"{count} workers start and join", time.perf_counter() - begun, "s")
+
+        tasks = count * SLOTS * ROUNDS
+        ideal_s = ROUNDS * TASK_S
+
+        def kill_leader(results: Path) -> None:
+            eventually(lambda: any(results.glob("result-*")), TIMEOUT_S)
+            status = leader.ok("GET", "/v1/cluster")
+            assert status["leader"] == status["node_id"]
+            leader.kill()
+
+        yield Figure("the first sweep, which starts the file processes", _sweep(standby, directory / "a", tasks), "s")
+        yield Figure(
+            f"{tasks} tasks of {TASK_S} s with files", _sweep(standby, directory / "b", tasks), "s", ideal_s, "ideal"
+        )
+        took_s = _sweep(standby, directory / "c", tasks, kill_leader)
+        yield Figure("the same, and the leader is killed", took_s, "s", ideal_s, "ideal")
+
+
+def _sweep(daemon: Daemon, directory: Path, tasks: int, meanwhile: Callable[[Path], None] = lambda _: None) -> float:
+    """The seconds until all files are back. Each has to have the right content."""
+    directory.mkdir()
+    (directory / "input").write_text(directory.name)
+    options = ["--array", f"1-{tasks}", "--send", "input", "--fetch", "result-*", "--wait", "--shell", SCRIPT]
+    variables = {**os.environ, "TASKD_SOCKET": str(daemon.socket), "XDG_CACHE_HOME": str(directory.parent / "cache")}
+    command = [sys.executable, "-m", "taskd", "submit", *options]
+    begun = time.perf_counter()
+    with subprocess.Popen(
+        command, cwd=directory, env=variables, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL
+    ) as client:
+        try:
+            meanwhile(directory)
+            assert client.wait(TIMEOUT_S) == 0
+        finally:
+            client.kill()
+    took_s = time.perf_counter() - begun
+    for index in range(1, tasks + 1):
+        assert (directory / f"result-{index}").read_text() == f"{directory.name} {index}\n"
+    return took_s
+
+
+if __name__ == "__main__":
+    if why := why_not():
+        sys.exit(why)
+    figures.main("fleet", __doc__, [fleet])
