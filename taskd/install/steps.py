@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 from collections.abc import Callable
@@ -68,6 +69,8 @@ class Steps:
         if not path.exists() and not path.is_symlink():
             return False
         if not self.is_dry and path.is_dir() and not path.is_symlink():
+            if os.geteuid() != 0:
+                _make_writable(path)
             shutil.rmtree(path)
         elif not self.is_dry:
             path.unlink()
@@ -85,6 +88,14 @@ class Steps:
 
     def _path(self, name: str) -> Path:
         return self.root / name.lstrip("/")
+
+
+def _make_writable(top: Path) -> None:
+    """Data in a worker's cache is read-only, and tasks can leave directories with any permissions."""
+    for directory, names, _ in os.walk(top):
+        for path in (Path(directory, name) for name in names):
+            if not path.is_symlink():
+                path.chmod(0o700)
 
 
 def run_program(*command: str) -> subprocess.CompletedProcess[str]:
