@@ -26,7 +26,12 @@ LINK_BYTES_PER_S = 250_000
 # 20 s on the link. The longest wait for a command is its grace period of 1 s, and 10 s more at the stop of a worker.
 FILE_BYTES = 20 * LINK_BYTES_PER_S
 WAIT_S = 150.0
-SETTINGS = {"TASKD_NETWORK_MDNS": "false", "TASKD_WORKER_TASK_USER": "self", "TASKD_WORKER_STOP_GRACE_S": "1"}
+SETTINGS = {
+    "TASKD_NETWORK_MDNS": "false",
+    "TASKD_WORKER_TASK_USER": "self",
+    "TASKD_WORKER_STOP_GRACE_S": "1",
+    "TASKD_SCHEDULER_RESTART_GRACE_S": "60",  # Among so many workers on a busy machine, a restart takes long.
+}
 
 # `save` writes the file to return. `begin` tells the test that the command is ready for what comes.
 EXITS = "save; begin"

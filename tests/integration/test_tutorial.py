@@ -101,6 +101,7 @@ class Lab:
         home = self._directory / machine
         env = {
             **os.environ,
+            "PIP_CONFIG_FILE": os.devnull,  # An index of this machine would get a note.
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "TERM": "xterm",
             "COLUMNS": "160",

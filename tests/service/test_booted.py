@@ -411,7 +411,7 @@ def test_an_installation_takes_the_home_from_a_user_of_the_pool_that_has_a_proce
 
 
 def test_the_command_for_installing_finds_all_done(machine: Machine) -> None:
-    said = machine.run("taskd service install --role worker --now").splitlines()
+    said = machine.run("taskd service install --role worker --now --verbose").splitlines()
     assert sum("the system's package has it" in line for line in said) == 8
     assert not any(line.startswith(("write", "replace")) for line in said)
 
@@ -429,11 +429,11 @@ def test_without_the_package_a_command_installs_and_removes_the_same(machine: Ma
     taskd = "/opt/taskd/usr/lib/taskd/program/taskd"
     for unit in UNITS:
         role = unit.partition("@")[2]
-        said = machine.run(f"{taskd} service install --role {role} --now").splitlines()
-        assert said[-1] in (f"run      systemctl {verb} {unit}.service" for verb in ("start", "restart"))
+        said = machine.run(f"{taskd} service install --role {role} --now --verbose").splitlines()
+        assert said[-2] in (f"run      systemctl {verb} {unit}.service" for verb in ("start", "restart"))
     assert machine.run(f"{taskd} run -- echo installed") == "installed"
-    again = machine.run(f"{taskd} service install --role worker --now").splitlines()
-    assert {line.split()[0] for line in again} == {"keep", "run"}
+    again = machine.run(f"{taskd} service install --role worker --now --verbose").splitlines()
+    assert {line.split()[0] for line in again} == {"keep", "run", "ready:"}
     machine.run(f"{taskd} service remove --role worker")
     assert machine.run("systemctl is-active taskd@scheduler") == "active"
     machine.run(f"{taskd} service remove --role scheduler --purge")
