@@ -46,7 +46,8 @@ def parse_own_id(text: str, now_s: float, field: str) -> bytes:
             f"{text!r} is not a UUID of version 7; leave `id` out, or send an Idempotency-Key instead", field=field
         )
     if _is_of_the_future(task_id, now_s):
-        raise InvalidRequest(f"the time in {text!r} lies more than an hour ahead", field=field)
+        problem = "the clock that has made this id is more than an hour ahead of the leader's: set the client's clock"
+        raise InvalidRequest(problem, field=field)
     return task_id
 
 

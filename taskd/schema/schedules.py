@@ -27,7 +27,7 @@ class ScheduleRequest(RequestBody, frozen=True):
     zone: Annotated[str, Meta(max_length=63)] = "UTC"
     missed: Literal["last", "none"] = "last"
     overlap: Literal["skip", "allow"] = "skip"
-    paused: bool = False
+    paused: bool | msgspec.UnsetType = msgspec.UNSET  # If this field is missing, a paused schedule stays paused.
 
 
 class ScheduleView(Answer, frozen=True):

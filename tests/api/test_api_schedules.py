@@ -57,7 +57,8 @@ async def test_the_same_request_again_changes_nothing(service: FakeService) -> N
     service.now += 600.0
     assert await service.ask("PUT", PATH, hourly) == first
     assert (await service.ask("PUT", PATH, {**hourly, "paused": True}))[1]["next"] is None
-    assert (await service.ask("PUT", PATH, hourly))[1]["next"] == first[1]["next"] + 600.0
+    assert (await service.ask("PUT", PATH, hourly))[1]["paused"], "an application declares it at each start"
+    assert (await service.ask("PUT", PATH, {**hourly, "paused": False}))[1]["next"] == first[1]["next"] + 600.0
 
 
 @pytest.mark.parametrize(

@@ -62,9 +62,12 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     owner = _owner(request)
     if not _NAME.fullmatch(name):
         raise InvalidRequest(f"{name!r}: up to 63 letters, digits, dots, hyphens and underscores make a name")
-    schedule = await _schedule(decode(_request, request.body), owner, request, service)
+    asked = decode(_request, request.body)
+    schedule = await _schedule(asked, owner, request, service)
     row = service.cluster.metadata.get("schedule", owner, name)
     before = decode_schedule(row.value) if row is not None else None
+    if before is not None and asked.paused is msgspec.UNSET:
+        schedule = replace(schedule, paused=before.paused)
     schedule = _with_rights(schedule, before, owner, request, service)
     if row is not None and before is not None:
         is_in_future = before.is_in_future(
@@ -157,7 +160,7 @@ async def _schedule(asked: ScheduleRequest, owner: str, request: ApiRequest, ser
         asked.zone,
         missed=asked.missed,
         overlap=asked.overlap,
-        paused=asked.paused,
+        paused=asked.paused is True,
         origin=request.origin,
     )
 

@@ -130,7 +130,7 @@ def add(
         names = found.names
         tasks = list(found.tasks) if found.one is None else {"name": called, **found.one}
         zone = zone or default_zone(has_cron=cron is not None)
-        body = {"tasks": tasks, "paused": before is not None and before.paused}
+        body = {"tasks": tasks}
     given = {"cron": cron or "", "every": every or 0.0, "zone": zone, "missed": missed, "overlap": overlap}
     body.update((field, value) for field, value in given.items() if value is not None)
     try:
