@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
@@ -22,11 +22,43 @@ from tests.support.handler_stage import MODULES, HandlerStage, result_of
 from tests.support.stage import descendants, new_key, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
+# Concurrent calls have only the output of sys.stdout and sys.stderr, share a crash, and must not block the event loop.
+only_one_at_a_time = pytest.mark.parametrize("stage", ["one at a time"], indirect=True)
 
 
 @pytest_asyncio.fixture(loop_scope="module")
-async def stage(shared_handlers: HandlerStage) -> HandlerStage:
+async def plain_stage(shared_handlers: HandlerStage) -> HandlerStage:
     return await shared_handlers.as_new()
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def concurrent_stage(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[HandlerStage]:
+    async with HandlerStage(tmp_path_factory.mktemp("concurrent"), modules=("staged_concurrently",)) as made:
+        yield made
+
+
+@pytest.fixture(params=["one at a time", "concurrency"])
+def stage(request: pytest.FixtureRequest, plain_stage: HandlerStage, concurrent_stage: HandlerStage) -> HandlerStage:
+    """Calls with a `concurrency` take another path, which has to behave in the same way."""
+    return concurrent_stage if request.param == "concurrency" else plain_stage
+
+
+async def test_the_variables_of_a_failed_call_are_freed(stage: HandlerStage) -> None:
+    assert [(await stage.run("fail_with_buffer")).error.message for _ in range(3)] == ["1"] * 3
+
+
+async def test_a_process_stays_in_its_release_when_a_link_is_switched(tmp_path: Path) -> None:
+    for release in ("1", "2"):
+        (tmp_path / release).mkdir()
+        (tmp_path / release / "late.py").write_text(f"RELEASE = {release}")
+    jobs = "from taskd import task\n@task\ndef release():\n    import late\n    return late.RELEASE"
+    (tmp_path / "1/jobs.py").write_text(jobs)
+    (current := tmp_path / "current").symlink_to("1")
+    async with HandlerStage(tmp_path, modules=()) as stage:
+        await stage.pool.reload(["jobs"], [str(current)])
+        current.unlink()
+        current.symlink_to("2")
+        assert await stage.result("release") == 1
 
 
 async def test_functions_and_classes_sync_and_async(stage: HandlerStage) -> None:
@@ -138,6 +170,7 @@ async def test_an_exception_is_reported_with_the_frames_of_the_handler(stage: Ha
     end = await stage.run("boom", message="no luck")
     assert (end.outcome, end.error.type, end.error.message) == (Outcome.EXCEPTION, "ValueError", "no luck")
     frames = [line for line in end.error.traceback.splitlines() if line.startswith("  File ")]
+    frames = [frame for frame in frames if "staged_concurrently.py" not in frame]
     assert len(frames) == 3, end.error.traceback
     assert all("staged.py" in frame for frame in frames)
     assert "During handling of the above exception" in end.error.traceback
@@ -234,6 +267,7 @@ async def test_a_missing_directory_is_reported(stage: HandlerStage) -> None:
 # -- Output ------------------------------------------------------------------------------------------------------------
 
 
+@only_one_at_a_time
 async def test_each_call_has_what_it_printed(stage: HandlerStage) -> None:
     begins = [
         stage.begin("say", out="one\n", err="bad\n"),
@@ -270,6 +304,7 @@ async def test_of_much_output_the_end_is_kept(stage: HandlerStage) -> None:
     assert (await stage.run("say", out="short")).report.stdout_tail == b"short"
 
 
+@only_one_at_a_time
 async def test_a_failed_call_has_its_output_too(stage: HandlerStage) -> None:
     end = await stage.run("vanish", how="exit", status=4)
     assert (end.outcome, end.report.exit_code, end.report.stdout_tail) == (Outcome.EXIT_NONZERO, 4, b"last words\n")
@@ -369,6 +404,7 @@ async def test_the_pool_works_on_both_event_loops(run: Callable[[Awaitable[None]
     await asyncio.to_thread(run, story())
 
 
+@only_one_at_a_time
 async def test_a_running_call_reports_progress_and_its_last_word_counts(stage: HandlerStage) -> None:
     calls, key = stage.calls, stage.start("report")
     assert await stage.progress_of(key) == "100% step 10 ?"

@@ -179,8 +179,10 @@ class ConcurrentProcess:
         try:
             outcome, report = Outcome.OK, Report(result=result_json(await self._call(handler, running)))
         except BaseException as error:  # SystemExit and KeyboardInterrupt also end only this call.
-            cause = Terminated().with_traceback(error.__traceback__) if running.is_terminated else error
-            outcome, report = failure_of(cause, handler)
+            # Only `error` is deleted after this block. Under another name, the exception would keep the call's frames.
+            if running.is_terminated:
+                error = Terminated().with_traceback(error.__traceback__)
+            outcome, report = failure_of(error, handler)
             self._log.report_failure(report)
         del self._running[call.number]
         stdout = running.output["stdout"]

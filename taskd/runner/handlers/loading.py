@@ -19,10 +19,12 @@ from taskd.runner.handlers.task_log import lower_root_level
 
 def load_application(setup: Setup, entering: Callable[[str], object]) -> tuple[dict[str, Handler], list[LoadProblem]]:
     """See `taskd.handler.declaration.load`."""
-    sys.path[:0] = setup.path
-    if setup.path:  # Applications look for files such as .env in their working directory.
+    # A deploy may switch a link to the next release. Later imports of this process must stay in its own release.
+    path = [os.path.realpath(directory) for directory in setup.path]
+    sys.path[:0] = path
+    if path:  # Applications look for files such as .env in their working directory.
         with contextlib.suppress(OSError):
-            os.chdir(setup.path[0])
+            os.chdir(path[0])
     # Hooks run in reverse order, so this hook runs after the hooks that stop helper processes gracefully.
     atexit.register(terminate_descendants)
     lower_root_level()

@@ -16,6 +16,7 @@ import sys
 import tempfile
 import threading
 import time
+import weakref
 from pathlib import Path
 from typing import Any, TypedDict
 
@@ -143,6 +144,20 @@ class Choosy:
 
 @task
 def choosy(choice: Choosy) -> None: ...
+
+
+class Buffer:
+    """Stands for a large value, or an open file."""
+
+
+_buffers = weakref.WeakSet[Buffer]()
+
+
+@task
+def fail_with_buffer() -> None:
+    buffer = Buffer()
+    _buffers.add(buffer)
+    raise ValueError(len(_buffers))
 
 
 @task
