@@ -44,8 +44,9 @@ console = Console()
 class Demo:
     """The processes of one demonstration, in a directory that goes with it."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, service_url: str) -> None:
         self.directory = directory
+        self.service_url = service_url
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.key = directory / "cluster.key"
 
@@ -71,6 +72,7 @@ class Demo:
             "TASKD_SCHEDULER_HAND_OVER_AFTER_S": str(HAND_OVER_AFTER_S),
             "TASKD_WORKER_HANDLERS": "words",
             "TASKD_WORKER_HANDLER_PATH": str(EXAMPLES / "handlers"),
+            "TASKD_WORKER_SERVICES": f"digest={self.service_url}/execute",
             "TASKD_WORKER_SLOTS": "2",
         }
         with (home / "log").open("ab") as log:
@@ -224,7 +226,7 @@ def compress_command(path: Path, target: Path) -> list[str]:
 LINES_COMMAND = ["sh", "-c", 'sleep 0.1; wc -l < "$0" > "$TASKD_RESULT_FILE"', "{}"]
 
 
-def work(demo: Demo, client: Client, url: str) -> Checked:
+def work(demo: Demo, client: Client) -> Checked:
     """Submit everything, have daemons killed in the middle, wait for the end, and check."""
     files = library_files()
     packed = demo.directory / "packed"
@@ -238,7 +240,7 @@ def work(demo: Demo, client: Client, url: str) -> Checked:
     ]
     counts = client.submit_many("count_words", [{"path": str(path)} for path in files])
     frequent = client.submit_many("frequent_words", [{"path": str(path)} for path in files[:20]])
-    digests = [client.submit_http(f"{url}/execute", {"text": path.name}) for path in files[:20]]
+    digests = client.submit_many("digest", [{"text": path.name} for path in files[:20]])
     handles = [*hashes, *compressed, *counts, *frequent, *digests, report]
     console.print(
         f"Submitted {len(handles)} tasks, and an array of {len(files)} that one of them waits for. "
@@ -284,7 +286,7 @@ def work(demo: Demo, client: Client, url: str) -> Checked:
         handle.result()["sha256"] == hashlib.sha256(path.name.encode()).hexdigest()
         for handle, path in zip(digests, files[:20], strict=True)
     )
-    checked.add("digest of a name", "HTTP service", 20, right)
+    checked.add("digest of a name", "HTTP service, by type", 20, right)
     lines = [path.read_bytes().count(b"\n") for path in files]
     right = sum(entry.result == count for entry, count in zip(sweep.results(), lines, strict=True))
     checked.add("count lines", "array of commands", len(files), right, "at most 4 at once")
@@ -297,9 +299,9 @@ def work(demo: Demo, client: Client, url: str) -> Checked:
     return checked
 
 
-def main() -> int:
+def main(service_url: str) -> int:
     directory = Path(tempfile.mkdtemp(prefix="taskd-demo-"))
-    demo = Demo(directory)
+    demo = Demo(directory, service_url)
     begun = time.monotonic()
     try:
         console.rule("[bold]taskd: a cluster on one machine")
@@ -307,14 +309,14 @@ def main() -> int:
         until(demo.key.exists, "the first scheduler to make the cluster's key")
         for name in ("scheduler-2", *WORKERS):
             demo.start(name)
-        with microservice() as url, Client(demo.socket(ENTRY)) as client:
+        with Client(demo.socket(ENTRY)) as client:
             until(lambda: is_whole(client), "the workers and both schedulers to find each other")
             seconds = time.monotonic() - begun
             console.print(
                 f"Two schedulers and three workers found each other by mDNS, {seconds:.1f} s after start. "
                 "scheduler-1 leads, because its id is the lowest. scheduler-2 keeps a copy of everything."
             )
-            checked = work(demo, client, url)
+            checked = work(demo, client)
     except BaseException:
         console.print(demo.logs(), style="dim", markup=False, highlight=False)
         raise
@@ -335,4 +337,5 @@ Now try it yourself:
 
 
 if __name__ == "__main__":
-    raise SystemExit(main())
+    with microservice() as url:
+        raise SystemExit(main(url))

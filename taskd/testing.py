@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import time
 from collections.abc import Coroutine, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -14,7 +15,8 @@ import msgspec
 
 from taskd.client.errors import ApiError
 from taskd.client.ids import new_id
-from taskd.client.submission import checked
+from taskd.client.submission import checked, head, one
+from taskd.errors import TaskdError
 from taskd.formats.json_form import to_json
 from taskd.handler import django_support
 from taskd.handler.declaration import Current, checked_fraction, enter, enter_secrets, find_handler
@@ -181,7 +183,7 @@ class TaskRecorder:
         return [task.result() for task in self.submitted if not task.has_run]
 
     def _submit(self, type: str, params: Mapping[str, Any], options: Mapping[str, Any]) -> Any:
-        checked(options)
+        _check_as_a_cluster(one(head(type, checked(options)), params)[1])
         self.submitted.append(RecordedTask(type, to_json(params, "params"), options))
         return self.submitted[-1]
 
@@ -193,7 +195,8 @@ class TaskRecorder:
 def recorded_tasks() -> Iterator[TaskRecorder]:
     """Record what `function.submit` and `function.asubmit` submit within the block, in any thread, and send nothing.
 
-    Arguments pass through JSON and the handler's type hints, as in a worker. A `Client` that you make is not affected.
+    Arguments pass through JSON and the handler's type hints, as in a worker. Options and sizes are checked as in a
+    cluster. A `Client` that you make is not affected.
 
     Example:
         with recorded_tasks() as tasks:
@@ -207,6 +210,16 @@ def recorded_tasks() -> Iterator[TaskRecorder]:
     recorder = TaskRecorder()
     with replaced_destination(TaskDestination(recorder._submit, recorder._asubmit)):
         yield recorder
+
+
+def _check_as_a_cluster(task: bytes) -> None:
+    """Raises the ApiError that a cluster would answer with."""
+    from taskd.api.submit.validate import check_alone  # noqa: PLC0415  # `as_task` needs no code of the daemon.
+
+    try:
+        check_alone(task, time.time())
+    except TaskdError as error:
+        raise ApiError(error.status, error.code, error.message, error.field) from None
 
 
 def _run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:

@@ -82,6 +82,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
 
 # Imports beyond these: who, what, and why. Only inside functions or for types, so that no other command pays for them.
 EXCEPTIONS: dict[tuple[str, str], str] = {
+    ("taskd.testing", "taskd.api.submit.validate"): "`recorded_tasks` refuses what a cluster refuses",
     ("taskd.cli", "taskd.forwarder"): "`taskd forward` needs asyncpg, which is not everywhere",
     ("taskd.cli", "taskd.daemon.main"): "`taskd start` becomes the daemon",
     ("taskd.cli", "taskd.deploy"): "`taskd node add` and its kin work on other machines, without a daemon there",

@@ -1,7 +1,8 @@
 """A microservice that implements a task: taskd posts the params as JSON, the JSON of the answer is the result.
 
     python handler.py --port 8765
-    taskd submit --http http://127.0.0.1:8765/execute --params '{"text": "some words"}' --wait
+    TASKD_WORKER_SERVICES=digest=http://127.0.0.1:8765/execute taskd start --role scheduler,worker
+    taskd submit --type digest --params '{"text": "some words"}' --wait
 
 Nothing of taskd is needed on this side. Any status of 200 to 299 is success; anything else makes the attempt fail, with
 the error of a body such as {"error": {"type": "…", "message": "…"}}.

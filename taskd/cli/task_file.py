@@ -29,7 +29,7 @@ def read_tasks(source: str, options: Json, prepare: Callable[[Json], Json] = dic
     """
     with click.open_file(source, "rb") as file:
         try:
-            document = tomllib.load(file)
+            document = tomllib.loads(file.read().decode("utf-8-sig"))
         except ValueError as error:
             raise click.UsageError(f"{source} is not TOML: {error}") from None
     _check_names(document, ("name", "defaults", "task"), source)

@@ -18,6 +18,7 @@ from taskd.client.endpoints import Filters
 from taskd.client.errors import TaskdError, TaskError
 from taskd.client.files.retry import retry_task
 from taskd.client.files.task_files import names_files
+from taskd.client.ids import whole_id
 from taskd.client.request import ANSWER_S, Deadline, HttpRequest
 from taskd.client.result_table import row_of
 from taskd.client.results import DoneAndPending, MapWindow, TaskReference
@@ -399,7 +400,11 @@ class AsyncClient(AnyClient[AsyncTransport]):
 
     async def handle(self, task_id: str) -> AsyncHandle:
         """See `Client.handle`."""
-        return AsyncHandle(self, (await AsyncHandle(self, task_id).info()).id)
+        return await self.find(whole_id(task_id))
+
+    async def find(self, reference: str) -> AsyncHandle:
+        """See `Client.find`."""
+        return AsyncHandle(self, (await AsyncHandle(self, reference).info()).id)
 
     async def tasks(self, **filters: Unpack[Filters]) -> AsyncIterator[TaskView]:
         """See `Client.tasks`."""
@@ -413,7 +418,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
     async def cancel(self, handles: Iterable[AsyncHandle | str]) -> int:
         """See `Client.cancel`."""
         cancelled = 0
-        for group in groups_of(handle if isinstance(handle, str) else handle.id for handle in handles):
+        for group in groups_of(whole_id(handle) if isinstance(handle, str) else handle.id for handle in handles):
             answer = await self.transport.request(endpoints.cancel({"ids": group.ids}))
             cancelled += len(answers.decode_acted(answer).ids)
         return cancelled

@@ -15,6 +15,7 @@ from taskd.client.endpoints import Filters
 from taskd.client.errors import TaskdError, TaskError
 from taskd.client.files.retry import retry_task
 from taskd.client.files.task_files import TaskFiles
+from taskd.client.ids import whole_id
 from taskd.client.request import ANSWER_S, RETRY_TIMEOUT_S, Deadline, HttpRequest
 from taskd.client.result_table import row_of
 from taskd.client.results import DoneAndPending, MapWindow, TaskReference
@@ -656,19 +657,35 @@ class Client(AnyClient[Transport]):
     # -- Queries -------------------------------------------------------------------------------------------------------
 
     def handle(self, task_id: str) -> Handle:
-        """Find a task that was submitted earlier, by any program.
+        """Get a task that was submitted earlier, by any program. The id may come from a stranger: see `find`.
 
         Args:
-            task_id: An id, or an unambiguous end of an id. "last" is the newest task of this user.
+            task_id: The whole id.
 
         Returns:
             The handle of the task.
 
         Raises:
-            ApiError: No task has this id (code "not_found"), or several ids end like this (code "ambiguous").
+            ApiError: No task has this id, or the text is not a whole id (code "not_found").
             NoDaemon: No daemon answers.
         """
-        return Handle(self, Handle(self, task_id).info().id)
+        return self.find(whole_id(task_id))
+
+    def find(self, reference: str) -> Handle:
+        """Find a task as the command line does. References are easy to guess, so never pass text from a web request.
+
+        Args:
+            reference: An id, an unambiguous end of an id, or "last" for the newest task of this user. With ".3" at the
+                end, that entry of an array.
+
+        Returns:
+            The handle of the task.
+
+        Raises:
+            ApiError: There is no such task (code "not_found"), or several ids end like this (code "ambiguous").
+            NoDaemon: No daemon answers.
+        """
+        return Handle(self, Handle(self, reference).info().id)
 
     def tasks(self, **filters: Unpack[Filters]) -> Iterator[TaskView]:
         """List tasks. They are requested page by page during the iteration.
@@ -694,7 +711,7 @@ class Client(AnyClient[Transport]):
         """Cancel tasks, whether they are waiting or running.
 
         Args:
-            handles: The handles or ids of the tasks.
+            handles: The handles or whole ids of the tasks.
 
         Returns:
             The number of these tasks that had not ended yet.
@@ -704,7 +721,7 @@ class Client(AnyClient[Transport]):
             NoDaemon: No daemon answers.
         """
         cancelled = 0
-        for group in groups_of(handle if isinstance(handle, str) else handle.id for handle in handles):
+        for group in groups_of(whole_id(handle) if isinstance(handle, str) else handle.id for handle in handles):
             answer = self.transport.request(endpoints.cancel({"ids": group.ids}))
             cancelled += len(answers.decode_acted(answer).ids)
         return cancelled

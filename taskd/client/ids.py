@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import math
 import os
+import re
 import threading
 import time
+
+from taskd.client.errors import ApiError
 
 _COUNTER_BITS = 42  # The counter starts at a random value in each millisecond, and keeps the ids of a source in order.
 # Only 31 of the lowest 32 bits of an id are random, and the top bit is 0. So the daemon can number the tasks of a
@@ -55,3 +58,11 @@ def new_id() -> str:
     with _lock:
         digits = _generator.next(time.time()).hex()
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
+
+
+def whole_id(task_id: object) -> str:
+    """The text of an id, also of a UUID object. Raises ApiError for anything else, such as "last" or an id's end."""
+    text = str(task_id)
+    if re.fullmatch(r"[0-9a-fA-F]{8}(-?)(?:[0-9a-fA-F]{4}\1){3}[0-9a-fA-F]{12}", text) is None:
+        raise ApiError(404, "not_found", f"{text!r:.80} is not the whole id of a task; Client.find takes short forms")
+    return text

@@ -93,7 +93,7 @@ def _read(path: Path) -> Mapping[str, str]:
     if text is None:
         raise ConfigError(f"there is no access file {path}; `taskd token create` writes one")
     try:
-        fields: dict[str, Any] = tomllib.loads(text)
+        fields: dict[str, Any] = tomllib.loads(text.removeprefix("\ufeff"))
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{path}: {error}") from None
     for name in ("url", "token"):

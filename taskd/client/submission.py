@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from datetime import datetime, timedelta
+from datetime import date, datetime, timedelta
 from itertools import islice
 from typing import Any, Literal, TypedDict
 
@@ -299,8 +299,8 @@ def _plain(name: str, value: Any) -> Any:
         return value.total_seconds()
     if isinstance(value, datetime):
         return value.timestamp()  # Without a time zone it is local time, as usual in Python.
-    if name == "at" and isinstance(value, str):
-        return in_local_zone(value, time.time())
+    if name == "at" and isinstance(value, str | date):
+        return in_local_zone(str(value), time.time())
     if name == "after":
         return [task if isinstance(task, str) else task.id for task in value]
     if name == "backoff":

@@ -50,7 +50,7 @@ def configured_address(problem_of: Callable[[str], str]) -> str:
 
 def _read(path: Path) -> dict[str, object]:
     try:
-        settings = tomllib.loads(read_private(path) or "")
+        settings = tomllib.loads((read_private(path) or "").removeprefix("\ufeff"))
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"the settings are not TOML: {error}. {_advice(path)}") from None
     for name in settings.keys() - {"notify"}:

@@ -14,6 +14,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from taskd.formats.urls import is_http_url
 from taskd.formats.values import duration_s, format_duration, format_size, size_bytes
 
 PATH_BYTES_MAX = 4095  # PATH_MAX of Linux, without its closing zero.
@@ -144,6 +145,19 @@ def file_path() -> Rule:
         return os.path.abspath(text) if is_relative else text
 
     return Rule('an absolute path, or one that begins with "~/"', read, from_text)
+
+
+def http_url() -> Rule:
+    """The URL of an HTTP service."""
+
+    def read(value: object) -> str:
+        if isinstance(value, dict):
+            raise ValueError("write a name with a dot in quotes")
+        if not isinstance(value, str) or not is_http_url(value):
+            raise ValueError
+        return value
+
+    return Rule('a URL such as "http://127.0.0.1:8765/execute"', read)
 
 
 def file_mode() -> Rule:

@@ -17,6 +17,7 @@ from msgspec import Struct
 from taskd.config import rules
 from taskd.config.hours import HOURS
 from taskd.config.sources import Sources
+from taskd.formats.limits import BUILT_IN_TYPES
 from taskd.formats.urls import DATABASE_URL_PATTERN, STORE_URL_EXAMPLE
 from taskd.system import paths
 
@@ -43,6 +44,10 @@ _VARIABLE = rules.text(
 _GROUP = rules.text(r"|[A-Za-z_][A-Za-z0-9_.-]{0,31}", "the name of a group")
 _INHERITED = ("PATH", "HOME", "LANG", "LC_*", "TZ", "USER", "LOGNAME", "SHELL")
 _MODULE = rules.text(r"[^\W\d]\w*(\.[^\W\d]\w*)*", "the name of a Python module such as myapp.tasks")
+_SERVICE_TYPE = rules.text(
+    rf"(?!(?:{'|'.join(BUILT_IN_TYPES)})$)[\w.:/\\-]{{1,255}}",
+    f"letters, digits and _.:/\\-, but none of {', '.join(BUILT_IN_TYPES)}",
+)
 
 
 class NodeSection(Struct, frozen=True):
@@ -128,6 +133,7 @@ class WorkerSection(Struct, frozen=True):
     handler_processes: Annotated[int, rules.whole(0, 10_000)] = 0
     handler_calls_max: Annotated[int, rules.whole(1, 1_000_000_000)] = 100_000
     handler_memory_max: Annotated[int, rules.size(0, _PIB)] = 1 << 30
+    services: Annotated[dict[str, str], rules.table_of(rules.http_url(), _SERVICE_TYPE)] = {}
     environment: Annotated[tuple[str, ...], rules.list_of(_VARIABLE)] = _INHERITED
     cpu_limit: Annotated[str, rules.word("quota", "share")] = "quota"
     task_user: Annotated[
@@ -183,6 +189,7 @@ RELOADABLE = frozenset({
     "scheduler.finished_age_max", "scheduler.fair_share",
     "worker.slots", "worker.cpus", "worker.memory", "worker.gpus", "worker.resources", "worker.labels", "worker.types",
     "worker.hours", "worker.software", "worker.handlers", "worker.handler_path", "worker.allow_exec",
+    "worker.services",
 })  # fmt: skip
 """The keys that SIGHUP can change. Changes of other keys need a restart."""
 

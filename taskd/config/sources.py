@@ -59,7 +59,7 @@ class Sources:
             self._problem("", f"{path}: is no configuration: a line has more than {LINE_DOTS_MAX} dots")
             return
         try:
-            sections = tomllib.loads(raw.decode())
+            sections = tomllib.loads(raw.decode("utf-8-sig"))
         # The cause is invalid TOML, invalid UTF-8, or a number with thousands of digits.
         except (ValueError, RecursionError) as error:
             self._problem("", f"{path}: is not valid TOML: {_printable(str(error))}")

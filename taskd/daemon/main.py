@@ -244,7 +244,7 @@ class Daemon:
             work = await start_worker(
                 stack, state, store_id, api_socket.path, config, keys=keys, files=files, name=name
             )
-            await work.software.check()
+            await work.check_settings()
         return Resources(
             stack=stack,
             config=config,
@@ -336,7 +336,7 @@ class Daemon:
         parts.resources.files.reload()
         if (work := parts.resources.work) is not None:
             work.holds_scheduler_key = isinstance(parts.mesh.ring.keys.current, SchedulerKey)
-            await work.software.check()
+            await work.check_settings()
             work.report_offer()
             if not self._settings_disk.problems():  # The import of the handlers would probably hang too.
                 await work.reload_handlers()

@@ -428,6 +428,7 @@ def start_background_work(parts: Parts) -> None:
         start(work.keep_pruning())
         start(work.watch_health())
         start(work.software.watch(work.report_offer))
+        start(work.services.watch())
         start(work.availability.watch(shell, work.offer))
         # Handlers are loaded in the background: a module may hang, and the service manager would give up on the daemon.
         start(work.pool.load(work.report_offer))

@@ -107,6 +107,12 @@ class Program:
             )
         return machine.architecture
 
+    @property
+    def modules(self) -> set[str]:
+        """The names of the top-level modules that a copy has, besides the standard library."""
+        names = (name.removeprefix(f"{bundle.SITE_PACKAGES}/") for name in self._files)
+        return {name.partition("/")[0].partition(".")[0] for name in names}
+
     def size_bytes(self, bundle_for: str) -> int:
         """About how much of the disk a copy takes, or the bundle for this processor."""
         return bundle.SIZE_BYTES if bundle_for else sum(path.stat().st_size for path in self._files.values())

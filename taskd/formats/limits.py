@@ -25,3 +25,8 @@ ARCHIVE_NAME_PATTERN = "[0-9a-f]{64}"  # SHA-256
 ENTRIES_MAX = 1_000_000
 ITEMS_BYTES_MAX = 8 << 20  # The compressed items of one array.
 AT_ONCE_MAX = 10_000
+
+# -- Handlers ----------------------------------------------------------------------------------------------------------
+
+BUILT_IN_TYPES = ("command", "http", "notify", "python")  # Handlers and services cannot have these types.
+HANDLER_ENTRY_POINTS = "taskd.handlers"  # the group of entry points by which installed packages offer handlers

@@ -1,4 +1,4 @@
-"""URLs that may contain a password: how to show them, and the form of a database's URL."""
+"""URLs that may contain a password: how to show them, and the forms of the URLs of databases and services."""
 
 from __future__ import annotations
 
@@ -25,6 +25,18 @@ def check_database_url(url: str, example: str) -> None:
             f"the database must be given as a URL such as {example}. Put a password into ~/.pgpass, "
             "or write its special characters as in %40 for @"
         )
+
+
+def is_http_url(url: str) -> bool:
+    """Whether a call could be made to this URL."""
+    from urllib.parse import urlsplit  # noqa: PLC0415  # Most commands of the client do not need it.
+
+    try:
+        parts = urlsplit(url)
+        has_server = bool(parts.hostname) and parts.port != 0
+    except ValueError:
+        return False
+    return has_server and url.startswith(("http://", "https://")) and url.isprintable() and " " not in url
 
 
 def without_password(text: str) -> str:

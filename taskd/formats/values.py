@@ -41,6 +41,18 @@ def duration_s(text: str) -> float:
     return _bounded(seconds, DURATION_S_MAX, text, "a duration", "ten years")
 
 
+def retry_after_s(text: str, now_s: float) -> float:
+    """Seconds from a duration, or until an HTTP date, as in the header Retry-After (RFC 9110, section 10.2.3)."""
+    if not text.endswith(" GMT"):
+        return duration_s(text)
+    from email.utils import parsedate_to_datetime  # noqa: PLC0415  # Its import takes 10 ms.
+
+    try:
+        return max(0.0, parsedate_to_datetime(text).timestamp() - now_s)
+    except OverflowError:
+        raise ValueError(f"{text!r} is not a date") from None
+
+
 def format_duration(seconds: float) -> str:
     """A duration for people, with at most two units: "1h30m", "2d4h", "12s", "1.5s", "250ms", "0s"."""
     sign = ""

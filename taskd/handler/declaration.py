@@ -26,14 +26,13 @@ from typing import Any, ClassVar, NamedTuple, ParamSpec, TypedDict, TypeVar, Unp
 
 import msgspec
 
-from taskd.formats.limits import CONCURRENCY_MAX, DURATION_S_MAX, RETRIES_MAX
-from taskd.formats.values import duration_s
+from taskd.formats.limits import BUILT_IN_TYPES, CONCURRENCY_MAX, DURATION_S_MAX, HANDLER_ENTRY_POINTS, RETRIES_MAX
+from taskd.formats.values import duration_s, retry_after_s
 from taskd.handler import django_support
 from taskd.handler.hints import Parameters
 from taskd.handler.task_function import TaskFunction, add_submitting
 from taskd.system.running_task import handler_call
 
-ENTRY_POINTS = "taskd.handlers"
 RETRIES_WITH_RETRY_ON = 3
 BACKOFF_DEFAULTS = {"initial": 1.0, "factor": 2.0, "max": 300.0, "jitter": 0.1}
 
@@ -64,10 +63,8 @@ class Retry(Exception):
 
     def __init__(self, message: str = "the handler has asked for a retry", *, after: Duration | None = None) -> None:
         super().__init__(message)
-        if isinstance(after, str) and after.endswith(" GMT"):  # an HTTP date: RFC 9110, section 5.6.7
-            from email.utils import parsedate_to_datetime  # noqa: PLC0415  # Its import takes 10 ms.
-
-            after = max(0.0, parsedate_to_datetime(after).timestamp() - time.time())
+        if isinstance(after, str):
+            after = retry_after_s(after, time.time())
         self.after_s = None if after is None else _seconds(after)
 
 
@@ -384,7 +381,7 @@ def register(handler: Handler) -> None:
         raise HandlerError(f'two handlers are of type {handler.type!r}, in {modules}: name one with @task("NAME")')
     handler.is_ambiguous = other is not None and "<locals>" in _origin(handler.function)[1]
     is_name = 0 < len(handler.type) <= 255 and handler.type.isprintable()
-    if not is_name or handler.type in ("command", "http", "notify", "python"):
+    if not is_name or handler.type in BUILT_IN_TYPES:
         raise HandlerError(f"{handler.type!r} cannot be the type of a handler")
     _registry[handler.type] = handler
 
@@ -502,7 +499,9 @@ def load(
     problems: list[LoadProblem] = []
     steps: list[tuple[str, Callable[[], object]]] = [("the setup of Django", django_support.set_up)]
     steps += [(f"module {name}", partial(importlib.import_module, name)) for name in modules]
-    entries = sorted(importlib.metadata.entry_points(group=ENTRY_POINTS), key=lambda entry: (entry.name, entry.value))
+    entries = sorted(
+        importlib.metadata.entry_points(group=HANDLER_ENTRY_POINTS), key=lambda entry: (entry.name, entry.value)
+    )
     steps += [(f"entry point {entry.name}", entry.load) for entry in entries]
     for step, action in steps:
         _run_step(step, action, skipped, entering, problems)

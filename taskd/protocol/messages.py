@@ -233,9 +233,9 @@ class HandlerBackoff(Part, frozen=True):
 
 
 class HandlerInfo(Part, frozen=True):
-    """One Python handler that a worker offers. `schema` is the JSON Schema of its params, `{}` for any. `retries`,
-    `timeout_s` (0: none), `queue` and `backoff` apply to tasks that do not set their own. `concurrency` calls share a
-    slot."""
+    """A Python handler or a service that a worker offers. `schema` is the JSON Schema of its params, `{}` for any.
+    `retries`, `timeout_s` (0: none), `queue` and `backoff` apply to tasks that do not set their own. `concurrency`
+    calls share a slot."""
 
     type: PrintableName
     schema: Annotated[bytes, Meta(max_length=1 << 16)]
@@ -257,7 +257,8 @@ class Offer(Part, frozen=True):
     slots: Annotated[int, Meta(ge=0, le=1_000_000)]
     capacity: Annotated[dict[PrintableName, Unsigned], Meta(max_length=1000)]
     labels: Annotated[dict[PrintableName, PrintableName], Meta(max_length=1000)]
-    types: Annotated[tuple[PrintableName, ...], Meta(max_length=100)]  # Built-in types: command, http.
+    # The types that need no handler process: built-in types, and services. A service is in `handlers` too.
+    types: Annotated[tuple[PrintableName, ...], Meta(max_length=100)]
     handlers: Annotated[tuple[HandlerInfo, ...], Meta(max_length=HANDLERS_MAX)] = ()
     # Why the worker takes no tasks now, such as "paused by alice until 17:30". The text follows the word "is" in
     # messages. While it is set, `slots` is 0.

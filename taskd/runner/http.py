@@ -1,7 +1,8 @@
 """Runs `http` tasks: calls to services, so that any language can implement a task behind a URL.
 
 The body of the request is the task's params as JSON; the JSON of a good answer is the result, any other text becomes a
-JSON string. A service can explain a failure with `{"error": {"type": "...", "message": "..."}}`.
+JSON string. A good answer that cannot be kept is a success without a result. A service can explain a failure with
+`{"error": {"type": "...", "message": "..."}}`.
 
 In headers `${NAME}` stands for the secret that the task has under this name.
 
@@ -13,14 +14,19 @@ module limits only the time to connect.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import os
 import signal
+import socket
+import string
 import time
 from functools import partial
-from typing import Protocol
+from typing import Annotated, Any, Protocol
+from urllib.parse import quote, urljoin, urlsplit
 
 import aiohttp
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
 from multidict import CIMultiDict
 from yarl import URL
 
@@ -35,6 +41,7 @@ from taskd.core.tasks.spec import (
     TaskSpec,
     error_info,
 )
+from taskd.formats.values import retry_after_s
 from taskd.protocol.messages import AttemptKey, AttemptStarted
 from taskd.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, ended
 from taskd.supervisor.task_files import ERROR_BYTES_MAX, Fault
@@ -43,19 +50,34 @@ from taskd.version import VERSION
 CONNECT_S_MAX = 30.0
 REDIRECTS_MAX = 5
 EXCERPT_BYTES = 1024  # How much of an error response is shown.
+RETRY_AFTER_S_MAX = 86400.0
+WARNING_CHARS_MAX = 200
 _BODYLESS = ("GET", "HEAD", "DELETE")  # These methods have a body only if the task has params.
+_UNAVAILABLE = (502, 503)  # What a proxy answers while the application behind it is down.
+# A machine that loses its power closes no connection. These options end a call to it after a minute.
+_KEEPALIVE = ((socket.TCP_KEEPIDLE, 30), (socket.TCP_KEEPINTVL, 10), (socket.TCP_KEEPCNT, 3))
 
 
-class CallFailed(Exception):
-    """A call has failed. `info` is the error for the task's record."""
+class CallResult(Struct, frozen=True):
+    """How a call has ended.
 
-    def __init__(self, type: str, message: str, traceback: str = "") -> None:
-        self.info: ErrorInfo = error_info(type, message, traceback)
-        super().__init__(message)
+    Attributes:
+        result: JSON; empty if there is none.
+        error: None for a success.
+        warning: What is wrong with the body of a good answer.
+        retry_after_s: The wait that the service has asked for.
+        is_sent: False if the service has certainly not got the request.
+        has_answered: Whether the whole answer has arrived, with any status.
+        is_unavailable: Whether the cause is the service or the way to it, and not this request.
+    """
 
-
-class CallNotMade(CallFailed):
-    """The process for the call could not be started, so nothing was sent."""
+    result: bytes = b""
+    error: ErrorInfo | None = None
+    warning: Annotated[str, Meta(max_length=WARNING_CHARS_MAX)] = ""
+    retry_after_s: Annotated[float, Meta(ge=0, le=RETRY_AFTER_S_MAX)] | None = None
+    is_sent: bool = True
+    has_answered: bool = False
+    is_unavailable: bool = False
 
 
 class _FaultAnswer(Struct):
@@ -65,7 +87,8 @@ class _FaultAnswer(Struct):
 class _RunningCall(Struct):
     """One call under way."""
 
-    task: asyncio.Task[bytes]
+    task: asyncio.Task[CallResult]
+    is_by_type: bool  # The URL comes from this worker's settings, so another worker has another service.
     started_s: float
     timer: asyncio.TimerHandle  # reports the call as started
     cancel_signal: signal.Signals = signal.SIGTERM  # the signal to report if the call is cancelled
@@ -77,8 +100,8 @@ class HttpCalls(Protocol):
     async def open(self) -> None:
         """Get ready."""
 
-    async def call(self, key: AttemptKey, spec: TaskSpec) -> bytes:
-        """Make the call of an attempt and return its result as JSON. Raises CallFailed."""
+    async def call(self, key: AttemptKey, spec: TaskSpec) -> CallResult:
+        """Make the call of an attempt."""
 
     async def close(self) -> None:
         """Close all connections, after all calls have ended."""
@@ -92,7 +115,9 @@ class DirectCalls:
 
     async def open(self) -> None:
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=0),
+            # Each call has its own connection. A server may close an idle connection just when it is used again, and
+            # then nobody knows whether the request has arrived.
+            connector=aiohttp.TCPConnector(limit=0, force_close=True, socket_factory=_socket_with_keepalive),
             cookie_jar=aiohttp.DummyCookieJar(),
             timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_S_MAX),
             trust_env=False,
@@ -100,7 +125,7 @@ class DirectCalls:
             headers={"Accept-Encoding": "identity", "User-Agent": f"taskd/{VERSION}"},
         )
 
-    async def call(self, key: AttemptKey, spec: TaskSpec) -> bytes:
+    async def call(self, key: AttemptKey, spec: TaskSpec) -> CallResult:
         assert self._session is not None
         return await _call(self._session, key, spec)
 
@@ -130,7 +155,7 @@ class HttpRunner:
             task = asyncio.create_task(self._calls.call(begin.key, begin.spec))
             started = AttemptStarted(begin.key, started_s)
             timer = loop.call_later(STARTED_AFTER_S, self._on_progress, [started], [])
-            self._running[begin.key] = _RunningCall(task, started_s, timer)
+            self._running[begin.key] = _RunningCall(task, begin.spec.type != "http", started_s, timer)
             task.add_done_callback(partial(self._done, begin.key))
 
     def terminate(self, key: AttemptKey) -> None:
@@ -156,54 +181,103 @@ class HttpRunner:
             running.cancel_signal = number
             running.task.cancel()
 
-    def _done(self, key: AttemptKey, task: asyncio.Task[bytes]) -> None:
+    def _done(self, key: AttemptKey, task: asyncio.Task[CallResult]) -> None:
         running = self._running.pop(key)
         running.timer.cancel()
         if task.cancelled():
-            outcome = Outcome.SIGNAL
-            report = Report(signal=int(running.cancel_signal))
-        elif (error := task.exception()) is None:
-            outcome = Outcome.OK
-            report = Report(result=task.result())
-        elif isinstance(error, CallNotMade):
-            outcome = Outcome.SPAWN_FAILED
-            report = Report(error=error.info)
-        else:
-            outcome = Outcome.EXCEPTION
-            report = Report(error=failure_info(error))
-        self._ends.add(ended(key, outcome, report, running.started_s))
+            self._ends.add(ended(key, Outcome.SIGNAL, Report(signal=int(running.cancel_signal)), running.started_s))
+            return
+        call = task.result() if (error := task.exception()) is None else unexpected_failure(error)
+        warnings = (call.warning,) if call.warning else ()
+        report = Report(result=call.result, error=call.error, warnings=warnings, retry_after_s=call.retry_after_s)
+        outcome = _outcome_of(call, is_by_type=running.is_by_type)
+        self._ends.add(ended(key, outcome, report, 0.0 if outcome is Outcome.RETURNED else running.started_s))
 
 
-def failure_info(error: BaseException) -> ErrorInfo:
-    """The error of an attempt whose call has raised this exception."""
-    return error.info if isinstance(error, CallFailed) else error_info(type(error).__name__, str(error))
+def unexpected_failure(error: BaseException) -> CallResult:
+    """The result of a call that has raised this exception."""
+    return CallResult(error=error_info(type(error).__name__, str(error)))
 
 
-async def _call(session: aiohttp.ClientSession, key: AttemptKey, spec: TaskSpec) -> bytes:
-    """Make a task's call; returns its result as JSON. Raises CallFailed."""
+def public_url(url: str) -> str:
+    """A URL for a message. The password is left out, and also the query, which may contain a secret."""
+    parts = urlsplit(url)
+    return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"
+
+
+def _outcome_of(call: CallResult, *, is_by_type: bool) -> Outcome:
+    if call.error is None:
+        return Outcome.OK
+    if call.is_sent:
+        return Outcome.EXCEPTION
+    if not call.is_unavailable:
+        return Outcome.SPAWN_FAILED
+    return Outcome.RETURNED if is_by_type else Outcome.EXCEPTION
+
+
+def _socket_with_keepalive(address: tuple[Any, ...]) -> socket.socket:
+    """`address` is an item of `socket.getaddrinfo`."""
+    made = socket.socket(*address[:3])
+    made.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for option, value in _KEEPALIVE:
+        made.setsockopt(socket.IPPROTO_TCP, option, value)
+    return made
+
+
+async def _call(session: aiohttp.ClientSession, key: AttemptKey, spec: TaskSpec) -> CallResult:
     assert spec.http is not None, key  # A scheduler has checked the task.
     call = spec.http
-    url = URL(spec.http.url)
     body = spec.params or (None if call.method.upper() in _BODYLESS else b"{}")
+    named = f"{call.method} {public_url(call.url)}"
     try:
-        return await _exchange(session, call, url, _headers(key, call, spec.secrets), body)
-    # ValueError: an invalid header or host name.
-    except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
-        raise CallFailed(type(error).__name__, f"{_named(call, url)} failed: {error}") from error
+        return await _exchange(session, call, named, _headers(key, call, spec.secrets), body)
+    except (aiohttp.ClientError, OSError, ValueError) as error:  # ValueError: an invalid header or host name.
+        is_connect_error = isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError)
+        return CallResult(
+            error=error_info(type(error).__name__, f"{named} failed: {_cause_of(error)}"),
+            is_sent=not is_connect_error,
+            is_unavailable=is_connect_error or not isinstance(error, ValueError),
+        )
+
+
+def _cause_of(error: Exception) -> str:
+    """The text of an error. Some errors of aiohttp have the whole URL in theirs, which may contain a secret."""
+    if isinstance(error, aiohttp.ConnectionTimeoutError):
+        return f"no connection within {CONNECT_S_MAX:.0f} s"
+    if isinstance(error, aiohttp.ClientResponseError):
+        return f"the answer is not HTTP: {error.message}"
+    if isinstance(error, aiohttp.ClientOSError) and not isinstance(error, aiohttp.ClientConnectorError):
+        return os.strerror(error.errno) if error.errno else "the connection has broken"
+    return "the URL is not valid" if isinstance(error, aiohttp.InvalidURL) else str(error)
 
 
 async def _exchange(
-    session: aiohttp.ClientSession, call: HttpCall, url: URL, headers: CIMultiDict[str], body: bytes | None
-) -> bytes:
+    session: aiohttp.ClientSession, call: HttpCall, named: str, headers: CIMultiDict[str], body: bytes | None
+) -> CallResult:
+    """`named` describes the call in messages."""
+    url = _as_given(call.url)
     for _ in range(REDIRECTS_MAX + 1):
         async with session.request(call.method, url, data=body, headers=headers, allow_redirects=False) as response:
             if response.status in (call.expect_status or range(200, 300)):
-                return await _result(call, url, response)
+                return await _success(response)
             target = _redirect(call, url, response)
             if target is None:
-                raise await _failure(call, url, response)
+                return CallResult(
+                    error=await _error(named, response),
+                    retry_after_s=_wanted_wait_s(response),
+                    has_answered=True,
+                    is_unavailable=response.status in _UNAVAILABLE,
+                )
             url = target
-    raise CallFailed("TooManyRedirects", f"{_named(call, url)}: redirected more than {REDIRECTS_MAX} times")
+    error = error_info("TooManyRedirects", f"{named}: redirected more than {REDIRECTS_MAX} times")
+    return CallResult(error=error, has_answered=True)
+
+
+def _as_given(url: str) -> URL:
+    """The URL with its own escapes, because a signature may cover them. Only what HTTP cannot carry is escaped."""
+    parts = urlsplit(url)
+    path, query = (quote(part, string.punctuation, errors="surrogateescape") for part in (parts.path, parts.query))
+    return URL.build(scheme=parts.scheme, authority=URL(url).raw_authority, path=path, query_string=query, encoded=True)
 
 
 def _headers(key: AttemptKey, call: HttpCall, secrets: dict[str, str]) -> CIMultiDict[str]:
@@ -226,7 +300,7 @@ def _redirect(call: HttpCall, url: URL, response: aiohttp.ClientResponse) -> URL
     if not repeats or location is None:
         return None
     try:
-        target = url.join(URL(location))
+        target = _as_given(urljoin(str(url), location))
         if target.origin() != url.origin():
             return None
     except ValueError:
@@ -234,46 +308,54 @@ def _redirect(call: HttpCall, url: URL, response: aiohttp.ClientResponse) -> URL
     return target.with_user(url.user).with_password(url.password) if url.user else target
 
 
-async def _result(call: HttpCall, url: URL, response: aiohttp.ClientResponse) -> bytes:
-    """The body of a successful response as JSON. Empty if the body is empty."""
+async def _success(response: aiohttp.ClientResponse) -> CallResult:
+    """The service has done its work, so a body that cannot be kept is only a warning."""
     body = await _read(response, RESULT_BYTES_MAX + 1)
-    if len(body) > RESULT_BYTES_MAX:
-        problem = f"{_named(call, url)}: the answer is longer than {RESULT_BYTES_MAX} bytes"
-        raise CallFailed("ResultTooLarge", problem)
-    body = body.removeprefix(b"\xef\xbb\xbf").strip()
-    if not body:
-        return b""
-    try:
-        msgspec.json.decode(body)
-        return msgspec.json.format(body, indent=-1)  # Without line breaks, because the API sends one result per line.
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        if response.content_type == "application/json" or response.content_type.endswith("+json"):
-            raise CallFailed("InvalidJson", f"{_named(call, url)}: the answer is no valid JSON: {error}") from None
-    try:
-        result = msgspec.json.encode(body.decode(response.charset or "utf-8"))
-    except (UnicodeDecodeError, LookupError):
-        raise CallFailed("NotText", f"{_named(call, url)}: the answer is neither JSON nor text") from None
+    while await response.content.readany():  # A service may stop its work when the connection closes.
+        pass
+    result, warning = _as_json(body, response) if len(body) <= RESULT_BYTES_MAX else (body, "")
     if len(result) > RESULT_BYTES_MAX:
-        raise CallFailed("ResultTooLarge", f"{_named(call, url)}: the answer is too long as a JSON string")
-    return result
+        return CallResult(warning="the answer is not kept, because it is larger than 1 MiB", has_answered=True)
+    return CallResult(result, warning=warning, has_answered=True)
 
 
-async def _failure(call: HttpCall, url: URL, response: aiohttp.ClientResponse) -> CallFailed:
+def _as_json(body: bytes, response: aiohttp.ClientResponse) -> tuple[bytes, str]:
+    """The body as JSON, and a warning. Both can be empty."""
+    stripped = body.removeprefix(b"\xef\xbb\xbf").strip()
+    if not stripped:
+        return b"", ""
+    with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        msgspec.json.decode(stripped)
+        return msgspec.json.format(stripped, indent=-1), ""  # The API sends one result per line.
+    try:
+        text = msgspec.json.encode(stripped.decode(response.charset or "utf-8"))
+    except (UnicodeError, LookupError):
+        return b"", "the answer is not kept, because it is neither JSON nor text in UTF-8 or in its stated charset"
+    claims_json = response.content_type == "application/json" or response.content_type.endswith("+json")
+    return text, "the answer is kept as text, because it is not valid JSON" if claims_json else ""
+
+
+async def _error(named: str, response: aiohttp.ClientResponse) -> ErrorInfo:
     """The error for a response with an unexpected status."""
     try:
         body = await _read(response, ERROR_BYTES_MAX)
     except (aiohttp.ClientError, OSError):
         body = b""  # The connection broke, so only the status is reported.
-    try:
+    with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         fault = msgspec.json.decode(body, type=_FaultAnswer).error
-        return CallFailed(fault.type or "ServiceError", fault.message, fault.traceback)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        pass
-    message = f"{_named(call, url)}: {response.status} {response.reason or ''}".rstrip()
+        return error_info(fault.type or "ServiceError", fault.message, fault.traceback)
+    message = f"{named}: {response.status} {response.reason or ''}".rstrip()
     if location := response.headers.get("Location"):
         message += f", to {location}, which is not followed"
     excerpt = body[:EXCERPT_BYTES].decode(errors="replace").strip()
-    return CallFailed("HttpStatus", f"{message}: {excerpt}" if excerpt else message)
+    return error_info("HttpStatus", f"{message}: {excerpt}" if excerpt else message)
+
+
+def _wanted_wait_s(response: aiohttp.ClientResponse) -> float | None:
+    try:
+        return min(retry_after_s(response.headers.get("Retry-After", ""), time.time()), RETRY_AFTER_S_MAX)
+    except ValueError:
+        return None
 
 
 async def _read(response: aiohttp.ClientResponse, bytes_max: int) -> bytes:
@@ -284,8 +366,3 @@ async def _read(response: aiohttp.ClientResponse, bytes_max: int) -> bytes:
         if len(body) >= bytes_max:
             break
     return bytes(body[:bytes_max])
-
-
-def _named(call: HttpCall, url: URL) -> str:
-    """Describe the call for a message. The password is left out, and also the query, which may contain a secret."""
-    return f"{call.method} {url.with_user(None).with_query(None).with_fragment(None)}"

@@ -13,10 +13,10 @@ from collections.abc import Callable
 
 import msgspec
 
-from taskd.core.tasks.spec import ErrorInfo, Outcome, TaskSpec, decode_report
+from taskd.core.tasks.spec import ErrorInfo, Outcome, TaskSpec, decode_report, error_info
 from taskd.protocol.messages import AttemptKey
 from taskd.runner.base import WorkerContext, say
-from taskd.runner.http import CallFailed, CallNotMade
+from taskd.runner.http import CallResult
 from taskd.runner.http_program import CallEnded, CancelCall, StartCall
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.runner.task_process import TaskProcess
@@ -49,12 +49,14 @@ class CallsAsTaskUser:
     async def open(self) -> None:
         """Nothing is started before it is needed."""
 
-    async def call(self, key: AttemptKey, spec: TaskSpec) -> bytes:
+    async def call(self, key: AttemptKey, spec: TaskSpec) -> CallResult:
         """See HttpCalls."""
         try:
             process = self._process_for(spec.owner, spec.origin)
         except OSError as error:
-            raise CallNotMade(error_type(error), f"the worker cannot start it: {error}") from None
+            return CallResult(
+                error=error_info(error_type(error), f"the worker cannot start it: {error}"), is_sent=False
+            )
         return await process.call(key, spec)
 
     async def close(self) -> None:
@@ -94,7 +96,7 @@ class HttpProcess:
         self._on_exit = on_exit
         self._loop = asyncio.get_running_loop()
         self.gone = self._loop.create_future()
-        self._calls: dict[int, asyncio.Future[CallEnded]] = {}
+        self._calls: dict[int, asyncio.Future[CallResult]] = {}
         self._last_number = 0
         self._answer_count = 0
         self._idle_timer: asyncio.TimerHandle | None = None
@@ -112,8 +114,8 @@ class HttpProcess:
     def is_idle(self) -> bool:
         return not self._calls
 
-    async def call(self, key: AttemptKey, spec: TaskSpec) -> bytes:
-        """Make a call and return its result as JSON. Raises CallFailed."""
+    async def call(self, key: AttemptKey, spec: TaskSpec) -> CallResult:
+        """Make a call."""
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         self._last_number += 1
@@ -121,7 +123,7 @@ class HttpProcess:
         self._calls[number] = self._loop.create_future()
         try:
             self._requests.send(_encode(StartCall(number, key.without_signature, spec)))
-            ended = await self._calls[number]
+            return await self._calls[number]
         except asyncio.CancelledError:
             if self._requests.unsent_bytes > UNSENT_BYTES_MAX:  # Another task of its user may have stopped it.
                 self.stop()
@@ -132,10 +134,6 @@ class HttpProcess:
             del self._calls[number]
             if self.is_idle and self.is_usable:
                 self._idle_timer = self._loop.call_later(IDLE_S, self.stop)
-        if ended.error is not None:
-            failure = CallNotMade if self._has_failed_to_start else CallFailed
-            raise failure(ended.error.type, ended.error.message, ended.error.traceback)
-        return ended.result
 
     def stop(self) -> None:
         """Kill the process. Its calls fail."""
@@ -154,7 +152,7 @@ class HttpProcess:
         ended = _decode(frame)
         self._answer_count += 1
         if (call := self._calls.get(ended.number)) is not None and not call.done():
-            call.set_result(ended)
+            call.set_result(ended.result)
 
     def on_began(self, began: ProcessBegan) -> None:
         """See ProcessOwner."""
@@ -174,8 +172,8 @@ class HttpProcess:
             self._idle_timer.cancel()
         self._hang_detector.close()
         self._process.close()
-        for number, call in self._calls.items():
+        for call in self._calls.values():
             if not call.done():
-                call.set_result(CallEnded(number, error=error))
+                call.set_result(CallResult(error=error, is_sent=not self._has_failed_to_start))
         self._on_exit(self)
         self.gone.set_result(None)

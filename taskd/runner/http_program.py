@@ -11,12 +11,12 @@ import socket
 import msgspec
 from msgspec import Struct
 
-from taskd.core.tasks.spec import ErrorInfo, TaskSpec
+from taskd.core.tasks.spec import TaskSpec
 from taskd.ipc.asyncio_loop import AsyncioWatcher
 from taskd.ipc.frames import FrameStream, framed, write_all
 from taskd.ipc.loop import FrameChannel
 from taskd.protocol.messages import AttemptKey
-from taskd.runner.http import DirectCalls, failure_info
+from taskd.runner.http import CallResult, DirectCalls, unexpected_failure
 from taskd.system import linux
 
 ANSWERS_FD = 3
@@ -38,11 +38,10 @@ class CancelCall(Struct, frozen=True, tag=True):
 
 
 class CallEnded(Struct, frozen=True):
-    """The result of a call as JSON, or its error."""
+    """The answer to StartCall."""
 
     number: int
-    result: bytes = b""
-    error: ErrorInfo | None = None
+    result: CallResult
 
 
 _decode = msgspec.msgpack.Decoder(StartCall | CancelCall).decode
@@ -63,7 +62,7 @@ async def _serve(worker: socket.socket) -> None:
         try:
             ended = CallEnded(start.number, await calls.call(start.key, start.spec))
         except Exception as error:  # The exception becomes the error of the task.
-            ended = CallEnded(start.number, error=failure_info(error))
+            ended = CallEnded(start.number, unexpected_failure(error))
         running.pop(start.number, None)
         write_all(ANSWERS_FD, framed(msgspec.msgpack.encode(ended)))
 

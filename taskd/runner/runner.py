@@ -22,7 +22,7 @@ Step = Callable[[Begin], Begin | ErrorInfo]
 
 
 class Runner:
-    """Runs attempts: `command`, `http` and `python` tasks have their own runners, a `notify` task becomes a command,
+    """Runs attempts: commands, HTTP calls and `python` tasks have their own runners, a `notify` task becomes a command,
     and all other types are handlers.
 
     The runners must have been created with the same `on_progress`, `output` and `supervisor`.
@@ -49,7 +49,8 @@ class Runner:
         command.keeps_tasks = True  # Commands must survive an error in the daemon.
         self._commands = command
         self._python = python
-        self._by_type: dict[str, TaskRunner] = {"command": command, "http": http, "python": python}
+        self._by_type: dict[str, TaskRunner] = {"command": command, "python": python}
+        self._http = http
         self._handlers = handlers
         self._inputs = inputs
         self._kinds: tuple[TaskRunner, ...] = (command, http, python, handlers, inputs)
@@ -84,7 +85,7 @@ class Runner:
         ready: list[Begin] = []
         for begin in self._apply_steps(begins):
             spec = begin.spec
-            if spec.type == "http":  # A call gets neither results nor files.
+            if spec.http is not None:  # A call gets neither results nor files.
                 spec = replace(spec, after=(), files=None)
             if spec.after or spec.files is not None or spec.secrets:
                 self._inputs.start([Begin(begin.key, spec)])  # The attempt returns through `start_with_inputs`.
@@ -106,7 +107,8 @@ class Runner:
     def _start_prepared(self, begins: list[Begin]) -> None:
         by_kind: dict[TaskRunner, list[Begin]] = {}
         for begin in begins:
-            by_kind.setdefault(self._by_type.get(begin.spec.type, self._handlers), []).append(begin)
+            kind = self._by_type.get(begin.spec.type, self._handlers) if begin.spec.http is None else self._http
+            by_kind.setdefault(kind, []).append(begin)
         for kind, its_begins in by_kind.items():
             kind.start(its_begins)
 

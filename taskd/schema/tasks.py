@@ -124,10 +124,10 @@ class ProjectRequest(RequestBody, frozen=True):
 
 
 class Submission(RequestBody, frozen=True):
-    """One task to run. `type` is `command` (with argv or shell), `http` (with http), or the type of a handler (with
-    params)."""
+    """One task to run. `type` is `command` (with argv or shell), `http` (with http), or the type of a handler or
+    a service (with params). Only the last kind has to name its type."""
 
-    type: Annotated[str, Meta(min_length=1, max_length=255)] = "command"
+    type: Annotated[str, Meta(max_length=255)] = ""
     argv: tuple[str, ...] = ()
     shell: str = ""
     http: HttpTarget | None = None
@@ -193,6 +193,10 @@ class Submission(RequestBody, frozen=True):
     array: ArrayRequest | None = None
     many: bool = False  # The params are a list, and one process calls the handler with each of them.
     parent: Annotated[str, Meta(max_length=36)] = ""  # the id of the running task that submits this one
+
+    def __post_init__(self) -> None:
+        if not self.type:
+            msgspec.structs.force_setattr(self, "type", "command" if self.http is None else "http")
 
 
 class Selection(RequestBody, frozen=True):

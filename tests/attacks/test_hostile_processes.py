@@ -22,7 +22,6 @@ import pytest
 
 from taskd.core.tasks.spec import HttpCall, TaskSpec
 from taskd.runner.base import WorkerContext
-from taskd.runner.http import CallFailed
 from taskd.runner.http_processes import CallsAsTaskUser
 from taskd.system import subprograms
 from tests.attacks import hostile_process
@@ -177,7 +176,7 @@ async def test_the_process_of_http_calls_cannot_block_the_worker(
             command = [sys.executable, hostile_process.__file__, str(seed)]
             monkeypatch.setattr(subprograms, "command", lambda _program, command=command: command)
             spec = TaskSpec("http", owner=f"user{seed}", http=HttpCall("http://127.0.0.1/"))
-            with contextlib.suppress(CallFailed, TimeoutError):
+            with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(calls.call(new_key(), spec), 1.5)
         assert len(os.listdir("/proc/self/fd")) < DESCRIPTORS_MAX
     finally:

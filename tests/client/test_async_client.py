@@ -180,9 +180,9 @@ async def test_looking_around(client: AsyncClient) -> None:
     assert (await client.set_queue("ci", paused=True)).paused
     assert [queue.name for queue in await client.queues()] == ["ci"]
     assert (await client.handlers())[0].type == "echo"
-    assert (await (await client.handle("last")).info()).is_finished
+    assert (await (await client.find("last")).info()).is_finished
     with pytest.raises(ApiError, match="there is no task"):
-        await client.handle("ffffffff")
+        await client.find("ffffffff")
 
 
 async def test_a_task_that_does_not_exist_is_not_waited_for(client: AsyncClient, daemon: FakeDaemon) -> None:

@@ -379,7 +379,7 @@ def test_submit_many_and_wait_for_some(client: Client, daemon: FakeDaemon) -> No
 
 def test_as_completed_gives_each_handle_once(client: Client, daemon: FakeDaemon) -> None:
     slow, quick = client.submit("hold"), client.submit("echo")
-    twin = client.handle(slow.id[-6:])
+    twin = client.find(slow.id[-6:])
     order = client.as_completed([slow, quick, twin])
     assert next(order) is quick
     daemon.release()
@@ -389,7 +389,13 @@ def test_as_completed_gives_each_handle_once(client: Client, daemon: FakeDaemon)
 
 def test_a_task_that_does_not_exist_is_not_waited_for(client: Client, daemon: FakeDaemon) -> None:
     with pytest.raises(ApiError) as caught:
-        client.handle("ffffffff")
+        client.find("ffffffff")
+    known = client.submit("echo").id
+    for guess in ("last", known[-6:], known[1:], f"{known}.1", f"{known}\n", ""):
+        with pytest.raises(ApiError, match="not the whole id"):
+            client.handle(guess)
+        with pytest.raises(ApiError, match="not the whole id"):
+            client.cancel([guess])
     assert (caught.value.status, caught.value.code) == (404, "not_found")
     handle = client.submit("hold")
     daemon.tasks.clear()

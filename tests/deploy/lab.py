@@ -15,6 +15,7 @@ from pathlib import Path
 from taskd.deploy.program import Program
 from tests.support.lan import Lan, lan
 from tests.support.machine import Machine
+from tests.support.package_index import fill
 
 PACKAGES = "systemd,systemd-sysv,dbus,python3,openssh-server,sudo,libpam-systemd,polkitd"
 COUNT = 5
@@ -76,6 +77,20 @@ def as_anna(line: str) -> str:
     environment = "HOME=/home/anna XDG_RUNTIME_DIR=/run/user/1000 PATH=/home/anna/.local/bin:/usr/bin"
     as_user = "setpriv --reuid anna --regid anna --init-groups"
     return f"cd /home/anna && {as_user} env {environment} sh -c {shlex.quote(line)} 2>&1"
+
+
+def at_login(lab: Lab, user: str, *lines: str) -> str:
+    """What a new login on lab1 prints for these lines. Each has to succeed."""
+    script = "\n".join(["set -e", "export XDG_RUNTIME_DIR=/run/user/$(id -u)", *lines])
+    return lab[1].run(f"runuser --login {user} --command {shlex.quote(script)} 2>&1")
+
+
+def share_checkout(lab: Lab) -> None:
+    """Give the machines the files of this checkout, in /mnt/taskd."""
+    root = Path(__file__).parents[2]
+    names = subprocess.check_output(["git", "ls-files", "-co", "--exclude-standard"], cwd=root, text=True)
+    files = filter(Path.is_file, (root / name for name in names.splitlines()))
+    fill(lab.shared / "taskd", {str(file.relative_to(root)): file.read_bytes() for file in files})
 
 
 def wait_until_up(lab: Lab, nodes: int) -> None:

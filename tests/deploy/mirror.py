@@ -20,16 +20,7 @@ RELEASES = "https://github.com/astral-sh/python-build-standalone/releases/downlo
 
 def fill_mirror(directory: Path, processor: str, seen_as: Path) -> dict[str, str]:
     """Returns the variables that let uv use it, on a machine that has the directory at `seen_as`."""
-    tags = ["manylinux_2_28", "manylinux_2_27", "manylinux_2_26", "manylinux_2_24", "manylinux2014", "manylinux1"]
-    options = [
-        "--quiet",
-        "--quiet",
-        "--only-binary=:all:",
-        "--no-deps",
-        *(f"--platform={tag}_{processor}" for tag in tags),
-    ]
-    wanted = [f"--dest={directory}/wheels", "setuptools", *pinned_dependencies()]
-    subprocess.run([sys.executable, "-m", "pip", "download", *options, *wanted], timeout=TIMEOUT_S, check=True)
+    download_wheels(directory / "wheels", processor)
     with tarfile.open(directory / "python.tar.gz", "w:gz", compresslevel=1) as archive:
         archive.add(conda_python(PYTHON_VERSION, processor), "python", filter=_as_in_uvs_download)
     major, minor = map(int, PYTHON_VERSION.split("."))
@@ -42,6 +33,15 @@ def fill_mirror(directory: Path, processor: str, seen_as: Path) -> dict[str, str
         "UV_PYTHON_DOWNLOADS_JSON_URL": f"{seen_as}/downloads.json",
         "UV_PYTHON_INSTALL_MIRROR": seen_as.as_uri(),
     }
+
+
+def download_wheels(directory: Path, processor: str, *others: str) -> None:
+    """The wheels that building and running taskd needs, and those of `others`."""
+    tags = ["manylinux_2_28", "manylinux_2_27", "manylinux_2_26", "manylinux_2_24", "manylinux2014", "manylinux1"]
+    platforms = [f"--platform={tag}_{processor}" for tag in tags]
+    options = ["--quiet", "--quiet", "--only-binary=:all:", "--no-deps", f"--dest={directory}", *platforms]
+    wanted = ["setuptools", *pinned_dependencies(), *others]
+    subprocess.run([sys.executable, "-m", "pip", "download", *options, *wanted], timeout=TIMEOUT_S, check=True)
 
 
 def _as_in_uvs_download(member: tarfile.TarInfo) -> tarfile.TarInfo | None:

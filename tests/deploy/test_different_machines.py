@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 import shlex
 import shutil
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,7 +15,16 @@ import pytest
 
 from taskd.deploy.machine_facts import PYTHON_VERSION
 from taskd.system.uv_program import find_uv
-from tests.deploy.lab import PACKAGES, Lab, booted_lab, end_long_commands, start_long_commands, wait_until_up
+from tests.deploy.lab import (
+    PACKAGES,
+    Lab,
+    at_login,
+    booted_lab,
+    end_long_commands,
+    share_checkout,
+    start_long_commands,
+    wait_until_up,
+)
 from tests.deploy.mirror import fill_mirror
 from tests.integration.terminal import steps_of
 from tests.support.conda import why_no_conda
@@ -43,16 +51,8 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
         fill(made.shared, {"mirror.sh": "".join(f"export {name}={value}\n" for name, value in variables.items())})
         shutil.copy(find_uv(), made.shared)
         made[1].run("cp /mnt/uv /usr/local/bin && mkdir /etc/uv && cp /mnt/mirror/uv.toml /etc/uv")
-        names = subprocess.check_output(["git", "ls-files", "-co", "--exclude-standard"], cwd=ROOT, text=True)
-        files = filter(Path.is_file, (ROOT / name for name in names.splitlines()))
-        fill(made.shared / "taskd", {str(file.relative_to(ROOT)): file.read_bytes() for file in files})
+        share_checkout(made)
         yield made
-
-
-def at_login(lab: Lab, user: str, *lines: str) -> str:
-    """What a new login on lab1 prints for these lines. Each has to succeed."""
-    script = "\n".join(["set -e", "export XDG_RUNTIME_DIR=/run/user/$(id -u)", *lines])
-    return lab[1].run(f"runuser --login {user} --command {shlex.quote(script)} 2>&1")
 
 
 def test_the_lines_of_the_readme_make_a_shared_cluster_and_none_is_undone(lab: Lab) -> None:

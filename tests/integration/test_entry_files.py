@@ -38,7 +38,7 @@ def write(contents: dict[str, str]) -> None:
 def outputs(count: int) -> list[str]:
     """What the entries of the last array have printed."""
     with Client() as client:
-        return [client.handle(f"last.{number}").output().decode() for number in range(1, count + 1)]
+        return [client.find(f"last.{number}").output().decode() for number in range(1, count + 1)]
 
 
 def test_an_entry_gets_its_own_files_and_the_common_ones(here: Path) -> None:
@@ -94,7 +94,7 @@ def test_a_retry_has_the_present_files_and_names_those_that_are_gone(
     assert "does not exist any more: c.txt" in told
     assert taskd(["wait", "last"]) != 0
     with Client() as client:
-        assert [client.handle(f"last.{number}").output() for number in (2, 3)] == [b"good now", b"bad too"]
+        assert [client.find(f"last.{number}").output() for number in (2, 3)] == [b"good now", b"bad too"]
 
 
 def test_a_chain_passes_on_the_newest_files_and_returns_only_changed_ones(here: Path) -> None:

@@ -64,7 +64,7 @@ def test_a_shell_gets_values_as_variables_and_never_as_code(shared: Cluster) -> 
     with Client(shared.head.socket) as client:
         sweep = client.array(["sh", "-c", 'printf %s "$text"'], each=[{"text": value}])
         assert sweep.outcome().is_success
-        assert client.handle(f"{sweep.id}.1").output() == value.encode()
+        assert client.find(f"{sweep.id}.1").output() == value.encode()
         with pytest.raises(ApiError, match=r'write "\$text"'):
             client.array(["sh", "-c", "echo {text}"], each=[{"text": value}])
 

@@ -127,7 +127,7 @@ def test_a_task_that_times_out_twice_ends_like_an_uninterrupted_run(
         options = ["--resume", "--retries", "3", "--timeout", "3s", "--backoff", "0s", "--fetch", "ckpt/"]
         assert taskd(["run", "-n", *options, "--send", "train.sh", "--", "sh", "train.sh"]) == 0
         assert capfd.readouterr().out.encode() == straight.output()
-        detail = client.handle("last").info()
+        detail = client.find("last").info()
     assert [attempt.outcome for attempt in detail.attempts] == ["timeout", "timeout", "ok"]
     assert Path("ckpt/state").read_text().startswith("9 ")
 

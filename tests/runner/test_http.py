@@ -98,6 +98,9 @@ class Service:
         error = {"type": "OutOfPaper", "message": "tray 2 is empty", "traceback": "printer.php:7", "code": 11}
         return web.json_response({"error": error}, status=422)
 
+    async def busy(self, _: web.Request) -> web.Response:
+        return web.Response(status=429, headers={"Retry-After": "20"})
+
     async def teapot(self, _: web.Request) -> web.Response:
         return web.json_response("short and stout", status=418)
 
@@ -199,11 +202,6 @@ async def test_answers_become_json(calls: Calls, name: str, result: bytes) -> No
 @pytest.mark.parametrize(
     ("name", "error_type", "words"),
     [
-        ("broken_json", "InvalidJson", "the answer is no valid JSON"),
-        ("deep_json", "InvalidJson", "the answer is no valid JSON"),
-        ("binary", "NotText", "neither JSON nor text"),
-        ("huge", "ResultTooLarge", "longer than 1048576 bytes"),
-        ("long_text", "ResultTooLarge", "too long as a JSON string"),
         ("fault", "OutOfPaper", "tray 2 is empty"),
         ("teapot", "HttpStatus", '418 I\'m a Teapot: "short and stout"'),
         ("breaks", "ClientPayloadError", "failed"),
@@ -217,6 +215,48 @@ async def test_failures_say_why(calls: Calls, name: str, error_type: str, words:
     assert end.error.type == error_type
     assert words in end.error.message
     assert end.told.started_s > 0
+
+
+@pytest.mark.parametrize(
+    ("name", "result", "warning"),
+    [
+        ("broken_json", b'"{\\"a\\":"', "not valid JSON"),
+        ("deep_json", b'"' + b"[" * 100_000 + b'"', "not valid JSON"),
+        ("binary", b"", "neither JSON nor text"),
+        ("huge", b"", "larger than 1 MiB"),
+        ("long_text", b"", "larger than 1 MiB"),
+    ],
+    ids=lambda value: value[:12],
+)
+async def test_a_good_status_is_a_success_whatever_the_body(
+    calls: Calls, name: str, result: bytes, warning: str
+) -> None:
+    end = await calls.run(name)
+    assert (end.outcome, end.report.result) == (Outcome.OK, result)
+    assert warning in end.report.warnings[0]
+
+
+@pytest.mark.parametrize(
+    "query", ["t=09%3A00&k=a%2Fb&to=a%40b", "a=%7e%41&b=%2f", "a=b+c%20d", "a[]=1&b={x}|y", "bad=%zz%", "a=1;b=2&&="]
+)
+async def test_the_url_arrives_as_it_was_given(calls: Calls, query: str) -> None:
+    await calls.run(f"{calls.service.server.make_url('/')}%65cho?{query}#fragment")
+    assert calls.service.requests[0].raw_path == f"/%65cho?{query}"
+
+
+async def test_letters_that_http_cannot_carry_are_escaped_and_a_password_is_sent(calls: Calls) -> None:
+    await calls.run(f"http://anna:a%40b@127.0.0.1:{calls.service.server.port}/moved?to=Köln")
+    assert calls.service.requests[0].raw_path == "/moved?to=K%C3%B6ln"
+    assert [request.headers["Authorization"] for request in calls.service.requests] == ["Basic YW5uYTphQGI="] * 2
+
+
+async def test_a_host_header_replaces_that_of_the_url(calls: Calls) -> None:
+    await calls.run("echo", headers={"host": "shop.example.org"})
+    assert calls.service.requests[0].headers.getall("Host") == ["shop.example.org"]
+
+
+async def test_a_service_can_ask_for_a_wait_before_the_retry(calls: Calls) -> None:
+    assert (await calls.run("busy")).report.retry_after_s == 20
 
 
 async def test_failing_answer_is_shown_in_part(calls: Calls) -> None:

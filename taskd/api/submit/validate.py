@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from urllib.parse import urlsplit
 
 import msgspec
 
@@ -38,21 +37,23 @@ from taskd.core.tasks.spec import (
 )
 from taskd.errors import InvalidRequest, TaskdError, TooLarge
 from taskd.formats.notify_address import check_form
-from taskd.formats.urls import without_password
+from taskd.formats.urls import is_http_url, without_password
 from taskd.formats.values import duration_s, instant_s, require_zone, size_bytes
 from taskd.protocol.messages import Role
-from taskd.schema.tasks import BackoffRequest, HttpTarget, Submission
+from taskd.schema.tasks import BackoffRequest, Submission
 
 ARGUMENT_BYTES_MAX = (128 << 10) - 1  # The limit of Linux for a single argument or variable (MAX_ARG_STRLEN).
 ARGUMENTS_BYTES_MAX = 1 << 20  # Size of a command and its environment together: half of Linux's default limit.
 MEMORY_BYTES_MIN = 1 << 20  # A smaller number probably lacks its unit: Slurm counts in megabytes.
+AT_S_MIN = 1e8  # The year 1973. A smaller number is a duration, or a date such as 20260301.
 
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,254}")
 _SECRET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _HEADER_NAME = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
 _HEADER_VALUE = re.compile(r"[^\x00-\x08\x0a-\x1f\x7f]*")
 # Headers that belong to the connection, not to the call.
-_HEADERS_OF_OURS = frozenset({"connection", "content-length", "expect", "host", "te", "trailer", "transfer-encoding"})
+_HEADERS_OF_OURS = frozenset({"connection", "content-length", "expect", "te", "trailer", "transfer-encoding"})
+_FORM_TYPES = ("application/x-www-form-urlencoded", "multipart/")
 _METHODS_WITHOUT_BODY = frozenset({"GET", "DELETE"})
 _NO_PARAMS = b"{}"
 
@@ -72,6 +73,12 @@ _GRACE_S = _DEFAULT.grace_s
 _BACKOFF = _DEFAULT.backoff
 
 _task = msgspec.json.Decoder(Submission)
+
+
+def check_alone(task: bytes, now_s: float) -> None:
+    """Make the checks of one task that need no cluster. Raises InvalidRequest, TooLarge."""
+    spec = _spec(decode(_task, task), "", "scheduler", now_s, _NO_DEFAULTS)
+    check_spec_size(spec, encode(spec))
 
 
 async def new_tasks(request: ApiRequest, service: Service, id_of: Callable[[int], bytes]) -> list[NewTask]:
@@ -258,7 +265,7 @@ def _check_command(task: Submission) -> None:
     argv = task.argv
     shell = task.shell
     if not argv and not shell:
-        raise InvalidRequest("a command needs `argv` or `shell`", field="argv")
+        raise InvalidRequest("a task needs `argv`, `shell`, `http`, or the `type` of a handler", field="argv")
     if argv and shell:
         raise InvalidRequest("give either `argv` or `shell`, not both", field="shell")
     if task.http is not None:
@@ -321,7 +328,8 @@ def _http(task: Submission) -> HttpCall:
         raise InvalidRequest("a task of type `http` needs the call: at least its url", field="http")
     if task.env or task.cwd:
         raise InvalidRequest("an http task runs no program", field="env" if task.env else "cwd")
-    _check_url(target)
+    if not is_http_url(target.url):
+        raise InvalidRequest(f"{without_password(target.url)!r} is not the URL of a service", field="http.url")
     if target.method in _METHODS_WITHOUT_BODY and bytes(task.params):
         raise InvalidRequest(f"a {target.method} call has no body to carry params", field="params")
     for name, value in target.headers.items():
@@ -329,6 +337,9 @@ def _http(task: Submission) -> HttpCall:
             raise InvalidRequest(f"{name!r} cannot be the name of a header", field="http.headers")
         if name.lower() in _HEADERS_OF_OURS:
             raise InvalidRequest("taskd sets this header itself", field=f"http.headers.{name}")
+        if name.lower() == "content-type" and value.strip().lower().startswith(_FORM_TYPES):
+            text = "the body is always JSON. To send a form, run curl as a command"
+            raise InvalidRequest(text, field=f"http.headers.{name}")
         if _HEADER_VALUE.fullmatch(value) is None:
             raise InvalidRequest("a header is one line of printable text", field=f"http.headers.{name}")
         if unknown := [secret for secret in SECRET_REFERENCE.findall(value) if secret not in task.secrets]:
@@ -339,17 +350,6 @@ def _http(task: Submission) -> HttpCall:
         text = f"the call would not use this secret: write ${{{unused[0]}}} in one of its headers"
         raise InvalidRequest(text, field=f"secrets.{unused[0]}")
     return HttpCall(target.url, target.method, target.headers, target.expect_status)
-
-
-def _check_url(target: HttpTarget) -> None:
-    url = target.url
-    try:
-        parts = urlsplit(url)
-        is_good = bool(parts.hostname) and parts.port != 0 and url.isprintable() and " " not in url
-    except ValueError:
-        is_good = False
-    if not is_good:
-        raise InvalidRequest(f"{without_password(url)!r} is not the URL of a service", field="http.url")
 
 
 # -- Where -------------------------------------------------------------------------------------------------------------
@@ -413,6 +413,9 @@ def _not_before_s(task: Submission, now_s: float) -> float:
     if task.delay:
         raise InvalidRequest("give either `delay` or `at`, not both", field="at")
     if not isinstance(task.at, str):
+        if task.at < AT_S_MIN:
+            problem = "a number is seconds since 1970. Write a date as text, and a duration as `delay`"
+            raise InvalidRequest(problem, field="at")
         return task.at
     parsed(require_zone, task.at, "at")
     return parsed(lambda text: instant_s(text, now_s), task.at, "at")

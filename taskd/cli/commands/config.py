@@ -66,7 +66,8 @@ def _load(file: str | None) -> dict[str, Any]:
 
     found = settings.load(file or None)
     values = {key: settings.value_of(found, key) for key in settings.SETTINGS}
-    return {**values, "store.url": without_password(found.store.url)}
+    services = {type: without_password(url) for type, url in found.worker.services.items()}
+    return {**values, "store.url": without_password(found.store.url), "worker.services": services}
 
 
 def _text(key: str, value: object) -> str:

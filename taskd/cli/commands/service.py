@@ -16,6 +16,7 @@ from taskd.errors import ConfigError
 from taskd.system.paths import host_name, places
 
 if TYPE_CHECKING:
+    from taskd.deploy.program import Program
     from taskd.install.steps import Steps
     from taskd.install.system_service import SystemService
     from taskd.install.user_service import UserService
@@ -89,7 +90,7 @@ def install(
     installed = _service_for(steps)
     request = InstallRequest(roles, (), is_now, keys, values)
     installed.check(request)
-    installed.install(dataclasses.replace(request, program=_program_for(steps, program)))
+    installed.install(dataclasses.replace(request, program=_program_for(steps, program, roles)))
     if not is_dry:
         click.echo(_last_line(steps, roles, is_now=is_now))
 
@@ -147,7 +148,7 @@ def _service_for(steps: Steps, *, is_removal: bool = False) -> SystemService | U
     return UserService(steps, Path(facts.user_directory), is_home_shared=facts.is_home_shared)
 
 
-def _program_for(steps: Steps, given: str | None) -> list[str]:
+def _program_for(steps: Steps, given: str | None, roles: tuple[Role, ...]) -> list[str]:
     """The command that starts the daemons. A taskd that a user can change or move is copied first."""
     from taskd.deploy.machine import ManagedMachine
     from taskd.deploy.program import Program
@@ -170,6 +171,8 @@ def _program_for(steps: Steps, given: str | None) -> list[str]:
     here = ManagedMachine(MachineShell(), avoids_sudo=True)
     here.scope = "system" if _is_for_system(steps) else "user"
     program = Program()
+    if "worker" in roles:
+        _check_handlers(steps, program, roles)
     steps.report("copy", f"this taskd to {here.programs}/{program.name}")
     if steps.is_dry:
         return [here.command_of(program)]
@@ -177,6 +180,34 @@ def _program_for(steps: Steps, given: str | None) -> list[str]:
     if sys.stderr.isatty():
         note(f"copying taskd to {here.programs}, which takes some seconds")
     return [here.copy(program)]
+
+
+def _check_handlers(steps: Steps, program: Program, roles: tuple[Role, ...]) -> None:
+    """Raises ConfigError if the configured handlers need packages of this environment, which a copy does not have."""
+    import shlex
+
+    from taskd.config import settings
+    from taskd.deploy.handler_imports import lost_in_copy, requirements_of
+    from taskd.system.subprograms import is_self_contained
+
+    if is_self_contained():
+        return
+    worker = settings.load().worker
+    lost = lost_in_copy(worker.handlers, worker.handler_path, program.modules)
+    if not lost:
+        return
+    install = f"service install --role {','.join(roles)} --now"
+    if _is_for_system(steps):
+        packages = shlex.join(requirements_of(["taskd", *lost]))
+        way_out = (
+            "The system's service needs an environment that belongs to root:\n"
+            f"  sudo python3 -m venv /opt/taskd && sudo /opt/taskd/bin/pip install {packages} && "
+            f"sudo /opt/taskd/bin/taskd {install}"
+        )
+    else:
+        own = shlex.quote(str(Path(sys.executable).with_name("taskd")))
+        way_out = f"To run the service from this environment:\n  {own} {install} --program {own}"
+    raise ConfigError(f"the handlers need {', '.join(lost)}, which the service's copy of taskd would lack. {way_out}")
 
 
 def _check_for_system(paths: list[str]) -> None:

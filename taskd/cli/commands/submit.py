@@ -43,7 +43,7 @@ RETRY_TIMEOUT_S = 10.0
 _WORK = (
     click.argument("command", nargs=-1, metavar="[--] [CMD]..."),
     click.option("--shell", metavar="LINE", help="Run this line in a shell: pipes, variables, &&."),
-    click.option("--type", "task_type", metavar="TYPE", help="Call a Python handler of this type."),
+    click.option("--type", "task_type", metavar="TYPE", help="Call the handler or the service of this type."),
     click.option(
         "--params", type=DOCUMENT, metavar="JSON", help="Its parameters: JSON, @FILE, or - for standard input."
     ),
@@ -196,7 +196,7 @@ def submit(
     if wait:
         if found.run and session.returned is not None:
             session.returned.passed_on = _passed_on(found, accepted["ids"])
-        has_result = "type" in (found.one or ())
+        has_result = any(field in (found.one or ()) for field in ("type", "http"))
         return _wait(session, accepted["ids"], as_json=as_json, quiet=quiet, has_result=has_result, run=found.run)
     if as_json:
         print_json(accepted)

@@ -248,7 +248,7 @@ class Notification(Struct, frozen=True, omit_defaults=True, gc=False):
 class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     """What was asked for. Written once, never changed; its msgpack travels and is stored as it is."""
 
-    type: str  # "command", "http", or the type of a registered handler
+    type: str  # "command", "http", or the type of a handler or a service
     name: str = ""
     queue: str = "default"
     priority: int = 0  # higher first

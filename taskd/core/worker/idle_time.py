@@ -11,15 +11,14 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from taskd.core.tasks.spec import NOTIFY
 from taskd.core.worker.begun_attempt import BegunAttempt
+from taskd.formats.limits import BUILT_IN_TYPES
 from taskd.protocol.messages import AttemptProgress
 
 # Checks are counted instead of time, so a machine that was suspended does not find all its attempts idle.
 IDLE_CHECK_S = 5
 IDLE_S_MAX = 60
 
-_WITHOUT_HANDLER = ("command", "http", "python", NOTIFY)
 _HANDLER_PROCESSES = ("", "handler processes")
 NO_PROCESS = AttemptProgress(None, "waits for a process to run it", "starting")
 
@@ -50,6 +49,6 @@ def count_idle_time(attempts: Collection[BegunAttempt]) -> bool:
 
 def _line_of(attempt: BegunAttempt) -> tuple[str, str]:
     """What attempts can have to wait in line for. Those of one owner share downloads, uploads and the cache."""
-    if attempt.spec.type not in _WITHOUT_HANDLER and attempt.phase in ("", "starting"):
+    if attempt.spec.type not in BUILT_IN_TYPES and attempt.phase in ("", "starting"):
         return _HANDLER_PROCESSES
     return attempt.spec.owner, attempt.phase

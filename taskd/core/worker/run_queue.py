@@ -50,7 +50,8 @@ class RunQueue:
 
     def change(self, offer: Offer) -> None:
         self.offer = offer
-        self._handler_types = frozenset(handler.type for handler in offer.handlers)
+        # Without services: their short calls would not wait for each other in a process, but all run at once.
+        self._handler_types = frozenset(handler.type for handler in offer.handlers).difference(offer.types)
         self._parts_by_type = parts_by_type(offer)
 
     # -- Waiting -------------------------------------------------------------------------------------------------------

@@ -79,7 +79,7 @@ class Devices:
         """The same attempt with variables for its devices. A command without GPUs sees none, so that a forgotten --gpus
         is an error at once. A handler process may have used its GPU before, so there the call has to choose."""
         spec = begin.spec
-        if not self._names or spec.type == "http":
+        if not self._names or spec.http is not None:
             return begin
         held = self.held.get(begin.key) or self._pick(begin.key, spec.resources)
         numbers = {_variable(name): ",".join(picked.names) for name, picked in held.items()}

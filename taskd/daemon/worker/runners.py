@@ -27,11 +27,13 @@ from taskd.daemon.worker.devices import Devices
 from taskd.daemon.worker.gpus import GpuMonitor
 from taskd.daemon.worker.health import WorkerHealth
 from taskd.daemon.worker.inputs import Inputs
+from taskd.daemon.worker.services import Services
 from taskd.daemon.worker.software import Software
 from taskd.daemon.worker.thread_counts import with_thread_counts
 from taskd.daemon.worker.usage import UsageMeter
 from taskd.errors import ConfigError
-from taskd.handler.declaration import ENTRY_POINTS, LoadProblem
+from taskd.formats.limits import HANDLER_ENTRY_POINTS
+from taskd.handler.declaration import LoadProblem
 from taskd.protocol.messages import AttemptEnded, AttemptStarted, Offer, Problem
 from taskd.runner.base import WorkerContext, base_environment
 from taskd.runner.commands import CommandRunner
@@ -115,18 +117,19 @@ class WorkerRunners:
             directory / f"inputs-{context.worker}", self._progressed, files, self._secrets, self._start_with_inputs
         )
         calls = CallsAsTaskUser(context, self.supervisor) if self.supervisor.is_for_others else DirectCalls()
+        self.services = Services(settings.services, calls, self.report_offer)
         self.runner = Runner(
             self.output,
             self.supervisor,
             CommandRunner(
                 context, self._progressed, self.output, self.supervisor, (files.socket_for_tasks, files.secret)
             ),
-            HttpRunner(self._progressed, calls),
+            HttpRunner(self._progressed, self.services),
             self.python,
             self.pool,
             self.inputs,
             on_progress=self._progressed,
-            steps=(with_thread_counts, self.software.into, self._devices.into),
+            steps=(self.services.into, with_thread_counts, self.software.into, self._devices.into),
         )
         written = (context.directory, context.directory / "running", directory)
         self.health = WorkerHealth(written, self.supervisor, lambda ended: self._report([], ended))
@@ -184,6 +187,11 @@ class WorkerRunners:
         self._current_settings = settings
         self._devices.change(settings)
         self.software.change(settings)
+        self.services.change(settings.services)
+
+    async def check_settings(self) -> None:
+        """Find out which software and services of the settings can be offered. Returns within a second."""
+        await asyncio.gather(self.software.check(), self.services.check())
 
     def stop_starting(self) -> None:
         """Give back the attempts that wait for their files or for a handler process. Running attempts continue."""
@@ -208,9 +216,10 @@ class WorkerRunners:
 
     def offer(self) -> Offer:
         """What this worker can run, with labels for tasks that it refuses."""
-        found = self.availability.applied(
-            offer(self._current_settings, self.pool.handlers), self._current_settings.hours
-        )
+        handlers = tuple(handler for handler in self.pool.handlers if handler.type not in self.services)
+        found = offer(self._current_settings, self.services.handlers + handlers)
+        found = replace(found, types=found.types + tuple(service.type for service in self.services.handlers))
+        found = self.availability.applied(found, self._current_settings.hours)
         pythons = {PYTHON_LABEL + version: "yes" for version in self.python.pythons}
         found = replace(found, labels={"node": self._name} | found.labels | pythons | self.software.labels)
         found = self._devices.applied(replace(found, labels=self.gpus.labels() | found.labels))
@@ -231,6 +240,7 @@ class WorkerRunners:
         return [
             *self.health.problems(),
             *self.handler_problems(),
+            *self.services.problems,
             *self.software.problems,
             *self._secrets.disk.problems(),
             *self.python.path_disk.problems(),
@@ -242,6 +252,7 @@ class WorkerRunners:
         if not self._has_handlers:
             return []
         problems = [_handler_problem(failed, "problem with handlers: ") for failed in self.pool.problems]
+        problems += [_type_conflict(handler.type) for handler in self.pool.handlers if handler.type in self.services]
         kind = "the old handlers still run" if self.pool.handlers else "no handlers run"
         return problems + [
             _handler_problem(failed, f"{kind}, because their new code cannot be loaded: ")
@@ -298,13 +309,18 @@ def task_user(settings: WorkerSection) -> str:
 
 @cache
 def _has_installed_handlers() -> bool:
-    return bool(importlib.metadata.entry_points(group=ENTRY_POINTS))
+    return bool(importlib.metadata.entry_points(group=HANDLER_ENTRY_POINTS))
 
 
 def _handler_problem(failed: LoadProblem, prefix: str) -> Problem:
     """The problem for a handler module. Its error may contain anything, even a password, so it is a private detail."""
     advice = "correct it, then run on that machine: taskd reload"
     return Problem("handlers", prefix + failed.step, advice, subject=failed.step, detail=failed.error)
+
+
+def _type_conflict(type: str) -> Problem:
+    text = f"the handler {type!r} gets no tasks, because [worker.services] has the same type"
+    return Problem("handlers", text, "remove one of them, then run on that machine: taskd reload", subject=type)
 
 
 def _supervisor_client(context: WorkerContext, settings: WorkerSection, files_max: int) -> SupervisorClient:

@@ -1,0 +1,188 @@
+"""docs/how-to/php.md with real nginx and php-fpm. Each worker has servers of its own, on other ports and paths."""
+
+from __future__ import annotations
+
+import glob
+import json
+import os
+import shlex
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.cluster import Cluster, eventually, free_port
+from tests.support.markdown import fences
+
+GUIDE = fences((Path(__file__).parents[2] / "docs/how-to/php.md").read_text())
+NGINX = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
+FPM = max(glob.glob("/usr/sbin/php-fpm*"), default=None)
+SLOTS = 2
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not (NGINX and FPM), reason="apt install nginx php-fpm php-curl")]
+
+
+def blocks(language: str) -> list[str]:
+    return [fence.text for fence in GUIDE if fence.language == language]
+
+
+class PhpServer:
+    """nginx and php-fpm of one worker. nginx logs the id of each task that has reached it."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.port = free_port()
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        directory.mkdir()
+        (directory / "tasks.php").write_text(blocks("php")[0] + "usleep(10000);")
+        site = self.localized(blocks("nginx")[0])
+        temporary = "".join(f"{kind}_temp_path .;" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+        log = "log_format ids '$http_x_taskd_task_id $status'; access_log calls ids;"
+        user = "user root;" if os.geteuid() == 0 else ""
+        (directory / "nginx.conf").write_text(
+            f"daemon off; pid nginx.pid; {user} events {{}} http {{ {temporary} {log} {site} }}"
+        )
+        (directory / "fpm.conf").write_text(
+            f"[global]\nerror_log = {directory}/fpm.log\n[tasks]\nlisten = {directory}/fpm.sock\n"
+            f"pm = static\npm.max_children = {SLOTS}\n"
+        )
+
+    def localized(self, text: str) -> str:
+        text = text.replace(":8765", f":{self.port}").replace("/srv/shop", str(self.directory))
+        return text.replace("/run/php/php-fpm.sock", f"{self.directory}/fpm.sock")
+
+    def start(self, name: str) -> None:
+        command = [f"{NGINX}", "-p", str(self.directory), "-c", "nginx.conf", "-e", "nginx.log"]
+        if name == "php-fpm":
+            command = [f"{FPM}", "--nodaemonize", "--allow-to-run-as-root", "-y", f"{self.directory}/fpm.conf"]
+        self._processes[name] = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)
+        eventually((self.directory / "fpm.sock").exists if name == "php-fpm" else self._is_listening)
+
+    def _is_listening(self) -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", self.port)) == 0
+
+    def stop(self, *names: str) -> None:
+        """Without names, both."""
+        for name in names or tuple(self._processes):
+            process = self._processes.pop(name)
+            process.send_signal(signal.SIGTERM)  # For both, that is the stop which does not wait for requests.
+            process.wait()
+
+    def calls(self) -> list[str]:
+        return (self.directory / "calls").read_text().splitlines()
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[PhpServer]]:
+    directory = tmp_path_factory.mktemp("php")
+    made = [PhpServer(directory / str(number)) for number in range(3)]
+    try:
+        for server in made:
+            server.start("php-fpm")
+            server.start("nginx")
+        yield made
+    finally:
+        for server in made:
+            server.stop()
+
+
+@pytest.fixture(scope="module")
+def made(tmp_path_factory: pytest.TempPathFactory, servers: list[PhpServer]) -> Iterator[Cluster]:
+    made = Cluster(tmp_path_factory.mktemp("cluster"))
+    address = f"127.0.0.1:{free_port()}"
+    env = {"TASKD_NETWORK_MDNS": "false", "TASKD_WORKER_SLOTS": str(SLOTS)}
+    config = made.directory / "head.toml"
+    config.write_text(f'[node]\nkey_file = "{made.key}"\n[api]\nlisten = ["127.0.0.1:{free_port()}"]\n')
+    try:
+        made.add("head", "scheduler", "--listen", address, "--config", str(config), env=env).start()
+        for number, server in enumerate(servers):
+            config = server.directory / "taskd.toml"
+            config.write_text(server.localized(blocks("toml")[0]))
+            made.add(f"web{number}", "worker", "--join", address, "--config", str(config), env=env).start()
+        made.wait_for_workers(3)
+        yield made
+    finally:
+        made.close()
+
+
+def typed(made: Cluster, *lines: str) -> str:
+    """The last line that these lines of the guide print."""
+    script = "\n".join(["set -e", f'taskd() {{ {shlex.quote(sys.executable)} -m taskd "$@"; }}', *lines])
+    script = script.replace("/run/taskd/taskd.sock", str(made.head.socket))
+    script = script.replace("sudo taskd token create", "taskd token create --config head.toml")
+    env = {**os.environ, "TASKD_SOCKET": str(made.head.socket)}
+    return subprocess.check_output(["bash", "-c", script], cwd=made.directory, env=env, text=True).splitlines()[-1]
+
+
+def test_the_callers_of_the_guide(made: Cluster) -> None:
+    submit, over_socket, create_token, over_https = blocks("sh")
+    (made.directory / "caller.php").write_text(blocks("php")[1])
+    expected = {"path": "a.jpg", "width": 640}
+    assert json.loads(typed(made, submit)) == expected
+    assert json.loads(typed(made, over_socket))["results"][0]["result"] == expected
+    assert json.loads(typed(made, "php caller.php")) == expected
+    assert json.loads(typed(made, create_token, over_https))["results"][0]["result"] == expected
+    assert json.loads(typed(made, over_https, "echo", "TASKD_SOCKET=/none php caller.php")) == expected
+    (failed,) = made.head.ok("POST", "/v1/tasks?wait=30", {"type": "resize", "params": {"path": "a.txt"}})["results"]
+    assert (failed["error"]["type"], failed["error"]["message"]) == (
+        "InvalidArgumentException",
+        "path must name a JPEG file",
+    )
+
+
+def submit_many(made: Cluster, count: int, retries: int) -> dict[str, Any]:
+    """The right result of each task. Every tenth is a mail, and is urgent."""
+    tasks: list[dict[str, Any]] = [
+        {"type": "resize", "params": {"path": f"{number}.jpg"}}
+        if number % 10
+        else {"type": "send_mail", "params": {"to": str(number)}, "priority": 5}
+        for number in range(count)
+    ]
+    ids = made.head.submit(*({**task, "retries": retries} for task in tasks))
+    return {
+        task_id: {**task["params"], "width": 640} if task["type"] == "resize" else f"sent to {task['params']['to']}"
+        for task_id, task in zip(ids, tasks, strict=True)
+    }
+
+
+def broken_services(made: Cluster) -> set[str]:
+    problems = made.head.ok("GET", "/v1/cluster")["problems"]
+    return {f"{problem['node']} {problem['kind']}" for problem in problems}
+
+
+@pytest.mark.parametrize(("stopped", "retries"), [("nginx", 0), ("php-fpm", 1)])
+def test_the_other_workers_share_the_load_while_a_server_is_down(
+    made: Cluster, servers: list[PhpServer], stopped: str, retries: int
+) -> None:
+    before = [len(server.calls()) for server in servers]
+    expected = submit_many(made, 2000, retries)
+    eventually(lambda: len(servers[0].calls()) > before[0] + 100)
+    servers[0].stop(stopped)
+    try:
+        eventually(lambda: broken_services(made) == {"web0 service"})
+        results = made.head.wait(list(expected), 120)
+    finally:
+        servers[0].start(stopped)
+
+    failed = [result for task, result in results.items() if result.get("result") != expected[task]]
+    shares = [len(server.calls()) - count for server, count in zip(servers, before, strict=True)]
+    print(stopped, shares, Counter(result["error"]["type"] for result in failed))
+    assert len(failed) <= (0 if retries else SLOTS), "only the calls that nginx had accepted"
+    assert not any("Connector" in result["error"]["type"] for result in failed)
+    assert min(shares[1:]) > 600
+    first_calls = [line.split()[0] for line in servers[1].calls()[before[1] :][:30]]
+    assert all(isinstance(expected[task], str) for task in first_calls if task in expected), "the mails come first"
+
+    def is_well_after_more_work() -> bool:
+        made.head.wait(list(submit_many(made, 20, 0)))
+        return not broken_services(made)
+
+    eventually(is_well_after_more_work, 60)
+    assert "all well" in typed(made, "taskd status | tr '\\n' ' '")

@@ -1,0 +1,160 @@
+"""One value means the same on the command line, in Python, in a TOML file and in the API, or is refused."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+import tomllib
+from collections.abc import Iterator
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from taskd import Client, task
+from taskd.client import ApiError
+from taskd.testing import recorded_tasks
+from tests.support.cluster import Cluster, Daemon, cluster
+
+ZONE = "XXX8"  # eight hours behind UTC
+NOON_S = datetime.fromisoformat("2035-03-01T12:00:00-08:00").timestamp()
+REFUSED = "refused"
+# The option, its value as TOML writes it, and what it means.
+VALUES: list[tuple[str, str, float | str]] = [
+    ("at", '"2035-03-01T12:00:00"', NOON_S),
+    ("at", "2035-03-01T12:00:00", NOON_S),
+    ("at", '"2035-03-01 12:00"', NOON_S),
+    ("at", '"2035-03-01"', NOON_S - 12 * 3600),
+    ("at", "2035-03-01", NOON_S - 12 * 3600),
+    ("at", '"2035-03-01T20:00:00Z"', NOON_S),
+    ("at", "2035-03-01T21:00:00+01:00", NOON_S),
+    ("at", f'"@{NOON_S:.0f}"', NOON_S),
+    ("at", f"{NOON_S:.0f}", NOON_S),
+    ("at", "20350301", NOON_S - 12 * 3600),
+    ("at", '"01.03.2035"', REFUSED),
+    ("at", '"2035-02-30"', REFUSED),
+    ("timeout", "90", 90),
+    ("timeout", '"90"', 90),
+    ("timeout", "1.5", 1.5),
+    ("timeout", '"1h30m"', 5400),
+    ("timeout", '"10M"', 600),
+    ("timeout", '"500ms"', 0.5),
+    ("timeout", '"1:30"', REFUSED),
+    ("timeout", "-1", REFUSED),
+    ("timeout", "inf", REFUSED),
+    ("timeout", "true", REFUSED),
+    ("timeout", "1000000000000", REFUSED),
+    ("memory", '"2GiB"', 2 << 30),
+    ("memory", '"2G"', 2 << 30),
+    ("memory", '"2GB"', 2e9),
+    ("memory", '"1.5 gib"', 3 << 29),
+    ("memory", "2097152", 2 << 20),
+    ("memory", '"2097152"', 2 << 20),
+    ("memory", "512", REFUSED),
+    ("memory", "1.5", REFUSED),
+    ("memory", '"-1G"', REFUSED),
+]
+
+
+@pytest.fixture(scope="module")
+def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with cluster(tmp_path_factory.mktemp("values"), 0) as started:
+        yield started
+
+
+@pytest.fixture(autouse=True)
+def _in_another_zone() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TZ", ZONE)
+        time.tzset()
+        yield
+    time.tzset()
+
+
+def by_command(daemon: Daemon, *words: str) -> str | None:
+    env = {**os.environ, "TASKD_SOCKET": str(daemon.socket)}
+    command = [sys.executable, "-m", "taskd", "submit", *words]
+    done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+    assert "Traceback" not in done.stderr
+    return "last" if done.returncode == 0 else None
+
+
+def by_python(daemon: Daemon, option: str, value: Any) -> str | None:
+    with Client(str(daemon.socket)) as client:
+        try:
+            return client.submit_command(["true"], **{option: value}).id
+        except (ApiError, ValueError):
+            return None
+
+
+def by_api(daemon: Daemon, option: str, value: Any) -> str | None:
+    status, answer = daemon.ask(
+        "POST", "/v1/tasks", json.loads(json.dumps({"argv": ["true"], option: value}, default=str))
+    )
+    return answer["ids"][0] if status == 200 else None
+
+
+def meaning(daemon: Daemon, option: str, task_id: str | None) -> Any:
+    if task_id is None:
+        return REFUSED
+    detail = daemon.ok("GET", f"/v1/tasks/{task_id}")
+    return {"at": detail["not_before"], "timeout": detail["timeout"], **detail["resources"]}[option]
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(("option", "written", "expected"), VALUES)
+def test_a_value_has_one_meaning(made: Cluster, tmp_path: Path, option: str, written: str, expected: Any) -> None:
+    head = made.head
+    value = tomllib.loads(f"value = {written}")["value"]
+    (tmp_path / "tasks.toml").write_text(f'[task.one]\nargv = ["true"]\n{option} = {written}\n')
+    found = {
+        "command line": meaning(head, option, by_command(head, f"--{option}=" + written.strip('"'), "--", "true")),
+        "TOML": meaning(head, option, by_command(head, "--from-toml", str(tmp_path / "tasks.toml"))),
+        "Python": meaning(head, option, by_python(head, option, value)),
+        "API": meaning(head, option, by_api(head, option, value)),
+    }
+    assert expected in found.values()
+    assert found["TOML"] == found["Python"]
+    assert set(found.values()) <= {expected, REFUSED}, found
+
+
+@task("same-values")
+def store(text: str = "") -> None:
+    """No worker has this handler."""
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        *(({option: tomllib.loads(f"value = {written}")["value"]}, "") for option, written, _ in VALUES),
+        *(({"queue": queue}, "") for queue in ("mail", "", "two words")),
+        ({"priority": 1 << 40}, ""),
+        ({"retries": -1}, ""),
+        ({"delay": 5, "at": "+1h"}, ""),
+        ({"delay": "2h", "deadline": "1h"}, ""),
+        ({"constraints": ["a=b=c in"]}, ""),
+        ({"limits": ["no number"]}, ""),
+        ({"labels": {"a b": "c"}}, ""),
+        ({"send": ["a.txt"]}, ""),
+        ({"fetch": ["a.txt"]}, ""),
+        ({"software": "conda"}, ""),
+        ({"input": "text"}, ""),
+        pytest.param({}, "x" * (1 << 20), id="large params"),
+    ],
+)
+def test_recorded_tasks_refuses_what_a_cluster_refuses(made: Cluster, options: dict[str, Any], text: str) -> None:
+    def is_refused(submit: Any) -> bool:
+        try:
+            submit()
+        except (ApiError, ValueError):
+            return True
+        return False
+
+    with Client(str(made.head.socket)) as client:
+        in_cluster = is_refused(lambda: client.with_options(**options).submit(store, text=text))
+    with recorded_tasks():
+        assert is_refused(lambda: store.with_options(**options).submit(text)) == in_cluster
