@@ -89,7 +89,7 @@ class SystemService:
         steps.run("systemd-tmpfiles", *root, "--create", "taskd.conf")
         if by_hand is not None:
             self._take_over(by_hand, request.roles)
-        has_changed = change_settings(steps, CONFIG, request.settings) or any(written)
+        has_changed = change_settings(steps, CONFIG, {**self._missing_settings(), **request.settings}) or any(written)
         if keys is not None:
             steps.report("store", f"the key of cluster {keys.current.fingerprint} in {self._key_path()}")
             has_changed |= not steps.is_dry and store_key(self._key_path(), keys)
@@ -224,8 +224,16 @@ class SystemService:
 
     def _key_path(self) -> Path:
         config = self._steps.root / CONFIG
-        path = settings.key_path(settings.load(config, {})) if config.exists() else Path("/", KEY)
+        is_usual = not config.exists() or self._missing_settings()
+        path = Path("/", KEY) if is_usual else settings.key_path(settings.load(config, {}))
         return self._steps.root / path.relative_to("/")
+
+    def _missing_settings(self) -> dict[str, str]:
+        """What a file lacks that the user has written. The service cannot write a key next to its settings."""
+        config = self._steps.root / CONFIG
+        if not config.exists() or config.with_name(paths.KEY_NAME).exists():
+            return {}
+        return {} if settings.load(config, {}).node.key_file else {"node.key_file": f"/{KEY}"}
 
     def _put(self, file: File) -> bool:
         """Write the file. Returns whether it is new or has changed."""

@@ -196,7 +196,8 @@ class Submission(RequestBody, frozen=True):
 
     def __post_init__(self) -> None:
         if not self.type:
-            msgspec.structs.force_setattr(self, "type", "command" if self.http is None else "http")
+            is_call = self.http is not None and not (self.argv or self.shell)
+            msgspec.structs.force_setattr(self, "type", "http" if is_call else "command")
 
 
 class Selection(RequestBody, frozen=True):

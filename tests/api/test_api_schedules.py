@@ -171,7 +171,7 @@ async def test_a_run_by_hand_needs_the_access_behind_the_schedule(service: FakeS
         assert status == 409
         assert "that key was replaced" in answer["error"]["message"]
     assert not service.stored
-    await service.ask("PUT", PATH, NIGHTLY)  # The owner resumes it.
+    await service.ask("PUT", PATH, {**NIGHTLY, "paused": False})  # The owner resumes it.
     assert (await service.ask("POST", f"{PATH}/run"))[0] == 200
 
 

@@ -285,8 +285,8 @@ async def test_keyed_ids_are_uuids_of_version_7_and_of_about_now(service: FakeSe
 @pytest.mark.parametrize(
     ("task", "field", "words"),
     [
-        ({}, "argv", "needs `argv` or `shell`"),
-        ({"argv": []}, "argv", "needs `argv` or `shell`"),
+        ({}, "argv", "needs `argv`, `shell`"),
+        ({"argv": []}, "argv", "needs `argv`, `shell`"),
         ({"argv": ["a"], "shell": "a"}, "shell", "not both"),
         ({"argv": ["", "a"]}, "argv[0]", "empty"),
         ({"argv": ["a\0b"]}, "argv", "NUL"),
@@ -297,7 +297,7 @@ async def test_keyed_ids_are_uuids_of_version_7_and_of_about_now(service: FakeSe
         ({"argv": "ls"}, "argv", "must be a list, not text"),
         ({"argv": ["a"], "colour": "red"}, "colour", "there is no field colour"),
         ({"argv": ["a"], "memory": 4000}, "memory", "for megabytes write 4000M"),
-        ({"type": ""}, "type", "must not be empty"),
+        ({"type": ""}, "argv", "or the `type`"),
         ({"type": "a,b"}, "type", "without commas"),
         ({"type": "resize\n"}, "type", "without commas"),
         ({"type": "resize", "argv": ["a"]}, "argv", "has no command"),
@@ -317,7 +317,12 @@ async def test_keyed_ids_are_uuids_of_version_7_and_of_about_now(service: FakeSe
         ),
         ({"type": "http", "http": {"url": "http://a", "method": "GET"}, "params": 1}, "params", "no body"),
         ({"type": "http", "http": {"url": "http://a", "headers": {"A B": "c"}}}, "http.headers", "name of a header"),
-        ({"type": "http", "http": {"url": "http://a", "headers": {"Host": "c"}}}, "http.headers.Host", "itself"),
+        ({"type": "http", "http": {"url": "http://a", "headers": {"TE": "c"}}}, "http.headers.TE", "itself"),
+        (
+            {"http": {"url": "http://a", "headers": {"content-type": "multipart/x"}}},
+            "http.headers.content-type",
+            "JSON",
+        ),
         ({"type": "http", "http": {"url": "http://a", "headers": {"X": "a\r\nY: b"}}}, "http.headers.X", "one line"),
         ({"type": "http", "http": {"url": "http://a", "headers": {"X": "${KEY}"}}}, "http.headers.X", "--secret KEY="),
         (

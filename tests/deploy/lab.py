@@ -74,7 +74,7 @@ class Lab:
 
 
 def as_anna(line: str) -> str:
-    environment = "HOME=/home/anna XDG_RUNTIME_DIR=/run/user/1000 PATH=/home/anna/.local/bin:/usr/bin"
+    environment = "HOME=/home/anna XDG_RUNTIME_DIR=/run/user/1000 PATH=/home/anna/.local/bin:/usr/local/bin:/usr/bin"
     as_user = "setpriv --reuid anna --regid anna --init-groups"
     return f"cd /home/anna && {as_user} env {environment} sh -c {shlex.quote(line)} 2>&1"
 

@@ -105,13 +105,16 @@ def test_removal_after_two_installations_leaves_the_files_of_the_user(image: Pat
         assert (image / private).stat().st_uid != 0, "a worker without rights has to read what is in it"
 
     (image / "etc/taskd/taskd.toml").write_text("# mine\n")
+    taskd("install", "--role", "worker", *options)
+    mine = (image / "etc/taskd/taskd.toml").read_text()
+    assert mine.split() == ["#", "mine", "[node]", "key_file", "=", '"/var/lib/taskd/cluster.key"']
     (image / "etc/systemd/system/taskd@.service").write_text("# of an older version\n")
     said = taskd("install", "--role", "worker", "--verbose", *options)
     assert [line for line in said if not line.startswith(("keep", "run"))] == [
         "replace  /etc/systemd/system/taskd@.service",
         f"installed: taskd starts when {image} is booted",
     ]
-    assert tree(image) == {**installed, "etc/taskd/taskd.toml": "# mine\n"}
+    assert tree(image) == {**installed, "etc/taskd/taskd.toml": mine}
 
     assert any("still" in line or "installed or runs too" in line for line in taskd(
         "remove", "--role", "worker", "--purge", "--root", str(image), code=1
