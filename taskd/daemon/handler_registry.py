@@ -24,7 +24,7 @@ def find_handler(type: str, registry: Iterable[KnownWorker]) -> tuple[HandlerDef
     found = [
         handler
         for worker in registry
-        if worker.is_connected and type in worker.types
+        if worker.is_connected and type in worker.types and type not in worker.offer.types  # Services declare nothing.
         for handler in worker.offer.handlers
         if handler.type == type
     ]

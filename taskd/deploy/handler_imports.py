@@ -79,11 +79,22 @@ def _imports_of(file: Path, package: str) -> Iterator[str]:
     """The absolute names that a file imports anywhere, also in functions. Some of them are not modules."""
     try:
         tree = ast.parse(file.read_bytes())
-    except (OSError, SyntaxError, ValueError, RecursionError):
+    except (OSError, SyntaxError, ValueError, RecursionError, MemoryError):
         return  # The worker reports that.
-    for node in ast.walk(tree):
+    for node in _nodes_that_may_run(tree):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             above = package.rsplit(".", node.level - 1)[0] if node.level else ""
             yield from (".".join(filter(None, (above, node.module, alias.name))) for alias in node.names)
+
+
+def _nodes_that_may_run(tree: ast.AST) -> Iterator[ast.AST]:
+    pending = [tree]
+    while pending:
+        yield (node := pending.pop())
+        match node:
+            case ast.If(test=ast.Name(id="TYPE_CHECKING") | ast.Attribute(attr="TYPE_CHECKING")):
+                pending += node.orelse
+            case _:
+                pending += ast.iter_child_nodes(node)

@@ -39,6 +39,11 @@ def is_http_url(url: str) -> bool:
     return has_server and url.startswith(("http://", "https://")) and url.isprintable() and " " not in url
 
 
+def public_url(url: str) -> str:
+    """An HTTP URL for a message, with *** for the parts that often contain a secret: the user and the query."""
+    return re.sub(r"(?s)\?.+", "?***", re.sub(r"^([^/]*//)[^/?#]*@", r"\1***@", url))
+
+
 def without_password(text: str) -> str:
     """A URL with *** for its password. If the URL is mistyped, all that could be the password is hidden."""
     text = re.sub(r"(password\s*=)[^&]*", r"\1***", text, flags=re.IGNORECASE)

@@ -69,9 +69,7 @@ class Steps:
         if not path.exists() and not path.is_symlink():
             return False
         if not self.is_dry and path.is_dir() and not path.is_symlink():
-            if os.geteuid() != 0:
-                _make_writable(path)
-            shutil.rmtree(path)
+            _remove_directory(path)
         elif not self.is_dry:
             path.unlink()
             if path.parent.suffix == ".d" and "@" in path.parent.name and not any(path.parent.iterdir()):
@@ -90,8 +88,18 @@ class Steps:
         return self.root / name.lstrip("/")
 
 
+def _remove_directory(path: Path) -> None:
+    try:
+        if os.geteuid() != 0:
+            _make_writable(path)
+        shutil.rmtree(path)
+    except OSError as error:
+        raise StepFailed(f"{path} cannot be removed: {error.filename}: {error.strerror}") from None
+
+
 def _make_writable(top: Path) -> None:
     """Data in a worker's cache is read-only, and tasks can leave directories with any permissions."""
+    top.chmod(0o700)
     for directory, names, _ in os.walk(top):
         for path in (Path(directory, name) for name in names):
             if not path.is_symlink():

@@ -14,6 +14,7 @@ module limits only the time to connect.
 from __future__ import annotations
 
 import asyncio
+import codecs
 import contextlib
 import os
 import signal
@@ -26,6 +27,7 @@ from urllib.parse import quote, urljoin, urlsplit
 
 import aiohttp
 import msgspec
+from aiohttp.http_exceptions import ContentEncodingError
 from msgspec import Meta, Struct
 from multidict import CIMultiDict
 from yarl import URL
@@ -41,6 +43,7 @@ from taskd.core.tasks.spec import (
     TaskSpec,
     error_info,
 )
+from taskd.formats.urls import public_url
 from taskd.formats.values import retry_after_s
 from taskd.protocol.messages import AttemptKey, AttemptStarted
 from taskd.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, ended
@@ -50,9 +53,11 @@ from taskd.version import VERSION
 CONNECT_S_MAX = 30.0
 REDIRECTS_MAX = 5
 EXCERPT_BYTES = 1024  # How much of an error response is shown.
+DISCARDED_BYTES_MAX = 64 << 20  # How much is read of a good answer that is too large to keep.
 RETRY_AFTER_S_MAX = 86400.0
 WARNING_CHARS_MAX = 200
 _BODYLESS = ("GET", "HEAD", "DELETE")  # These methods have a body only if the task has params.
+_HOST_NAME_CODECS = ("idna", "punycode")  # They are no charsets, and take minutes for a megabyte.
 _UNAVAILABLE = (502, 503)  # What a proxy answers while the application behind it is down.
 # A machine that loses its power closes no connection. These options end a call to it after a minute.
 _KEEPALIVE = ((socket.TCP_KEEPIDLE, 30), (socket.TCP_KEEPINTVL, 10), (socket.TCP_KEEPCNT, 3))
@@ -124,6 +129,8 @@ class DirectCalls:
             # A result is at most 1 MiB, and the size of a compressed response is not known in advance.
             headers={"Accept-Encoding": "identity", "User-Agent": f"taskd/{VERSION}"},
         )
+        # Otherwise aiohttp sends GET, PUT and DELETE again when the connection breaks. It has no public switch.
+        self._session._retry_connection = False
 
     async def call(self, key: AttemptKey, spec: TaskSpec) -> CallResult:
         assert self._session is not None
@@ -199,12 +206,6 @@ def unexpected_failure(error: BaseException) -> CallResult:
     return CallResult(error=error_info(type(error).__name__, str(error)))
 
 
-def public_url(url: str) -> str:
-    """A URL for a message. The password is left out, and also the query, which may contain a secret."""
-    parts = urlsplit(url)
-    return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"
-
-
 def _outcome_of(call: CallResult, *, is_by_type: bool) -> Outcome:
     if call.error is None:
         return Outcome.OK
@@ -229,15 +230,26 @@ async def _call(session: aiohttp.ClientSession, key: AttemptKey, spec: TaskSpec)
     call = spec.http
     body = spec.params or (None if call.method.upper() in _BODYLESS else b"{}")
     named = f"{call.method} {public_url(call.url)}"
+    headers = _headers(key, call, spec.secrets)
+    is_redirected = False
     try:
-        return await _exchange(session, call, named, _headers(key, call, spec.secrets), body)
+        url = _as_given(call.url)
+        for _ in range(REDIRECTS_MAX + 1):
+            async with session.request(call.method, url, data=body, headers=headers, allow_redirects=False) as response:
+                if response.status in (call.expect_status or range(200, 300)):
+                    return await _success(response)
+                if (target := _redirect(call, url, response)) is None:
+                    return await _failure(named, response)
+            url, is_redirected = target, True
     except (aiohttp.ClientError, OSError, ValueError) as error:  # ValueError: an invalid header or host name.
         is_connect_error = isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError)
         return CallResult(
             error=error_info(type(error).__name__, f"{named} failed: {_cause_of(error)}"),
-            is_sent=not is_connect_error,
-            is_unavailable=is_connect_error or not isinstance(error, ValueError),
+            is_sent=is_redirected or not is_connect_error,
+            is_unavailable=is_connect_error or not isinstance(error, ValueError | aiohttp.ClientResponseError),
         )
+    too_many = error_info("TooManyRedirects", f"{named}: redirected more than {REDIRECTS_MAX} times")
+    return CallResult(error=too_many, has_answered=True)
 
 
 def _cause_of(error: Exception) -> str:
@@ -249,28 +261,6 @@ def _cause_of(error: Exception) -> str:
     if isinstance(error, aiohttp.ClientOSError) and not isinstance(error, aiohttp.ClientConnectorError):
         return os.strerror(error.errno) if error.errno else "the connection has broken"
     return "the URL is not valid" if isinstance(error, aiohttp.InvalidURL) else str(error)
-
-
-async def _exchange(
-    session: aiohttp.ClientSession, call: HttpCall, named: str, headers: CIMultiDict[str], body: bytes | None
-) -> CallResult:
-    """`named` describes the call in messages."""
-    url = _as_given(call.url)
-    for _ in range(REDIRECTS_MAX + 1):
-        async with session.request(call.method, url, data=body, headers=headers, allow_redirects=False) as response:
-            if response.status in (call.expect_status or range(200, 300)):
-                return await _success(response)
-            target = _redirect(call, url, response)
-            if target is None:
-                return CallResult(
-                    error=await _error(named, response),
-                    retry_after_s=_wanted_wait_s(response),
-                    has_answered=True,
-                    is_unavailable=response.status in _UNAVAILABLE,
-                )
-            url = target
-    error = error_info("TooManyRedirects", f"{named}: redirected more than {REDIRECTS_MAX} times")
-    return CallResult(error=error, has_answered=True)
 
 
 def _as_given(url: str) -> URL:
@@ -310,9 +300,15 @@ def _redirect(call: HttpCall, url: URL, response: aiohttp.ClientResponse) -> URL
 
 async def _success(response: aiohttp.ClientResponse) -> CallResult:
     """The service has done its work, so a body that cannot be kept is only a warning."""
-    body = await _read(response, RESULT_BYTES_MAX + 1)
-    while await response.content.readany():  # A service may stop its work when the connection closes.
-        pass
+    try:
+        body = await _read(response, RESULT_BYTES_MAX + 1)
+        # A service may stop its work when the connection closes.
+        while response.content.total_bytes < DISCARDED_BYTES_MAX and await response.content.readany():
+            pass
+    except aiohttp.ClientPayloadError as error:
+        if not isinstance(error.__cause__, ContentEncodingError):
+            raise
+        return CallResult(warning="the answer is not kept, because it cannot be decompressed", has_answered=True)
     result, warning = _as_json(body, response) if len(body) <= RESULT_BYTES_MAX else (body, "")
     if len(result) > RESULT_BYTES_MAX:
         return CallResult(warning="the answer is not kept, because it is larger than 1 MiB", has_answered=True)
@@ -328,15 +324,25 @@ def _as_json(body: bytes, response: aiohttp.ClientResponse) -> tuple[bytes, str]
         msgspec.json.decode(stripped)
         return msgspec.json.format(stripped, indent=-1), ""  # The API sends one result per line.
     try:
-        text = msgspec.json.encode(stripped.decode(response.charset or "utf-8"))
+        charset = codecs.lookup(response.charset or "utf-8").name
+        text = msgspec.json.encode(stripped.decode("utf-8" if charset in _HOST_NAME_CODECS else charset))
     except (UnicodeError, LookupError):
         return b"", "the answer is not kept, because it is neither JSON nor text in UTF-8 or in its stated charset"
     claims_json = response.content_type == "application/json" or response.content_type.endswith("+json")
     return text, "the answer is kept as text, because it is not valid JSON" if claims_json else ""
 
 
+async def _failure(named: str, response: aiohttp.ClientResponse) -> CallResult:
+    """The result for a response with an unexpected status. `named` describes the call."""
+    return CallResult(
+        error=await _error(named, response),
+        retry_after_s=_wanted_wait_s(response),
+        has_answered=True,
+        is_unavailable=response.status in _UNAVAILABLE,
+    )
+
+
 async def _error(named: str, response: aiohttp.ClientResponse) -> ErrorInfo:
-    """The error for a response with an unexpected status."""
     try:
         body = await _read(response, ERROR_BYTES_MAX)
     except (aiohttp.ClientError, OSError):
@@ -346,7 +352,8 @@ async def _error(named: str, response: aiohttp.ClientResponse) -> ErrorInfo:
         return error_info(fault.type or "ServiceError", fault.message, fault.traceback)
     message = f"{named}: {response.status} {response.reason or ''}".rstrip()
     if location := response.headers.get("Location"):
-        message += f", to {location}, which is not followed"
+        # The body of a redirect repeats the location, and that often repeats the query of the request.
+        return error_info("HttpStatus", f"{message}, to {public_url(location)}, which is not followed")
     excerpt = body[:EXCERPT_BYTES].decode(errors="replace").strip()
     return error_info("HttpStatus", f"{message}: {excerpt}" if excerpt else message)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 import pwd
@@ -119,6 +120,28 @@ class Service:
         request.transport.abort()
         return response
 
+    async def disconnects(self, request: web.Request) -> web.Response:
+        assert request.transport is not None
+        request.transport.abort()
+        return web.Response()
+
+    async def endless(self, request: web.Request) -> web.StreamResponse:
+        response = web.StreamResponse()
+        await response.prepare(request)
+        with contextlib.suppress(ConnectionError):
+            while True:
+                await response.write(bytes(1 << 20))
+        return response
+
+    async def bad_gzip(self, _: web.Request) -> web.Response:
+        return web.Response(body=b"no gzip at all", headers={"Content-Encoding": "gzip"})
+
+    async def punycode(self, _: web.Request) -> web.Response:
+        return web.Response(body=b"a-" + b"z" * 900_000 + b"\xff", content_type="text/plain", charset="punycode")
+
+    async def login(self, request: web.Request) -> web.Response:
+        raise web.HTTPFound(f"/form?{request.query_string}", text=f"see /form?{request.query_string}")
+
     async def moved(self, _: web.Request) -> web.Response:
         return web.Response(status=307, headers={"Location": "/echo"})
 
@@ -225,6 +248,9 @@ async def test_failures_say_why(calls: Calls, name: str, error_type: str, words:
         ("binary", b"", "neither JSON nor text"),
         ("huge", b"", "larger than 1 MiB"),
         ("long_text", b"", "larger than 1 MiB"),
+        ("endless", b"", "larger than 1 MiB"),
+        ("bad_gzip", b"", "cannot be decompressed"),
+        ("punycode", b"", "neither JSON nor text"),
     ],
     ids=lambda value: value[:12],
 )
@@ -294,6 +320,30 @@ async def test_redirect_to_another_host_is_not_followed(calls: Calls) -> None:
     await other.server.close()
 
 
+async def test_a_redirect_does_not_show_the_query(calls: Calls) -> None:
+    end = await calls.run(f"{calls.service.server.make_url('/login')}?token=secret")
+    assert end.error.message.endswith("302 Found, to /form?***, which is not followed")
+
+
+async def test_a_call_that_was_redirected_counts_as_sent(calls: Calls) -> None:
+    async def redirect_and_stop(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"{}")
+        server.close()
+        writer.write(b"HTTP/1.1 307 Moved\r\nLocation: /b\r\nContent-Length: 0\r\n\r\n")
+        writer.close()
+
+    server = await asyncio.start_server(redirect_and_stop, "127.0.0.1")
+    call = HttpCall(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/a")
+    end = await calls.end_of(calls.start_spec(TaskSpec("resize", http=call)))
+    assert (end.outcome, end.error.type) == (Outcome.EXCEPTION, "ClientConnectorError")
+
+
+@pytest.mark.parametrize("method", ["GET", "PUT", "DELETE", "POST"])
+async def test_an_attempt_sends_one_request_when_the_connection_breaks(calls: Calls, method: str) -> None:
+    end = await calls.run("disconnects", method=method)
+    assert (end.outcome, len(calls.service.requests)) == (Outcome.EXCEPTION, 1)
+
+
 async def test_proxies_of_the_environment_are_not_used(monkeypatch: pytest.MonkeyPatch, calls: Calls) -> None:
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:9")
     assert (await calls.run("echo")).outcome is Outcome.OK
@@ -306,7 +356,7 @@ async def test_a_refused_connection_fails_without_showing_secrets(calls: Calls) 
         end = await calls.run(f"http://user:secret@127.0.0.1:{port}/path?token=secret")
     assert end.outcome is Outcome.EXCEPTION
     assert end.error.type == "ClientConnectorError"
-    assert end.error.message.startswith(f"POST http://127.0.0.1:{port}/path failed: ")
+    assert end.error.message.startswith(f"POST http://***@127.0.0.1:{port}/path?*** failed: ")
     assert "secret" not in end.error.message
 
 

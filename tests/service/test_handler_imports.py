@@ -25,6 +25,9 @@ from tests.support.package_index import fill
         ({"shop/tasks.py": "import shop.tasks", "shop/test_tasks.py": "import pytest"}, []),
         ({"shop/tasks.py": "import pytest", "pytest.py": ""}, []),
         ({"shop/tasks.py": "import is_installed_nowhere"}, []),
+        ({"shop/tasks.py": "if TYPE_CHECKING: import mypy\nelse: import pytest"}, ["pytest"]),
+        ({"shop/tasks.py": "if typing.TYPE_CHECKING: import mypy"}, []),
+        ({"shop/tasks.py": "-" * 100_000 + "1"}, []),
         ({"shop/tasks.py": "no Python at all"}, []),
     ],
 )

@@ -62,11 +62,11 @@ def show(file: str | None, as_json: bool) -> None:
 def _load(file: str | None) -> dict[str, Any]:
     """All settings by key, without passwords. Raises ConfigError."""
     from taskd.config import settings
-    from taskd.formats.urls import without_password
+    from taskd.formats.urls import public_url, without_password
 
     found = settings.load(file or None)
     values = {key: settings.value_of(found, key) for key in settings.SETTINGS}
-    services = {type: without_password(url) for type, url in found.worker.services.items()}
+    services = {type: public_url(url) for type, url in found.worker.services.items()}
     return {**values, "store.url": without_password(found.store.url), "worker.services": services}
 
 

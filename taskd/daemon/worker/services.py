@@ -18,8 +18,9 @@ from msgspec.structs import replace
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import ErrorInfo, HttpCall, TaskSpec, error_info
 from taskd.daemon.logs import log
+from taskd.formats.urls import public_url
 from taskd.protocol.messages import AttemptKey, HandlerInfo, Problem
-from taskd.runner.http import CallResult, HttpCalls, public_url
+from taskd.runner.http import CallResult, HttpCalls
 from taskd.system.own_thread import in_own_thread
 
 TICK_S = 0.5
