@@ -21,13 +21,13 @@ import signal
 import socket
 import string
 import time
+import zlib
 from functools import partial
 from typing import Annotated, Any, Protocol
 from urllib.parse import quote, urljoin, urlsplit
 
 import aiohttp
 import msgspec
-from aiohttp.http_exceptions import ContentEncodingError
 from msgspec import Meta, Struct
 from multidict import CIMultiDict
 from yarl import URL
@@ -52,12 +52,14 @@ from taskd.version import VERSION
 
 CONNECT_S_MAX = 30.0
 REDIRECTS_MAX = 5
+HEADER_BYTES_MAX = 64 << 10  # one header of an answer
 EXCERPT_BYTES = 1024  # How much of an error response is shown.
 DISCARDED_BYTES_MAX = 64 << 20  # How much is read of a good answer that is too large to keep.
 RETRY_AFTER_S_MAX = 86400.0
 WARNING_CHARS_MAX = 200
 _BODYLESS = ("GET", "HEAD", "DELETE")  # These methods have a body only if the task has params.
 _HOST_NAME_CODECS = ("idna", "punycode")  # They are no charsets, and take minutes for a megabyte.
+_COMPRESSIONS = ("gzip", "deflate", "br", "zstd", "compress")
 _UNAVAILABLE = (502, 503)  # What a proxy answers while the application behind it is down.
 # A machine that loses its power closes no connection. These options end a call to it after a minute.
 _KEEPALIVE = ((socket.TCP_KEEPIDLE, 30), (socket.TCP_KEEPINTVL, 10), (socket.TCP_KEEPCNT, 3))
@@ -126,6 +128,8 @@ class DirectCalls:
             cookie_jar=aiohttp.DummyCookieJar(),
             timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_S_MAX),
             trust_env=False,
+            auto_decompress=False,  # aiohttp does not notice a stream that is cut off.
+            max_field_size=HEADER_BYTES_MAX,
             # A result is at most 1 MiB, and the size of a compressed response is not known in advance.
             headers={"Accept-Encoding": "identity", "User-Agent": f"taskd/{VERSION}"},
         )
@@ -257,7 +261,7 @@ def _cause_of(error: Exception) -> str:
     if isinstance(error, aiohttp.ConnectionTimeoutError):
         return f"no connection within {CONNECT_S_MAX:.0f} s"
     if isinstance(error, aiohttp.ClientResponseError):
-        return f"the answer is not HTTP: {error.message}"
+        return f"the answer cannot be read as HTTP: {error.message}"
     if isinstance(error, aiohttp.ClientOSError) and not isinstance(error, aiohttp.ClientConnectorError):
         return os.strerror(error.errno) if error.errno else "the connection has broken"
     return "the URL is not valid" if isinstance(error, aiohttp.InvalidURL) else str(error)
@@ -300,14 +304,13 @@ def _redirect(call: HttpCall, url: URL, response: aiohttp.ClientResponse) -> URL
 
 async def _success(response: aiohttp.ClientResponse) -> CallResult:
     """The service has done its work, so a body that cannot be kept is only a warning."""
+    body = await _read(response, RESULT_BYTES_MAX + 1)
+    # A service may stop its work when the connection closes.
+    while response.content.total_bytes < DISCARDED_BYTES_MAX and await response.content.readany():
+        pass
     try:
-        body = await _read(response, RESULT_BYTES_MAX + 1)
-        # A service may stop its work when the connection closes.
-        while response.content.total_bytes < DISCARDED_BYTES_MAX and await response.content.readany():
-            pass
-    except aiohttp.ClientPayloadError as error:
-        if not isinstance(error.__cause__, ContentEncodingError):
-            raise
+        body = _decompressed(body, response)
+    except zlib.error:
         return CallResult(warning="the answer is not kept, because it cannot be decompressed", has_answered=True)
     result, warning = _as_json(body, response) if len(body) <= RESULT_BYTES_MAX else (body, "")
     if len(result) > RESULT_BYTES_MAX:
@@ -315,20 +318,34 @@ async def _success(response: aiohttp.ClientResponse) -> CallResult:
     return CallResult(result, warning=warning, has_answered=True)
 
 
+def _decompressed(body: bytes, response: aiohttp.ClientResponse) -> bytes:
+    """Some servers compress although they were asked not to. At most one byte more than a result. Raises zlib.error."""
+    encoding = response.headers.get("Content-Encoding", "").lower()
+    if not body or not any(name in encoding for name in _COMPRESSIONS):
+        return body
+    stream = zlib.decompressobj(zlib.MAX_WBITS | 32)  # with the header of gzip or of zlib
+    plain = stream.decompress(body, RESULT_BYTES_MAX + 1)
+    if len(plain) <= RESULT_BYTES_MAX and (not stream.eof or stream.unused_data):
+        raise zlib.error("not one whole stream")
+    return plain
+
+
 def _as_json(body: bytes, response: aiohttp.ClientResponse) -> tuple[bytes, str]:
     """The body as JSON, and a warning. Both can be empty."""
     stripped = body.removeprefix(b"\xef\xbb\xbf").strip()
     if not stripped:
         return b"", ""
+    claims_json = response.content_type == "application/json" or response.content_type.endswith("+json")
     with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        msgspec.json.decode(stripped)
-        return msgspec.json.format(stripped, indent=-1), ""  # The API sends one result per line.
+        value = msgspec.json.decode(stripped)
+        # Text such as the version 1.10 or the hash 12345e67 would change as a number.
+        if claims_json or not isinstance(value, float) or repr(value).encode() == stripped:
+            return msgspec.json.format(stripped, indent=-1), ""  # The API sends one result per line.
     try:
         charset = codecs.lookup(response.charset or "utf-8").name
         text = msgspec.json.encode(stripped.decode("utf-8" if charset in _HOST_NAME_CODECS else charset))
     except (UnicodeError, LookupError):
         return b"", "the answer is not kept, because it is neither JSON nor text in UTF-8 or in its stated charset"
-    claims_json = response.content_type == "application/json" or response.content_type.endswith("+json")
     return text, "the answer is kept as text, because it is not valid JSON" if claims_json else ""
 
 
@@ -344,9 +361,9 @@ async def _failure(named: str, response: aiohttp.ClientResponse) -> CallResult:
 
 async def _error(named: str, response: aiohttp.ClientResponse) -> ErrorInfo:
     try:
-        body = await _read(response, ERROR_BYTES_MAX)
-    except (aiohttp.ClientError, OSError):
-        body = b""  # The connection broke, so only the status is reported.
+        body = _decompressed(await _read(response, ERROR_BYTES_MAX), response)[:ERROR_BYTES_MAX]
+    except (aiohttp.ClientError, OSError, zlib.error):
+        body = b""  # Only the status is reported.
     with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         fault = msgspec.json.decode(body, type=_FaultAnswer).error
         return error_info(fault.type or "ServiceError", fault.message, fault.traceback)

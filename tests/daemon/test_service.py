@@ -527,6 +527,7 @@ async def test_many_schemas_of_one_type_are_left_to_the_workers(stage: Stage, co
     stage.hire()
     (worker,) = stage.scheduler.registry
     worker.types = {"resize"}
+    worker.offer.types = ()
     worker.offer.handlers = [HandlerInfo("resize", b'{"title": "%d"}' % number) for number in range(count)]
     assert (stage.service.api.cluster.handler("resize")[1] is not None) is is_checked
 

@@ -61,7 +61,8 @@ def results_of_all(lab: Lab) -> list[list[int | str]]:
 
 
 def test_the_first_release(lab: Lab) -> None:
-    at_login(lab, "anna", COPY, START)
+    at_login(lab, "anna", COPY)
+    at_login(lab, "anna", START)
     wait_until_up(lab, 4)
     said = at_login(lab, "anna", TRY)
     assert ("all well" in said, json.loads(said.splitlines()[-1])) == (True, [42, "release 1"]), said
@@ -75,7 +76,8 @@ def test_a_new_release(lab: Lab) -> None:
 
 def test_an_upgrade_of_taskd(lab: Lab) -> None:
     at_login(lab, "anna", f"""sed -i 's/"{VERSION}"/"{VERSION}.1"/' taskd/taskd/version.py""", UPGRADE)
-    assert {node["version"] for node in json.loads(lab.anna("taskd node list --json"))["nodes"]} == {f"{VERSION}.1"}
+    nodes = map(json.loads, lab.anna("taskd node list --json").splitlines())
+    assert {node["version"] for node in nodes} == {f"{VERSION}.1"}
     assert results_of_all(lab) == [[1, "release 2"]] * 3
 
 

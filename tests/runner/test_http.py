@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gzip
 import json
 import os
 import pwd
@@ -136,6 +137,18 @@ class Service:
     async def bad_gzip(self, _: web.Request) -> web.Response:
         return web.Response(body=b"no gzip at all", headers={"Content-Encoding": "gzip"})
 
+    async def gzipped(self, _: web.Request) -> web.Response:
+        return web.Response(body=gzip.compress(b"[1]"), headers={"Content-Encoding": "gzip", "X-Long": "x" * 12_000})
+
+    async def cut_gzip(self, _: web.Request) -> web.Response:
+        return web.Response(body=gzip.compress(b"some words")[:-9], headers={"Content-Encoding": "gzip"})
+
+    async def brotli(self, _: web.Request) -> web.Response:
+        return web.Response(body=b"\x0b\x01\x80[1]\x03", headers={"Content-Encoding": "br"})
+
+    async def version(self, _: web.Request) -> web.Response:
+        return web.Response(text="1.10")
+
     async def punycode(self, _: web.Request) -> web.Response:
         return web.Response(body=b"a-" + b"z" * 900_000 + b"\xff", content_type="text/plain", charset="punycode")
 
@@ -214,6 +227,8 @@ async def test_call_without_params(calls: Calls) -> None:
         ("text", '"grüße"'.encode()),
         ("json_as_html", b'{"a":1}'),
         ("empty", b""),
+        ("gzipped", b"[1]"),
+        ("version", b'"1.10"'),
         ("just_fits", b'"' + b"x" * (RESULT_BYTES_MAX - 2) + b'"'),
     ],
 )
@@ -250,6 +265,8 @@ async def test_failures_say_why(calls: Calls, name: str, error_type: str, words:
         ("long_text", b"", "larger than 1 MiB"),
         ("endless", b"", "larger than 1 MiB"),
         ("bad_gzip", b"", "cannot be decompressed"),
+        ("cut_gzip", b"", "cannot be decompressed"),
+        ("brotli", b"", "cannot be decompressed"),
         ("punycode", b"", "neither JSON nor text"),
     ],
     ids=lambda value: value[:12],

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import ERROR_TEXT_CHARS_MAX, Condition, Outcome, Report, TaskSpec, error_info
+from taskd.core.tasks.spec import ERROR_TEXT_CHARS_MAX, Condition, HttpCall, Outcome, Report, TaskSpec, error_info
 from taskd.protocol.messages import AttemptKey
 from taskd.runner.base import PATH_DEFAULT, EndBuffer, WorkerContext, base_environment, ended
 from taskd.runner.output.output import Output
@@ -58,7 +58,8 @@ async def test_each_task_type_goes_to_its_runner(tmp_path: Path) -> None:
     diary: list[str] = []
     runner = _runner(tmp_path, diary)
     await runner.open()
-    begins = [Begin(new_key(), TaskSpec(type)) for type in ("resize", "command", "http", "count", "command", "python")]
+    begins = [Begin(new_key(), TaskSpec(type)) for type in ("resize", "command", "count", "command")]
+    begins += [Begin(new_key(), TaskSpec("http", http=HttpCall("http://a"))), Begin(new_key(), TaskSpec("python"))]
     begins.append(Begin(new_key(), TaskSpec("command", after=(Condition(bytes(16)),))))
     runner.start(begins)
     runner.terminate(begins[0].key)

@@ -620,7 +620,9 @@ class FakeDaemon:
         return error(404, "not_found", f"there is no node {request.match_info['id']}", "id")
 
     async def _put_schedule(self, request: web.Request) -> web.Response:
-        self.schedules[request.match_info["id"]] = await request.json()
+        name = request.match_info["id"]
+        kept = {"paused": True} if self.schedules.get(name, {}).get("paused") else {}
+        self.schedules[name] = kept | await request.json()
         return await self._schedule(request)
 
     async def _schedule(self, request: web.Request) -> web.Response:

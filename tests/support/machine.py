@@ -23,7 +23,7 @@ PACKAGES = "systemd,systemd-sysv,dbus,python3"  # Python is for clients and task
 TOOLS = ("debootstrap", "systemd-nspawn", "nsenter")
 MAKE_TIMEOUT_S = 900
 BOOT_TIMEOUT_S = 120.0
-COMMAND_TIMEOUT_S = 120.0
+COMMAND_TIMEOUT_S = 300.0  # One block of a guide may install on several machines.
 
 
 def why_impossible() -> str:
