@@ -160,7 +160,7 @@ def _read_csv(path: str) -> Axis:
     try:
         with open(path, encoding="utf-8-sig", newline="") as file:
             reader = csv.reader(file, strict=True, skipinitialspace=True)
-            numbered = [(reader.line_num, row) for row in reader if any(row)]
+            numbered = [(reader.line_num, row) for row in reader if row]
     except (UnicodeDecodeError, csv.Error) as error:
         raise ValueError(f"{path} is not a CSV file in UTF-8: {error}") from None
     if len(numbered) < 2:

@@ -36,9 +36,11 @@ def check_form(address: str) -> None:
     """Check all that can be checked without Apprise. Raises ValueError."""
     if len(address) > ADDRESS_CHARS_MAX or not address.isprintable() or " " in address:
         raise ValueError(f"the address must be one URL of at most {ADDRESS_CHARS_MAX} characters, without spaces")
-    scheme, separator, _ = address.partition("://")
+    scheme, separator, rest = address.partition("://")
     if not separator or scheme not in _ALL_SCHEMES:
         raise ValueError(f"the address must begin with one of {', '.join(f'{name}://' for name in _ALL_SCHEMES)}")
+    if re.split("[/?]", rest)[0].count("@") > 1:
+        raise ValueError("the address has a second @ before its host: in a user name or password, write %40 for @")
     if option := _FILE_OPTION.search(unquote(address)):
         raise ValueError(f"the option `{option[1].lower()}` is not allowed in the address, because it reads files")
 
@@ -49,7 +51,8 @@ def service_of(address: str) -> NotifyBase:
     import apprise  # noqa: PLC0415  # Daemons call only `check_form`.
 
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # A plugin imports `imghdr`.
-        service = apprise.Apprise.instantiate(address)
+        # A redirect would turn the POST into a GET without the message, and that would count as sent.
+        service = apprise.Apprise.instantiate(address, apprise.AppriseAsset(http_redirects=False))
     scheme = address.partition("://")[0]
     plugin = type(service).__module__.removeprefix("apprise.plugins.").partition(".")[0]
     if service is not None and scheme in SCHEMES.get(plugin, ()):

@@ -30,6 +30,7 @@ CAUSES = {
     r"Name or service not known|name resolution": "the host name is unknown on this worker",
     r"Network is unreachable|No route to host": "this worker cannot reach the server",
     r"CERTIFICATE_VERIFY_FAILED": "the server's certificate is not trusted",
+    r"error=30\d\b": "the server redirects to another address. If it needs TLS, add an s, as in ntfys://",
     r"\(53[45], |error=40[13]\b": "the server rejected the password or token",
 }
 _STATUS = re.compile(r"(?:error=|Exception: \()([45]\d\d)\b")
