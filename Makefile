@@ -135,8 +135,8 @@ release: executables | $(VENV)/.develops ## dist/release: wheel, source archive,
 picture: $(VENV)/.runs ## Draw the picture in the README again
 	$(BIN)/python examples/picture.py
 
-web-pictures: $(VENV)/.browses ## Take the pictures of the dashboard in docs/ again, of a made-up cluster; needs chromium
-	$(BIN)/python -m tests.web.made_up --pictures docs
+web-pictures: $(VENV)/.browses ## Take the pictures of the dashboard in docs/ again, of real daemons; needs chromium. ARGS="--all DIRECTORY": each page
+	$(BIN)/python -m tests.web.pictures $(ARGS)
 
 web-libs: ## taskd/web/ui/lib from the packages in packaging/web/package-lock.json; needs npm
 	@$(WEB)/libraries.sh

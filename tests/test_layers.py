@@ -56,7 +56,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.client": (*COMMON, "taskd.files", "taskd.ipc", "taskd.schema"),
     "taskd.handler": (*COMMON, "taskd.client"),
     "taskd.futures": (*COMMON, "taskd.client", "taskd.files", "taskd.schema"),
-    "taskd.web": (*COMMON, "taskd.client", "taskd.net"),
+    "taskd.web": (*COMMON, "taskd.client", "taskd.files", "taskd.net", "taskd.schema"),
     "taskd.forwarder": (*COMMON, "taskd.client"),
     "taskd.notify": (*COMMON, "taskd.client", "taskd.core.tasks"),
     "taskd.slurm": (*COMMON, "taskd.client"),

@@ -6,6 +6,7 @@ An array and the arrays that retry its entries form a chain. In a chain, each nu
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import suppress
 from heapq import merge
@@ -13,6 +14,7 @@ from itertools import groupby, islice, pairwise
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from taskd.api.bodies import LINES, encode_lines
 from taskd.api.parameters import Flag, Words
@@ -24,10 +26,11 @@ from taskd.core.tasks.arrays import NUMBER_MAX, Entries, entry_id, has_number, i
 from taskd.core.tasks.spec import CANCELLED, QUEUED, SUCCEEDED, ArraySpec, TaskSpec, TaskState, decode_spec
 from taskd.errors import InvalidRequest, NotFound
 from taskd.protocol.messages import TaskRow, id_text
-from taskd.schema.tasks import TaskResult
+from taskd.schema.tasks import TaskDetail, TaskResult
 
 STATES_AT_ONCE = 1000
 SELECTED_RANGES_MAX = 100
+_COUNTED = ("queued", "running", "succeeded", "failed", "cancelled")
 
 NUMBERS = Words("numbers", f"Only these entries: up to {SELECTED_RANGES_MAX} numbers or ranges, such as 1-50,72")
 WITH_ARRAY = Flag("with_array", "Begin with a line for the array itself")
@@ -62,6 +65,34 @@ async def results(request: ApiRequest, service: Service) -> ApiResponse:
     chain = await Chains(service).of(row.id)
     lines = _lines(first, chain, _numbers_in(chain, ranges), service, request.caller)
     return ApiResponse(content_type=LINES, stream=lines)
+
+
+async def with_retries(array: TaskDetail, row: TaskRow, service: Service) -> TaskDetail:
+    """An array with the count, the state and the end of its whole chain. The cost grows with the retried entries."""
+    chains = Chains(service)
+    chain = await chains.of(row.id)
+    *retries, original = chain
+    rows = await service.tasks.rows([link.id for link in chain])
+    if not retries or len(rows) < len(chain):  # A part of the chain may have been purged a moment ago.
+        return array
+    count = Counter(await service.tasks.count(rows[-1]))
+    count[_counted_as(original.absent)] += count.pop("to_come", 0)
+    replaced = (number for number in numbers_of(retries) if has_number(original.array, number))
+    count.subtract([_counted_as(state) async for _, _, state in chains.states([original], replaced)])
+    count.update([_counted_as(state) async for _, _, state in chains.states(retries, numbers_of(retries))])
+    counts = {word: count[word] for word in (*_COUNTED, "to_come")}
+    counts["total"] = sum(counts.values())
+    if open_links := [link for link in chain if link.state < SUCCEEDED]:
+        return replace(array, count=counts, state=TaskState(open_links[0].state).word, reason="", finished=None)
+    state = next((word for word in ("failed", "cancelled") if count[word]), "succeeded")
+    return replace(array, count=counts, state=state, reason="", finished=max(row.finished_s for row in rows))
+
+
+def _counted_as(state: int) -> str:
+    word = TaskState(state).word
+    if word in _COUNTED:
+        return word
+    return "failed" if state >= SUCCEEDED else "running" if word == "cancelling" else "queued"
 
 
 def _selected_ranges(request: ApiRequest) -> list[tuple[int, int]]:

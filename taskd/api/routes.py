@@ -67,7 +67,7 @@ ROUTES: tuple[Route, ...] = (
     Route(
         "GET", "/v1/tasks", tasks.list_tasks, "List tasks, newest first", {JSON: (t.TaskPage,)},
         (tasks.STATE, tasks.QUEUE, tasks.TYPE, tasks.LABEL, tasks.OWNER, tasks.NAME, tasks.IN, tasks.CURSOR,
-         tasks.LIMIT, tasks.SEARCH_TIME, tasks.TICK, tasks.ENDED_WITHIN),
+         tasks.LIMIT, tasks.SEARCH_TIME, tasks.TICK, tasks.ENDED_WITHIN, tasks.ARRAYS),
         reads=selection.unnamed,
     ),
     Route(
@@ -92,8 +92,8 @@ ROUTES: tuple[Route, ...] = (
         {JSON: (t.RetryPlan,)}, body=t.Selection, errors=(404, 409, 413), makes_tasks=True,
     ),
     Route(
-        "GET", "/v1/tasks/{id}", tasks.show, "Show a task in full", {JSON: (t.TaskDetail,)}, errors=_TASK_ERRORS,
-        reads=selection.named_ids,
+        "GET", "/v1/tasks/{id}", tasks.show, "Show a task in full", {JSON: (t.TaskDetail,)}, (tasks.WITH_RETRIES,),
+        errors=_TASK_ERRORS, reads=tasks.shown_ids,
     ),
     Route(
         "GET", "/v1/tasks/{id}/attempts", tasks.attempts, "All attempts of a task", {JSON: (t.Attempts,)},

@@ -82,6 +82,17 @@ def is_input(file: TextIO | None) -> bool:
     return stat.S_ISREG(mode) or stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
 
 
+def has_unread_input(file: TextIO | None) -> bool:
+    """Whether standard input is a file of which nothing was read so far.
+
+    A pipe does not count. It has no position that would show whether the caller reads it, line by line.
+    """
+    if file is None or not is_input(file):
+        return False
+    found = os.fstat(file.fileno())
+    return stat.S_ISREG(found.st_mode) and found.st_size > 0 and os.lseek(file.fileno(), 0, os.SEEK_CUR) == 0
+
+
 def open_input(path: str, directory: str = "") -> BinaryIO | None:
     """Open the input of a task: a file, or `-` for standard input. Raises UsageError.
 

@@ -57,19 +57,9 @@ class GroupedCommand(click.Command):
     table names the options that are not TaskOptions."""
 
     COMMON: ClassVar[tuple[str, ...]] = (
-        "project",
-        "send",
-        "fetch",
-        "shell",
-        "each",
-        "after",
-        "cpus",
-        "memory",
-        "gpus",
-        "env",
-        "tty",
-        "port",
-        "wait",
+        *("each", "name", "project", "send", "data", "fetch", "to"),
+        *("shell", "type", "params"),
+        *("cpus", "memory", "gpus", "env", "tty", "port", "wait"),
     )
     GROUPS: ClassVar[Mapping[str, tuple[str, ...]]] = {
         "What to run": ("shell", "type", "params", "http", "http_method", "http_header", "from_json", "from_toml"),

@@ -38,7 +38,7 @@ SECTIONS: dict[str, dict[str, CommandEntry]] = {
         "exec": CommandEntry("exec", "exec_in_task", "Start a shell or a command inside a running task."),
         "wait": CommandEntry("wait", "wait", "Wait until tasks have ended."),
         "cancel": CommandEntry("cancel", "cancel", "Cancel tasks, waiting or running."),
-        "retry": CommandEntry("cancel", "retry", "Run failed tasks again."),
+        "retry": CommandEntry("retry", "retry", "Run failed tasks again."),
         "schedule": CommandEntry("schedule", "schedule", "Run tasks every night, or at any other times."),
         "fetch": CommandEntry("fetch", "fetch", "Fetch the files that tasks have returned."),
         "slurm": CommandEntry("slurm", "slurm", "Use sbatch, squeue and others of Slurm with taskd."),
@@ -49,7 +49,7 @@ SECTIONS: dict[str, dict[str, CommandEntry]] = {
         "dashboard": CommandEntry("dashboard", "dashboard", "Show the cluster in the browser."),
         "list": CommandEntry("list", "list_tasks", "List tasks, newest first."),
         "show": CommandEntry("show", "show", "Show a task in full."),
-        "results": CommandEntry("results", "results", "Show the parameters and results of an array as a table."),
+        "results": CommandEntry("results", "results", "Show the parameters and results of a sweep as a table."),
         "logs": CommandEntry("logs", "logs", "Print what a task wrote."),
         "explain": CommandEntry("explain", "explain", "Show why a task is still waiting."),
         "events": CommandEntry("events", "events", "Print events of tasks and nodes as they happen."),
@@ -65,7 +65,7 @@ SECTIONS: dict[str, dict[str, CommandEntry]] = {
         "resume": CommandEntry("pause", "resume", "End a pause of this machine."),
         "key": CommandEntry("key", "key", "Show or import the cluster key."),
         "token": CommandEntry("token", "token", "Create, list and revoke tokens for HTTPS."),
-        "service": CommandEntry("service", "service", "Let systemd run taskd on this machine."),
+        "service": CommandEntry("service", "service", "Install taskd as a service on this machine."),
         "backup": CommandEntry("backup", "backup", "Save the state of a scheduler to a file."),
         "restore": CommandEntry("backup", "restore", "Restore a scheduler from a backup."),
         "store": CommandEntry("store", "store", "Keep tasks in a PostgreSQL database."),
@@ -75,7 +75,11 @@ SECTIONS: dict[str, dict[str, CommandEntry]] = {
     },
 }
 # `taskd --help` lists only these commands. `taskd --help-all` lists the others too.
-DAILY = ("run", "submit", "cancel", "retry", "fetch", "status", "list", "results", "logs", "explain", "start", "doctor")
+DAILY = (
+    *("run", "submit", "exec", "cancel", "retry", "fetch"),
+    *("status", "dashboard", "list", "results", "logs", "explain"),
+    *("node", "service", "doctor"),
+)
 # Run by programs, not by people.
 HIDDEN = {"supervisor": CommandEntry("supervisor", "supervisor", "Run the processes of a worker's tasks.")}
 # These commands need a daemon, its files or systemd on this machine.
@@ -121,8 +125,11 @@ ADVICE = {
     "taskd service reload": _RELOAD,
     "taskd restart": _RESTART,
     "taskd service restart": _RESTART,
-    "taskd report": "`taskd results ID` shows the results of an array, and `taskd usage` who has used how much",
+    "taskd report": "`taskd results ID` shows the results of a sweep, and `taskd usage` who has used how much",
     "taskd shell": "for a shell on a worker: taskd run -t -- bash. For a shell in a running task: taskd exec ID",
+    "taskd add": "to add machines: taskd node add HOST",
+    "taskd upgrade": "to upgrade all machines: taskd node upgrade",
+    "taskd machines": "to list the machines: taskd node list",
     "taskd join": "in the cluster, type `taskd node add HOST`; or here: taskd key import, then taskd start",
     "taskd config set": "edit the settings file. `taskd config check` names that file and checks it",
 }
@@ -179,7 +186,7 @@ class Commands(click.Group):
                 formatter.write_dl(rows, col_max=12)
         if not shows_all:
             formatter.write_paragraph()
-            formatter.write_text("`taskd --help-all` lists the other commands, such as wait, show, dashboard and key.")
+            formatter.write_text("`taskd --help-all` lists the other commands, such as wait, show and schedule.")
 
 
 def _check_word(ctx: click.Context, path: str, args: list[str], commands: Collection[str]) -> None:

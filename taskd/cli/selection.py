@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import Any
 
 import click
@@ -37,7 +38,7 @@ Function = Callable[..., Any]
 
 def _newest(session: Session) -> Iterator[tuple[str, str]]:
     yield "last", "the newest"
-    for task in session.tasks({}, RECENT_TASKS):
+    for task in islice(session.tasks({}, RECENT_TASKS), RECENT_TASKS):
         yield short(task.id), f"{task.state}: {task.name or task.command}"
 
 

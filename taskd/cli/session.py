@@ -96,19 +96,17 @@ class Session:
         return list(dict.fromkeys(found))
 
     def tasks(
-        self, filters: dict[str, Any], limit: int | None = None, deadline: Deadline = ENDLESS
+        self, filters: dict[str, Any], page_size: int = PAGE_TASKS_MAX, deadline: Deadline = ENDLESS
     ) -> Iterator[TaskView]:
-        """All matching tasks, newest first, page by page."""
+        """All matching tasks, newest first. The next page is read when it is needed."""
         from taskd.schema.tasks import TaskPage
 
         cursor: str | None = ""
-        while cursor is not None and (limit is None or limit > 0):
-            page_size = PAGE_TASKS_MAX if limit is None else min(limit, PAGE_TASKS_MAX)
-            page = self.read(endpoints.tasks(**filters, cursor=cursor, limit=page_size), TaskPage, deadline)
+        while cursor is not None:
+            call = endpoints.tasks(**filters, cursor=cursor, limit=min(page_size, PAGE_TASKS_MAX))
+            page = self.read(call, TaskPage, deadline)
             yield from page.tasks
             cursor = page.cursor
-            if limit is not None:
-                limit -= len(page.tasks)
 
     def __enter__(self) -> Session:
         return self

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import textwrap
 import time
+from collections import Counter
 from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
 import click
 
-from taskd.cli.commands.node import busy_text, outside_text
+from taskd.cli.commands.node import outside_text
 from taskd.cli.output import cells, clean, duration_text, plural
 from taskd.cli.problems import problem_texts
 from taskd.schema.live import Failure, Live, LiveNode, LiveWait
@@ -16,17 +18,27 @@ from taskd.schema.live import Failure, Live, LiveNode, LiveWait
 BAR_CHARS = 10
 SHORT_BAR_CHARS = 5  # The width of a bar where long bars do not fit.
 GAP_CHARS = 3  # Spaces between two machines on one line.
+SPEED_MIN = 1.0  # tasks a second. Lower speeds are not shown.
 LISTED = 5  # How many problems, waits and failures are listed when the height is not limited.
+
+SCREEN_LINES = 24
+SCREEN_CHARS_MAX = 160
+MACHINE_LINES_MIN = 12
 
 Part = tuple[str, str | None]  # a text and its colour
 
 _HEALTH = {"ok": ("● all well", "green"), "degraded": ("▲ degraded", "yellow"), "down": ("✗ down", "red")}
 
 
+class _Machine(NamedTuple):
+    node: LiveNode
+    roles: str
+
+
 def frame(live: Live, failures: list[Failure], width: int, height: int | None) -> list[str]:
     """Lay out the summary from `GET /v1/live` and the newest failures on at most `width` columns and `height` lines.
 
-    Without a height, each machine has its own line.
+    Without a height, only the machines are limited to one screen.
     """
     listed = LISTED if height is None else height // 6
     lines = _head(live, width) + _problems(live, width, max(listed, 1))
@@ -35,16 +47,30 @@ def frame(live: Live, failures: list[Failure], width: int, height: int | None) -
     lines += _load(live, width)
     for block in (_waits(live.waits[:listed], width), _failures(failures[:listed], live.at, width)):
         lines += ["", *block] if block else []
-    rows = len(live.nodes) + 1 if height is None else max(1, height - len(lines) - 1)
-    return [*lines, "", *_nodes(live.nodes, width, rows)][:height]
+    used_lines = len(lines) + 1
+    rows = max(SCREEN_LINES - used_lines, MACHINE_LINES_MIN) if height is None else max(1, height - used_lines)
+    return [*lines, "", *_machine_lines(_machines(live), width, rows)][:height]
 
 
 def _head(live: Live, width: int) -> list[str]:
-    """The first lines: the health of the cluster, and its leader."""
-    leads = f"{clean(live.leader)} leads" if live.leader else "nobody leads"
-    disks = [plural(live.disks, "disk")] if live.leader else []
-    words = ["", clean(live.cluster), leads, *disks, time.strftime("%H:%M:%S", time.localtime(live.at))]
+    """The first line: the health of the cluster. The leader matters only when something is wrong."""
+    words = [""] if live.cluster == "default" else ["", f"cluster {clean(live.cluster)}"]
+    if live.health != "down":
+        words.append(plural(len(_machines(live)), "machine"))
+    if live.health != "ok":
+        words.append(f"{clean(live.leader)} leads" if live.leader else "nobody leads")
+    words.append(time.strftime("%H:%M:%S", time.localtime(live.at)))
     return [_line([_HEALTH[live.health], ("   ".join(words), None)], width)]
+
+
+def _machines(live: Live) -> list[_Machine]:
+    """A scheduler and a worker of one name are one machine."""
+    machines = [
+        _Machine(node, "scheduler, worker" if node.name in live.schedulers else "worker") for node in live.nodes
+    ]
+    for name in live.schedulers.keys() - {node.name for node in live.nodes}:
+        machines.append(_Machine(LiveNode(0, name, "up" if live.schedulers[name] else "lost", 0, 0, ""), "scheduler"))
+    return sorted(machines, key=lambda machine: machine.node.name)
 
 
 def _problems(live: Live, width: int, count_max: int) -> list[str]:
@@ -65,15 +91,20 @@ def _wrapped(text: str, width: int, indent: str) -> list[str]:
 
 def _load(live: Live, width: int) -> list[str]:
     """The numbers of tasks, and the resources that they use."""
-    counts = [f"{count:,} {state.replace('_', ' ')}" for state, count in live.tasks.items() if count]
-    speeds = [f"{_speed(rate)}/s {word}" for word, rate in (("ended", live.ended), ("failed", live.failed)) if rate]
-    tasks = "   ".join([f"tasks {', '.join(counts) or 'none'}", *speeds])
-    return [_line([(tasks, None)], width), *_amounts(live, width)]
+    counts = Counter[str]()
+    for state, count in live.tasks.items():
+        counts["running" if state in ("running", "cancelling") else "waiting"] += count
+    texts = [f"{counts[word]:,} {word}" for word in ("running", "waiting") if counts[word]]
+    if not texts:
+        return ["no task runs or waits"]
+    if live.ended >= SPEED_MIN:
+        texts.append(f"{live.ended:,.0f} ending per second")
+    return [_line([(f"tasks: {', '.join(texts)}", None)], width), *_amounts(live, width)]
 
 
 def _amounts(live: Live, width: int) -> list[str]:
     """What tasks have reserved, and below it what is really used."""
-    reserved: dict[str, tuple[float, float]] = {**live.reserved, "slots": live.slots}
+    reserved = live.reserved
     measured = [name for name in ("cpus", "memory", "gpus") if name in reserved]
     names = [name for name in dict.fromkeys([*measured, *reserved]) if reserved[name][1] and name != "pids"]
     needed = len("reserved") + sum(len(f"  {name}  100%") + BAR_CHARS for name in names)
@@ -84,10 +115,6 @@ def _amounts(live: Live, width: int) -> list[str]:
             bars = [part for name in names for part in _amount(name, amounts.get(name), chars)]
             lines.append(_line([(f"{title:<8}", None), *bars], width))
     return lines
-
-
-def _speed(tasks: float) -> str:
-    return f"{tasks:,.0f}" if tasks >= 10 else f"{tasks:.2g}"
 
 
 def _amount(name: str, amount: Sequence[float] | None, chars: int) -> Iterable[Part]:
@@ -109,9 +136,15 @@ def _waits(waits: list[LiveWait], width: int) -> list[str]:
     rows = []
     for wait in waits:
         left = "" if wait.left_s is None else f", about {duration_text(wait.left_s)} left"
-        word: Part = ("NEVER", "red") if wait.never else ("WAIT", "yellow")
-        rows.append((word, f"{wait.count:,}", wait.type or wait.queue or "tasks", wait.text + left))
+        word: Part = ("stuck", "red") if wait.never else ("waiting", "yellow")
+        rows.append((word, f"{wait.count:,}", _subject(wait), wait.text + left))
     return _listed(rows, width)
+
+
+def _subject(wait: LiveWait) -> str:
+    if wait.type not in ("", "command"):
+        return wait.type
+    return f"in queue {wait.queue}" if wait.queue not in ("", "default") else "task" if wait.count == 1 else "tasks"
 
 
 def _failures(failures: list[Failure], now_s: float, width: int) -> list[str]:
@@ -123,7 +156,7 @@ def _failures(failures: list[Failure], now_s: float, width: int) -> list[str]:
         reason = failure.reason or failure.state.replace("_", " ")
         text = f"{duration_text(now_s - failure.newest)} ago{where}: {reason}"
         name = failure.name or failure.command or failure.type
-        rows.append((("FAIL", "red"), f"{failure.count:,}", name, text))
+        rows.append((("failed", "red"), f"{failure.count:,}", name, text))
     return _listed(rows, width)
 
 
@@ -132,49 +165,47 @@ def _listed(rows: Sequence[tuple[Part, str, str, str]], width: int) -> list[str]
     counts = max((len(count) for _, count, _, _ in rows), default=0)
     names = _widest((name for _, _, name, _ in rows), width)
     return [
-        _line([(f"{word:<5} ", colour), (f"{count:>{counts}} {_cell(name, names)}  {clean(text)}", None)], width)
+        _line([(f"{word:<7} ", colour), (f"{count:>{counts}} {_cell(name, names)}  {clean(text)}", None)], width)
         for (word, colour), count, name, text in rows
     ]
 
 
-def _nodes(nodes: list[LiveNode], width: int, rows: int) -> list[str]:
+def _machine_lines(machines: list[_Machine], width: int, rows: int) -> list[str]:
     """One machine on each line if there is space, otherwise several. If not all fit, unhealthy ones come first."""
+    nodes = [machine.node for machine in machines]
     names = _widest((node.name for node in nodes), width)
-    busy = max((len(busy_text(node)) for node in nodes), default=0)
     if not nodes:
         return ["no machine runs tasks"]
     if len(nodes) < rows:
-        return _node_table(nodes, names, busy, width)
-    chars = names + busy + BAR_CHARS + 4
-    columns = max(1, (width + GAP_CHARS) // (chars + GAP_CHARS))
+        return _machine_table(machines, max(names, len("MACHINE")), width)
+    digits = max(len(str(node.running)) for node in nodes)
+    chars = names + digits + BAR_CHARS + 4
+    columns = max(1, (min(width, SCREEN_CHARS_MAX) + GAP_CHARS) // (chars + GAP_CHARS))
+    head = [_line([("MACHINES AND THEIR RUNNING TASKS", "bright_black")], width)] if rows > 2 else []
+    rows -= len(head)
     more = []
     if len(nodes) > rows * columns:
         shown = (rows - 1) * columns
         more = [f"and {len(nodes) - shown:,} more: taskd node list"]
         nodes = sorted(nodes, key=lambda node: not _notes(node))[:shown]
-    found = [_line(_node(node, names, busy), min(chars, width), is_padded=True) for node in nodes]
-    return [(" " * GAP_CHARS).join(found[at : at + columns]) for at in range(0, len(found), columns)] + more
+    found = [_line(_node(node, names, digits), min(chars, width), is_padded=True) for node in nodes]
+    return head + [(" " * GAP_CHARS).join(found[at : at + columns]) for at in range(0, len(found), columns)] + more
 
 
-def _node_table(nodes: list[LiveNode], names: int, busy: int, width: int) -> list[str]:
-    """A header, and a line for each machine with its slots, its measured load, its notes and its users."""
-    bars = max(min(node.slots, BAR_CHARS) for node in nodes)
-    slots = max(busy + 2 + bars, len("SLOTS"))
-    head = f"{'':<{names}}  {'SLOTS':<{slots}}  USED CPU  MEM"
-    lines = [_line([(head, "bright_black")], width)]
-    for node in nodes:
-        chars = min(node.slots, BAR_CHARS) if node.state == "up" else 0
-        cpus = _percent(node.used.get("cpus"))
-        memory = _percent(node.used.get("memory"))
-        parts: list[Part] = [(f"{_cell(node.name, names)}  {busy_text(node):>{busy}}", None)]
-        parts += [(" " * min(2, slots - busy), None), *_bar(node.running, node.slots, chars, "■□")]
-        used_width = busy + 2 + chars
-        padding = " " * (slots - used_width)
-        parts.append((f"{padding}  {cpus:>8} {memory:>4}", None))
+def _machine_table(machines: list[_Machine], names: int, width: int) -> list[str]:
+    """A header, and a line for each machine with its roles, its tasks, its measured load, its notes and its users."""
+    roles = max(len(machine.roles) for machine in machines)
+    has_users = len({owner for node, _ in machines for owner in node.owners}) > 1
+    lines = [_line([(f"{'MACHINE':<{names}}  {'ROLES':<{roles}}  RUNNING   CPU  MEMORY", "bright_black")], width)]
+    for node, its_roles in machines:
+        running = "-" if its_roles == "scheduler" else f"{node.running:,}"
+        load = f"{_percent(node.used.get('cpus')):>4}  {_percent(node.used.get('memory')):>6}"
+        parts: list[Part] = [(f"{_cell(node.name, names)}  {its_roles:<{roles}}  {running:>7}  {load}", None)]
         for text, colour in _notes(node):
             parts += [("  ", None), (text, colour)]
-        owners = ", ".join(f"{clean(owner)} {count}" for owner, count in node.owners.items())
-        lines.append(_line([*parts, (f"  {owners}" if owners else "", None)], width))
+        if has_users and node.owners:
+            parts.append(("  " + ", ".join(f"{count} of {clean(owner)}" for owner, count in node.owners.items()), None))
+        lines.append(_line(parts, width))
     return lines
 
 
@@ -195,9 +226,9 @@ def _notes(node: LiveNode) -> list[Part]:
     return notes
 
 
-def _node(node: LiveNode, names: int, busy: int) -> Iterable[Part]:
+def _node(node: LiveNode, names: int, digits: int) -> Iterable[Part]:
     """The short form, for several machines on a line."""
-    yield f"{_cell(node.name, names)}  {busy_text(node):>{busy}}  ", None
+    yield f"{_cell(node.name, names)}  {node.running:>{digits}}  ", None
     yield from _notes(node)[:1] or _bar(node.running, node.slots, min(node.slots, BAR_CHARS), "■□")
 
 

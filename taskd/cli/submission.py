@@ -238,6 +238,7 @@ def with_files(session: Session, task: Json, directory: str = "") -> Json:
     if session.files is None:
         session.files = TaskFiles(session.transport, show_bytes)
     files = session.files
+    files.results_to = session.results_to
     start = directory or "."
     all_patterns = [*(session.returned.patterns if session.returned else ()), *map(str, patterns)]
     session.returned = FetchedFiles(files, all_patterns, session.results_to or start, start=start)

@@ -37,7 +37,8 @@ def report_inputs(inputs: TaskInputs, task: Json, words: Sequence[str], director
     _check_earlier_results(inputs, task, directory)
     if inputs.root:
         _check_absolute_paths(words, inputs.root)
-    click.get_current_context().meta[_LEFT_OUT] = [_from_start(name, inputs) for name in inputs.sent.left_out]
+    left_out = (_from_start(name, inputs) for name in inputs.sent.left_out)
+    click.get_current_context().meta[_LEFT_OUT] = {path: _how_to_send(path, "--data", inputs) for path in left_out}
     if size_of(inputs.sent.files) > COPIED_BYTES_MAX:
         path = shlex.quote(os.path.relpath(_largest_top(inputs.sent)))
         _warn_once(f"each task gets its own copy of these files. If tasks only read {path}, give it as --data {path}")
@@ -56,10 +57,20 @@ def _largest_top(sent: FileSet) -> str:
 
 def explain_missing_file(reason: str) -> None:
     """Print a hint if the last line of a failed command names a file that was left out."""
-    for path in click.get_current_context().meta.get(_LEFT_OUT, ()):
+    for path, advice in click.get_current_context().meta.get(_LEFT_OUT, {}).items():
         if re.search(rf"(?<![\w.-]){re.escape(path)}(?![\w.-])", reason):
-            warn(clean(f"{path} was not sent, because it is ignored. To send it, add --data {shlex.quote(path)}"))
+            warn(clean(f"{path} was not sent, because it is ignored. To send it, {advice}"))
             return
+
+
+def _how_to_send(path: str, option: str, inputs: TaskInputs) -> str:
+    """Advice for an ignored path. Outside a project, the task gets the path of an option under its base name."""
+    top, is_nested, _ = posixpath.normpath(path).partition("/")
+    if inputs.root or not is_nested:
+        return f"add {option} {shlex.quote(path)}"
+    if f"{top}/" in inputs.sent.left_out:
+        return f"add {option} {shlex.quote(top)}"
+    return "remove its pattern from .taskdignore or .gitignore"
 
 
 def summary(inputs: TaskInputs) -> str:
@@ -122,8 +133,8 @@ def _check_left_out(inputs: TaskInputs, words: Sequence[str], directory: str) ->
         if path and is_ignored and not is_sent and os.path.exists(os.path.join(directory, path)):
             text = f"{path} is not sent, because it is ignored"
             if place == 0 or (place == 1 and INTERPRETER.match(words[0])):
-                raise click.UsageError(f"{text}: add --send {shlex.quote(path)}")
-            _warn_once(f"{text}. If the command reads it, add --data {shlex.quote(path)}")
+                raise click.UsageError(f"{text}: {_how_to_send(path, '--send', inputs)}")
+            _warn_once(f"{text}. If the command reads it, {_how_to_send(path, '--data', inputs)}")
 
 
 def _check_earlier_results(inputs: TaskInputs, task: Json, directory: str) -> None:
@@ -134,9 +145,10 @@ def _check_earlier_results(inputs: TaskInputs, task: Json, directory: str) -> No
         if os.path.isdir(here) and not os.listdir(here):
             continue
         text = f"{path} is ignored, so the task starts without it, and --fetch may replace what is there"
+        advice = _how_to_send(path, "--send", inputs)
         if task.get("resume"):
-            raise click.UsageError(f"{text}. To continue from it, add --send {shlex.quote(path)}; or move it away")
-        _warn_once(clean(f"{text}. If the command needs it, add --send {shlex.quote(path)}"))
+            raise click.UsageError(f"{text}. To continue from it, {advice}; or move it away")
+        _warn_once(clean(f"{text}. If the command needs it, {advice}"))
 
 
 def _from_start(name: str, inputs: TaskInputs) -> str:

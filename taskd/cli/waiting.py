@@ -115,7 +115,9 @@ class Waiting:
         if any(result.provisional for result in self.results.values()):
             note("provisional: a scheduler that is away may have another result")
         array_ids = filter(is_array, self._ids)
-        arrays = {array_id: self._session.read(endpoints.task(array_id), TaskDetail) for array_id in array_ids}
+        arrays = {
+            array_id: self._session.read(endpoints.task_with_retries(array_id), TaskDetail) for array_id in array_ids
+        }
         for array_id, array in arrays.items():
             if count := array.count:
                 if array_id in self.results:
@@ -162,7 +164,7 @@ class Waiting:
                 self._print_once("\n".join(clean(entry.error.message, "\n").splitlines()[1:]))
         if failed:
             first = short(failed[0].id, failed[0].array, failed[0].index)
-            note(f"taskd logs {first} shows the output; taskd retry {name} runs them again")
+            note(f"taskd logs {first} shows the output; taskd retry {name} --wait runs them again")
         if result.reason_code == "broken_workers":
             warn(clean(result.reason))
 
@@ -171,10 +173,8 @@ class Waiting:
         reserved_bytes = array.resources.get("memory")
         if reserved_bytes and (advice := memory_advice(self._entries(array.id), reserved_bytes)):
             warn(advice)
-        if array.retry_of and array.state == "succeeded":
-            left = sum(entry.state in RETRIED_STATES for entry in self._entries(array.id))
-            if left:
-                warn(f"this retry left out {plural(left, 'failed task')}: taskd retry {short(array.id)}")
+        if array.retry_of and self.results[array.id].is_success and array.count and (left := array.count["failed"]):
+            warn(f"this retry left out {plural(left, 'failed task')}: taskd retry {short(array.id)}")
         if "names" in (array.array_spec or ()):
             note(f"the table of results: taskd results {short(array.id)}")
 

@@ -92,9 +92,17 @@ class AsyncHandle(TaskReference["AsyncClient"]):
         """See `Handle.cancel`."""
         return bool(await self._client.cancel([self]))
 
-    async def retry(self, *, same_files: bool = False) -> AsyncHandle:
+    async def retry(
+        self,
+        *,
+        same_files: bool = False,
+        memory: int | str | None = None,
+        timeout: float | str | None = None,
+        constraints: Sequence[str] | None = None,
+    ) -> AsyncHandle:
         """See `Handle.retry`."""
-        new_id = await asyncio.to_thread(retry_task, self._client.files, self.id, same_files=same_files)
+        options = {"memory": memory, "timeout": timeout, "constraints": constraints}
+        new_id = await asyncio.to_thread(retry_task, self._client.files, self.id, same_files=same_files, **options)
         return AsyncHandle(self._client, new_id)
 
     async def explain(self) -> Explanation:

@@ -174,7 +174,14 @@ class Handle(TaskReference["Client"]):
         """
         return bool(answers.decode_acted(self._client.transport.request(endpoints.cancel({"ids": [self.id]}))).ids)
 
-    def retry(self, *, same_files: bool = False) -> Handle:
+    def retry(
+        self,
+        *,
+        same_files: bool = False,
+        memory: int | str | None = None,
+        timeout: float | str | None = None,
+        constraints: Sequence[str] | None = None,
+    ) -> Handle:
         """Submit an ended task again, as a new task. Of an array, the entries that did not succeed run again.
 
         The paths in `send`, `data` and `project` are sent as they are now, if this user has submitted the task on this
@@ -182,6 +189,9 @@ class Handle(TaskReference["Client"]):
 
         Args:
             same_files: Use the files that were sent before.
+            memory: Memory to reserve instead of the old amount: bytes, or text such as "8GiB".
+            timeout: Another timeout: seconds, or text such as "2h". 0 means none.
+            constraints: They replace the old constraints about the same labels.
 
         Returns:
             The handle of the new task.
@@ -192,7 +202,8 @@ class Handle(TaskReference["Client"]):
             ApiError: Nothing is left to run (code "conflict"), or the daemon rejected the request for another reason.
             NoDaemon: No daemon answers. After ConnectionLost, the new task may or may not exist.
         """
-        return Handle(self._client, retry_task(self._client.files, self.id, same_files=same_files))
+        options = {"memory": memory, "timeout": timeout, "constraints": constraints}
+        return Handle(self._client, retry_task(self._client.files, self.id, same_files=same_files, **options))
 
     def explain(self) -> Explanation:
         """Ask why the task is waiting.

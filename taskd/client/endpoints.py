@@ -161,6 +161,11 @@ def task(task_id: str) -> HttpRequest:
     return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}")
 
 
+def task_with_retries(task_id: str) -> HttpRequest:
+    """Like `task`. An array has the count and the state that its retries have led to."""
+    return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}?with_retries=1")
+
+
 def results(task_id: str) -> HttpRequest:
     """A line for each entry of an array, in the order of their numbers: its result, or its state so far."""
     return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}/results")

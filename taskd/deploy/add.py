@@ -204,7 +204,7 @@ class Addition:
                 limits = (f"--deadline={TRIAL_TIMEOUT}", f"--timeout={TRIAL_TIMEOUT}")
                 where = f"--constraint=node={machine.node_name}"
                 try:
-                    self._here.taskd("run", "--name=node add", where, *limits, "--", "true")
+                    self._here.taskd("run", "--name=taskd node add", where, *limits, "--", "true")
                 except MachineFailed as error:
                     raise MachineFailed(f"{error.message}\n{machine.last_log_lines()}".strip()) from None
         if "scheduler" in nodes:

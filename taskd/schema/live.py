@@ -86,6 +86,7 @@ class Live(Answer, frozen=True):
     reserved: dict[str, tuple[float, float]] = {}  # cpus, gpus, memory in bytes, and what administrators have added
     used: dict[str, tuple[float, float]] = {}  # cpus, gpus, memory in bytes
     nodes: list[LiveNode] = []
+    schedulers: dict[str, bool] = {}  # by the name of their machine: whether the scheduler is connected
     owners: list[LiveOwner] = []
     waits: list[LiveWait] = []
     curves: LiveCurves | None = None

@@ -29,6 +29,7 @@ from taskd.schema.problems import ProblemView
 
 FILES_MAX = 56  # Archives of one task. A worker passes them on as open files, at most 64 at once.
 SEND_EACH_MAX = 16
+CONSTRAINTS_MAX = 32
 ENTRY_ARCHIVES_MAX = 10_000  # Stored files for the entries of one array.
 ENTRY_PATHS_MAX = 100_000  # Paths in these files. Each list of tasks decodes them.
 
@@ -147,7 +148,7 @@ class Submission(RequestBody, frozen=True):
     # For `taskd run -t` and `--port`. The defaults of such a command are a `timeout` of 12 hours and `on_lost` "fail".
     terminal: bool = False  # The command starts when a client attaches to its terminal.
     port: bool = False  # `{port}` in the command, and TASKD_PORT, are a free port of the worker's loopback.
-    constraints: Annotated[tuple[Name, ...], Meta(max_length=32)] = ()
+    constraints: Annotated[tuple[Name, ...], Meta(max_length=CONSTRAINTS_MAX)] = ()
     delay: Duration = 0.0
     at: Instant = 0.0
     deadline: Duration = 0.0  # the task must start within this time after its submission
@@ -228,9 +229,15 @@ class FileReplacement(RequestBody, frozen=True):
 
 
 class RetryRequest(Selection, frozen=True):
-    """The tasks to retry. A task that `files` does not name is retried with the files that were sent before."""
+    """The tasks to retry. A task that `files` does not name is retried with the files that were sent before.
+
+    `memory` and `timeout` replace the values of the old tasks. `constraints` replace those about the same labels.
+    """
 
     files: tuple[FileReplacement, ...] = ()
+    memory: Size | msgspec.UnsetType = msgspec.UNSET  # 0: none is reserved
+    timeout: Duration | msgspec.UnsetType = msgspec.UNSET  # 0: no timeout
+    constraints: Annotated[tuple[Name, ...], Meta(max_length=CONSTRAINTS_MAX)] = ()
 
 
 class WaitRequest(RequestBody, frozen=True):
@@ -365,6 +372,7 @@ class TaskView(Answer, frozen=True):
     provisional: bool = False  # the task ended while a scheduler was away, and that scheduler may have another result
     # The newest task that is a retry of this one; searches for a state leave out retried tasks.
     retried_as: str | None = None
+    retry_of: str | None = None  # the task that this one is a retry of
     # For an array: the counts of its entries (total, to_come, queued, running, succeeded, failed, cancelled).
     count: dict[str, int] | None = None
     array: str | None = None  # for an entry of an array: the array's id
@@ -402,7 +410,6 @@ class TaskDetail(TaskView, frozen=True):
     retries: int = 0
     backoff: Annotated[dict[str, Any], shaped_like(BackoffRequest)] | None = None
     on_lost: str = "retry"
-    retry_of: str | None = None
     due: float | None = None  # time of the next attempt, or when the task may start
     signal: int | None = None
     error: ErrorView | None = None

@@ -18,8 +18,19 @@ from pathlib import Path
 from aiohttp import ClientError, web
 
 from taskd.client.async_transport import AsyncTransport
-from taskd.errors import Forbidden, InvalidRequest, MethodNotAllowed, NotFound, TaskdError, Unauthorized, Unavailable
+from taskd.client.files.task_files import TaskFiles
+from taskd.errors import (
+    Conflict,
+    Forbidden,
+    InvalidRequest,
+    MethodNotAllowed,
+    NotFound,
+    TaskdError,
+    Unauthorized,
+    Unavailable,
+)
 from taskd.net.http_connection import HttpConnection, error_document
+from taskd.web.returned_files import ReturnedArchives
 from taskd.web.session import BrowserSession
 from taskd.web.socket_owner import user_name, user_of
 
@@ -29,6 +40,7 @@ CLOSE_S = 0.1  # At shutdown, the time for responses that are still being sent.
 
 # Any port is allowed, because `ssh -L` may listen on another one. DNS rebinding needs a name that an attacker owns.
 _LOOPBACK_HOST = re.compile(r"(127\.0\.0\.1|localhost):[0-9]{1,5}")
+_FILES_PATH = re.compile(r"/files/(?P<task>[0-9a-f-]{36})(?:/(?P<place>[0-9]{1,9}))?")
 _HEADERS = {
     "Server": "taskd",
     "Cache-Control": "no-store",
@@ -65,8 +77,9 @@ class BadGateway(TaskdError):
 class Gateway:
     """Serves browsers on a port of the loopback interface. `say` prints a line for the user."""
 
-    def __init__(self, daemon: AsyncTransport, say: Callable[[str], None], ui: Path = UI) -> None:
+    def __init__(self, daemon: AsyncTransport, files: TaskFiles, say: Callable[[str], None], ui: Path = UI) -> None:
         self._daemon = daemon
+        self._archives = ReturnedArchives(files)
         self._say = say
         # Files are looked up in a table, so that the path of a request cannot reach any other file.
         self._files = {f"/{path.relative_to(ui)}": path for path in ui.rglob("*") if path.is_file()}
@@ -131,6 +144,10 @@ class Gateway:
         if not is_own or headers.get("Origin", f"http://{host}") != f"http://{host}":
             raise Forbidden("another page has sent this request")
 
+    def _check_secret(self, request: web.BaseRequest) -> None:
+        if not self._session.accepts(",".join(request.headers.getall("Authorization", ()))):
+            raise Unauthorized("this page belongs to a dashboard that has ended; run `taskd dashboard` again")
+
     # -- Answers -------------------------------------------------------------------------------------------------------
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
@@ -138,6 +155,8 @@ class Gateway:
             self._check_page(request)
             if request.raw_path.startswith("/v1/"):
                 return await self._pass_on(request)
+            if path := _FILES_PATH.fullmatch(request.path):
+                return await self._returned_files(request, path["task"], path["place"])
             if request.path == "/session":
                 return await self._begin_session(request)
             return self._page(request)
@@ -167,10 +186,38 @@ class Gateway:
             raise Unauthorized("this address does not work any more; `taskd dashboard` has printed a new one")
         return _json({"secret": secret})
 
+    async def _returned_files(self, request: web.BaseRequest, task_id: str, place: str | None) -> web.StreamResponse:
+        """The list of the files that a task has returned, or the file at this place in that list.
+
+        A browser sends the secret only for a script of the dashboard, so a file can never be opened as a page.
+        """
+        self._check_secret(request)
+        if request.method != "GET":
+            raise MethodNotAllowed()
+        try:
+            archive = await self._archives.of(task_id)
+        except TaskdError as error:
+            if error.status == Unauthorized.status:
+                raise BadGateway() from None
+            raise
+        if place is None:
+            files = [{"name": file.name, "bytes": file.bytes} for file in archive.files]
+            return _json({"archive": archive.name, "count": archive.count, "files": files})
+        if request.query.get("archive") != archive.name or int(place) >= len(archive.files):
+            raise Conflict("the task has returned other files meanwhile: load the page again")
+        file = archive.files[int(place)]
+        out = web.StreamResponse(headers={**_HEADERS, "Content-Disposition": "attachment"})
+        out.content_type = "application/octet-stream"
+        out.content_length = file.bytes
+        await out.prepare(request)
+        async for part in archive.content(file):
+            await out.write(part)
+        await out.write_eof()
+        return out
+
     async def _pass_on(self, request: web.BaseRequest) -> web.StreamResponse:
         """Send a request to the daemon, and its answer to the browser as it arrives."""
-        if not self._session.accepts(",".join(request.headers.getall("Authorization", ()))):
-            raise Unauthorized("this page belongs to a dashboard that has ended; run `taskd dashboard` again")
+        self._check_secret(request)
         headers = {name: request.headers[name] for name in _TO_DAEMON if name in request.headers}
         body = request.content if request.body_exists else None
         try:

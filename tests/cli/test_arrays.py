@@ -133,7 +133,7 @@ def test_a_wait_ends_with_the_failures_and_what_to_type(taskd: Taskd, daemon: Fa
     lines.write_text("7\n")
     shown = at_terminal("submit", "--each-line", str(lines), "--wait", "--", "exit", "{}")
     array = next(iter(reversed([task_id for task_id in daemon.tasks if not daemon.tasks[task_id].get("array")])))[-8:]
-    assert f"taskd logs {array}.1 shows the output; taskd retry {array} runs them" in shown
+    assert f"taskd logs {array}.1 shows the output; taskd retry {array} --wait runs them" in shown
 
 
 def test_ctrl_c_leaves_an_array_running(start: Start, daemon: FakeDaemon) -> None:

@@ -112,13 +112,19 @@ def test_schedules_in_short_and_why_a_run_was_skipped(taskd: Taskd, daemon: Fake
 def test_nodes_are_listed_and_shown(taskd: Taskd, daemon: FakeDaemon) -> None:
     daemon.nodes[1].update(clock_offset_s=-90.0)
     lines = taskd("node", "list").out.splitlines()
-    assert lines[0].split() == ["NAME", "STATE", "BUSY", "CPU/MEM", "USED", "ROLES", "HAS", "CLOCK", "ID", "NOTE"]
-    assert lines[1].split() == ["head", "(leads)", "up", "-", "-", "scheduler", "-", "ok", "1"]
-    assert lines[2].split() == ["arm", "up", "1/4", "-", "worker", "cpus", "4,", "memory", "8GiB", "-1m30s", "2"]
+    assert [" ".join(line.split()) for line in lines] == [
+        "MACHINE STATE ROLES RUNNING CPU MEMORY HAS NOTE",
+        "arm up worker 1 - - cpus 4, memory 8GiB clock -1m30s",
+        "head up scheduler - - - -",
+    ]
+    daemon.nodes[0]["name"] = "arm"
+    (line,) = taskd("node", "list").out.splitlines()[1:]
+    assert line.split()[:5] == ["arm", "up", "scheduler,", "worker", "1"]
+    daemon.nodes[0]["name"] = "head"
     daemon.nodes[1].update(state="lost", seen=time.time() - 61.5, clock_offset_s=None)
-    assert taskd("node", "list").out.splitlines()[2].endswith("-      2   last seen 1m2s ago")
+    assert taskd("node", "list").out.splitlines()[1].endswith("last seen 1m2s ago")
     daemon.nodes[1]["drain_reason"] = "kernel\x1b"
-    assert taskd("node", "list").out.splitlines()[2].endswith("last seen 1m2s ago, kernel\\x1b")
+    assert taskd("node", "list").out.splitlines()[1].endswith("last seen 1m2s ago, kernel\\x1b")
     daemon.nodes[1].update(state="up", drain_reason="", clock_offset_s=-90.0)
     assert [json.loads(line)["name"] for line in taskd("node", "list", "--json").out.splitlines()] == ["head", "arm"]
     page = taskd("node", "show", "arm").out
@@ -399,7 +405,8 @@ def test_the_doctor_finds_all_well(taskd: Taskd, daemon: FakeDaemon, home: Path)
     } == set(levels)
     assert (code, levels["key"], levels["daemon"], levels["leader"]) == (0, "ok", "ok", "ok"), str(found)
     text = taskd("doctor").out
-    assert f"answers on {daemon.path}" in text
+    assert "answers on" not in text
+    assert re.search(r"\d+ (other )?checks passed\n$", text)
     daemon.stop()
     assert "taskd key import" in taskd("doctor").out
 
@@ -471,7 +478,7 @@ def test_a_closed_worker_is_shown_with_the_reason(taskd: Taskd, daemon: FakeDaem
     daemon.nodes[1].update(slots=0, running=1, closed="paused by alice until 17:30")
     for command in ("status", "nodes"):
         (line,) = (line for line in taskd(command).out.splitlines() if line.startswith("arm "))
-        assert "1/0" in line
+        assert "1" in line.split()
         assert line.endswith("paused by alice until 17:30")
     assert "arm is paused by alice until 17:30" in taskd("doctor").out
 

@@ -38,12 +38,12 @@ def test_without_arguments_the_commands_are_listed_by_group(taskd: Taskd) -> Non
     assert taskd("--help").out == ran.out
 
 
-def test_the_help_lists_a_dozen_commands_and_the_whole_help_all(taskd: Taskd) -> None:
+def test_the_help_lists_the_commands_of_the_readme_and_the_whole_help_all(taskd: Taskd) -> None:
     def listed(option: str) -> list[str]:
         return re.findall(r"^  ([a-z]+)  ", taskd(option).out, re.MULTILINE)
 
     assert listed("--help") == list(main.DAILY)
-    assert len(main.DAILY) == 12
+    assert set(re.findall(r"[$`] ?taskd ([a-z]+)", (ROOT / "README.md").read_text())) - {"usage"} <= set(main.DAILY)
     assert listed("--help-all") == list(main.COMMANDS)
 
 
@@ -334,7 +334,7 @@ def test_at_80_columns_everything_has_its_state_and_reason(daemon: FakeDaemon, t
     taskd("submit", "--name", "long " * 30, "--", "exit", "7")
     for words, texts in {
         ("node", "list"): ["lost", "last seen"],
-        ("status",): ["all well", "lost", "FAIL", "exit 7"],
+        ("status",): ["all well", "lost", "failed", "exit 7"],
         ("list",): ["failed", "exit 7"],
         ("cluster", "status"): ["leading", "durability"],
     }.items():
@@ -346,7 +346,7 @@ def test_at_80_columns_everything_has_its_state_and_reason(daemon: FakeDaemon, t
 def test_a_table_in_a_pipe_counts_the_cells_of_a_terminal(daemon: FakeDaemon, taskd: Taskd) -> None:
     taskd("submit", "--name", "計算🎲", "--", "true")
     header, row = taskd("list").out.splitlines()
-    assert header.index("NODE") == row.index("arm") + 3, "three characters take two cells each"
+    assert header.index("MACHINE") == row.index("arm") + 3, "three characters take two cells each"
 
 
 def test_a_terminal_gets_hints(

@@ -39,6 +39,7 @@ LIVE = Live(
         LiveNode(5, "zoe", "lost", 2, 0, ""),
         LiveNode(6, "zora", "up", 0, 0, ""),
     ],
+    schedulers={"ada": True, "head": True},
     owners=[],
     waits=[
         LiveWait("resize", "default", 811_950, "Resources", "all slots are busy", False, 2280.0),
@@ -60,24 +61,25 @@ def drawn(live: Live, failures: list[Failure] = FAILURES, width: int = 80, heigh
 def test_the_picture_answers_all_questions_on_80_columns() -> None:
     at = time.strftime("%H:%M:%S", time.localtime(AT_S))
     assert drawn(LIVE) == drawn(LIVE, height=None) == [
-        f"● all well   lab   ada leads   2 disks   {at}",
-        "tasks 812,004 queued, 25 running   1,203/s ended   0.25/s failed",
-        "reserved  cpus ████░ 78%   memory █░░░░ 0%    gpus █████ 100%  slots ████░ 74%",
-        "used      cpus █░░░░ 10%   memory ██░░░ 40%   gpus ██░░░ 50%",
+        f"● all well   cluster lab   7 machines   {at}",
+        "tasks: 25 running, 812,004 waiting, 1,203 ending per second",
+        "reserved  cpus ████████░░ 78%   memory █░░░░░░░░░ 0%    gpus ██████████ 100%",
+        "used      cpus █░░░░░░░░░ 10%   memory ████░░░░░░ 40%   gpus █████░░░░░ 50%",
         "",
-        "WAIT  811,950 resize  all slots are busy, about 38m left",
-        "NEVER       4 fold    512 GB, best has 256",
+        "waiting 811,950 resize         all slots are busy, about 38m left",
+        "stuck         4 in queue fold  512 GB, best has 256",
         "",
-        "FAIL  9 render  1m ago on bob: exit 1: CUDA out of memory",
-        "FAIL  5 fetch   2h ago on 2 machines: timed out",
+        "failed  9 render  1m ago on bob: exit 1: CUDA out of memory",
+        "failed  5 fetch   2h ago on 2 machines: timed out",
         "",
-        "               SLOTS              USED CPU  MEM",
-        "ada            12/16  ■■■■■■■■□□      100%  40%  ann 10, ben 2",
-        "bob              5/8  ■■■■■□□□          3%   7%  GPU 0: in use outside taskd  a…",
-        "eve              0/8                             drained: new disk",
-        "workstation-7    1/0                             paused by ana until 17:30",
-        "zoe              0/2                             lost",
-        "zora               -",
+        "MACHINE        ROLES              RUNNING   CPU  MEMORY",
+        "ada            scheduler, worker       12  100%     40%  10 of ann, 2 of ben",
+        "bob            worker                   5    3%      7%  GPU 0: in use outside …",
+        "eve            worker                   0                drained: new disk",
+        "head           scheduler                -",
+        "workstation-7  worker                   1                paused by ana until 17…",
+        "zoe            worker                   0                lost",
+        "zora           worker                   0",
     ]  # fmt: skip
 
 
@@ -105,7 +107,7 @@ def test_many_machines_share_lines_and_those_in_trouble_are_always_shown(width: 
     if height > 20:
         assert "eve" in "\n".join(lines)
         assert re.fullmatch(r"and \d+ more: taskd node list", lines[-1])
-        assert len(drawn(live, FAILURES * 500, 200, None)) > 500
+    assert len(drawn(machines(100), height=None)) <= 24, "also without --watch"
     assert sum(line.count("n0") for line in drawn(machines(20))) == 20, "several on a line"
 
 
@@ -113,13 +115,13 @@ def test_texts_of_other_people_cannot_control_the_terminal() -> None:
     evil = "計\x1b]0;owned\x07\n"
     live = replace(
         LIVE, cluster=evil, problems=(ProblemView(evil, 1, evil, AT_S, evil, evil, evil),), leader=evil,
-        reserved={evil: (1.0, 2.0)},
+        reserved={evil: (1.0, 2.0)}, schedulers={},
         nodes=[LiveNode(1, evil, "lost", 1, 1, evil, {}, {evil: 1}, [evil])],
         waits=[LiveWait(evil, evil, 1, evil, evil, False, None)],
     )  # fmt: skip
     text = "".join(drawn(live, [Failure(1, evil, evil, evil, evil, "failed", [evil], "ann", AT_S, [])], 500))
     assert text.isprintable()
-    assert text.count("owned") == 16
+    assert text.count("owned") == 14
 
 
 def test_without_a_leader_the_own_node_says_why(taskd: Taskd, daemon: FakeDaemon) -> None:
@@ -128,7 +130,7 @@ def test_without_a_leader_the_own_node_says_why(taskd: Taskd, daemon: FakeDaemon
     )
     ran = taskd("status")
     assert ran.code == 1
-    assert re.fullmatch(r"✗ down   default   nobody leads   [\d:]{8}\n  none is connected\n    repair it\n", ran.out)
+    assert re.fullmatch(r"✗ down   nobody leads   [\d:]{8}\n  none is connected\n    repair it\n", ran.out)
     assert json.loads(taskd("status", "--json").out)["live"]["problems"][0]["text"] == "none is connected"
     daemon.stop()
     assert taskd("status").code == taskd("status", "-w").code == 3
@@ -176,7 +178,7 @@ def test_a_terminal_is_drawn_over_and_goes_on_after_a_restart(daemon: FakeDaemon
     daemon.stop()
     wait_for(b"nobody leads")
     daemon.start()
-    wait_for(b"head leads")
+    wait_for(b"all well")
     process.send_signal(signal.SIGTERM)
     wait_for(b"\x1b[?1049l")
     assert process.wait(20) == 130

@@ -281,7 +281,7 @@ def test_list_is_a_table_for_people_and_lines_for_programs(taskd: Taskd, daemon:
     taskd("submit", "--name", "greet", "--", "print", "hi")
     taskd("submit", "--queue", "q", "--label", "a=b", "--", "exit", "7")
     table = taskd("list").out.splitlines()
-    assert table[0].split() == ["ID", "STATE", "TASK", "NODE", "AGE", "TOOK", "NOTE"]
+    assert table[0].split() == ["ID", "STATE", "TASK", "MACHINE", "AGE", "TOOK", "NOTE"]
     newest, oldest = reversed(daemon.tasks)
     assert table[1].startswith(f"{newest[-8:]}  failed     exit 7  arm")
     assert table[1].endswith("exit 7")
@@ -409,12 +409,12 @@ def test_explain_gives_a_reason_for_every_node(taskd: Taskd, daemon: FakeDaemon)
     taskd("submit", "--", "true")
     ran = taskd("explain", "last")
     assert "is queued: every worker that could run it is busy, and 3 tasks come first (Resources)" in ran.out
-    assert "arm   when free     all 4 slots are busy" in ran.out
+    assert "arm      when free     all 4 slots are busy" in ran.out
     assert json.loads(taskd("explain", "last", "--json").out)["reason"] == "Resources"
-    never = {"node_id": 2, "name": "arm", "fits": False, "ever": False, "why": "has 0 of gpus, 64 asked"}
+    never = {"node_id": 2, "name": "arm", "fits": False, "ever": False, "why": "has no GPU, 64 asked"}
     daemon.explanations = [{"reason": "NoMatchingNode", "text": "x", "position": 0, "until": 2e9, "nodes": [never]}]
     ran = taskd("explain", "last")
-    assert "No node could ever run it" in ran.out
+    assert "No machine could ever run it" in ran.out
     assert max(map(len, ran.out.splitlines())) <= 80
     assert "until 2033-05-18" in ran.out
     away = [{**never, "ever": ever, "connected": False, "why": "is not connected"} for ever in (True, None)]

@@ -124,7 +124,7 @@ def test_a_task_needs_more_than_any_worker_has(world: World) -> None:
     (task,) = world.submit(resources={"memory": (8 << 30) * 1000, "gpus": 1500})
     assert why(world, task).reason == "NoMatchingNode"
     assert not fit(world, task).ever
-    assert fit(world, task).why == "has 0 of gpus, 1.5 asked, has 4.0 GiB of memory, 8.0 GiB asked"
+    assert fit(world, task).why == "has no GPU, 1.5 asked, has 4.0 GiB of memory, 8.0 GiB asked"
     assert why(world, task).text == f"no connected worker could ever run it: node11 {fit(world, task).why}"
 
 
@@ -184,7 +184,7 @@ def test_a_resource_that_is_in_use(world: World) -> None:
     world.submit(resources={"gpus": 1500})
     _, task = world.submit(2, resources={"gpus": 1000})  # The first one has the reservation.
     assert why(world, task).reason == "Resources"
-    assert fit(world, task).why == "0.5 of gpus is free"
+    assert fit(world, task).why == "has 0.5 GPUs free"
 
 
 def test_short_tasks_still_wait_for_a_resource_in_use(world: World) -> None:
@@ -202,7 +202,7 @@ def test_a_share_of_cpus_that_is_in_use(world: World) -> None:
     world.submit(resources={"cpus": 1500})
     (task,) = world.submit()
     assert why(world, task).reason == "Resources"
-    assert fit(world, task).why == "0.5 of cpus is free"
+    assert fit(world, task).why == "has 0.5 CPUs free"
 
 
 def test_drained_and_gone(world: World) -> None:
@@ -230,7 +230,7 @@ def test_absent_workers_that_could_run_the_task_are_named(world: World) -> None:
     (greedy,) = world.submit(resources={"gpus": 1000})
     assert why(world, greedy).text == "no worker is connected"
     assert fit(world, greedy) == WorkerFit(
-        11, "node11", False, False, "is not connected, and has 0 of gpus, 1 asked", is_connected=False
+        11, "node11", False, False, "is not connected, and has no GPU, 1 asked", is_connected=False
     )
     world.crash(1)
     world.restart(1)
@@ -327,4 +327,4 @@ def test_a_gpu_that_is_in_use_outside_taskd_is_waited_for(world: World) -> None:
     assert why(world, task).text == "it waits while GPUs are in use outside taskd on node11"
     assert fit(world, task) == WorkerFit(11, "node11", False, True, "has 1 of its GPUs in use outside taskd")
     (too_large,) = world.submit(resources={"gpus": 2000})
-    assert fit(world, too_large) == WorkerFit(11, "node11", False, False, "has 1 of gpus, 2 asked")
+    assert fit(world, too_large) == WorkerFit(11, "node11", False, False, "has 1 GPU, 2 asked")

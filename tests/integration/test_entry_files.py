@@ -137,7 +137,7 @@ def test_an_array_that_can_never_run_says_why_at_once(here: Path, capfd: pytest.
     explanation = capfd.readouterr().out
     assert "is running" not in explanation
     assert ".N says why task N of them waits" in explanation
-    assert "No node could ever run it" in explanation
+    assert "No machine could ever run it" in explanation
     assert taskd(["cancel", "last"]) == 0
 
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 import csv
 import json
 import os
+import random
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
@@ -107,3 +109,57 @@ def test_csv_has_no_cell_that_a_spreadsheet_would_run(taskd: Taskd) -> None:
     (row,) = csv.DictReader(taskd("results", "last", "--csv").stdout.splitlines())
     cells = [row[column] for column in ("'=key", "spaced", "number", "list", "x")]
     assert cells == ['\'=HYPERLINK("x")', "' @a", "-1.5", "[-1]", "-1e-3"]
+
+
+def test_a_sweep_with_its_retries_is_one_row_and_its_files_go_where_they_went(taskd: Taskd) -> None:
+    Path("job.sh").write_text('test "$1" = 1 && echo done > "$1.txt"')
+    grid = ["--name", "mended", "--each", "n=1-3", "--send", "job.sh", "--fetch", "*.txt", "--to", "out"]
+    taskd("submit", *grid, "--wait", "--", "sh", "job.sh", "{n}")
+    Path("job.sh").write_text('echo done > "$1.txt"')
+
+    partly = taskd("retry", "mended.2", "--wait")
+    assert "3 of 3  2 succeeded  1 failed\n" in partly.stderr
+    assert "this retry left out 1 failed task" in partly.stderr
+    (row,) = taskd("list", "--name", "mended").stdout.splitlines()[1:]
+    assert (row.split()[1], row.endswith("3 of 3  2 succeeded  1 failed")) == ("failed", True)
+
+    wholly = taskd("retry", "mended", "--wait")
+    assert (wholly.returncode, wholly.stderr.splitlines()[-1].startswith("3 of 3  3 succeeded")) == (0, True)
+    assert sorted(os.listdir("out")) == ["1.txt", "2.txt", "3.txt"]
+    (row,) = taskd("list", "--name", "mended").stdout.splitlines()[1:]
+    assert (row.split()[1], row.endswith("3 of 3  3 succeeded")) == ("succeeded", True)
+    assert len(taskd("list", "--name", "mended", "--json").stdout.splitlines()) == 3
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_the_count_with_retries_is_that_of_the_table_of_results(shared: Cluster, seed: int) -> None:
+    chance = random.Random(seed)
+    head = shared.head
+    ids = head.submit({"shell": "test $(od -An -N1 -tu1 /dev/urandom) -lt 128", "array": {"numbers": "1-12"}})
+    head.wait(ids)
+    for _ in range(3):
+        numbers = chance.sample(range(1, 13), chance.randint(1, 6))
+        ids += head.ok("POST", "/v1/tasks/retry", {"ids": [f"{ids[-1]}.{number}" for number in numbers]})["ids"]
+        if chance.random() < 0.3:
+            head.ok("POST", "/v1/tasks/cancel", {"ids": ids[-1:]})
+        head.wait(ids)
+        with Client(head.socket) as client:
+            states = Counter(result.state for result in client.handle(ids[0]).results())
+        for task_id in ids:
+            count = head.ok("GET", f"/v1/tasks/{task_id}?with_retries=1")["count"]
+            assert {word: number for word, number in count.items() if number} == {**states, "total": 12}
+
+
+def test_a_retry_gets_other_memory_time_and_machines(taskd: Taskd, shared: Cluster) -> None:
+    old = ["--timeout", "0.1s", "--cpus", "1", "--constraint", "node!=elsewhere", "--constraint", "!slow"]
+    assert taskd("submit", *old, "--fetch", "x", "--wait", "--shell", "sleep 1; echo 1 >x").returncode == 124
+    refused = taskd("retry", "last", "--constraint", "node=")
+    assert (refused.returncode, "--constraint: " in refused.stderr) == (2, True)
+    ran = taskd("retry", "last", "--timeout", "1m", "--memory", "200M", "--constraint", "node=worker1", "--wait")
+    assert (ran.returncode, Path("x").read_text()) == (0, "1\n")
+    new = shared.head.ok("GET", f"/v1/tasks/{ran.stdout.strip()}")
+    assert (new["timeout"], new["resources"].keys()) == (60, {"cpus", "memory"})
+    assert new["constraints"] == ["!slow", "files", "node=worker1"]
+    with Client(shared.head.socket) as client:
+        again = client.handle(new["id"]).retry(memory=0, timeout=0).info()
+    assert (again.timeout, again.resources, again.constraints) == (0, {"cpus": 1}, new["constraints"])

@@ -16,6 +16,7 @@ import pytest
 
 from taskd import AsyncClient, Client
 from taskd.cli.session import Session
+from taskd.client.files.task_files import TaskFiles
 from taskd.errors import ConfigError, NoDaemon, TaskdError
 from taskd.web.gateway import Gateway
 from tests.support.cluster import LOOPBACK, Daemon, eventually, free_port
@@ -234,7 +235,7 @@ def test_a_token_file_that_does_not_work_says_why(
 
 async def test_the_dashboard_of_a_cluster_elsewhere(taskd: Taskd, home: Path, access: Path) -> None:
     with Session(None, str(access)) as session:
-        gateway = Gateway(session.for_asyncio(), print)
+        gateway = Gateway(session.for_asyncio(), TaskFiles(session.transport), print)
     await gateway.open()
     async with aiohttp.ClientSession(f"http://127.0.0.1:{gateway.port}") as browser:
         async with browser.post("/session", json={"code": gateway.new_address().partition("=")[2]}) as answer:

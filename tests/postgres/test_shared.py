@@ -56,8 +56,8 @@ def test_schedulers_that_share_one_database_are_one_disk(shared: Replicas, capfd
     socket = ["--socket", str(shared.schedulers[0].socket)]
     assert run_taskd(["submit", *socket, "--", "true"]) == 0
     assert "standby" not in capfd.readouterr().err
-    run_taskd(["status", *socket])
-    assert " 1 disk " in capfd.readouterr().out
+    run_taskd(["status", "--json", *socket])
+    assert '"disks": 1,' in capfd.readouterr().out
 
 
 def test_the_leader_rewrites_commits_that_a_promoted_copy_lacks(durable: Server, tmp_path: Path) -> None:

@@ -12,6 +12,8 @@ import aiohttp
 from aiohttp import web
 
 from taskd.client.async_transport import AsyncTransport
+from taskd.client.files.task_files import TaskFiles
+from taskd.client.transport import Transport
 from taskd.web.gateway import Gateway
 
 PAGE = "<!doctype html><title>taskd</title>"
@@ -59,7 +61,8 @@ class Dashboard:
     def __init__(self, daemon: Upstream, ui: Path) -> None:
         self.daemon = daemon
         self.said: list[str] = []
-        self.gateway = Gateway(AsyncTransport(str(daemon.path)), self.said.append, ui)
+        files = TaskFiles(Transport(str(daemon.path)))
+        self.gateway = Gateway(AsyncTransport(str(daemon.path)), files, self.said.append, ui)
         self.browser: aiohttp.ClientSession
 
     @property

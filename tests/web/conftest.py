@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -33,7 +34,7 @@ class Visitor:
         page.on("request", self._on_request)
         page.set_default_timeout(START_MS)
         page.goto(address)
-        page.get_by_role("status").filter(has_text="live").wait_for()
+        page.get_by_role("status").filter(has_text=re.compile("all well|degraded")).wait_for()
 
     def _on_console(self, message: Any) -> None:
         if message.type in {"error", "warning"}:

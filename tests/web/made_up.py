@@ -9,12 +9,11 @@ import argparse
 import asyncio
 import json
 import random
-import shutil
 import time
 import uuid
 from base64 import b64encode
 from contextlib import suppress
-from itertools import islice, product
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -153,6 +152,7 @@ class MadeUp:
         return {
             "at": time.time(), "cluster": "lab", "health": "ok" if self.is_well else "degraded", "leader": "ada",
             "problems": [] if self.is_well else [{**ONE_COPY, "since": time.time() - 600}], "disks": 2,
+            "schedulers": {"ada": True, "bob": self.is_well},
             "tasks": {**count, "queued": 812_004, "running": slots[0]} if busy else {}, "ended": 1203.0 * busy,
             "failed": 0.4 * busy, "slots": slots, "reserved": reserved,
             "used": {key: [0.7 * part, whole] for key, (part, whole) in reserved.items()},
@@ -194,8 +194,9 @@ class MadeUp:
         array, _, index = text.partition(".")
         found = next((task for task in self.tasks if task["id"].endswith(array)), None)
         if sweep := self._sweep(array):
-            found = {**self.tasks[3], "owner": "ana", "queue": "default", **sweep.fields}
+            found = {**self._task(3), "owner": "ana", "queue": "default", **sweep.fields}
             found |= {"submitted": self.now - 4000, "started": None, "resume": True, "data": {"images": "a"}}
+            found["array_spec"] = {"numbers": f"1-{sweep.total}"}
             found["project"] = {"directory": "", "environment": "b", "packages": 31, "pythons": ["3.12"]}
         if found is None:
             raise _refusal(web.HTTPNotFound, "not_found", f"there is no task {text}")
@@ -204,6 +205,7 @@ class MadeUp:
             "resources": {"cpus": 4, "gpus": 1, "memory": 8 << 30}, "retries": 2, "timeout": 3600.0,
         }  # fmt: skip
         if index:
+            detail["attempts"] = [{"started": self.now - 3900}]
             detail |= {"id": text, "index": int(index), "array": array, "count": None, "name": "sweep-42"}
         return detail
 
@@ -243,6 +245,11 @@ class MadeUp:
 
     def _page(self, request: web.Request) -> dict[str, Any]:
         wanted = {key: value.split(",") for key, value in request.query.items() if key in {"state", "queue", "owner"}}
+        if wanted.get("owner") == ["me"]:
+            wanted["owner"] = [self.guest or "ana"]
+        if request.query.get("arrays") == "1":
+            sweeps = [self.task(sweep.id) for sweep in SWEEPS.values() if self.is_busy]
+            return {"tasks": sweeps[:3], "cursor": None}
         limit, cursor = int(request.query.get("limit", 100)), request.query.get("cursor") or "~"
         found = [task for task in self.tasks if task["id"] < cursor and all(task[k] in v for k, v in wanted.items())]
         return {"tasks": found[:limit], "cursor": found[limit - 1]["id"] if len(found) > limit else None}
@@ -311,57 +318,6 @@ def _refusal(kind: type[web.HTTPError], code: str, message: str) -> web.HTTPErro
     return kind(text=json.dumps({"error": {"code": code, "message": message}}), content_type="application/json")
 
 
-async def take_pictures(cluster: MadeUp, port: int, directory: Path) -> None:
-    """The pictures of the documentation."""
-    from playwright.async_api import async_playwright
-
-    runner = web.AppRunner(cluster.app(), access_log=None)
-    await runner.setup()
-    await web.TCPSite(runner, "127.0.0.1", port).start()
-    pages = {"overview": "/", "sweep": f"/task/{SWEEPS['300'].id}?sort=loss"}
-    async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(executable_path=shutil.which("chromium"))
-        page = await browser.new_page(viewport={"width": 1200, "height": 680})
-        for name, place in pages.items():
-            await page.set_viewport_size({"width": 1200, "height": 800 if name == "sweep" else 680})
-            await page.goto(f"http://127.0.0.1:{port}/#{place}")
-            await page.reload()
-            await page.locator(".panels, .sweep [aria-busy=false]").first.wait_for()
-            await page.get_by_text("ana", exact=True).last.wait_for()
-            await page.screenshot(path=directory / f"dashboard-{name}.png")
-        pictures = ""
-        for place, scheme, width in product(("/", "/tasks", pages["sweep"], "/nodes"), ("light", "dark"), (1280, 390)):
-            await page.set_viewport_size({"width": width, "height": 800})
-            await page.emulate_media(color_scheme=scheme)
-            await page.goto(f"http://127.0.0.1:{port}/#{place}")
-            await page.reload()
-            await page.locator(".failure, .tasks, .sweep [aria-busy=false], .nodes").first.wait_for()
-            pictures += f'<img height=400 src="data:image/png;base64,{b64encode(await page.screenshot()).decode()}"> '
-        sheet = await browser.new_page(viewport={"width": 1710, "height": 1630})
-        await sheet.set_content(f"<body bgcolor=gray>{pictures}")
-        await sheet.screenshot(path=directory / "decisions/0053-all-pages.jpg", quality=70)
-        await sheet.set_viewport_size({"width": 1900, "height": 1500})
-        await sheet.set_content(f"<body bgcolor=gray>{await _sweep_pictures(page, port)}")
-        await sheet.screenshot(path=directory / "decisions/0076-sweeps.jpg", quality=70)
-        await browser.close()
-    await runner.cleanup()
-
-
-async def _sweep_pictures(page: Any, port: int) -> str:
-    """HTML with a line of pictures for each size of an array."""
-    pictures = ""
-    for size in ("12", "300", "100000"):
-        await page.goto(f"http://127.0.0.1:{port}/#/task/{SWEEPS[size].id}")
-        await page.reload()
-        await page.locator(".sweep [aria-busy=false]").wait_for()
-        for scheme, width in product(("light", "dark"), (1280, 390)):
-            await page.set_viewport_size({"width": width, "height": 900})
-            await page.emulate_media(color_scheme=scheme)
-            await page.evaluate("new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))")
-            pictures += f'<img height=490 src="data:image/png;base64,{b64encode(await page.screenshot()).decode()}"> '
-    return pictures
-
-
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--port", type=int, default=8123)
@@ -370,7 +326,6 @@ if __name__ == "__main__":
     parser.add_argument("--unwell", action="store_true", help="a scheduler is away")
     parser.add_argument("--idle", action="store_true", help="there are no tasks")
     parser.add_argument("--guest", default="", help="a user who only sees the own tasks")
-    parser.add_argument("--pictures", type=Path, help="take the pictures of the documentation into this directory")
     arguments = parser.parse_args()
     made = MadeUp(
         arguments.nodes,
@@ -379,7 +334,4 @@ if __name__ == "__main__":
         is_busy=not arguments.idle,
         guest=arguments.guest,
     )
-    if arguments.pictures:
-        asyncio.run(take_pictures(made, arguments.port, arguments.pictures))
-    else:
-        web.run_app(made.app(), host="127.0.0.1", port=arguments.port, access_log=None)
+    web.run_app(made.app(), host="127.0.0.1", port=arguments.port, access_log=None)

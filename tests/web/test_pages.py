@@ -40,14 +40,14 @@ def tasks(lab: Replicas) -> dict[str, str]:
 def test_every_page_is_sound(visit: Visit, tasks: dict[str, str], scheme: str, width: int) -> None:
     visitor = visit(width=width, color_scheme=scheme)
     pages = {
-        "/": "Who uses it",
+        "/": "Your work",
         "/tasks": "never",
         "/nodes": "worker1",
         f"/task/{tasks['good']}": "to stderr",
-        f"/task/{tasks['never']}": "NEVER",
+        f"/task/{tasks['never']}": "stuck:",
         f"/task/{tasks['bad']}?tab=attempts": "exit 3",
         f"/task/{tasks['good']}?tab=details": "shell",
-        f"/task/{tasks['array']}": "A cell is an entry",
+        f"/task/{tasks['array']}": "A cell is a task",
     }
     for place, text in pages.items():
         visitor.go(place)
@@ -106,7 +106,7 @@ def test_a_group_of_failures_is_retried_at_once(visit: Visit, lab: Replicas) -> 
     ids = lab.head.submit(*({"shell": "echo no license >&2; exit 7", "name": f"solve {n}"} for n in range(3)))
     lab.head.wait(ids)
     page = visit().page
-    group = page.get_by_role("listitem").filter(has_text="no license")
+    group = page.locator(".failure").filter(has_text="no license")
     group.get_by_role("button", name="list").click()
     group.get_by_role("link", name=ids[1][-8:]).wait_for()
     group.get_by_role("button", name="retry 3").click()
@@ -143,7 +143,7 @@ def test_a_cell_opens_its_entry(visit: Visit, tasks: dict[str, str]) -> None:
     page.get_by_text(".3 failed: exit code 1").wait_for()
     cross = page.locator(".map .f").bounding_box()
     page.mouse.click(cross["x"] + cross["width"] / 2, cross["y"] + cross["height"] / 2)
-    page.get_by_role("heading", name="array · 3").wait_for()
+    page.get_by_role("heading", name="array #3").wait_for()
 
 
 def test_a_node_is_drained_and_resumed(visit: Visit, lab: Replicas) -> None:
@@ -175,7 +175,7 @@ def test_the_page_is_live_again_after_the_leader_was_killed(visit: Visit, lab: R
     lab.schedulers[0].kill()
     begun = time.monotonic()
     visitor.page.get_by_text("scheduler2 leads").wait_for()
-    visitor.page.get_by_role("status").filter(has_text="live").wait_for()
+    visitor.page.get_by_role("status").filter(has_text="degraded").wait_for()
     print(f"live again after {time.monotonic() - begun:.1f} s")
     visitor.wrong.clear()  # Requests while nobody leads may fail.
     lab.schedulers[0].start()
@@ -191,7 +191,7 @@ def test_many_nodes_and_tasks_of_others_fit_on_the_pages(browser: Any, width: in
         page.get_by_text("new tasks are on one disk only").wait_for()
         page.wait_for_function("document.title.startsWith('⚠ degraded')")
         assert not visitor.faults()
-        for place, text in {"/tasks": "someone else's task", "/nodes": "200 nodes"}.items():
+        for place, text in {"/tasks": "someone else's task", "/nodes": "200 machines"}.items():
             visitor.go(place)
             page.get_by_text(text).first.wait_for()
             assert not visitor.faults()

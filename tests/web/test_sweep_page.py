@@ -129,7 +129,7 @@ def test_only_unfinished_entries_are_read_again(visit: Visit, lab: Replicas, tmp
 def test_entries_that_never_started_are_cancelled_with_their_array(visit: Visit, lab: Replicas) -> None:
     [array] = lab.head.submit({"argv": ["sleep", "600"], "array": {"numbers": "1-300", "at_once": 1}})
     page = visit(f"/task/{array}").page
-    page.get_by_text("No entry has succeeded yet").wait_for()
+    page.get_by_text("No task has succeeded yet").wait_for()
     page.get_by_role("button", name="cancel the rest").click()
     page.get_by_role("button", name="cancel 300 tasks").click()
     page.get_by_role("link", name="300 cancelled").wait_for()
@@ -139,7 +139,7 @@ def test_entries_that_never_started_are_cancelled_with_their_array(visit: Visit,
 
 def test_the_page_of_a_task_shows_its_project_and_data(open_sweep: Visit) -> None:
     page = open_sweep("12").page
-    page.get_by_text("data: images").wait_for()
+    page.get_by_text("reads the data images").wait_for()
     page.get_by_role("link", name="details").click()
     page.get_by_text("starts in its root, 31 packages, Python 3.12").wait_for()
     page.get_by_text("each attempt starts with the newest files").wait_for()
@@ -162,7 +162,7 @@ def test_the_plot_starts_with_fitting_axes_and_keeps_choices(open_sweep: Visit) 
     assert page.locator(".plot .x").all_text_contents() == ["gzip", "brotli", "zstd", "xz"]
 
     visitor = open_sweep("plain")
-    page.get_by_role("img", name="time over entry").wait_for()
+    page.get_by_role("img", name="time over task").wait_for()
     assert not visitor.faults()
 
 
@@ -172,7 +172,7 @@ def test_a_point_is_described_and_opens_its_entry(open_sweep: Visit) -> None:
     page.mouse.move(line["x"], line["y"] + line["height"])
     page.get_by_text("lr=0.001 seed=4: loss 0.175636").wait_for()
     page.mouse.click(line["x"], line["y"] + line["height"])
-    page.get_by_role("heading", name="· 12").wait_for()
+    page.get_by_role("heading", name="#12").wait_for()
 
 
 def test_failures_are_named_as_by_the_command(open_sweep: Visit) -> None:

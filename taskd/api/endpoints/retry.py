@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
 from contextlib import aclosing
 from graphlib import TopologicalSorter
 
@@ -20,7 +19,7 @@ from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.submit.arrays import RANGES_MAX, array_ids
 from taskd.api.submit.notifications import notifications_for
 from taskd.api.submit.replaced_files import by_task, has_sent_files, with_replaced_files
-from taskd.api.submit.validate import NO_TIME_S
+from taskd.api.submit.validate import NO_TIME_S, with_retry_options
 from taskd.api.time_slicing import USER_LISTS_BYTES_MAX
 from taskd.api.unwritten_entries import rows_of
 from taskd.core.events import NewTask
@@ -39,7 +38,7 @@ from taskd.core.tasks.spec import (
 )
 from taskd.errors import Conflict, TooLarge
 from taskd.protocol.messages import TaskRow, id_text
-from taskd.schema.tasks import FileReplacement, RetriedTasks, RetryPlan, RetryRequest, Selection
+from taskd.schema.tasks import RetriedTasks, RetryPlan, RetryRequest, Selection
 
 SELECTED_BYTES_MAX = 64 << 20  # Total size of the task specs that one call of `retry_selected` retries.
 
@@ -52,22 +51,21 @@ async def retry(request: ApiRequest, service: Service) -> ApiResponse:
     row = await find_own_row(request, service)
     if row.state not in FINAL:
         raise Conflict(f"the task has not ended: it is {TaskState(row.state).word}")
-    return await _repeat([row], request, service, {}, are_named=True)
+    return await _repeat([row], request, service, RetryRequest(ids=(id_text(row.id),)))
 
 
 async def retry_selected(request: ApiRequest, service: Service) -> ApiResponse:
     """Retry the finished tasks of a selection. Each becomes a new task, but entries of one array become one array."""
     wanted = decode(_retry_request, request.body)
-    replacements = by_task(wanted.files)
     rows, cursor = await _find(wanted, request, service)
-    return await _repeat(rows, request, service, replacements, are_named=bool(wanted.ids), cursor=cursor)
+    return await _repeat(rows, request, service, wanted, cursor)
 
 
 async def plan_retry(request: ApiRequest, service: Service) -> ApiResponse:
     """The tasks that `retry_selected` would repeat, if they have files that the caller can replace."""
     selection = decode(_selection, request.body)
     rows, _ = await _find(selection, request, service)
-    repeats = _Repeats(request, service, {}, {})
+    repeats = _Repeats(request, service, {}, RetryRequest())
     await repeats.collect(rows[::-1], are_named=bool(selection.ids))
     return answer(RetryPlan(repeats.replaceable))
 
@@ -91,22 +89,17 @@ async def _find(selection: Selection, request: ApiRequest, service: Service) -> 
 
 
 async def _repeat(
-    rows: list[TaskRow],
-    request: ApiRequest,
-    service: Service,
-    replacements: Mapping[bytes, FileReplacement],
-    *,
-    are_named: bool,
-    cursor: bytes | None = None,
+    rows: list[TaskRow], request: ApiRequest, service: Service, wanted: RetryRequest, cursor: bytes | None = None
 ) -> ApiResponse:
-    """Submit these tasks again, which are given newest first. Raises Conflict if the user has named the tasks
-    (`are_named`) and nothing is left to run."""
+    """Submit these tasks again, which are given newest first. Raises Conflict if the user has named the tasks by their
+    ids and nothing is left to run."""
+    are_named = bool(wanted.ids)
     each = service.time_slicer.each
     # One request per user at a time, because the next request must see which tasks were already retried.
     async with service.time_slicer.lists.hold(request.caller.user, USER_LISTS_BYTES_MAX):
         earlier = await _already_made(request, service)
         made = {spec.retry_of: task_id for task_id, spec in earlier}
-        repeats = _Repeats(request, service, made, replacements)
+        repeats = _Repeats(request, service, made, wanted)
         why = await repeats.collect(rows[::-1], are_named=are_named)
         if why and are_named and not made:
             raise Conflict(why)
@@ -117,7 +110,7 @@ async def _repeat(
             await service.tasks.submit(tasks, may_use_reserve=request.may_use_reserve)
     retries = earlier + new
     with_old_files = [
-        task_id for task_id, spec in retries if has_sent_files(spec) and spec.retry_of not in replacements
+        task_id for task_id, spec in retries if has_sent_files(spec) and spec.retry_of not in repeats.replacements
     ]
     retried = RetriedTasks(
         ids=await each(lambda pair: id_text(pair[0]), retries),
@@ -135,16 +128,11 @@ class _Repeats:
     their ids, and the others get the next ids.
     """
 
-    def __init__(
-        self,
-        request: ApiRequest,
-        service: Service,
-        made: dict[bytes, bytes],
-        replacements: Mapping[bytes, FileReplacement],
-    ) -> None:
+    def __init__(self, request: ApiRequest, service: Service, made: dict[bytes, bytes], wanted: RetryRequest) -> None:
         self.new: dict[bytes, TaskSpec] = {}
         self.replaceable: dict[str, str | None] = {}  # see RetryPlan
-        self._replacements = replacements
+        self.replacements = by_task(wanted.files)
+        self._wanted = wanted
         self._user = request.caller.user
         self._made = made
         self._service = service
@@ -229,8 +217,10 @@ class _Repeats:
         spec = replace(spec, array=array)
         if has_sent_files(spec) and spec.owner == self._user:
             self.replaceable[id_text(old)] = id_text(spec.retry_of) if spec.retry_of else None
-        if old in self._replacements:
-            spec = with_replaced_files(spec, self._replacements[old], self._user)
+        if old in self.replacements:
+            spec = with_replaced_files(spec, self.replacements[old], self._user)
+        if spec.type != NOTIFY:
+            spec = with_retry_options(spec, self._wanted)
         self.new[new] = replace(
             spec,
             submitted_s=self._now_s,

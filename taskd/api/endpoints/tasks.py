@@ -10,6 +10,7 @@ from time import perf_counter
 import msgspec
 from msgspec.structs import replace
 
+from taskd.api.array_results import with_retries
 from taskd.api.bodies import LINES, answer, decode, encode, has_list, split_list
 from taskd.api.endpoints.wait import lines, now_or_later, waited
 from taskd.api.ids import RequestIds
@@ -21,6 +22,7 @@ from taskd.api.selection import (
     find_owners,
     find_row,
     find_states,
+    named_ids,
     selected,
     skips_retried,
 )
@@ -63,6 +65,8 @@ LABEL = Words("label", "Labels that all must match, each as key=value")
 OWNER = Words("owner", "Users; `me` stands for the caller")
 NAME = Words("name", "Names of tasks")
 IN = TextLine("in", "An array: lists its entries, which are left out otherwise", 255)
+ARRAYS = Flag("arrays", "List only arrays")
+WITH_RETRIES = Flag("with_retries", "For an array: `count`, `state` and `finished` are those with all its retries")
 ENDED_WITHIN = Span("ended_within", "Leave out tasks that ended longer ago than this", 1e9)
 CURSOR = TextLine("cursor", "The `cursor` of the previous page", 36)
 LIMIT = WholeNumber("limit", "Tasks on a page", 1, PAGE_TASKS_MAX, 100)
@@ -173,6 +177,7 @@ async def list_tasks(request: ApiRequest, service: Service) -> ApiResponse:
         labels=tuple(_label(text) for text in LABEL.read(request.query)),
         before=find_cursor(CURSOR.read(request.query)),
         array=await find_array(IN.read(request.query), request, service),
+        only_arrays=ARRAYS.read(request.query),
         limit=min(limit + 1, LISTED_AT_ONCE),  # One extra row shows whether another page follows.
     )
     if (ended_within_s := ENDED_WITHIN.read(request.query)) is not None:
@@ -211,7 +216,14 @@ async def show(request: ApiRequest, service: Service) -> ApiResponse:
     detail = task_detail(row, service, request.caller)
     if is_array(row.id):
         detail = replace(detail, count=await service.tasks.count(row))
+        if WITH_RETRIES.read(request.query):
+            detail = await with_retries(detail, row, service)
     return answer(detail)
+
+
+def shown_ids(request: ApiRequest) -> list[bytes] | None:
+    """The `Route.reads` of `show`. An array that has ended can have retries that still run."""
+    return None if WITH_RETRIES.name in request.query else named_ids(request)
 
 
 async def attempts(request: ApiRequest, service: Service) -> ApiResponse:

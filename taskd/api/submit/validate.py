@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable
 
 import msgspec
+from msgspec.structs import replace
 
 from taskd.api.bodies import decode, decode_part, has_list, locate, split_list
 from taskd.api.ids import parse_id, parse_own_id
@@ -22,7 +23,7 @@ from taskd.api.submit.names import check_name, checked, limits_of
 from taskd.api.submit.notifications import check_whole
 from taskd.core.events import NewTask
 from taskd.core.tasks.bounds import check_spec_size
-from taskd.core.tasks.constraints import EXEC_LABEL, EXEC_OFF, FILES_LABEL, is_label_key, parse
+from taskd.core.tasks.constraints import EXEC_LABEL, EXEC_OFF, FILES_LABEL, SOFTWARE_LABEL, is_label_key, parse
 from taskd.core.tasks.spec import (
     NOTIFY,
     PARAMS_BYTES_MAX,
@@ -40,7 +41,7 @@ from taskd.formats.notify_address import check_form
 from taskd.formats.urls import is_http_url, without_password
 from taskd.formats.values import duration_s, instant_s, require_zone, size_bytes
 from taskd.protocol.messages import Role
-from taskd.schema.tasks import BackoffRequest, Submission
+from taskd.schema.tasks import CONSTRAINTS_MAX, BackoffRequest, RetryRequest, Submission
 
 ARGUMENT_BYTES_MAX = (128 << 10) - 1  # The limit of Linux for a single argument or variable (MAX_ARG_STRLEN).
 ARGUMENTS_BYTES_MAX = 1 << 20  # Size of a command and its environment together: half of Linux's default limit.
@@ -79,6 +80,25 @@ def check_alone(task: bytes, now_s: float) -> None:
     """Make the checks of one task that need no cluster. Raises InvalidRequest, TooLarge."""
     spec = _spec(decode(_task, task), "", "scheduler", now_s, _NO_DEFAULTS)
     check_spec_size(spec, encode(spec))
+
+
+def with_retry_options(spec: TaskSpec, retry: RetryRequest) -> TaskSpec:
+    """A task with the memory, timeout and constraints that a retry asks for. Raises InvalidRequest."""
+    if retry.memory is not _UNSET:
+        others = {name: amount for name, amount in spec.resources.items() if name != "memory"}
+        spec = replace(spec, resources=others | _resources(Submission(memory=retry.memory)))
+    if retry.timeout is not _UNSET:
+        spec = replace(spec, timeout_s=_timeout_s(retry.timeout, _NO_DEFAULTS))
+    if retry.constraints:
+        added = _constraints(retry.constraints)
+        keys = {parse(text).key for text in added}
+        implied = {*_INTERACTIVE_CONSTRAINTS, SOFTWARE_LABEL + spec.software}
+        implied.update(constraints_of(spec.files) if spec.files is not None else ())
+        kept = [text for text in spec.constraints if text in implied or parse(text).key not in keys]
+        if len({*kept, *added} - implied) > CONSTRAINTS_MAX:
+            raise InvalidRequest(f"a task can have at most {CONSTRAINTS_MAX} constraints", field="constraints")
+        spec = replace(spec, constraints=tuple(dict.fromkeys([*kept, *added])))
+    return spec
 
 
 async def new_tasks(request: ApiRequest, service: Service, id_of: Callable[[int], bytes]) -> list[NewTask]:

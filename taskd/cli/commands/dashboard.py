@@ -44,13 +44,14 @@ def dashboard(session: Session, port: int | None, no_open: bool) -> None:
 
 
 async def _serve(session: Session, port: int, may_open: bool) -> None:
+    from taskd.client.files.task_files import TaskFiles
     from taskd.web.gateway import Gateway
 
     loop = asyncio.get_running_loop()
     end = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, end.set)
-    gateway = Gateway(session.for_asyncio(), warn)
+    gateway = Gateway(session.for_asyncio(), TaskFiles(session.transport), warn)
     await gateway.open(port)
     files = ExitStack()
     try:

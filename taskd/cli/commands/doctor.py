@@ -14,7 +14,7 @@ from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK, WARN, Finding, Ins
 from taskd.cli.commands.doctor_service import look_at_installation
 from taskd.cli.commands.doctor_tasks import run_tasks
 from taskd.cli.commands.node import present
-from taskd.cli.output import clean, print_json, state_text, wrapped
+from taskd.cli.output import clean, plural, print_json, state_text, wrapped
 from taskd.cli.problems import problem_texts
 from taskd.cli.session import Session, daemon_beside, pass_session
 from taskd.client import endpoints
@@ -41,7 +41,7 @@ The exit code is 1 if a check fails, or if the cluster has a problem.""",
 )
 @click.option("--config", metavar="F", type=click.Path(dir_okay=False), help="The configuration file of the daemon.")
 @click.option("--state-dir", metavar="D", type=click.Path(file_okay=False), help="The state directory of the daemon.")
-@click.option("--json", "as_json", is_flag=True, help="Print the results as JSON.")
+@click.option("--json", "as_json", is_flag=True, help="Print all checks as JSON, also those that have passed.")
 @pass_session
 def doctor(session: Session, *, config: str | None, state_dir: str | None, as_json: bool) -> int:
     """Find problems on this machine and in the cluster, and say how to fix them."""
@@ -65,14 +65,22 @@ def doctor(session: Session, *, config: str | None, state_dir: str | None, as_js
     if as_json:
         print_json([finding._asdict() for finding in findings])
     else:
-        width = max(len(finding.what) for finding in findings)
-        for finding in findings:
-            level = f"{state_text(finding.level)}{' ' * (4 - len(finding.level))}"
-            indent = " " * (width + 8)
-            click.echo(f"{level}  {finding.what:<{width}}  {wrapped(finding.text, indent)}")
-            if finding.advice:
-                click.echo(indent + click.style(wrapped(finding.advice, indent), dim=True))
+        _print(findings)
     return 1 if any(finding.level == FAIL for finding in findings) else 0
+
+
+def _print(findings: list[Finding]) -> None:
+    """Print what is not in order, and count the rest."""
+    shown = [finding for finding in findings if finding.level != OK]
+    width = max((len(finding.what) for finding in shown), default=0)
+    indent = " " * (width + 8)
+    for finding in shown:
+        level = f"{state_text(finding.level)}{' ' * (4 - len(finding.level))}"
+        click.echo(f"{level}  {finding.what:<{width}}  {wrapped(finding.text, indent)}")
+        if finding.advice:
+            click.echo(indent + click.style(wrapped(finding.advice, indent), dim=True))
+    passed = len(findings) - len(shown)
+    click.echo(f"{plural(passed, 'other check')} passed" if shown else f"all {passed} checks passed")
 
 
 # -- The daemon and its cluster ----------------------------------------------------------------------------------------
@@ -147,7 +155,7 @@ def _workers(nodes: list[NodeView]) -> Iterator[Finding]:
     is_any_open = len(others) < len(up)
     others += [f"{node.name} is {node.state}" for node in workers if node.state != "up"]
     if is_any_open:
-        yield Finding(OK, "workers", "; ".join([f"{len(up)} up", *others]))
+        yield Finding(NOTE if others else OK, "workers", "; ".join([f"{len(up)} up", *others]))
     elif up:
         is_paused = any(node.closed_by == "pause" for node in up)
         advice = "to end a pause, type there: taskd resume" if is_paused else ""

@@ -45,20 +45,22 @@ def explain(session: Session, task_id: str, as_json: bool) -> None:
     if why.until is not None:
         click.echo(f"until {instant_text(why.until)}")
     if why.nodes:
-        rows = [[fit.name, _fit_text(fit), fit.why] for fit in why.nodes]
-        print_table(["NODE", "COULD RUN IT", "NOW"], rows, flexible="NOW")
-        if all(fit.ever is False for fit in why.nodes):
-            click.echo("No node could ever run it: change the task or a node's settings, or add a node.")
+        rows = [[fit.name, _fit_text(fit, why.reason), fit.why] for fit in why.nodes]
+        print_table(["MACHINE", "COULD RUN IT", "NOW"], rows, flexible="NOW")
+        if why.reason == "NoHandler":
+            click.echo("It starts when a worker has a handler of this type, or a service of this type that works.")
+        elif all(fit.ever is False for fit in why.nodes):
+            click.echo("No machine could ever run it: change the task, or change or add a machine.")
     if problems := why.problems:
         click.echo("\nProblems of the cluster:")
         print_problems(problems, time.time())
 
 
-def _fit_text(fit: NodeFit) -> str:
+def _fit_text(fit: NodeFit, reason: str) -> str:
     if fit.fits:
         return click.style("now", fg="green")
     if fit.ever is None:
         return "not known"
     if not fit.ever:
-        return click.style("never", fg="red")
+        return click.style("no" if reason == "NoHandler" else "never", fg="red")
     return click.style("when free" if fit.connected else "when back", fg="yellow")

@@ -14,9 +14,12 @@ from taskd.cli.progress import progress_text
 from taskd.cli.selection import filters
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
+from taskd.client.arrays import is_array
+from taskd.formats.limits import PAGE_TASKS_MAX
 from taskd.schema.tasks import TaskView
 
 COUNT = 30
+PROBE_NAMES = ("taskd doctor", "taskd node add")
 REASON_CHARS_MAX = 80  # A longer reason is cut off. `taskd show` prints the whole reason.
 
 
@@ -36,22 +39,23 @@ Examples:
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 @pass_session
 def list_tasks(session: Session, *, filters: dict[str, Any], count: int, is_all: bool, as_json: bool) -> None:
-    """List tasks, newest first."""
+    """List tasks, newest first. A sweep with its retries is one row.
+
+    The ended test tasks of `taskd doctor` and `taskd node add` are listed only by their --name, and with --json.
+    """
     wanted = None if is_all else count
-    found = session.tasks(filters, None if wanted is None else wanted + 1)
+    found = session.tasks(filters, PAGE_TASKS_MAX if is_all else count + 1)
     if as_json:
         print_lines(islice(found, wanted))
         if next(found, None) is not None:
             warn(f"these are the newest {wanted}; add --all for all tasks")
         return
-    tasks = list(found)
+    tasks = list(islice((task for task in found if _is_listed(task, filters)), None if is_all else count + 1))
     if not tasks:
         note("no tasks match" if filters else "there are no tasks yet; submit one: taskd submit -- hostname")
         return
-    now_s = time.time()
-    shown = tasks if wanted is None else tasks[:wanted]
-    rows = [_row(task, now_s) for task in shown]
-    print_table(["ID", "STATE", "TASK", "NODE", "AGE", "TOOK", "NOTE"], rows, flexible="TASK")
+    shown = [_with_retries(session, task) for task in tasks[:wanted]]
+    _print(shown)
     if "array" in filters:
         array = session.read(endpoints.task(tasks[0].array or ""), TaskView)
         if array.count and (to_come := array.count["to_come"]):
@@ -63,16 +67,37 @@ def list_tasks(session: Session, *, filters: dict[str, Any], count: int, is_all:
         note(f"{len(shown):,} tasks: {', '.join(f'{count:,} {state}' for state, count in counts.most_common())}")
 
 
-def _row(task: TaskView, now_s: float) -> list[str]:
-    return [
-        name_of(task),
-        state_text(task.state),
-        clean(task.name or task.command),
-        clean(task.worker_name or "-"),
-        duration_text(now_s - task.submitted),
-        duration_text(took_s(task, now_s)),
-        _note(task),
-    ]
+def _is_listed(task: TaskView, filters: dict[str, Any]) -> bool:
+    if task.retried_as and is_array(task.id):
+        return "states" in filters  # Otherwise its newest retry is listed.
+    return not (task.name in PROBE_NAMES and task.is_finished) or "names" in filters
+
+
+def _with_retries(session: Session, task: TaskView) -> TaskView:
+    if not (task.retry_of and is_array(task.id)):
+        return task
+    return session.find(endpoints.task_with_retries(task.id), TaskView) or task
+
+
+def _print(tasks: list[TaskView]) -> None:
+    now_s = time.time()
+    rows = [_row(task, now_s) for task in tasks]
+    has_owners = len({task.owner for task in tasks}) > 1
+    columns = [column for column in rows[0] if column != "OWNER" or has_owners]
+    print_table(columns, ([row[column] for column in columns] for row in rows), flexible="TASK")
+
+
+def _row(task: TaskView, now_s: float) -> dict[str, str]:
+    return {
+        "ID": name_of(task),
+        "STATE": state_text(task.state),
+        "TASK": clean(task.name or task.command),
+        "OWNER": clean(task.owner),
+        "MACHINE": clean(task.worker_name or "-"),
+        "AGE": duration_text(now_s - task.submitted),
+        "TOOK": duration_text(took_s(task, now_s)),
+        "NOTE": _note(task),
+    }
 
 
 def took_s(task: TaskView, now_s: float) -> float | None:
@@ -98,7 +123,7 @@ def _note(task: TaskView) -> str:
     parts = [
         f"attempt {task.attempt}" if task.attempt > 1 else "",
         f"retried as {short(retried)}" if retried else "",
-        progress_text(task) if task.finished is None else "",
+        progress_text(task) if task.finished is None or task.count else "",
         reason_text(task),
     ]
     return ", ".join(part for part in parts if part)

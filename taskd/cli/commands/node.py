@@ -27,8 +27,7 @@ from taskd.cli.output import (
 from taskd.cli.session import Session, completion, pass_session
 from taskd.client import endpoints
 from taskd.client.arrays import short_id
-from taskd.schema.cluster import GpuView, Nodes, NodeView, UsageView
-from taskd.schema.live import LiveNode
+from taskd.schema.cluster import GpuView, Nodes, NodeView
 
 CLOCK_OFFSET_S_MAX = 1.0  # Larger differences between clocks are shown.
 DRAIN_POLL_S = 0.5
@@ -54,32 +53,50 @@ for _command in (node_deploy.add, node_deploy.upgrade, node_deploy.remove):
 
 
 @node.command("list")
-@click.option("--json", "as_json", is_flag=True, help="Print a JSON document a line.")
+@click.option("--json", "as_json", is_flag=True, help="Print a JSON document for each scheduler and each worker.")
 @pass_session
 def list_nodes(session: Session, as_json: bool) -> None:
-    """List all nodes, including those that are away."""
+    """List all machines, including those that are away."""
     nodes = session.read(endpoints.nodes(), Nodes).nodes
     if as_json:
         print_lines(nodes)
         return
     now_s = time.time()
-    rows = [
-        [
-            node.name + (click.style(" (leads)", dim=True) if node.is_leader else ""),
-            state_text(node.state),
-            busy_text(node),
-            _used_text(node.usage),
-            "+".join(node.roles),
-            # The number of processes is shown only for a single node.
-            amounts_text({name: amount for name, amount in node.capacity.items() if name != "pids"}) or "-",
-            _clock_text(node),
-            str(node.node_id),
-            _note_text(node, now_s),
-        ]
-        for node in nodes
+    rows = [_row(machine, now_s) for machine in _machines(present(nodes))]
+    columns = ["MACHINE", "STATE", "ROLES", "RUNNING", "CPU", "MEMORY", "HAS", "NOTE"]
+    print_table(columns, rows, flexible="HAS", optional=["ROLES"])
+
+
+def _machines(nodes: list[NodeView]) -> list[list[NodeView]]:
+    """The nodes by machine, each with its worker first. Two workers of one name stay two machines."""
+    machines = [[node] for node in nodes if "worker" in node.roles]
+    without_scheduler = {worker.name: machine for machine in machines if (worker := machine[0]).roles == ["worker"]}
+    for scheduler in (node for node in nodes if "worker" not in node.roles):
+        if scheduler.name in without_scheduler:
+            without_scheduler.pop(scheduler.name).append(scheduler)
+        else:
+            machines.append([scheduler])
+    return sorted(machines, key=lambda machine: machine[0].name)
+
+
+def _row(machine: list[NodeView], now_s: float) -> list[str]:
+    first, *others = machine
+    usage = first.usage
+    notes = [_note_text(first, now_s)]
+    notes += [f"its scheduler is {other.state}" for other in others if other.state not in ("up", first.state)]
+    if abs(first.clock_offset_s or 0) >= CLOCK_OFFSET_S_MAX:
+        notes.append(f"clock {_clock_text(first)}")
+    return [
+        clean(first.name),
+        state_text(first.state),
+        ", ".join(sorted(role for node in machine for role in node.roles)),
+        str(first.running) if "worker" in first.roles else "-",
+        f"{usage.cpu_load:.0%}" if usage else "-",
+        f"{1 - usage.memory_available / usage.memory:.0%}" if usage and usage.memory else "-",
+        # The number of processes is shown only for a single node.
+        amounts_text({name: amount for name, amount in first.capacity.items() if name != "pids"}) or "-",
+        ", ".join(filter(None, notes)),
     ]
-    columns = ["NAME", "STATE", "BUSY", "CPU/MEM USED", "ROLES", "HAS", "CLOCK", "ID", "NOTE"]
-    print_table(columns, rows, flexible="HAS", optional=["ID", "ROLES", "CLOCK"])
 
 
 def present(nodes: list[NodeView]) -> list[NodeView]:
@@ -93,20 +110,9 @@ def present(nodes: list[NodeView]) -> list[NodeView]:
     ]
 
 
-def busy_text(found: NodeView | LiveNode) -> str:
-    """Running tasks and slots, such as "3/8"."""
-    return f"{found.running}/{found.slots}" if found.slots or found.running else "-"
-
-
 def outside_text(gpus: list[str]) -> str:
     """A text that names the GPUs that other programs hold."""
     return f"GPU {clean(', '.join(gpus))}: {USED_OUTSIDE}"
-
-
-def _used_text(usage: UsageView | None) -> str:
-    if usage is None or not usage.memory:
-        return "-"
-    return f"{usage.cpu_load:.0%} / {1 - usage.memory_available / usage.memory:.0%}"
 
 
 def _note_text(found: NodeView, now_s: float) -> str:

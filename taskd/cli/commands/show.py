@@ -54,7 +54,7 @@ UNCOUNTED = (None, "lost", "preempted", "returned")  # Attempts with these outco
 @pass_session
 def show(session: Session, task_id: str, as_json: bool) -> None:
     """Show a task: what it is, how it stands, its attempts, its error, the end of its output."""
-    task = session.read(endpoints.task(task_id), TaskDetail)
+    task = session.read((endpoints.task if as_json else endpoints.task_with_retries)(task_id), TaskDetail)
     if as_json:
         print_json(task)
         return

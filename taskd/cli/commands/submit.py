@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import click
 
 from taskd.cli.arrays import array_of, grid_array
-from taskd.cli.files import check_words
+from taskd.cli.files import check_words, has_unread_input
 from taskd.cli.grouped_help import GroupedCommand
 from taskd.cli.output import clean, note, plural, print_json, short, warn
 from taskd.cli.parameters import DOCUMENT, PAIR, count
@@ -184,6 +184,7 @@ def submit(
     session.results_to = to
     found = read_work(session, **work)
     check_to(session, found.one)
+    _warn_of_unread_input(work)
     session.transport.retry_timeout_s = RETRY_TIMEOUT_S
     if dry_run:
         return _show_plan(session, list(found.tasks) if found.one is None else [found.one], as_json=as_json)
@@ -197,7 +198,9 @@ def submit(
         if found.run and session.returned is not None:
             session.returned.passed_on = _passed_on(found, accepted["ids"])
         has_result = any(field in (found.one or ()) for field in ("type", "http"))
-        return _wait(session, accepted["ids"], as_json=as_json, quiet=quiet, has_result=has_result, run=found.run)
+        return wait_and_print(
+            session, accepted["ids"], as_json=as_json, quiet=quiet, has_result=has_result, run=found.run
+        )
     if as_json:
         print_json(accepted)
     else:
@@ -267,6 +270,13 @@ def what_to_do(
             target["headers"] = dict(http_header)
         task.update(type="http", http=target)
     return task
+
+
+def _warn_of_unread_input(work: Json) -> None:
+    """A task gets no input unless --input names it, because `submit` is often a line in `while read` of a shell."""
+    is_read = "input" in work["options"] or "-" in (work["source"], work["each_line"])
+    if (work["command"] or work["shell"]) and not is_read and has_unread_input(sys.stdin):
+        warn("the task does not get the standard input of this command. To pass it on, add --input -")
 
 
 def _submit(session: Session, work: WantedWork, key: str | None) -> Json:
@@ -344,7 +354,7 @@ def _filter(run: str) -> str:
     return f"--label run={run}" if run else "--owner me"
 
 
-def _wait(session: Session, ids: list[str], *, as_json: bool, quiet: bool, has_result: bool, run: str) -> int:
+def wait_and_print(session: Session, ids: list[str], *, as_json: bool, quiet: bool, has_result: bool, run: str) -> int:
     """Wait for all tasks. For a single task, print its result (`has_result`) or its output."""
     from taskd.cli.waiting import Waiting
 

@@ -34,12 +34,14 @@ class Retry:
     Args:
         files: Names and uploads the archives.
         same_files_option: How the user asks for the old files, for messages.
+        options: `memory`, `timeout` and `constraints` of the new tasks, as in the API. None keeps the old value.
     """
 
-    def __init__(self, files: TaskFiles, same_files_option: str) -> None:
+    def __init__(self, files: TaskFiles, same_files_option: str, **options: object) -> None:
         self.ids: list[str] = []  # the new tasks
         self._files = files
         self._same_files_option = same_files_option
+        self._options = {name: value for name, value in options.items() if value is not None}
         self._has_replaced = False
         self._changes: dict[str, None] = {}  # what has changed in the files, in order
         self._with_old_files: list[str] = []  # new tasks that have the old files, although the user has not asked so
@@ -92,7 +94,7 @@ class Retry:
         )
 
     def _retry_with_old_files(self, selection: dict[str, Any]) -> Any:
-        return json.loads(self._files.api.request(endpoints.retry(selection)))
+        return json.loads(self._files.api.request(endpoints.retry(selection | self._options)))
 
     def _retry_with_present_files(self, selection: dict[str, Any]) -> Any:
         plan = json.loads(self._files.api.request(endpoints.retry_plan(selection)))
@@ -111,7 +113,7 @@ class Retry:
             present |= dict.fromkeys(task_ids, origin._replace(snapshot=self._files.sent.save_snapshot(inputs)))
 
         request = {**selection, "files": replacements} if replacements else selection
-        answer = json.loads(self._files.request(endpoints.retry(request)))
+        answer = json.loads(self._files.request(endpoints.retry(request | self._options)))
         pairs = zip(answer["ids"], answer["retry_of"], strict=True)
         replaced = {new: present[old] for new, old in pairs if old in present}
         sent_files.remember(replaced)
@@ -171,9 +173,9 @@ class Retry:
         return EntryPaths(paths=[path for path in paths if path not in gone])
 
 
-def retry_task(files: TaskFiles, task_id: str, *, same_files: bool) -> str:
+def retry_task(files: TaskFiles, task_id: str, *, same_files: bool, **options: object) -> str:
     """Retry one task for the Python client, and return the new id. Raises ValueError, and what `Retry.run` raises."""
-    retry = Retry(files, "same_files=True")
+    retry = Retry(files, "same_files=True", **options)
     retry.run({"ids": [task_id]}, same_files=same_files)
     if not retry.ids:
         raise ValueError(f"task {task_id[-8:]} has not ended: wait for it or cancel it before you retry it")

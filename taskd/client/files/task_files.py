@@ -17,7 +17,7 @@ from binascii import b2a_base64
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import Any, BinaryIO, cast
+from typing import Any, BinaryIO
 
 from taskd.client import endpoints
 from taskd.client.answers import decode_detail, decode_nodes, decode_result
@@ -62,6 +62,7 @@ DOWNLOADS_MAX = 3
 # The `fetch` patterns by task. A task's own patterns come from the daemon, and somebody else may have chosen them. Only
 # patterns that the user has typed let a later `taskd fetch` write among the user's files.
 _TYPED_PATTERNS = Records("fetch-patterns")
+_TYPED_DIRECTORIES = Records("fetch-directories")  # the values of --to, for `taskd retry --wait`
 _PYTHON_LABEL = re.compile(r"python\.(3\.[0-9]+)")
 _NO_ROOM = (TooLarge.code, DiskFull.code)
 
@@ -79,6 +80,7 @@ class TaskFiles:
         self.is_sending = False  # whether files of a task that is not accepted yet are being uploaded
         # When a command that waits for its results has read the user's files. Later edits are not overwritten. 0: none
         self.submitted_ns = 0
+        self.results_to = ""  # where the user wants the files of the tasks that are submitted; empty: not said
         self._on_bytes = on_bytes
         self._archives = Archives(self._check_size)
         self.has_named_files = False  # False: no submission so far can have files to upload or to return.
@@ -203,6 +205,8 @@ class TaskFiles:
         tasks = dict(zip(ids, submitted if isinstance(submitted, list) else [submitted], strict=True))
         if patterns_by_id := {task_id: task["fetch"] for task_id, task in tasks.items() if task.get("fetch")}:
             _TYPED_PATTERNS.remember(patterns_by_id)
+            if self.results_to:
+                _TYPED_DIRECTORIES.remember(dict.fromkeys(patterns_by_id, self.results_to))
         for task in tasks.values():  # An input may be large, and is not needed any more.
             self._archives.known.pop(task.get("input_file", ""), None)
         self.sent.on_accepted(
@@ -364,7 +368,7 @@ class TaskFiles:
         array, numbers, detail = self._find(task)
         first, _, last = (numbers if array else str(detail.index or 0)).partition("-")
         wanted = range(int(first), int(last or first) + 1) if array or detail.array else None
-        typed = [worker_path(pattern, "fetch") for pattern in patterns] or self._typed_for(detail)
+        typed = [worker_path(pattern, "fetch") for pattern in patterns] or self._typed_for(detail, _TYPED_PATTERNS)
         # Patterns that were typed earlier start at the directory in which the task was submitted.
         start = "." if patterns else _directory_of(detail, typed or ())
         while detail.retried_as:
@@ -378,23 +382,45 @@ class TaskFiles:
                 returned.take(result)
         return returned
 
+    def collect_retry(self, task_id: str) -> FetchedFiles:
+        """Write the files of a retry as its submission asked for, but not those of entries that it has left out.
+
+        Args:
+            task_id: The whole id of a retry that has ended.
+
+        Returns:
+            See `collect`. Tasks that have failed without files are not counted as missing.
+
+        Raises:
+            OSError: A file cannot be written. The other errors of `collect` are raised too.
+        """
+        detail = decode_detail(self.api.request(endpoints.task(task_id)))
+        typed = self._typed_for(detail, _TYPED_PATTERNS)
+        to = self._typed_for(detail, _TYPED_DIRECTORIES) or "."
+        start = _directory_of(detail, typed or ())
+        returned = FetchedFiles(self, typed or detail.fetch, to, start=start, is_typed=bool(typed))
+        for result in map(decode_result, self.api.lines(endpoints.results(task_id))) if detail.fetch else ():
+            if task_id in (result.id, result.array) and (result.files or result.is_success):
+                returned.take(result)
+        return returned
+
     def _find(self, task: str) -> tuple[str, str, TaskDetail]:
         """For a range such as `ID.1-20`: the array, the numbers, and the array's details. Otherwise only details."""
         if entries := re.fullmatch(r"(.+)\.([0-9]+-[0-9]+)", task):
             return entries[1], entries[2], decode_detail(self.api.request(endpoints.task(entries[1])))
         return "", "", decode_detail(self.api.request(endpoints.task(task)))
 
-    def _typed_for(self, detail: TaskDetail) -> list[str] | None:
-        """The patterns that this user has typed for a task, or for the task that it retries."""
+    def _typed_for(self, detail: TaskDetail, records: Records) -> Any:
+        """What this user has typed for a task, or for the task that it retries. None if that is not known here."""
         for _ in range(RETRIES_FOLLOWED_MAX):
-            typed: list[str] | None = _TYPED_PATTERNS.recall(detail.array or detail.id)
+            typed = records.recall(detail.array or detail.id)
             original = detail.retry_of
             if typed is not None or not original:
                 return typed
             try:
                 detail = decode_detail(self.api.request(endpoints.task(original)))
             except ApiError:  # The original task was purged.
-                return cast(list[str] | None, _TYPED_PATTERNS.recall(original))
+                return records.recall(original)
         return None
 
     def resumes(self, task_id: str) -> bool:

@@ -363,7 +363,7 @@ def _fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) 
             if worker.used.get(name, 0) + amount > offer.capacity[name]
         ] or ["cpus"]  # A task that asks for no cpus takes one slot's share of them.
         why = ", ".join(
-            f"{_amount(name, max(0, offer.capacity.get(name, 0) - worker.used.get(name, 0)))} of {name} is free"
+            f"has {_quantity(name, max(0, offer.capacity.get(name, 0) - worker.used.get(name, 0)))} free"
             for name in taken
         )
     else:
@@ -381,8 +381,7 @@ def _lacks(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str
     capacity = offer.full_capacity
     if short := [(name, amount) for name, amount in scheduling_class.needs if capacity.get(name, 0) < amount]:
         return ", ".join(
-            f"has {_amount(name, capacity.get(name, 0))} of {name}, {_amount(name, amount)} asked"
-            for name, amount in short
+            f"has {_quantity(name, capacity.get(name, 0))}, {_amount(name, amount)} asked" for name, amount in short
         )
     if not offer.slots and not offer.closed:
         return "has no slots"
@@ -417,6 +416,14 @@ def _none_connected(fits: tuple[WorkerFit, ...]) -> str:
 
 def _come_first(position: int) -> str:
     return "1 task comes first" if position == 1 else f"{position} tasks come first"
+
+
+def _quantity(name: str, units: int) -> str:
+    """For example "no GPU", "2 CPUs" or "4.0 GiB of memory"."""
+    noun = {"cpus": "CPU", "gpus": "GPU"}.get(name)
+    if not units:
+        return f"no {noun or name}"
+    return f"{_amount(name, units)} of {name}" if noun is None else f"{units / 1000:g} {noun}{'s' * (units != 1000)}"
 
 
 def _amount(name: str, units: int) -> str:

@@ -27,7 +27,7 @@ NOT_READY = {
     "waiting": ("Dependency", "they wait for other tasks"),
     "scheduled": ("BeginTime", "their start time has not come yet"),
     "retrying": ("Backoff", "they failed and will be tried again"),
-    "to_come": ("Entries", "their array runs only some of its tasks at once"),
+    "to_come": ("Entries", "their sweep runs only some of its tasks at once"),
 }
 
 
@@ -75,6 +75,7 @@ def digest(
         reserved={name: (taken[name] / UNIT, total / UNIT) for name, total in totals.items()},
         used=used_totals(workers),
         nodes=nodes,
+        schedulers=_schedulers(cluster),
         owners=_owners(scheduler, running),
         waits=waits,
         curves=curves,
@@ -102,6 +103,11 @@ def _node(worker: KnownWorker) -> LiveNode:
         owners=node_owners(worker),
         gpus_outside=gpus_outside(worker.usage),
     )
+
+
+def _schedulers(cluster: ClusterView) -> dict[str, bool]:
+    connected = {replica.name for replica in cluster.replicas if replica.replication != "away"}
+    return {replica.name: replica.name in connected for replica in cluster.replicas}
 
 
 def _disks(scheduler: Scheduler, cluster: ClusterView) -> int:

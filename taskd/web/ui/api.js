@@ -66,10 +66,10 @@ export async function* lines(response) {
   }
 }
 
-/** A question that is asked again and again: one request at a time, at most one a second. A good answer stays. */
+/** A question that is asked again and again: one request at a time, at most one in `restMs`. A good answer stays. */
 export class Question {
   constructor(path, onAnswer = () => {}) {
-    Object.assign(this, { path, extra: "", onAnswer, value: null, error: null, isBusy: false });
+    Object.assign(this, { path, extra: "", onAnswer, value: null, error: null, isBusy: false, restMs: 1000 });
   }
 
   async ask(again = false) {
@@ -79,7 +79,7 @@ export class Question {
     this.isBusy = true;
     while (this.isWanted && !this.isClosed) {
       this.isWanted = false;
-      const second = pause(1000);
+      const rest = pause(this.restMs);
       try {
         const value = await ask("GET", this.path + this.extra);
         Object.assign(this, { value, error: null });
@@ -88,7 +88,7 @@ export class Question {
         this.error = error;
       }
       changed();
-      await second;
+      await rest;
     }
     this.isBusy = false;
   }

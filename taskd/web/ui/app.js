@@ -4,7 +4,7 @@ import { html, render } from "./lib/lit.js";
 import { follow, live, on, signIn } from "./api.js";
 import { page as nodes } from "./nodes.js";
 import { page as overview } from "./overview.js";
-import { command, icon, many, overlay, short, stateOf, tabIcon, warning } from "./parts.js";
+import { command, overlay, short, stateOf, tabIcon, warning } from "./parts.js";
 import { problems } from "./problems.js";
 import { page as queues } from "./queues.js";
 import { page as schedules } from "./schedules.js";
@@ -15,7 +15,7 @@ import { page as usage } from "./usage.js";
 const PAGES = { "": overview, tasks, task, nodes, queues, schedules, usage };
 const PLACES = [["#/", overview], ["#/tasks", tasks], ["#/nodes", nodes], ["#/queues", queues],
   ["#/schedules", schedules], ["#/usage", usage]];
-const KEYS = { o: "#/", t: "#/tasks", n: "#/nodes", q: "#/queues", s: "#/schedules", u: "#/usage" };
+const KEYS = { o: "#/", t: "#/tasks", m: "#/nodes", q: "#/queues", s: "#/schedules", u: "#/usage" };
 let page = overview;
 let isDrawn = true;
 
@@ -30,31 +30,37 @@ function drawNow() {
   render(frame(), document.body);
   const health = live.state === "live" ? live.digest.health : "degraded";
   const trouble = health === "ok" ? "" : `⚠ ${live.state === "live" ? health : live.state}`;
-  document.title = [trouble, page.title?.() ?? page.name, live.digest?.cluster].filter(Boolean).join(" · ");
+  document.title = [trouble, page.title?.() ?? page.name, "taskd"].filter(Boolean).join(" · ");
   const link = document.querySelector("link[rel=icon]");
   if (link.href !== tabIcon(health)) link.href = tabIcon(health);
 }
 
-const frame = () => html`<header class="top">${live.digest ? health(live.digest) : html`<b>taskd</b>`}
+// One task that is shared among three machines.
+const LOGO = html`<svg viewBox="0 0 24 24" aria-hidden="true"><rect width="24" height="24" rx="6" />
+  <path d="M7 12h10M7 12c5 0 4-5.5 10-5.5M7 12c5 0 4 5.5 10 5.5" /><circle cx="6.5" cy="12" r="2.5" /></svg>`;
+
+const frame = () => html`<header class="top"><a class="brand" href="#/">${LOGO} taskd</a>
     <nav aria-label="Pages">${PLACES.map(([address, it]) => html`<a href=${address}
       aria-current=${String(it === (page === task ? tasks : page))}>${it.name}</a>`)}</nav>
-    <input id="find" type="search" placeholder="Find: failed, owner=ana, an id or name" aria-label="Find tasks"
+    <input id="find" type="search" placeholder="Find a task by its name or id" aria-label="Find tasks"
       autocomplete="off" spellcheck="false" @keydown=${find}>
-    <span class=${live.state === "live" ? "good" : "warn"} role="status">
-      ${icon(live.state === "live" ? "ok" : "retrying")} ${live.state}</span>
-    <span class="user">${live.me?.user}</span></header>
+    <span class="facts health" role="status">${health()}</span></header>
   <main>${live.state === "signed out" ? html`<h1>This page is not signed in</h1>
       <p>Each address works only once, and ends with its dashboard. Open the newest address that <code>taskd dashboard</code>
         has printed, or run it again.</p>`
     : html`${live.state === "live" ? problems(live.digest) : live.why && warning(live.why)} ${page.view()}`}</main>
   <footer>The same in a terminal: ${command(page.command())}
-    <span class="right"><kbd>/</kbd> find <kbd>o t n q s u</kbd> pages <kbd>j k</kbd> rows
-      <kbd>x</kbd> select</span></footer>
+    ${live.me && html`<span class="right">You are ${live.me.user}</span>`}</footer>
   ${overlay()}`;
 
-const health = ({ health: state, cluster, leader, disks }) => html`<span class="facts">
-  <b>${stateOf(state, state === "ok" ? "all well" : state)}</b><span>${short(cluster, 24)}</span>
-  ${leader ? html`<span>${short(leader, 24)} leads</span>` : ""}<span>on ${many(disks, "disk")}</span></span>`;
+/** The state of the cluster, or of the connection to it. The leader matters only when something is wrong. */
+function health() {
+  if (live.state !== "live") return stateOf("retrying", live.state);
+  const { health: state, cluster, leader } = live.digest;
+  return html`<b>${stateOf(state, state === "ok" ? "all well" : state)}</b>
+    ${cluster === "default" ? "" : html`<span>cluster ${short(cluster, 24)}</span>`}
+    ${leader && state !== "ok" ? html`<span>${short(leader, 24)} leads</span>` : ""}`;
+}
 
 function find(event) {
   if (event.key === "Escape") event.target.blur();

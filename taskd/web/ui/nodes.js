@@ -1,28 +1,42 @@
-// Nodes: all machines at a glance. Administrators drain and resume them here.
+// Machines: one card for each. Administrators drain and resume them here.
 
 import { html, repeat } from "./lib/lit.js";
 import { ask, changed, live, Question } from "./api.js";
 import {
-  amount, amounts, change, facts, many, number, outside, percent, short, size, slots, stateOf, trouble, when,
+  amount, amounts, change, facts, many, number, outside, percent, short, size, stateOf, trouble, when,
 } from "./parts.js";
 
 const question = new Question("/v1/nodes");
-let label = ""; // by which nodes are grouped
+let label = ""; // by which machines are grouped
 
 export const page = {
-  name: "Nodes",
+  name: "Machines",
   command: () => ["node", "list"],
   open: () => question.ask(),
   tick: () => question.ask(),
   view,
 };
 
+/** A scheduler and a worker of one name are one machine. A stopped node whose roles another one has taken is left out. */
+function machinesOf(all) {
+  const isReplaced = (node) => node.state === "stopped" && all.some((other) => other.name === node.name
+    && !["stopped", "lost"].includes(other.state) && node.roles.every((role) => other.roles.includes(role)));
+  const nodes = all.filter((node) => !isReplaced(node));
+  const machines = nodes.filter((node) => node.roles.includes("worker")).map((node) => ({ ...node }));
+  for (const scheduler of nodes.filter((node) => !node.roles.includes("worker"))) {
+    const worker = machines.find((it) => it.name === scheduler.name && !it.roles.includes("scheduler"));
+    if (worker) Object.assign(worker, { roles: ["scheduler", "worker"], scheduler });
+    else machines.push(scheduler);
+  }
+  return machines;
+}
+
 function view() {
-  const nodes = [...(question.value?.nodes ?? [])].sort((one, other) =>
+  const nodes = machinesOf(question.value?.nodes ?? []).sort((one, other) =>
     (one.state === "up") - (other.state === "up") || one.name.localeCompare(other.name, "en", { numeric: true }));
   const groups = (by) => [...new Set(nodes.map(by))].sort().map((it) => [it, nodes.filter((node) => by(node) === it)]);
   const labels = [...new Set(nodes.flatMap((node) => Object.keys(node.labels)))].sort();
-  return html`<h1 class="hidden">Nodes</h1><div class="tools"><b>${many(nodes.length, "node")}</b>
+  return html`<h1 class="hidden">Machines</h1><div class="tools"><b>${many(nodes.length, "machine")}</b>
       ${groups((node) => node.state).map(([state, them]) => stateOf(state, `${number(them.length)} ${state}`))}
       <label class="right" ?hidden=${!labels.length}>group by
         <select @change=${(event) => changed((label = event.target.value))}><option value="">nothing</option>
@@ -34,23 +48,31 @@ function view() {
 function card(node) {
   const { capacity, reserved, usage, name, roles, labels, types } = node;
   const keys = Object.keys(capacity).filter((key) => capacity[key] && key !== "pids");
-  const offer = keys.slice(0, 3).map((key) => `${amount(key, capacity[key])}${key === "memory" ? "" : ` ${key}`}`);
+  const offer = keys.slice(0, 3).map((key) => offerText(key, capacity[key]));
+  const { scheduler = node } = node;
   const state = [node.state === "up" ? "" : node.state, node.drain_reason || node.closed].filter(Boolean).join(": ");
-  const more = { address: node.address, version: node.version, handlers: types.join(", "), ...labels };
+  const more = { leader: scheduler.is_leader && "yes", address: node.address, version: node.version, handlers: types.join(", "), ...labels };
   const gpus = usage?.gpus ?? [];
   const asked = Object.fromEntries(keys.map((key) => [key, [reserved[key] ?? 0, capacity[key]]]));
   const disk = usage?.disk_free == null ? [] : [["disk", `${size(usage.disk_free)} free`]];
   const word = node.state.startsWith("drain") ? "resume" : "drain";
   const mayAct = live.me?.is_admin && roles.includes("worker");
-  return html`<details><summary><b>${name}</b> ${state && stateOf(node.state, state)}
-      <p><small>${[node.is_leader ? "leader" : roles.join(", "), ...offer].join(" · ")}</small></p>
-      ${node.state === "up" ? slots(node) : ""}
+  const isApart = !["up", node.state].includes(scheduler.state);
+  return html`<details><summary><p class="head"><b>${name}</b> ${state && stateOf(node.state, state)}
+        ${node.running ? html`<span class="busy">${number(node.running)} running</span>` : ""}</p>
+      <p><small>${[roles.join(", "), ...offer].join(" · ")}</small></p>
+      ${isApart ? html`<p>${stateOf(scheduler.state, `its scheduler is ${scheduler.state}`)}</p>` : ""}
       ${usage ? amounts(keys, asked, used(usage)) : ""}
       ${outside(gpus.filter((gpu) => gpu.is_used_outside).map((gpu) => gpu.name))}</summary>
     ${tasks(node)}
     ${facts([...gpus.map(gpuFact), ...disk, ["seen", when(node.seen)],
       ...Object.entries(more).filter(([, value]) => value)])}
     ${mayAct ? html`<button @click=${() => act(word, node)}>${word}</button>` : ""}</details>`;
+}
+
+function offerText(key, value) {
+  if (key === "cpus" || key === "gpus") return many(value, key.slice(0, 3).toUpperCase());
+  return key === "memory" ? size(value) : `${amount(key, value)} ${key}`;
 }
 
 /** The measured part and the whole of each resource. */

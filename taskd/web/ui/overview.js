@@ -1,19 +1,27 @@
-// Overview: is all well, what runs, why do tasks wait, what failed, and who uses the machines.
+// Overview: the user's own work, then the machines. Waits, failures, curves and other users appear when there are any.
 
 import { html } from "./lib/lit.js";
 import { changed, live, Question } from "./api.js";
 import {
-  FAILED, PENDING, amounts, changeTasks, curve, icon, listOf, many, mayChange, number, percent, short, shortId,
-  outside, slots, span, stateOf, table, trouble, when,
+  FAILED, FINAL, PENDING, bar, changeTasks, countOf, curve, listOf, load, many, mayChange, number, outside, percent,
+  ranFor, short, shortId, span, stateOf, table, titleOf, trouble, when,
 } from "./parts.js";
+import { countText, isListed, isSweep, secondsLeft, stateBar, withRetries } from "./sweeps.js";
 
 const ROWS = 12;
-const NODES = 48; // The page "Nodes" has all.
+const SWEEPS = 6;
+const TASKS = 4;
+const MACHINES = 15; // The page "Machines" has all.
+const OWN_MS = 2000;
 const QUIET_S = 15;
 const SHARED_S = 9; // The leader keeps its answer for 3 s, and the next digest comes within 5 s.
 const NOT_READY = { BeginTime: "scheduled", Backoff: "retrying", Dependency: "waiting" };
 const retried = new Set(); // Groups, by their newest task: the answer of the leader can be some seconds old.
 const failures = new Question("/v1/failures");
+// An old sweep that still runs is not among the newest ones, so it needs a question of its own.
+const [runningSweeps, newestSweeps, newestTasks] = ["arrays=1&state=unfinished", "arrays=1", "arrays=0"].map((filter) =>
+  Object.assign(new Question(`/v1/tasks?owner=me&${filter}&limit=30&search_time=0.2`), { restMs: OWN_MS }));
+const own = [runningSweeps, newestSweeps, newestTasks];
 let [failedAt, tickAt] = [0, 0];
 let listed = ""; // The oldest task of the group whose tasks are shown.
 
@@ -22,7 +30,7 @@ export const page = {
   command: () => ["status", "-w"],
   open() {
     failedAt = live.digest?.at ?? 0; // Tasks may have failed a moment ago.
-    failures.ask();
+    for (const question of [failures, ...own]) question.ask();
   },
   tick,
   view: () => (live.digest ? view(live.digest) : html`<p class="empty">Waiting for the first figures…</p>`),
@@ -34,91 +42,123 @@ function tick() {
   if (failing) failedAt = at;
   if (at < failedAt + SHARED_S || Math.floor(at / QUIET_S) !== Math.floor(tickAt / QUIET_S)) failures.ask();
   tickAt = at;
+  for (const question of own) question.ask();
 }
 
-const view = (digest) => html`<h1 class="hidden">Overview</h1><div class="panels">${figures(digest)}
-  <section class="wide"><h2>Why tasks wait</h2>${waits(digest.waits)}</section>
-  <section class="wide"><h2>What failed <small>in the last day</small></h2>${trouble(failures)} ${failed()}</section>
-  <section class="widest"><h2>Nodes <small>a cell is a slot</small></h2>${nodes(digest.nodes)}</section>
-  <section><h2>Who uses it</h2>${owners(digest.owners)}</section></div>`;
+const view = (digest) => html`<h1 class="hidden">Overview</h1><div class="overview">
+  ${work()} ${machines(digest)}
+  <div class="panels">${waits(digest.waits)} ${trouble(failures)} ${failed()}</div>
+  <div class="panels">${curves(digest)} ${owners(digest.owners)}</div></div>`;
 
-const empty = (text) => html`<p class="empty">${icon("succeeded")} ${text}</p>`;
+// -- The user's own work ----------------------------------------------------------------------------------------------
 
-function figures({ tasks, slots: [taken, all], ended, failed: failing, reserved, used, curves, waits: reasons }) {
-  const waiting = [...PENDING, "to_come"].reduce((sum, state) => sum + (tasks[state] ?? 0), 0);
-  const left_s = Math.max(0, ...reasons.map((wait) => wait.left_s ?? 0));
-  const figure = (name, state, value, text, tone) => html`<section><h2><a href=${listOf({ state })}>${name}</a></h2>
-    <p><b class="figure">${number(value)}</b> ${text}</p>${curve(curves[name.toLowerCase()], tone)}</section>`;
-  const parts = Object.keys(reserved).filter((name) => reserved[name][1] && name !== "pids").slice(0, 4);
-  return html`${figure("Running", "running", tasks.running ?? 0, `on ${number(taken)} of ${number(all)} slots`, "busy")}
-    ${figure("Waiting", PENDING.join(), waiting, left_s >= 1 ? `all started in ${span(left_s, 1)}` : "", "calm")}
-    ${figure("Ended", "finished", ended, failing ? `a second, ${number(failing)} failed` : "a second", "good")}
-    <section>${amounts(parts, reserved, used)}</section>`;
+function work() {
+  const tasksOf = (question) => question.value?.tasks.filter((task) => isListed(task)) ?? [];
+  const byId = new Map([...tasksOf(runningSweeps), ...tasksOf(newestSweeps)].map((task) => [task.id, task]));
+  const isSingle = (task) => !isSweep(task) && !task.retried_as && task.type !== "notify";
+  const singles = tasksOf(newestTasks).filter(isSingle).slice(0, TASKS);
+  const tasks = [...[...byId.values()].slice(0, SWEEPS), ...singles].sort((one, other) =>
+    FINAL.includes(one.state) - FINAL.includes(other.state) || other.submitted - one.submitted);
+  const none = html`<p>You have no recent tasks. Try: <code>taskd submit -- hostname</code></p>`;
+  return html`<section aria-label="Your work"><div class="tools"><h2>Your work</h2>
+      ${tasks.length ? html`<a class="right" href=${listOf({ owner: "me" })}>all your tasks</a>` : ""}</div>
+    ${trouble(newestTasks)} ${tasks.length || !newestTasks.value ? html`<ul>${tasks.map(workRow)}</ul>` : none}</section>`;
 }
+
+function workRow(inList) {
+  const task = isSweep(inList) ? withRetries(inList) : inList;
+  const { id, state, count, progress, reason, exit_code: exit, finished, submitted } = task;
+  const left_s = count && !finished ? secondsLeft(inList, task) : 0;
+  let time = html`submitted ${when(submitted)}`;
+  if (finished) time = html`ended ${when(finished)}`;
+  else if (left_s) time = html`<b>about ${span(Math.max(1, left_s), left_s < 3600 ? 1 : 2)} left</b>`;
+  else if (!count && ranFor(task)) time = `for ${ranFor(task)}`;
+  const text = count ? countText(task) : short(progress?.text || reason || (exit ? `exit code ${exit}` : ""), 100);
+  const fraction = progress?.fraction == null ? "" : bar(progress.fraction, 1, "done");
+  return html`<li class="work"><a href="#/task/${id}">${short(titleOf(task), 56)}</a> ${stateOf(state)}
+    <span class="progress">${count ? stateBar(countOf(task)) : fraction}<span>${text}</span></span>
+    <span class="calm">${time}</span></li>`;
+}
+
+// -- Machines ---------------------------------------------------------------------------------------------------------
+
+function machines({ nodes, schedulers, tasks }) {
+  const workers = new Set(nodes.map((node) => node.name));
+  const roles = (name) => (Object.hasOwn(schedulers, name) ? "scheduler, worker" : "worker");
+  const all = nodes.map((node) => ({ ...node, roles: roles(node.name) }));
+  for (const [name, isUp] of Object.entries(schedulers).filter(([it]) => !workers.has(it)))
+    all.push({ name, roles: "scheduler", state: isUp ? "up" : "lost", note: "", used: {}, gpus_outside: [] });
+  const urgency = ({ state, note, gpus_outside: gpus }) => (state === "up" ? 0 : 2) + (note || gpus.length ? 1 : 0);
+  all.sort((one, other) => urgency(other) - urgency(one) || one.name.localeCompare(other.name, "en", { numeric: true }));
+  const waiting = waitingOf(tasks);
+  const running = tasks.running ? `${many(tasks.running, "task")} running` : "no task runs";
+  return html`<section aria-label="Machines"><div class="tools"><h2>${many(all.length, "machine")}</h2>
+      <span class="calm">${running}${waiting ? `, ${number(waiting)} waiting` : ""}</span>
+      <a class="right" href="#/nodes">${all.length > MACHINES ? `${number(all.length - MACHINES)} more` : "details"}</a></div>
+    <ul class="machines">${all.slice(0, MACHINES).map(machine)}</ul>
+    ${nodes.length ? "" : html`<p>No machine runs tasks. Add one: <code>taskd node add HOST</code></p>`}</section>`;
+}
+
+const waitingOf = (tasks) => [...PENDING, "assigned", "to_come"].reduce((sum, state) => sum + (tasks[state] ?? 0), 0);
+
+function machine({ name, roles, state, running, note, used, gpus_outside: gpus }) {
+  const busy = running ? html`<span class="busy">${number(running)} running</span>` : html`<span class="calm">idle</span>`;
+  return html`<li><b>${short(name, 24)}</b>
+    <p class="head">${state === "up" ? (roles === "scheduler" ? "" : busy) : stateOf(state)} <small>${roles}</small></p>
+    ${note && html`<p class="warn">${short(note, 60)}</p>`} ${load(used)} ${outside(gpus)}</li>`;
+}
+
+// -- What waits, and what has failed ----------------------------------------------------------------------------------
 
 function waits(reasons) {
-  if (!reasons.length) return empty("Nothing waits.");
-  return html`<ul>${reasons.slice(0, ROWS).map(({ type, queue, count, never, reason, text, left_s, first }) => {
-    const state = NOT_READY[reason] ?? "queued";
-    const what = (type !== "command" && type) || (queue && `queue ${queue}`) || state;
+  if (!reasons.length) return "";
+  const row = ({ type, queue, count, never, reason, text, left_s, first }) => {
+    const what = (type !== "command" && type) || (queue && queue !== "default" && `in queue ${queue}`);
     return html`<li class="wait"><b>${number(count)}</b>
-      <a href=${listOf({ state, queue, type })}>${short(what, 24)}</a>
-      <span>${never ? stateOf("never", "NEVER") : ""}
+      <a href=${listOf({ state: NOT_READY[reason] ?? "queued", queue, type })}>
+        ${short(what || (count === 1 ? "task" : "tasks"), 24)}</a>
+      <span>${never ? stateOf("never", "stuck:") : ""}
         ${first ? html`<a href="#/task/${first}?tab=why" title="Why the first of them waits">${text}</a>` : text}</span>
-      <span class="calm">${left_s >= 1 ? span(left_s, 1) : ""}</span></li>`;
-  })}</ul>`;
+      <span class="calm">${left_s >= 1 ? `up to ${span(left_s, 1)}` : ""}</span></li>`;
+  };
+  return html`<section><h2>Why tasks wait</h2><ul>${reasons.slice(0, ROWS).map(row)}</ul></section>`;
 }
-
-const groupsLeft = () => failures.value?.failures.filter((group) => !retried.has(group.ids[0])) ?? [];
 
 function failed() {
-  if (!failures.value) return "";
-  const groups = groupsLeft();
-  const retry = async ({ ids }) => (await changeTasks("retry", { ids }, ids.length)) && retried.add(ids[0]);
-  return html`${groups.length ? "" : empty("Nothing failed, or all were retried.")}<ul>${groups.slice(0, ROWS).map((group) => {
-    const { ids, name, command, type, nodes: places, owner, newest, state, reason, count } = group;
-    const isListed = listed === ids.at(-1);
-    const list = () => changed((listed = isListed ? "" : ids.at(-1)));
-    return html`<li class="failure"><b class="bad">${number(count)}×</b><div>
-      <a href="#/task/${ids[0]}">${short(name || command || type || "someone else's task", 40)}</a>
-      ${count > 1 ? `and ${number(count - 1)} more` : ""}
-      <small>${places.length === 1 ? html`on ${short(places[0], 24)}` : many(places.length, "node")}
-        · ${short(owner, 24)} · ${when(newest)}</small>
-      <p>${state === "failed" ? "" : stateOf(state)} ${short(reason, 160)}</p>
-      ${isListed ? html`<p>${ids.map((id) => html`<a href="#/task/${id}">${shortId(id)}</a> `)}</p>` : ""}</div><span>
-      ${mayChange(owner) ? html`<button @click=${() => retry(group)}>retry ${number(ids.length)}</button>` : ""}
-      ${count > 1 ? html`<button aria-expanded=${String(isListed)} @click=${list}>list</button>` : ""}</span></li>`;
-  })}</ul><a href=${listOf({ state: FAILED.join() })}>list all</a>`;
+  const groups = failures.value?.failures.filter((group) => !retried.has(group.ids[0])) ?? [];
+  if (!groups.length) return "";
+  return html`<section><div class="tools"><h2>Failed in the last day</h2>
+      <a class="right" href=${listOf({ state: FAILED.join() })}>all failed tasks</a></div>
+    <ul>${groups.slice(0, ROWS).map(failure)}</ul></section>`;
 }
 
-function nodes(all) {
-  if (!all.length) return html`<p class="empty">There is no worker: <code>taskd start --role worker</code></p>`;
-  const failing = {};
-  for (const { nodes: names, count } of groupsLeft())
-    if (names.length === 1) failing[names[0]] = (failing[names[0]] ?? 0) + count;
-  const urgency = ({ state, name, gpus_outside: gpus }) =>
-    (state === "up" ? 0 : 2) + (failing[name] || gpus.length ? 1 : 0);
-  const sorted = [...all].sort((one, other) => urgency(other) - urgency(one));
-  return html`<ul class="slots">${sorted.slice(0, NODES).map((node) => html`<li title=${node.note}>
-    ${short(node.name, 20)} <small>${failing[node.name] && stateOf("failed", `${failing[node.name]} failed`)}</small>
-    ${node.state === "up" ? slots(node) : html`<br>${stateOf(node.state)} <small>${short(node.note, 24)}</small>`}
-    ${load(node)}</li>`)}</ul>
-    ${all.length > NODES ? html`<p><a href="#/nodes">${many(all.length - NODES, "other worker")}</a></p>` : ""}`;
+function failure({ ids, name, command, type, nodes, owner, newest, state, reason, count }) {
+  const isOpen = listed === ids.at(-1);
+  const list = () => changed((listed = isOpen ? "" : ids.at(-1)));
+  const retry = async () => (await changeTasks("retry", { ids }, ids.length)) && retried.add(ids[0]);
+  const where = nodes.length === 1 ? short(nodes[0], 24) : many(nodes.length, "machine");
+  return html`<li class="failure"><b class="bad">${number(count)}×</b><div>
+    <a href="#/task/${ids[0]}">${short(name || command || type || "someone else's task", 40)}</a>
+    <p>${state === "failed" ? "" : stateOf(state)} ${short(reason, 160)}</p>
+    <small>by ${short(owner, 24)}${nodes.length ? html`, on ${where}` : ""}, ${when(newest)}</small>
+    ${isOpen ? html`<p>${ids.map((id) => html`<a href="#/task/${id}">${shortId(id)}</a> `)}</p>` : ""}</div><span>
+    ${mayChange(owner) ? html`<button @click=${retry}>retry ${number(ids.length)}</button>` : ""}
+    ${count > 1 ? html`<button aria-expanded=${String(isOpen)} @click=${list}>list</button>` : ""}</span></li>`;
 }
 
-/** What is really used of a machine, and who has its slots. */
-function load({ used, owners: users, gpus_outside: gpus }) {
-  const lines = [
-    "cpus" in used ? `used: cpu ${percent(used.cpus, 1)} %, mem ${percent(used.memory ?? 0, 1)} %` : "",
-    Object.entries(users).map(([owner, count]) => `${owner} ${count}`).join(", "),
-  ];
-  return html`${lines.filter(Boolean).map((line) => html`<p><small>${line}</small></p>`)}${outside(gpus)}`;
+// -- The last minutes, and other users --------------------------------------------------------------------------------
+
+function curves({ curves: { step_s, running, waiting } }) {
+  const all = [["Running tasks", running, "busy"], ["Waiting tasks", waiting, "calm"]];
+  return all.filter(([, values]) => values.length > 1 && values.some((value) => value >= 1)).map(([name, values, tone]) =>
+    html`<section class="small"><h2>${name}</h2>${curve(values, step_s, tone)}</section>`);
 }
 
 function owners(all) {
-  if (!all.length) return empty("Nobody has tasks.");
-  const keys = ["running", "gpus", "waiting"].filter((key) => all.some((owner) => owner[key]));
+  if (all.every(({ owner }) => owner === live.me?.user)) return "";
+  const keys = ["running", "waiting"].filter((key) => all.some((owner) => owner[key]));
   const link = ({ owner }) => html`<a href=${listOf({ owner, state: "unfinished" })}>${short(owner, 20)}</a>`;
-  const row = (it) => [link(it), `${percent(it.share, 1)} %`, ...keys.map((key) => (it[key] ? number(it[key]) : ""))];
-  return table(["user", "share", ...keys], all.slice(0, ROWS).map(row), "numbers");
+  const row = (it) => [link(it), ...keys.map((key) => number(it[key])), `${percent(it.share, 1)} %`];
+  return html`<section class="small"><h2>Tasks by user</h2>
+    ${table(["user", ...keys, "of cluster"], all.slice(0, ROWS).map(row), "numbers")}</section>`;
 }

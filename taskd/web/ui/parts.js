@@ -93,7 +93,7 @@ export const short = (text, length = 32) => text.length <= length ? text
 
 /** How people call a task. Tasks of others have no type where users only see what is theirs. */
 export const titleOf = ({ type, name, command, index }) =>
-  type ? `${name || command || type}${index == null ? "" : ` · ${index}`}` : "someone else's task";
+  type ? `${name || command || type}${index == null ? "" : ` #${index}`}` : "someone else's task";
 
 /** The address of a list of tasks. Empty values of the filter are left out. */
 export const listOf = (filter) => `#/tasks?${new URLSearchParams(Object.entries(filter).filter(([, value]) => value))}`;
@@ -101,10 +101,13 @@ export const listOf = (filter) => `#/tasks?${new URLSearchParams(Object.entries(
 /** The end of an id, which commands accept too. */
 export const shortId = (id) => id.replace(/^.*(\w{8}(\.\d+)?)$/, "$1");
 
+/** Words as a line for a shell. */
+export const shellLine = (words) =>
+  words.map((word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`)).join(" ");
+
 /** A command that does the same as the page, with a button that copies it. */
 export function command(words) {
-  const quoted = words.map((word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`));
-  const text = ["taskd", ...quoted].join(" ");
+  const text = shellLine(["taskd", ...words]);
   const copy = () => navigator.clipboard.writeText(text).then(() => notify("Copied"), notify);
   return html`<code>${text}</code><button class="quiet" @click=${copy} title="Copy this command">copy</button>`;
 }
@@ -137,13 +140,16 @@ export const figureTable = (heads, rows, kind = "") => html`<table class="figure
 
 // -- Pictures ---------------------------------------------------------------------------------------------------------
 
-/** A small curve, as wide as its place. */
-export function curve(values, tone) {
-  const most = Math.max(...values, 1e-9);
-  const points = values.map((value, place) => `${(100 * place) / (values.length - 1)} ${23 - (21 * value) / most}`);
-  const line = points.length > 1 ? points.join("L") : "0 23L100 23";
-  return html`<svg class="curve ${tone}" viewBox="0 0 100 24" preserveAspectRatio="none" aria-hidden="true">
-    <path class="area" d="M0 24L${line}L100 24z" /><path d="M${line}" /></svg>`;
+/** Values over the last minutes, with the ends of both axes. The newest value is the last. */
+export function curve(values, step_s, tone) {
+  const most = Math.max(...values, 1);
+  const unit = 10 ** Math.floor(Math.log10(most));
+  const top = Math.ceil(most / unit) * unit;
+  const line = values.map((value, place) => `${(100 * place) / (values.length - 1)} ${24 - (24 * value) / top}`).join("L");
+  return html`<div class="curve"><small class="y"><span>${number(top)}</span><span>0</span></small>
+    <svg class=${tone} viewBox="0 0 100 24" preserveAspectRatio="none" role="img" aria-label="now ${number(values.at(-1))}">
+      <path class="area" d="M0 24L${line}L100 24z" /><path d="M${line}" /></svg>
+    <small class="x"><span>${span(step_s * (values.length - 1), 1)} ago</span><span>now</span></small></div>`;
 }
 
 /** How much of something is taken. */
@@ -151,13 +157,19 @@ export const bar = (part, whole, label) => html`<svg class="bar" viewBox="0 0 10
   role="img" aria-label="${label}: ${percent(part, whole)} %"><rect width="100" height="6" />
   <rect class="taken" width=${Math.min(100, percent(part, whole))} height="6" /></svg>`;
 
+const RESOURCE_NAMES = new Map([["cpus", "CPU"], ["memory", "memory"], ["gpus", "GPU"]]);
+
+/** Bars for the measured load of a machine. `used` has parts from 0 to 1. */
+export const load = (used) => html`<div class="load">${[...RESOURCE_NAMES].filter(([key]) => key in used).map(([key, name]) =>
+  html`<small>${name}</small>${bar(used[key], 1, `${name} in use`)}<small>${percent(used[key], 1)} %</small>`)}</div>`;
+
 /** Bars for what tasks have reserved and for what is really used. Both have [part, whole] under these names. */
 export function amounts(names, reserved, used) {
   const cell = (name, word, [part, whole] = [0, 0]) => !whole ? html`<span></span>`
     : html`<span class="amount" title="${amount(name, part)} of ${amount(name, whole)} ${word}">
       ${bar(part, whole, `${name} ${word}`)}<span>${percent(part, whole)} %</span></span>`;
   return html`<div class="use"><span></span><small title="What tasks have asked for">Reserved</small>
-    <small title="Measured, with programs outside taskd">Used</small>${names.map((name) => html`<span>${name}</span>
+    <small title="Measured, with programs outside taskd">Used</small>${names.map((name) => html`<span>${RESOURCE_NAMES.get(name) ?? name}</span>
       ${cell(name, "reserved", reserved[name])}${cell(name, "used", used[name])}`)}</div>`;
 }
 
@@ -165,9 +177,9 @@ export function amounts(names, reserved, used) {
 export const outside = (gpus) =>
   gpus.length ? html`<p><small class="warn">GPU ${gpus.join(", ")}: in use outside taskd</small></p>` : "";
 
-// In a square of 8 x 8: succeeded, a slot in use, failed, running, waiting or free, cancelled.
+// In a square of 8 x 8: succeeded, failed, running, waiting, cancelled.
 const CELLS = {
-  s: "h8v8h-8z", b: "h8v8h-8z", f: "m1 1l6 6m0-6l-6 6", w: "h8v8h-8z", c: "m0 3h8v2h-8z", r: "m.5 0l7 4l-7 4z",
+  s: "h8v8h-8z", f: "m1 1l6 6m0-6l-6 6", w: "h8v8h-8z", c: "m0 3h8v2h-8z", r: "m.5 0l7 4l-7 4z",
 };
 
 /** A cell for each letter. However many there are, each state is one element. */
@@ -181,13 +193,6 @@ export function cells(letters, columns, pixels, label) {
   return html`<svg class="cells" viewBox="0 0 ${width * 10} ${height * 10}" width=${width * pixels}
     height=${height * pixels} role="img" aria-label=${label}>
     ${Object.entries(paths).map(([letter, path]) => svg`<path class=${letter} d=${path.join("")} />`)}</svg>`;
-}
-
-/** The slots of a node. On large nodes, a cell stands for several. */
-export function slots({ slots: all, running }) {
-  const each = Math.ceil(all / 64);
-  const letters = "b".repeat(Math.ceil(running / each)).padEnd(Math.ceil(all / each), "w");
-  return letters && cells(letters, 16, 10, `${running} of ${all} slots in use`);
 }
 
 // -- Changes ----------------------------------------------------------------------------------------------------------

@@ -2,18 +2,23 @@
 
 import { html } from "./lib/lit.js";
 import { Question, changed, glance } from "./api.js";
+import { ReturnedFiles } from "./files.js";
 import { Output } from "./output.js";
 import {
   FAILED, FINAL, PENDING, amount, bar, changeTasks, doneOf, facts, many, mayChange, notify, number, ranFor, saveFile,
-  short, shortId, size, span, stateOf, table, titleOf, trouble, warning, when,
+  shellLine, short, shortId, size, span, stateOf, table, titleOf, trouble, warning, when,
 } from "./parts.js";
 
 const TIMES = ["submitted", "changed", "started", "finished", "not_before", "deadline"];
+const ELSEWHERE = ["state", "name", "owner", "command", "changed", "attempt", "attempts", "worker", "worker_name", "count",
+  "progress", "reason", "parameters", "index", "array", "send"];
+const DEFAULTS = { type: "command", queue: "default", on_lost: "retry", grace: 5 };
 
 let id = "";
 let query = new URLSearchParams();
 let questions = {};
 let output = null;
+let files = null;
 let sweep = null; // the page of an array, which is loaded when the first array is shown
 let isOpen = false; // An answer can arrive after the user has left the page.
 
@@ -21,7 +26,7 @@ export const page = {
   name: "Task",
   title: () => (questions.task.value ? `${titleOf(questions.task.value)} ${questions.task.value.state}` : "Task"),
   command() {
-    if (tab() === "entries" && sweep) return sweep.command(id);
+    if (tab() === "results" && sweep) return sweep.command(id);
     return [{ output: "logs", why: "explain" }[tab()] ?? "show", shortId(id)];
   },
   open(path, asked) {
@@ -30,7 +35,7 @@ export const page = {
     isOpen = true;
     if (path !== id) {
       id = path;
-      questions = { task: about(""), attempts: about("/attempts"), why: about("/explain"), details: about("/result") };
+      questions = { task: about("?with_retries=1"), attempts: about("/attempts"), why: about("/explain"), details: about("/result") };
       questions.output = questions.attempts;
     }
     questions.task.ask();
@@ -39,6 +44,7 @@ export const page = {
   close() {
     isOpen = false;
     closeOutput();
+    closeFiles();
     sweep?.close();
   },
   tick() {
@@ -54,7 +60,7 @@ export const page = {
 function tab() {
   const task = questions.task.value;
   if (query.has("tab") || !task) return query.get("tab");
-  return task.count ? "entries" : PENDING.includes(task.state) && !task.attempt ? "why" : "output";
+  return task.count ? "results" : PENDING.includes(task.state) && !task.attempt ? "why" : "output";
 }
 
 /** Ask for what the shown part needs, again when the task has another state. */
@@ -62,7 +68,8 @@ function arrange() {
   const task = questions.task.value;
   const needed = questions[tab()];
   if (!isOpen || !task?.type) return;
-  if (tab() === "entries" && task.count) openSweep(task);
+  if (tab() === "results" && task.count) openSweep(task);
+  if (FINAL.includes(task.state) && task.fetch?.length && !task.count) openFiles(task);
   if (!needed) return;
   if (tab() !== "output" && output) closeOutput();
   if (needed.state !== task.state) {
@@ -78,6 +85,19 @@ function openSweep(task) {
     arrange();
     changed();
   }, notify);
+}
+
+function openFiles(task) {
+  const result = questions.details;
+  if (result.state !== task.state) {
+    result.state = task.state;
+    result.ask(true);
+  } else if (!files && result.value?.files) files = new ReturnedFiles(task, result.value.files);
+}
+
+function closeFiles() {
+  if (files) files.isClosed = true;
+  files = null;
 }
 
 function openOutput() {
@@ -101,14 +121,14 @@ function view() {
   const task = questions.task.value;
   if (!task) return questions.task.error ? trouble(questions.task) : html`<p class="empty">Looking for ${id}…</p>`;
   const isFinal = FINAL.includes(task.state);
-  const tabs = task.count ? ["entries", "details"] : ["output", ...(isFinal ? [] : ["why"]), "attempts", "details"];
-  const parts = { output: outputView, why, attempts, details, entries: sweep?.view };
+  const tabs = task.count ? ["results", "details"] : ["output", ...(isFinal ? [] : ["why"]), "attempts", "details"];
+  const parts = { output: outputView, why, attempts, details, results: sweep?.view };
   return html`<div class="tools"><a href=${task.array ? `#/task/${task.array}` : "#/tasks"} title="Back">←</a>
       <h1>${short(titleOf(task), 90)}</h1> ${stateOf(task.state)} ${task.exit_code ? `exit ${task.exit_code}` : ""}
-      <q ?hidden=${!task.reason}>${short(task.reason, 160)}</q>
+      <q ?hidden=${!task.reason || (task.count && task.state !== "cancelled")}>${short(task.reason, 160)}</q>
       <span class="right">${mayChange(task.owner) ? buttons(task, isFinal) : ""}</span></div>
     <p class="facts">${summary(task).filter(Boolean).map((fact) => html`<span>${fact}</span>`)}</p>
-    ${parameters(task)} ${trouble(questions.task)}
+    ${parameters(task)} ${trouble(questions.task)} ${files?.view()}
     ${task.type && html`<nav class="tabs" aria-label="Parts">${tabs.map((name) => html`
         <a href="#/task/${id}?tab=${name}" aria-current=${String(name === tab())}>${name}</a>`)}</nav>
       ${trouble(questions[tab()])} ${parts[tab()]?.(task)}`}`;
@@ -128,11 +148,11 @@ function buttons(task, isFinal) {
     questions.task.ask(true);
   }}>${text}</button>`;
   if (!task.count) return button(isFinal ? "retry" : "cancel", { ids: [full] }, 1);
-  const count = task.retried_as && sweep ? sweep.countOf(task) : task.count;
-  const left = isFinal ? 0 : task.count.total - doneOf(task.count);
+  const { count } = task;
+  const left = isFinal ? 0 : count.total - doneOf(count);
   const failed = { in: full, states: FAILED };
   return html`${count.failed ? button("retry", failed, count.failed, `retry ${number(count.failed)} failed`) : ""}
-    ${left ? button("cancel", { ids: [full] }, left, "cancel the rest") : ""}`;
+    ${left ? button("cancel", { ids: [full, task.retried_as, task.retry_of].filter(Boolean) }, left, "cancel the rest") : ""}`;
 }
 
 function summary(task) {
@@ -141,12 +161,12 @@ function summary(task) {
   const data = Object.keys(task.data ?? {});
   return [
     task.job_number && `Slurm job ${task.job_number}`,
-    short(owner), short(queue), node && html`on ${short(node)}`, html`submitted ${when(submitted)}`,
+    html`by ${short(owner)}`, queue !== "default" && html`in queue ${short(queue)}`, node && html`on ${short(node)}`, html`submitted ${when(submitted)}`,
     started && !count && `waited ${span(started - submitted)}`, ranFor(task) && `ran ${ranFor(task)}`,
-    task.project && "runs in a project", data.length && html`data: ${short(data.join(", "), 60)}`,
+    task.project && "runs in a project", data.length && html`reads the data ${short(data.join(", "), 60)}`,
     task.resume && "resumes from checkpoints",
-    peak && `peak ${size(peak)}`, progress && html`${bar(progress.fraction ?? 0, 1, "done")} ${progress.text}`,
-    retry && html`retried as <a href="#/task/${retry}">${shortId(retry)}</a>`,
+    peak && `used ${size(peak)} of memory`, progress && html`${bar(progress.fraction ?? 0, 1, "done")} ${progress.text}`,
+    retry && !count && html`retried as <a href="#/task/${retry}">${shortId(retry)}</a>`,
     provisional && "may get another result, because a scheduler was away",
   ];
 }
@@ -166,7 +186,7 @@ function outputView(task) {
       <button @click=${wrap}>wrap</button>
       <button @click=${save} title="Save all of it. This page has the end">save</button>
       ${output.isFollowing ? "" : html`<button @click=${() => output.showEnd()}>to the end ↓</button>`}
-      <span class="right">${output.isEnded ? "" : stateOf("running", "follows")}</span></div>
+      <span class="right">${output.isEnded ? "" : stateOf("running", "live")}</span></div>
     ${output.error && warning(output.error)} ${output.hasText ? "" : html`<p class="empty">${nothing}</p>`}
     ${output.element}`;
 }
@@ -186,10 +206,10 @@ function why() {
   const isNever = (node) => node.ever === false;
   const fit = (node) => (node.fits ? ["succeeded", "fits"] : isNever(node) ? ["never"] : ["queued", "not now"]);
   const rows = nodes.map((node) => [short(node.name), stateOf(...fit(node)), node.why]);
-  return html`<p>${nodes.length && nodes.every(isNever) ? stateOf("never", "NEVER") : ""} <b>${text}</b></p>
+  return html`<p>${nodes.length && nodes.every(isNever) ? stateOf("never", "stuck:") : ""} <b>${text}</b></p>
     <p class="facts">${position ? html`<span>${many(position, "task")} before it</span>` : ""}
       ${until ? html`<span>until ${when(until)}</span>` : ""}</p>
-    ${rows.length ? table(["node", "now", "why"], rows) : ""}`;
+    ${rows.length ? table(["machine", "now", "why"], rows) : ""}`;
 }
 
 function attempts() {
@@ -199,7 +219,7 @@ function attempts() {
   const cause = ({ exit_code: exit, signal, error, reason, warnings = [] }) => html`
     ${[exit && `exit ${exit}`, signal && `signal ${signal}`, error?.message, reason, ...warnings].filter(Boolean).join(": ")}
     ${error?.traceback ? html`<details><summary>traceback</summary><pre>${error.traceback}</pre></details>` : ""}`;
-  const heads = ["no.", "outcome", "node", "began", "took", "cpu", "memory", "why"];
+  const heads = ["no.", "outcome", "machine", "began", "took", "cpu", "memory", "why"];
   return table(heads, known.slice(-500).reverse().map((it) => [
     html`<a href="#/task/${id}?tab=output&attempt=${it.number}">${it.number}</a>`,
     stateOf(states[it.outcome] ?? "failed", (it.outcome ?? "running").replace("_", " ")), short(it.worker_name, 24),
@@ -208,12 +228,14 @@ function attempts() {
   ]));
 }
 
+/** The fields that no other part of the page shows, unless they are empty or have their default. */
 function details(task) {
-  const { result, files } = questions.details.value ?? {};
-  const isEmpty = (value) => !value || (typeof value === "object" && !Object.keys(value).length);
-  const fields = Object.entries({ ...task, files: files && { ...files, data: undefined } }).filter(([, value]) => !isEmpty(value));
-  if (result != null) fields.unshift(["result", result]);
-  return facts(fields.map(([name, value]) => [name.replaceAll("_", " "), shown(name, value)]));
+  const isPlain = (value) => !value || (typeof value === "object" && !Object.keys(value).length);
+  const fields = { ...task, result: task.result === null ? "" : JSON.stringify(task.result, null, 2) };
+  fields.constraints = task.constraints?.filter((text) => text !== "files"); // `send` and `fetch` imply that one.
+  if (!task.retries) fields.backoff = null;
+  const isShown = ([name, value]) => !ELSEWHERE.includes(name) && !isPlain(value) && value !== DEFAULTS[name];
+  return facts(Object.entries(fields).filter(isShown).map(([name, value]) => [name === "argv" ? "command" : name.replaceAll("_", " "), shown(name, value)]));
 }
 
 function projectText({ directory, environment, packages, pythons = [] }) {
@@ -228,7 +250,10 @@ function projectText({ directory, environment, packages, pythons = [] }) {
 function shown(name, value) {
   if (TIMES.includes(name)) return html`${new Date(value * 1000).toLocaleString()}, ${when(value)}`;
   if (name === "resources") return Object.entries(value).map(([key, it]) => `${key} ${amount(key, it)}`).join(", ");
-  if (name === "parameters") return Object.entries(value).map((pair) => pair.join("=")).join(" ");
+  if (name === "timeout" || name === "grace") return span(value);
+  if (name === "result") return html`<pre>${value}</pre>`;
+  if (name === "argv") return html`<code>${shellLine(value)}</code>`;
+  if (name !== "params" && Array.isArray(value)) return value.join(", ");
   if (name === "project") return projectText(value);
   if (name === "data") return Object.keys(value).join(", ");
   if (name === "resume") return "each attempt starts with the newest files that an earlier attempt has returned";

@@ -3,13 +3,14 @@
 import { html, live as bound, repeat } from "./lib/lit.js";
 import { ask, changed, live, Question } from "./api.js";
 import {
-  FAILED, FINAL, PENDING, UNFINISHED, bar, changeTasks, doneOf, listOf, mayChange, notify, number, ranFor, short,
+  FAILED, FINAL, PENDING, UNFINISHED, bar, changeTasks, countOf, doneOf, listOf, mayChange, notify, number, ranFor, short,
   shortId, stateOf, titleOf, trouble, when,
 } from "./parts.js";
+import { countText, isListed, isSweep, stateBar, withRetries } from "./sweeps.js";
 
 const ROWS = 100;
 const COUNTED = 1000; // The API lists so many at once.
-const HEADS = ["state", "task", "owner", "node", "when", "took", "why"];
+const HEADS = ["state", "task", "owner", "machine", "when", "took", "note"];
 const QUICK = [["all", {}], ["running", { state: "running" }], ["waiting", { state: PENDING.join() }],
   ["failed", { state: FAILED.join() }], ["mine", { owner: "me" }]];
 const KEYS = ["state", "queue", "type", "owner", "name", "label", "in"];
@@ -59,7 +60,8 @@ export function addressOf(text) {
 }
 
 /** Take in the newest answer. No row moves while somebody reads it: new tasks wait. */
-function take({ tasks }) {
+function take(answer) {
+  const tasks = (answer.tasks = answer.tasks.filter((task) => isListed(task, filter)));
   const isRead = selected.size || scrollY > 40 || document.querySelector("tbody:hover, tbody:focus-within");
   const known = new Set(rows.map((task) => task.id));
   const newest = new Map(tasks.map((task) => [task.id, task]));
@@ -91,8 +93,10 @@ function view() {
     ${selected.size ? selection() : ""}`;
 }
 
-function row(task) {
-  const { id, state, queue, owner, started, submitted, isOld } = task;
+function row(inList) {
+  const task = isSweep(inList) && inList.retry_of ? withRetries(inList) : inList;
+  const { id, state, queue, owner, started, submitted } = task;
+  const { isOld } = inList;
   const select = (event) => changed(event.target.checked ? selected.set(id, task) : selected.delete(id));
   return html`<tr class=${isOld ? "old" : ""} title=${isOld ? "No longer on this page of the list" : ""}>
     <td>${mayChange(owner) ? html`<input type="checkbox" aria-label="select" .checked=${bound(selected.has(id))}
@@ -101,13 +105,13 @@ function row(task) {
       ${queue && queue !== "default" ? html`<small>${short(queue, 24)}</small>` : ""}</td>
     <td>${short(owner, 20)}</td><td>${short(task.worker_name ?? "", 24)}</td>
     <td>${when(started ?? submitted)}</td>
-    <td class="took">${ranFor(task)}</td><td class="why">${why(task)}</td></tr>`;
+    <td class="took">${ranFor(task)}</td><td class="why">${note(task)}</td></tr>`;
 }
 
 /** How far a task is, or why it ended like this. */
-function why({ id, state, count, progress, retried_as: retry, exit_code: exit, reason }) {
-  if (count) return html`${bar(doneOf(count), count.total, "ended")} ${number(doneOf(count))} of ${number(count.total)}
-    ${count.failed ? html`<span class="bad">${number(count.failed)} failed</span>` : ""}`;
+function note(task) {
+  const { id, state, count, progress, retried_as: retry, exit_code: exit, reason } = task;
+  if (count) return html`${stateBar(countOf(task))} ${countText(task)}`;
   if (retry) return html`retried as <a href="#/task/${retry}">${shortId(retry)}</a>`;
   if (progress) return html`${bar(progress.fraction ?? 0, 1, "done")} ${short(progress.text, 60)}`;
   if (state === "queued") return html`<a href="#/task/${id}?tab=why">why?</a>`;

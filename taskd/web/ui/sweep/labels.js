@@ -30,7 +30,7 @@ export function valueText(column, value) {
 }
 
 export const entryName = (row, results) =>
-  clipped(parametersText(row, [...results.parameters.keys()]), 60) || `entry ${row.get("index")}`;
+  clipped(parametersText(row, [...results.parameters.keys()]), 60) || `task #${row.get("index")}`;
 
 /** The page of the entry of a row. After a retry, the entry belongs to another array. */
 export const entryAddress = (row) => `#/task/${row.array}.${row.get("index")}`;

@@ -26,10 +26,10 @@ let pointed = null; // the row under the mouse
 export function plot(results, query, choose, width) {
   const { options, chosen } = choicesOf(results, query);
   if (chosen.y === undefined) {
-    return html`<h2>Plot</h2><p class="empty">No entry has succeeded yet.</p>`;
+    return html`<h2>Plot</h2><p class="empty">No task has succeeded yet.</p>`;
   }
   const drawing = results.memo("plot", [chosen, width], () => layOut(results, chosen, width));
-  const name = (column) => (column === "index" ? "entry" : headingOf(column, results));
+  const name = (column) => (column === "index" ? "task" : headingOf(column, results));
   const select = (key, label, columns) => html`<select aria-label=${label}
     @change=${(event) => choose({ [key]: event.target.value, [`log${key}`]: null })}>${columns.map((column) => html`
     <option value=${column} .selected=${live(column === chosen[key])}>${
@@ -41,7 +41,7 @@ export function plot(results, query, choose, width) {
       <span>${select("y", "y axis", options.y)} ${log("y")}</span>
       <span>over ${select("x", "x axis", options.x)} ${log("x")}</span>
       ${options.colour.length > 1 ? html`<span>colour ${select("colour", "colour", options.colour)}</span>` : ""}</div>
-    ${drawing ? picture(results, drawing, chosen, name) : html`<p class="empty">No entry has both values yet.</p>`}`;
+    ${drawing ? picture(results, drawing, chosen, name) : html`<p class="empty">No task has both values yet.</p>`}`;
 }
 
 /** The entries with the lowest and the highest value of the result in the plot. */

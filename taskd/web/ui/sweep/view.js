@@ -1,10 +1,11 @@
 // The page of an array: its progress, a plot, its failures, a cell for each entry, and the table of results.
 
-import { html, svg } from "../lib/lit.js";
+import { html } from "../lib/lit.js";
 import { changed } from "../api.js";
 import {
   FAILED, PENDING, cells, countOf, doneOf, notify, number, saveFile, short, shortId, span, stateOf, warning,
 } from "../parts.js";
+import { stateBar } from "../sweeps.js";
 import { csvOf } from "./csv.js";
 import { entryAddress, entryName } from "./labels.js";
 import { extremes, plot } from "./plot.js";
@@ -34,13 +35,9 @@ export const sweep = {
     results.follow();
   },
   close: () => results?.pause(),
-  /** The counts of an array. Once all rows are known, these include the retries. */
-  countOf: (task) => (hasRetries(task) ? results.count : countOf(task)),
   command: (id) => ["results", shortId(id), ...(query.has("sort") ? ["--sort", query.get("sort")] : [])],
   view,
 };
-
-const hasRetries = (task) => results?.id === task.id && results.isComplete && (task.retried_as || task.retry_of);
 
 /** Put choices into the address, so that a reload and a link keep them. Null removes a choice. */
 function choose(changes) {
@@ -61,7 +58,7 @@ function widthOf(selector) {
 
 function view(task) {
   if (results?.id !== task.id) return "";
-  const count = sweep.countOf(task);
+  const count = countOf(task);
   const sortText = query.get("sort");
   const sort = sortText === null ? null : [sortText.replace(/^-/, ""), sortText.startsWith("-")];
   const onSort = ([column, isDescending]) => choose({ sort: (isDescending ? "-" : "") + column });
@@ -72,7 +69,7 @@ function view(task) {
       <section class="side">${extremes(results, query)} ${failures()} ${map(widthOf(".side"))}</section>
       <section class="rows" aria-busy=${String(!results.isComplete)}>
         <div class="tools"><h2>Results</h2><small>${read}</small>
-          <label class="right">open entry <input type="number" min="0" @keydown=${go}></label>
+          <label class="right">open task # <input type="number" min="0" @keydown=${go}></label>
           <button @click=${() => download(task, sort)}>${isSaving ? "preparing…" : "download CSV"}</button></div>
         ${resultTable(results, sort, onSort)}</section></div>`;
 }
@@ -85,22 +82,16 @@ async function download(task, sort) {
 }
 
 function progress(task, count) {
-  const note = hasRetries(task) ? ", with retries" : "";
+  const note = task.retried_as || task.retry_of ? ", with retries" : "";
   const ended = doneOf(count);
   const left_s = results.secondsLeft(count);
   const left = span(Math.max(1, left_s), left_s < 3600 ? 1 : 2);
   const amounts = { ...count, queued: count.queued + (count.to_come ?? 0) };
   const listed = Object.entries(LISTED).filter(([kind]) => amounts[kind]).map(([kind, states]) => html`
     <a href="#/tasks?in=${task.id}&state=${states}">${stateOf(kind, `${number(amounts[kind])} ${kind}`)}</a>`);
-  let start = 0;
-  const parts = ["succeeded", "failed", "cancelled", "running"].map((kind) => {
-    start += count[kind];
-    return svg`<rect class=${kind} x=${start - count[kind]} width=${count[kind]} height="1" />`;
-  });
   return html`<div class="tools"><span><b>${number(ended)} of ${number(count.total)}</b> ended${note}</span>
       ${listed} ${left_s ? html`<b class="right">about ${left} left</b>` : ""}</div>
-    <svg class="bar parts" viewBox="0 0 ${count.total} 1" preserveAspectRatio="none" aria-hidden="true">
-      <rect width=${count.total} height="1" />${parts}</svg>`;
+    ${stateBar(count)}`;
 }
 
 function failures() {
@@ -148,9 +139,9 @@ function map(width) {
   const describe = (row) => `${entryName(row, results)}: ${row.get("state").replace("_", " ")}`;
   const point = (row) => changed((pointed = row ? describe(row) : ""));
   const click = (event) => under(event) && (location.hash = entryAddress(under(event)));
-  let hint = "A cell is an entry. A click opens it.";
-  if (each > 1) hint = `A cell is ${number(each)} entries, and red if any has failed.`;
-  return html`<h2>Entries</h2><div class="map" @click=${click} @mousemove=${(event) => point(under(event))}
-      @mouseleave=${() => point(null)}>${cells(letters, columns, pixels, "The state of each entry")}</div>
+  let hint = "A cell is a task. A click opens it.";
+  if (each > 1) hint = `A cell is ${number(each)} tasks, and red if any has failed.`;
+  return html`<h2>Tasks</h2><div class="map" @click=${click} @mousemove=${(event) => point(under(event))}
+      @mouseleave=${() => point(null)}>${cells(letters, columns, pixels, "The state of each task")}</div>
     <small>${pointed || hint}</small>`;
 }

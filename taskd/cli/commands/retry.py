@@ -1,0 +1,131 @@
+"""taskd retry: run ended tasks again, as new tasks."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from typing import Any
+
+import click
+
+from taskd.cli.commands.cancel import RETRIED_STATES
+from taskd.cli.exit_codes import OUTPUT_MISSING
+from taskd.cli.output import clean, note, plural, print_json, warn
+from taskd.cli.parameters import DURATION, SIZE
+from taskd.cli.selection import filters, ids_argument, selection
+from taskd.cli.session import Session, pass_session
+from taskd.client import endpoints
+from taskd.client.errors import ApiError
+from taskd.schema.tasks import TaskView
+
+
+@click.command(
+    "retry",
+    epilog="""\b
+Examples:
+  taskd retry last --wait
+  taskd retry last --memory 16GiB --timeout 2h --constraint node=lab2
+  taskd retry last.1-20     # these tasks of a sweep, even if they succeeded
+  taskd retry --state failed --label project=x
+
+\b
+Filters mean tasks that failed, timed out or expired, unless they name a
+state. --label run=... also means tasks that were cancelled.""",
+)
+@ids_argument()
+@filters
+@click.option("--wait", is_flag=True, help="Wait for the end, and get the files of --fetch.")
+@click.option("--memory", type=SIZE, metavar="SIZE", help="Reserve this much memory instead, such as 8GiB.")
+@click.option("--timeout", type=DURATION, metavar="TIME", help="Allow this much time instead, such as 2h; 0: no limit.")
+@click.option(
+    "--constraint",
+    "constraints",
+    multiple=True,
+    metavar="TEXT",
+    help="Choose machines, as in node=lab2 or node!=lab3. Replaces old constraints about that label.",
+)
+@click.option("--same-files", is_flag=True, help="Use the files that were sent before, not their present state.")
+@click.option("--json", "as_json", is_flag=True, help="Print the new ids as JSON; with --wait, the results.")
+@click.option("-q", "--quiet", is_flag=True, help="Print the new ids alone.")
+@pass_session
+def retry(
+    session: Session,
+    *,
+    ids: tuple[str, ...],
+    filters: dict[str, Any],
+    wait: bool,
+    same_files: bool,
+    as_json: bool,
+    quiet: bool,
+    **options: Any,
+) -> int:
+    """Run ended tasks again, each as a new task, and print the new ids.
+
+    The paths of --send, --data and --project are sent as they are now, if you have submitted the task on this machine.
+    --wait writes the files as `submit --wait` does, also with the --to of that command. The exit code is that of
+    `taskd wait` then. It is 1 where ids are given and none of those tasks has ended."""
+    chosen = selection(ids, filters)
+    begun_ns = time.time_ns()
+    if not ids:
+        states = [*RETRIED_STATES]
+        if "run" in filters.get("labels", {}):
+            states.append("cancelled")  # Tasks of a run are cancelled when an earlier task fails.
+        chosen.setdefault("states", states)
+    options["constraints"] = options["constraints"] or None
+    acted = _retry(session, chosen, options, same_files=same_files, quiet=quiet)
+    if as_json and not wait:
+        print_json({"ids": acted})
+    elif not wait:
+        for task_id in acted:
+            click.echo(task_id)
+    left = len({text.partition(".")[0] for text in ids}) - len(acted)  # Entries of an array become one array.
+    if left > 0:
+        which = "it" if len(set(ids)) == 1 else f"{plural(left, 'task')} of {len(set(ids)):,}"
+        advice = "" if acted else f"; to wait for the end: taskd wait {shlex.join(ids)}"
+        warn(f"{which} has not ended{advice}")
+    elif not acted and not (as_json or quiet):
+        note("nothing to run again: no such task has failed, or it was retried")
+    if wait and acted:
+        return _wait(session, acted, begun_ns, as_json=as_json, quiet=quiet)
+    return 1 if ids and not acted else 0
+
+
+def _wait(session: Session, ids: list[str], begun_ns: int, *, as_json: bool, quiet: bool) -> int:
+    """Wait for the retries, and write their files. Files that the user has changed since `begun_ns` are kept."""
+    from taskd.cli.commands.submit import wait_and_print
+    from taskd.cli.files import report_fetched, show_bytes
+    from taskd.client.files.task_files import TaskFiles
+
+    has_result = len(ids) == 1 and session.read(endpoints.task(ids[0]), TaskView).type != "command"
+    code = wait_and_print(session, ids, as_json=as_json, quiet=quiet, has_result=has_result, run="")
+    files = TaskFiles(session.transport, show_bytes)
+    files.submitted_ns = begun_ns
+    for returned in map(files.collect_retry, ids):
+        report_fetched(returned)
+        code = code or (OUTPUT_MISSING if returned.problem else 0)
+    return code
+
+
+def _retry(
+    session: Session, chosen: dict[str, Any], options: dict[str, Any], *, same_files: bool, quiet: bool
+) -> list[str]:
+    """Retry all tasks of a selection, and print which files they have. Returns the new ids."""
+    from taskd.cli.files import show_bytes
+    from taskd.cli.submission import refusal
+    from taskd.client.files.retry import Retry
+    from taskd.client.files.task_files import TaskFiles
+
+    retried = Retry(TaskFiles(session.transport, show_bytes), "--same-files", **options)
+    try:
+        retried.run(chosen, same_files=same_files)
+    except BaseException as error:
+        if retried.ids:
+            warn(f"retried before the error: {plural(len(retried.ids), 'task')}; the others were not")
+        if isinstance(error, ApiError) and (error.field or "").partition("[")[0] in options:
+            raise refusal(error) from None
+        raise
+    if not quiet and (text := retried.changes_text()):
+        warn(clean(text))
+    if text := retried.old_files_text():
+        warn(clean(text))
+    return retried.ids

@@ -1,0 +1,102 @@
+"""The files that a task has returned, one by one. They are stored as one archive, which is downloaded for that."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import tempfile
+import threading
+from collections.abc import AsyncIterator
+from typing import BinaryIO, NamedTuple
+from weakref import finalize
+
+from taskd.client import endpoints
+from taskd.client.answers import decode_result
+from taskd.client.arrays import is_array
+from taskd.client.files.fetched_files import NOT_OWN
+from taskd.client.files.task_files import TaskFiles
+from taskd.errors import Forbidden, NotFound, TaskdError
+from taskd.files.archive import decompress, read_headers
+from taskd.files.results import result_name
+from taskd.files.tar import BLOCK_BYTES
+from taskd.schema.tasks import FilesView
+from taskd.system.own_thread import in_own_thread
+
+LISTED_MAX = 1000
+PART_BYTES = 1 << 20
+
+
+class ReturnedFile(NamedTuple):
+    """A file in an archive. `offset` is the position of its first byte."""
+
+    name: str
+    bytes: int
+    offset: int
+
+
+class ReturnedArchive:
+    """A downloaded archive. Its temporary file has no name, and is closed when nobody reads the archive any more."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.files: list[ReturnedFile] = []  # the first LISTED_MAX
+        self.count = 0
+        self.file: BinaryIO = tempfile.TemporaryFile()  # noqa: SIM115  # closed by `finalize`
+        finalize(self, self.file.close)
+
+    def index(self) -> None:
+        """Find the files in `file`. Raises ProtocolError."""
+        self.file.seek(0)
+        for header in read_headers(self.file):
+            if header.is_file and (name := result_name(header.name)):
+                self.count += 1
+                if self.count <= LISTED_MAX:
+                    offset = self.file.tell() - header.size - -header.size % BLOCK_BYTES
+                    self.files.append(ReturnedFile(name, header.size, offset))
+
+    async def content(self, file: ReturnedFile) -> AsyncIterator[bytes]:
+        """The bytes of one of `files`."""
+        for start in range(0, file.bytes, PART_BYTES):
+            size = min(PART_BYTES, file.bytes - start)
+            yield await asyncio.to_thread(os.pread, self.file.fileno(), size, file.offset + start)
+
+
+class ReturnedArchives:
+    """Downloads one archive at a time, and keeps only the newest."""
+
+    def __init__(self, files: TaskFiles) -> None:
+        self._files = files
+        self._lock = threading.Lock()
+        self._kept: ReturnedArchive | None = None
+
+    async def of(self, task_id: str) -> ReturnedArchive:
+        """The archive of a task. Raises NotFound, Forbidden, and another TaskdError if it cannot be downloaded."""
+        try:
+            return await asyncio.wrap_future(in_own_thread(lambda: self._of(task_id)))
+        except OSError as error:
+            raise TaskdError(
+                f"the files cannot be kept in {tempfile.gettempdir()}: {error.strerror or error}",
+                advice="get them with `taskd fetch`",
+            ) from None
+
+    def _of(self, task_id: str) -> ReturnedArchive:
+        with self._lock:
+            call = endpoints.results(task_id)
+            returned = None if is_array(task_id) else decode_result(self._files.api.request(call)).files
+            if returned is None:
+                raise NotFound("this task has returned no files")
+            if not returned.name:
+                raise Forbidden(NOT_OWN)
+            if self._kept is None or self._kept.name != returned.name:
+                self._kept = None
+                self._kept = self._download(returned)
+            return self._kept
+
+    def _download(self, returned: FilesView) -> ReturnedArchive:
+        archive = ReturnedArchive(returned.name)
+        if returned.data:
+            archive.file.write(decompress(returned.data))
+        else:
+            self._files.get(returned.name, returned.bytes, archive.file)
+        archive.index()
+        return archive

@@ -1,0 +1,80 @@
+// The files that a task has returned. A file is only ever saved, or drawn by an <img>, which runs no script.
+
+import { html } from "./lib/lit.js";
+import { ask, changed, open } from "./api.js";
+import { command, many, notify, number, saveFile, shortId, size, warning } from "./parts.js";
+
+const LISTED_AT_ONCE_BYTES = 64 << 20; // To list the files, the dashboard has to download all of them.
+const PICTURE_BYTES_MAX = 8 << 20;
+const PICTURES_MAX = 12;
+const PICTURE_TYPES = new Map([["png", "image/png"], ["jpg", "image/jpeg"], ["jpeg", "image/jpeg"], ["gif", "image/gif"],
+  ["webp", "image/webp"], ["svg", "image/svg+xml"]]);
+
+const pictureType = (name) => PICTURE_TYPES.get(name.split(".").at(-1).toLowerCase());
+
+/** A name with escapes for the characters that would hide a part of it, or change its order. */
+const visible = (name) => name.replace(/\p{C}/gu, (it) => (it === "\n" ? "\\n" : `\\u{${it.codePointAt(0).toString(16)}}`));
+
+/** Unlike a blob: address, a data: address does not belong to this site, even if it is opened in a tab. */
+const dataAddress = (blob) => new Promise((done, fail) =>
+  Object.assign(new FileReader(), { onload: (event) => done(event.target.result), onerror: fail }).readAsDataURL(blob));
+
+export class ReturnedFiles {
+  listing = null;
+  error = null;
+  isAsked = false;
+  pictures = new Map(); // addresses, by the place of the file in the listing
+  saving = new Set();
+
+  /** `archive` is the field `files` of the task's result. */
+  constructor({ id, array, index }, archive) {
+    Object.assign(this, { id, archive, shortName: shortId(array ? `${array}.${index}` : id) });
+    if (archive.name && archive.bytes <= LISTED_AT_ONCE_BYTES) this.list();
+  }
+
+  async list() {
+    changed(Object.assign(this, { isAsked: true, error: null }));
+    try {
+      changed((this.listing = await ask("GET", `/files/${this.id}`)));
+      const isShown = ([, { name, bytes }]) => pictureType(name) && bytes <= PICTURE_BYTES_MAX;
+      for (const [place, { name }] of [...this.listing.files.entries()].filter(isShown).slice(0, PICTURES_MAX)) {
+        if (this.isClosed) return;
+        const picture = new Blob([await this.content(place)], { type: pictureType(name) });
+        changed(this.pictures.set(place, await dataAddress(picture)));
+      }
+    } catch (error) {
+      changed((this.error = error));
+    }
+  }
+
+  content = async (place) => (await open("GET", `/files/${this.id}/${place}?archive=${this.listing.archive}`)).blob();
+
+  async save(place, name) {
+    changed(this.saving.add(place));
+    await this.content(place).then((blob) => saveFile(blob, name.split("/").at(-1).replace(/\p{C}/gu, "_")), notify);
+    changed(this.saving.delete(place));
+  }
+
+  view() {
+    const { archive, listing, error } = this;
+    if (!archive.name) return html`<p class="calm">It has returned files, which only its owner can get.</p>`;
+    const again = html`<button @click=${() => this.list()}>${error ? "try again" : `list them (${size(archive.bytes)})`}</button>`;
+    const others = listing ? listing.count - listing.files.length : 0;
+    return html`<section class="files" aria-label="Files">
+      <div class="tools"><h2>${listing ? many(listing.count, "file") : "Files"}</h2>
+        <small class="right">All of them: ${command(["fetch", this.shortName])}</small></div>
+      ${error ? warning(error.message, again) : listing ? "" : this.isAsked ? html`<p>Getting the files…</p>` : again}
+      <ul>${listing?.files.map((file, place) => this.row(file, place))}</ul>
+      ${others ? html`<p>and ${number(others)} more</p>` : ""}
+      <div class="pictures">${[...this.pictures].map(([place, address]) => html`<figure>
+        <img src=${address} alt=""><figcaption>${visible(listing.files[place].name)}</figcaption></figure>`)}</div>
+      </section>`;
+  }
+
+  row({ name, bytes }, place) {
+    const isSaving = this.saving.has(place);
+    return html`<li><span>${visible(name)}</span><span class="calm">${size(bytes)}</span>
+      <button aria-label="download ${visible(name)}" ?disabled=${isSaving} @click=${() => this.save(place, name)}>
+        ${isSaving ? "getting…" : "download"}</button></li>`;
+  }
+}

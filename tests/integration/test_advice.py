@@ -1,0 +1,190 @@
+"""Messages that name a command or an option: each test does what the message says, and the trouble is gone."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.support.cluster import Cluster, cluster
+
+Bash = Callable[[str], tuple[int, str]]
+
+
+class Case(NamedTuple):
+    """`advice` finds the advice in what `trouble` prints. It replaces ADVICE in `mended`, which has to succeed."""
+
+    trouble: str
+    advice: str
+    mended: str
+
+
+SCRIPT = "echo 'echo ran' >job.sh; "
+TWO_MODELS = "taskd submit --each n=1,2 --fetch m --wait --shell 'echo $n >m'"
+IGNORED = "mkdir -p data; echo 7 >data/x; echo data >.taskdignore; "
+CASES = {
+    "a quoted command line": Case("taskd run 'echo a | wc -l'", "For a shell line: (.*)", "test $(ADVICE) = 1"),
+    "no command": Case("taskd run", r"Example: (.*?)\. Other", "ADVICE"),
+    "a script that is not sent": Case(
+        SCRIPT + "mkdir d; taskd run --data d -- sh job.sh",
+        r"add (--send \S+)",
+        "taskd run --data d ADVICE -- sh job.sh | grep ran",
+    ),
+    "a file that is no program": Case(
+        "printf '#!/bin/sh\\necho ran' >job.sh; taskd run --send job.sh job.sh",
+        "To run it: (.*); write ./job.sh",
+        "ADVICE; taskd run --send job.sh ./job.sh | grep ran",
+    ),
+    "an ignored directory": Case(
+        IGNORED + "taskd run --send . -- cat data/x",
+        r"add (--\w+ data\S*)",
+        "taskd run --send . ADVICE -- cat data/x | grep 7",
+    ),
+    "an ignored script": Case(
+        "mkdir bin; echo 'echo ran' >bin/job.sh; echo bin >.taskdignore; taskd run --send . sh bin/job.sh",
+        r"add (--send \S+)",
+        "taskd run --send . ADVICE sh bin/job.sh | grep ran",
+    ),
+    "a file that is not fetched": Case(
+        "touch .taskdignore; git init -q; taskd run --project --shell 'echo 1 >model'",
+        r"add (--fetch \S+)",
+        "taskd run --project ADVICE --shell 'echo 1 >model' && test -e model",
+    ),
+    "an option of Slurm": Case("taskd run --mem 100M true", r"write (--\w+)", "taskd run ADVICE 100M true"),
+    "a size without a unit": Case("taskd run --memory 100 true", r"write (100M\w*)", "taskd run --memory ADVICE true"),
+    "a machine by its name": Case(
+        "taskd run --on worker1 true", r"(--constraint node=)NAME", "taskd run ADVICEworker1 true"
+    ),
+    "input for submit": Case(
+        SCRIPT + "taskd submit --wait -- bash <job.sh",
+        "add (--input -)",
+        "taskd submit ADVICE --wait -- bash <job.sh | grep ran",
+    ),
+    "an array in the form of Slurm": Case(
+        "taskd submit --array 1-4%2 -- echo {}", "write (--array .*)", "taskd submit ADVICE --wait -- echo {}"
+    ),
+    "one number": Case(
+        "taskd submit --array 3 --wait -- echo {}",
+        "tasks: (--array .*)",
+        "taskd submit ADVICE --wait -- echo {} 2>&1 | grep '3 succeeded'",
+    ),
+    "a parameter that is not used": Case(
+        "taskd submit --each n=1,2 -- true", "(--name '.*')", "taskd submit --each n=1,2 ADVICE --wait -- true"
+    ),
+    "an empty value": Case(
+        "taskd submit --each flag=--amp, --shell 'echo $flag'",
+        "(--each runs.csv)",
+        "printf 'flag\\n--amp\\n\"\"\\n' >runs.csv; "
+        "taskd submit ADVICE --wait --shell 'echo $flag' 2>&1 | grep '2 of 2'",
+    ),
+    "a condition of another system": Case(
+        "taskd run true; taskd submit --after ok:last true", r"write (--after last),", "taskd submit ADVICE --wait true"
+    ),
+    "a file of tasks as a command": Case(
+        "printf '[task.a]\\nargv = [\"true\"]' >t.toml; taskd submit t.toml", "Write: (.*)", "ADVICE --wait"
+    ),
+    "a directory for results without waiting": Case(
+        "taskd submit --fetch m --to out --shell 'echo 1 >m'",
+        "later: taskd fetch ID (.*)",
+        "taskd wait $(taskd submit --fetch m --shell 'echo 1 >m') && taskd fetch last ADVICE && test -e out/m",
+    ),
+    "one name for all tasks": Case(TWO_MODELS, "To get all: (.*)", "ADVICE && test $(cat runs/2/m) = 2"),
+    "a directory in the way": Case(
+        "taskd wait $(taskd submit --fetch m --shell 'echo 1 >m'); mkdir m; taskd fetch last",
+        "To get the file: (.*)",
+        "ADVICE && test -f other/m",
+    ),
+    "a file of a failed task": Case(
+        "echo mine >m; taskd run --fetch m --shell 'echo theirs >m; false'",
+        "To replace yours: (.*)",
+        "ADVICE; grep theirs m",
+    ),
+    "files of a task that has not ended": Case(
+        "taskd fetch $(taskd submit --delay 3s --fetch m --shell 'echo 1 >m')",
+        "not ended: (.*)",
+        "ADVICE && taskd fetch last && test -e m",
+    ),
+    "failed tasks of a sweep": Case(
+        "echo 'exit $1' >job.sh; taskd submit --each n=0,1 --send job.sh --wait -- sh job.sh {n}",
+        "; (taskd retry .*) runs them again",
+        "echo true >job.sh; ADVICE 2>&1 | grep '2 of 2  2 succeeded'",
+    ),
+    "the table of a sweep": Case(TWO_MODELS, "table of results: (.*)", "test $(ADVICE | grep -c succeeded) = 2"),
+    "a retry of what has succeeded": Case(
+        "taskd submit --array 1-2 --wait -- true {}; taskd retry last", "as in: (.*)", "ADVICE --wait"
+    ),
+    "a retry of what has not ended": Case(
+        "taskd retry $(taskd submit --delay 3s true)", "wait for the end: (.*)", "ADVICE && taskd retry last --wait"
+    ),
+    "a retry without its files": Case(
+        SCRIPT + "taskd run --send job.sh sh job.sh; rm job.sh; taskd retry last",
+        "add (--same-files)",
+        "taskd retry last ADVICE --wait | grep ran",
+    ),
+    "a paused machine in the doctor": Case(
+        'taskd pause --socket "$WORKER"; taskd doctor',
+        "type there: (.*)",
+        'ADVICE --socket "$WORKER" && ! taskd doctor | grep paused',
+    ),
+    "a drained machine": Case(
+        "taskd node drain worker1", "use it again: (.*)", "ADVICE && taskd run --constraint node=worker1 true"
+    ),
+    "a guessed command": Case("taskd machines", "machines: (taskd .*)", "ADVICE | grep worker1"),
+}
+
+
+@pytest.fixture(scope="module")
+def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with cluster(tmp_path_factory.mktemp("advice"), env={"TASKD_WORKER_TASK_USER": "self"}) as made:
+        yield made
+
+
+@pytest.fixture
+def bash(lab: Cluster, tmp_path: Path) -> Bash:
+    """Runs a line, and returns its exit code and its output. Hints need a terminal as stderr."""
+    variables = {
+        **os.environ,
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "TASKD_SOCKET": str(lab.head.socket),
+        "WORKER": str(lab.daemons[1].socket),
+        "NO_COLOR": "1",
+    }
+
+    def run(line: str) -> tuple[int, str]:
+        ours, theirs = os.openpty()
+        with subprocess.Popen(
+            ["bash", "-c", line],
+            cwd=tmp_path,
+            env=variables,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=theirs,
+        ) as process:
+            os.close(theirs)
+            said = b""
+            with suppress(OSError):  # The terminal has no writer any more.
+                while part := os.read(ours, 65536):
+                    said += part
+            os.close(ours)
+            said += process.communicate()[0]
+        return process.returncode, said.decode().replace("\r", "\n")
+
+    return run
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("name", CASES)
+def test_the_advice_works(bash: Bash, name: str) -> None:
+    case = CASES[name]
+    _, said = bash(case.trouble)
+    advice = re.search(case.advice, said)
+    assert advice is not None, said
+    code, said = bash(case.mended.replace("ADVICE", advice[1]))
+    assert code == 0, said
