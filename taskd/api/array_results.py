@@ -22,7 +22,16 @@ from taskd.api.selection import ROWS_AT_ONCE, find_row
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service
 from taskd.api.submit.arrays import read_range
 from taskd.api.task_views import parameters_of, result_of_row
-from taskd.core.tasks.arrays import NUMBER_MAX, Entries, entry_id, has_number, is_array, number_of, numbers_from
+from taskd.core.tasks.arrays import (
+    NUMBER_MAX,
+    Entries,
+    count_of,
+    entry_id,
+    has_number,
+    is_array,
+    number_of,
+    numbers_from,
+)
 from taskd.core.tasks.spec import CANCELLED, QUEUED, SUCCEEDED, ArraySpec, TaskSpec, TaskState, decode_spec
 from taskd.errors import InvalidRequest, NotFound
 from taskd.protocol.messages import TaskRow, id_text
@@ -30,6 +39,7 @@ from taskd.schema.tasks import TaskDetail, TaskResult
 
 STATES_AT_ONCE = 1000
 SELECTED_RANGES_MAX = 100
+RETRIED_COUNTED_MAX = 10_000  # about 0.1 s
 _COUNTED = ("queued", "running", "succeeded", "failed", "cancelled")
 
 NUMBERS = Words("numbers", f"Only these entries: up to {SELECTED_RANGES_MAX} numbers or ranges, such as 1-50,72")
@@ -68,12 +78,18 @@ async def results(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def with_retries(array: TaskDetail, row: TaskRow, service: Service) -> TaskDetail:
-    """An array with the count, the state and the end of its whole chain. The cost grows with the retried entries."""
+    """An array with the count, the state and the end of its whole chain.
+
+    Each retried entry is read for that. If there are more than RETRIED_COUNTED_MAX, the array stays as it is.
+    """
     chains = Chains(service)
     chain = await chains.of(row.id)
     *retries, original = chain
+    array = replace(array, unfinished_arrays=[id_text(link.id) for link in chain if link.state < SUCCEEDED])
+    if not 0 < sum(count_of(link.array) for link in retries) <= RETRIED_COUNTED_MAX:
+        return array
     rows = await service.tasks.rows([link.id for link in chain])
-    if not retries or len(rows) < len(chain):  # A part of the chain may have been purged a moment ago.
+    if len(rows) < len(chain):  # A part of the chain may have been purged a moment ago.
         return array
     count = Counter(await service.tasks.count(rows[-1]))
     count[_counted_as(original.absent)] += count.pop("to_come", 0)

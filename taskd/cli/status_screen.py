@@ -57,6 +57,8 @@ def _head(live: Live, width: int) -> list[str]:
     words = [""] if live.cluster == "default" else ["", f"cluster {clean(live.cluster)}"]
     if live.health != "down":
         words.append(plural(len(_machines(live)), "machine"))
+    if stuck := sum(wait.count for wait in live.waits if wait.never):
+        words.append(f"{plural(stuck, 'task')} stuck")
     if live.health != "ok":
         words.append(f"{clean(live.leader)} leads" if live.leader else "nobody leads")
     words.append(time.strftime("%H:%M:%S", time.localtime(live.at)))
@@ -135,7 +137,7 @@ def _bar(taken: float, has: float, chars: int, signs: str) -> Iterable[Part]:
 def _waits(waits: list[LiveWait], width: int) -> list[str]:
     rows = []
     for wait in waits:
-        left = "" if wait.left_s is None else f", about {duration_text(wait.left_s)} left"
+        left = "" if wait.left_s is None else f"; all start within about {duration_text(wait.left_s)}"
         word: Part = ("stuck", "red") if wait.never else ("waiting", "yellow")
         rows.append((word, f"{wait.count:,}", _subject(wait), wait.text + left))
     return _listed(rows, width)
@@ -156,6 +158,7 @@ def _failures(failures: list[Failure], now_s: float, width: int) -> list[str]:
         reason = failure.reason or failure.state.replace("_", " ")
         text = f"{duration_text(now_s - failure.newest)} ago{where}: {reason}"
         name = failure.name or failure.command or failure.type
+        name += f" and {failure.count - 1:,} more" if failure.count > 1 else ""
         rows.append((("failed", "red"), f"{failure.count:,}", name, text))
     return _listed(rows, width)
 
@@ -163,7 +166,7 @@ def _failures(failures: list[Failure], now_s: float, width: int) -> list[str]:
 def _listed(rows: Sequence[tuple[Part, str, str, str]], width: int) -> list[str]:
     """A line for each row: a word, a number, what it is about, and the reason."""
     counts = max((len(count) for _, count, _, _ in rows), default=0)
-    names = _widest((name for _, _, name, _ in rows), width)
+    names = _widest((name for _, _, name, _ in rows), width * 3 // 2)
     return [
         _line([(f"{word:<7} ", colour), (f"{count:>{counts}} {_cell(name, names)}  {clean(text)}", None)], width)
         for (word, colour), count, name, text in rows

@@ -238,8 +238,8 @@ def with_files(session: Session, task: Json, directory: str = "") -> Json:
     if session.files is None:
         session.files = TaskFiles(session.transport, show_bytes)
     files = session.files
-    files.results_to = session.results_to
     start = directory or "."
+    files.results_to = os.path.abspath(session.results_to or start)
     all_patterns = [*(session.returned.patterns if session.returned else ()), *map(str, patterns)]
     session.returned = FetchedFiles(files, all_patterns, session.results_to or start, start=start)
     files.submitted_ns = time.time_ns()

@@ -430,6 +430,7 @@ class TaskDetail(TaskView, frozen=True):
     input_file: str = ""  # shown only to the owner and administrators
     software: str = ""
     limits: list[str] = []
+    unfinished_arrays: list[str] = []  # with `with_retries`: those of this array and its retries that have not ended
     notify_task: str | None = None  # the id of the task that sends the message about this task's end
 
 

@@ -61,16 +61,16 @@ def drawn(live: Live, failures: list[Failure] = FAILURES, width: int = 80, heigh
 def test_the_picture_answers_all_questions_on_80_columns() -> None:
     at = time.strftime("%H:%M:%S", time.localtime(AT_S))
     assert drawn(LIVE) == drawn(LIVE, height=None) == [
-        f"● all well   cluster lab   7 machines   {at}",
+        f"● all well   cluster lab   7 machines   4 tasks stuck   {at}",
         "tasks: 25 running, 812,004 waiting, 1,203 ending per second",
         "reserved  cpus ████████░░ 78%   memory █░░░░░░░░░ 0%    gpus ██████████ 100%",
         "used      cpus █░░░░░░░░░ 10%   memory ████░░░░░░ 40%   gpus █████░░░░░ 50%",
         "",
-        "waiting 811,950 resize         all slots are busy, about 38m left",
+        "waiting 811,950 resize         all slots are busy; all start within about 38m",
         "stuck         4 in queue fold  512 GB, best has 256",
         "",
-        "failed  9 render  1m ago on bob: exit 1: CUDA out of memory",
-        "failed  5 fetch   2h ago on 2 machines: timed out",
+        "failed  9 render and 8 more  1m ago on bob: exit 1: CUDA out of memory",
+        "failed  5 fetch and 4 more   2h ago on 2 machines: timed out",
         "",
         "MACHINE        ROLES              RUNNING   CPU  MEMORY",
         "ada            scheduler, worker       12  100%     40%  10 of ann, 2 of ben",

@@ -411,7 +411,7 @@ def test_explain_gives_a_reason_for_every_node(taskd: Taskd, daemon: FakeDaemon)
     assert "is queued: every worker that could run it is busy, and 3 tasks come first (Resources)" in ran.out
     assert "arm      when free     all 4 slots are busy" in ran.out
     assert json.loads(taskd("explain", "last", "--json").out)["reason"] == "Resources"
-    never = {"node_id": 2, "name": "arm", "fits": False, "ever": False, "why": "has no GPU, 64 asked"}
+    never = {"node_id": 2, "name": "arm", "fits": False, "ever": False, "why": "has no GPU (the task needs 64)"}
     daemon.explanations = [{"reason": "NoMatchingNode", "text": "x", "position": 0, "until": 2e9, "nodes": [never]}]
     ran = taskd("explain", "last")
     assert "No machine could ever run it" in ran.out

@@ -124,7 +124,7 @@ def test_a_task_needs_more_than_any_worker_has(world: World) -> None:
     (task,) = world.submit(resources={"memory": (8 << 30) * 1000, "gpus": 1500})
     assert why(world, task).reason == "NoMatchingNode"
     assert not fit(world, task).ever
-    assert fit(world, task).why == "has no GPU, 1.5 asked, has 4.0 GiB of memory, 8.0 GiB asked"
+    assert fit(world, task).why == "has no GPU (the task needs 1.5), has 4.0 GiB of memory (the task needs 8.0 GiB)"
     assert why(world, task).text == f"no connected worker could ever run it: node11 {fit(world, task).why}"
 
 
@@ -133,7 +133,7 @@ def test_the_worker_that_is_named_is_the_one_that_meets_the_constraints(world: W
     world.add(12, "worker", offer=replace(offer(2, memory=1 << 30), labels={"node": "small"}))
     world.run(1.0)
     (task,) = world.submit(resources={"memory": (8 << 30) * 1000}, constraints=("node=small",))
-    assert why(world, task).text.endswith("node12 has 1.0 GiB of memory, 8.0 GiB asked")
+    assert why(world, task).text.endswith("node12 has 1.0 GiB of memory (the task needs 8.0 GiB)")
     (task,) = world.submit(constraints=("files", "node=small"))
     assert "may run it: node12 does not reach port" in why(world, task).text
 
@@ -230,7 +230,7 @@ def test_absent_workers_that_could_run_the_task_are_named(world: World) -> None:
     (greedy,) = world.submit(resources={"gpus": 1000})
     assert why(world, greedy).text == "no worker is connected"
     assert fit(world, greedy) == WorkerFit(
-        11, "node11", False, False, "is not connected, and has no GPU, 1 asked", is_connected=False
+        11, "node11", False, False, "is not connected, and has no GPU (the task needs 1)", is_connected=False
     )
     world.crash(1)
     world.restart(1)
@@ -327,4 +327,4 @@ def test_a_gpu_that_is_in_use_outside_taskd_is_waited_for(world: World) -> None:
     assert why(world, task).text == "it waits while GPUs are in use outside taskd on node11"
     assert fit(world, task) == WorkerFit(11, "node11", False, True, "has 1 of its GPUs in use outside taskd")
     (too_large,) = world.submit(resources={"gpus": 2000})
-    assert fit(world, too_large) == WorkerFit(11, "node11", False, False, "has 1 GPU, 2 asked")
+    assert fit(world, too_large) == WorkerFit(11, "node11", False, False, "has 1 GPU (the task needs 2)")

@@ -121,13 +121,13 @@ def test_a_sweep_with_its_retries_is_one_row_and_its_files_go_where_they_went(ta
     assert "3 of 3  2 succeeded  1 failed\n" in partly.stderr
     assert "this retry left out 1 failed task" in partly.stderr
     (row,) = taskd("list", "--name", "mended").stdout.splitlines()[1:]
-    assert (row.split()[1], row.endswith("3 of 3  2 succeeded  1 failed")) == ("failed", True)
+    assert (row.split()[1], row.endswith("2 of 3 succeeded, 1 failed")) == ("failed", True)
 
     wholly = taskd("retry", "mended", "--wait")
     assert (wholly.returncode, wholly.stderr.splitlines()[-1].startswith("3 of 3  3 succeeded")) == (0, True)
     assert sorted(os.listdir("out")) == ["1.txt", "2.txt", "3.txt"]
     (row,) = taskd("list", "--name", "mended").stdout.splitlines()[1:]
-    assert (row.split()[1], row.endswith("3 of 3  3 succeeded")) == ("succeeded", True)
+    assert (row.split()[1], row.endswith("3 of 3 succeeded")) == ("succeeded", True)
     assert len(taskd("list", "--name", "mended", "--json").stdout.splitlines()) == 3
 
 
@@ -163,3 +163,35 @@ def test_a_retry_gets_other_memory_time_and_machines(taskd: Taskd, shared: Clust
     with Client(shared.head.socket) as client:
         again = client.handle(new["id"]).retry(memory=0, timeout=0).info()
     assert (again.timeout, again.resources, again.constraints) == (0, {"cpus": 1}, new["constraints"])
+
+
+def test_a_task_that_no_machine_can_run_is_stuck_in_the_list(taskd: Taskd) -> None:
+    task_id = taskd("submit", "--name", "huge", "--gpus", "99", "--", "true").stdout.strip()
+    assert "stuck: no connected worker could ever run it" in taskd("list", "--name", "huge").stdout
+    taskd("cancel", task_id)
+
+
+def test_retries_write_where_they_were_submitted_and_notice_equal_names(
+    taskd: Taskd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    line = "echo $TASKD_TASK_ID >o; touch -d 2020-01-01 o"
+    ids = [taskd("submit", "--fetch", "o", "--to", "res", "--wait", "--shell", line).stdout.strip() for _ in range(2)]
+    (tmp_path / "other/res").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "other")
+    ran = taskd("retry", *ids, "--wait")
+    assert (ran.returncode, "../res/o came from several tasks" in ran.stderr, os.listdir("res")) == (125, True, [])
+
+
+def test_a_retried_sweep_says_which_files_are_missing(taskd: Taskd) -> None:
+    taskd("submit", "--array", "1-2", "--fetch", "none", "--wait", "--", "true", "{}")
+    assert "2 tasks: no file matches --fetch none" in taskd("retry", "last.1-2", "--wait").stderr
+
+
+def test_a_sweep_that_still_runs_keeps_the_row_by_which_it_is_cancelled(taskd: Taskd) -> None:
+    line = 'test "$n" = 2 && sleep 600'
+    sweep = taskd("submit", "--name", "open", "--each", "n=1,2", "--shell", line).stdout.strip()
+    taskd("wait", f"{sweep}.1")
+    taskd("retry", f"{sweep}.1", "--wait")
+    rows = [row.split()[:2] for row in taskd("list", "--name", "open").stdout.splitlines()[1:]]
+    assert ([row[1] for row in rows], rows[1][0]) == (["failed", "running"], sweep[-8:])
+    taskd("cancel", sweep)

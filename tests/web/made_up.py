@@ -142,7 +142,7 @@ class MadeUp:
         busy = int(self.is_busy)
         waits = [
             ("fold", "default", 4, "never",
-             "no connected worker could ever run it: mallory has 256.0 GiB of memory, 512.0 GiB asked", True, None),
+             "no connected worker could ever run it: mallory has no GPU (the task needs 1)", True, None),
             ("resize", "bulk", 811_950, "resources", "all slots are busy", False, 2280.0),
             ("command", "render", 50, "resources", "needs 1 gpu, and 31 of 32 are in use", False, 540.0),
             ("command", "ci", 3, "queue", "the queue ci is paused", False, None),

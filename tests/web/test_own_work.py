@@ -61,6 +61,8 @@ def test_a_file_never_runs_as_a_page(visit: Visit, with_files: str, scheme: str,
     visitor = visit(f"/task/{with_files}", width=width, color_scheme=scheme)
     page = visitor.page
     page.on("dialog", lambda dialog: visitor.wrong.append(f"dialog: {dialog.message}"))
+    page.get_by_role("figure", name="not-a-picture.png").wait_for()
+    page.get_by_role("button", name="show plot.svg").click()
     picture = page.get_by_role("figure", name="plot.svg").locator("img")
     assert picture.evaluate("async (it) => (await it.decode(), it.naturalWidth)") == 9
     assert (page.locator("img").count(), visitor.faults()) == (2, [])

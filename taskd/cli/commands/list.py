@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
+from contextlib import suppress
 from itertools import islice
 from typing import Any
 
@@ -15,10 +16,14 @@ from taskd.cli.selection import filters
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.arrays import is_array
+from taskd.client.request import Deadline
+from taskd.errors import TaskdError
 from taskd.formats.limits import PAGE_TASKS_MAX
-from taskd.schema.tasks import TaskView
+from taskd.schema.tasks import Explanation, TaskDetail, TaskView
 
 COUNT = 30
+EXPLAINED_MAX = 10
+EXPLAIN_S = 1.0
 PROBE_NAMES = ("taskd doctor", "taskd node add")
 REASON_CHARS_MAX = 80  # A longer reason is cut off. `taskd show` prints the whole reason.
 
@@ -55,7 +60,7 @@ def list_tasks(session: Session, *, filters: dict[str, Any], count: int, is_all:
         note("no tasks match" if filters else "there are no tasks yet; submit one: taskd submit -- hostname")
         return
     shown = [_with_retries(session, task) for task in tasks[:wanted]]
-    _print(shown)
+    _print(shown, _why_stuck(session, shown))
     if "array" in filters:
         array = session.read(endpoints.task(tasks[0].array or ""), TaskView)
         if array.count and (to_come := array.count["to_come"]):
@@ -68,7 +73,7 @@ def list_tasks(session: Session, *, filters: dict[str, Any], count: int, is_all:
 
 
 def _is_listed(task: TaskView, filters: dict[str, Any]) -> bool:
-    if task.retried_as and is_array(task.id):
+    if task.retried_as and task.is_finished and is_array(task.id):
         return "states" in filters  # Otherwise its newest retry is listed.
     return not (task.name in PROBE_NAMES and task.is_finished) or "names" in filters
 
@@ -76,18 +81,32 @@ def _is_listed(task: TaskView, filters: dict[str, Any]) -> bool:
 def _with_retries(session: Session, task: TaskView) -> TaskView:
     if not (task.retry_of and is_array(task.id)):
         return task
-    return session.find(endpoints.task_with_retries(task.id), TaskView) or task
+    whole = session.find(endpoints.task_with_retries(task.id), TaskDetail)
+    # An earlier part of the sweep that still runs has a row of its own.
+    return whole if whole is not None and set(whole.unfinished_arrays) <= {task.id} else task
 
 
-def _print(tasks: list[TaskView]) -> None:
+def _why_stuck(session: Session, tasks: list[TaskView]) -> dict[str, str]:
+    """By id: why no machine can run a task. Only the first few that wait are asked about."""
+    found = {}
+    with suppress(TaskdError, TimeoutError):  # Only a leader can answer, and a list needs none.
+        deadline = Deadline(EXPLAIN_S)
+        for task in islice((task for task in tasks if task.state == "queued" and task.type), EXPLAINED_MAX):
+            why = session.read(endpoints.explain(task.id), Explanation, deadline)
+            if why.reason in ("NoHandler", "NoMatchingNode"):
+                found[task.id] = f"stuck: {clean(why.text)}"
+    return found
+
+
+def _print(tasks: list[TaskView], stuck: dict[str, str]) -> None:
     now_s = time.time()
-    rows = [_row(task, now_s) for task in tasks]
+    rows = [_row(task, now_s, stuck.get(task.id, "")) for task in tasks]
     has_owners = len({task.owner for task in tasks}) > 1
     columns = [column for column in rows[0] if column != "OWNER" or has_owners]
     print_table(columns, ([row[column] for column in columns] for row in rows), flexible="TASK")
 
 
-def _row(task: TaskView, now_s: float) -> dict[str, str]:
+def _row(task: TaskView, now_s: float, stuck: str) -> dict[str, str]:
     return {
         "ID": name_of(task),
         "STATE": state_text(task.state),
@@ -96,7 +115,7 @@ def _row(task: TaskView, now_s: float) -> dict[str, str]:
         "MACHINE": clean(task.worker_name or "-"),
         "AGE": duration_text(now_s - task.submitted),
         "TOOK": duration_text(took_s(task, now_s)),
-        "NOTE": _note(task),
+        "NOTE": stuck or _note(task),
     }
 
 
@@ -123,7 +142,12 @@ def _note(task: TaskView) -> str:
     parts = [
         f"attempt {task.attempt}" if task.attempt > 1 else "",
         f"retried as {short(retried)}" if retried else "",
-        progress_text(task) if task.finished is None or task.count else "",
+        _count_text(task.count) if task.count else progress_text(task) if task.finished is None else "",
         reason_text(task),
     ]
     return ", ".join(part for part in parts if part)
+
+
+def _count_text(count: dict[str, int]) -> str:
+    others = [f"{count[word]:,} {word}" for word in ("failed", "cancelled", "running") if count[word]]
+    return ", ".join([f"{count['succeeded']:,} of {count['total']:,} succeeded", *others])

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from taskd.cli.commands.cancel import RETRIED_STATES
-from taskd.cli.exit_codes import OUTPUT_MISSING
+from taskd.cli.exit_codes import OUTPUT_MISSING, print_warnings
 from taskd.cli.output import clean, note, plural, print_json, warn
 from taskd.cli.parameters import DURATION, SIZE
 from taskd.cli.selection import filters, ids_argument, selection
@@ -62,7 +62,7 @@ def retry(
     """Run ended tasks again, each as a new task, and print the new ids.
 
     The paths of --send, --data and --project are sent as they are now, if you have submitted the task on this machine.
-    --wait writes the files as `submit --wait` does, also with the --to of that command. The exit code is that of
+    --wait writes the files where `submit --wait` would write them. The exit code is that of
     `taskd wait` then. It is 1 where ids are given and none of those tasks has ended."""
     chosen = selection(ids, filters)
     begun_ns = time.time_ns()
@@ -100,7 +100,8 @@ def _wait(session: Session, ids: list[str], begun_ns: int, *, as_json: bool, qui
     code = wait_and_print(session, ids, as_json=as_json, quiet=quiet, has_result=has_result, run="")
     files = TaskFiles(session.transport, show_bytes)
     files.submitted_ns = begun_ns
-    for returned in map(files.collect_retry, ids):
+    for returned in files.collect_retries(ids):
+        print_warnings(returned.warnings)
         report_fetched(returned)
         code = code or (OUTPUT_MISSING if returned.problem else 0)
     return code

@@ -62,7 +62,7 @@ DOWNLOADS_MAX = 3
 # The `fetch` patterns by task. A task's own patterns come from the daemon, and somebody else may have chosen them. Only
 # patterns that the user has typed let a later `taskd fetch` write among the user's files.
 _TYPED_PATTERNS = Records("fetch-patterns")
-_TYPED_DIRECTORIES = Records("fetch-directories")  # the values of --to, for `taskd retry --wait`
+_TYPED_DIRECTORIES = Records("fetch-directories")  # where the results were to go, for `taskd retry --wait`
 _PYTHON_LABEL = re.compile(r"python\.(3\.[0-9]+)")
 _NO_ROOM = (TooLarge.code, DiskFull.code)
 
@@ -80,7 +80,7 @@ class TaskFiles:
         self.is_sending = False  # whether files of a task that is not accepted yet are being uploaded
         # When a command that waits for its results has read the user's files. Later edits are not overwritten. 0: none
         self.submitted_ns = 0
-        self.results_to = ""  # where the user wants the files of the tasks that are submitted; empty: not said
+        self.results_to = ""  # the absolute path for the results of the submitted tasks, if it is known
         self._on_bytes = on_bytes
         self._archives = Archives(self._check_size)
         self.has_named_files = False  # False: no submission so far can have files to upload or to return.
@@ -382,27 +382,35 @@ class TaskFiles:
                 returned.take(result)
         return returned
 
-    def collect_retry(self, task_id: str) -> FetchedFiles:
-        """Write the files of a retry as its submission asked for, but not those of entries that it has left out.
+    def collect_retries(self, task_ids: Sequence[str]) -> list[FetchedFiles]:
+        """Write the files of retries where their submissions asked for them, without the entries that they left out.
 
         Args:
-            task_id: The whole id of a retry that has ended.
+            task_ids: The whole ids of retries that have ended.
 
         Returns:
-            See `collect`. Tasks that have failed without files are not counted as missing.
+            For each directory what `collect` returns. Only warnings of entries are counted, and tasks that have failed
+            without files are not counted as missing.
 
         Raises:
             OSError: A file cannot be written. The other errors of `collect` are raised too.
         """
-        detail = decode_detail(self.api.request(endpoints.task(task_id)))
-        typed = self._typed_for(detail, _TYPED_PATTERNS)
-        to = self._typed_for(detail, _TYPED_DIRECTORIES) or "."
-        start = _directory_of(detail, typed or ())
-        returned = FetchedFiles(self, typed or detail.fetch, to, start=start, is_typed=bool(typed))
-        for result in map(decode_result, self.api.lines(endpoints.results(task_id))) if detail.fetch else ():
-            if task_id in (result.id, result.array) and (result.files or result.is_success):
-                returned.take(result)
-        return returned
+        details = [decode_detail(self.api.request(endpoints.task(task_id))) for task_id in task_ids]
+        passed_on = {text.rpartition(":")[2] for detail in details if detail.after_files for text in detail.after}
+        by_place: dict[tuple[str, bool], FetchedFiles] = {}  # One for each directory, so that equal names are noticed.
+        for detail in (detail for detail in details if detail.fetch):
+            typed = self._typed_for(detail, _TYPED_PATTERNS)
+            to = os.path.relpath(self._typed_for(detail, _TYPED_DIRECTORIES) or ".")
+            first = FetchedFiles(self, (), to, start=_directory_of(detail, typed or ()), is_typed=bool(typed))
+            returned = by_place.setdefault((to, bool(typed)), first)
+            returned.patterns += [pattern for pattern in typed or detail.fetch if pattern not in returned.patterns]
+            returned.passed_on = passed_on
+            for result in map(decode_result, self.api.lines(endpoints.results(detail.id))):
+                if result.array == detail.id:
+                    returned.warnings.update(result.warnings)
+                if detail.id in (result.id, result.array) and (result.files or result.is_success):
+                    returned.take(result)
+        return list(by_place.values())
 
     def _find(self, task: str) -> tuple[str, str, TaskDetail]:
         """For a range such as `ID.1-20`: the array, the numbers, and the array's details. Otherwise only details."""

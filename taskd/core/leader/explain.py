@@ -381,7 +381,8 @@ def _lacks(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str
     capacity = offer.full_capacity
     if short := [(name, amount) for name, amount in scheduling_class.needs if capacity.get(name, 0) < amount]:
         return ", ".join(
-            f"has {_quantity(name, capacity.get(name, 0))}, {_amount(name, amount)} asked" for name, amount in short
+            f"has {_quantity(name, capacity.get(name, 0))} (the task needs {_amount(name, amount)})"
+            for name, amount in short
         )
     if not offer.slots and not offer.closed:
         return "has no slots"

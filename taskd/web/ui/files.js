@@ -36,15 +36,24 @@ export class ReturnedFiles {
     changed(Object.assign(this, { isAsked: true, error: null }));
     try {
       changed((this.listing = await ask("GET", `/files/${this.id}`)));
-      const isShown = ([, { name, bytes }]) => pictureType(name) && bytes <= PICTURE_BYTES_MAX;
-      for (const [place, { name }] of [...this.listing.files.entries()].filter(isShown).slice(0, PICTURES_MAX)) {
-        if (this.isClosed) return;
-        const picture = new Blob([await this.content(place)], { type: pictureType(name) });
-        changed(this.pictures.set(place, await dataAddress(picture)));
+      for (const place of [...this.listing.files.keys()].filter((it) => this.kindOf(it) === "pixels").slice(0, PICTURES_MAX)) {
+        if (!this.isClosed) await this.show(place);
       }
     } catch (error) {
       changed((this.error = error));
     }
+  }
+
+  /** A small SVG file can freeze the page, so such a drawing is shown only when the user asks for it. */
+  kindOf(place) {
+    const { name, bytes } = this.listing.files[place];
+    if (!pictureType(name) || bytes > PICTURE_BYTES_MAX) return "other";
+    return pictureType(name) === PICTURE_TYPES.get("svg") ? "drawing" : "pixels";
+  }
+
+  async show(place) {
+    const picture = new Blob([await this.content(place)], { type: pictureType(this.listing.files[place].name) });
+    changed(this.pictures.set(place, await dataAddress(picture)));
   }
 
   content = async (place) => (await open("GET", `/files/${this.id}/${place}?archive=${this.listing.archive}`)).blob();
@@ -73,7 +82,10 @@ export class ReturnedFiles {
 
   row({ name, bytes }, place) {
     const isSaving = this.saving.has(place);
-    return html`<li><span>${visible(name)}</span><span class="calm">${size(bytes)}</span>
+    const mayShow = this.kindOf(place) !== "other" && !this.pictures.has(place);
+    return html`<li><span>${visible(name)} ${mayShow ? html`<button class="quiet" aria-label="show ${visible(name)}"
+        @click=${() => this.show(place).catch(notify)}>show</button>` : ""}</span>
+      <span class="calm">${size(bytes)}</span>
       <button aria-label="download ${visible(name)}" ?disabled=${isSaving} @click=${() => this.save(place, name)}>
         ${isSaving ? "getting…" : "download"}</button></li>`;
   }

@@ -73,9 +73,11 @@ function workRow(inList) {
   if (finished) time = html`ended ${when(finished)}`;
   else if (left_s) time = html`<b>about ${span(Math.max(1, left_s), left_s < 3600 ? 1 : 2)} left</b>`;
   else if (!count && ranFor(task)) time = `for ${ranFor(task)}`;
+  const isStuck = live.digest.waits.some((wait) => wait.never && wait.first === id);
   const text = count ? countText(task) : short(progress?.text || reason || (exit ? `exit code ${exit}` : ""), 100);
   const fraction = progress?.fraction == null ? "" : bar(progress.fraction, 1, "done");
-  return html`<li class="work"><a href="#/task/${id}">${short(titleOf(task), 56)}</a> ${stateOf(state)}
+  return html`<li class="work"><a href="#/task/${id}">${short(titleOf(task), 56)}</a>
+    ${isStuck ? stateOf("never", "stuck") : stateOf(state)}
     <span class="progress">${count ? stateBar(countOf(task)) : fraction}<span>${text}</span></span>
     <span class="calm">${time}</span></li>`;
 }
@@ -119,7 +121,7 @@ function waits(reasons) {
         ${short(what || (count === 1 ? "task" : "tasks"), 24)}</a>
       <span>${never ? stateOf("never", "stuck:") : ""}
         ${first ? html`<a href="#/task/${first}?tab=why" title="Why the first of them waits">${text}</a>` : text}</span>
-      <span class="calm">${left_s >= 1 ? `up to ${span(left_s, 1)}` : ""}</span></li>`;
+      <span class="calm">${left_s >= 1 ? `start within ${span(left_s, 1)}` : ""}</span></li>`;
   };
   return html`<section><h2>Why tasks wait</h2><ul>${reasons.slice(0, ROWS).map(row)}</ul></section>`;
 }
@@ -137,8 +139,9 @@ function failure({ ids, name, command, type, nodes, owner, newest, state, reason
   const list = () => changed((listed = isOpen ? "" : ids.at(-1)));
   const retry = async () => (await changeTasks("retry", { ids }, ids.length)) && retried.add(ids[0]);
   const where = nodes.length === 1 ? short(nodes[0], 24) : many(nodes.length, "machine");
-  return html`<li class="failure"><b class="bad">${number(count)}×</b><div>
+  return html`<li class="failure"><b class="bad">${number(count)}</b><div>
     <a href="#/task/${ids[0]}">${short(name || command || type || "someone else's task", 40)}</a>
+    ${count > 1 ? `and ${number(count - 1)} more` : ""}
     <p>${state === "failed" ? "" : stateOf(state)} ${short(reason, 160)}</p>
     <small>by ${short(owner, 24)}${nodes.length ? html`, on ${where}` : ""}, ${when(newest)}</small>
     ${isOpen ? html`<p>${ids.map((id) => html`<a href="#/task/${id}">${shortId(id)}</a> `)}</p>` : ""}</div><span>

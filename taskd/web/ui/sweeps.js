@@ -14,7 +14,7 @@ export const isSweep = ({ id }) => id[14] === "8" && id[15] < "8";
 
 /** Whether a list shows this task: not a sweep that its retry stands for, and not an ended test task of taskd. */
 export function isListed(task, filter = {}) {
-  if (isSweep(task) && task.retried_as) return Boolean(filter.state);
+  if (isSweep(task) && task.retried_as && FINAL.includes(task.state)) return Boolean(filter.state);
   return !(PROBE_NAMES.includes(task.name) && FINAL.includes(task.state)) || Boolean(filter.name);
 }
 

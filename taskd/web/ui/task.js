@@ -152,7 +152,7 @@ function buttons(task, isFinal) {
   const left = isFinal ? 0 : count.total - doneOf(count);
   const failed = { in: full, states: FAILED };
   return html`${count.failed ? button("retry", failed, count.failed, `retry ${number(count.failed)} failed`) : ""}
-    ${left ? button("cancel", { ids: [full, task.retried_as, task.retry_of].filter(Boolean) }, left, "cancel the rest") : ""}`;
+    ${left ? button("cancel", { ids: task.unfinished_arrays }, left, "cancel the rest") : ""}`;
 }
 
 function summary(task) {
