@@ -15,7 +15,12 @@ from taskd.slurm.resources import ResourceRequest
 GPU_VARIABLES = ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "ZE_AFFINITY_MASK")
 # A job gets these variables from its worker, even if the submitter has them from another job or task.
 _OF_THE_WORKER = re.compile(r"TASKD_.*|PMI_(FD|RANK|SIZE)|GPU_DEVICE_ORDINAL|" + "|".join(GPU_VARIABLES))
-_OF_ANOTHER_JOB = re.compile(r"SLURMD?_.*|SRUN_.*")
+# These describe the submitting job, its resources and its step. A job from a job gets its own, and would be misled by
+# those that it does not replace. As in Slurm, it inherits SLURM_ARRAY_* and the user's own variables.
+_OF_ANOTHER_JOB = re.compile(
+    r"SRUN_.*|SLURM_(JOB|STEP|MEM|CPUS|GPUS?|NTASKS|THREADS)_.*|SLURM_(STEPID|GPUS|NPROCS)|"
+    + "|".join(opt.STEP_VARIABLES.values())
+)
 
 # Variables that repeat the text of an option.
 _REPEATED: dict[Option[Any], str] = {

@@ -23,7 +23,7 @@ from taskd.slurm.allocation import JobAllocation
 from taskd.slurm.exec_wrapper import end_like, spawn
 from taskd.slurm.installation import write_commands
 from taskd.slurm.job_input import ERROR_VARIABLE, INPUT_VARIABLE, OUTPUT_VARIABLE, JobInput
-from taskd.slurm.output_files import OutputFiles, file_name
+from taskd.slurm.output_files import OutputFiles, file_name, without_inherited_array
 from taskd.system import job_processes
 from taskd.system.programs import status_of, why_not_started
 
@@ -81,7 +81,7 @@ def _write_script(text: str, directory: str) -> str:
 
 def _environment(job: JobInput, allocation: JobAllocation, commands: str) -> dict[str, str]:
     """The variables of the script. This process has those of the worker, and those that sbatch has given the task."""
-    of_task = {name: value for name, value in os.environ.items() if name.startswith(("SLURM_", "TASKD_"))}
+    of_task = {name: value for name, value in os.environ.items() if name.startswith(("SLURM_", "SLURMD_", "TASKD_"))}
     variables = MPI_DEFAULTS | dict(os.environ)
     if job.needs_login:
         from taskd.slurm.login import login_environment
@@ -114,7 +114,6 @@ def _of_machine(allocation: JobAllocation) -> dict[str, str]:
     variables = {
         "ENVIRONMENT": "BATCH",
         "HOSTNAME": host,
-        "SLURMD_NODENAME": host,
         "SLURM_NODELIST": host,
         "SLURM_JOB_NODELIST": host,
         "SLURM_TOPOLOGY_ADDR": host,
@@ -154,7 +153,7 @@ def _user_name() -> str:
 
 def _path_in(variable: str) -> str:
     """The file for one of the standard streams. Empty for a job of srun, whose output goes to its submitter."""
-    return file_name(os.environ.get(variable, ""), os.environ)
+    return file_name(os.environ.get(variable, ""), without_inherited_array(os.environ))
 
 
 def _set_limits(wanted: Mapping[str, int]) -> None:

@@ -27,7 +27,7 @@ def check_program(mpi_type: str, command: Sequence[str], tasks: int) -> None:
     if mpi_type == "none":
         return  # The user wants separate processes.
     # The program may follow a wrapper such as `time` or `numactl`.
-    if any(_needs_pmix(word) for word in command):
+    if any(needs_pmix(word) for word in command):
         line = shlex.join(["mpirun", "-n", str(tasks), *command])
         raise InvalidRequest(f"this program needs PMIx, which srun does not have here. Write instead: {line}")
 
@@ -43,7 +43,8 @@ def variables(rank: int, size: int, pmi_descriptor: int) -> dict[str, str]:
     }
 
 
-def _needs_pmix(path: str) -> bool:
+def needs_pmix(path: str) -> bool:
+    """Whether this file is a program that is linked with Open MPI."""
     if not (os.path.isfile(path) and os.access(path, os.X_OK | os.R_OK)):
         return False
     with open(path, "rb") as file:

@@ -31,6 +31,12 @@ def _name(text: str) -> str:
     return text
 
 
+def _whole_machine(text: str) -> str:
+    if text.lower() in ("user", "mcs"):
+        raise ValueError("a job cannot keep away only some jobs: write --exclusive for the whole machine, or remove it")
+    return text
+
+
 def _priority(text: str) -> int:
     return PRIORITY_MAX if text.upper() == "TOP" else values.count(text)
 
@@ -79,9 +85,10 @@ CPUS_PER_GPU = Option(
 )
 MINCPUS = Option("mincpus", read=values.count, value="N", help="Reserve at least so many CPUs.")
 OVERCOMMIT = flag("overcommit", "O", variable="SBATCH_OVERCOMMIT", help="Allow more tasks than CPUs.")
-EXCLUSIVE = text_option(
+EXCLUSIVE = Option(
     "exclusive",
-    value="user",
+    read=_whole_machine,
+    value="yes",
     implied="yes",
     variable="SBATCH_EXCLUSIVE",
     help="The job runs alone on its machine, with all CPUs and GPUs. Inside a job, the same as --exact.",
@@ -221,8 +228,8 @@ _OF_BOTH: list[Option[Any]] = [
     *(PARTITION, CONSTRAINT, NODELIST, EXCLUDE, BEGIN, DEADLINE, DEPENDENCY, PRIORITY, NICE, TIME, SIGNAL),
     *(JOB_NAME, ACCOUNT, COMMENT, QOS, CHDIR, OUTPUT, ERROR, INPUT, OPEN_MODE, EXPORT, PROPAGATE),
     *(MAIL_TYPE, MAIL_USER, QUIET, NTASKS_PER_CORE, NTASKS_PER_SOCKET, THREADS_PER_CORE),
+    text_option("clusters", "M", aliases=["cluster"]),  # There is only one cluster.
     # Refused.
-    text_option("clusters", "M", aliases=["cluster"], refusal="there is only one cluster, so remove the option"),
     text_option("cluster-constraint", refusal="there is only one cluster, so remove the option"),
     text_option(
         "container",
@@ -319,7 +326,7 @@ ALTERNATIVES: list[list[Option[Any]]] = [
 
 # -- Only srun ---------------------------------------------------------------------------------------------------------
 
-EXACT = flag("exact", help="SLURM_CPUS_ON_NODE has the CPUs of the step, not those of the job.")
+EXACT = flag("exact", help="Each task takes one CPU, or those of -c. SLURM_CPUS_ON_NODE has those of the step.")
 OVERLAP = flag("overlap", help="Start at once, and share CPUs, GPUs and memory with other steps.")
 IMMEDIATE = Option(
     "immediate", "I", read=values.count, value="SECONDS", implied="1", help="Fail if the start takes longer than this."

@@ -11,6 +11,13 @@ from contextlib import suppress
 NO_ARRAY_INDEX = "4294967294"  # Slurm's value for %a outside of arrays.
 
 
+def without_inherited_array(variables: Mapping[str, str]) -> Mapping[str, str]:
+    """The variables of a running job for `file_name`. A job that an entry has submitted is not an entry itself."""
+    if "TASKD_INDEX" in variables:
+        return variables
+    return {name: value for name, value in variables.items() if not name.startswith("SLURM_ARRAY_")}
+
+
 def file_name(pattern: str, variables: Mapping[str, str]) -> str:
     """The name for a pattern such as `%x-%4a.out`, from the variables SLURM_* of a job or a task."""
     if "\\" in pattern:

@@ -23,6 +23,7 @@ from taskd.system import job_processes
 from taskd.system.programs import exit_code_of_status, find_program
 
 NO_GPU = "-1"  # A number that no GPU has.
+_NAME_THEIR_CPUS = (opt.CPUS_PER_TASK, opt.EXACT, opt.EXCLUSIVE)  # Without -c, a task of such a step has one CPU.
 # Tasks get these variables whatever --export says.
 _ALWAYS_EXPORTED = ("SLURM", "TASKD_", "TMPDIR", "CUDA_DEVICE_ORDER", *GPU_VARIABLES)
 
@@ -65,7 +66,11 @@ def run_step(given: GivenOptions, command: Sequence[str]) -> int:
             environment.update(_gpu_variables(gpus, plan.binding.of_task(task, gpus)))
     if options.get(opt.PTY):
         return _run_at_terminal(program, command, environments)
-    return StepTasks(options, program, command, environments, allocation).run()
+    code = StepTasks(options, program, command, environments, allocation).run()
+    # A single task is tried, because it may not use MPI at all. Its output does not pass through srun.
+    if code and plan.tasks == 1 and mpi.needs_pmix(program):
+        print("srun: this is a program of Open MPI. If MPI has failed, start it with mpirun instead", file=sys.stderr)
+    return code
 
 
 def _run_at_terminal(program: str, command: Sequence[str], environments: list[dict[str, str]]) -> int:
@@ -110,7 +115,8 @@ def plan_step(options: GivenOptions, allocation: JobAllocation, environ: Mapping
     resources = resources_of(options)
     tasks = resources.tasks or 1
     cpus = resources.cpus
-    if opt.CPUS_PER_TASK not in options:  # Each task then has the CPUs that the job has asked for, if they suffice.
+    if not any(option in options for option in _NAME_THEIR_CPUS):
+        # Each task then has the CPUs that the job has asked for, if they suffice.
         of_job = environ.get("SLURM_CPUS_PER_TASK", "")
         cpus = max(cpus, min(allocation.cpus, tasks * (int(of_job) if of_job.isdecimal() else 1)))
     if options.get(opt.OVERCOMMIT):
@@ -118,7 +124,7 @@ def plan_step(options: GivenOptions, allocation: JobAllocation, environ: Mapping
     names_gpus = any(option in options for option in (*GPU_OPTIONS, opt.NTASKS_PER_GPU))
     memory_bytes = resources.memory_bytes if allocation.memory_bytes else 0
     plan = StepPlan(tasks, cpus, resources.gpus if names_gpus else None, memory_bytes, _binding(options))
-    if problem := _what_is_missing(plan, allocation) or _wrong_machine(options, allocation.host):
+    if problem := _what_is_missing(plan, allocation) or _wrong_machine(options, allocation.host, environ):
         raise InvalidRequest(f"Unable to create step for job {environ['SLURM_JOB_ID']}: {problem}")
     return plan
 
@@ -149,8 +155,9 @@ def _what_is_missing(plan: StepPlan, allocation: JobAllocation) -> str:
     return ""
 
 
-def _wrong_machine(options: GivenOptions, host: str) -> str:
-    if host not in (options.get(opt.NODELIST) or [host]) or host in (options.get(opt.EXCLUDE) or ()):
+def _wrong_machine(options: GivenOptions, host: str, environ: Mapping[str, str]) -> str:
+    names = {host, environ.get("SLURMD_NODENAME", host)}
+    if names.isdisjoint(options.get(opt.NODELIST) or names) or names & set(options.get(opt.EXCLUDE) or ()):
         return f"the job has only the machine {host}: remove --nodelist and --exclude from srun"
     return ""
 
@@ -200,7 +207,7 @@ def _step_variables(
         variables |= dict.fromkeys(("SLURM_NTASKS", "SLURM_NPROCS", "SLURM_TASKS_PER_NODE"), str(plan.tasks))
     if opt.CPUS_PER_TASK in options:
         variables["SLURM_CPUS_PER_TASK"] = options.text(opt.CPUS_PER_TASK)
-    if any(option in options for option in (opt.CPUS_PER_TASK, opt.EXACT, opt.EXCLUSIVE)):
+    if any(option in options for option in _NAME_THEIR_CPUS):
         variables["SLURM_CPUS_ON_NODE"] = str(plan.cpus)
     if plan.tasks <= (options.get(opt.NTASKS_PER_NODE) or 0):
         variables["SLURM_NTASKS_PER_NODE"] = options.text(opt.NTASKS_PER_NODE)

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from taskd.slurm import options as opt
 from taskd.slurm.mpi import OPEN_MPI_SIGNS
-from taskd.slurm.output_files import OutputFiles, file_name
+from taskd.slurm.output_files import OutputFiles, file_name, without_inherited_array
 from taskd.slurm.parser import GivenOptions
 
 CHUNK_BYTES = 64 << 10
@@ -60,7 +60,7 @@ class StepStreams:
         if _is_left_out(pattern, task):
             return os.open(os.devnull, os.O_RDONLY)
         if _is_file(pattern):
-            return os.open(file_name(pattern, variables), os.O_RDONLY)
+            return os.open(file_name(pattern, without_inherited_array(variables)), os.O_RDONLY)
         if self._tasks == 1 or pattern.isdecimal() or stat.S_ISCHR(os.fstat(0).st_mode):
             return os.dup(0)
         self._shared_input = self._shared_input or SharedInput()
@@ -71,7 +71,11 @@ class StepStreams:
     def _output(self, pattern: str, stream: int, task: int, variables: Mapping[str, str]) -> int:
         if _is_left_out(pattern, task):
             return os.open(os.devnull, os.O_WRONLY)
-        file = self._output_files.open(file_name(pattern, variables)) if _is_file(pattern) else None
+        file = (
+            self._output_files.open(file_name(pattern, without_inherited_array(variables)))
+            if _is_file(pattern)
+            else None
+        )
         target = stream if file is None else file
         has_label = self._options.get(opt.LABEL)
         if not has_label and (self._tasks == 1 or self._options.get(opt.UNBUFFERED)):

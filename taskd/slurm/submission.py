@@ -33,6 +33,11 @@ INLINE_BYTES_MAX = 32 << 10  # A larger input is sent as a file, because each en
 # Hosts that fit into one constraint, which has at most 64 values and 255 characters.
 HOSTS_MAX = 64
 HOSTS_CHARS_MAX = 240
+# Usual names of partitions with GPUs: general words, and models and architectures of NVIDIA and AMD.
+_GPU_PARTITION = re.compile(
+    r"gpu|cuda|dgx|[rg]tx|tesla|titan|pascal|volta|turing|ampere|hopper|(?<![a-z])([ahpv][12]00|[al]40|mi[1-3]\d\d)",
+    re.IGNORECASE,
+)
 
 
 def task_of(options: GivenOptions, name: str, argv: Sequence[str]) -> Json:
@@ -172,8 +177,10 @@ def input_of(options: GivenOptions, script: str, arguments: Sequence[str], varia
 def check_machines(transport: Transport, task: Json, command: str) -> None:
     """Refuse a job that no known machine could ever run, and warn if it has to wait for a machine that is away.
 
-    Raises InvalidRequest, ApiError.
+    Also warns if only the name of its partition asks for a GPU. Raises InvalidRequest, ApiError.
     """
+    if _GPU_PARTITION.search(task["queue"]) and not (task["gpus"] or task["exclusive"]):
+        warn(command, f"the job will see no GPU, because the partition {task['queue']} does not give one: add --gpus=1")
     try:
         why = json.loads(transport.request(endpoints.plan(endpoints.encode(task))))["explanation"]
     except ApiError as error:

@@ -19,7 +19,7 @@ KEY = AttemptKey(bytes(16), 1, Term(1, 2, 3), 4)
 
 
 async def checked(settings: WorkerSection) -> Software:
-    software = Software(settings)
+    software = Software(settings, "lab1")
     await software.check()
     return software
 

@@ -297,3 +297,37 @@ def test_srun_never_starts_copies_of_rank_0_of_open_mpi(user: SlurmUser, command
     assert user.job("-n 2", f"srun {command} || echo failed").split()[-1:] == ["failed"]
     assert "0/1" not in user.read("out")
     assert "mpirun" in user.read("err")
+
+
+# -- Where Slurm 22.05 has differed ------------------------------------------------------------------------------------
+
+
+def test_a_job_from_a_job_inherits_the_index_but_not_the_resources(user: SlurmUser):
+    body = """export SLURM_RUN_DIR=results
+sbatch -QW -o child-%a --wrap 'echo $SLURM_ARRAY_TASK_ID $SLURM_RUN_DIR $SLURM_NTASKS $SLURM_MEM_PER_CPU'"""
+    user.job("--array=7 -n 2 --mem-per-cpu=300", body)
+    assert user.read("child-4294967294") == "7 results\n"
+
+
+@pytest.mark.parametrize("option", ["--exact", "--exclusive"])
+def test_a_step_that_asks_for_exact_cpus_takes_one_for_each_task(user: SlurmUser, option: str):
+    assert user.job("-n 1 -c 2", f"srun {option} -n 1 sh -c 'echo $SLURM_CPUS_ON_NODE'") == "1\n"
+
+
+def test_a_job_finds_the_name_of_its_node_that_options_take(user: SlurmUser):
+    body = "srun -w $SLURMD_NODENAME sbatch -QW -w $SLURMD_NODENAME -o /dev/null --wrap true && echo $SLURMD_NODENAME"
+    assert user.job("--input=none --cluster=any", body) == "worker1\n"
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ("-p gpu", "no GPU"),
+        ("-p short-A100,long", "no GPU"),
+        ("-p gpu --gpus=1", "would be accepted"),
+        ("-p data100", "would be accepted"),
+        ("--exclusive=user", "write --exclusive for the whole machine"),
+    ],
+)
+def test_a_job_that_would_not_get_what_it_names_is_told(user: SlurmUser, options: str, words: str):
+    assert words in user.output_of(f"sbatch --test-only {options} --wrap true 2>&1 | head -1")

@@ -86,7 +86,7 @@ class WorkerRunners:
         context = WorkerContext(directory, socket, store_id.hex(), is_for_submitters)
         self.supervisor = _supervisor_client(context, settings, files.bytes_max)
         self._devices = Devices(settings)
-        self.software = Software(settings)
+        self.software = Software(settings, name)
         self.gpus = GpuMonitor(self._devices, self.supervisor.query_gpus, self._check_gpus)
         self._offered_gpus: tuple[int, dict[str, str]] = (0, {})  # in the last offer: the withheld amount, and labels
         tasks_directory = Path(user_pool.DIRECTORY).parent if self.supervisor.is_service else directory

@@ -70,7 +70,8 @@ class _Installation:
 class Software:
     """The software of one worker. Only software that the last check has found is offered."""
 
-    def __init__(self, settings: WorkerSection) -> None:
+    def __init__(self, settings: WorkerSection, node_name: str) -> None:
+        self._node_name = node_name
         self._entries: dict[str, _Installation] = {}
         self._known: dict[str, Given] = {}
         self.problems: list[Problem] = []
@@ -136,18 +137,18 @@ class Software:
         if spec.type == "python":
             problem = f"{spec.software!r} is a command on this worker: functions need a directory with bin/python3"
             return error_info("NoSoftware", problem)
-        env = _job_environment(spec) if spec.software == SLURM_JOB else spec.env
+        env = _job_environment(spec, self._node_name) if spec.software == SLURM_JOB else spec.env
         argv = (*given, *(spec.argv or (SHELL, "-c", spec.shell)))
         return Begin(begin.key, replace(spec, argv=argv, shell="", env=env, software=""))
 
 
-def _job_environment(spec: TaskSpec) -> dict[str, str]:
+def _job_environment(spec: TaskSpec, node_name: str) -> dict[str, str]:
     """The variables for the first process of a Slurm job, with its numbers and with the CPUs that it has got."""
     cpus = max(1, spec.resources.get("cpus", 0) // 1000)
     numbers = {"SLURM_JOB_ID": str(spec.job_number), "SLURM_CPUS_ON_NODE": str(cpus)}
     if spec.entry is not None:
         numbers["SLURM_ARRAY_JOB_ID"] = str(spec.entry.array_job_number)
-    return subprograms.environment(spec.env) | numbers
+    return subprograms.environment(spec.env) | numbers | {"SLURMD_NODENAME": node_name}
 
 
 def _look_at(given: Given, path: str) -> _Finding:
