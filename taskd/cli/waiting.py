@@ -164,7 +164,9 @@ class Waiting:
                 self._print_once("\n".join(clean(entry.error.message, "\n").splitlines()[1:]))
         if failed:
             first = short(failed[0].id, failed[0].array, failed[0].index)
-            note(f"taskd logs {first} shows the output; taskd retry {name} --wait runs them again")
+            more_time = " --timeout 0" if any(entry.state == "timed_out" for entry in failed) else ""
+            again = "runs them again, without a time limit" if more_time else "runs them again"
+            note(f"taskd logs {first} shows the output; taskd retry {name}{more_time} --wait {again}")
         if result.reason_code == "broken_workers":
             warn(clean(result.reason))
 

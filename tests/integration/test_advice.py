@@ -116,6 +116,9 @@ CASES = {
         "; (taskd retry .*) runs them again",
         "echo true >job.sh; ADVICE 2>&1 | grep '2 of 2  2 succeeded'",
     ),
+    "tasks of a sweep that have timed out": Case(
+        "taskd submit --array 1-2 --timeout 0.1s --wait -- sleep 0.5{}", "; (taskd retry .*) runs them again", "ADVICE"
+    ),
     "the table of a sweep": Case(TWO_MODELS, "table of results: (.*)", "test $(ADVICE | grep -c succeeded) = 2"),
     "a retry of what has succeeded": Case(
         "taskd submit --array 1-2 --wait -- true {}; taskd retry last", "as in: (.*)", "ADVICE --wait"

@@ -122,7 +122,7 @@ def test_only_unfinished_entries_are_read_again(visit: Visit, lab: Replicas, tmp
     page.get_by_role("button", name="retry 1 failed").click()
     page.get_by_role("button", name="retry 1 task").click()
     page.get_by_role("cell", name="1.125").wait_for()
-    page.get_by_role("link", name="3 succeeded").wait_for()
+    page.get_by_text("3 succeeded", exact=True).wait_for()
     page.get_by_role("button", name="retry 1 failed").wait_for(state="detached")
 
 

@@ -62,8 +62,10 @@ def retry(
     """Run ended tasks again, each as a new task, and print the new ids.
 
     The paths of --send, --data and --project are sent as they are now, if you have submitted the task on this machine.
-    --wait writes the files where `submit --wait` would write them. The exit code is that of
-    `taskd wait` then. It is 1 where ids are given and none of those tasks has ended."""
+    --wait writes the files where `submit --wait` would write them.
+
+    The exit code is 1 if ids are given and there is nothing to run again. With --wait it is that of `taskd wait`, or
+    125 if a returned file was not written."""
     chosen = selection(ids, filters)
     begun_ns = time.time_ns()
     if not ids:

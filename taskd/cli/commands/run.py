@@ -52,7 +52,7 @@ The command runs on any worker with room: in your directory, if that machine
 has the same one, otherwise in a new one with the files that you send. It gets
 your standard input if that is a file or a pipe.
 Exit code: that of the command; 128 + N for signal N; 124 after --timeout;
-125 if output or files are missing; 126 or 127 if it cannot be started.
+125 if output or returned files are lost; 126 or 127 if it cannot be started.
 Ctrl-C cancels the task.""",
 )
 @click.argument("command", nargs=-1, metavar="[--] [CMD]...")

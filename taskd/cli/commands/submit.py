@@ -148,6 +148,8 @@ Examples:
   taskd submit --type resize --params '{"path": "a.jpg", "width": 640}'
   taskd submit --project --each lr=0.1,0.01 --each seed=1-4 \\
       -- python train.py --lr {lr} --seed {seed}
+  taskd submit --each 'video=in/*.avi' --send {video} --fetch '*.mp4' --to out \\
+      --wait -- ffmpeg -i {video} {video.stem}.mp4
   seq 300 | taskd submit --each-line - --send sim.py -- python3 sim.py {}
   taskd submit --after last -- ./report.sh
   generate-tasks | taskd submit --from-json - --queue bulk --wait
@@ -155,7 +157,11 @@ Examples:
 \b
 The command runs on any worker with room: in your directory, if that machine
 has the same one, otherwise in a new one with the files that you send. --wait
-gets the files of --fetch, and `taskd fetch` does so later.""",
+gets the files of --fetch, and `taskd fetch` does so later.
+
+\b
+For the value in/a.avi, {NAME.name} is a.avi, {NAME.stem} is a, and {NAME.dir}
+is in. With --wait, the exit code is 125 if a returned file was not written.""",
 )
 @work_options
 @click.option(

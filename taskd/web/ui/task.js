@@ -150,7 +150,8 @@ function buttons(task, isFinal) {
   if (!task.count) return button(isFinal ? "retry" : "cancel", { ids: [full] }, 1);
   const { count } = task;
   const left = isFinal ? 0 : count.total - doneOf(count);
-  const failed = { in: full, states: FAILED };
+  // A whole sweep is retried with all its unsuccessful tasks, also those that an earlier retry has left out.
+  const failed = isFinal && !count.cancelled && !count.to_come ? { ids: [full] } : { in: full, states: FAILED };
   return html`${count.failed ? button("retry", failed, count.failed, `retry ${number(count.failed)} failed`) : ""}
     ${left ? button("cancel", { ids: task.unfinished_arrays }, left, "cancel the rest") : ""}`;
 }
@@ -181,7 +182,7 @@ function outputView(task) {
   const numbers = questions.attempts.value.attempts.map((it) => [String(it.number), `attempt ${it.number}`]);
   const wrap = () => void (localStorage.wrap = output.element.classList.toggle("wrap") ? "yes" : "no");
   const nothing = output.isEnded ? "It wrote nothing." : task.attempt ? "Nothing yet." : "It has not begun.";
-  return html`<div class="tools">${numbers.length > 1 ? choose("attempt", [["", "all attempts"], ...numbers]) : ""}
+  return html`<div class="tools">${numbers.length > 1 ? choose("attempt", [["", "newest attempt"], ...numbers]) : ""}
       ${choose("stream", [["both", "both streams"], ["stdout", "stdout"], ["stderr", "stderr"]])}
       <button @click=${wrap}>wrap</button>
       <button @click=${save} title="Save all of it. This page has the end">save</button>

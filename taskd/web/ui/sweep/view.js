@@ -87,8 +87,11 @@ function progress(task, count) {
   const left_s = results.secondsLeft(count);
   const left = span(Math.max(1, left_s), left_s < 3600 ? 1 : 2);
   const amounts = { ...count, queued: count.queued + (count.to_come ?? 0) };
-  const listed = Object.entries(LISTED).filter(([kind]) => amounts[kind]).map(([kind, states]) => html`
-    <a href="#/tasks?in=${task.id}&state=${states}">${stateOf(kind, `${number(amounts[kind])} ${kind}`)}</a>`);
+  const listed = Object.entries(LISTED).filter(([kind]) => amounts[kind]).map(([kind, states]) => {
+    const text = stateOf(kind, `${number(amounts[kind])} ${kind}`);
+    // A list has the tasks of only one run of the sweep, so it would not agree with a count that includes retries.
+    return note ? text : html`<a href="#/tasks?in=${task.id}&state=${states}">${text}</a>`;
+  });
   return html`<div class="tools"><span><b>${number(ended)} of ${number(count.total)}</b> ended${note}</span>
       ${listed} ${left_s ? html`<b class="right">about ${left} left</b>` : ""}</div>
     ${stateBar(count)}`;
