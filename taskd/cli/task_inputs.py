@@ -81,7 +81,7 @@ def summary(inputs: TaskInputs) -> str:
     if shared := [file for files in inputs.data.values() for file in files.files]:
         parts.append(f"{_count(len(shared), size_of(shared))} of data")
     if own := inputs.entries.files:
-        parts.append(f"{_count(len(own), size_of(own))} for single entries")
+        parts.append(f"{_count(len(own), size_of(own))}, each only to its own task")
     text = f"sending {' and '.join(parts) or '0 files'}"
     if inputs.environment is not None:
         text += f"; {plural(inputs.environment.packages, 'package')} from {inputs.environment.listed_in}"

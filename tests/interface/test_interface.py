@@ -1,0 +1,14 @@
+"""Nothing that a release has promised goes away or changes."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.interface.facts import FACTS, pinned
+
+
+@pytest.mark.parametrize("name", FACTS)
+def test_the_interface_only_grows(name: str) -> None:
+    present = set(FACTS[name]())
+    assert not pinned(name) - present, "this breaks docs/reference/compatibility.md, or needs a new PROTOCOL_VERSION"
+    assert not present - pinned(name), "to promise these too: python -m tests.interface.facts"
