@@ -9,7 +9,8 @@ from msgspec.structs import replace
 from taskd.api.service import Service, Watch
 from taskd.core.effects import Change
 from taskd.core.tasks.arrays import Entries, array_prefix, has_number, is_entry, number_of
-from taskd.core.tasks.spec import CANCELLED, OPEN, QUEUED, SUCCEEDED, Record, TaskSpec, decode_spec, encode
+from taskd.core.tasks.spec import CANCELLED, OPEN, QUEUED, SUCCEEDED, Record, TaskSpec, TaskState, decode_spec, encode
+from taskd.errors import Conflict
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.tasks import Explanation
 from taskd.store.base import Query
@@ -53,6 +54,27 @@ async def _arrays_of(ids: list[bytes], service: Service) -> list[tuple[TaskRow, 
             if row.id.startswith(prefix) and (array := spec.array) is not None:
                 arrays.append((row, spec, [entry for entry in entries if has_number(array, number_of(entry))]))
     return arrays
+
+
+async def check_cancellable(rows: list[TaskRow], service: Service) -> None:
+    """Raise Conflict for entries of an array that still waits. Only an open array can give an entry a row."""
+    waiting = [row.id for row in rows if is_entry(row.id) and row.state in (TaskState.SCHEDULED, TaskState.WAITING)]
+    for array, _, _ in await _arrays_of(waiting, service):
+        if array.state in (TaskState.SCHEDULED, TaskState.WAITING):
+            raise Conflict(
+                "single tasks of an array can be cancelled only after it has begun. Cancel the whole array, and "
+                f"submit the others again: taskd cancel {id_text(array.id)[-8:]}"
+            )
+
+
+async def check_all_written(array: bytes, service: Service) -> None:
+    """Raise Conflict if a search for the waiting entries of this array would miss some, which would then run."""
+    for row in await service.tasks.rows([array]):
+        if row.state < SUCCEEDED and (to_come := (await service.tasks.count(row))["to_come"]):
+            raise Conflict(
+                f"{to_come:,} tasks of this array are not queued yet, and would still run. "
+                f"Cancel the whole array: taskd cancel {id_text(array)[-8:]}"
+            )
 
 
 async def explain_to_come(entry: bytes, service: Service) -> Explanation | None:

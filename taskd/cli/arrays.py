@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from taskd.cli.output import note
+from taskd.cli.output import note, warn
 from taskd.cli.submission import json_of, objects_in
 from taskd.client.arrays import packed
 from taskd.client.request import Json
@@ -65,6 +65,8 @@ def array_of(
     command = task.get("argv", ["{}"])
     if any(re.search(r'":\s*\{\}', word) for word in command):
         note("{} is replaced in JSON too. For an empty object, write {{}}")
+    if any(re.search(r"\{#?\}", text) for text in (*options.get("env", {}).values(), options.get("cwd", ""))):
+        warn("{} and {#} are not replaced in --env and --cwd. The task has $TASKD_ITEM and $TASKD_INDEX")
     uses = [*command, *options.get("send", ())]
     if not any(re.search(r"\{#?\}|TASKD_ITEM", word.replace("{{}}", "")) for word in uses):
         if each_line:

@@ -161,8 +161,19 @@ def check_words(session: Session, task: Json) -> None:
     if "array" in task and "{" not in session.results_to:
         for name in filter(os.path.isfile, task.get("fetch", ())):
             warn(f"--fetch {name} is one name for all tasks. To get each task's file, use --to 'runs/{{#}}'. {QUOTE}")
+    if "project" not in task:
+        _check_sent_paths(task, arguments)
     if not task.keys() & {"cwd", "send", "project"}:
         _check_unsent(session, task, program, arguments)
+
+
+def _check_sent_paths(task: Json, arguments: list[str]) -> None:
+    """Warn if the command will look for a sent file where that file does not arrive."""
+    sent = task.get("send", ())
+    for path in (path for path in sent if os.path.isabs(path) and path in arguments):
+        warn(clean(f"{path} arrives as {os.path.basename(os.path.normpath(path))}: write that name in the command"))
+    if sent and os.path.isabs(task.get("cwd", "")):
+        warn("with an absolute --cwd, the files of --send are not in the working directory, but in $TASKD_TASK_DIR")
 
 
 def _check_unsent(session: Session, task: Json, program: str, arguments: list[str]) -> None:

@@ -80,6 +80,8 @@ DAILY = (
     *("status", "dashboard", "list", "results", "logs", "explain"),
     *("node", "service", "doctor"),
 )
+# In these commands, a value that is dropped would select or submit other tasks than the user means.
+ABOUT_TASKS = ("run", "submit", "cancel", "retry", "wait", "list")
 # Run by programs, not by people.
 HIDDEN = {"supervisor": CommandEntry("supervisor", "supervisor", "Run the processes of a worker's tasks.")}
 # These commands need a daemon, its files or systemd on this machine.
@@ -176,6 +178,8 @@ class Commands(click.Group):
         name, command, rest = super().resolve_command(ctx, args)
         if isinstance(command, click.Group):
             _check_word(ctx, f"taskd {name}", rest, command.commands)
+        elif command is not None and name in ABOUT_TASKS and not ctx.resilient_parsing:
+            _check_repeated(click.Context(command, ctx, name, **command.context_settings), rest)
         return name, command, rest
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -194,6 +198,17 @@ def _check_word(ctx: click.Context, path: str, args: list[str], commands: Collec
     if not args or args[0] in commands or args[0].startswith("-"):
         return
     raise click.UsageError(f"there is no command {args[0]!r}; {_hint(path, args[0], commands)}", ctx)
+
+
+def _check_repeated(ctx: click.Context, args: list[str]) -> None:
+    """Raises UsageError if an option that takes one value is given twice. Click would drop the first value."""
+    try:
+        _, _, given = ctx.command.make_parser(ctx).parse_args(list(args))
+    except click.UsageError:
+        return  # The command reports that itself.
+    for option in given:
+        if isinstance(option, click.Option) and not (option.multiple or option.is_flag) and given.count(option) > 1:
+            raise click.UsageError(f"{max(option.opts, key=len)} takes one value: give it only once", ctx)
 
 
 def _hint(path: str, word: str, commands: Collection[str]) -> str:

@@ -14,7 +14,7 @@ from typing import Any
 import click
 
 from taskd.cli.grouped_help import TaskOption
-from taskd.cli.output import clean, note
+from taskd.cli.output import clean, note, warn
 from taskd.cli.parameters import AMOUNT, BACKOFF, DURATION, INSTANT, PAIR, QUANTITY, SECRET, SIZE, VARIABLE, count
 from taskd.cli.session import Session
 from taskd.client import endpoints
@@ -131,6 +131,11 @@ _OPTIONS = {
         ),
     ),
 }
+PAST_S_MIN = 60.0
+SET_BY_WORKER = {
+    f"TASKD_{name}"
+    for name in ("TASK_ID", "ATTEMPT", "FENCE", "TASK_DIR", "ERROR_FILE", "RESULT_FILE", "PROGRESS_FILE", "WORKER")
+}
 SECRET_NAME_ENDS = ("PASSWORD", "PASSWD", "SECRET", "TOKEN", "API_KEY", "ACCESS_KEY", "SECRET_KEY")
 # Fields whose option has another name. Only some commands have these options.
 _FLAGS = {
@@ -175,11 +180,21 @@ def _fields(given: Json) -> Json:
         fields["cwd"] = os.path.abspath(fields["cwd"])
     fields = with_address(fields)
     _suggest_secrets(dict(fields["env"]))
+    _warn_of_no_effect(fields, is_command=not given.get("task_type"))
     fields["submit_dir"] = current_directory()
     fields["umask"] = current_umask()
     fields.update(parent_field())
     pairs = ("env", "resources", "secrets", "labels")
     return {name: dict(value) if name in pairs else value for name, value in fields.items() if value not in (None, ())}
+
+
+def _warn_of_no_effect(fields: Json, *, is_command: bool) -> None:
+    for name in dict(fields["env"]).keys() & SET_BY_WORKER:
+        warn(f"--env {name} has no effect, because the worker sets this variable")
+    if fields["backoff"] is not None and is_command and not fields["retries"]:
+        warn("--backoff has no effect without --retries")
+    if fields["at"] and fields["at"] < time.time() - PAST_S_MIN:
+        warn("the time of --at has passed, so the task may start at once")
 
 
 def _suggest_secrets(variables: dict[str, str]) -> None:

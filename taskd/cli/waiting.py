@@ -106,7 +106,15 @@ class Waiting:
                 print_json(result.result)
 
     def _failures(self) -> list[Result]:
-        return [result for result in self.results.values() if result.state != "succeeded"]
+        failures = [result for result in self.results.values() if result.state != "succeeded"]
+        is_well = self._run and all(result.reason_code == "dependency" for result in failures)
+        return [] if is_well and all(map(self._was_not_needed, failures)) else failures
+
+    def _was_not_needed(self, result: Result) -> bool:
+        """Whether a task that a dependency has cancelled waited only for tasks of this run, of which none has failed.
+        Then it was for the case of a failure."""
+        after = self._session.read(endpoints.task(result.id), TaskDetail).after
+        return all(text.rpartition(":")[2] in self.results for text in after)
 
     def _summarise(self) -> None:
         if self._is_timed_out:

@@ -57,6 +57,8 @@ class ApiError(TaskdError):
 class ConnectionLost(NoDaemon):
     """The connection ended before the answer was complete. The request may or may not have been carried out."""
 
+    default_advice = "the daemon has stopped, or the token has expired: `taskd status` shows which"
+
 
 class TaskError(TaskdError):
     """A task did not succeed. This is the base class of TaskFailed, TaskCancelled, TaskTimedOut and TaskExpired.

@@ -6,6 +6,7 @@ with * or / in the hours run by elapsed time, others once for each time of day.
 
 from __future__ import annotations
 
+import re
 from datetime import datetime
 from functools import lru_cache
 from importlib.resources import files
@@ -15,6 +16,7 @@ from cronsim import CronSim, CronSimError
 
 # Shortcuts that other cron programs accept, and the pattern to write in taskd instead.
 INSTEAD = {"@hourly": "0 * * * *", "@daily": "0 0 * * *", "@weekly": "0 0 * * sun", "@monthly": "0 0 1 * *"}
+_VALUE_COUNTS = {"minutes": 60, "hours": 24, "days": 31, "months": 12, "days of the week": 7}
 EXAMPLE = "'30 2 * * *' is 02:30 every night: minute, hour, day, month, day of the week"
 
 
@@ -49,6 +51,13 @@ def find_next(pattern: str, zone: str, moment_s: float) -> float:
     except (CronSimError, StopIteration) as error:
         problem = str(error).lower() or "it never comes"
         raise ValueError(f"{pattern!r} names no time ({problem}). Example: {EXAMPLE}") from None
+
+
+def check_steps(pattern: str) -> None:
+    """Raise ValueError for a step such as */90 in the minutes, which cron takes for "only the first value"."""
+    for field, (unit, count) in zip(pattern.split(), _VALUE_COUNTS.items(), strict=False):
+        if any(int(step) > count for step in re.findall(r"/([0-9]{1,9})", field)):
+            raise ValueError(f"{field} is a step of more than {count} {unit}, which cron cannot do: use --every")
 
 
 @lru_cache

@@ -256,6 +256,9 @@ async def test_entries_are_selected_by_array_and_number(service: FakeService) ->
         (ids[n], array, n + 1) for n in (2, 1, 0)
     ]
     assert (await service.ask("POST", "/v1/tasks/cancel", {"ids": [f"{array}.2-3"]}))[1]["ids"] == [ids[2], ids[1]]
+    service.counts[raw_id(array)] = COUNT
+    assert (await service.ask("POST", "/v1/tasks/cancel", {"in": array}))[0] == 409, "the entries to come would run"
+    service.counts[raw_id(array)] = {**COUNT, "to_come": 0}
     assert (await service.ask("POST", "/v1/tasks/cancel", {"in": array}))[1]["ids"] == [ids[0]]
     for wrong, status in ((f"{array}.4-6", 404), (f"{array}.1-20000", 413), (f"{array}.2-1", 400)):
         assert (await service.ask("POST", "/v1/tasks/cancel", {"ids": [wrong]}))[0] == status

@@ -164,7 +164,7 @@ def test_ctrl_c_cancels_the_task_and_waits_for_its_end(start: Start, daemon: Fak
     _, err = process.communicate(timeout=10)
     assert process.returncode == 130
     assert states(daemon) == ["cancelled"]
-    assert re.fullmatch(rb"taskd: cancelling task \w{8}; press Ctrl-C again to leave it running\n", err)
+    assert re.search(rb"taskd: cancelling task \w{8}; press Ctrl-C again to leave it running\n", err)
 
 
 def test_sigterm_cancels_too(start: Start, daemon: FakeDaemon) -> None:

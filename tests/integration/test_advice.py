@@ -139,6 +139,34 @@ CASES = {
     "a drained machine": Case(
         "taskd node drain worker1", "use it again: (.*)", "ADVICE && taskd run --constraint node=worker1 true"
     ),
+    "one task of an array that waits": Case(
+        "taskd submit --delay 1h --array 1-3 -- echo {}; taskd cancel last.2",
+        "others again: (.*)",
+        "ADVICE && taskd show last.2 | grep cancelled",
+    ),
+    "the tasks of an array that are not queued yet": Case(
+        "taskd submit --at-once 1 --array 1-3 -- sleep 60{}; taskd cancel --in last",
+        "whole array: (.*)",
+        "ADVICE && ! taskd wait last",
+    ),
+    "a retry of a task that waits for a failed one": Case(
+        "taskd run test -e go; taskd wait $(taskd submit --after last true); touch go; taskd retry last",
+        "both again: (.*)",
+        "ADVICE --wait",
+    ),
+    "an absolute path that is sent": Case(
+        'echo 7 >in; taskd run --send "$PWD/in" cat "$PWD/in"',
+        r"arrives as (\S+):",
+        'taskd run --send "$PWD/in" cat ADVICE | grep 7',
+    ),
+    "sent files beside another directory": Case(
+        "echo 7 >in; taskd run --cwd / --send in cat in",
+        r"but in (\S+)",
+        "taskd run --cwd / --send in --shell 'cat ADVICE/in' | grep 7",
+    ),
+    "files of output that is followed": Case(
+        "taskd run echo 7; taskd logs last -f --to out", "Wait first: (.*)", "ADVICE && taskd logs last --to out"
+    ),
     "a guessed command": Case("taskd machines", "machines: (taskd .*)", "ADVICE | grep worker1"),
 }
 
@@ -191,3 +219,30 @@ def test_the_advice_works(bash: Bash, name: str) -> None:
     assert advice is not None, said
     code, said = bash(case.mended.replace("ADVICE", advice[1]))
     assert code == 0, said
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ("taskd cancel --name a --name b", "--name takes one value"),
+        ("taskd submit --array 1-2 --array 5-6 -- echo {}", "--array takes one value"),
+        ("taskd run -e A=1 -e B=2 -- echo --name a --name b", "--name a --name b"),
+        ("taskd submit --array 1-2 -e 'X={}' -- echo {}", "not replaced in --env"),
+        ("taskd run -e TASKD_ATTEMPT=9 true", "has no effect"),
+        ("taskd run --backoff 5s true", "without --retries"),
+        ("taskd run --at '2020-01-01 10:00' true", "has passed"),
+        ("taskd run --shell 'echo o; echo e >&2' &>/dev/null; taskd logs last --stdout --stderr 2>/dev/null", "o\n"),
+        ("taskd schedule add s --cron '*/90 * * * *' true", "--every"),
+        ("taskd schedule add s --cron '0 */36 * * *' true", "--every"),
+    ],
+)
+def test_input_is_not_ignored(bash: Bash, line: str, words: str) -> None:
+    assert words in bash(line)[1]
+
+
+def test_a_step_for_the_case_of_a_failure_does_not_fail_a_good_pipeline(bash: Bash, tmp_path: Path) -> None:
+    steps = '[task.a]\nshell = "test -e go"\n[task.alarm]\nargv = ["true"]\nafter = ["failed:a"]\n'
+    (tmp_path / "steps.toml").write_text(steps.replace("go", f"{tmp_path}/go"))
+    line = "taskd submit --from-toml steps.toml --wait"
+    assert (bash(line)[0], bash(f"touch go; {line}")[0]) == (1, 0)

@@ -22,7 +22,7 @@ from taskd.core.events import RunLeftOut
 from taskd.core.tasks.schedule import OVERLAPS, Access, Schedule, ScheduledRun, decode_schedule, watermark_name
 from taskd.core.tasks.spec import SUCCEEDED, TaskState
 from taskd.errors import Conflict, Forbidden, InvalidRequest, NotFound, TaskdError, TooLarge
-from taskd.formats.cron import find_next, find_zone, next_after
+from taskd.formats.cron import check_steps, find_next, find_zone, next_after
 from taskd.formats.values import duration_s
 from taskd.protocol.messages import METADATA_BYTES_MAX, MetadataRow, Role, id_text
 from taskd.schema.schedules import ScheduleList, ScheduleRequest, ScheduleView
@@ -144,6 +144,7 @@ async def _schedule(asked: ScheduleRequest, owner: str, request: ApiRequest, ser
     parsed(find_zone, asked.zone, "zone")
     if asked.cron:
         parsed(lambda cron: find_next(cron, asked.zone, service.node.now_s()), asked.cron, "cron")
+        parsed(check_steps, asked.cron, "cron")
     body = bytes(asked.tasks)
     if len(split_list(body)) > WHOLE_TASKS:
         raise TooLarge(f"a schedule has at most {WHOLE_TASKS} tasks, because each run is accepted as a whole")

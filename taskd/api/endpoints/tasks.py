@@ -32,7 +32,7 @@ from taskd.api.submit.idempotency import count_known, ids_of_key
 from taskd.api.submit.notifications import notifications_for
 from taskd.api.submit.validate import new_tasks
 from taskd.api.task_views import attempt_views, cause_of, planned, result_of_row, task_detail, task_view
-from taskd.api.unwritten_entries import explain_to_come
+from taskd.api.unwritten_entries import check_all_written, check_cancellable, explain_to_come
 from taskd.api.visibility import viewer
 from taskd.core.events import NewTask
 from taskd.core.tasks.arrays import Entries, count_of, is_array, is_entry, numbers_from
@@ -259,6 +259,7 @@ async def explain(request: ApiRequest, service: Service) -> ApiResponse:
 async def cancel(request: ApiRequest, service: Service) -> ApiResponse:
     """Cancel one task: at once if it is waiting, with TERM, a grace period and KILL if it is running."""
     row = await find_own_row(request, service)
+    await check_cancellable([row], service)
     cancelled = await service.tasks.cancel([row.id], is_by_id=True)
     if not cancelled:
         state = TaskState((await service.tasks.rows([row.id]) or [row])[0].state)
@@ -276,10 +277,13 @@ async def cancel_selected(request: ApiRequest, service: Service) -> ApiResponse:
     # Otherwise `--state waiting` would cancel the message about a running task.
     is_notify_meant = bool(selection.ids or selection.types or selection.queues)
     is_by_id = selection == Selection(ids=selection.ids, cursor=selection.cursor)
+    if selection.within and TaskState.QUEUED in find_states(selection.states or ["unfinished"], "states"):
+        await check_all_written(await find_array(selection.within, request, service), service)
     async with aclosing(selected(selection, CANCELLABLE, request, service)) as batches:
         async for rows in batches:
             if not rows:
                 continue
+            await check_cancellable(rows, service)
             try:
                 ids = [row.id for row in rows if row.type != NOTIFY or is_notify_meant]
                 done += await service.tasks.cancel(ids, is_by_id=is_by_id)

@@ -47,8 +47,8 @@ The exit code is 125 if the worker has not kept all of the output.""",
 @click.option(
     "-f", "--follow", "is_following", is_flag=True, help="Continue until the task has ended, including retries."
 )
-@click.option("--stdout", "stream", flag_value="stdout", help="Only its standard output.")
-@click.option("--stderr", "stream", flag_value="stderr", help="Only its standard error.")
+@click.option("--stdout", is_flag=True, help="Only its standard output.")
+@click.option("--stderr", is_flag=True, help="Only its standard error.")
 @click.option("--attempt", type=click.IntRange(min=1), metavar="N", help="Output of this attempt, not the newest.")
 @click.option("--to", metavar="DIR", help="Write files: one for each task and stream.")
 @raw_option
@@ -56,14 +56,18 @@ The exit code is 125 if the worker has not kept all of the output.""",
 def logs(
     session: Session,
     task_id: str,
+    *,
     is_following: bool,
-    stream: str | None,
+    stdout: bool,
+    stderr: bool,
     attempt: int | None,
     to: str | None,
     is_raw: bool,
 ) -> int:
     """Print the output of a task."""
-    streams = (stream,) if stream else BOTH
+    if is_following and to is not None:
+        raise click.UsageError(f"-f does not write files. Wait first: taskd wait {task_id}")
+    streams = BOTH if stdout == stderr else ("stdout" if stdout else "stderr",)
     printer = Printer(is_raw=is_raw)
     if is_following:
         session.retry_for()

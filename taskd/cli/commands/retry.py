@@ -10,13 +10,15 @@ import click
 
 from taskd.cli.commands.cancel import RETRIED_STATES
 from taskd.cli.exit_codes import OUTPUT_MISSING, print_warnings
-from taskd.cli.output import clean, note, plural, print_json, warn
+from taskd.cli.output import clean, name_of, note, plural, print_json, short, warn
 from taskd.cli.parameters import DURATION, SIZE
 from taskd.cli.selection import filters, ids_argument, selection
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
-from taskd.schema.tasks import TaskView
+from taskd.schema.tasks import TaskDetail, TaskView
+
+CHECKED_MAX = 20  # of the tasks that a retry waits for
 
 
 @click.command(
@@ -87,9 +89,22 @@ def retry(
         warn(f"{which} has not ended{advice}")
     elif not acted and not (as_json or quiet):
         note("nothing to run again: no such task has failed, or it was retried")
+    if ids and len(acted) == 1 and _waits_in_vain(session, acted[0]):
+        return 1
     if wait and acted:
         return _wait(session, acted, begun_ns, as_json=as_json, quiet=quiet)
     return 1 if ids and not acted else 0
+
+
+def _waits_in_vain(session: Session, task_id: str) -> bool:
+    """Whether a retry needs the success of tasks that have ended without it. Prints what to do then."""
+    after = session.read(endpoints.task(task_id), TaskDetail).after
+    needed = (session.find(endpoints.task(text), TaskView) for text in after[:CHECKED_MAX] if ":" not in text)
+    failed = " ".join(name_of(task) for task in needed if task and task.is_finished and task.state != "succeeded")
+    if failed:
+        command = f"taskd retry {failed} {short(task_id)}"
+        warn(f"the retry is cancelled, because it waits for {failed}. To run both again: {command}")
+    return bool(failed)
 
 
 def _wait(session: Session, ids: list[str], begun_ns: int, *, as_json: bool, quiet: bool) -> int:

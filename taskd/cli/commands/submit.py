@@ -148,8 +148,8 @@ Examples:
   taskd submit --type resize --params '{"path": "a.jpg", "width": 640}'
   taskd submit --project --each lr=0.1,0.01 --each seed=1-4 \\
       -- python train.py --lr {lr} --seed {seed}
-  taskd submit --each 'video=in/*.avi' --send {video} --fetch '*.mp4' --to out \\
-      --wait -- ffmpeg -i {video} {video.stem}.mp4
+  taskd submit --each 'video=in/*.avi' --send {video} --fetch '*.mp4' \\
+      --to out --wait -- ffmpeg -i {video} {video.stem}.mp4
   seq 300 | taskd submit --each-line - --send sim.py -- python3 sim.py {}
   taskd submit --after last -- ./report.sh
   generate-tasks | taskd submit --from-json - --queue bulk --wait

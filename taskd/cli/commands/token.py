@@ -79,6 +79,8 @@ def create(
     from taskd.config.settings import API_PORT_DEFAULT
     from taskd.system.private_files import save_private
 
+    if expires == 0:
+        raise click.UsageError("--expires 0 would never be valid. For a token without an end, leave out --expires")
     user = user or name
     for what, text in (("a token's name", name), ("a user's name", user)):
         if not _NAME.fullmatch(text):
