@@ -102,6 +102,7 @@ class Lab:
         env = {
             **os.environ,
             "PIP_CONFIG_FILE": os.devnull,  # An index of this machine would get a note.
+            "PIP_FIND_LINKS": "",
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "TERM": "xterm",
             "COLUMNS": "160",
