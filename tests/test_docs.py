@@ -73,7 +73,7 @@ def test_commands_exist_with_their_options(path):
             if not isinstance(command, click.Group):
                 known = {"--help", "--help-all"}
                 known |= {name for option in command.params for name in (*option.opts, *option.secondary_opts)}
-                for option in _OPTION.findall(" " + rest.split(" -- ")[0].split("|")[0]):
+                for option in _OPTION.findall(" " + rest.split(" -- ")[0].split("|")[0].split("; taskd ")[0]):
                     assert option in known | {"--help", "--help-all"}, (
                         f"`{line}`: {command.name} has no option {option}"
                     )
