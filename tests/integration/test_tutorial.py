@@ -172,7 +172,7 @@ def test_the_first_sweep(lab: Lab) -> None:
     (program,) = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     (lab.work / "sim.py").write_text(program)
     for step in steps_of(text):
-        if "lab4 0/2 lost" in [" ".join(line.split()) for line in step.shown or ()]:
+        if "lab4 worker 0 lost" in [" ".join(line.split()) for line in step.shown or ()]:
             lab.switch_off("lab4")
         lab.follow(step)
     assert len(list(lab.work.glob("points-*"))) == 7
