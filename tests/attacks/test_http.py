@@ -122,7 +122,7 @@ ROWS: dict[str, tuple[bytes, int]] = {
     "an id of version four": (submit(argv=["a"], id="00000000-0000-4000-8000-000000000000"), 400),
     "a url that is a file": (submit(type="http", http={"url": "file:///etc/shadow"}), 400),
     "a header with a line break": (submit(type="http", http={"url": "http://x/", "headers": {"a": "b\r\nc: d"}}), 400),
-    "the host header of a call": (submit(type="http", http={"url": "http://x/", "headers": {"Host": "y"}}), 400),
+    "a header that frames a call": (submit(http={"url": "http://x/", "headers": {"Content-Length": "1"}}), 400),
     "a key of 10,000 characters": (post("/v1/tasks", {"argv": ["a"]}, "Idempotency-Key: " + "k" * 8000), 400),
     "a wait of a century": (post("/v1/tasks?wait=3155760000", {"argv": ["a"]}), 400),
     "a filter that is misspelt": (post("/v1/tasks/cancel?state=queued", {}), 400),

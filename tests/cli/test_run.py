@@ -164,7 +164,8 @@ def test_ctrl_c_cancels_the_task_and_waits_for_its_end(start: Start, daemon: Fak
     _, err = process.communicate(timeout=10)
     assert process.returncode == 130
     assert states(daemon) == ["cancelled"]
-    assert re.search(rb"taskd: cancelling task \w{8}; press Ctrl-C again to leave it running\n", err)
+    err = re.sub(rb"taskd: task \w{8} waits: .*\n", b"", err)  # A slow machine has time for this note.
+    assert re.fullmatch(rb"taskd: cancelling task \w{8}; press Ctrl-C again to leave it running\n", err)
 
 
 def test_sigterm_cancels_too(start: Start, daemon: FakeDaemon) -> None:

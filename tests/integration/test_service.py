@@ -182,7 +182,10 @@ def test_a_worker_that_cannot_join_names_the_cause(fresh: Cluster) -> None:
     worker = fresh.add("worker", "worker", *options).start(wait=False)
 
     def why() -> str:
-        return str(worker.ok("GET", "/v1/cluster")["why"]) if worker.socket.exists() else ""
+        try:
+            return str(worker.ok("GET", "/v1/cluster")["why"])
+        except (FileNotFoundError, ConnectionRefusedError):  # The socket exists a moment before it listens.
+            return ""
 
     eventually(lambda: f"{closed} does not answer" in why() and "cluster key" in why())
     assert head.is_ready()
