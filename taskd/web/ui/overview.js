@@ -6,7 +6,7 @@ import {
   FAILED, FINAL, PENDING, bar, changeTasks, countOf, curve, listOf, load, many, mayChange, number, outside, percent,
   ranFor, short, shortId, span, stateOf, table, titleOf, trouble, when,
 } from "./parts.js";
-import { countText, isListed, isSweep, secondsLeft, stateBar, withRetries } from "./sweeps.js";
+import { countText, isListed, isSweep, leftText, secondsLeft, stateBar, withRetries } from "./sweeps.js";
 
 const ROWS = 12;
 const SWEEPS = 6;
@@ -71,7 +71,7 @@ function workRow(inList) {
   const left_s = count && !finished ? secondsLeft(inList, task) : 0;
   let time = html`submitted ${when(submitted)}`;
   if (finished) time = html`ended ${when(finished)}`;
-  else if (left_s) time = html`<b>about ${span(Math.max(1, left_s), left_s < 3600 ? 1 : 2)} left</b>`;
+  else if (left_s) time = html`<b>${leftText(left_s)}</b>`;
   else if (!count && ranFor(task)) time = `for ${ranFor(task)}`;
   const isStuck = live.digest.waits.some((wait) => wait.never && wait.first === id);
   const text = count ? countText(task) : short(progress?.text || reason || (exit ? `exit code ${exit}` : ""), 100);

@@ -2,7 +2,7 @@
 
 import { html, svg } from "./lib/lit.js";
 import { ask, changed } from "./api.js";
-import { FINAL, countOf, doneOf, number } from "./parts.js";
+import { FINAL, countOf, doneOf, number, span } from "./parts.js";
 
 const PROBE_NAMES = ["taskd doctor", "taskd node add"];
 const RUNNING_MS = 2000;
@@ -61,3 +61,6 @@ export function countText(sweep) {
   return html`${number(count.succeeded)} of ${number(count.total)} succeeded${part("failed", "bad")}${
     part("cancelled", "calm")}${part("running", "busy")}`;
 }
+
+/** "about 5 min left". */
+export const leftText = (left_s) => `about ${span(Math.max(1, left_s), left_s < 3600 ? 1 : 2)} left`;

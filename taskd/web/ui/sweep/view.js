@@ -3,9 +3,10 @@
 import { html } from "../lib/lit.js";
 import { changed } from "../api.js";
 import {
-  FAILED, PENDING, cells, countOf, doneOf, notify, number, saveFile, short, shortId, span, stateOf, warning,
+  FAILED, PENDING, countOf, doneOf, notify, number, saveFile, short, shortId, stateOf, warning,
 } from "../parts.js";
-import { stateBar } from "../sweeps.js";
+import { leftText, stateBar } from "../sweeps.js";
+import { cells } from "./cells.js";
 import { csvOf } from "./csv.js";
 import { entryAddress, entryName } from "./labels.js";
 import { extremes, plot } from "./plot.js";
@@ -85,7 +86,6 @@ function progress(task, count) {
   const note = task.retried_as || task.retry_of ? ", with retries" : "";
   const ended = doneOf(count);
   const left_s = results.secondsLeft(count);
-  const left = span(Math.max(1, left_s), left_s < 3600 ? 1 : 2);
   const amounts = { ...count, queued: count.queued + (count.to_come ?? 0) };
   const listed = Object.entries(LISTED).filter(([kind]) => amounts[kind]).map(([kind, states]) => {
     const text = stateOf(kind, `${number(amounts[kind])} ${kind}`);
@@ -93,7 +93,7 @@ function progress(task, count) {
     return note ? text : html`<a href="#/tasks?in=${task.id}&state=${states}">${text}</a>`;
   });
   return html`<div class="tools"><span><b>${number(ended)} of ${number(count.total)}</b> ended${note}</span>
-      ${listed} ${left_s ? html`<b class="right">about ${left} left</b>` : ""}</div>
+      ${listed} ${left_s ? html`<b class="right">${leftText(left_s)}</b>` : ""}</div>
     ${stateBar(count)}`;
 }
 
