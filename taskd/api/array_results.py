@@ -85,7 +85,8 @@ async def with_retries(array: TaskDetail, row: TaskRow, service: Service) -> Tas
     chains = Chains(service)
     chain = await chains.of(row.id)
     *retries, original = chain
-    array = replace(array, unfinished_arrays=[id_text(link.id) for link in chain if link.state < SUCCEEDED])
+    open_links = [link for link in chain if link.state < SUCCEEDED]
+    array = replace(array, unfinished_arrays=[id_text(link.id) for link in open_links])
     if not 0 < sum(count_of(link.array) for link in retries) <= RETRIED_COUNTED_MAX:
         return array
     rows = await service.tasks.rows([link.id for link in chain])
@@ -98,7 +99,7 @@ async def with_retries(array: TaskDetail, row: TaskRow, service: Service) -> Tas
     count.update([_counted_as(state) async for _, _, state in chains.states(retries, numbers_of(retries))])
     counts = {word: count[word] for word in (*_COUNTED, "to_come")}
     counts["total"] = sum(counts.values())
-    if open_links := [link for link in chain if link.state < SUCCEEDED]:
+    if open_links:
         return replace(array, count=counts, state=TaskState(open_links[0].state).word, reason="", finished=None)
     state = next((word for word in ("failed", "cancelled") if count[word]), "succeeded")
     return replace(array, count=counts, state=state, reason="", finished=max(row.finished_s for row in rows))
@@ -108,7 +109,9 @@ def _counted_as(state: int) -> str:
     word = TaskState(state).word
     if word in _COUNTED:
         return word
-    return "failed" if state >= SUCCEEDED else "running" if word == "cancelling" else "queued"
+    if state >= SUCCEEDED:
+        return "failed"
+    return "running" if word == "cancelling" else "queued"
 
 
 def _selected_ranges(request: ApiRequest) -> list[tuple[int, int]]:

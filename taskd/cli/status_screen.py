@@ -41,7 +41,8 @@ def frame(live: Live, failures: list[Failure], width: int, height: int | None) -
     Without a height, only the machines are limited to one screen.
     """
     listed = LISTED if height is None else height // 6
-    lines = _head(live, width) + _problems(live, width, max(listed, 1))
+    machines = _machines(live)
+    lines = _head(live, len(machines), width) + _problems(live, width, max(listed, 1))
     if live.health == "down":
         return lines[:height]
     lines += _load(live, width)
@@ -49,14 +50,14 @@ def frame(live: Live, failures: list[Failure], width: int, height: int | None) -
         lines += ["", *block] if block else []
     used_lines = len(lines) + 1
     rows = max(SCREEN_LINES - used_lines, MACHINE_LINES_MIN) if height is None else max(1, height - used_lines)
-    return [*lines, "", *_machine_lines(_machines(live), width, rows)][:height]
+    return [*lines, "", *_machine_lines(machines, width, rows)][:height]
 
 
-def _head(live: Live, width: int) -> list[str]:
+def _head(live: Live, machine_count: int, width: int) -> list[str]:
     """The first line: the health of the cluster. The leader matters only when something is wrong."""
     words = [""] if live.cluster == "default" else ["", f"cluster {clean(live.cluster)}"]
     if live.health != "down":
-        words.append(plural(len(_machines(live)), "machine"))
+        words.append(plural(machine_count, "machine"))
     if stuck := sum(wait.count for wait in live.waits if wait.never):
         words.append(f"{plural(stuck, 'task')} stuck")
     if live.health != "ok":
@@ -146,7 +147,9 @@ def _waits(waits: list[LiveWait], width: int) -> list[str]:
 def _subject(wait: LiveWait) -> str:
     if wait.type not in ("", "command"):
         return wait.type
-    return f"in queue {wait.queue}" if wait.queue not in ("", "default") else "task" if wait.count == 1 else "tasks"
+    if wait.queue not in ("", "default"):
+        return f"in queue {wait.queue}"
+    return "task" if wait.count == 1 else "tasks"
 
 
 def _failures(failures: list[Failure], now_s: float, width: int) -> list[str]:

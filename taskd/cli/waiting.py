@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import closing
+from functools import cached_property
 from itertools import chain
 
 import click
@@ -86,7 +87,7 @@ class Waiting:
         125 if returned files were not written."""
         if self._is_timed_out:
             return TIMED_OUT
-        code = int(bool(self._failures()))
+        code = int(bool(self._failures))
         if len(self._ids) == 1:
             code = exit_code_of(to_builtins(self.results[self._ids[0]]))
         return code or (OUTPUT_MISSING if self._returned is not None and self._returned.problem else 0)
@@ -105,7 +106,9 @@ class Waiting:
             if result.state == "succeeded":
                 print_json(result.result)
 
+    @cached_property
     def _failures(self) -> list[Result]:
+        """The tasks that count as failed, once the wait is over. Finding them may need requests."""
         failures = [result for result in self.results.values() if result.state != "succeeded"]
         is_well = self._run and all(result.reason_code == "dependency" for result in failures)
         return [] if is_well and all(map(self._was_not_needed, failures)) else failures
@@ -131,7 +134,7 @@ class Waiting:
                 if array_id in self.results:
                     count["cancelled"] += count.pop("to_come")  # The entries still to come will never start.
                 self._progress.on_count(array_id, count)
-        failures = self._failures()
+        failures = self._failures
         if self._progress.is_shown:
             self._progress.end()
         elif len(self._ids) == 1 and self.results:

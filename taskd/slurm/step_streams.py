@@ -71,11 +71,9 @@ class StepStreams:
     def _output(self, pattern: str, stream: int, task: int, variables: Mapping[str, str]) -> int:
         if _is_left_out(pattern, task):
             return os.open(os.devnull, os.O_WRONLY)
-        file = (
-            self._output_files.open(file_name(pattern, without_inherited_array(variables)))
-            if _is_file(pattern)
-            else None
-        )
+        file = None
+        if _is_file(pattern):
+            file = self._output_files.open(file_name(pattern, without_inherited_array(variables)))
         target = stream if file is None else file
         has_label = self._options.get(opt.LABEL)
         if not has_label and (self._tasks == 1 or self._options.get(opt.UNBUFFERED)):

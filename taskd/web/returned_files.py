@@ -18,7 +18,7 @@ from taskd.client.files.task_files import TaskFiles
 from taskd.errors import Forbidden, NotFound, TaskdError
 from taskd.files.archive import decompress, read_headers
 from taskd.files.results import result_name
-from taskd.files.tar import BLOCK_BYTES
+from taskd.files.tar import padding
 from taskd.schema.tasks import FilesView
 from taskd.system.own_thread import in_own_thread
 
@@ -51,7 +51,7 @@ class ReturnedArchive:
             if header.is_file and (name := result_name(header.name)):
                 self.count += 1
                 if self.count <= LISTED_MAX:
-                    offset = self.file.tell() - header.size - -header.size % BLOCK_BYTES
+                    offset = self.file.tell() - len(padding(header.size)) - header.size
                     self.files.append(ReturnedFile(name, header.size, offset))
 
     async def content(self, file: ReturnedFile) -> AsyncIterator[bytes]:

@@ -24,6 +24,7 @@ from taskd.schema.cluster import ClusterView, Nodes, NodeView, SupervisorView
 from taskd.system import paths
 from taskd.version import VERSION
 
+LEVEL_CHARS = 4  # as in "warn"
 _GUARDS = {"taskd.origin": "tasks submitted on a scheduler's machine", "taskd.commands": "commands of root"}
 
 
@@ -73,10 +74,11 @@ def _print(findings: list[Finding]) -> None:
     """Print what is not in order, and count the rest."""
     shown = [finding for finding in findings if finding.level != OK]
     width = max((len(finding.what) for finding in shown), default=0)
-    indent = " " * (width + 8)
     for finding in shown:
-        level = f"{state_text(finding.level)}{' ' * (4 - len(finding.level))}"
-        click.echo(f"{level}  {finding.what:<{width}}  {wrapped(finding.text, indent)}")
+        padding = " " * (LEVEL_CHARS - len(finding.level))
+        columns = f"{state_text(finding.level)}{padding}  {finding.what:<{width}}  "
+        indent = " " * len(click.unstyle(columns))
+        click.echo(columns + wrapped(finding.text, indent))
         if finding.advice:
             click.echo(indent + click.style(wrapped(finding.advice, indent), dim=True))
     passed = len(findings) - len(shown)

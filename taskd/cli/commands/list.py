@@ -142,12 +142,15 @@ def _note(task: TaskView) -> str:
     parts = [
         f"attempt {task.attempt}" if task.attempt > 1 else "",
         f"retried as {short(retried)}" if retried else "",
-        _count_text(task.count) if task.count else progress_text(task) if task.finished is None else "",
+        _how_far(task),
         reason_text(task),
     ]
     return ", ".join(part for part in parts if part)
 
 
-def _count_text(count: dict[str, int]) -> str:
+def _how_far(task: TaskView) -> str:
+    count = task.count
+    if not count:
+        return progress_text(task) if task.finished is None else ""
     others = [f"{count[word]:,} {word}" for word in ("failed", "cancelled", "running") if count[word]]
     return ", ".join([f"{count['succeeded']:,} of {count['total']:,} succeeded", *others])

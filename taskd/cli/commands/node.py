@@ -70,7 +70,7 @@ def list_nodes(session: Session, as_json: bool) -> None:
 def _machines(nodes: list[NodeView]) -> list[list[NodeView]]:
     """The nodes by machine, each with its worker first. Two workers of one name stay two machines."""
     machines = [[node] for node in nodes if "worker" in node.roles]
-    without_scheduler = {worker.name: machine for machine in machines if (worker := machine[0]).roles == ["worker"]}
+    without_scheduler = {machine[0].name: machine for machine in machines if machine[0].roles == ["worker"]}
     for scheduler in (node for node in nodes if "worker" not in node.roles):
         if scheduler.name in without_scheduler:
             without_scheduler.pop(scheduler.name).append(scheduler)

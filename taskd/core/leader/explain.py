@@ -424,7 +424,10 @@ def _quantity(name: str, units: int) -> str:
     noun = {"cpus": "CPU", "gpus": "GPU"}.get(name)
     if not units:
         return f"no {noun or name}"
-    return f"{_amount(name, units)} of {name}" if noun is None else f"{units / 1000:g} {noun}{'s' * (units != 1000)}"
+    amount = _amount(name, units)
+    if noun is None:
+        return f"{amount} of {name}"
+    return f"{amount} {noun}" if units == 1000 else f"{amount} {noun}s"
 
 
 def _amount(name: str, units: int) -> str:

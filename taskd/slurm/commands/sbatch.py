@@ -101,9 +101,8 @@ def job_of(script: JobScript, options: GivenOptions, environ: Mapping[str, str])
     output = options.text(opt.OUTPUT) or ("slurm-%A_%a.out" if opt.ARRAY in options else "slurm-%j.out")
     task["env"][OUTPUT_VARIABLE] = output
     task["env"][ERROR_VARIABLE] = options.text(opt.ERROR) or output
-    task["env"][INPUT_VARIABLE] = (
-        os.devnull if options.text(opt.INPUT).lower() in ("", "none") else options.text(opt.INPUT)
-    )
+    source = options.text(opt.INPUT)
+    task["env"][INPUT_VARIABLE] = os.devnull if source.lower() in ("", "none") else source
     export = environment.export_of(options.text(opt.EXPORT), environ)
     variables = environment.of_submitter(environ) if export.is_all else {}
     job = submission.input_of(options, script.text, script.arguments, variables | export.variables)
