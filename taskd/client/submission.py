@@ -51,7 +51,8 @@ class Options(TypedDict, total=False):
         grace: The duration between SIGTERM and SIGKILL when the task is stopped. The default is 5 seconds.
         retries: How often a failed task is tried again. The default is that of the handler, or 0.
         backoff: The duration before the first retry. Or a mapping with `initial` (a duration, by default 1 second),
-            `factor` (2), `max` (a duration, 300 seconds) and `jitter` (from 0 to 1, by default 0.1).
+            `factor` (2), `max` (a duration; 300 seconds, or `initial` if that is longer) and `jitter` (from 0 to 1, by
+            default 0.1).
         on_lost: What happens if the worker is lost: "retry" (the default) runs the task again, "fail" ends it.
         env: Environment variables. Use `secrets` for passwords.
         secrets: For each variable, the name of a secret that the workers have.

@@ -328,7 +328,9 @@ def _backoff(type: str, backoff: Duration | Mapping[str, Duration]) -> dict[str,
         raise problem from None
     if values.keys() != BACKOFF_DEFAULTS.keys() or not 1 <= values["factor"] <= 100 or values["jitter"] > 1:
         raise problem
-    return values if "max" in given else values | {"max": max(values["max"], values["initial"])}
+    if "max" in given and values["max"] < values["initial"]:
+        raise HandlerError(f"{type}: the `max` of a backoff must be at least its `initial`")
+    return values | {"max": max(values["max"], values["initial"])}
 
 
 def _exception_types(name: str, retry_on: object) -> tuple[type[BaseException], ...]:

@@ -63,11 +63,11 @@ class HttpTarget(RequestBody, frozen=True):
 
 class BackoffRequest(RequestBody, frozen=True):
     """The wait before the next attempt: initial x factor^(n-1), at most max, plus or minus a random part of up to
-    jitter (0..1)."""
+    jitter (0..1). By default, max is five minutes, or initial if that is longer."""
 
     initial: Duration = 1.0
     factor: Annotated[float, Meta(ge=1, le=100)] = 2.0
-    max: Duration = 300.0
+    max: Duration | None = None
     jitter: Annotated[float, Meta(ge=0, le=1)] = 0.1
 
 

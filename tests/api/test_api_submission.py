@@ -73,6 +73,11 @@ async def test_handler_defaults_do_not_apply_to_commands_and_http(service: FakeS
     assert (await spec_of(service, type="http", http={"url": "http://x/"})).timeout_s == 0.0
 
 
+async def test_a_long_backoff_is_not_cut_to_the_default_maximum(service: FakeService) -> None:
+    spec = await spec_of(service, argv=["true"], retries=1, backoff={"initial": "1h"})
+    assert spec.backoff == Backoff(initial_s=HOUR, max_s=HOUR)
+
+
 async def test_every_field_of_a_command(service: FakeService) -> None:
     spec = await spec_of(
         service, type="command", shell="make all", name="build", queue="ci", priority=-5, cpus=1.5, memory="2GiB",
@@ -394,6 +399,7 @@ async def test_keyed_ids_are_uuids_of_version_7_and_of_about_now(service: FakeSe
         ({"argv": ["a"], "backoff": {"factor": 0.5}}, "backoff.factor", "must be a number of at least 1"),
         ({"argv": ["a"], "backoff": {"initial": "x"}}, "backoff.initial", "is not a duration"),
         ({"argv": ["a"], "backoff": {"max": "x"}}, "backoff.max", "is not a duration"),
+        ({"argv": ["a"], "backoff": {"initial": "1h", "max": "5m"}}, "backoff.max", "at least `initial`"),
         ({"argv": ["a"], "on_lost": "shrug"}, "on_lost", "'shrug' is not one of the values"),
         ({"argv": ["a"], "labels": {"a b": "c"}}, "labels", "cannot be a label"),
         ({"argv": ["a"], "labels": {"a": "\n"}}, "labels.a", "one line"),

@@ -457,12 +457,11 @@ def _timeout_s(timeout: float | str | msgspec.UnsetType, defaults: HandlerDefaul
 
 
 def _backoff(backoff: BackoffRequest) -> Backoff:
-    return Backoff(
-        _seconds(backoff.initial, "backoff.initial"),
-        backoff.factor,
-        _seconds(backoff.max, "backoff.max"),
-        backoff.jitter,
-    )
+    initial_s = _seconds(backoff.initial, "backoff.initial")
+    max_s = max(initial_s, _BACKOFF.max_s) if backoff.max is None else _seconds(backoff.max, "backoff.max")
+    if max_s < initial_s:
+        raise InvalidRequest(f"must be at least `initial`, which is {initial_s:g} s", field="backoff.max")
+    return Backoff(initial_s, backoff.factor, max_s, backoff.jitter)
 
 
 # -- Labels ------------------------------------------------------------------------------------------------------------
