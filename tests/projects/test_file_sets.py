@@ -123,6 +123,18 @@ def test_taskdignore_adds_to_the_rules_of_git_and_overrides_them(root: Path) -> 
     )
 
 
+@pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
+def test_taskdignore_has_the_character_classes_of_git(root: Path) -> None:
+    git("init", "-q", "--template=", ".")
+    fill(root, {f"x{chr(code)}": "" for code in (9, *range(32, 127)) if chr(code) != "/"})
+    classes = "alnum alpha blank cntrl digit graph lower print punct space upper xdigit"
+    for rule in [*(f"x[[:{name}:]]" for name in classes.split()), "x[_[:upper:][:digit:]]", "x[![:lower:]]"]:
+        fill(root, {".taskdignore": rule})
+        command = ["git", "ls-files", "-z", "--others", "--exclude-from=.taskdignore"]
+        listed = subprocess.run(command, cwd=root, capture_output=True, text=True, check=True).stdout
+        assert sent(send=["."]) == sorted(listed.split("\0")[:-1]), rule
+
+
 @pytest.mark.parametrize("rule", ["runs", "runs/", "runs/*", "/runs/**", "*"])
 def test_a_named_directory_is_sent_although_a_file_above_ignores_it(root: Path, rule: str) -> None:
     fill(root, {".gitignore": rule, "runs/1/model": ""})

@@ -29,6 +29,22 @@ GIT_S_MAX = 120.0  # Git waits for ever if a .gitignore is a pipe.
 _DIRECTORY = "\0d"
 _FILE = "\0f"
 _ANY_NAME = "any-name-8f3a"  # A rule that matches this name matches all files of a directory.
+# Git reads classes such as `[[:digit:]]`, and pathspec does not.
+_CHARACTER_CLASSES = {
+    "[:alnum:]": "0-9A-Za-z",
+    "[:alpha:]": "A-Za-z",
+    "[:blank:]": " \t",
+    "[:cntrl:]": "\x01-\x1f\x7f",
+    "[:digit:]": "0-9",
+    "[:graph:]": "0-~!-.",  # No range includes the slash, which would divide the pattern.
+    "[:lower:]": "a-z",
+    "[:print:]": "0-~ -.",
+    "[:punct:]": ":-@!-.[-`{-~",
+    "[:space:]": "\t-\r ",
+    "[:upper:]": "A-Z",
+    "[:xdigit:]": "0-9A-Fa-f",
+}
+_BRACKETS = re.compile(r"\[((?:\[:[a-z]+:\]|[^\]])+)\]")
 # The settings of a repository must not make git run a program. `ls-files` would run the monitor that they name, and
 # the command that fetches missing objects.
 _GIT_OPTIONS = ("-c", "core.fsmonitor=")
@@ -214,8 +230,9 @@ def _for_the_entry_itself(line: str) -> str:
     """
     negation = "!" if line.startswith("!") else ""
     pattern = re.sub(r"(?<!\\) +$", "", line.removeprefix("!"))
-    if line.startswith("#") or not pattern.strip("/") or "[[:" in pattern:  # pathspec cannot read classes
+    if line.startswith("#") or not pattern.strip("/"):
         return ""
+    pattern = _BRACKETS.sub(_with_ranges, pattern)
     last_name = _DIRECTORY if pattern.endswith("/") else "\0?"
     pattern = pattern.removesuffix("/")
     if "/" not in pattern:
@@ -228,3 +245,10 @@ def _for_the_entry_itself(line: str) -> str:
     except ValueError:
         return ""
     return rule
+
+
+def _with_ranges(brackets: re.Match[str]) -> str:
+    content = brackets[1]
+    for name, ranges in _CHARACTER_CLASSES.items():
+        content = content.replace(name, ranges)
+    return f"[{content}]"
