@@ -223,7 +223,8 @@ async def show(request: ApiRequest, service: Service) -> ApiResponse:
 
 def shown_ids(request: ApiRequest) -> list[bytes] | None:
     """The `Route.reads` of `show`. An array that has ended can have retries that still run."""
-    return None if WITH_RETRIES.name in request.query else named_ids(request)
+    ids = named_ids(request)
+    return None if ids and is_array(ids[0]) and WITH_RETRIES.name in request.query else ids
 
 
 async def attempts(request: ApiRequest, service: Service) -> ApiResponse:
