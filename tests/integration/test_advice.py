@@ -232,6 +232,8 @@ def test_the_advice_works(bash: Bash, name: str) -> None:
         ("taskd run -e TASKD_ATTEMPT=9 true", "has no effect"),
         ("taskd run --backoff 5s true", "without --retries"),
         ("taskd run --at '2020-01-01 10:00' true", "has passed"),
+        ("taskd run --name last true", "only by its id"),
+        ("taskd run --name 'taskd doctor' true; taskd list --name 'taskd doctor'", "succeeded"),
         ("taskd run --shell 'echo o; echo e >&2' &>/dev/null; taskd logs last --stdout --stderr 2>/dev/null", "o\n"),
         ("taskd schedule add s --cron '*/90 * * * *' true", "--every"),
         ("taskd schedule add s --cron '0 */36 * * *' true", "--every"),

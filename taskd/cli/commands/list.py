@@ -75,7 +75,7 @@ def list_tasks(session: Session, *, filters: dict[str, Any], count: int, is_all:
 def _is_listed(task: TaskView, filters: dict[str, Any]) -> bool:
     if task.retried_as and task.is_finished and is_array(task.id):
         return "states" in filters  # Otherwise its newest retry is listed.
-    return not (task.name in PROBE_NAMES and task.is_finished) or "names" in filters
+    return not (task.name in PROBE_NAMES and task.is_finished) or "name" in filters
 
 
 def _with_retries(session: Session, task: TaskView) -> TaskView:

@@ -94,7 +94,9 @@ function view() {
 }
 
 function row(inList) {
-  const task = isSweep(inList) && inList.retry_of ? withRetries(inList) : inList;
+  const whole = isSweep(inList) && inList.retry_of ? withRetries(inList) : inList;
+  // An earlier part of the sweep that still runs has a row of its own.
+  const task = whole.unfinished_arrays?.some((id) => id !== inList.id) ? inList : whole;
   const { id, state, queue, owner, started, submitted } = task;
   const { isOld } = inList;
   const select = (event) => changed(event.target.checked ? selected.set(id, task) : selected.delete(id));
