@@ -97,7 +97,7 @@ def test_everything_that_a_task_needs_counts_after_a_restart() -> None:
             for number, spec in enumerate(specs)
         ]
         found = sort_out(task.row(msg.CommitId(msg.Term(1, 1, 1), 1)) for task in tasks)
-        assert len(found.ready) == 2 or found.deadlines, f"{name} is ignored"
+        assert len(found.ready) == 2, f"{name} is ignored"
 
 
 def test_priorities_keep_their_order_in_each_queue(world: World) -> None:

@@ -69,6 +69,17 @@ def test_prefetched_tasks_of_a_paused_queue_are_recalled(world: World) -> None:
     assert Counter(map(world.state, ids)) == {TaskState.RUNNING: 4, TaskState.QUEUED: 6}
 
 
+def test_a_task_with_a_deadline_never_waits_at_a_worker(world: World) -> None:
+    world.work = lambda begin: Outcome.OK
+    world.submit(20)
+    world.submit(20, deadline_s=world.utc + 100)
+    world.work = lambda begin: None
+    world.submit(4)
+    (late,) = world.submit(1, deadline_s=world.utc + 0.2)
+    world.run(0.3)
+    assert world.state(late) is TaskState.EXPIRED
+
+
 def test_the_priority_of_a_queue_goes_before_that_of_a_task() -> None:
     world = World().cluster(workers=0)
     world.set_queue("urgent", b'{"priority": 1}')

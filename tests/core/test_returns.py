@@ -97,6 +97,16 @@ def test_an_attempt_without_progress_is_returned_and_its_worker_is_listed(phase:
     assert (lab.outcomes(task), lab.listed()) == ([Outcome.RETURNED], [("node11", "returned")])
 
 
+def test_a_task_given_back_unstarted_still_has_its_deadline() -> None:
+    lab = silent_lab()
+    (task,) = lab.submit(deadline_s=lab.utc + GIVEN_UP_S / 2)
+    lab.report(task, "unpacking")
+    lab.run(GIVEN_UP_S)
+    lab.end(task, Outcome.SIGNAL, took_s=GIVEN_UP_S)
+    lab.run(1.0)
+    assert (lab.outcomes(task), lab.state(task)) == ([Outcome.RETURNED], TaskState.EXPIRED)
+
+
 def test_a_slow_phase_has_no_time_limit() -> None:
     lab = silent_lab()
     (task,) = lab.submit()

@@ -255,20 +255,6 @@ def test_a_task_whose_deadline_and_time_to_begin_came_while_nobody_led_expires(w
     assert world.state(task) is TaskState.EXPIRED
 
 
-def test_a_task_given_back_unstarted_still_has_its_deadline(world: World) -> None:
-    world.cluster(offer=offer(1))
-    world.work = lambda begin: Outcome.OK
-    world.submit()
-    world.work = lambda begin: None
-    world.submit()
-    (task,) = world.submit(deadline_s=world.utc + 5)
-    assert world.state(task) is TaskState.ASSIGNED
-    world.ask(lambda call: ev.DrainRequested(call, 11, "upkeep"))
-    assert world.state(task) is TaskState.QUEUED
-    world.run(6)
-    assert world.state(task) is TaskState.EXPIRED
-
-
 def test_a_timeout_terminates_then_kills_and_is_recorded_as_such(world: World) -> None:
     world.cluster()
     (task,) = world.submit(type="http", timeout_s=10.0, grace_s=3.0)

@@ -121,8 +121,8 @@ class _Round:
             limit = -1.0
         else:
             limit = load_max(scheduling_class, self._prefetch_s, self._prefetch_max)
-        if self._policy.is_capped(scheduling_class):
-            limit = min(limit, 1.0)  # Tasks that a queue or limit may stop are never prefetched.
+        if scheduling_class.has_deadline or self._policy.is_capped(scheduling_class):
+            limit = min(limit, 1.0)  # Never prefetched, because a worker knows no deadlines, queues or limits.
         share = self._policy.share(scheduling_class.owner) if self._is_shared else 0.0
         return (-self._policy.priority(scheduling_class), share, rank, class_queue, limit, group)
 

@@ -157,6 +157,7 @@ class BacklogLoader:
             amounts,
             scheduling_class.parent,
             scheduling_class.exclusive,
+            bool(scheduling_class.deadline_s),
             type != "command" and bool(scheduling_class.env or scheduling_class.cwd or scheduling_class.many),
         )
         if state == _WAITING:

@@ -27,12 +27,12 @@ def class_key(spec: TaskSpec) -> SchedulingClassKey:
     """A value that is equal for all tasks of one scheduling class."""
     runs_once = spec.on_lost == "fail"
     is_alone = spec.type != "command" and needs_own_process(spec)  # Commands never share a process.
-    has_rules = spec.resources or spec.constraints or spec.limits or spec.parent
+    has_rules = spec.resources or spec.constraints or spec.limits or spec.parent or spec.deadline_s
     if not (has_rules or runs_once or is_alone or spec.origin != "scheduler"):
         return (spec.owner, (), spec.type, spec.queue, (), (), ())  # Most tasks ask for nothing special.
     limits = tuple(sorted(spec.limits.items())) if spec.limits else ()
     needs = tuple(spec.resources.items())
-    others = (spec.origin, runs_once, bool(spec.parent), spec.exclusive, is_alone)
+    others = (spec.origin, runs_once, bool(spec.parent), spec.exclusive, is_alone, bool(spec.deadline_s))
     return (spec.owner, limits, spec.type, spec.queue, spec.constraints, needs, others)
 
 
@@ -53,6 +53,7 @@ class SchedulingClass:
     __slots__ = (
         "caps",
         "constraints",
+        "has_deadline",
         "has_parent",
         "is_exclusive",
         "is_notify",
@@ -87,6 +88,7 @@ class SchedulingClass:
         self.kinds = kinds_of(spec.type, spec.owner, spec.origin)
         self.constraints: tuple[Constraint, ...] = tuple(parse(text) for text in spec.constraints)
         self.runs_once = spec.on_lost == "fail"
+        self.has_deadline = bool(spec.deadline_s)
         self.has_parent = bool(spec.parent)
         self.mean_s: float | None = None  # the recent mean duration of tasks of this class; None while unknown
 
