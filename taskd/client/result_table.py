@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Any
@@ -15,6 +16,7 @@ from taskd.schema.tasks import UNFINISHED
 Row = dict[str, Any]
 
 OWN_COLUMNS = ("index", "state", "seconds", "memory_peak", "reason")
+_INTEGER = re.compile(r"[-+]?[0-9]{1,300}")
 NOT_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}  # see runner/output/printed_result.py
 NAMED_MAX = 3  # entries in one line about failures
 WASTE_FACTOR = 4  # An array has reserved far too much if its largest entry used less than this part.
@@ -51,9 +53,11 @@ def _is_same(text: str, value: object) -> bool:
 
 
 def number_of(value: object) -> float | None:
-    """A number, or text such as "1e-3" as a number. None for NaN and for all other values."""
+    """A number, or text such as "1e-3" as a number. Integers keep all digits. None for NaN and for all other values."""
     if not isinstance(value, int | float | str):
         return None
+    if not isinstance(value, float) and _INTEGER.fullmatch(str(value)):
+        return int(value)
     try:
         number = float(value)
     except (ValueError, OverflowError):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from fractions import Fraction
 from itertools import product
 
 import pytest
@@ -89,3 +90,8 @@ def test_values_cannot_be_joined_to_a_hidden_directory_or_a_parent(template: str
 def test_the_user_can_type_a_hidden_directory() -> None:
     result = Result("", "succeeded", index=1, parameters={"a": "./x"})
     assert directory_for("../.runs/{a}", result) == "../.runs/./x"
+
+
+def test_long_integers_are_sorted_by_all_their_digits() -> None:
+    values = [2**60 + 3, str(2**60 + 1), 2**60 + 2, 0.5]
+    assert [row["x"] for row in sorted_by([{"x": value} for value in values], "x")] == sorted(values, key=Fraction)

@@ -5,6 +5,7 @@ import { FAILED, UNFINISHED, number } from "../parts.js";
 export const OWN_COLUMNS = ["index", "state", "seconds", "memory_peak", "reason"];
 const NOT_FINITE = new Map([["NaN", NaN], ["Infinity", Infinity], ["-Infinity", -Infinity]]);
 const DECIMAL = /^\s*[-+]?(\d+(\.\d*)?|\.\d+)(e[-+]?\d+)?\s*$/i;
+const INTEGER = /^[-+]?\d{1,300}$/;
 const INFINITE = /^\s*[-+]?inf(inity)?\s*$/i;
 const NAMED_MAX = 3; // entries in one line about failures
 
@@ -46,7 +47,15 @@ function isSame(text, value) {
   if (typeof value === "string") return text === value;
   if (value === null) return text === "None";
   if (typeof value === "boolean" && text === (value ? "True" : "False")) return true;
-  return numberOf(text) !== null && numberOf(text) === numberOf(value);
+  // A plain number may already be rounded. Only `==` compares a BigInt with a number.
+  const read = typeof value === "number" ? numberOf : exactNumberOf;
+  return read(text) !== null && read(text) == read(value);
+}
+
+/** As numberOf, but the text of an integer keeps all its digits. */
+function exactNumberOf(value) {
+  const text = value instanceof ExactNumber ? value.text : value;
+  return typeof text === "string" && INTEGER.test(text) ? BigInt(text) : numberOf(value);
 }
 
 /** A number, or text such as "1e-3" as a number. Null for NaN and for all other values. */
@@ -86,7 +95,7 @@ export function sortedBy(rows, column, isDescending) {
   const rest = [];
   for (const row of rows) {
     const value = row.get(column);
-    const key = numberOf(value);
+    const key = exactNumberOf(value);
     if (key !== null) numbers.push({ key, row });
     else if (value == null || typeof value === "number") rest.push(row);
     else texts.push({ key: textOf(value), row });
