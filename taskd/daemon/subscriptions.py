@@ -210,7 +210,7 @@ class Subscriptions:
     def announce_superseded(self, effect: Superseded, now_s: float) -> None:
         """Notify the streams that the outcome of a task was replaced by another outcome."""
         if self._streams:
-            detail = f"{_words(effect.after)}, not {_words(effect.before)} as was told before"
+            detail = f"{_words(effect.after)}; this replaces an earlier result: {_words(effect.before)}"
             self._publish(EventView("task.superseded", now_s, id_text(effect.id), detail=detail), effect.id)
 
     def announce_node(self, effect: AnnounceNode, now_s: float) -> None:

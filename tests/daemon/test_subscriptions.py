@@ -256,8 +256,9 @@ async def test_streams_receive_rows_and_superseded_results() -> None:
     subscriptions.end_streams()
     await reader
     assert [(event.kind, event.at, event.detail) for event in got] == [
-        ("task.succeeded", 5.0, "so"), ("task.superseded", 9.0, "succeeded, not timed out as was told before")
-    ]  # fmt: skip
+        ("task.succeeded", 5.0, "so"),
+        ("task.superseded", 9.0, "succeeded; this replaces an earlier result: timed out"),
+    ]
     assert {event.id for event in got} == {str(UUID(int=1))}
 
 
