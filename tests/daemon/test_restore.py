@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import os
+from itertools import pairwise
 from pathlib import Path
 
 import apsw
 import pytest
 
+from taskd.core.tasks.job_numbers import COUNTER
 from taskd.core.tasks.spec import TaskState
 from taskd.daemon.admin.restore import restore
 from taskd.daemon.state_dir import StateDirectory, identify
@@ -74,6 +76,16 @@ async def test_a_backup_holds_the_state_at_the_time_it_was_made(backup, tmp_path
     with contextlib.closing(StateDirectory(tmp_path / "new", ["scheduler"])) as state:
         assert identify(state, 0, MADE_S).node_id == NODE
     assert (done.directory / "taskd.db").stat().st_mode & 0o777 == 0o600
+
+
+async def test_job_numbers_that_were_given_after_the_backup_are_not_given_again(backup, tmp_path):
+    counts = [0.0]  # The first backup knows no job.
+    for name in ("first", "second"):
+        done = restore(backup, tmp_path / name, is_forced=False, is_new_node=False)
+        with contextlib.closing(SQLiteStore(done.directory / "taskd.db")) as store:
+            counts += [row.number for row in (await store.load()).metadata if row.name == COUNTER]
+        backup = backup_of(done.directory / "taskd.db", tmp_path / f"{name}.tar")
+    assert [later - earlier >= 1_000_000 for earlier, later in pairwise(counts)] == [True, True]
 
 
 async def test_a_backup_can_be_restored_as_another_node(backup, tmp_path):

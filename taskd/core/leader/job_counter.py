@@ -7,10 +7,8 @@ from msgspec.structs import replace
 from taskd.core.context import SchedulerContext
 from taskd.core.events import NewTask
 from taskd.core.tasks.arrays import count_of
-from taskd.core.tasks.job_numbers import SLURM_JOB, job_number
+from taskd.core.tasks.job_numbers import COUNTER, SLURM_JOB, job_number
 from taskd.core.tasks.spec import encode
-
-COUNTER = "job numbers"  # The name of the watermark. It has no owner.
 
 
 def with_job_number(new: NewTask, common: SchedulerContext, now_s: float) -> NewTask:

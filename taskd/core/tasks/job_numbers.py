@@ -8,6 +8,7 @@ from __future__ import annotations
 
 SLURM_JOB = "slurm-job"  # The software that sbatch asks for. Each task with this software gets a number.
 JOB_LABEL = ("slurm", "job")  # The label by which lists find the jobs of sbatch.
+COUNTER = "job numbers"  # The name of the watermark that has the next count. It has no owner.
 PLACES = 10
 # The first job number. It has nine digits, so that a job number is never mistaken for a short id of eight characters.
 FIRST = 100_000_000

@@ -18,11 +18,18 @@ import apsw
 import msgspec
 from msgspec import Struct
 
+from taskd.core.tasks.job_numbers import COUNTER
 from taskd.errors import DatabaseDamaged, StoreError
 from taskd.store.sqlite.schema import APPLICATION_ID, MIGRATIONS, explain, open_reader, open_writer
 from taskd.system import linux
 
 NICE = 10  # The backup process runs at a lower priority than the daemon.
+# Jobs that were submitted after a backup may still run, and scripts may still have their numbers. So a restore skips
+# job numbers: a random amount, because the same backup can be restored twice.
+SKIPPED_COUNTS = range(1_000_000, 10_000_000)
+_SKIP_COUNTS = """INSERT INTO metadata
+    SELECT 'mark', '', :name, x'', :counts, 0, epoch, node_id, boot, lsn FROM version_vector WHERE true LIMIT 1
+    ON CONFLICT DO UPDATE SET number = number + :counts"""
 READ_BYTES = 1 << 20
 DAMAGED_STATUS = 3  # The exit code if the database is damaged.
 
@@ -102,5 +109,6 @@ def adopt(path: Path) -> None:
                 connection.execute("DELETE FROM meta WHERE key = 'writer'")
                 connection.execute("UPDATE meta SET value = ? WHERE key = 'store_id'", (secrets.token_bytes(16),))
                 connection.execute("INSERT OR REPLACE INTO meta VALUES ('restored', x'01')")
+                connection.execute(_SKIP_COUNTS, {"name": COUNTER, "counts": secrets.choice(SKIPPED_COUNTS)})
     except apsw.Error as error:
         raise explain(error, path) from error
