@@ -13,6 +13,7 @@ import stat
 import msgspec
 
 from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, error_info
+from taskd.formats.python_json import standard_json
 from taskd.protocol.messages import AttemptProgress
 from taskd.supervisor.machine_check import MACHINE_ERROR, error_type
 
@@ -80,15 +81,25 @@ def _result(path: str) -> tuple[bytes, ErrorInfo | None]:
         problem = "it is a link" if error.errno == errno.ELOOP else error.strerror
         kind = MACHINE_ERROR if error_type(error) == MACHINE_ERROR else "UnreadableResult"
         return b"", ErrorInfo(kind, f"$TASKD_RESULT_FILE cannot be read: {problem}")
+    too_large = ErrorInfo("ResultTooLarge", f"the command wrote more than {RESULT_BYTES_MAX} bytes as its result")
     if len(text.removesuffix(b"\n")) > RESULT_BYTES_MAX:
-        return b"", ErrorInfo("ResultTooLarge", f"the command wrote more than {RESULT_BYTES_MAX} bytes as its result")
+        return b"", too_large
     if not text.strip():
         return b"", None
     try:
-        msgspec.json.decode(text)
-        return msgspec.json.format(text.strip(), indent=-1), None
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        result = _one_line(text)
+    except (ValueError, RecursionError) as error:
         return b"", ErrorInfo("InvalidJson", f"the command wrote a result that is not valid JSON: {error}")
+    return (b"", too_large) if len(result) > RESULT_BYTES_MAX else (result, None)
+
+
+def _one_line(text: bytes) -> bytes:
+    """Valid JSON keeps the digits of its numbers. Raises ValueError, RecursionError."""
+    try:
+        msgspec.json.decode(text)
+    except msgspec.DecodeError:
+        return standard_json(text)
+    return msgspec.json.format(text.strip(), indent=-1)
 
 
 def _error(text: bytes) -> ErrorInfo | None:

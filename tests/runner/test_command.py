@@ -235,6 +235,11 @@ async def test_a_command_returns_what_it_writes_as_its_result(stage: Stage) -> N
     assert (end.outcome, end.report.result, end.error.message) == (Outcome.EXIT_NONZERO, b"3", "partly")
 
 
+async def test_nan_in_a_result_file_becomes_text_as_in_a_printed_result(stage: Stage) -> None:
+    end = await stage.run(shell="""echo '{"loss": NaN, "best": -Infinity, "acc": 0.9}' > $TASKD_RESULT_FILE""")
+    assert (end.outcome, end.report.result) == (Outcome.OK, b'{"loss":"NaN","best":"-Infinity","acc":0.9}')
+
+
 @pytest.mark.parametrize(
     ("script", "error_type"),
     [

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import json
-import math
-
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import Report
+from taskd.formats.python_json import standard_json
 
 LINE_BYTES_MAX = 4 << 10
 NOT_A_RESULT = (
@@ -17,16 +15,12 @@ NOT_A_RESULT = (
 
 
 def printed_result(stdout_tail: bytes) -> bytes:
-    """The last line as JSON; empty if it is not an object of at most LINE_BYTES_MAX.
-
-    JSON has no NaN and no infinity, but Python prints them. They become the texts "NaN", "Infinity" and "-Infinity".
-    """
+    """The last line as JSON; empty if it is not an object of at most LINE_BYTES_MAX."""
     line = _last_line(stdout_tail)
     if not line.startswith(b"{") or len(line) > LINE_BYTES_MAX:
         return b""
     try:
-        value = json.loads(line.decode(), parse_constant=str, parse_float=_number)
-        return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
+        return standard_json(line)
     except (ValueError, RecursionError):
         return b""
 
@@ -42,8 +36,3 @@ def with_printed_result(report: Report) -> Report:
 
 def _last_line(output: bytes) -> bytes:
     return output.rstrip().rpartition(b"\n")[2].rpartition(b"\r")[2].lstrip()
-
-
-def _number(text: str) -> float | str:
-    number = float(text)
-    return number if math.isfinite(number) else json.dumps(number)
