@@ -235,6 +235,7 @@ def test_the_advice_works(bash: Bash, name: str) -> None:
         ("taskd run --name last true", "only by its id"),
         ("taskd run --name 'taskd doctor' true; taskd list --name 'taskd doctor'", "succeeded"),
         ("taskd run --shell 'echo o; echo e >&2' &>/dev/null; taskd logs last --stdout --stderr 2>/dev/null", "o\n"),
+        ("taskd schedule add s --every 1d --zone Asia/Tokyo true", "only for --cron"),
         ("taskd schedule add s --cron '*/90 * * * *' true", "--every"),
         ("taskd schedule add s --cron '0 */36 * * *' true", "--every"),
     ],

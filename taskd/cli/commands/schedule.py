@@ -119,6 +119,8 @@ def add(
         raise click.UsageError(f"say when: either --cron or --every. Example: {EXAMPLE}")
     if every is not None and every < 1:
         raise click.UsageError("--every: the shortest interval is one second")
+    if every is not None and zone is not None:
+        raise click.UsageError("--zone is only for --cron, because --every counts elapsed time")
     before = session.find(endpoints.schedule("GET", called, owner), ScheduleView)
     work["options"].pop("parent", None)  # The leader starts the runs, not the task that adds the schedule.
     has_work = any({**work, "options": work["options"].keys() - {"submit_dir", "umask"}}.values())
