@@ -149,6 +149,22 @@ def test_rules_from_above_apply_inside_a_named_directory(root: Path) -> None:
     assert sent(send=["app/.env"]) == [".env"]
 
 
+@pytest.mark.parametrize(
+    ("link", "send", "project"),
+    [("link", ".", False), ("in/link", ".", False), ("in/link", "in", False), ("in/link", "in", True)],
+)
+def test_naming_a_link_is_advised_exactly_if_that_helps(root: Path, link: str, send: str, project: bool) -> None:
+    fill(root, {"in/file": ""})
+    (root / link).symlink_to(__file__)
+    with pytest.raises(InvalidRequest) as refusal:
+        sent(send=[send], project=project)
+    if "name it" in refusal.value.message:
+        assert link in sent(send=[send, link], project=project)
+    else:
+        with pytest.raises(InvalidRequest):
+            sent(send=[send, link], project=project)
+
+
 def test_a_taskdignore_above_applies_without_a_repository(root: Path) -> None:
     (root / ".git").rmdir()
     fill(root, {".taskdignore": "*.tmp\nruns/", "data/x.tmp": "", "data/x": "", "runs/1.tmp": ""})

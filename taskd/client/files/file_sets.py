@@ -14,9 +14,6 @@ from taskd.files.archive import DEPTH_MAX, NAMES_MAX, OURS, Member, leads_out
 if TYPE_CHECKING:
     from taskd.client.files.ignore_rules import IgnoreRules
 
-_LINK_ADVICE = "name it with --data or --send, or leave it out in .taskdignore"
-_DATA_LINK_ADVICE = "give --data a directory that also has the target, or replace the link by a copy"
-
 
 class Source(NamedTuple):
     """A file or directory that the user has named."""
@@ -31,15 +28,17 @@ class FileSet:
     Args:
         without: Names in the task's directory that are skipped, because they travel in another way.
         is_filtered: Leave out what `.gitignore` and `.taskdignore` exclude, and what `is_never_sent` names.
+        root: The root of the project, if there is one. A path in it keeps its place when the user names it.
     """
 
-    def __init__(self, without: Collection[str] = (), *, is_filtered: bool = True) -> None:
+    def __init__(self, without: Collection[str] = (), *, is_filtered: bool = True, root: str = "") -> None:
         self.members: dict[str, Member] = {}  # by name in the task's directory
         self.sources: list[list[Member]] = []  # the same members, by the source that has brought them
         self.has_directory = False  # whether one of the sources is a directory
         self.left_out: list[str] = []  # The names that are ignored. The name of a directory ends with a slash.
         self._without = without
         self._is_filtered = is_filtered
+        self._root = root and os.path.join(os.path.realpath(root), "")
 
     @property
     def files(self) -> list[Member]:
@@ -91,11 +90,20 @@ class FileSet:
                 self.left_out.append(member.name + ("/" if kind == stat.S_IFDIR else ""))
                 continue
             if kind == stat.S_IFLNK and leads_out(member.name.removeprefix(top), member.target):
-                advice = _LINK_ADVICE if self._is_filtered else _DATA_LINK_ADVICE
+                advice = self._advice_for_link(member)
                 raise InvalidRequest(f"{member.path!r} is a link that leads out of the directory: {advice}")
             self._add_member(member)
             if kind == stat.S_IFDIR:
                 self._add_contents(member, top, rules.inside(member.path) if rules is not None else None, skipped)
+
+    def _advice_for_link(self, link: Member) -> str:
+        if not self._is_filtered:
+            return "give --data a directory that also has the target, or replace the link by a copy"
+        # Outside a project, a named path arrives under its last name. So it replaces only a link at the top.
+        can_be_named = link.path.startswith(self._root) if self._root else "/" not in link.name
+        if can_be_named:
+            return "name it with --data or --send, or leave it out in .taskdignore"
+        return "replace it by a copy, or leave it out in .taskdignore"
 
     def _add_member(self, member: Member) -> None:
         if not member.name:
@@ -117,9 +125,9 @@ def _member(name: str, path: str, status: os.stat_result) -> Member:
     return Member(name, stat.S_IFDIR | 0o755 if sys.platform == "win32" else status.st_mode, path=path)
 
 
-def collect(sources: Collection[Source], without: Collection[str] = ()) -> FileSet:
+def collect(sources: Collection[Source], without: Collection[str] = (), root: str = "") -> FileSet:
     """The files of these sources. A source inside another one is sent even if the outer one excludes it."""
-    found = FileSet(without)
+    found = FileSet(without, root=root)
     for source in sources:
         inner = {other.name for other in sources if _is_at_its_place_in(other, source)}
         found.add(source, inner)

@@ -94,7 +94,7 @@ def gather(
     shared = _shared_data(map(layout.source, data))
     if doubled := shared.keys() & {source.name for source in sources}:
         raise InvalidRequest(f"{min(doubled)} is in --data and in --send: give it only once")
-    sent = collect(dict.fromkeys(sources), without={*shared, *entries.reserved_names})
+    sent = collect(dict.fromkeys(sources), without={*shared, *entries.reserved_names}, root=layout.root)
     entries.leave_out(sent, shared)
     _add_result_directories(sent, layout, options.get("fetch", ()), shared)
     every_set = (sent, *shared.values())
