@@ -91,6 +91,22 @@ def test_a_project_in_a_directory_that_others_can_write_to_is_not_taken(root: Pa
     assert find_project(str(root / "scratch/own"))[:2] == (str(root / "scratch/own"), None)
 
 
+@pytest.mark.parametrize(
+    "head",
+    [
+        "[tool.poetry]\nname = 'own'\nversion = '1'",
+        "[build-system]\nbuild-backend = 'poetry.core.masonry.api'\n[tool.poetry]\npackage-mode = false",
+        "[project]\nname = 'own'\nversion = '1'",
+    ],
+)
+def test_packages_that_only_poetry_would_find_are_refused_and_the_advice_works(root: Path, head: str) -> None:
+    fill(root, {"pyproject.toml": f"{head}\n[tool.poetry.dependencies]\nleaf = '*'"})
+    with pytest.raises(InvalidRequest, match=r"or in a requirements\.txt"):
+        environment()
+    fill(root, {"requirements.txt": "leaf==1.0"})
+    assert pins(environment()) == ["leaf==1.0"]
+
+
 def test_the_default_groups_and_the_versions_of_other_tools_count(root: Path) -> None:
     groups = "[dependency-groups]\ndev = ['modern']\ntrain = ['leaf']\n[tool.uv]\ndefault-groups = ['train']"
     fill(root, {"pyproject.toml": pyproject("own", "windows", more=groups)})

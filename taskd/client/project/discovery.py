@@ -65,6 +65,11 @@ def find_project(directory: str, words: Sequence[str] = ()) -> Project:
         has_environment = any((root / name / "pyvenv.cfg").is_file() for name in ENVIRONMENTS)
         return Project(str(root), root / REQUIREMENTS, None, "", pinned) if has_environment else Project(str(root))
     manifest = _manifest_in(package)
+    if manifest == package / PYPROJECT and _is_only_for_poetry(read_metadata(package / PYPROJECT)):
+        raise InvalidRequest(
+            f"{manifest}: uv reads [tool.poetry] only if Poetry's backend builds the project as a package. "
+            "List the packages in `dependencies` below [project], or in a requirements.txt"
+        )
     is_locked = manifest == package / PYPROJECT and (root / LOCK).exists()
     requires = str(read_metadata(package / PYPROJECT).get("project", {}).get("requires-python", ""))
     return Project(str(root), manifest, root / LOCK if is_locked else None, requires, pinned)
@@ -96,6 +101,17 @@ def is_only_for_uv(metadata: dict[str, Any]) -> bool:
     return has_packages and "project" not in metadata and "poetry" not in tools
 
 
+def _is_only_for_poetry(metadata: dict[str, Any]) -> bool:
+    """Whether a pyproject.toml lists its packages where uv cannot find them. uv sees [tool.poetry.dependencies] only
+    when Poetry's backend builds the project."""
+    poetry = metadata.get("tool", {}).get("poetry")
+    if poetry is None or metadata.get("project", {}).get("dependencies"):
+        return False
+    if "poetry" in metadata.get("build-system", {}).get("build-backend", "") and poetry.get("package-mode", True):
+        return False
+    return "project" not in metadata or bool(poetry.get("dependencies", {}).keys() - {"python"})
+
+
 def directories_upwards(start: Path) -> list[Path]:
     """`start` and its parents, up to the root of a git repository, and below the user's home.
 
@@ -117,6 +133,8 @@ def _manifest_in(directory: Path) -> Path | None:
     """A pyproject.toml that has only the settings of tools does not count."""
     metadata = read_metadata(directory / PYPROJECT)
     project = metadata.get("project", {})
+    if _is_only_for_poetry(metadata):
+        return directory / (REQUIREMENTS if (directory / REQUIREMENTS).is_file() else PYPROJECT)
     tools = metadata.get("tool", {})
     lists_packages = project.get("dependencies") or "dependencies" in project.get("dynamic", ()) or "poetry" in tools
     if lists_packages or (metadata and (directory / LOCK).exists()):
