@@ -90,7 +90,7 @@ test-web: $(VENV)/.browses $(WEB)/node_modules ## The dashboard in a real browse
 test-guest: $(VENV)/.develops ## Limits of tasks in a real cgroup v2: a guest of QEMU's, in a minute or two; skipped where there is none
 	@$(BIN)/python -m tests.guest; code=$$?; [ $$code = 77 ] || exit $$code
 
-test-deploy: $(VENV)/.develops ## node add, upgrade, remove and key rotate on booted machines with sshd, also of different ages; needs root and micromamba; ten minutes
+test-deploy: executables | $(VENV)/.develops ## The how-to guides, and node add, upgrade, remove and key rotate, on booted machines with sshd; needs root and micromamba; 40 minutes
 	$(BIN)/pytest -r s -x tests/deploy $(ARGS)
 
 test-pythons: $(VENV)/.develops ## The tests of the worker on Python 3.11 to 3.14 from conda-forge, and on Debian's; needs root and micromamba; ten minutes

@@ -16,6 +16,9 @@ import click
 import pytest
 
 from taskd.config.sources import Sources
+from tests.deploy.reader import GUIDES
+from tests.deploy.stories import IN_THE_CLUSTER, ON_NEW_MACHINES, TYPED_ELSEWHERE
+from tests.integration.terminal import steps_of
 from tests.support.markdown import _FENCE, fences
 
 ROOT = Path(__file__).parent.parent
@@ -156,6 +159,14 @@ def test_every_variable_of_a_command_is_documented():
     )
     assert documented == list(dict.fromkeys(documented))
     assert {*documented} == {*variables, "TASKD_INPUTS", "TASKD_PORT"}
+
+
+def test_each_block_of_commands_in_a_guide_is_typed_by_a_test_or_marked():
+    stories = IN_THE_CLUSTER | ON_NEW_MACHINES
+    with_commands = {path.name for path in GUIDES.glob("*.md") if steps_of(path.read_text())}
+    assert with_commands == stories.keys() | TYPED_ELSEWHERE.keys()
+    assert all(page in (ROOT / test).read_text() for page, test in TYPED_ELSEWHERE.items())
+    assert all(story.steps(page) for page, story in stories.items())
 
 
 def test_generated_pages_are_not_stale():

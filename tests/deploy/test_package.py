@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.lab import PACKAGES, booted_lab
+from tests.deploy.lab import COUNT, PACKAGES, booted_lab
 from tests.support.machine import debian_root
 from tests.support.package import PROGRAM, ran, why_not
 
@@ -18,9 +18,9 @@ def test_machines_without_python_get_the_program_of_the_package(tmp_path: Path) 
     base = debian_root(PACKAGES)
     if isinstance(base, str):
         pytest.skip(base)
-    with booted_lab(base, tmp_path) as lab:
+    with booted_lab([base] * COUNT, tmp_path) as lab:
         ran(sys.executable, "packaging/deb.py", "--program", PROGRAM, "--output", lab.shared, "--compression=none")
-        lab.anna("rm .local/bin/taskd && sudo dpkg -i /mnt/*.deb")
+        lab.anna("sudo dpkg -i /mnt/*.deb")
         lab.anna("sudo taskd service install --role scheduler,worker --now")
         for number in (2, 5):
             lab[number].run("rm /usr/bin/python3*")

@@ -17,6 +17,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.support.markdown import fences
+
 TIMEOUT_S = 60.0
 ANYTHING = "…"  # On a page, this stands for any text in a line. Alone in a line, it stands for any lines.
 
@@ -43,26 +45,40 @@ class Step:
     shown: list[str] | None = field(default_factory=list)
 
 
-def steps_of(page: str) -> list[Step]:
-    """The commands of all `sh` and `console` blocks. They run on lab1, unless a comment says `# on lab2`.
+def steps_of(page: str, machine: str = "lab1") -> list[Step]:
+    """The commands of all `sh` and `console` blocks. They run on `machine`, unless a comment says `# on lab2`.
 
-    A `console` block without a prompt continues the output of the last command that has `--wait`.
+    A `console` block without a prompt continues the output of the last command that has `--wait`. Scripts, which begin
+    with `#!`, and blocks that are marked as not typed are left out. If the reason of the mark begins with a command in
+    backticks, only the lines that begin with that command are left out.
     """
     steps: list[Step] = []
-    for language, block in re.findall(r"^```(sh|console)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL):
+    for language, block, why_not_typed in fences(page):
+        left_out = why_not_typed.split("`")[1] if why_not_typed.startswith("`") else ""
+        if language not in ("sh", "console") or block.startswith("#!") or (why_not_typed and not left_out):
+            continue
         shown: list[str] | None = None
         if language == "console" and not block.startswith("$ "):
             shown = next(step.shown for step in reversed(steps) if "--wait" in step.command)
         for line in re.sub(r"\\\n\s*", "", block).splitlines():
             if language == "sh" or line.startswith("$ "):
                 command, _, comment = line.removeprefix("$ ").partition("  # ")
-                machine = re.match(r"on (lab\d)", comment)
+                named = re.match(r"on (lab\d)", comment)
                 shown = [] if language == "console" else None
-                steps.append(Step(command.strip(), machine[1] if machine else "lab1", shown))
+                if command and not (left_out and command.startswith(left_out)):
+                    steps.append(Step(command.strip(), named[1] if named else machine, shown))
             else:
                 assert shown is not None
                 shown.append(line)
     return steps
+
+
+def changed(page: str, changes: Mapping[str, str]) -> str:
+    """A page with these replacements, each of which must be needed."""
+    for old, new in changes.items():
+        assert old in page, old
+        page = page.replace(old, new)
+    return page
 
 
 def _general(line: str) -> str:
@@ -108,9 +124,9 @@ class Terminal:
         text = re.sub(r"\x1b\[[\d;?]*[a-zA-Z]", "", self._output.decode(errors="replace"))
         return "\n".join(line.rpartition("\r")[2] for line in text.split("\r\n"))
 
-    def read_until(self, is_enough: Callable[[str], bool] = lambda _: False) -> None:
+    def read_until(self, is_enough: Callable[[str], bool] = lambda _: False, timeout_s: float = TIMEOUT_S) -> None:
         """Read until the screen is enough, or until the command has closed its terminal."""
-        end_s = time.monotonic() + TIMEOUT_S
+        end_s = time.monotonic() + timeout_s
         while not is_enough(self.screen):
             is_readable, _, _ = select.select([self._master], [], [], max(end_s - time.monotonic(), 0))
             assert is_readable, f"`{self._command}` has only printed:\n{self.screen}"
@@ -118,6 +134,9 @@ class Terminal:
                 self._output += os.read(self._master, 1 << 16)
             except OSError:  # This is how Linux reports the end of a terminal.
                 return
+
+    def clear(self) -> None:
+        self._output = b""
 
     def type(self, line: str) -> None:
         os.write(self._master, f"{line}\n".encode())

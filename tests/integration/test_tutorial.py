@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.terminal import TIMEOUT_S, Step, Terminal, is_like, steps_of
+from tests.integration.terminal import TIMEOUT_S, Step, Terminal, changed, is_like, steps_of
 from tests.support.cluster import START_TIMEOUT_S, end_supervisor, free_port
 
 ROOT = Path(__file__).parents[2]
@@ -133,11 +133,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
 
 
 def read(page: str, replacements: Mapping[str, str]) -> str:
-    text = (ROOT / page).read_text()
-    for old, new in replacements.items():
-        assert old in text, old
-        text = text.replace(old, new)
-    return text
+    return changed((ROOT / page).read_text(), replacements)
 
 
 @pytest.mark.slow

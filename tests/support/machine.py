@@ -161,11 +161,14 @@ class Machine:
             with contextlib.suppress(OSError):
                 os.rmdir(group)
 
+    def inside(self, command: str) -> list[str]:
+        """The arguments that run a shell command on this machine."""
+        return ["nsenter", "-t", str(self._init), "-a", "-r", "-w", "--", "/bin/sh", "-c", command]
+
     def _shell(self, command: str) -> subprocess.CompletedProcess[str]:
-        inside = ["nsenter", "-t", str(self._init), "-a", "-r", "-w", "--", "/bin/sh", "-c", command]
         environment = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8", "SYSTEMD_PAGER": ""}
         return subprocess.run(
-            inside, stdin=subprocess.DEVNULL, capture_output=True, text=True,
+            self.inside(command), stdin=subprocess.DEVNULL, capture_output=True, text=True,
             timeout=COMMAND_TIMEOUT_S, env=environment, check=False,
         )  # fmt: skip
 

@@ -3,17 +3,25 @@
 from __future__ import annotations
 
 import re
+import textwrap
 from typing import NamedTuple
 
-_FENCE = re.compile(r"^```(\S*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+_FENCE = re.compile(
+    r"^(?: *<!-- not typed by tests: (?P<reason>[^\n]+) -->\n)? *```(?P<language>\S*)\n(?P<text>.*?)^ *```$",
+    re.MULTILINE | re.DOTALL,
+)
 
 
 class Fence(NamedTuple):
-    """A block of code."""
+    """A block of code. `why_not_typed` is the reason in a comment `not typed by tests: …` above it, or empty."""
 
     language: str
     text: str
+    why_not_typed: str
 
 
 def fences(text: str) -> list[Fence]:
-    return [Fence(*found.groups()) for found in _FENCE.finditer(text)]
+    return [
+        Fence(found["language"], textwrap.dedent(found["text"]), found["reason"] or "")
+        for found in _FENCE.finditer(text)
+    ]
