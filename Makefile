@@ -18,6 +18,8 @@ WEB := packaging/web
 PIP := $(BIN)/python -m pip --disable-pip-version-check --quiet
 # Set in some containers. It would have each of a thousand processes compile taskd anew.
 export PYTHONDONTWRITEBYTECODE :=
+# So is this. It would hide the faults that buffered output has on the machines of users.
+export PYTHONUNBUFFERED :=
 LINT = $(BIN)/ruff check . && { $(BIN)/ruff format --check --quiet . || { echo "run: make format"; exit 1; }; } && $(BIN)/mypy
 
 .DEFAULT_GOAL := help

@@ -310,7 +310,12 @@ def main() -> None:
     """Run the command line and end the process."""
     args = sys.argv[1:]
     if args[:1] in (["start"], ["supervisor"]):
-        sys.exit(run(args))
+        code = run(args)
+        try:
+            sys.stderr.flush()
+        except OSError:  # The terminal is closed, or the disk of the log is full. Python would exit with 120.
+            discard(sys.stderr)
+        sys.exit(code)
     prepare_standard_streams()
     code = run(args)
     if "SUDO_UID" in os.environ:
