@@ -403,7 +403,7 @@ ON_NEW_MACHINES = {
     "install.md": Story(
         changes={
             "/path/to/your/application": "six",
-            "after she logs in again\n": "\nnewgrp taskd\n",
+            "after she logs in again\n": "\nnewgrp taskd\nnewgrp taskd-admin\n",
             "# on the first machine": "# on lab4",
             "# on each other machine": "# on lab5",
             "taskd start --role worker\n": "taskd start --role worker  # on lab5\n",
