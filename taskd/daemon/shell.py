@@ -102,6 +102,7 @@ class Shell:
         self._calls: dict[int, asyncio.Future[Answered]] = {}
         self._last_call = 0
         self._commit_started_at: float | None = None  # when the commit in progress started
+        self._late_commit_ended_at: float | None = None
         self.lacks_room = False  # The commit in progress waits for free space on the disk.
         self._journal_fails = False
         self._unwritten: list[AttemptEnded] = []
@@ -219,6 +220,12 @@ class Shell:
     def is_commit_late(self) -> bool:
         """Whether the commit in progress takes long. No task is sent to a worker meanwhile."""
         return self._commit_started_at is not None and monotonic() - self._commit_started_at > AWAY_S
+
+    @property
+    def was_commit_late(self) -> bool:
+        """Whether a commit is late, or was until a moment ago. Workers may not have started its tasks yet."""
+        ended_at = self._late_commit_ended_at
+        return self.is_commit_late or (ended_at is not None and monotonic() - ended_at < AWAY_S)
 
     @property
     def is_store_away(self) -> bool:
@@ -355,6 +362,8 @@ class Shell:
                 failpoints.hit("commit.after")
                 self.commit_seconds.observe(time.perf_counter() - started_at)
                 self.post_event(ev.Committed(commit.seq))
+            if self.is_commit_late:
+                self._late_commit_ended_at = monotonic()
             self._commit_started_at = None
 
     async def _write(self, store: Store, commit: fx.Commit) -> None:

@@ -69,7 +69,7 @@ class ClusterProblems:
         return [
             *_deadlocks(leader, now_s),
             *_idle_reservations(leader, now_s),
-            *(() if self._shell.is_commit_late else _stalled_tasks(leader, now_s)),
+            *(() if self._shell.was_commit_late else _stalled_tasks(leader, now_s)),
             *_failing_workers(leader),
             *(_unknown_tasks(leader) if monotonic() >= self._leads_since + RECONNECT_S else ()),
             *_stuck_schedules(leader, now_s),
