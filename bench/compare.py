@@ -63,11 +63,11 @@ def compare(job: str, other: Version, ours: Version, rounds: int) -> str:
     ours.turn(job)
     other_s: list[float] = []
     our_s: list[float] = []
-    time_slicer = [(other, other_s), (ours, our_s)]
+    turns = [(other, other_s), (ours, our_s)]
     for _ in range(rounds):
-        for version, times in time_slicer:
+        for version, times in turns:
             times.append(version.turn(job))
-        time_slicer.reverse()  # Neither version always goes first.
+        turns.reverse()  # Neither version always goes first.
     low, median, high = statistics.quantiles([new / old for old, new in zip(other_s, our_s, strict=True)])
     medians = f"{statistics.median(other_s):9.3f} s {statistics.median(our_s):9.3f} s"
     return f"{job:17} {medians} {median:7.2f}   {low:.2f} to {high:.2f}"

@@ -149,10 +149,10 @@ class Queue:
         self._made.close()
 
 
-def compare(queue: Queue, shortest: Queue, time_slicer: int) -> Figures:
+def compare(queue: Queue, shortest: Queue, turns: int) -> Figures:
     """All figures of one queue; of the shortest itself too."""
     rates: list[tuple[float, float]] = []
-    for _ in range(time_slicer):
+    for _ in range(turns):
         beside = shortest.worked_off_per_s()
         rates.append((queue.worked_off_per_s() if queue is not shortest else beside, beside))
     return {
@@ -196,7 +196,7 @@ def main() -> None:
         for depth in options.depths:
             is_shortest = depth == shortest.depth
             with nullcontext(shortest) if is_shortest else closing(Queue(Path(directory) / str(depth), depth)) as queue:
-                figures[depth] = compare(queue, shortest, options.time_slicer)
+                figures[depth] = compare(queue, shortest, options.turns)
             print(f"{depth:,} queued: {figures[depth]['worked off /s']:,.0f} /s", file=sys.stderr)
     table = Table(title=f"Long queues on {os.cpu_count()} CPUs, Python {platform.python_version()}")
     table.add_column("queued")

@@ -45,9 +45,9 @@ def test_large_requests_hold_up_no_event_loop(tmp_path: Path, monkeypatch: pytes
         assert len(standby.ok("POST", "/v1/tasks/wait", {"ids": ids, "timeout": 0})["results"]) == TASKS
         assert leader.ok("GET", "/v1/cluster")["term"] == 1
         for node in made.schedulers:
-            time_slicer = slow_turns(node.log)
-            assert not [turn for turn in time_slicer if turn[0] > TURN_MS_MAX], (node.home.name, time_slicer[:5])
-            print(node.home.name, time_slicer[:5])
+            turns = slow_turns(node.log)
+            assert not [turn for turn in turns if turn[0] > TURN_MS_MAX], (node.home.name, turns[:5])
+            print(node.home.name, turns[:5])
 
 
 # -- Messages between nodes --------------------------------------------------------------------------------------------
@@ -159,9 +159,9 @@ def test_many_schedules_and_shapes_hold_up_no_event_loop(tmp_path: Path, monkeyp
         made.wait_leader(2)
         assert len(standby.ok("GET", "/v1/schedules")["schedules"]) == count
         standby.wait(standby.submit({"argv": ["true"]}))
-        time_slicer = {node.home.name: slow_turns(node.log)[:5] for node in made.schedulers}
-        print(count, "schedules", time_slicer)
-        assert not [turn for slowest in time_slicer.values() for turn in slowest if turn[0] > TURN_MS_MAX]
+        turns = {node.home.name: slow_turns(node.log)[:5] for node in made.schedulers}
+        print(count, "schedules", turns)
+        assert not [turn for slowest in turns.values() for turn in slowest if turn[0] > TURN_MS_MAX]
 
 
 if __name__ == "__main__":

@@ -64,19 +64,19 @@ def keep(figures: list[Figure], path: Path) -> None:
 
 def main(module: str, description: str, parts: Sequence[Callable[[Path, float], Iterator[Figure]]]) -> None:
     """The command line of a benchmark. Each of its parts gets a directory and the scale."""
-    metadata = {part.__name__: part for part in parts}
+    by_name = {part.__name__: part for part in parts}
     parser = argparse.ArgumentParser(prog=f"python -m bench.{module}", description=description)
-    parser.add_argument("parts", nargs="*", metavar="PART", help=f"which of {', '.join(metadata)} (default: all)")
+    parser.add_argument("parts", nargs="*", metavar="PART", help=f"which of {', '.join(by_name)} (default: all)")
     parser.add_argument("--scale", type=float, default=1.0, help="fewer or more tasks (default 1)")
     parser.add_argument("--json", type=Path, default=RESULTS / f"{module}.json", help="the file for the figures")
     parser.add_argument("--directory", type=Path, help="where the daemons keep their state (default: a temporary one)")
     options = parser.parse_args()
-    if unknown := set(options.parts) - set(metadata):
+    if unknown := set(options.parts) - set(by_name):
         parser.error(f"there is no part {', '.join(sorted(unknown))}")
     found: list[Figure] = []
-    for name in options.parts or metadata:
+    for name in options.parts or by_name:
         with tempfile.TemporaryDirectory(prefix="taskd-bench-", dir=options.directory) as directory:
-            for figure in metadata[name](Path(directory), options.scale):
+            for figure in by_name[name](Path(directory), options.scale):
                 found.append(figure)
                 print(f"{figure.name}: {text(figure.value)} {figure.unit}", file=sys.stderr)
     show("taskd, fsync and TLS on", found)

@@ -38,11 +38,11 @@ def sweeps(directory: Path, scale: float) -> Iterator[Figure]:
             ("that return 100 KB each", jobs.sweep_with_files, LARGE_RESULT),
             ("without files", jobs.sweep, workloads.SCRIPT),
         ):
-            time_slicer = [
+            turns = [
                 (seconds(job, count, script), seconds(jobs.sweep_with_xargs, count, script)) for _ in range(ROUNDS)
             ]
-            took_s = median(ours for ours, _ in time_slicer)
-            ratio = median(ours / xargs for ours, xargs in time_slicer)
+            took_s = median(ours for ours, _ in turns)
+            ratio = median(ours / xargs for ours, xargs in turns)
             yield Figure(f"{count} scripts {name}", took_s, "s", took_s / ratio, "xargs")
 
 
