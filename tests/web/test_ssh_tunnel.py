@@ -52,7 +52,7 @@ def test_the_dashboard_works_through_another_local_port(browser: Any, lab: Repli
         try:
             address = tunnel.stdout.readline().strip().replace(f":{port}/", f":{local_port}/")
             visitor = Visitor(context.new_page(), address)  # Signing in is a POST, so its Origin is checked too.
-            visitor.page.get_by_text("Who uses it").wait_for()
+            visitor.page.get_by_role("region", name="Machines").wait_for()
             assert not visitor.wrong
             other_page = {"Origin": f"http://127.0.0.1:{port}"}
             assert context.request.get(visitor.address, headers=other_page).status == 403
