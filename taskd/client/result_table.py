@@ -17,7 +17,7 @@ Row = dict[str, Any]
 
 OWN_COLUMNS = ("index", "state", "seconds", "memory_peak", "reason")
 _INTEGER = re.compile(r"[-+]?[0-9]{1,300}")
-NOT_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}  # see runner/output/printed_result.py
+NOT_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}  # see formats/python_json.py
 NAMED_MAX = 3  # entries in one line about failures
 WASTE_FACTOR = 4  # An array has reserved far too much if its largest entry used less than this part.
 WASTED_BYTES_MIN = 512 << 20

@@ -34,7 +34,7 @@ class Story:
         running: By command that does not end: the text that shows that it works. It runs until the end of the page.
         failing: The commands that end with an exit code other than 0.
         check: A line that must succeed at the end, in the terminal of the last command.
-        has_failed_tasks: The page shows tasks that fail. Otherwise each of its tasks must succeed.
+        has_failed_tasks: The page shows tasks that fail. Otherwise each of its tasks must succeed or be cancelled.
         machine: Where the commands are typed, unless a comment says otherwise.
         is_root: The page asks for a shell of root.
     """

@@ -15,7 +15,7 @@ from taskd.system.uv_program import find_uv
 from tests.deploy.lab import COUNT, PACKAGES, Lab, address, booted_lab, share_checkout
 from tests.deploy.mirror import download_wheels
 from tests.deploy.reader import Reader, Story
-from tests.deploy.stories import IN_THE_CLUSTER, ON_NEW_MACHINES, PROGRAMS
+from tests.deploy.stories import IN_THE_CLUSTER, ON_NEW_MACHINES, PROGRAMS, SERVICE
 from tests.support.machine import debian_root, why_impossible
 from tests.support.package import PROGRAM, ran, why_not
 from tests.support.package_index import fill
@@ -79,7 +79,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, wheels: Path) -> Iterator[
             lab[number].run("install -D /mnt/large.conf /etc/systemd/system/taskd@worker.service.d/large.conf")
         for number in (1, 4):
             lab.anna("uv tool install --quiet ./taskd", number=number)
-        lab.anna('sudo "$(which taskd)" service install --role scheduler,worker --now')
+        lab.anna(SERVICE)
         lab.anna("taskd node add lab2 lab3")
         lab[1].run("cp /etc/taskd/taskd.toml /root")
         yield lab
