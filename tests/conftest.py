@@ -2,7 +2,7 @@
 
 import gc
 import signal
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 
 import pytest
 from hypothesis import settings
@@ -10,6 +10,8 @@ from hypothesis import settings
 from taskd.system import hangs
 from tests.support.cluster import Daemon
 from tests.support.cpu_table import CpuTable
+
+CLEAN_UP_TIMEOUT_S = 30.0
 
 # How long an example takes says nothing on a machine that is busy: speed belongs to the benchmarks.
 settings.register_profile("taskd", deadline=None)
@@ -23,6 +25,15 @@ def pytest_configure(config: pytest.Config) -> None:
     # If a script starts the tests with `&`, they and all their child processes would ignore these signals.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGQUIT, signal.SIG_DFL)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_timeout_set_timer() -> Generator[None, object, object]:
+    """Repeat the alarm of pytest-timeout. After the first one, `with Popen(...)` could wait for its child for ever."""
+    result = yield
+    remaining_s, _ = signal.getitimer(signal.ITIMER_REAL)
+    signal.setitimer(signal.ITIMER_REAL, remaining_s, CLEAN_UP_TIMEOUT_S)
+    return result
 
 
 @pytest.fixture

@@ -95,11 +95,11 @@ def dashboard(daemon: Daemon) -> Iterator[str]:
 def made_up(*options: str) -> Iterator[str]:
     """A made-up cluster; yields the address of its pages."""
     port = free_port()
-    command = [sys.executable, "-m", "tests.web.made_up", "--port", str(port), *options]
+    command = [sys.executable, "-u", "-m", "tests.web.made_up", "--port", str(port), *options]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
-        process.stdout.readline()  # It serves now.
         try:
+            process.stdout.readline()  # It serves now.
             yield f"http://127.0.0.1:{port}/"
         finally:
             process.terminate()
