@@ -7,6 +7,7 @@ return files from above that directory. A tar file should not contain `..`, so P
 from __future__ import annotations
 
 import errno
+import itertools
 import os
 import stat
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -17,7 +18,7 @@ from msgspec.structs import replace
 from taskd.errors import InvalidRequest
 from taskd.files.archive import DEPTH_MAX, NAMES_MAX, OURS, ArchiveWriter, Member, Sink
 from taskd.files.patterns import from_root, matches, may_contain_match, split_parents
-from taskd.files.tar import Header
+from taskd.files.tar import READ_BY_OTHERS, Header
 
 PARENT = f"{OURS}parent"
 NOTES = f"{OURS}resume"  # The members below this name are only for the next attempt: see checkpoint.py.
@@ -75,6 +76,7 @@ class ResultSearch:
         self.changed: dict[str, Member] = {}  # the files and empty directories to return
         self.links: list[FoundLink] = []  # only those that are not behind another link
         self.directories: list[Member] = []  # those that match or contain a match, and are not behind a link
+        self._private_directories: list[Member] = []  # those that fewer users may read than a result in them
         self._root = root
         self._start = start
         self._typed = {from_root(start, pattern): pattern for pattern in patterns}
@@ -95,11 +97,12 @@ class ResultSearch:
     def members(self) -> list[Member]:
         """The members for `changed`, with their names in the archive. Those without `..` come first.
 
-        A directory with contents is a member only where the user may have a link that now leads to the wrong place.
+        A directory with contents is a member in two cases. Before its contents, it replaces a link of the user that now
+        leads to the wrong place. After them, it only carries the permissions that protect them.
         """
-        named = (replace(member, name=self._stored_name(member.name)) for member in self._in_place_of_links())
-        files = (replace(member, name=self._stored_name(name)) for name, member in self.changed.items())
-        members = [member for member in (*named, *files) if member.name]
+        found = (*self._in_place_of_links(), *self.changed.values(), *self._private_directories)
+        named = (replace(member, name=self._stored_name(member.name)) for member in found)
+        members = [member for member in named if member.name]
         return sorted(members, key=lambda member: member.name.count(f"{PARENT}/"))
 
     def _in_place_of_links(self) -> Iterator[Member]:
@@ -166,6 +169,9 @@ class ResultSearch:
             raise _NotReturned(f"{name.partition('/')[0]!r} has more than {DEPTH_MAX} levels of directories")
         count = len(self.changed)
         self._search_in(name, path, (*parents, status), link)
+        contents = itertools.islice(reversed(self.changed.values()), len(self.changed) - count)
+        if any(member.mode & ~status.st_mode & READ_BY_OTHERS for member in contents):
+            self._private_directories.append(Member.of(name, path, status))
         if link is None and (is_match or len(self.changed) > count):
             self.directories.append(Member.of(name, path, status))
 

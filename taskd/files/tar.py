@@ -25,6 +25,7 @@ EXTENSION_BYTES_MAX = 16 << 10  # Size of one pax header, or of one long name in
 PAX_KEYS_MAX = 100  # Keys in the pax headers of one member.
 FILE_BYTES_MAX = 1 << 50
 PERMISSIONS = 0o777  # The bits of a mode that travel: not set-user-id, set-group-id or sticky.
+READ_BY_OTHERS = stat.S_IRGRP | stat.S_IROTH
 
 # Name, mode, user, group, size, time, checksum, type, link target, format, and the beginning of a long name.
 _FIELDS = struct.Struct("100s8s8s8s12s12s8sc100s8s80x155s12x")

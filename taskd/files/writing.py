@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import os
+import stat
 import sys
 from collections.abc import Callable, Iterable, Iterator
 
 from taskd.files.archive import OURS
-from taskd.files.tar import PERMISSIONS, Header
+from taskd.files.tar import PERMISSIONS, READ_BY_OTHERS, Header
 
 OnBytes = Callable[[int], object]
 
@@ -26,23 +27,39 @@ def write_content(descriptor: int, content: Iterable[bytes], on_bytes: OnBytes) 
 
 
 def replace_file(path: str, header: Header, content: Iterable[bytes], on_bytes: OnBytes = bool) -> None:
-    """Write a regular file completely or not at all, in place of any older one. The umask applies.
+    """Write a regular file completely or not at all, in place of any older one.
 
-    Missing directories are created, and links to directories are followed. Raises ProtocolError, and OSError with this
-    path.
+    The permissions are limited by those of the older file, or else by the umask. Missing directories are created, and
+    links to directories are followed. Raises ProtocolError, and OSError with this path.
     """
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
     permissions = header.mode & PERMISSIONS
+    allowed = _allowed_by(path)
+    if allowed is not None:
+        permissions &= allowed
     if sys.platform == "win32":  # There, a file without a write bit could not be replaced later.
         flags |= os.O_BINARY
         permissions = 0o666
     with _renamed_to(path) as temporary:
         descriptor = os.open(temporary, flags, permissions)
         try:
+            if sys.platform != "win32" and allowed is not None:
+                with contextlib.suppress(OSError):  # Some file systems have no permissions.
+                    os.fchmod(descriptor, permissions)
             write_content(descriptor, content, on_bytes)
         finally:
             os.close(descriptor)
         os.utime(temporary, ns=(header.modified_ns,) * 2)
+
+
+def _allowed_by(path: str) -> int | None:
+    """The permissions that give no other user more access than this file does. None if there is no such file."""
+    try:
+        mode = os.stat(path).st_mode
+    except OSError:
+        return None
+    execute_if_readable = (mode & READ_BY_OTHERS) >> 2
+    return mode | execute_if_readable | stat.S_IRWXU
 
 
 def replace_by_link(path: str, header: Header) -> None:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import io
 import itertools
 import os
+import posixpath
 import re
 import shlex
+import stat
 import tempfile
 import time
 from collections import Counter
@@ -22,7 +24,7 @@ from taskd.errors import Forbidden, short_list
 from taskd.files.archive import decompress, read_headers, read_members
 from taskd.files.patterns import ANY_DIRECTORIES, for_any_entry, matches, split_parents
 from taskd.files.results import State, result_name, state_of
-from taskd.files.tar import Header
+from taskd.files.tar import PERMISSIONS, Header
 from taskd.files.writing import replace_file
 from taskd.formats.placeholders import Placeholders
 from taskd.schema.tasks import UNFINISHED, FilesView
@@ -80,6 +82,7 @@ class FetchedFiles:
         self._force = force
         self._resumes: dict[str, bool] = {}  # by the id of a task or an array
         self._new_directories: dict[tuple[str, str], str] = {}  # by their parent and their task
+        self._directory_modes: dict[str, int] = {}  # by their names in the archive that is being written
         self._written_states: set[State] = set()
         self._replaced: list[str] = []  # the paths of local files that were replaced
         self._diverted: dict[str, list[str]] = {}  # by task: the files that were written elsewhere, to keep local ones
@@ -122,8 +125,8 @@ class FetchedFiles:
         os.makedirs(directory, exist_ok=True)
         try:
             with self._archive(result.files, directory) as file:
-                for _ in read_headers(file):  # Nothing is written from an archive that is damaged further on.
-                    pass
+                # This reads the whole archive, so nothing is written from one that is damaged further on.
+                self._directory_modes = {result_name(it.name): it.mode for it in read_headers(file) if it.is_directory}
                 if not self._is_trusted:
                     return self._write(
                         file, self._new_directory(directory, name), result, lambda member, is_blocked: True
@@ -214,9 +217,8 @@ class FetchedFiles:
                 continue
             if not self._admit(member, path, result):
                 continue
-            if member.is_directory:
-                os.makedirs(path, exist_ok=True)
-            elif member.is_file:
+            self._make_listed_directories(directory, member.name)
+            if member.is_file:
                 replace_file(path, member, content)
                 paths[path] = None
                 self.written[path] = None
@@ -226,6 +228,13 @@ class FetchedFiles:
         if (result.array or result.id) in self.passed_on:
             self._passed_on_paths.update(paths)
         return list(paths)
+
+    def _make_listed_directories(self, directory: str, name: str) -> None:
+        """Make the archive's directories on the way to a name. Those that exist keep their permissions."""
+        for step in itertools.accumulate(name.split("/"), posixpath.join):
+            if step in self._directory_modes:
+                permissions = self._directory_modes[step] & PERMISSIONS | stat.S_IRWXU
+                os.makedirs(self._path_in(directory, step), permissions, exist_ok=True)
 
     def _obstacle_to(self, member: Header, directory: str, directories: set[str]) -> str:
         """The name of what is here in the place of a directory that a member needs; empty if there is nothing.
