@@ -8,6 +8,7 @@ import re
 import signal
 import subprocess
 import sys
+from hashlib import sha256
 from pathlib import Path
 
 import pytest
@@ -38,6 +39,53 @@ def main():
     assert (ran.returncode, ran.stdout) == (0, "1.0 1.2 rows False\n"), ran.stderr
     assert "of data; 2 packages from pyproject.toml; left out 1 ignored: .env\n" in ran.stderr
     assert (Path("result").read_text(), os.stat("kept").st_ino) == ("done", kept.st_ino)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("line", "directory"),
+    [
+        ("Pinned[extra] == 1.0 ; os_name == 'posix'", "elsewhere"),
+        ("--extra-index-url {index}\npinned==1.0", "elsewhere"),
+        ("pinned==1.0", "wheelhouse"),
+        ("./wheels/{file}", "wheels"),
+        ("pinned @ ./wheels/{file}", "wheels"),
+        ("{index}/pinned/{file}", "elsewhere"),
+        ("pinned[extra]@{index}/pinned/{file} ; os_name == 'posix'", "elsewhere"),
+    ],
+)
+def test_only_a_file_with_the_pinned_hash_is_installed(
+    root: Path, index: Index, taskd: Taskd, line: str, directory: str
+) -> None:
+    file, content = wheel("pinned", "1.0")
+    index.wheels[file] = content
+    fill(root, {f"{directory}/{file}": content, "requirements.txt": "--require-hashes\n-r pins.txt"})
+    line = line.format(index=index.url, file=file)
+
+    def run_with(options: str) -> subprocess.CompletedProcess[str]:
+        fill(root, {"pins.txt": f"{line} {options}"})
+        return taskd("run", "--project", "--", "python", "-c", "import pinned")
+
+    ran = run_with(f"\\\n  --hash sha256:{sha256(content).hexdigest()}")
+    assert ran.returncode == 0, ran.stderr
+    assert "Hash mismatch" in run_with(f"--hash=sha256:{'0' * 64}").stderr
+    assert "no hash for pinned" in run_with("").stderr
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("options", [("--fetch", "out"), ("--fetch", "*/*/key"), ("--fetch", "out", "--resume")])
+def test_returned_files_are_as_private_as_by_hand(root: Path, taskd: Taskd, options: tuple[str, ...]) -> None:
+    script = "umask 022; mkdir out; mkdir -m 700 out/own; echo new | tee out/own/key secret shared; chmod +x shared"
+    places = (root, root.with_name("by-hand"))
+    for place in places:
+        fill(place, {"secret": "old", "shared": "old"})
+        (place / "secret").chmod(0o600)
+        (place / "shared").chmod(0o664)
+    subprocess.run(["sh", "-c", script], cwd=places[1], check=True)
+    ran = taskd("run", "--send", "shared", "--fetch", "s*", *options, "--shell", script)
+    assert (ran.returncode, Path("out/own/key").read_text()) == (0, "new\n"), ran.stderr
+    ours, by_hand = ([(place / name).stat().st_mode for name in ("out/own", "secret", "shared")] for place in places)
+    assert ours == by_hand
 
 
 def test_the_build_is_explained_and_is_not_a_part_of_the_time_limit(root: Path, index: Index, client: Client) -> None:

@@ -13,7 +13,7 @@ from taskd.client.project import indexes, not_carried, uv_commands
 from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, UV_SETTINGS, Project, uv_settings
 from taskd.client.project.local_environment import LocalEnvironment
 from taskd.client.project.local_packages import LocalDirectory, local_directories
-from taskd.client.project.requirements import Pin, options_in
+from taskd.client.project.requirements import Pin, options_in, with_hashes_of
 from taskd.client.project.resolution import resolution_of
 from taskd.errors import InvalidRequest
 from taskd.files import environment_archive
@@ -78,6 +78,8 @@ def environment_of(
     python = resolution.pythons[0]
     all_pins = resolution.pins(project)
     pins = [pin for pin in all_pins if pin.path is None or not pin.path.is_dir()]
+    if project.manifest.name == REQUIREMENTS:
+        pins = with_hashes_of(project.manifest, pins, python)
     needed = [pin for pin in pins if pin.applies(python)]
     directories = local_directories(project, all_pins, python, local)
     if wheelhouse and (requirements := [line for directory in directories for line in directory.build_requirements]):
@@ -143,7 +145,7 @@ def _contents(
             name = f"files/{len(contents)}/{pin.path.name}"
             contents[name] = pin.path
             marker = f" ; {pin.marker}" if pin.marker else ""
-            lines.append(f"file://${{{environment_archive.TOP_VARIABLE}}}/{quote(name)}{marker}")
+            lines.append(f"file://${{{environment_archive.TOP_VARIABLE}}}/{quote(name)}{marker}{pin.hash_options}")
     contents[environment_archive.PACKAGES] = "".join(f"{line}\n" for line in lines).encode()
     if options and indexes.has_extra_index(project):
         contents[environment_archive.EQUAL_INDEXES] = b""

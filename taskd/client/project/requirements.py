@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 from urllib.request import url2pathname
 
 from packaging.markers import InvalidMarker, Marker
 from packaging.utils import canonicalize_name
+
+from taskd.errors import InvalidRequest, short_list
 
 _INCLUDE = re.compile(r"(?:-r|-c|--requirement|--constraint)[ =]*(.+)")
 _OPTION = re.compile(r"(-i|-f|--[a-z-]+)[ =]*(.*)")
 _LONG_OPTIONS = {"-i": "--index-url", "-f": "--find-links"}
 _ORIGIN = re.compile(r"\s*# from (\S+)")  # `uv pip compile --emit-index-annotation` writes this below a package.
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*(?===| @ )")
+_HASH = re.compile(r"""\s--hash[\s=]+["']?([\w:]+)""")
 
 
 class Pin(NamedTuple):
@@ -44,6 +48,11 @@ class Pin(NamedTuple):
         """The commit of a package from a git repository; else empty."""
         found = re.search(r" @ git\+\S+@([0-9a-f]{40})", self.line)
         return found[1] if found else ""
+
+    @property
+    def hash_options(self) -> str:
+        """The end of the line, from the space before the first `--hash`; empty without hashes."""
+        return "".join(self.line.partition(" --hash=")[1:])
 
     def applies(self, python: str) -> bool:
         """Whether Linux with this minor version of Python needs the package, on a usual processor."""
@@ -74,6 +83,43 @@ def read_pins(text: str, directory: Path) -> list[Pin]:
             path = directory / location
         pins.append(Pin(line, canonicalize_name(found[0]) if found else "", marker.strip(), path))
     return pins
+
+
+def with_hashes_of(path: Path, pins: Iterable[Pin], python: str) -> list[Pin]:
+    """The pins with the hashes that a requirements file gives them.
+
+    `uv pip compile` drops these, and writes the hashes of the files that the index has now.
+
+    Raises:
+        InvalidRequest: The file has `--require-hashes`, and no hash for a package that this Python needs.
+    """
+    hashes: dict[str, list[str]] = defaultdict(list)
+    for file in with_includes(path):
+        for line in _lines_of(file):
+            hashes[_package_in(line)] += _HASH.findall(line)
+    hashed = []
+    lacking = []
+    for pin in pins:
+        own = hashes[_package_in(pin.line)]
+        options = "".join(f" --hash={it}" for it in dict.fromkeys(own))
+        hashed.append(pin._replace(line=pin.line.removesuffix(pin.hash_options) + options) if own else pin)
+        if not own and pin.applies(python):
+            lacking.append(pin.path.name if pin.path else pin.name)
+    if lacking and ("--require-hashes", "") in options_in(path):
+        raise InvalidRequest(
+            f"{path} has --require-hashes, but no hash for {short_list(lacking, 5)}: "
+            "add the hashes, for example with `uv pip compile --generate-hashes`"
+        )
+    return hashed
+
+
+def _package_in(line: str) -> str:
+    """What a line and uv's answer to it have in common: a URL, or the canonical name of a package or of a file."""
+    requirement = re.split(r"\s--hash|[;#]", line)[0].strip()
+    if url := re.search(r"https?://[^\s\[]+", requirement):
+        return unquote(url[0])
+    last_part = unquote(re.split(r"[@/\\]", requirement)[-1])
+    return canonicalize_name(re.split(r"[\[(=<>~!]", last_part)[0].strip())
 
 
 def path_of_url(url: str) -> Path:
