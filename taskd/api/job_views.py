@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from taskd.api.conditions import condition_texts
 from taskd.api.service import Caller, Service
-from taskd.api.task_views import reason_and_report
+from taskd.api.task_views import finished_s, reason_and_report
 from taskd.core.tasks.scheduling_class import SchedulingClassKey, class_key
 from taskd.core.tasks.spec import (
     FAILED,
@@ -96,7 +96,7 @@ class JobViews:
             submitted=row.submitted_s,
             not_before=spec.not_before_s or None,
             started=(last.started_s or None) if last is not None else None,
-            finished=row.finished_s or None,
+            finished=finished_s(row, last),
             timeout=spec.timeout_s,
             exit_code=report.exit_code,
             signal=report.signal,

@@ -61,6 +61,7 @@ HIDDEN = "(hidden)"
 _FILES = b"files"  # An encoded report contains this field name if the task returned files.
 _WORDS: dict[int, str] = {state: state.word for state in TaskState}
 _WAITING_FOR_A_TIME = frozenset({TaskState.SCHEDULED, TaskState.RETRYING})
+_DECIDED_BY_ATTEMPT = frozenset({TaskState.SUCCEEDED, TaskState.FAILED, TaskState.TIMED_OUT})
 _read_json = msgspec.json.Decoder(msgspec.Raw).decode
 
 
@@ -91,7 +92,7 @@ def _common(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> d
         "owner": row.owner,
         "submitted": row.submitted_s,
         "changed": row.changed_s,
-        "finished": row.finished_s or None,
+        "finished": finished_s(row, last),
         "attempt": last.number if last is not None else 0,
         "worker": last.worker if last is not None else None,
         "worker_name": service.cluster.node_name(last.worker) if last is not None else None,
@@ -110,6 +111,13 @@ def _common(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> d
         "job_number": spec.job_number or None,
         "array_job_number": (spec.entry.array_job_number or None) if spec.entry is not None else None,
     }
+
+
+def finished_s(row: TaskRow, last: Attempt | None) -> float | None:
+    """When a task ended. If its attempt `last` ended it, the leader may have heard of that much later."""
+    if row.state in _DECIDED_BY_ATTEMPT and last is not None and last.started_s and last.ended_s:
+        return last.ended_s
+    return row.finished_s or None
 
 
 def reason_and_report(state: int, record: Record, last: Attempt | None) -> tuple[str, Report]:

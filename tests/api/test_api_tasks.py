@@ -6,6 +6,7 @@ import tracemalloc
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from taskd.api import selection
 from taskd.api.dispatch import dispatch
@@ -53,6 +54,14 @@ async def test_a_list_is_newest_first_and_shows_what_matters(service: FakeServic
     }  # fmt: skip
     waiting = answer["tasks"][0]
     assert (waiting["state"], waiting["attempt"], waiting["worker"], waiting["finished"]) == ("queued", 0, None, None)
+
+
+async def test_a_task_has_finished_when_its_attempt_ended_although_no_leader_heard_it(service: FakeService) -> None:
+    task = await service.add()
+    service.end(task, Report(exit_code=0), Outcome.OK, TaskState.SUCCEEDED)
+    service.stored[raw_id(task)] = replace(service.stored[raw_id(task)], finished_s=NOW_S + 600)
+    _, answer = await service.ask("GET", f"/v1/tasks/{task}")
+    assert answer["finished"] == answer["attempts"][0]["ended"]
 
 
 @pytest.mark.parametrize(

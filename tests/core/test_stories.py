@@ -479,6 +479,18 @@ def test_however_a_lost_attempt_ends_later_it_takes_no_retry(world: World, late:
     assert world.state(task) is TaskState.RETRYING
 
 
+def test_a_late_success_no_longer_says_that_its_worker_is_gone(world: World) -> None:
+    world.cluster(2, offer=offer(1))
+    (task,) = world.submit()
+    (first,) = world.where(task)
+    world.cut(1, first)
+    world.run(6)
+    world.end(task, Outcome.OK)
+    world.connect(1, first)
+    world.settle()
+    assert [attempt.reason for attempt in world.record(task).attempts] == ["another attempt succeeded first", ""]
+
+
 @pytest.mark.parametrize("impossible", [False, True])
 @pytest.mark.parametrize("took_s", [0.005, 0.3])
 def test_a_task_behind_a_long_task_moves_to_an_idle_worker(world: World, took_s: float, impossible: bool) -> None:

@@ -179,11 +179,11 @@ def _history(task: TaskDetail) -> str:
     attempts = task.attempts
     if len({attempt.number for attempt in attempts}) < len(attempts):
         # Both sides of the network partition continued from the same attempt number.
-        return f"{DIVIDED}; the last attempt counts"
+        return f"{DIVIDED}; the attempt at the bottom counts"
     if any(later.number < earlier.number for earlier, later in pairwise(attempts)):
-        return f"{CAME_BACK}; the last attempt counts"
+        return f"{CAME_BACK}; the attempt at the bottom counts"
     if sum(attempt.outcome not in UNCOUNTED for attempt in attempts) > task.retries + 1:
-        return f"{TOO_OFTEN}; the last attempt counts"
+        return f"{TOO_OFTEN}; the attempt at the bottom counts"
     return ""
 
 

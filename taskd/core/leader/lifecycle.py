@@ -372,6 +372,7 @@ def _write_result(attempt: Attempt, ended: AttemptEnded) -> None:
     # cancelled it. As a failure it would use up a retry.
     if attempt.outcome is not _LOST or outcome is Outcome.OK:
         attempt.outcome = outcome
+        attempt.reason = ""  # It said why the attempt was given up.
     attempt.started_s = ended.started_s or attempt.started_s
     attempt.ended_s = ended.ended_s
     attempt.report = ended.report
