@@ -114,6 +114,10 @@ def open_input(path: str, directory: str = "") -> BinaryIO | None:
         is_empty = not file.read(1)
         file.seek(start)
     except OSError as error:
+        if path == "-":
+            raise click.UsageError(
+                f"standard input cannot be passed on: {error.strerror}. If the task needs none, add < {os.devnull}"
+            ) from None
         raise click.UsageError(f"--input {path}: {error.strerror}") from None
     return None if is_empty else file
 
