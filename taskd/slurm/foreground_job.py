@@ -21,15 +21,18 @@ from taskd.slurm import environment, submission
 from taskd.slurm import options as opt
 from taskd.slurm.connection import connect
 from taskd.slurm.mail import notification_fields
-from taskd.slurm.parser import GivenOptions
+from taskd.slurm.parser import GivenOptions, read_variables
 
 SILENCE_S = 1.0  # After this time without output, srun checks whether the job still waits.
 INPUT_WAIT_S = 2.0  # A pipe that stays silent for so long is not meant as input. ssh and cron leave such pipes open.
 INPUT_BYTES_MAX = 16 << 20
 
 
-def run_as_job(options: GivenOptions, arguments: Sequence[str], command: Sequence[str]) -> int:
+def run_as_job(given: GivenOptions, arguments: Sequence[str], command: Sequence[str]) -> int:
     """Return the exit code of the step. The job is cancelled if srun ends first."""
+    variables = environment.of_submitter(os.environ)
+    options = read_variables(opt.SRUN_VARIABLES_OUTSIDE_JOB, variables, given)
+    options.update(given, opt.ALTERNATIVES)
     name = options.text(opt.JOB_NAME) or os.path.basename(command[0])
     task = submission.task_of(options, name, command) | {"on_lost": "fail"}  # Output must not be printed twice.
     if opt.CPUS_PER_TASK in options:
@@ -42,7 +45,7 @@ def run_as_job(options: GivenOptions, arguments: Sequence[str], command: Sequenc
         script = f"#!/bin/bash\nexec {shlex.join(['srun', *arguments])} </dev/tty\n"
     else:
         script = _script(arguments, b"" if opt.INPUT in options else _read_input())
-    job = submission.input_of(options, script, (), environment.of_submitter(os.environ))
+    job = submission.input_of(options, script, (), variables)
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _interrupt)
     with connect() as transport:

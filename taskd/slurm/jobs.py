@@ -49,11 +49,16 @@ _FAILURES = {
 _NEVER = (
     JobState("BF", "BOOT_FAIL"),
     JobState("CF", "CONFIGURING"),
+    JobState("RD", "RESV_DEL_HOLD"),
+    JobState("RF", "REQUEUE_FED"),
+    JobState("RH", "REQUEUE_HOLD"),
     JobState("RQ", "REQUEUED"),
     JobState("RS", "RESIZING"),
     JobState("RV", "REVOKED"),
     JobState("S", "SUSPENDED"),
     JobState("SE", "SPECIAL_EXIT"),
+    JobState("SI", "SIGNALING"),
+    JobState("SO", "STAGE_OUT"),
     JobState("ST", "STOPPED"),
 )
 _ALL_STATES = (PENDING, *_STATES.values(), *_FAILURES.values(), *_NEVER)
@@ -116,18 +121,39 @@ def _states(text: str) -> set[JobState]:
     if text.upper() == "ALL":
         return set(_ALL_STATES)
     by_name = {name: state for state in _ALL_STATES for name in state}
-    if not set(values.words(text.upper())) <= by_name.keys():
-        raise ValueError("write states such as PENDING, RUNNING, COMPLETED and FAILED, or all")
+    for name in values.words(text):
+        if name.upper() not in by_name:
+            raise ValueError(f"{name} is not a job state: write states such as PENDING, RUNNING and FAILED, or all")
     return {by_name[name] for name in values.words(text.upper())}
 
 
-def states_option(name: str, short: str, aliases: Sequence[str] = ()) -> Option[set[JobState]]:
-    return Option(name, short, read=_states, value="STATES", aliases=aliases, help="Only jobs in these states, or all.")
+def states_option(name: str, short: str, aliases: Sequence[str] = (), variable: str = "") -> Option[set[JobState]]:
+    return Option(
+        name,
+        short,
+        read=_states,
+        value="STATES",
+        aliases=aliases,
+        variable=variable,
+        help="Only jobs in these states, or all.",
+    )
 
 
-def list_option(name: str, short: str, what: str, aliases: Sequence[str] = ()) -> Option[list[str]]:
+def list_option(name: str, short: str, what: str, aliases: Sequence[str] = (), variable: str = "") -> Option[list[str]]:
     help = f"Only jobs with one of these {what}."
-    return Option(name, short, read=values.words, value="LIST", aliases=aliases, help=help)
+    return Option(name, short, read=values.words, value="LIST", aliases=aliases, variable=variable, help=help)
+
+
+def user_option(variable: str = "") -> Option[list[str]]:
+    return list_option("user", "u", "owners", aliases=["users", "uid"], variable=variable)
+
+
+def account_option(variable: str = "") -> Option[list[str]]:
+    return list_option("account", "A", "accounts", aliases=["accounts"], variable=variable)
+
+
+def qos_option(variable: str = "") -> Option[list[str]]:
+    return list_option("qos", "q", "values of --qos", variable=variable)
 
 
 def hosts_option(short: str) -> Option[list[str]]:
@@ -135,10 +161,7 @@ def hosts_option(short: str) -> Option[list[str]]:
 
 
 JOBS = Option("jobs", "j", read=job_ids, value="JOBS", adds_up=True, help="Only these jobs.")
-USER = list_option("user", "u", "owners", aliases=["users", "uid"])
 ME = flag("me", help="Only your own jobs.")
-ACCOUNT = list_option("account", "A", "accounts", aliases=["accounts"])
-QOS = list_option("qos", "q", "values of --qos")
 CLUSTERS = text_option("clusters", "M", aliases=["cluster"])
 
 
@@ -167,11 +190,11 @@ class JobFilter(NamedTuple):
         return all(wanted is None or value in wanted for wanted, value in pairs)
 
 
-def owners_of(options: GivenOptions) -> list[str] | None:
-    """The users that --me and --user name."""
+def owners_of(options: GivenOptions, option: Option[list[str]]) -> list[str] | None:
+    """The users that --me and --user name. `option` is the command's --user."""
     if options.get(ME):
         return ["me"]
-    users = options.get(USER)
+    users = options.get(option)
     return None if users is None else [_user_name(user) for user in users]
 
 

@@ -220,7 +220,21 @@ QUIET = flag("quiet", "Q", help="Print only errors and warnings.")
 # The job only finds these in variables, because tasks are not bound to sockets or cores.
 NTASKS_PER_CORE = text_option("ntasks-per-core", value="N", help="Only sets SLURM_NTASKS_PER_CORE.")
 NTASKS_PER_SOCKET = text_option("ntasks-per-socket", value="N", help="Only sets SLURM_NTASKS_PER_SOCKET.")
-THREADS_PER_CORE = text_option("threads-per-core", value="N", help="Only sets SLURM_THREADS_PER_CORE.")
+THREADS_PER_CORE = text_option(
+    "threads-per-core", value="N", variable="SBATCH_THREADS_PER_CORE", help="Only sets SLURM_THREADS_PER_CORE."
+)
+CONTAINER = text_option(
+    "container",
+    aliases=["container-image"],
+    variable="SBATCH_CONTAINER",
+    refusal="write apptainer exec IMAGE before the command",
+)
+RESERVATION = text_option(
+    "reservation",
+    variable="SBATCH_RESERVATION",
+    refusal="remove the option, or choose machines with --nodelist or --constraint",
+)
+BURST_BUFFER = text_option("bb", refusal="there are no burst buffers, so copy the files in the script")
 
 _OF_BOTH: list[Option[Any]] = [
     *(NODES, NTASKS, NTASKS_PER_NODE, NTASKS_PER_GPU, CPUS_PER_TASK, CPUS_PER_GPU, MINCPUS, OVERCOMMIT, EXCLUSIVE),
@@ -231,20 +245,16 @@ _OF_BOTH: list[Option[Any]] = [
     text_option("clusters", "M", aliases=["cluster"]),  # There is only one cluster.
     # Refused.
     text_option("cluster-constraint", refusal="there is only one cluster, so remove the option"),
-    text_option(
-        "container",
-        aliases=["container-image"],
-        refusal="write apptainer exec IMAGE before the command",
-    ),
+    CONTAINER,
     text_option("gpus-per-socket", refusal="write --gpus=N"),
     flag("hold", "H", refusal="write --begin=TIME, or pause a queue with: taskd queue pause NAME"),
     text_option("licenses", "L", refusal="write --partition=NAME, after: taskd queue set NAME --at-once N"),
     text_option("nodefile", "F", refusal="write the machines as --nodelist=lab[1-4]"),
     flag("reboot", refusal="jobs do not reboot machines, so remove the option"),
-    text_option("reservation", refusal="remove the option, or choose machines with --nodelist or --constraint"),
+    RESERVATION,
     text_option("uid", refusal="a job runs as its submitter, so remove the option and submit as that user"),
     text_option("gid", refusal="remove the option, and write sg GROUP before the command"),
-    text_option("bb", refusal="there are no burst buffers, so copy the files in the script"),
+    BURST_BUFFER,
     text_option("bbf", refusal="there are no burst buffers, so copy the files in the script"),
     # Without effect: binding, topology, several machines, accounting and power.
     text_option("acctg-freq"),
@@ -311,7 +321,7 @@ SBATCH = Command(
         *(ARRAY, WRAP, WAIT, PARSABLE, TEST_ONLY, REQUEUE, NO_REQUEUE, GET_USER_ENV, IGNORE_PBS),
         *_OF_BOTH,
         text_option("export-file", refusal="write --export=NAME=value,NAME=value"),
-        text_option("batch", refusal="a job has one machine, so write --constraint"),
+        text_option("batch", variable="SBATCH_BATCH", refusal="a job has one machine, so write --constraint"),
         text_option("kill-on-invalid-dep"),
         text_option("wait-all-nodes"),
     ],
@@ -343,6 +353,10 @@ MPI = text_option("mpi", value="TYPE", help="pmi2 (the default) makes the tasks 
 PTY = flag("pty", help="Give task 0 your terminal. The other tasks get no input, and their output is dropped.")
 PRESERVE_ENV = flag("preserve-env", "E", help="Keep SLURM_NTASKS as it is in the job.")
 JOB_ID = text_option("jobid", value="JOB", help="Only the job in which srun runs.")
+PROLOG = text_option("prolog", refusal="run that program in the script, before srun")
+EPILOG = text_option("epilog", refusal="run that program in the script, after srun")
+TASK_PROLOG = text_option("task-prolog", refusal="write a script that runs that program and then the command")
+TASK_EPILOG = text_option("task-epilog", refusal="write a script that runs the command and then that program")
 
 SRUN = Command(
     "srun",
@@ -354,10 +368,10 @@ SRUN = Command(
         PTY,
         flag("multi-prog", refusal="write a script that chooses the program by $SLURM_PROCID"),
         text_option("het-group", refusal="a job has one machine, so remove the option"),
-        text_option("prolog", refusal="run that program in the script, before srun"),
-        text_option("epilog", refusal="run that program in the script, after srun"),
-        text_option("task-prolog", refusal="write a script that runs that program and then the command"),
-        text_option("task-epilog", refusal="write a script that runs the command and then that program"),
+        PROLOG,
+        EPILOG,
+        TASK_PROLOG,
+        TASK_EPILOG,
         flag("test-only", refusal="write sbatch --test-only --wrap COMMAND"),
         text_option("accel-bind"),
         text_option("bcast", implied=""),
@@ -373,7 +387,7 @@ SRUN = Command(
     ],
     runs_program=True,
 )
-# The variables from which srun takes its defaults inside a job.
+# The defaults for the steps of one job. A job from that job does not inherit these variables.
 STEP_VARIABLES: dict[Option[Any], str] = {
     NTASKS: "SLURM_NTASKS",
     NTASKS_PER_NODE: "SLURM_NTASKS_PER_NODE",
@@ -390,4 +404,46 @@ STEP_VARIABLES: dict[Option[Any], str] = {
     KILL_ON_BAD_EXIT: "SLURM_KILL_BAD_EXIT",
     WAIT_FOR_OTHERS: "SLURM_WAIT",
     MPI: "SLURM_MPI_TYPE",
+    IMMEDIATE: "SLURM_IMMEDIATE",
+    UNBUFFERED: "SLURM_UNBUFFEREDIO",
+}
+_SRUN_VARIABLES: dict[str, Option[Any]] = {
+    **{variable: option for option, variable in STEP_VARIABLES.items()},
+    "SRUN_EXPORT_ENV": EXPORT,
+    "SLURM_EXCLUSIVE": EXCLUSIVE,
+    "SLURM_GRES": GRES,
+    "SLURM_TIMELIMIT": TIME,
+    "SLURM_REMOTE_CWD": CHDIR,
+    "SLURM_WORKING_DIR": CHDIR,
+    "SLURM_STDINMODE": INPUT,
+    "SLURM_STDOUTMODE": OUTPUT,
+    "SLURM_STDERRMODE": ERROR,
+    "SRUN_CONTAINER": CONTAINER,
+    "SLURM_RESERVATION": RESERVATION,
+    "SLURM_BURST_BUFFER": BURST_BUFFER,
+    "SLURM_PROLOG": PROLOG,
+    "SLURM_EPILOG": EPILOG,
+    "SLURM_TASK_PROLOG": TASK_PROLOG,
+    "SLURM_TASK_EPILOG": TASK_EPILOG,
+}
+SRUN_VARIABLES_INSIDE_JOB: dict[str, Option[Any]] = {**_SRUN_VARIABLES, "SLURM_STEP_GRES": GRES}
+# The additional variables describe a whole job. If each step took all memory or GPUs, steps would run one at a time.
+SRUN_VARIABLES_OUTSIDE_JOB: dict[str, Option[Any]] = {
+    "SLURM_NNODES": NODES,
+    "SLURM_JOB_NUM_NODES": NODES,
+    "SLURM_NPROCS": NTASKS,
+    "SLURM_CPUS_PER_GPU": CPUS_PER_GPU,
+    "SLURM_MEM_PER_NODE": MEM,
+    "SLURM_MEM_PER_CPU": MEM_PER_CPU,
+    "SLURM_MEM_PER_GPU": MEM_PER_GPU,
+    "SLURM_GPUS": GPUS,
+    "SLURM_GPUS_PER_NODE": GPUS_PER_NODE,
+    "SLURM_PARTITION": PARTITION,
+    "SLURM_CONSTRAINT": CONSTRAINT,
+    "SLURM_DEPENDENCY": DEPENDENCY,
+    "SLURM_SIGNAL": SIGNAL,
+    "SLURM_JOB_NAME": JOB_NAME,
+    "SLURM_ACCOUNT": ACCOUNT,
+    "SLURM_QOS": QOS,
+    **_SRUN_VARIABLES,
 }

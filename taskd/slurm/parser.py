@@ -76,7 +76,7 @@ def text_option(name: str, short: str = "", *, value: str = "VALUE", **fields: A
 
 
 def _is_on(text: str) -> bool:
-    return text.lower() not in ("0", "no")  # Only a variable can give a flag a value.
+    return text.lower() not in ("0", "no", "f", "false")  # Only a variable can give a flag a value.
 
 
 class GivenOptions:
@@ -114,6 +114,27 @@ class GivenOptions:
             if any(option in stronger for option in group):
                 self._texts = {option: text for option, text in self._texts.items() if option not in group}
         self._texts.update(stronger._texts)
+
+
+def read_variables(
+    variables: Mapping[str, Option[Any]], environ: Mapping[str, str], given: GivenOptions
+) -> GivenOptions:
+    """The options that these variables set, apart from those in `given`. Raises InvalidRequest.
+
+    Of two variables for one option, the later one wins.
+    """
+    options = GivenOptions()
+    for variable, option in variables.items():
+        text = environ.get(variable)
+        if not text or option in given:
+            continue
+        if option.refusal and not option.value and not _is_on(text):
+            continue  # A refused flag may be turned off.
+        try:
+            options.set(option, text)
+        except InvalidRequest as error:
+            raise InvalidRequest(f"{error.message} (from the variable {variable})") from None
+    return options
 
 
 class HelpRequested(Exception):
@@ -161,16 +182,9 @@ class Command(NamedTuple):
             raise HelpRequested(VERSION)
         return options, [*others, *reversed(rest)]
 
-    def from_environment(self, environ: Mapping[str, str]) -> GivenOptions:
-        """The options that environment variables set. Raises InvalidRequest."""
-        options = GivenOptions()
-        for option in self.options:
-            if option.variable and environ.get(option.variable):
-                try:
-                    options.set(option, environ[option.variable])
-                except InvalidRequest as error:
-                    raise InvalidRequest(f"{error.message} (from the variable {option.variable})") from None
-        return options
+    def from_environment(self, environ: Mapping[str, str], given: GivenOptions) -> GivenOptions:
+        """The options that environment variables set, apart from those in `given`. Raises InvalidRequest."""
+        return read_variables({option.variable: option for option in self.options if option.variable}, environ, given)
 
     def help(self) -> str:
         lines = [f"Usage: {self.name} [OPTION...] {self.arguments}".rstrip(), "", self.summary, ""]

@@ -16,7 +16,7 @@ from taskd.slurm import options as opt
 from taskd.slurm.allocation import JobAllocation, StepDemand, StepShare, acquire
 from taskd.slurm.environment import GPU_VARIABLES, export_of
 from taskd.slurm.gres import GpuBinding
-from taskd.slurm.parser import GivenOptions
+from taskd.slurm.parser import GivenOptions, read_variables
 from taskd.slurm.resources import GPU_OPTIONS, gpu_count, resources_of
 from taskd.slurm.step_tasks import StepTasks
 from taskd.system import job_processes
@@ -95,10 +95,7 @@ def _run_at_terminal(program: str, command: Sequence[str], environments: list[di
 
 def with_defaults(given: GivenOptions, environ: Mapping[str, str]) -> GivenOptions:
     """The options of the command line, and for the rest what the job has asked for."""
-    options = GivenOptions()
-    for option, variable in opt.STEP_VARIABLES.items():
-        if environ.get(variable):
-            options.set(option, environ[variable])
+    options = read_variables(opt.SRUN_VARIABLES_INSIDE_JOB, environ, given)
     options.update(given, [[*GPU_OPTIONS, opt.NTASKS_PER_GPU], [opt.CPUS_PER_TASK, opt.CPUS_PER_GPU]])
     tasks = options.get(opt.NTASKS) or 0
     if 0 < (given.get(opt.NTASKS_PER_NODE) or 0) < tasks:

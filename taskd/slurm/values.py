@@ -5,6 +5,7 @@ Each reader raises ValueError with a sentence that says what to write.
 
 from __future__ import annotations
 
+import os
 import re
 import signal
 import time
@@ -182,7 +183,28 @@ def duration_text(seconds: float, *, is_short: bool = False) -> str:
 
 
 def instant_text(seconds: float | None, missing: str = "Unknown") -> str:
-    return time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(seconds)) if seconds else missing
+    """The local time, in the form that SLURM_TIME_FORMAT chooses."""
+    if not seconds:
+        return missing
+    form = os.environ.get("SLURM_TIME_FORMAT", "")
+    if form == "relative":
+        form = _relative_form(seconds, time.time())
+    elif "%" not in form:
+        form = "%Y-%m-%dT%H:%M:%S"
+    return time.strftime(form, time.localtime(seconds))
+
+
+def _relative_form(seconds: float, now_s: float) -> str:
+    from datetime import date
+
+    day = date(*time.localtime(seconds)[:3])
+    today = date(*time.localtime(now_s)[:3])
+    days_ahead = (day - today).days
+    if day.year != today.year:
+        return f"{day.day} %b %Y"
+    if not -1 <= days_ahead < 7:
+        return f"{day.day} %b %H:%M"
+    return {-1: "Ystday %H:%M", 0: "%H:%M:%S", 1: "Tomorr %H:%M"}.get(days_ahead, "%a %H:%M")
 
 
 def size_text(size: float) -> str:

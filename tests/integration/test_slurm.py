@@ -106,6 +106,27 @@ def test_scancel_ends_only_the_jobs_that_fit_its_options(slurm: Slurm):
     eventually(lambda: squeue() == "")
 
 
+def test_variables_filter_as_their_options_do(slurm: Slurm):
+    job = slurm("sbatch", "--parsable", "-a", "1-2%1", "--wrap", "sleep 60").strip()
+    squeue = ("squeue", "-h", "-j", job, "-o", "%t")
+    eventually(lambda: slurm(*squeue) == "R\nPD\n")
+    assert slurm("env", "SQUEUE_STATES=PD", *squeue) == "PD\n"
+    assert slurm("env", "SQUEUE_USERS=bert", *squeue) == ""
+    assert slurm("env", "SQUEUE_USERS=bert", "SQUEUE_STATES=wrong", *squeue, "--me", "-tR") == "R\n"
+    assert slurm("env", "SINFO_PARTITION=night", "sinfo", "-ho", "%P") == "night\n"
+    slurm("env", "SCANCEL_NAME=other", "scancel", job)
+    slurm("env", "SCANCEL_STATE=PENDING", "SCANCEL_INTERACTIVE=false", "scancel", job)
+    assert slurm(*squeue) == "R\n"
+    slurm("env", "SCANCEL_STATE=PENDING", "scancel", "-tR", job)
+    eventually(lambda: slurm(*squeue) == "")
+
+
+def test_srun_asks_for_the_job_that_its_variables_describe(slurm: Slurm):
+    variables = ("SLURM_NTASKS=2", "SLURM_ACCOUNT=lab", "SLURM_JOB_NAME=weak", "SLURM_MEM_PER_NODE=200M")
+    line = "echo $SLURM_JOB_ACCOUNT $SLURM_JOB_NAME $SLURM_MEM_PER_NODE"
+    assert slurm("env", *variables, "srun", "-J", "strong", "sh", "-c", line) == "lab strong 200\n" * 2
+
+
 def test_sacct_lists_the_jobs_that_fit_its_options_oldest_first(slurm: Slurm):
     first, second = (slurm("sbatch", "-W", "--parsable", "-A", name, "--wrap", "true").strip() for name in "ab")
     assert slurm("sacct", "-nPb", "-A", "a,b") == f"{first}|COMPLETED|0:0\n{second}|COMPLETED|0:0\n"

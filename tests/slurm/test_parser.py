@@ -10,7 +10,7 @@ from taskd.errors import InvalidRequest
 from taskd.slurm import options as opt
 from taskd.slurm.commands import sacct, scancel
 from taskd.slurm.installation import COMMANDS
-from taskd.slurm.jobs import JOBS, USER
+from taskd.slurm.jobs import JOBS
 from taskd.slurm.parser import HelpRequested
 
 
@@ -31,7 +31,7 @@ def test_options_are_read_as_slurm_reads_them(line, expected, others):
 
 def test_options_may_follow_other_words():
     options, words = scancel.COMMAND.parse(["1", "-u", "anna", "2"])
-    assert (options.get(USER), words) == (["anna"], ["1", "2"])
+    assert (options.get(scancel.USER), words) == (["anna"], ["1", "2"])
 
 
 def test_repeated_lists_of_jobs_add_up():

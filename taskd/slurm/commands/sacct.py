@@ -90,6 +90,9 @@ NOT_MEASURED = (
 )
 
 STATE = jobs.states_option("state", "s", aliases=["states"])
+USER = jobs.user_option()
+ACCOUNT = jobs.account_option()
+QOS = jobs.qos_option()
 NAME = jobs.list_option("name", "", "names")
 PARTITION = jobs.list_option("partition", "r", "partitions")
 NODELIST = jobs.hosts_option("N")
@@ -123,7 +126,7 @@ COMMAND = Command(
     "",
     "List your jobs of today, or those that the options select. Steps have no lines of their own.",
     [
-        *(jobs.JOBS, jobs.USER, jobs.ME, jobs.ACCOUNT, jobs.QOS, STATE, NAME, PARTITION, NODELIST, ALLUSERS),
+        *(jobs.JOBS, USER, jobs.ME, ACCOUNT, QOS, STATE, NAME, PARTITION, NODELIST, ALLUSERS),
         *(STARTTIME, ENDTIME, FORMAT, HELPFORMAT, BRIEF, LONG, NOHEADER, PARSABLE, PARSABLE2, DELIMITER, ARRAY),
         flag("json", refusal="write taskd list --json, or use --parsable2"),
         flag("batch-script", "B", refusal="scripts are not shown, so read the file that scontrol show job names"),
@@ -144,7 +147,7 @@ def run(arguments: Sequence[str]) -> int:
         raise InvalidRequest(f"{words[0]} is not an option: to name a job, write --jobs={words[0]}")
     if given.get(HELPFORMAT):
         raise HelpRequested("\n".join(field.name for field in FIELDS))
-    options = COMMAND.from_environment(os.environ)
+    options = COMMAND.from_environment(os.environ, given)
     options.update(given, [[FORMAT, BRIEF, LONG]])
     fields = _fields(options)
     found = _find(options)
@@ -168,15 +171,15 @@ def _find(options: GivenOptions) -> list[Job]:
     if ids is not None and any(job_id.step not in ("", "batch") for job_id in ids):
         print("sacct: warning: steps are not recorded, so name only the job", file=sys.stderr)
         ids = [job_id for job_id in ids if job_id.step in ("", "batch")]
-    owners = jobs.owners_of(options)
+    owners = jobs.owners_of(options, USER)
     if owners is None and ids is None and not options.get(ALLUSERS):
         owners = ["me"]
     wanted = JobFilter(
         ids=ids,
         owners=owners,
         names=options.get(NAME),
-        accounts=options.get(jobs.ACCOUNT),
-        qualities=options.get(jobs.QOS),
+        accounts=options.get(ACCOUNT),
+        qualities=options.get(QOS),
         partitions=options.get(PARTITION),
         hosts=options.get(NODELIST),
         states=options.get(STATE),

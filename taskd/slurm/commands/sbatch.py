@@ -77,7 +77,7 @@ def _read_script(options: GivenOptions, words: Sequence[str]) -> JobScript:
 def all_options(script: str, given: GivenOptions, environ: Mapping[str, str]) -> GivenOptions:
     """The options of the script, overridden by variables and then by the command line. Raises InvalidRequest."""
     options, foreign = read_header(script)
-    options.update(COMMAND.from_environment(environ), opt.ALTERNATIVES)
+    options.update(COMMAND.from_environment(environ, given), opt.ALTERNATIVES)
     options.update(given, opt.ALTERNATIVES)
     if foreign and not options.get(opt.IGNORE_PBS):
         advice = "write them as #SBATCH lines, or add --ignore-pbs"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 import sys
 from collections.abc import Iterator, Sequence
@@ -14,14 +15,17 @@ from taskd.errors import InvalidRequest
 from taskd.slurm import columns, jobs, values
 from taskd.slurm.connection import connect
 from taskd.slurm.jobs import Job, JobFilter
-from taskd.slurm.parser import Command, GivenOptions, Option, flag
+from taskd.slurm.parser import Command, GivenOptions, Option, flag, text_option
 
 JOBS_AT_ONCE = 1000
 ENTRIES_AT_ONCE = 10_000  # The API takes no longer range.
 
-STATE = jobs.states_option("state", "t", aliases=["states"])
-NAME = jobs.list_option("name", "n", "names", aliases=["jobname"])
-PARTITION = jobs.list_option("partition", "p", "partitions")
+STATE = jobs.states_option("state", "t", aliases=["states"], variable="SCANCEL_STATE")
+USER = jobs.user_option(variable="SCANCEL_USER")
+ACCOUNT = jobs.account_option(variable="SCANCEL_ACCOUNT")
+QOS = jobs.qos_option(variable="SCANCEL_QOS")
+NAME = jobs.list_option("name", "n", "names", aliases=["jobname"], variable="SCANCEL_NAME")
+PARTITION = jobs.list_option("partition", "p", "partitions", variable="SCANCEL_PARTITION")
 NODELIST = jobs.hosts_option("w")
 SIGNAL = Option(
     "signal",
@@ -30,9 +34,9 @@ SIGNAL = Option(
     value="NAME",
     help="Send this signal to the tasks of srun, and do not cancel the job. KILL cancels it.",
 )
-BATCH = flag("batch", "b", help="Send the signal only to the process of the script.")
-FULL = flag("full", "f", help="Send the signal to all processes of the job.")
-FILTERS = (jobs.USER, jobs.ME, jobs.ACCOUNT, jobs.QOS, STATE, NAME, PARTITION, NODELIST)
+BATCH = flag("batch", "b", variable="SCANCEL_BATCH", help="Send the signal only to the process of the script.")
+FULL = flag("full", "f", variable="SCANCEL_FULL", help="Send the signal to all processes of the job.")
+FILTERS = (USER, jobs.ME, ACCOUNT, QOS, STATE, NAME, PARTITION, NODELIST)
 
 COMMAND = Command(
     "scancel",
@@ -41,7 +45,13 @@ COMMAND = Command(
     [
         *FILTERS,
         *(SIGNAL, BATCH, FULL),
-        flag("interactive", "i", refusal="list the jobs with squeue first, and name those to cancel"),
+        flag(
+            "interactive",
+            "i",
+            variable="SCANCEL_INTERACTIVE",
+            refusal="list the jobs with squeue first, and name those to cancel",
+        ),
+        text_option("wckey", variable="SCANCEL_WCKEY", refusal="these keys are not recorded, so choose jobs by --name"),
         jobs.CLUSTERS,
         flag("ctld"),
         flag("hurry", "H"),
@@ -52,7 +62,9 @@ COMMAND = Command(
 
 
 def run(arguments: Sequence[str]) -> int:
-    options, words = COMMAND.parse(arguments)
+    given, words = COMMAND.parse(arguments)
+    options = COMMAND.from_environment(os.environ, given)
+    options.update(given, [[BATCH, FULL]])
     if not words and not any(option in options for option in FILTERS):
         raise InvalidRequest("no job is named: write scancel NUMBER, or scancel --me")
     ids = jobs.ids_in(words) if words else None
@@ -60,10 +72,10 @@ def run(arguments: Sequence[str]) -> int:
         raise InvalidRequest("a single step cannot be named: kill its srun in the script, or name the whole job")
     wanted = JobFilter(
         ids=ids,
-        owners=jobs.owners_of(options),
+        owners=jobs.owners_of(options, USER),
         names=options.get(NAME),
-        accounts=options.get(jobs.ACCOUNT),
-        qualities=options.get(jobs.QOS),
+        accounts=options.get(ACCOUNT),
+        qualities=options.get(QOS),
         partitions=options.get(PARTITION),
         hosts=options.get(NODELIST),
         states=options.get(STATE),

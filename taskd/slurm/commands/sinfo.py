@@ -153,7 +153,9 @@ COLUMNS: list[Column[MachineGroup]] = [
     Column("", ["GresUsed"], "GRES_USED", gres_used),
 ]
 
-PARTITION = Option("partition", "p", read=values.words, value="LIST", help="Only these partitions.")
+PARTITION = Option(
+    "partition", "p", read=values.words, value="LIST", variable="SINFO_PARTITION", help="Only these partitions."
+)
 NODES = Option("nodes", "n", read=hostlist.expand, value="HOSTS", help="Only these machines.")
 STATES = Option("states", "t", read=values.words, value="STATES", help="Only machines in these states: idle,mix.")
 NODE = flag("Node", "N", help="Print a line for each machine.")
@@ -162,7 +164,7 @@ SUMMARIZE = flag("summarize", "s", help="Print one line for each partition.")
 LIST_REASONS = flag("list-reasons", "R", help="List the machines that take no jobs, with the reasons.")
 FORMAT = text_option("format", "o", value="FORMAT", variable="SINFO_FORMAT", help="Columns by letters: '%N %c %m %G'.")
 FORMAT_BY_NAMES = text_option("Format", "O", value="NAMES", help="Columns by names: NodeList,Gres,GresUsed.")
-SORT = text_option("sort", "S", value="LETTERS", help="Sort by these columns: P,-c.")
+SORT = text_option("sort", "S", value="LETTERS", variable="SINFO_SORT", help="Sort by these columns: P,-c.")
 NOHEADER = flag("noheader", "h", help="Print no header.")
 
 COMMAND = Command(
@@ -186,7 +188,7 @@ def run(arguments: Sequence[str]) -> int:
     given, words = COMMAND.parse(arguments)
     if words:
         raise InvalidRequest(f"{words[0]} is not an option: see sinfo --help")
-    options = COMMAND.from_environment(os.environ)
+    options = COMMAND.from_environment(os.environ, given)
     options.update(given, [[FORMAT, FORMAT_BY_NAMES, LONG, SUMMARIZE, LIST_REASONS]])
     layout = _layout(options)
     with connect() as transport:

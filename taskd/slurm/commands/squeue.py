@@ -71,9 +71,12 @@ COLUMNS: list[Column[Job]] = [
     Column("", ["StdErr"], "STDERR", columns.standard_error),
 ]
 
-STATES = jobs.states_option("states", "t")
-NAME = jobs.list_option("name", "n", "names")
-PARTITION = jobs.list_option("partition", "p", "partitions")
+STATES = jobs.states_option("states", "t", variable="SQUEUE_STATES")
+USER = jobs.user_option(variable="SQUEUE_USERS")
+ACCOUNT = jobs.account_option(variable="SQUEUE_ACCOUNT")
+QOS = jobs.qos_option(variable="SQUEUE_QOS")
+NAME = jobs.list_option("name", "n", "names", variable="SQUEUE_NAMES")
+PARTITION = jobs.list_option("partition", "p", "partitions", variable="SQUEUE_PARTITION")
 NODELIST = jobs.hosts_option("w")
 FORMAT = text_option("format", "o", value="FORMAT", variable="SQUEUE_FORMAT", help="Columns by letters: '%.9i %j %T'.")
 FORMAT_BY_NAMES = text_option(
@@ -82,7 +85,7 @@ FORMAT_BY_NAMES = text_option(
 SORT = text_option("sort", "S", value="LETTERS", variable="SQUEUE_SORT", help="Sort by these columns: P,-M.")
 LONG = flag("long", "l", help="Show more columns.")
 START = flag("start", help="Show pending jobs, with the start time if --begin has set one.")
-ARRAY = flag("array", "r", help="Show each pending entry of an array in a line of its own.")
+ARRAY = flag("array", "r", variable="SQUEUE_ARRAY", help="Show each pending entry of an array in a line of its own.")
 NOHEADER = flag("noheader", "h", help="Print no header.")
 
 COMMAND = Command(
@@ -90,11 +93,12 @@ COMMAND = Command(
     "",
     "List the jobs that wait or run. With --states, also those that ended in the last five minutes.",
     [
-        *(jobs.JOBS, jobs.USER, jobs.ME, jobs.ACCOUNT, jobs.QOS, STATES, NAME, PARTITION, NODELIST),
+        *(jobs.JOBS, USER, jobs.ME, ACCOUNT, QOS, STATES, NAME, PARTITION, NODELIST),
         *(FORMAT, FORMAT_BY_NAMES, SORT, LONG, START, ARRAY, NOHEADER),
         text_option("iterate", "i", refusal="write watch squeue"),
         text_option("steps", "s", implied="", refusal="steps are not recorded, so remove the option"),
         flag("json", refusal="write taskd list --json, or choose columns with --Format"),
+        text_option("licenses", "L", variable="SQUEUE_LICENSES", refusal="jobs have no licenses, so remove the option"),
         jobs.CLUSTERS,
         flag("all", "a"),
         flag("hide"),
@@ -106,16 +110,16 @@ COMMAND = Command(
 
 def run(arguments: Sequence[str]) -> int:
     given, words = COMMAND.parse(arguments)
-    options = COMMAND.from_environment(os.environ)
+    options = COMMAND.from_environment(os.environ, given)
     options.update(given, [[FORMAT, FORMAT_BY_NAMES, LONG, START]])
     layout = _layout(options)
     ids = jobs.ids_in(words) if words else options.get(jobs.JOBS)
     wanted = JobFilter(
         ids=ids,
-        owners=jobs.owners_of(options),
+        owners=jobs.owners_of(options, USER),
         names=options.get(NAME),
-        accounts=options.get(jobs.ACCOUNT),
-        qualities=options.get(jobs.QOS),
+        accounts=options.get(ACCOUNT),
+        qualities=options.get(QOS),
         partitions=options.get(PARTITION),
         hosts=options.get(NODELIST),
         states=options.get(STATES) or ([PENDING] if options.get(START) else ACTIVE),
