@@ -88,6 +88,18 @@ def test_returned_files_are_as_private_as_by_hand(root: Path, taskd: Taskd, opti
     assert ours == by_hand
 
 
+@pytest.mark.sampled
+@pytest.mark.parametrize("manifest", ["pyproject.toml", "requirements.txt"])
+def test_variables_in_the_paths_of_packages_are_expanded(root: Path, taskd: Taskd, manifest: str) -> None:
+    file, content = wheel("packed", "1.0")
+    lines = ["lib @ file:///${PROJECT_ROOT}/lib", "packed @ file://${PROJECT_ROOT}/" + file]
+    fill(root, {file: content, "lib/pyproject.toml": pyproject("lib", more=UV_BUILD), "lib/src/lib/__init__.py": "A=1"})
+    fill(root, {manifest: pyproject("own", *lines) if manifest == "pyproject.toml" else "\n".join(lines)})
+    ran = taskd("run", "--project", "--", "python", "-c", "import lib, packed; print(lib.A, packed.VERSION)")
+    assert ran.stdout == "1 1.0\n", ran.stderr
+    assert "PROJECT_ROOT" not in ran.stderr
+
+
 def test_the_build_is_explained_and_is_not_a_part_of_the_time_limit(root: Path, index: Index, client: Client) -> None:
     index.add("slow", "1.0")
     fill(root, {"requirements.txt": "slow"})

@@ -386,3 +386,9 @@ def test_the_settings_of_the_projects_owner_are_accepted(root: Path) -> None:
     for path in (root, root / "requirements.txt", root.parent / "uv.toml"):
         os.chown(path, 4242, 4242)
     assert pins(environment()) == ["leaf==2.0"]
+
+
+@pytest.mark.parametrize("table", ["pdm.dev-dependencies", "rye.dev-dependencies", "pixi.pypi-dependencies"])
+def test_packages_in_the_table_of_another_tool_are_named(root: Path, table: str) -> None:
+    fill(root, {"pyproject.toml": pyproject("own", "leaf", more=f"[tool.{table}]\ndev = ['tree']")})
+    assert any(f"[tool.{table}] is not read" in note for note in notes())

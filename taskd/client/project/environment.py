@@ -95,7 +95,8 @@ def environment_of(
         may_download_python=resolution.may_download_python,
         local_packages=[_local_package(project, directory, local) for directory in directories],
     )
-    notes += not_carried.missing_variables("\n".join([*options, *(pin.line for pin in needed)]), variables)
+    downloads = [pin.line for pin in needed if pin.path is None]
+    notes += not_carried.missing_variables("\n".join([*options, *downloads]), variables)
     if project.lock is None:  # `uv run` would update the user's environment.
         notes += not_carried.other_versions(needed, local, listed_in)
         notes += [] if wheelhouse else not_carried.missing_packages(all_pins, local, listed_in)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import configparser
 import contextlib
 import os
-import re
 import sys
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
@@ -18,7 +17,7 @@ from packaging.utils import canonicalize_name
 from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, UV_SETTINGS, Project, read_metadata, uv_settings
 from taskd.client.project.indexes import INDEX_OPTIONS, plain_url
 from taskd.client.project.local_environment import LocalEnvironment
-from taskd.client.project.requirements import Pin, options_in
+from taskd.client.project.requirements import VARIABLE, Pin, options_in
 from taskd.errors import short_list
 
 NAMED_MAX = 3
@@ -28,6 +27,12 @@ _UNREAD_LISTS = {
     "environment.yaml": "list the packages from PyPI in requirements.txt, or see docs/how-to/conda-and-containers.md",
     "Pipfile": "type `pipenv requirements > requirements.txt`",
     "setup.py": "write the line `-e .` into requirements.txt",
+}
+_UNREAD_TABLES = {  # of a pyproject.toml, by tool
+    "poetry": ("group", "dev-dependencies", "source"),
+    "pdm": ("dev-dependencies", "source"),
+    "rye": ("dev-dependencies", "sources"),
+    "pixi": ("dependencies", "pypi-dependencies"),
 }
 _UNUSED_VARIABLES = {
     "PIP_CONSTRAINT": "set UV_CONSTRAINT instead",
@@ -52,7 +57,7 @@ def notes_on(project: Project, local: LocalEnvironment, variables: Collection[st
 
 def missing_variables(package_list: str, variables: Collection[str]) -> Iterator[str]:
     """Notes on variables in URLs, which uv expands on the worker."""
-    for name in dict.fromkeys(re.findall(r"\$\{([A-Z0-9_]+)\}", package_list)):
+    for name in dict.fromkeys(VARIABLE.findall(package_list)):
         if name not in variables:
             yield f"a URL in the project's requirements uses ${{{name}}}, which the task lacks: add --secret {name}"
 
@@ -93,12 +98,13 @@ def _unread_lists(project: Project) -> Iterator[str]:
         if Path(project.root, name).is_file() and not is_superseded:
             yield f"{name} is not read: {advice}"
     if project.manifest is not None and project.manifest.name == PYPROJECT and project.lock is None:
-        poetry = read_metadata(project.manifest).get("tool", {}).get("poetry", {})
-        if tables := [name for name in ("group", "dev-dependencies", "source") if name in poetry]:
-            yield (
-                f"[tool.poetry.{tables[0]}] is not read: list such packages in [dependency-groups] under `dev`, "
-                "and indexes in [[tool.uv.index]]"
-            )
+        tools = read_metadata(project.manifest).get("tool", {})
+        for tool, names in _UNREAD_TABLES.items():
+            if tables := [name for name in names if tools.get(tool, {}).get(name)]:
+                yield (
+                    f"[tool.{tool}.{tables[0]}] is not read: list such packages in [dependency-groups] under `dev`, "
+                    "and indexes in [[tool.uv.index]]"
+                )
 
 
 def _python_path(project: Project, variables: Collection[str]) -> Iterator[str]:

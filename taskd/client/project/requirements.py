@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
-from collections import defaultdict
+from collections import ChainMap, defaultdict
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -15,6 +16,7 @@ from packaging.utils import canonicalize_name
 
 from taskd.errors import InvalidRequest, short_list
 
+VARIABLE = re.compile(r"\$\{([A-Z0-9_]+)\}")
 _INCLUDE = re.compile(r"(?:-r|-c|--requirement|--constraint)[ =]*(.+)")
 _OPTION = re.compile(r"(-i|-f|--[a-z-]+)[ =]*(.*)")
 _LONG_OPTIONS = {"-i": "--index-url", "-f": "--find-links"}
@@ -75,7 +77,7 @@ def read_pins(text: str, directory: Path) -> list[Pin]:
             continue
         target, _, marker = line.partition(" --hash=")[0].removeprefix("-e ").partition(" ; ")
         found = _NAME.match(target)
-        location = target.partition(" @ ")[2] if found else target
+        location = _expanded(target.partition(" @ ")[2] if found else target, directory)
         path = None
         if location.startswith("file:"):
             path = directory / path_of_url(location)
@@ -83,6 +85,13 @@ def read_pins(text: str, directory: Path) -> list[Pin]:
             path = directory / location
         pins.append(Pin(line, canonicalize_name(found[0]) if found else "", marker.strip(), path))
     return pins
+
+
+def _expanded(location: str, directory: Path) -> str:
+    """A path or a URL with the values of its `${VARIABLES}`. uv expands these, but leaves them in its output."""
+    variables = ChainMap(os.environ, {"PROJECT_ROOT": directory.as_posix()})
+    expanded = VARIABLE.sub(lambda found: variables.get(found[1], found[0]), location)
+    return expanded if expanded == location else expanded.replace("file:////", "file:///")
 
 
 def with_hashes_of(path: Path, pins: Iterable[Pin], python: str) -> list[Pin]:
