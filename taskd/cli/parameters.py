@@ -133,3 +133,14 @@ BACKOFF = Parsed("backoff", _backoff)  # the first delay, or parts such as initi
 def count(most: int, least: int = 0) -> Parsed:
     """A whole number. Unlike click.IntRange, it does not show its range in the help."""
     return Parsed("number", partial(_count, least, most))
+
+
+def without_conflicts(
+    _context: click.Context, _option: click.Parameter, pairs: tuple[tuple[str, str], ...]
+) -> tuple[tuple[str, str], ...]:
+    """The callback of an option that takes KEY=VALUE several times, and can keep only one value for each key."""
+    last_values = dict(pairs)
+    for key, value in pairs:
+        if value != last_values[key]:
+            raise click.BadParameter(f"{key} has two different values: give it only once")
+    return pairs

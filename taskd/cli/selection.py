@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from taskd.cli.output import short
-from taskd.cli.parameters import PAIR
+from taskd.cli.parameters import PAIR, without_conflicts
 from taskd.cli.session import Session, completion
 from taskd.client.arrays import spread
 
@@ -64,7 +64,14 @@ def filters(function: Function) -> Function:
         click.option("--in", "array", metavar="ID", help="Tasks of this array."),
         click.option("--owner", metavar="USER", help="Tasks of this user; `me` for your own."),
         click.option("--name", help="Tasks of this name."),
-        click.option("--label", "labels", multiple=True, type=PAIR, help="Tasks with this label; may be repeated."),
+        click.option(
+            "--label",
+            "labels",
+            multiple=True,
+            type=PAIR,
+            callback=without_conflicts,
+            help="Tasks with this label; may be repeated.",
+        ),
         click.option("--type", "types", multiple=True, metavar="TYPE", help="Tasks of this type."),
         click.option("--queue", "queues", multiple=True, metavar="QUEUE", help="Tasks of this queue."),
         click.option(

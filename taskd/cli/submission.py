@@ -15,7 +15,19 @@ import click
 
 from taskd.cli.grouped_help import TaskOption
 from taskd.cli.output import clean, note, warn
-from taskd.cli.parameters import AMOUNT, BACKOFF, DURATION, INSTANT, PAIR, QUANTITY, SECRET, SIZE, VARIABLE, count
+from taskd.cli.parameters import (
+    AMOUNT,
+    BACKOFF,
+    DURATION,
+    INSTANT,
+    PAIR,
+    QUANTITY,
+    SECRET,
+    SIZE,
+    VARIABLE,
+    count,
+    without_conflicts,
+)
 from taskd.cli.session import Session
 from taskd.client import endpoints
 from taskd.client.directory import current_directory, current_umask
@@ -125,7 +137,15 @@ _OPTIONS = {
     ),
     "To find it again": (
         _option("--name", help="A name for the task, shown in lists."),
-        _option("-l", "--label", "labels", multiple=True, type=PAIR, help="A label to find the task by."),
+        _option(
+            "-l",
+            "--label",
+            "labels",
+            multiple=True,
+            type=PAIR,
+            callback=without_conflicts,
+            help="A label to find the task by.",
+        ),
         _option(
             "--notify", is_flag=True, default=None, help="Send a message at the end; for a schedule, if a run fails."
         ),

@@ -29,6 +29,8 @@ SCHEMES = {
     "workflows": ("workflows", "https"),
 }
 _ALL_SCHEMES = sorted({scheme for schemes in SCHEMES.values() for scheme in schemes})
+_WEBHOOKS = ("custom_json", "custom_form")
+_OPTIONS_OF_ANY_URL = ("user", "pass", "password", "port")
 _FILE_OPTION = re.compile(r"[?&;][\s+]*(template|attach|pgp|wkd)", re.IGNORECASE)
 
 
@@ -56,9 +58,18 @@ def service_of(address: str) -> NotifyBase:
     scheme = address.partition("://")[0]
     plugin = type(service).__module__.removeprefix("apprise.plugins.").partition(".")[0]
     if service is not None and scheme in SCHEMES.get(plugin, ()):
+        if plugin in _WEBHOOKS:
+            _refuse_dropped_parameters(address, service)
         return service
     if scheme == "https":
         raise ValueError(
             "https:// is only for webhooks of Slack, Discord and Teams Workflows; for others write jsons://"
         )
     raise ValueError(f"Apprise cannot use this {scheme}:// address: a part is missing or invalid")
+
+
+def _refuse_dropped_parameters(address: str, service: NotifyBase) -> None:
+    """Apprise takes the query for its own options. It passes on only names that start with `-`, `+` or `:`."""
+    names = re.findall(r"[?&](\w[^=&]*)", "".join(address.partition("?")[1:]))
+    if {name.lower() for name in names} - {*service.template_args, *_OPTIONS_OF_ANY_URL}:
+        raise ValueError("your webhook would not get its query: write a minus before each name, as in ?-token=SECRET")

@@ -104,3 +104,9 @@ def test_the_message_about_a_large_array_is_short() -> None:
     assert len(message.body) < 1200
     assert "\x1b" not in message.body
     assert "997 more failed for other reasons" in message.body
+
+
+def test_the_query_of_a_webhook_is_sent_or_refused() -> None:
+    with pytest.raises(ValueError, match="write a minus"):
+        service_of("json://example.org/hook?token=abc")
+    assert service_of("json://example.org/hook?-token=abc&method=put&+X-A=1").params == {"token": "abc"}

@@ -15,7 +15,7 @@ from taskd.cli.arrays import array_of, grid_array
 from taskd.cli.files import check_words, has_unread_input
 from taskd.cli.grouped_help import GroupedCommand
 from taskd.cli.output import clean, note, plural, print_json, short, warn
-from taskd.cli.parameters import DOCUMENT, PAIR, count
+from taskd.cli.parameters import DOCUMENT, PAIR, count, without_conflicts
 from taskd.cli.session import Session, pass_session
 from taskd.cli.submission import (
     check_to,
@@ -49,7 +49,7 @@ _WORK = (
     ),
     click.option("--http", "url", metavar="URL", help="Call an HTTP service."),
     click.option("--http-method", metavar="METHOD", help="The method of the call; default POST."),
-    click.option("--http-header", multiple=True, type=PAIR, help="A header of the call."),
+    click.option("--http-header", multiple=True, type=PAIR, callback=without_conflicts, help="A header of the call."),
     click.option(
         "--from-json", "source", metavar="FILE", help="Submit many tasks: a JSON list, or one JSON object per line."
     ),
