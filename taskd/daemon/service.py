@@ -172,7 +172,10 @@ class DaemonService:
         if self._shell.store is not None and self._shell.store.is_shared:
             raise Conflict("the tasks are in PostgreSQL: back up that database, for example with pg_dump")
         if self._backups is None:
-            raise Conflict("this node is a worker only, and keeps nothing that outlives it: ask a scheduler's daemon")
+            raise Conflict(
+                "the daemon that answers here is a worker, and has nothing to back up. "
+                "Start this machine's scheduler if it has one, or make the backup where a scheduler runs"
+            )
         if (lost := self.problems.own_problem(LOST_STATE)) is not None:
             raise Conflict(f"no backup is made, because it could replace a good one: {lost.text}. First {lost.advice}")
         return self._backups.parts()

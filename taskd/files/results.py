@@ -10,7 +10,7 @@ import errno
 import itertools
 import os
 import stat
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -52,6 +52,7 @@ class SentTree(NamedTuple):
 
     states: Mapping[str, State]  # of files and directories, and of the targets of links
     links: Mapping[str, Header]
+    data: Collection[str] = ()  # The links to data sets. They are removed before the search for results.
 
 
 class FoundLink(NamedTuple):
@@ -153,6 +154,7 @@ class ResultSearch:
             if link is None:
                 link = FoundLink(Member.of(name, path, status), [])
                 self.links.append(link)
+            self._refuse_link_into_data(name, path)
             # Resolve the text of the link. Otherwise a link in /proc/self/fd could lead to files that the task cannot
             # reach.
             path = os.path.realpath(path, strict=True)
@@ -174,6 +176,13 @@ class ResultSearch:
             self._private_directories.append(Member.of(name, path, status))
         if link is None and (is_match or len(self.changed) > count):
             self.directories.append(Member.of(name, path, status))
+
+    def _refuse_link_into_data(self, name: str, path: str) -> None:
+        if not self._sent.data or not matches(name, self._patterns):
+            return
+        target = os.path.relpath(os.path.realpath(path), os.path.realpath(self._root))
+        if not os.path.exists(path) and any(f"{target}/".startswith(f"{data}/") for data in self._sent.data):
+            raise _NotReturned(f"{name!r} is a link into --data. To get it, let the command make a copy")
 
     def _add(self, name: str, path: str, status: os.stat_result, link: FoundLink | None) -> None:
         if link is not None:

@@ -197,11 +197,12 @@ class Staging:
         for name in self._transfer.data:  # Data is never returned.
             if os.path.islink(link := f"{self._directory}/{name}"):
                 os.unlink(link)
-        sent = SentTree(self._sent, self._sent_links)
+        sent = SentTree(self._sent, self._sent_links, self._transfer.data)
         search = ResultSearch(self._directory, self._transfer.directory, self._transfer.fetch, sent, warn)
         search.run()
         if search.unmatched and has_succeeded:  # After a failure, this would only repeat that failure.
-            warn(f"no file matches --fetch {shlex.join(search.unmatched)}")
+            hint = "; files of --data are never returned" if self._transfer.data else ""
+            warn(f"no file matches --fetch {shlex.join(search.unmatched)}{hint}")
         members = search.members()
         if not self._transfer.resume:
             return members

@@ -176,7 +176,10 @@ def find_socket(explicit: str | None = None) -> str:
 
 def _why_refused(path: str) -> str:
     if os.path.dirname(path) == SYSTEM.runtime:
-        return f"you may not use {path}: ask root to add you to the group taskd, then log in again"
+        return (
+            f"you may not use {path}: ask root to add you to the group taskd, then log in again. "
+            "In a Python handler, you are the user taskd-task: see docs/how-to/users-and-permissions.md"
+        )
     return (
         f"{path} belongs to another user's private daemon. To share one, let the machine run it "
         "(sudo taskd service install); to start your own: taskd start --role scheduler,worker"

@@ -126,6 +126,23 @@ CASES = {
     "a retry of what has not ended": Case(
         "taskd retry $(taskd submit --delay 3s true)", "wait for the end: (.*)", "ADVICE && taskd retry last --wait"
     ),
+    "a retry at the end of a chain": Case(
+        "echo false >job.sh; taskd submit --send job.sh sh job.sh; taskd submit --after last true; "
+        "taskd submit --after last --wait true; taskd retry last",
+        "To run them again: (.*)",
+        "echo true >job.sh; ADVICE --wait",
+    ),
+    "a result that is a link into data": Case(
+        "mkdir d; echo 7 >d/a; taskd run --data d --fetch s -- ln -s d/a s",
+        "link into --data.*(make a copy)",
+        "taskd run --data d --fetch s -- cp d/a s && grep 7 s",
+    ),
+    "a header with two values": Case(
+        "taskd submit --http http://127.0.0.1:1 --http-header A=1 --http-header A=2",
+        "(A) has two different values",
+        "taskd submit --dry-run --http http://127.0.0.1:1 --http-header ADVICE=1,2",
+    ),
+    "a standard input that cannot be read": Case("taskd run true 0>file", "add (< .*)", "taskd run true 0>file ADVICE"),
     "a retry without its files": Case(
         SCRIPT + "taskd run --send job.sh sh job.sh; rm job.sh; taskd retry last",
         "add (--same-files)",
@@ -151,7 +168,7 @@ CASES = {
     ),
     "a retry of a task that waits for a failed one": Case(
         "taskd run test -e go; taskd wait $(taskd submit --after last true); touch go; taskd retry last",
-        "both again: (.*)",
+        "them again: (.*)",
         "ADVICE --wait",
     ),
     "an absolute path that is sent": Case(

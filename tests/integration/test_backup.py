@@ -134,7 +134,7 @@ def test_a_worker_keeps_nothing_to_back_up(shared: Cluster, tmp_path: Path) -> N
     worker = shared.daemons[1]
     done = taskd("backup", str(tmp_path / "b"), socket=worker.socket)
     assert done.returncode == 1
-    assert "worker only" in done.stderr
+    assert "is a worker, and has nothing to back up" in done.stderr
     assert not list(tmp_path.iterdir())
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import time
+from itertools import islice
 from typing import Any
 
 import click
@@ -98,12 +99,17 @@ def retry(
 
 def _waits_in_vain(session: Session, task_id: str) -> bool:
     """Whether a retry needs the success of tasks that have ended without it. Prints what to do then."""
-    after = session.read(endpoints.task(task_id), TaskDetail).after
-    needed = (session.find(endpoints.task(text), TaskView) for text in after[:CHECKED_MAX] if ":" not in text)
-    failed = " ".join(name_of(task) for task in needed if task and task.is_finished and task.state != "succeeded")
+    conditions = list(session.read(endpoints.task(task_id), TaskDetail).after)
+    names = []
+    for text in islice(conditions, CHECKED_MAX):  # The list grows.
+        task = None if ":" in text else session.find(endpoints.task(text), TaskDetail)
+        if task is not None and task.is_finished and task.state != "succeeded":
+            names.append(name_of(task))
+            conditions += [earlier for earlier in task.after if earlier not in conditions]
+    failed = " ".join(reversed(names))
     if failed:
         command = f"taskd retry {failed} {short(task_id)}"
-        warn(f"the retry is cancelled, because it waits for {failed}. To run both again: {command}")
+        warn(f"the retry is cancelled, because it waits for {failed}. To run them again: {command}")
     return bool(failed)
 
 
