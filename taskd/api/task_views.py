@@ -115,8 +115,9 @@ def _common(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> d
 
 def finished_s(row: TaskRow, last: Attempt | None) -> float | None:
     """When a task ended. If its attempt `last` ended it, the leader may have heard of that much later."""
-    if row.state in _DECIDED_BY_ATTEMPT and last is not None and last.started_s and last.ended_s:
-        return last.ended_s
+    ended_s = last.ended_s if last is not None and row.state in _DECIDED_BY_ATTEMPT else 0.0
+    if ended_s and row.submitted_s <= ended_s <= row.finished_s:  # The worker's clock may be wrong.
+        return ended_s
     return row.finished_s or None
 
 

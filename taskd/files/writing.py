@@ -29,22 +29,22 @@ def write_content(descriptor: int, content: Iterable[bytes], on_bytes: OnBytes) 
 def replace_file(path: str, header: Header, content: Iterable[bytes], on_bytes: OnBytes = bool) -> None:
     """Write a regular file completely or not at all, in place of any older one.
 
-    The permissions are limited by those of the older file, or else by the umask. Missing directories are created, and
-    links to directories are followed. Raises ProtocolError, and OSError with this path.
+    The permissions are limited by those of the older file. The umask applies too, unless that was a regular file with
+    the same owner and group. Missing directories are created, and links to directories are followed.
+
+    Raises ProtocolError, and OSError with this path.
     """
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
-    permissions = header.mode & PERMISSIONS
-    allowed = _allowed_by(path)
-    if allowed is not None:
-        permissions &= allowed
+    permissions = header.mode & PERMISSIONS & _allowed_by(path)
     if sys.platform == "win32":  # There, a file without a write bit could not be replaced later.
         flags |= os.O_BINARY
         permissions = 0o666
     with _renamed_to(path) as temporary:
         descriptor = os.open(temporary, flags, permissions)
         try:
-            if sys.platform != "win32" and allowed is not None:
-                with contextlib.suppress(OSError):  # Some file systems have no permissions.
+            with contextlib.suppress(OSError):  # There is no older file, or the file system has no permissions.
+                is_alike = _type_and_owners(os.lstat(path)) == _type_and_owners(os.fstat(descriptor))
+                if sys.platform != "win32" and is_alike:
                     os.fchmod(descriptor, permissions)
             write_content(descriptor, content, on_bytes)
         finally:
@@ -52,14 +52,18 @@ def replace_file(path: str, header: Header, content: Iterable[bytes], on_bytes: 
         os.utime(temporary, ns=(header.modified_ns,) * 2)
 
 
-def _allowed_by(path: str) -> int | None:
-    """The permissions that give no other user more access than this file does. None if there is no such file."""
+def _allowed_by(path: str) -> int:
+    """The permissions that give no other user more access than this file does. All, if there is no such file."""
     try:
         mode = os.stat(path).st_mode
     except OSError:
-        return None
+        return PERMISSIONS
     execute_if_readable = (mode & READ_BY_OTHERS) >> 2
     return mode | execute_if_readable | stat.S_IRWXU
+
+
+def _type_and_owners(status: os.stat_result) -> tuple[int, int, int]:
+    return stat.S_IFMT(status.st_mode), status.st_uid, status.st_gid
 
 
 def replace_by_link(path: str, header: Header) -> None:

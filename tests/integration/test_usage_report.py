@@ -71,7 +71,7 @@ def test_purged_tasks_are_reported_also_after_the_setting_was_raised(fresh: Clus
     [result] = daemon.wait(daemon.submit({"argv": ["true"]})).values()
     report = daemon.ok("GET", "/v1/usage?since=1h")
     assert "they were deleted" in report["warnings"][0]
-    assert report["complete_since"] == daemon.ok("GET", f"/v1/tasks/{result['id']}")["finished"]
+    assert report["complete_since"] == daemon.ok("GET", f"/v1/tasks/{result['id']}")["changed"]
     assert daemon.ok("GET", "/v1/usage?since=1ms")["warnings"] == []
 
 

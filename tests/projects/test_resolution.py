@@ -392,3 +392,9 @@ def test_the_settings_of_the_projects_owner_are_accepted(root: Path) -> None:
 def test_packages_in_the_table_of_another_tool_are_named(root: Path, table: str) -> None:
     fill(root, {"pyproject.toml": pyproject("own", "leaf", more=f"[tool.{table}]\ndev = ['tree']")})
     assert any(f"[tool.{table}] is not read" in note for note in notes())
+
+
+def test_a_pinned_hash_is_only_for_its_version(root: Path) -> None:
+    pinned = f"--hash=sha256:{'0' * 64}"
+    fill(root, {"requirements.txt": f"leaf==1 ; os_name == 'nt' {pinned}\nleaf==2.0 ; os_name != 'nt'"})
+    assert [line.endswith(pinned) for line in package_list(environment())] == [True, False]

@@ -57,3 +57,9 @@ def test_times_follow_slurm_time_format(form: str, day: str, expected: str, monk
     monkeypatch.setattr(time, "time", lambda: now_s)
     monkeypatch.setenv("SLURM_TIME_FORMAT", form)
     assert values.instant_text(values.instant_s(f"{day}T12:34")) == expected
+
+
+def test_a_variable_alone_cancels_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SCANCEL_USER", "anna")
+    with pytest.raises(InvalidRequest, match="no job is named"):
+        scancel.run([])

@@ -12,6 +12,7 @@ from urllib.parse import unquote, urlsplit
 from urllib.request import url2pathname
 
 from packaging.markers import InvalidMarker, Marker
+from packaging.specifiers import Specifier
 from packaging.utils import canonicalize_name
 
 from taskd.errors import InvalidRequest, short_list
@@ -102,17 +103,17 @@ def with_hashes_of(path: Path, pins: Iterable[Pin], python: str) -> list[Pin]:
     Raises:
         InvalidRequest: The file has `--require-hashes`, and no hash for a package that this Python needs.
     """
-    hashes: dict[str, list[str]] = defaultdict(list)
+    lines: dict[str, list[str]] = defaultdict(list)
     for file in with_includes(path):
         for line in _lines_of(file):
-            hashes[_package_in(line)] += _HASH.findall(line)
+            lines[_package_in(line)].append(line)
     hashed = []
     lacking = []
     for pin in pins:
-        own = hashes[_package_in(pin.line)]
+        own = _hashes_for(pin, lines[_package_in(pin.line)]) or _hashes_for(pin, lines[pin.name])
         options = "".join(f" --hash={it}" for it in dict.fromkeys(own))
         hashed.append(pin._replace(line=pin.line.removesuffix(pin.hash_options) + options) if own else pin)
-        if not own and pin.applies(python):
+        if not own and "#sha256=" not in pin.line and pin.applies(python):
             lacking.append(pin.path.name if pin.path else pin.name)
     if lacking and ("--require-hashes", "") in options_in(path):
         raise InvalidRequest(
@@ -122,9 +123,19 @@ def with_hashes_of(path: Path, pins: Iterable[Pin], python: str) -> list[Pin]:
     return hashed
 
 
+def _hashes_for(pin: Pin, lines: Iterable[str]) -> list[str]:
+    """The hashes in those lines of a package that do not name another version."""
+    hashes = []
+    for line in lines:
+        exact = re.match(r"[^;@]*?(===?\s*[\w.!+*-]+)", line)
+        if not (exact and pin.version) or Specifier(exact[1]).contains(pin.version, prereleases=True):
+            hashes += _HASH.findall(line)
+    return hashes
+
+
 def _package_in(line: str) -> str:
     """What a line and uv's answer to it have in common: a URL, or the canonical name of a package or of a file."""
-    requirement = re.split(r"\s--hash|[;#]", line)[0].strip()
+    requirement = re.split(r"\s--|[;#]", line)[0].strip()
     if url := re.search(r"https?://[^\s\[]+", requirement):
         return unquote(url[0])
     last_part = unquote(re.split(r"[@/\\]", requirement)[-1])

@@ -65,7 +65,8 @@ def run(arguments: Sequence[str]) -> int:
     given, words = COMMAND.parse(arguments)
     options = COMMAND.from_environment(os.environ, given)
     options.update(given, [[BATCH, FULL]])
-    if not words and not any(option in options for option in FILTERS):
+    # A variable alone chooses no jobs, or `scancel $JOB` with an empty $JOB could cancel all.
+    if not words and not any(option in given for option in FILTERS):
         raise InvalidRequest("no job is named: write scancel NUMBER, or scancel --me")
     ids = jobs.ids_in(words) if words else None
     if any(job_id.step not in ("", "batch") for job_id in ids or ()):
