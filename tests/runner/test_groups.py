@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 import signal
@@ -175,6 +176,7 @@ def supervised(kernel: Kernel, directory: Path, monkeypatch: pytest.MonkeyPatch)
         pid = os.fork()
         if pid == 0:
             try:
+                gc.freeze()  # The garbage of earlier tests must not close descriptors of the supervisor.
                 os.setsid()
                 os.dup2(listener.fileno(), main.LISTEN_FD)
                 os.environ |= {"LISTEN_PID": str(os.getpid()), "LISTEN_FDS": "1"}
@@ -191,8 +193,9 @@ async def test_limited_task_runs_in_its_group(kernel: Kernel, supervised: Path) 
         resources = {"memory": (64 << 20) * 1000, "cpus": 2000, "pids": 10_000}
         key = stage.start("sh", "-c", "echo $0 $1; exit 5", "zero", "one two", resources=resources)
         end = await stage.end_of(key)
-        assert end.report.error is None
-        assert (end.outcome, end.report.exit_code, end.stdout) == (Outcome.EXIT_NONZERO, 5, "zero one two\n")
+        assert (end.report.error, end.report.warnings, end.report.stderr_tail) == (None, (), b"")
+        assert (end.outcome, end.report.exit_code) == (Outcome.EXIT_NONZERO, 5)
+        assert end.stdout == "zero one two\n", end.report
         assert (end.report.cpu_s, end.report.memory_peak_bytes) == (2.5, 123456789)
         wanted = {
             "cgroup.procs": "0",  # The task moves itself.

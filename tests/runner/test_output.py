@@ -130,6 +130,28 @@ async def test_a_negative_offset_is_returned_as_an_absolute_offset(output: Outpu
     assert await _chunks(output.stream(key.task_id, 1, "stdout", -40)) == [(0, b""), (0, b"0123456789")]
 
 
+async def test_text_is_kept_although_the_file_system_reports_a_hole(
+    output: Output, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def find_no_data(*_: int) -> int:
+        raise OSError(errno.ENXIO, os.strerror(errno.ENXIO))
+
+    key = new_key()
+    capture = _begin(output, key)
+    _say(capture, b"not yet on the disk")
+    monkeypatch.setattr(os, "lseek", find_no_data)
+    assert await _all(output.stream(key.task_id, 1, "stdout")) == b"not yet on the disk"
+    assert _end(output, capture).stdout_tail == b"not yet on the disk"
+
+
+async def test_zeros_that_a_task_has_written_are_kept(output: Output) -> None:
+    key = new_key()
+    capture = _begin(output, key)
+    _say(capture, bytes(3 * OUTPUT_TAIL_BYTES))
+    assert await _all(output.stream(key.task_id, 1, "stdout")) == bytes(3 * OUTPUT_TAIL_BYTES)
+    assert _end(output, capture).stdout_tail == bytes(OUTPUT_TAIL_BYTES)
+
+
 async def test_long_output_keeps_its_end_and_the_offsets_show_the_gap(tmp_path: Path) -> None:
     limit, size = 256 << 10, 4 << 20
     async with Stage(tmp_path, configure=Configure(output_bytes_max=limit)) as stage:

@@ -34,8 +34,9 @@ from taskd.runner.handlers.messages import (
 )
 from taskd.runner.handlers.shared_memory import SharedPage
 from taskd.runner.handlers.worker_log import HandlerLog
+from taskd.runner.output.capture import read_kept
 from taskd.runner.output.memory_capture import WrittenOutput, read_written
-from taskd.runner.output.output import read_chunk
+from taskd.runner.output.output import CHUNK_BYTES
 from taskd.runner.output.retention import Stream
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.runner.task_process import TaskProcess
@@ -239,7 +240,7 @@ class Child:
         is_stdout = stream == "stdout"
         descriptor = self._process.stdout if is_stdout else self._process.stderr
         first = self.page.output_from[0 if is_stdout else 1]
-        start, data = read_chunk(descriptor, first + offset)
+        start, data = read_kept(descriptor, first + offset, CHUNK_BYTES)
         # The data may belong to a later call if this one has just ended.
         return (start - first, data) if self.page.begun == number else None
 

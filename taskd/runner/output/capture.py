@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 
 from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES
@@ -57,8 +58,8 @@ class Capture:
             if not size:
                 return b""
             with open(self.paths[stream], "rb", buffering=0) as file:
-                start = max(size - OUTPUT_TAIL_BYTES, first_kept(file.fileno(), size))
-                return os.pread(file.fileno(), size - start, start)
+                _, tail = read_kept(file.fileno(), max(0, size - OUTPUT_TAIL_BYTES), OUTPUT_TAIL_BYTES)
+                return tail
         except OSError as error:
             self.errors[stream] = error
             self.keeps_short = True  # The worker may be out of file descriptors, so the files are the only copy.
@@ -81,9 +82,23 @@ def attempt_of(name: str) -> tuple[bytes, int, Stream]:
     return bytes.fromhex(task), int(number), STREAMS[STREAMS.index(stream)]
 
 
-def first_kept(descriptor: int, size: int) -> int:
-    """The offset of the first byte that was not dropped. Dropping leaves a hole at the front of a file."""
+def read_kept(descriptor: int, offset: int, bytes_max: int) -> tuple[int, bytes]:
+    """The first bytes from `offset` on that were not dropped, and their offset. Raises OSError.
+
+    Dropping leaves a hole at the front of a file, and a hole reads as zeros. The file system is asked about holes only
+    then, so a wrong answer cannot cost any text.
+    """
+    while True:
+        data = os.pread(descriptor, bytes_max, offset)
+        if b"\0" not in data or (first_kept := _first_kept(descriptor)) <= offset:
+            return offset, data
+        offset = first_kept
+
+
+def _first_kept(descriptor: int) -> int:
     try:
-        return min(os.lseek(descriptor, 0, os.SEEK_DATA), size)
-    except OSError:  # The whole file is one hole.
-        return size
+        return os.lseek(descriptor, 0, os.SEEK_DATA)
+    except OSError as error:
+        if error.errno != errno.ENXIO:
+            raise
+        return os.fstat(descriptor).st_size  # The whole file is one hole.

@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Collection
 from pathlib import Path
 
 from taskd.protocol.messages import AttemptKey
-from taskd.runner.output.capture import Capture, attempt_of, first_kept
+from taskd.runner.output.capture import Capture, attempt_of, read_kept
 from taskd.runner.output.retention import STREAMS, OutputRetention, Stream
 
 CHUNK_BYTES = 64 << 10
@@ -91,7 +91,7 @@ class Output:
             wait_s = POLL_S_MIN
             while True:
                 has_ended = capture is None or capture.ended.is_set()
-                start, data = read_chunk(descriptor, offset)
+                start, data = read_kept(descriptor, offset, CHUNK_BYTES)
                 if data:
                     yield start, data
                     offset = start + len(data)
@@ -104,14 +104,3 @@ class Output:
                     wait_s = min(wait_s * 2, POLL_S_MAX)
         finally:
             os.close(descriptor)
-
-
-def read_chunk(descriptor: int, offset: int) -> tuple[int, bytes]:
-    """The next chunk that was not dropped, and its offset."""
-    while True:
-        size = os.fstat(descriptor).st_size
-        start = max(offset, first_kept(descriptor, size))
-        data = os.pread(descriptor, max(0, min(CHUNK_BYTES, size - start)), start)
-        # Otherwise the shim has just dropped this chunk, and we have read zeros.
-        if first_kept(descriptor, size) <= start:
-            return start, data
