@@ -22,7 +22,7 @@ from taskd.client.result_stream import ResultStream
 from taskd.client.streams import readable
 from taskd.client.submission import groups_of
 from taskd.futures.batches import CallBatch
-from taskd.futures.outcomes import InitializerRaised, error_of_task
+from taskd.futures.outcomes import InitializerRaised, Outcomes, error_of_task
 from taskd.futures.task_codec import TaskCodec
 
 Value = TypeVar("Value")
@@ -60,7 +60,7 @@ class ManagerThread:
         # This lock guards all attributes below, and each `map`. It is the only lock, and it is reentrant, because the
         # garbage collector can close an Executor or the iterator of a `map` at any moment.
         self.lock = threading.RLock()
-        self._unfinished = 0  # the number of unfinished batches
+        self._unfinished: set[object] = set()  # the batches that have not ended, and are not cancelled
         self._new: list[CallBatch] = []
         self._cancelled: list[CallBatch] = []
         self._cancels_queued = False
@@ -72,7 +72,7 @@ class ManagerThread:
     @property
     def is_idle(self) -> bool:
         """Whether all batches have ended or were cancelled."""
-        return self._unfinished == 0
+        return not self._unfinished
 
     @property
     def is_forked(self) -> bool:
@@ -84,7 +84,7 @@ class ManagerThread:
         with self.lock:
             if self._closed.is_set():
                 raise RuntimeError("cannot schedule new futures after shutdown")
-            self._unfinished += 1
+            self._unfinished.add(batch)
             self._enqueue(batch)
         batch.add_done_callback(self._on_batch_done)
 
@@ -93,9 +93,9 @@ class ManagerThread:
             self._new.append(batch)
             self._wake()
 
-    def _on_batch_done(self, _: object) -> None:
+    def _on_batch_done(self, batch: object) -> None:
         with self.lock:
-            self._unfinished -= 1
+            self._unfinished.discard(batch)
 
     def cancel(self, batch: CallBatch) -> None:
         """End the task of a cancelled batch."""
@@ -194,7 +194,7 @@ class ManagerThread:
         calls = batch.close()
         batch.submissions += 1
         if (batch.cancelled() and not batch.task_id) or not calls:
-            batch.finish(None)
+            self._finish(batch, None)
             return b""
         task_id = batch.task_id or new_id()
         try:
@@ -202,7 +202,7 @@ class ManagerThread:
                 raise self.broken
             task, batch.task_blobs = self._codec.encode(calls, task_id)
         except Exception as error:  # Files cannot be uploaded, or an option is not JSON.
-            batch.finish(error)
+            self._finish(batch, error)
             return b""
         batch.task_id = task_id
         self._open[task_id] = batch
@@ -223,7 +223,7 @@ class ManagerThread:
     def _cancel_tasks(self, batches: list[CallBatch], cancels_queued: bool) -> None:
         ended = [batch for batch in batches if self._open.pop(batch.task_id, None) is not None]
         for batch in ended:
-            batch.finish(None)
+            self._finish(batch, None)
         with suppress(TaskdError):
             self._client.cancel(batch.task_id for batch in ended)
             if cancels_queued:
@@ -266,7 +266,7 @@ class ManagerThread:
     def _on_result(self, batch: CallBatch, result: Result) -> None:
         # Another program has cancelled the task, or `shutdown` did before the task had started.
         if result.state == "cancelled":
-            batch.finish(None)
+            self._finish(batch, None)
         elif result.result is not None:
             self._on_outcomes(batch, result)
         elif result.error is not None and result.error.type == "NoInputs":
@@ -282,9 +282,9 @@ class ManagerThread:
             if isinstance(error, TaskdError) and self._may_run_twice:  # The file with the results is lost.
                 self._send_again(batch, error, is_new_task=True)
             else:
-                batch.finish(error)
+                self._finish(batch, error)
         else:
-            batch.finish(outcomes)
+            self._finish(batch, outcomes)
 
     def _on_task_error(self, batch: CallBatch, error: Exception) -> None:
         if isinstance(error, InitializerRaised):
@@ -293,7 +293,7 @@ class ManagerThread:
             self._fail(others, error)
             with suppress(TaskdError):
                 self._client.cancel(others)
-        batch.finish(error)
+        self._finish(batch, error)
 
     def _try(self, stream: ResultStream[Result], call: Callable[[], Value]) -> Value | None:
         """Open or read a stream. Returns None if the daemon has rejected the request."""
@@ -320,17 +320,22 @@ class ManagerThread:
     def _send_again(self, batch: CallBatch, error: Exception, *, is_new_task: bool) -> None:
         """Submit a batch again. If it keeps its id and the cluster still has the task, it does not run twice."""
         if batch.submissions >= SUBMISSIONS_MAX:
-            batch.finish(error)
+            self._finish(batch, error)
             return
         if is_new_task:
             batch.task_id = ""
         self._paused_until_s = time.monotonic() + RESUBMIT_PAUSE_S * (batch.submissions - 1)
         self._enqueue(batch)
 
+    def _finish(self, batch: CallBatch, ending: Outcomes | BaseException | None) -> None:
+        """A future wakes its reader before it runs its callbacks. That reader must already find this Executor idle."""
+        self._on_batch_done(batch)
+        batch.finish(ending)
+
     def _fail(self, ids: Iterable[str], error: Exception) -> None:
         for task_id in list(ids):
             if (batch := self._open.pop(task_id, None)) is not None:
-                batch.finish(error)
+                self._finish(batch, error)
 
     def _add_streams(self, chunks: Iterable[Chunk]) -> None:
         self._streams += [ResultStream(self._client.transport, chunk, ENDLESS, decode_wait_line) for chunk in chunks]

@@ -28,7 +28,7 @@ def run(cluster: Cluster, *arguments: object) -> Any:
     environment = {**os.environ, "TASKD_SOCKET": str(cluster.head.socket)}
     command = [sys.executable, *map(str, arguments)]
     ran = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=100, check=False)
-    assert (ran.returncode, ran.stderr) == (0, "")
+    assert (ran.returncode, ran.stderr) == (0, ""), ran.stderr
     return json.loads(ran.stdout)
 
 

@@ -7,6 +7,8 @@ import json
 import pickle
 import socket
 import sys
+import threading
+import time
 import warnings
 
 import numpy
@@ -85,6 +87,20 @@ def a_large_variable_can_be_changed_between_calls(executor):
         assert executor.submit(lambda: large[0]).result() == number
         large[1] = number
         assert list(executor.map(lambda place: large[place], [1])) == [number]
+
+
+@case
+def a_change_is_noticed_at_the_moment_when_a_map_has_ended(_):
+    def let_the_main_thread_go_first(frame, event, _):
+        if event == "call" and frame.f_code.co_name == "_invoke_callbacks":
+            time.sleep(0.1)
+
+    threading.setprofile(let_the_main_thread_go_first)
+    with Executor(1, python=sys.executable) as executor:
+        assert list(executor.map(lambda place: large[place], [2])) == [0]
+        large[2] = 7
+        assert executor.submit(lambda: large[2]).result() == 7
+    threading.setprofile(None)
 
 
 @case
