@@ -1118,3 +1118,22 @@ def test_short_calls_share_a_slot_and_never_one_with_a_long_task(world: World) -
     assert sorted(begin.spec.type for begin in running.values()) == ["echo"] * 256 + ["sleep"]
     (other,) = world.submit(type="sleep", priority=1)
     assert world.where(other) == []
+
+
+def test_the_wait_of_a_task_counts_from_when_it_is_ready(world: World) -> None:
+    world.cluster(workers=0)
+    ready_s = world.utc + 20
+    world.submit(not_before_s=ready_s)
+    world.run(25)
+    assert world.scheduler.task_cache.queue.oldest_s() == {"default": pytest.approx(ready_s, abs=1)}
+
+
+def test_a_cancelled_task_does_not_shorten_the_expected_duration(world: World) -> None:
+    world.cluster()
+    finished, cancelled = world.submit(2)
+    scheduling_class = world.scheduler.task_cache.tasks[finished].scheduling_class
+    assert scheduling_class is not None
+    world.end(finished, took_s=30)
+    world.cancel(cancelled)
+    world.end(cancelled, Outcome.SIGNAL, took_s=1)
+    assert scheduling_class.mean_s == pytest.approx(30)

@@ -177,7 +177,7 @@ class TaskLifecycle:
         attempts = task.record.attempts
         number = max(len(attempts), attempts[-1].number) + 1 if attempts else 1  # Old attempts may be dropped.
         if number == 1 and task.spec.entry is None:  # Entries have the time of their array.
-            self._stats.wait.observe(now_s - max(task.spec.submitted_s, task.spec.not_before_s))
+            self._stats.wait.observe(now_s - task.changed_s)
         term = outbox.term
         lsn = outbox.lsn
         signature = self._signer.of_attempt(task.id, number, term, lsn)
@@ -220,7 +220,8 @@ class TaskLifecycle:
             duration_s = ended.ended_s - ended.started_s if ended.ended_s > ended.started_s else 0.0
             self._stats.duration.observe(duration_s)
             assert task.scheduling_class is not None
-            task.scheduling_class.ran(duration_s)
+            if not task.record.cancel_wanted:  # Otherwise this is not how long such a task takes.
+                task.scheduling_class.ran(duration_s)
         if outcome is _LOST:
             # The worker's journal shows that the attempt started, but not when. This is the earliest possible time.
             attempt.started_s = attempt.started_s or attempt.dispatched_s

@@ -16,7 +16,7 @@ from heapq import heapify, heappop, heappush, nsmallest
 from itertools import chain
 from typing import NamedTuple
 
-from taskd.core.tasks.backlog import ENTRY_BYTES, entry_of
+from taskd.core.tasks.backlog import ENTRY_BYTES, due_of, entry_of
 from taskd.core.tasks.packed_set import PackedSet, take_first
 from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
 from taskd.core.tasks.spec import TaskSpec
@@ -246,10 +246,12 @@ class ClassQueue:
                 count += packed.count_below(rank[1])
         return count
 
-    def oldest(self) -> bytes | None:
-        """The entry of the oldest task."""
-        entries = [packed.first() or b"" for packed in self._on_disk.values()]
-        return min(chain(self._waiting, self._spilled, entries), default=None)
+    def ready_since_s(self) -> float | None:
+        """Since when the task that has waited longest is ready, UTC. For tasks that are only on disk, this is the time
+        of their submission."""
+        in_memory = (task.changed_s for task in chain(self._waiting.values(), self._spilled.values()))
+        on_disk = (due_of(entry)[0] for packed in self._on_disk.values() if (entry := packed.first()))
+        return min(chain(in_memory, on_disk), default=None)
 
 
 def rank_of(task: Task) -> Rank:

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from math import inf
 
-from taskd.core.tasks.backlog import due_of
 from taskd.core.tasks.class_queue import ClassQueue, Restriction, rank_of
 from taskd.core.tasks.scheduling_class import NO_WORKER, Cap, SchedulingClass, SchedulingClassKey, class_key
 from taskd.core.tasks.spec import TaskSpec
@@ -201,15 +200,12 @@ class ReadyQueue:
         return came
 
     def oldest_s(self) -> dict[str, float]:
-        """For each queue, when its oldest waiting task was submitted, UTC."""
+        """For each queue, since when the task that has waited longest is ready, UTC."""
         oldest: dict[str, float] = {}
         for class_queue in self.class_queues():
-            entry = class_queue.oldest()
-            if entry is not None:
-                submitted_s = due_of(entry)[0]
-                oldest[class_queue.scheduling_class.queue] = min(
-                    submitted_s, oldest.get(class_queue.scheduling_class.queue, submitted_s)
-                )
+            queue = class_queue.scheduling_class.queue
+            if (since_s := class_queue.ready_since_s()) is not None:
+                oldest[queue] = min(since_s, oldest.get(queue, since_s))
         return oldest
 
     # -- Capacity ------------------------------------------------------------------------------------------------------

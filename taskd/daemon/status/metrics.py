@@ -141,10 +141,10 @@ class NodeCollector(Collector):
     def _live(self, scheduler: Scheduler) -> Iterator[Metric]:
         tasks = GaugeMetricFamily("taskd_tasks", "Unfinished tasks.", labels=["state", "queue"])
         yield _each(tasks, scheduler.counts().items())
-        age = GaugeMetricFamily("taskd_queue_oldest_age_seconds", "Age of the oldest ready task.", labels=["queue"])
+        age = GaugeMetricFamily("taskd_queue_oldest_age_seconds", "Longest wait of a ready task.", labels=["queue"])
         now_s = self._shell.utc()
         oldest = scheduler.task_cache.queue.oldest_s()
-        yield _each(age, (((queue,), max(0.0, now_s - submitted_s)) for queue, submitted_s in oldest.items()))
+        yield _each(age, (((queue,), max(0.0, now_s - since_s)) for queue, since_s in oldest.items()))
         states = Counter(("worker", _worker_state(worker)) for worker in scheduler.registry)
         yield _each(GaugeMetricFamily("taskd_nodes", "Known workers.", labels=["role", "state"]), states.items())
         amounts = [
