@@ -342,11 +342,17 @@ def _as_json(body: bytes, response: aiohttp.ClientResponse) -> tuple[bytes, str]
         if claims_json or not isinstance(value, float) or repr(value).encode() == stripped:
             return msgspec.json.format(stripped, indent=-1), ""  # The API sends one result per line.
     try:
-        charset = codecs.lookup(response.charset or "utf-8").name
-        text = msgspec.json.encode(stripped.decode("utf-8" if charset in _HOST_NAME_CODECS else charset))
+        text = msgspec.json.encode(stripped.decode(_charset(response)))
     except (UnicodeError, LookupError):
         return b"", "the answer is not kept, because it is neither JSON nor text in UTF-8 or in its stated charset"
-    return text, "the answer is kept as text, because it is not valid JSON" if claims_json else ""
+    warning = "the answer is kept as text, because it is not valid JSON, or a number or its depth is too large"
+    return text, warning if claims_json else ""
+
+
+def _charset(response: aiohttp.ClientResponse) -> str:
+    """Raises LookupError."""
+    charset = codecs.lookup(response.charset or "utf-8").name
+    return "utf-8" if charset in _HOST_NAME_CODECS else charset
 
 
 async def _failure(named: str, response: aiohttp.ClientResponse) -> CallResult:
@@ -364,15 +370,20 @@ async def _error(named: str, response: aiohttp.ClientResponse) -> ErrorInfo:
         body = _decompressed(await _read(response, ERROR_BYTES_MAX), response)[:ERROR_BYTES_MAX]
     except (aiohttp.ClientError, OSError, zlib.error):
         body = b""  # Only the status is reported.
+    fault = Fault()
     with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         fault = msgspec.json.decode(body, type=_FaultAnswer).error
+    if fault.message:
         return error_info(fault.type or "ServiceError", fault.message, fault.traceback)
     message = f"{named}: {response.status} {response.reason or ''}".rstrip()
     if location := response.headers.get("Location"):
         # The body of a redirect repeats the location, and that often repeats the query of the request.
         return error_info("HttpStatus", f"{message}, to {public_url(location)}, which is not followed")
-    excerpt = body[:EXCERPT_BYTES].decode(errors="replace").strip()
-    return error_info("HttpStatus", f"{message}: {excerpt}" if excerpt else message)
+    try:
+        excerpt = body[:EXCERPT_BYTES].decode(_charset(response), "replace").strip()
+    except (UnicodeError, LookupError):
+        excerpt = body[:EXCERPT_BYTES].decode(errors="replace").strip()
+    return error_info(fault.type or "HttpStatus", f"{message}: {excerpt}" if excerpt else message, fault.traceback)
 
 
 def _wanted_wait_s(response: aiohttp.ClientResponse) -> float | None:

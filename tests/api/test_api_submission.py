@@ -324,6 +324,12 @@ async def test_keyed_ids_are_uuids_of_version_7_and_of_about_now(service: FakeSe
         ({"type": "http", "http": {"url": "http://a", "headers": {"A B": "c"}}}, "http.headers", "name of a header"),
         ({"type": "http", "http": {"url": "http://a", "headers": {"TE": "c"}}}, "http.headers.TE", "itself"),
         (
+            {"type": "http", "http": {"url": "http://a", "headers": {"x-taskd-attempt": "9"}}},
+            "http.headers.x-taskd-attempt",
+            "itself",
+        ),
+        ({"type": "http", "http": {"url": "http://a", "headers": {"X": "a", "x": "b"}}}, "http.headers.x", "again"),
+        (
             {"http": {"url": "http://a", "headers": {"content-type": "multipart/x"}}},
             "http.headers.content-type",
             "JSON",

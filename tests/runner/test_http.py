@@ -106,6 +106,12 @@ class Service:
     async def teapot(self, _: web.Request) -> web.Response:
         return web.json_response("short and stout", status=418)
 
+    async def foreign_fault(self, _: web.Request) -> web.Response:
+        return web.json_response({"error": {"type": "parse_exception", "reason": "no"}}, status=400)
+
+    async def latin_failure(self, _: web.Request) -> web.Response:
+        return web.Response(text="grüße", charset="iso-8859-1", status=500)
+
     async def hangs(self, request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse()
         await response.prepare(request)
@@ -242,6 +248,8 @@ async def test_answers_become_json(calls: Calls, name: str, result: bytes) -> No
     [
         ("fault", "OutOfPaper", "tray 2 is empty"),
         ("teapot", "HttpStatus", '418 I\'m a Teapot: "short and stout"'),
+        ("foreign_fault", "parse_exception", '400 Bad Request: {"error": {"type": "parse_exception", "reason": "no"}}'),
+        ("latin_failure", "HttpStatus", "500 Internal Server Error: grüße"),
         ("breaks", "ClientPayloadError", "failed"),
         ("found", "HttpStatus", "302 Found, to /echo, which is not followed"),
         ("circle", "TooManyRedirects", "more than 5 times"),

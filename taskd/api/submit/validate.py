@@ -54,6 +54,7 @@ _HEADER_NAME = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
 _HEADER_VALUE = re.compile(r"[^\x00-\x08\x0a-\x1f\x7f]*")
 # Headers that belong to the connection, not to the call.
 _HEADERS_OF_OURS = frozenset({"connection", "content-length", "expect", "te", "trailer", "transfer-encoding"})
+_HEADERS_OF_ATTEMPTS = frozenset({"x-taskd-task-id", "x-taskd-attempt", "x-taskd-fence"})
 _FORM_TYPES = ("application/x-www-form-urlencoded", "multipart/")
 _METHODS_WITHOUT_BODY = frozenset({"GET", "DELETE"})
 _NO_PARAMS = b"{}"
@@ -352,11 +353,14 @@ def _http(task: Submission) -> HttpCall:
         raise InvalidRequest(f"{without_password(target.url)!r} is not the URL of a service", field="http.url")
     if target.method in _METHODS_WITHOUT_BODY and bytes(task.params):
         raise InvalidRequest(f"a {target.method} call has no body to carry params", field="params")
+    spellings: dict[str, str] = {}
     for name, value in target.headers.items():
         if _HEADER_NAME.fullmatch(name) is None:
             raise InvalidRequest(f"{name!r} cannot be the name of a header", field="http.headers")
-        if name.lower() in _HEADERS_OF_OURS:
+        if name.lower() in _HEADERS_OF_OURS | _HEADERS_OF_ATTEMPTS:
             raise InvalidRequest("taskd sets this header itself", field=f"http.headers.{name}")
+        if (first := spellings.setdefault(name.lower(), name)) != name:
+            raise InvalidRequest(f"this is the header {first} again: join the values", field=f"http.headers.{name}")
         if name.lower() == "content-type" and value.strip().lower().startswith(_FORM_TYPES):
             text = "the body is always JSON. To send a form, run curl as a command"
             raise InvalidRequest(text, field=f"http.headers.{name}")
