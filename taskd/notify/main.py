@@ -23,10 +23,11 @@ from taskd.notify.message import MessageSubject, NotifyMessage, message_of
 from taskd.system import linux
 
 LOG_RECORDS_MAX = 10_000
+ANSWER_S_MAX = 60.0  # With Apprise's 4 s, a slow server would get the message again from each attempt.
 # Causes of a failure, by a pattern for Apprise's log.
 CAUSES = {
     r"Connection refused": "the connection was refused",
-    r"timed out": "the server did not answer in time",
+    r"timed out": "the server did not answer in time. If it is only slow, it may have the message nevertheless",
     r"Name or service not known|name resolution": "the host name is unknown on this worker",
     r"Network is unreachable|No route to host": "this worker cannot reach the server",
     r"CERTIFICATE_VERIFY_FAILED": "the server's certificate is not trusted",
@@ -79,6 +80,7 @@ def send(message: NotifyMessage, address: str) -> None:
     """Send a message. Raises NotSent."""
     import apprise  # noqa: PLC0415  # A quiet run of a schedule does not need it.
 
+    apprise.URLBase.socket_read_timeout = ANSWER_S_MAX  # The address can set another time.
     log = BufferingHandler(LOG_RECORDS_MAX)
     logger = logging.getLogger("apprise")
     logger.addHandler(log)

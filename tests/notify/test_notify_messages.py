@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import time
+from concurrent.futures import ThreadPoolExecutor
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
@@ -10,7 +13,8 @@ from taskd.client.answers import Result
 from taskd.client.user_settings import LINE, notify_address
 from taskd.errors import ConfigError
 from taskd.formats.notify_address import EXAMPLE, SCHEMES, service_of
-from taskd.notify.message import MessageSubject, message_of
+from taskd.notify.main import send
+from taskd.notify.message import MessageSubject, NotifyMessage, message_of
 from taskd.system.private_files import save_private
 
 SLACK = "T1JJ3T3L2/A1BRTD4JD/TIiajkdnlazkcOXrIdevi7FQ"
@@ -110,3 +114,17 @@ def test_the_query_of_a_webhook_is_sent_or_refused() -> None:
     with pytest.raises(ValueError, match="write a minus"):
         service_of("json://example.org/hook?token=abc")
     assert service_of("json://example.org/hook?-token=abc&method=put&+X-A=1").params == {"token": "abc"}
+
+
+@pytest.mark.slow
+def test_a_slow_server_gets_its_time() -> None:
+    class Slow(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["Content-Length"]))
+            time.sleep(5)  # longer than Apprise waits by itself
+            self.send_response(200)
+            self.end_headers()
+
+    with HTTPServer(("127.0.0.1", 0), Slow) as server, ThreadPoolExecutor() as pool:
+        pool.submit(server.handle_request)
+        send(NotifyMessage("title", "body", is_success=True), f"json://127.0.0.1:{server.server_port}/")
