@@ -45,6 +45,7 @@ class Session:
         self._access = access
         self.transport = Transport(socket, access=access, on_trouble=self._on_trouble)
         self.results_to = ""  # the value of --to for these files; empty: where their patterns start
+        self.fetches_in_place = False  # True: all results of this command join the files that it sends.
         self.files: TaskFiles | None = None  # uploads the files of the tasks that are submitted
         self.returned: FetchedFiles | None = None  # writes the files of the tasks that are submitted
         self._has_warned = False

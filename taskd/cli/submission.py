@@ -281,7 +281,9 @@ def with_files(session: Session, task: Json, directory: str = "") -> Json:
     session.returned = FetchedFiles(files, all_patterns, session.results_to or start, start=start)
     files.submitted_ns = time.time_ns()
     words = words_of(task.get("argv") or task.get("shell") or ())
-    on_inputs = functools.partial(report_inputs, task=task, words=words, directory=directory)
+    on_inputs = functools.partial(
+        report_inputs, task=task, words=words, directory=directory, fetches_in_place=session.fetches_in_place
+    )
     named = files.named(options, directory, command=words, is_array="array" in task, on_inputs=on_inputs)
     return {name: value for name, value in task.items() if name not in options} | named
 

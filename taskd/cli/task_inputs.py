@@ -14,7 +14,7 @@ import click
 from taskd.cli.files import INTERPRETER
 from taskd.cli.output import clean, plural, size_text, warn
 from taskd.client.files.file_sets import FileSet, size_of
-from taskd.client.files.task_inputs import TaskInputs, left_out_results
+from taskd.client.files.task_inputs import TaskInputs, left_out_results, sent_results
 from taskd.client.request import Json
 from taskd.errors import short_list
 
@@ -25,7 +25,7 @@ _LEFT_OUT = "taskd.left_out"
 _REPORTED = "taskd.reported_inputs"
 
 
-def report_inputs(inputs: TaskInputs, task: Json, words: Sequence[str], directory: str) -> None:
+def report_inputs(inputs: TaskInputs, task: Json, words: Sequence[str], directory: str, *, fetches_in_place: bool) -> None:
     """Print what goes with a task, whose command has these words. Raises UsageError if the command must fail."""
     if inputs.environment is not None:
         _check_program(words)
@@ -35,10 +35,15 @@ def report_inputs(inputs: TaskInputs, task: Json, words: Sequence[str], director
     for note in inputs.notes:
         _warn_once(clean(note))
     _check_earlier_results(inputs, task, directory)
+    if not fetches_in_place:
+        _check_sent_results(inputs, task)
     if inputs.root:
         _check_absolute_paths(words, inputs.root)
     left_out = (_from_start(name, inputs) for name in inputs.sent.left_out)
-    click.get_current_context().meta[_LEFT_OUT] = {path: _how_to_send(path, "--data", inputs) for path in left_out}
+    advice = {path: _how_to_send(path, "--data", inputs) for path in left_out}
+    if inputs.root and ".git" not in inputs.sent.members and os.path.isdir(os.path.join(inputs.root, ".git")):
+        advice[".git"] = f"add --send {shlex.quote(_from_start('.git', inputs))}"  # git's own error names it.
+    click.get_current_context().meta[_LEFT_OUT] = advice
     if size_of(inputs.sent.files) > COPIED_BYTES_MAX:
         path = shlex.quote(os.path.relpath(_largest_top(inputs.sent)))
         _warn_once(f"each task gets its own copy of these files. If tasks only read {path}, give it as --data {path}")
@@ -149,6 +154,12 @@ def _check_earlier_results(inputs: TaskInputs, task: Json, directory: str) -> No
         if task.get("resume"):
             raise click.UsageError(f"{text}. To continue from it, {advice}; or move it away")
         _warn_once(clean(f"{text}. If the command needs it, {advice}"))
+
+
+def _check_sent_results(inputs: TaskInputs, task: Json) -> None:
+    """Warn about sent files that another directory, or a later task, may expect among the results."""
+    if names := [_from_start(name, inputs) for name in sent_results(inputs.sent, inputs.start, task.get("fetch", ()))]:
+        _warn_once(clean(f"--fetch returns sent files only if the task changes them: {short_list(names, NAMED_MAX)}"))
 
 
 def _from_start(name: str, inputs: TaskInputs) -> str:

@@ -246,6 +246,12 @@ def test_files_that_are_missing_lost_or_at_risk_are_named(root: Path, taskd: Tas
     assert (refused.returncode, "To continue from it, add --send checkpoints" in refused.stderr) == (2, True)
 
 
+def test_a_command_that_needs_the_repository_is_told_how_to_send_it(root: Path, taskd: Taskd) -> None:
+    subprocess.run(["git", "init", "--quiet"], check=True)
+    assert "add --send .git" in taskd("run", "--project", "--", "git", "--git-dir=.git", "status").stderr
+    assert taskd("run", "--project", "--send", ".git", "--", "git", "status").returncode == 0
+
+
 def test_a_file_that_is_edited_while_the_task_runs_is_kept(root: Path, taskd: Taskd) -> None:
     fill(root, {"notes": "old"})
     ran = taskd("run", "--project", "--fetch", "notes", "--shell", f"echo task > notes; echo mine > {root}/notes")

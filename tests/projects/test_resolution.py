@@ -114,6 +114,13 @@ def test_the_default_groups_and_the_versions_of_other_tools_count(root: Path) ->
     assert pins(environment()) == ["leaf==1.0", "windows==1.0"]
 
 
+@pytest.mark.parametrize(("version", "is_told"), [("1.0", False), ("0.9", True)])
+def test_a_locked_version_that_the_index_lacks_is_named(root: Path, version: str, is_told: bool) -> None:
+    fill(root, {"pyproject.toml": pyproject("own", "leaf")})
+    fill(root, {"pdm.lock": f'[[package]]\nname = "leaf"\nversion = "{version}"\n'})
+    assert any(f"instead of {version}" in note for note in notes()) == is_told
+
+
 @pytest.mark.parametrize("dev", ["own[gpu]", "plugin"])
 def test_the_project_itself_never_comes_from_the_index(root: Path, index: Index, dev: str) -> None:
     index.add("own", "9.0")

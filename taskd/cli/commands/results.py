@@ -74,6 +74,8 @@ def results(session: Session, task_id: str, *, sort: str | None, as_csv: bool, a
     print_warnings(warnings)
     if has_result[True] and has_result[False]:
         warn(f"{plural(has_result[False], 'task')} succeeded without a result")
+    elif has_result[False] and not (as_csv or as_json):
+        warn("no task has a result: write JSON to $TASKD_RESULT_FILE. With --each, the last line of output counts too")
     columns = columns_of(rows)
     if sort is not None:
         rows = _sorted(rows, columns, sort)

@@ -88,6 +88,7 @@ def run(
     if not has_no_input and "input" not in options and is_input(sys.stdin):
         options["input"] = "-"
     session.results_to = to
+    session.fetches_in_place = not to
     task = with_files(session, {**task, **conditions(session, options), "id": new_id()})
     check_to(session, task)
     session.retry_for()

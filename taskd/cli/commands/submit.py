@@ -188,6 +188,7 @@ def submit(
     if to and not wait:
         raise click.UsageError(f"--to needs --wait. Or get the files later: taskd fetch ID --to {shlex.quote(to)}")
     session.results_to = to
+    session.fetches_in_place = wait and not to and work["toml"] is None
     found = read_work(session, **work)
     check_to(session, found.one)
     _warn_of_unread_input(work)

@@ -169,6 +169,12 @@ def left_out_results(sent: FileSet, start: str, fetch: Sequence[object]) -> list
     return list(filter(is_fetched, sent.left_out))
 
 
+def sent_results(sent: FileSet, start: str, fetch: Sequence[object]) -> list[str]:
+    """The names of the sent files that a pattern of `fetch` matches. Patterns start at `start`."""
+    patterns = [from_root(start, str(pattern)) for pattern in fetch]
+    return [file.name for file in sent.files if matches(file.name, patterns)] if patterns else []
+
+
 def _wants_project(options: Mapping[str, Any]) -> bool:
     wanted = options.get("project", False)
     if not isinstance(wanted, bool):

@@ -14,7 +14,7 @@ from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, UV_SETTINGS,
 from taskd.client.project.local_environment import LocalEnvironment
 from taskd.client.project.local_packages import LocalDirectory, local_directories
 from taskd.client.project.requirements import Pin, options_in, with_hashes_of
-from taskd.client.project.resolution import resolution_of
+from taskd.client.project.resolution import resolution_of, versions_in_other_lists
 from taskd.errors import InvalidRequest
 from taskd.files import environment_archive
 
@@ -99,6 +99,7 @@ def environment_of(
     notes += not_carried.missing_variables("\n".join([*options, *downloads]), variables)
     if project.lock is None:  # `uv run` would update the user's environment.
         notes += not_carried.other_versions(needed, local, listed_in)
+        notes += not_carried.other_versions_than_locked(needed, versions_in_other_lists(project))
         notes += [] if wheelhouse else not_carried.missing_packages(all_pins, local, listed_in)
     if not sends_git and any(directory.needs_repository for directory in directories):
         notes.append("the project's build asks git for its version or its data files. If they matter, add --send .git")

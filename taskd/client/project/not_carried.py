@@ -9,7 +9,7 @@ import configparser
 import contextlib
 import os
 import sys
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 
 from packaging.utils import canonicalize_name
@@ -77,6 +77,17 @@ def other_versions(pins: Iterable[Pin], local: LocalEnvironment, listed_in: str)
         yield (
             f"the task gets other versions than {local.path} has: {short_list(changes, NAMED_MAX)}. "
             f"To get the same, update that environment, or name the versions and their index in {listed_in}"
+        )
+
+
+def other_versions_than_locked(pins: Iterable[Pin], locked: Mapping[str, str]) -> Iterator[str]:
+    """A note if uv has not kept the versions in `locked`, which are by the name of the package."""
+    chosen = [pin for pin in pins if pin.version and pin.name in locked]
+    kept = {pin.name for pin in chosen if pin.version == locked[pin.name]}
+    if changes := [f"{pin.name} {pin.version} instead of {locked[pin.name]}" for pin in chosen if pin.name not in kept]:
+        yield (
+            f"the task gets other versions than your lock file or {REQUIREMENTS} has: "
+            f"{short_list(changes, NAMED_MAX)}. To insist on a version, write it into {PYPROJECT}"
         )
 
 

@@ -82,7 +82,7 @@ def resolution_of(
     # A package keeps its version from the user's environment, or else from the last answer, as long as that fits.
     # A version such as 2.5.1+cpu is only on a special index. Elsewhere, 2.5.1 is the nearest.
     preferred = {name: version.partition("+")[0] for name, version in local.versions.items()}
-    preferred |= _versions_in_other_lists(project)
+    preferred |= versions_in_other_lists(project)
     if remembered := _RESOLUTIONS.recall(key):
         digest, *fields = remembered
         last = Resolution(*fields)
@@ -94,7 +94,7 @@ def resolution_of(
     return resolution
 
 
-def _versions_in_other_lists(project: Project) -> dict[str, str]:
+def versions_in_other_lists(project: Project) -> dict[str, str]:
     """The versions in a poetry.lock, a pdm.lock or a requirements.txt beside the project's pyproject.toml."""
     assert project.manifest is not None
     versions: dict[str, str] = {}
