@@ -32,8 +32,8 @@ from taskd.core.tasks.arrays import (
     number_of,
     numbers_from,
 )
-from taskd.core.tasks.spec import CANCELLED, QUEUED, SUCCEEDED, ArraySpec, TaskSpec, TaskState, decode_spec
-from taskd.errors import InvalidRequest, NotFound
+from taskd.core.tasks.spec import CANCELLED, QUEUED, SUCCEEDED, ArraySpec, Condition, TaskSpec, TaskState, decode_spec
+from taskd.errors import Conflict, InvalidRequest, NotFound
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.tasks import TaskDetail, TaskResult
 
@@ -55,9 +55,14 @@ class Link(Struct, frozen=True):
     array: ArraySpec
 
     @property
+    def is_open(self) -> bool:
+        """Whether the array has not ended."""
+        return self.state < SUCCEEDED
+
+    @property
     def absent(self) -> TaskState:
         """The state of entries without a row. An array that has ended creates no more rows."""
-        return CANCELLED if self.state >= SUCCEEDED else QUEUED
+        return QUEUED if self.is_open else CANCELLED
 
 
 async def results(request: ApiRequest, service: Service) -> ApiResponse:
@@ -85,7 +90,7 @@ async def with_retries(array: TaskDetail, row: TaskRow, service: Service) -> Tas
     chains = Chains(service)
     chain = await chains.of(row.id)
     *retries, original = chain
-    open_links = [link for link in chain if link.state < SUCCEEDED]
+    open_links = [link for link in chain if link.is_open]
     array = replace(array, unfinished_arrays=[id_text(link.id) for link in open_links])
     if not 0 < sum(count_of(link.array) for link in retries) <= RETRIED_COUNTED_MAX:
         return array
@@ -195,10 +200,10 @@ class Chains:
             for entry, link in part.items():
                 yield number_of(entry), link, states.get(entry, link.absent)
 
-    async def upstreams(self, row: TaskRow) -> list[bytes]:
+    async def upstreams(self, row: TaskRow, wanted: Condition) -> list[bytes]:
         """The ids to wait for in place of a task that may have been retried.
 
-        The first id gives access to all results.
+        The first id gives access to all results. Raises Conflict if their ends would not show whether `wanted` holds.
         """
         spec = decode_spec(row.spec)
         if spec.entry is not None:
@@ -207,10 +212,23 @@ class Chains:
             return [await self._newest(row.id)]
         chain = await self.of(row.id)
         found = {chain[0].id: None}
-        if len(chain) > 1:
-            found |= {
-                link.id: None async for _, link, state in self.states(chain, numbers_of(chain)) if state != SUCCEEDED
-            }
+        if len(chain) == 1:
+            return list(found)
+        newest_results = Counter[bytes]()  # by array
+        async for _, link, state in self.states(chain, numbers_of(chain)):
+            newest_results[link.id] += 1
+            if state != SUCCEEDED:
+                found[link.id] = None
+        for link in chain[1:]:
+            # An array ends as failed even if its failed entries were retried. And conditions cannot say "one of these
+            # arrays fails".
+            has_retried_entries = newest_results[link.id] < count_of(link.array)
+            if link.is_open and (not wanted.allows_success or (has_retried_entries and not wanted.allows_failure)):
+                name = id_text(chain[-1].id)[-8:]
+                raise Conflict(
+                    "this sweep and a retry of it overlap, so a task cannot wait for its success or failure yet",
+                    advice=f"wait for its end first: taskd wait {name}. Or accept any end: --after any:{name}",
+                )
         return list(found)
 
     async def _newest(self, task_id: bytes) -> bytes:

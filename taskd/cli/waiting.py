@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Collection
 from contextlib import closing
 from functools import cached_property
 from itertools import chain
 
 import click
 from msgspec import to_builtins
+from msgspec.structs import replace
 
 from taskd.cli.commands.cancel import RETRIED_STATES
 from taskd.cli.exit_codes import OUTPUT_MISSING, TIMED_OUT, exit_code_of, print_warnings, sentence, text_of
@@ -16,6 +18,7 @@ from taskd.cli.files import report_fetched
 from taskd.cli.output import clean, note, plural, print_json, print_lines, short, warn
 from taskd.cli.progress import ProgressLine
 from taskd.cli.session import Session
+from taskd.cli.sweeps import means_whole_sweep, read_sweeps, warn_of_rest
 from taskd.client import endpoints
 from taskd.client.answers import Result, decode_result
 from taskd.client.arrays import entry_ids, is_array
@@ -33,12 +36,24 @@ BUILD_ERROR = "EnvironmentFailed"  # The type of the error of a task whose packa
 class Waiting:
     """Waits for the end of tasks, given by whole ids."""
 
-    def __init__(self, session: Session, ids: list[str], *, is_quiet: bool = False, run: str = "") -> None:
-        """`run` is the label of tasks that belong together. If it is given, each task is reported when it ends."""
+    def __init__(
+        self,
+        session: Session,
+        ids: list[str],
+        *,
+        is_quiet: bool = False,
+        run: str = "",
+        typed: Collection[str] | None = None,
+    ) -> None:
+        """`run` is the label of tasks that belong together. If it is given, each task is reported when it ends.
+
+        `typed` are the arguments of `taskd wait`, which also waits for the retries of sweeps: see sweeps.py.
+        """
         session.retry_for()
         self._session = session
         self._ids = ids
         self._run = run
+        self._typed = typed
         self._is_quiet = is_quiet
         self._is_timed_out = False
         self._warnings = Counter[str]()
@@ -68,6 +83,8 @@ class Waiting:
                     if self._run and not self._is_quiet:
                         self._progress.clear()
                         self._report_result(self.results[result.id])
+            if self._typed is not None:
+                self._wait_for_retries(self._typed, deadline)
         except TimeoutError:
             self._is_timed_out = True
         finally:
@@ -80,6 +97,34 @@ class Waiting:
             report_fetched(self._returned)
         if not self._is_quiet:
             self._summarise()
+
+    def _wait_for_retries(self, typed: Collection[str], deadline: Deadline) -> None:
+        """Replace the result of each array that stands for its whole sweep by the end of that sweep."""
+        for sweep in read_sweeps(self._session, self._ids, deadline):
+            if means_whole_sweep(sweep, typed):
+                result = self.results.pop(sweep.id)  # If the time runs out, the sweep has not ended.
+                state = self._ended_sweep(sweep, deadline).state
+                if state != result.state:
+                    result = replace(result, state=state, reason="", reason_code="")
+                self.results[sweep.id] = result
+            elif not self._is_quiet:
+                self._progress.clear()
+                warn_of_rest(sweep, "wait", self._ids)
+
+    def _ended_sweep(self, sweep: TaskDetail, deadline: Deadline) -> TaskDetail:
+        """Wait until no array of this sweep runs. Raises TimeoutError."""
+        sweep_id = sweep.id
+
+        def show_count(*_: object) -> None:
+            (whole,) = read_sweeps(self._session, [sweep_id], deadline)
+            self._progress.on_count(sweep_id, whole.count or {})
+
+        while sweep.unfinished_arrays:
+            window = MapWindow(groups_of(sweep.unfinished_arrays, show_count), is_ordered=False)
+            with closing(ResultMultiplexer(self._session.transport, window, deadline).results()) as results:
+                list(results)
+            (sweep,) = read_sweeps(self._session, [sweep_id], deadline)
+        return sweep
 
     @property
     def exit_code(self) -> int:
@@ -125,10 +170,7 @@ class Waiting:
             warn(f"{plural(left, 'task')} of {len(self._ids):,} had not ended in time")
         if any(result.provisional for result in self.results.values()):
             note("provisional: a scheduler that is away may have another result")
-        array_ids = filter(is_array, self._ids)
-        arrays = {
-            array_id: self._session.read(endpoints.task_with_retries(array_id), TaskDetail) for array_id in array_ids
-        }
+        arrays = {sweep.id: sweep for sweep in read_sweeps(self._session, self._ids)}
         for array_id, array in arrays.items():
             if count := array.count:
                 if array_id in self.results:

@@ -687,7 +687,8 @@ class Client(AnyClient[Transport]):
 
         Args:
             reference: An id, an unambiguous end of an id, or "last" for the newest task of this user. With ".3" at the
-                end, that entry of an array.
+                end, that entry of an array. A name means your newest task with that name, which may be a retry of
+                only some entries of an array.
 
         Returns:
             The handle of the task.

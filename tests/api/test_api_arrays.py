@@ -300,6 +300,9 @@ async def test_a_retried_array_has_the_tasks_that_did_not_succeed(service: FakeS
         service.end(entry, state=TaskState.FAILED if place in (4, 5, 8) else TaskState.SUCCEEDED)
     service.end(array, state=TaskState.FAILED)
     one = await retried(service, f"{array}.9")
+    assert "would exceed --at-once 7" in await why_not(service, array)
+    service.end(service.write(one, 9)[0])
+    service.end(one)
     rest = await retried(service, array)
     spec = decode_spec(service.stored[raw_id(rest)].spec)
     assert spec.array is not None

@@ -97,9 +97,62 @@ def test_a_retry_of_one_entry_keeps_the_others_in_sight(taskd: Taskd, tmp_path: 
     assert "is not a JSON object" in taskd("show", "partly.1").stdout
     Path("mended").touch()
     taskd("retry", "partly.2")
-    assert "this retry left out 1 failed task" in taskd("wait", "partly").stderr
+    assert "this retry left out 1 failed task" in taskd("wait", "last").stderr
+    assert taskd("wait", "partly").returncode == 1
     assert taskd("logs", "partly.3").stdout == "{'n': 3}\n"
     assert taskd("retry", "partly.3").returncode == 0
+
+
+def _overlapping(taskd: Taskd, name: str, *options: str) -> str:
+    """The id of a sweep whose first task has failed, and whose second waits for the file `go`."""
+    line = f"test $n = 2 || test -e {Path.cwd()}/mended || exit 1; until test -e {Path.cwd()}/go; do sleep 0.05; done"
+    sweep = taskd("submit", "-q", "--each", "n=1-2", "--name", name, *options, "--shell", line).stdout.strip()
+    assert taskd("wait", f"{sweep}.1").returncode == 1
+    Path("mended").touch()
+    return sweep
+
+
+def test_a_wait_for_a_sweep_includes_its_retries(taskd: Taskd) -> None:
+    sweep = _overlapping(taskd, "awaited")
+    assert taskd("retry", "awaited.1").returncode == 0
+    for condition in ("awaited", f"failed:{sweep}"):
+        assert "overlap" in taskd("submit", "--after", condition, "--", "true").stderr
+    assert taskd("submit", "--after", "any:awaited", "--", "true").returncode == 0
+    Path("go").touch()
+    for text in (sweep, "awaited"):
+        waited = taskd("wait", text, "--json")
+        assert (waited.returncode, json.loads(waited.stdout)["state"]) == (0, "succeeded")
+    assert taskd("run", "--after", "awaited", "--", "true").returncode == 0
+
+    Path("go").unlink()
+    taskd("retry", "awaited.2")
+    assert taskd("wait", sweep, "--timeout", "0.2s").returncode == 124
+    assert taskd("cancel", sweep).returncode == 0
+    assert taskd("wait", sweep).returncode == 1
+
+
+def test_the_id_of_a_retry_spares_the_rest_of_its_sweep(taskd: Taskd) -> None:
+    sweep = _overlapping(taskd, "spared")
+    taskd("retry", "spared.1")
+    assert f"the rest of its sweep still runs: taskd cancel {sweep[-8:]}" in taskd("cancel", "last").stderr
+    assert f"the rest of its sweep still runs: taskd wait {sweep[-8:]}" in taskd("wait", "last").stderr
+    assert json.loads(taskd("cancel", "spared", "--json").stdout) == {"ids": [sweep]}
+    assert taskd("wait", "spared").returncode == 1
+
+
+def test_a_retry_never_exceeds_at_once(taskd: Taskd) -> None:
+    sweep = _overlapping(taskd, "limited", "--at-once", "1")
+    assert "would exceed --at-once 1" in taskd("retry", "limited.1").stderr
+    Path("go").touch()
+    assert taskd("wait", sweep).returncode == 1
+    assert taskd("retry", "limited.1", "--wait").returncode == 0
+    assert "no task has a result" in taskd("results", "limited").stderr
+
+
+def test_sent_files_that_match_fetch_are_named(taskd: Taskd) -> None:
+    Path("in.txt").touch()
+    ran = taskd("run", "--send", "in.txt", "--fetch", "*.txt", "--to", "out", "--", "touch", "new.txt")
+    assert ran.stderr.startswith("taskd: --fetch returns sent files only if the task changes them: in.txt\n")
 
 
 def test_csv_has_no_cell_that_a_spreadsheet_would_run(taskd: Taskd) -> None:

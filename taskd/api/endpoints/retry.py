@@ -31,6 +31,7 @@ from taskd.core.tasks.spec import (
     OPEN,
     SUCCEEDED,
     ArraySpec,
+    Condition,
     TaskSpec,
     TaskState,
     decode_spec,
@@ -198,6 +199,7 @@ class _Repeats:
                 ranges.append((first, number))
         if not ranges:
             return why
+        _check_at_once(chain)
         if len(ranges) > RANGES_MAX:
             text = f"the tasks that did not succeed are in {len(ranges):,} places, more than {RANGES_MAX:,}"
             raise TooLarge(f"{text}: retry some by their numbers first, such as ID.1-10000")
@@ -237,16 +239,26 @@ class _Repeats:
         """The new tasks in the order of submission. They wait for new tasks instead of old ones."""
         if not any(spec.after for spec in self.new.values()):
             return list(self.new.items())
-        found: dict[bytes, list[bytes]] = {}
+        found: dict[Condition, list[bytes]] = {}
         for task_id, spec in self.new.items():
-            for upstream in {condition.id for condition in spec.after} - found.keys():
-                rows = await rows_of([upstream], self._service)
-                newest = await self._chains.upstreams(rows[0]) if rows else [upstream]
-                found[upstream] = [old if is_array(old) else self._made.get(old, old) for old in newest]
-            self.new[task_id] = replace(spec, after=conditions((found[after.id], after) for after in spec.after))
+            for wanted in set(spec.after) - found.keys():
+                rows = await rows_of([wanted.id], self._service)
+                newest = await self._chains.upstreams(rows[0], wanted) if rows else [wanted.id]
+                found[wanted] = [old if is_array(old) else self._made.get(old, old) for old in newest]
+            self.new[task_id] = replace(spec, after=conditions((found[after], after) for after in spec.after))
         upstreams = {task_id: [condition.id for condition in spec.after] for task_id, spec in self.new.items()}
         order = TopologicalSorter(upstreams).static_order()
         return [(task_id, self.new[task_id]) for task_id in order if task_id in self.new]
+
+
+def _check_at_once(chain: list[Link]) -> None:
+    """Raise Conflict if a new array would run beside another of this chain. Each array counts only its own entries."""
+    for link in chain:
+        if link.array.at_once and link.is_open:
+            raise Conflict(
+                f"this sweep still runs, and a retry beside it would exceed --at-once {link.array.at_once}",
+                advice=f"retry after its end: taskd wait {id_text(chain[-1].id)[-8:]}",
+            )
 
 
 def _all_succeeded(original: Link) -> str:

@@ -17,7 +17,7 @@ from taskd.api.submit.after_files import check_sources
 from taskd.api.submit.arrays import new_array
 from taskd.api.unwritten_entries import rows_of
 from taskd.core.events import NewTask
-from taskd.core.tasks.spec import TaskSpec, decode_spec, encode
+from taskd.core.tasks.spec import Condition, TaskSpec, decode_spec, encode
 from taskd.errors import InvalidRequest, TaskdError, TooLarge
 from taskd.schema.tasks import Submission
 
@@ -37,10 +37,11 @@ async def complete(
     the tasks whose ids the client chose.
     """
     names: dict[str, int] = {}  # the index of the last task so far with each name
-    found: dict[str, list[bytes]] = {}  # ids to wait for, by the text that names a task outside this submission
+    # The ids to wait for, by the text that names a task outside this submission, and by the condition.
+    found: dict[tuple[str, Condition], list[bytes]] = {}
     chains = Chains(service)
 
-    async def find(name: str, place: int, field: str) -> list[bytes]:
+    async def find(name: str, wanted: Condition, place: int, field: str) -> list[bytes]:
         earlier = names.get(name[1:]) if name.startswith("@") else own_ids.get(parse_id(name.lower()) or b"")
         if earlier is not None and earlier < place:
             if len(tasks) > WHOLE_TASKS:
@@ -48,9 +49,9 @@ async def complete(
             return [tasks[earlier].id]
         if name.startswith("@"):
             raise InvalidRequest(f"no earlier task of this list has the name {name[1:]!r}", field=field)
-        if name not in found:
-            found[name] = await chains.upstreams(await find_row(request, service, name or " ", field))
-        return found[name]
+        if (name, wanted) not in found:
+            found[name, wanted] = await chains.upstreams(await find_row(request, service, name or " ", field), wanted)
+        return found[name, wanted]
 
     seen = 0
     for place, (submission, check) in linked.items():
@@ -61,7 +62,7 @@ async def complete(
             if submission.array is not None:
                 tasks[place] = await new_array(tasks[place], submission, check, service)
             upstreams = [
-                (await find(name, place, f"after[{number}]"), condition)
+                (await find(name, condition, place, f"after[{number}]"), condition)
                 for number, (name, condition) in enumerate(map(read_condition, submission.after))
             ]
             if upstreams:

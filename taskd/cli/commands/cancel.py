@@ -9,7 +9,9 @@ import click
 from taskd.cli.output import clean, name_of, plural, print_json
 from taskd.cli.selection import filters, ids_argument, selection
 from taskd.cli.session import Session, pass_session
+from taskd.cli.sweeps import means_whole_sweep, read_sweeps, warn_of_rest
 from taskd.client import endpoints
+from taskd.client.arrays import spread
 from taskd.schema.tasks import TaskView
 
 # The default for `taskd retry`. Tasks that a user has cancelled are not retried.
@@ -36,8 +38,18 @@ def cancel(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], a
     A second cancel by id, 10 s or more after the first, sends KILL at once.
 
     The files of --fetch are still returned, however long that takes. If you cancel the task again by its id while
-    they are on their way, they are given up."""
-    acted = _cancel(session, selection(ids, filters))
+    they are on their way, they are given up.
+
+    The name of a sweep, or its first id, also cancels its retries. The id of a retry cancels only that retry."""
+    chosen = selection(ids, filters)
+    # The daemon reads a range such as `last.1-20` in one request.
+    wanted = {text: session.whole_ids([text])[0] for text in ids if spread(text) == [text]}
+    sweeps = read_sweeps(session, wanted.values())
+    whole = [sweep for sweep in sweeps if means_whole_sweep(sweep, ids)]
+    parts = [array_id for sweep in whole for array_id in sweep.unfinished_arrays]
+    if ids:
+        chosen["ids"] = [*(wanted.get(text, text) for text in ids), *parts]
+    acted = _cancel(session, chosen)
     if as_json:
         print_json({"ids": acted})
     elif not quiet:
@@ -47,6 +59,8 @@ def cancel(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], a
             task = session.read(endpoints.task(acted[0]), TaskView)
             what = f"{clean(task.name or task.command)} ({name_of(task)})"
         click.echo(f"cancelled {what}" + (f", {ended:,} had already ended" if ended > 0 else ""))
+    for sweep in sweeps:
+        warn_of_rest(sweep, "cancel", [*wanted.values(), *parts])
 
 
 def _cancel(session: Session, chosen: dict[str, Any]) -> list[str]:

@@ -24,7 +24,9 @@ Examples:
   taskd wait --queue bulk
 
 The exit code is that of the task. For several tasks: 0 if all succeeded, else 1.
-124 means that --timeout has passed.""",
+124 means that --timeout has passed.
+
+The name of a sweep, or its first id, includes its retries. The id of a retry means only that retry.""",
 )
 @ids_argument()
 @filters
@@ -62,7 +64,7 @@ def wait(
         warn("no tasks match")
         return 1 if "labels" in filters else 0
     run = filters.get("labels", {}).get("run", "")
-    waiting = Waiting(session, wanted[::-1], is_quiet=quiet or as_json, run=run)
+    waiting = Waiting(session, wanted[::-1], is_quiet=quiet or as_json, run=run, typed=ids)
     waiting.run(deadline)
     if as_json:
         waiting.print_json()
