@@ -25,7 +25,9 @@ _LEFT_OUT = "taskd.left_out"
 _REPORTED = "taskd.reported_inputs"
 
 
-def report_inputs(inputs: TaskInputs, task: Json, words: Sequence[str], directory: str, *, fetches_in_place: bool) -> None:
+def report_inputs(
+    inputs: TaskInputs, task: Json, words: Sequence[str], directory: str, *, fetches_in_place: bool
+) -> None:
     """Print what goes with a task, whose command has these words. Raises UsageError if the command must fail."""
     if inputs.environment is not None:
         _check_program(words)
