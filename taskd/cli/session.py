@@ -75,10 +75,10 @@ class Session:
         without these classes."""
         return as_answer(self.ask(call, deadline), kind)
 
-    def find(self, call: HttpRequest, kind: type[Kind]) -> Kind | None:
+    def find(self, call: HttpRequest, kind: type[Kind], deadline: Deadline = ENDLESS) -> Kind | None:
         """Like `read`, but returns None if the object does not exist."""
         try:
-            return self.read(call, kind)
+            return self.read(call, kind, deadline)
         except ApiError as error:
             if error.status != 404:
                 raise

@@ -100,31 +100,43 @@ class Waiting:
 
     def _wait_for_retries(self, typed: Collection[str], deadline: Deadline) -> None:
         """Replace the result of each array that stands for its whole sweep by the end of that sweep."""
+        whole = []
         for sweep in read_sweeps(self._session, self._ids, deadline):
-            if means_whole_sweep(sweep, typed):
-                result = self.results.pop(sweep.id)  # If the time runs out, the sweep has not ended.
-                state = self._ended_sweep(sweep, deadline).state
-                if state != result.state:
-                    result = replace(result, state=state, reason="", reason_code="")
-                self.results[sweep.id] = result
-            elif not self._is_quiet:
-                self._progress.clear()
-                warn_of_rest(sweep, "wait", self._ids)
+            if not means_whole_sweep(sweep, typed):
+                self._warn_of_rest(sweep)
+            elif sweep.retry_of or sweep.retried_as:
+                whole.append((sweep, self.results.pop(sweep.id)))  # If the time runs out, the sweep has not ended.
+        whole.sort(key=lambda pair: bool(pair[0].unfinished_arrays))
+        for sweep, result in whole:
+            state = self._final_state(sweep, deadline)
+            self.results[sweep.id] = (
+                result if state == result.state else replace(result, state=state, reason="", reason_code="")
+            )
 
-    def _ended_sweep(self, sweep: TaskDetail, deadline: Deadline) -> TaskDetail:
-        """Wait until no array of this sweep runs. Raises TimeoutError."""
-        sweep_id = sweep.id
+    def _warn_of_rest(self, retry: TaskDetail) -> None:
+        if not self._is_quiet:
+            self._progress.clear()
+            warn_of_rest(retry, "wait", self._ids)
 
-        def show_count(*_: object) -> None:
-            (whole,) = read_sweeps(self._session, [sweep_id], deadline)
-            self._progress.on_count(sweep_id, whole.count or {})
+    def _final_state(self, sweep: TaskDetail, deadline: Deadline) -> str:
+        """Wait until no array of this sweep runs, and return how the sweep has ended. Raises TimeoutError."""
 
-        while sweep.unfinished_arrays:
-            window = MapWindow(groups_of(sweep.unfinished_arrays, show_count), is_ordered=False)
+        def show_count(array_id: str, _: object) -> None:
+            for whole in read_sweeps(self._session, [array_id], deadline):
+                self._progress.on_count(sweep.id, whole.count or {})
+
+        last_ended = sweep.id  # Any array leads to the whole sweep, and this one is the last to be purged.
+        unfinished = sweep.unfinished_arrays
+        while unfinished:
+            window = MapWindow(groups_of(unfinished, show_count), is_ordered=False)
             with closing(ResultMultiplexer(self._session.transport, window, deadline).results()) as results:
-                list(results)
-            (sweep,) = read_sweeps(self._session, [sweep_id], deadline)
-        return sweep
+                last_ended = list(results)[-1].id
+            unfinished = self._session.read(endpoints.task_with_retries(last_ended), TaskDetail).unfinished_arrays
+        # Not the state from `task_with_retries`, which leaves out very large retries.
+        states = {entry.state for entry in self._entries(last_ended)}
+        if not states.isdisjoint(RETRIED_STATES):
+            return "failed"
+        return "succeeded" if states == {"succeeded"} else "cancelled"
 
     @property
     def exit_code(self) -> int:

@@ -12,8 +12,9 @@ from taskd.core import events as ev
 from taskd.core.leader.explain import explain
 from taskd.core.settings import SchedulerSettings
 from taskd.core.signing import FORGED_MAX, Signer
+from taskd.core.tasks.arrays import array_id
 from taskd.core.tasks.demand import Demand
-from taskd.core.tasks.spec import Backoff, Outcome, TaskSpec, TaskState, encode
+from taskd.core.tasks.spec import ArraySpec, Backoff, Outcome, TaskSpec, TaskState, encode
 from taskd.errors import NoLeader, Overloaded, Unavailable
 from taskd.protocol import messages as msg
 from tests.support.core_world import World, elsewhere, offer
@@ -1120,10 +1121,13 @@ def test_short_calls_share_a_slot_and_never_one_with_a_long_task(world: World) -
     assert world.where(other) == []
 
 
-def test_the_wait_of_a_task_counts_from_when_it_is_ready(world: World) -> None:
+@pytest.mark.parametrize("array", [None, ArraySpec(((1, 2),))])
+def test_the_wait_of_a_task_counts_from_when_it_is_ready(world: World, array: ArraySpec | None) -> None:
     world.cluster(workers=0)
     ready_s = world.utc + 20
-    world.submit(not_before_s=ready_s)
+    spec = TaskSpec("command", argv=("true",), submitted_s=world.utc, not_before_s=ready_s, array=array)
+    task_id = world.fresh_id() if array is None else array_id(world.fresh_id(), bytes(32))
+    world.ask(lambda call: ev.Submitted(call, [ev.NewTask(task_id, spec, encode(spec))]))
     world.run(25)
     assert world.scheduler.task_cache.queue.oldest_s() == {"default": pytest.approx(ready_s, abs=1)}
 

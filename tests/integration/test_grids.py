@@ -127,6 +127,8 @@ def test_a_wait_for_a_sweep_includes_its_retries(taskd: Taskd) -> None:
     Path("go").unlink()
     taskd("retry", "awaited.2")
     assert taskd("wait", sweep, "--timeout", "0.2s").returncode == 124
+    assert f"a retry of {sweep} still runs" in taskd("cancel", f"{sweep}.2").stderr
+    assert f"a retry of {sweep} still runs" in taskd("wait", "--in", sweep).stderr
     assert taskd("cancel", sweep).returncode == 0
     assert taskd("wait", sweep).returncode == 1
 
@@ -138,6 +140,15 @@ def test_the_id_of_a_retry_spares_the_rest_of_its_sweep(taskd: Taskd) -> None:
     assert f"the rest of its sweep still runs: taskd wait {sweep[-8:]}" in taskd("wait", "last").stderr
     assert json.loads(taskd("cancel", "spared", "--json").stdout) == {"ids": [sweep]}
     assert taskd("wait", "spared").returncode == 1
+
+
+@pytest.mark.slow
+def test_a_wait_sees_the_whole_of_a_very_large_retry(taskd: Taskd) -> None:
+    sweep = taskd("submit", "-q", "--name", "vast", "--array", "1-10005", "--at-once", "1", "--", "true").stdout.strip()
+    for command in (["cancel", sweep], ["wait", sweep], ["retry", sweep], ["cancel", sweep], ["wait", sweep]):
+        taskd(*command)
+    assert taskd("retry", f"{sweep}.10005", "--wait").returncode == 0
+    assert taskd("wait", "vast").returncode == 1
 
 
 def test_a_retry_never_exceeds_at_once(taskd: Taskd) -> None:

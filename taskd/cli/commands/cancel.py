@@ -9,7 +9,7 @@ import click
 from taskd.cli.output import clean, name_of, plural, print_json
 from taskd.cli.selection import filters, ids_argument, selection
 from taskd.cli.session import Session, pass_session
-from taskd.cli.sweeps import means_whole_sweep, read_sweeps, warn_of_rest
+from taskd.cli.sweeps import means_whole_sweep, read_sweeps, warn_of_rest, warn_of_retried_entries
 from taskd.client import endpoints
 from taskd.client.arrays import spread
 from taskd.schema.tasks import TaskView
@@ -61,6 +61,7 @@ def cancel(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], a
         click.echo(f"cancelled {what}" + (f", {ended:,} had already ended" if ended > 0 else ""))
     for sweep in sweeps:
         warn_of_rest(sweep, "cancel", [*wanted.values(), *parts])
+    warn_of_retried_entries(session, "cancel", ids, filters)
 
 
 def _cancel(session: Session, chosen: dict[str, Any]) -> list[str]:

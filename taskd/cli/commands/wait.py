@@ -12,6 +12,7 @@ from taskd.cli.output import warn
 from taskd.cli.parameters import DURATION
 from taskd.cli.selection import filters, ids_argument, selection
 from taskd.cli.session import Session, pass_session
+from taskd.cli.sweeps import warn_of_retried_entries
 from taskd.client.request import Deadline
 
 
@@ -56,6 +57,8 @@ def wait(
             states = ["unfinished"] + ENDED_STATES * ("labels" in filters)
             found = session.tasks({"states": states, **filters}, deadline=deadline)
             wanted = [task.id for task in found if task.type != "notify" or "types" in filters]
+        if not quiet:
+            warn_of_retried_entries(session, "wait", ids, filters, deadline)
     except TimeoutError:
         if not quiet:
             warn("the daemon did not find these tasks in time")

@@ -129,6 +129,8 @@ class TaskLifecycle:
         elif spec.array is not None and not is_early:
             state = OPEN
         task = Task(new.id, spec, new.spec_bytes, state, Record([], due_s=spec.not_before_s if is_early else 0.0))
+        if spec.entry is not None:
+            task.changed_s = max(now_s, spec.submitted_s)  # Its array may have waited for a time or for other tasks.
         self.task_cache.add(task)
         self._outbox.insert(task)
         if spec.array is None:
