@@ -138,7 +138,8 @@ def _check_literal(part: str, directory: str) -> None:
         raise ValueError(f"{part} is not a range of whole numbers, such as 1-5: list the values. {_OTHER_VALUES}")
     if part != part.strip():
         raise ValueError(f"{part!r} begins or ends with a space. {_OTHER_VALUES}")
-    if part.count("(") != part.count(")") or part.count('"') % 2 or part.endswith("\\"):
+    has_open_bracket = any(part.count(opening) != part.count(closing) for opening, closing in ("()", "{}"))
+    if has_open_bracket or part.count('"') % 2 or part.endswith("\\"):
         raise ValueError(f"each comma ends a value, so {part!r} would be one. {_OTHER_VALUES}")
 
 

@@ -109,6 +109,9 @@ class Addition:
             )
         if "scheduler" in machine.roles and self._key_role(machine) != "scheduler":
             raise MachineFailed("it has a scheduler. If it may get the scheduler key, add --role scheduler,worker")
+        for role in set(machine.roles) - set(self._roles):
+            advice = f"To remove it, type there: taskd service remove --role {role}"
+            self._console.warn(f"{machine.label} keeps its {role}. {advice}")
         machine.check_fit(self._program)
         self._bundles[machine] = machine.bundle_for(self._program)
 

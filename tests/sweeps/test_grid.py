@@ -113,6 +113,7 @@ def test_rows_of_a_file_multiply_with_other_values(tmp_path: Path) -> None:
         (["a=0.1-0.5:0.1"], "is not a range of whole numbers"),
         (["a=1..5"], "is not a range of whole numbers"),
         (["a=(224,224)"], "each comma ends a value"),
+        (['a={"x":1,"y":2}'], "each comma ends a value"),
         (["a=1, 2"], "begins or ends with a space"),
         (["a=*.none"], r"no file matches '\*.none'"),
         (["a=1-1001", "b=1-1000"], "1,001 x 1,000 = 1,001,000 tasks"),

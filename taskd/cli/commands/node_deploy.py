@@ -51,7 +51,10 @@ def upgrade() -> None:
 @click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
 @click.option("--force", "is_forced", is_flag=True, help="Do not contact it: it is gone, or not trusted.")
 def remove(hosts: tuple[str, ...], is_forced: bool) -> None:
-    """Wait for the tasks of machines, delete taskd with its key and data there, and forget them."""
+    """Wait for the tasks of machines, delete taskd with its key and data there, and forget them.
+
+    Of the output of their tasks, only the last 64 KiB stay. Save longer output first, with `taskd logs`.
+    """
     with fleet_at_terminal() as fleet:
         from taskd.deploy.remove import abandon_machines, remove_machines
 
