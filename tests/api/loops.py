@@ -11,6 +11,8 @@ from typing import Any
 import pytest
 import uvloop
 
+TIMEOUT_S = 100.0  # uvloop swallows the exception of pytest-timeout, so a test that hangs would never end.
+
 
 def on_both_loops(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
     """Make an async test one that runs twice."""
@@ -18,7 +20,7 @@ def on_both_loops(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..
     @functools.wraps(test)
     def run(new_loop: Callable[[], asyncio.AbstractEventLoop], **arguments: Any) -> None:
         with asyncio.Runner(loop_factory=new_loop) as runner:
-            runner.run(test(**arguments))
+            runner.run(asyncio.wait_for(test(**arguments), TIMEOUT_S))
 
     signature = inspect.signature(test)
     new_loop = inspect.Parameter("new_loop", inspect.Parameter.POSITIONAL_OR_KEYWORD)

@@ -221,7 +221,8 @@ async def test_a_client_that_stops_reading_an_archive_is_disconnected(
 
 @on_both_loops
 async def test_a_missing_head_times_out(service: FakeService, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(app, "IDLE_TIMEOUT_S", 0.01)
+    # aiohttp drops its timer if it is due before the next turn of the event loop, which may be late on a busy machine.
+    monkeypatch.setattr(app, "IDLE_TIMEOUT_S", 1.0)
     async with connected(service, path) as http:
         http.writer.write(b"GET /healthz HTTP/1.1\r\nHost:")
         assert await http.is_closed()
