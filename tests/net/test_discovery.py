@@ -135,7 +135,8 @@ async def test_a_worker_discovers_a_scheduler_and_its_departure() -> None:
                 assert await log.lines.get() == ("info", other, {"address": "127.0.0.1"})
         assert await heard.removed.get() == 1
     assert unheard.address_book.empty()
-    assert log.lines.empty()
+    while not log.lines.empty():  # Each of the four may also hear a cluster that does not belong to this test.
+        assert log.lines.get_nowait()[:2] == ("info", other)
 
 
 async def test_a_second_program_on_the_machine_discovers_the_daemon() -> None:
