@@ -1141,3 +1141,18 @@ def test_a_cancelled_task_does_not_shorten_the_expected_duration(world: World) -
     world.cancel(cancelled)
     world.end(cancelled, Outcome.SIGNAL, took_s=1)
     assert scheduling_class.mean_s == pytest.approx(30)
+
+
+@pytest.mark.parametrize(("resources", "reason"), [({"gpus": 99_000}, "NoMatchingNode"), ({}, "Starting")])
+def test_an_array_is_explained_before_it_has_entries(world: World, resources: dict[str, int], reason: str) -> None:
+    world.cluster()
+    world.holds_reads = True
+    spec = TaskSpec("command", argv=("true",), submitted_s=world.utc, resources=resources, array=ArraySpec(((1, 2),)))
+    task_id = array_id(world.fresh_id(), bytes(32))
+    world.post(1, ev.Submitted(1, [ev.NewTask(task_id, spec, encode(spec))]))
+    world.settle()
+    while task_id not in world.scheduler.task_cache.tasks:
+        world.read()
+        world.settle()
+    assert list(world.scheduler.task_cache.tasks) == [task_id]
+    assert explain(world.scheduler, world.scheduler.task_cache.tasks[task_id]).reason == reason

@@ -74,8 +74,14 @@ class Arrays:
         return text
 
     def first_waiting(self, array: bytes) -> bytes | None:
-        """The id of the lowest entry that has a row and does not run. None if there is none."""
+        """The id of the lowest entry that has a row and does not run. None if there is none.
+
+        While the rows of a new array are being counted, this is its first entry.
+        """
         tally = self._array_counts.get(array)
+        if tally is not None and tally.array is not None and tally.numbers is None:
+            assert tally.array.spec.array is not None
+            return entry_id(array, next(numbers_from(tally.array.spec.array, 0)))
         for number in sorted(tally.open if tally is not None else ()):
             task = self._lifecycle.task_cache.tasks.get(entry_id(array, number))
             if task is None or task.state not in (RUNNING, CANCELLING):

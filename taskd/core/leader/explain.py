@@ -95,7 +95,7 @@ def _explain_array(scheduler: Scheduler, arrays: Arrays, array: Task) -> WaitRea
         return WaitReason("Entries", text)
     if (entry := scheduler.task_cache.tasks.get(first)) is not None:
         why = explain(scheduler, entry)
-    else:  # It waits on disk, behind many other tasks.
+    else:  # It has no row yet, or waits on disk, behind many other tasks.
         why = explain_ready(scheduler, scheduler.task_cache.queue.class_of(array.spec))
     return replace(why, text=f"{text}; number {number_of(first)}: {why.text}")
 
