@@ -138,7 +138,10 @@ def test_an_interrupted_build_leaves_nothing_broken(
 
 
 def _is_uv_of(pid: int, lab: Cluster) -> bool:
-    return process_tree.name_of(pid) == "uv" and os.path.realpath(f"/proc/{pid}/cwd").startswith(str(lab.directory))
+    try:
+        return process_tree.name_of(pid) == "uv" and os.readlink(f"/proc/{pid}/cwd").startswith(str(lab.directory))
+    except OSError:  # The process has ended, or belongs to another user.
+        return False
 
 
 def test_a_failed_build_is_made_once_and_shown_once(root: Path, index: Index, taskd: Taskd) -> None:
