@@ -252,11 +252,11 @@ class _Repeats:
 
 
 def _check_at_once(chain: list[Link]) -> None:
-    """Raise Conflict if a new array would run beside another of this chain. Each array counts only its own entries."""
+    """Raise Conflict if an array of this chain still runs with a limit. Each array counts only its own entries."""
     for link in chain:
         if link.array.at_once and link.is_open:
             raise Conflict(
-                f"this sweep still runs, and a retry beside it would exceed --at-once {link.array.at_once}",
+                f"this sweep is still running, so a retry now would exceed --at-once {link.array.at_once}",
                 advice=f"retry after its end: taskd wait {id_text(chain[-1].id)[-8:]}",
             )
 
