@@ -57,7 +57,12 @@ _OPTIONS = {
         _option("--project", is_flag=True, default=None, help="Send this project, and install its Python packages."),
         _option("--send", multiple=True, metavar="PATH", help="Send a file or directory; {NAME}: one for each task."),
         _option("--data", multiple=True, metavar="PATH", help="Send large input that is only read, once per machine."),
-        _option("--fetch", multiple=True, metavar="PATTERN", help="Get files back, such as 'out/*.csv'."),
+        _option(
+            "--fetch",
+            multiple=True,
+            metavar="PATTERN",
+            help="Get files back, such as 'out/*.csv'. Links become copies.",
+        ),
         _option("--input", metavar="FILE", help="Standard input of the command; - for that of this command."),
         _option("--cwd", metavar="DIR", help="Working directory on the worker. Default: yours or a new one."),
         _option(

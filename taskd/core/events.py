@@ -271,8 +271,8 @@ class RunLeftOut(Event, frozen=True):
 class CancelRequested(Event, frozen=True):
     """A client asks to cancel these tasks. Unknown and finished tasks are ignored.
 
-    `is_by_id`: the client has named each task. Only such a request, for a task that was cancelled before, gives up the
-    files that the task is returning.
+    `is_by_id`: the client has named each task. Only such a request, for tasks that were all cancelled before, gives up
+    the files that the tasks are returning.
     """
 
     call: int

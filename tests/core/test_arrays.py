@@ -167,6 +167,11 @@ def test_the_items_of_open_arrays_have_room_in_memory_or_are_refused(monkeypatch
     assert (first, type(second)) == ([], Overloaded)
 
 
+def cancelled_twice(world: World) -> list[bytes]:
+    cancels = [message for _, _, message in world.sent if isinstance(message, Cancel) and message.is_repeated]
+    return [key.task_id for cancel in cancels for key in cancel.keys]
+
+
 def test_only_the_second_cancel_of_a_user_gives_up_the_files_of_entries() -> None:
     world = World().cluster(offer=offer(2))
     array = submit(world, 2, max_failures=0)
@@ -175,11 +180,19 @@ def test_only_the_second_cancel_of_a_user_gives_up_the_files_of_entries() -> Non
     world.run(1.0)
     assert world.state(entry_id(array, 2)) is TaskState.CANCELLING, "the leader itself has cancelled it"
 
-    def repeated() -> list[bytes]:
-        cancels = [message for _, _, message in world.sent if isinstance(message, Cancel) and message.is_repeated]
-        return [key.task_id for cancel in cancels for key in cancel.keys]
+    world.cancel(array)
+    assert cancelled_twice(world) == []
+    world.cancel(array)
+    assert cancelled_twice(world) == [entry_id(array, 2)]
 
-    world.cancel(array)
-    assert repeated() == []
-    world.cancel(array)
-    assert repeated() == [entry_id(array, 2)]
+
+def test_a_cancel_that_reaches_further_than_the_first_gives_up_nothing() -> None:
+    world = World().cluster(offer=offer(2))
+    sweep, retry = submit(world, 1), submit(world, 1)
+    world.run(1.0)
+
+    world.cancel(retry)
+    world.cancel(sweep, retry)
+    assert cancelled_twice(world) == []
+    world.cancel(sweep, retry)
+    assert cancelled_twice(world) == [entry_id(sweep, 1), entry_id(retry, 1)]

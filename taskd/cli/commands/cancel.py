@@ -35,7 +35,7 @@ Examples:
 def cancel(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], as_json: bool, quiet: bool) -> None:
     """Cancel tasks. A running command gets TERM, and KILL after its grace time.
 
-    A second cancel by id, 10 s or more after the first, sends KILL at once.
+    A second cancel of the same ids, 10 s or more after the first, sends KILL at once.
 
     The files of --fetch are still returned, however long that takes. If you cancel the task again by its id while
     they are on their way, they are given up.

@@ -371,11 +371,12 @@ class Leader:
             del self._reading_calls[event.call]
             self.outbox.after_durable(Reply(event.call, found))
 
-        if event.is_by_id:
-            self._repeat_cancels(event.ids, now)
-        for task_id in event.ids:
-            if (task := self.lifecycle.tasks.get(task_id)) is not None:
-                task.is_cancelled_by_user = True
+        tasks = [task for task in map(self.lifecycle.tasks.get, event.ids) if task is not None]
+        # A request that names further tasks, such as a sweep after its retry, is not a sign of impatience.
+        if event.is_by_id and all(map(self.was_cancelled_by_user, tasks)):
+            self._repeat_cancels(tasks, now)
+        for task in tasks:
+            task.is_cancelled_by_user = True
         self._cancel(event.ids, cancelled, now)
 
     def was_cancelled_by_user(self, task: Task) -> bool:
@@ -383,16 +384,13 @@ class Leader:
         array = self.lifecycle.tasks.get(task.spec.entry.array) if task.spec.entry is not None else None
         return task.is_cancelled_by_user or (array is not None and array.is_cancelled_by_user)
 
-    def _repeat_cancels(self, ids: list[bytes], now: float) -> None:
-        """Pass on to workers which of these tasks a user has cancelled before. An array stands for its entries."""
+    def _repeat_cancels(self, cancelled: list[Task], now: float) -> None:
+        """Pass on to workers that a user has cancelled these tasks a second time. An array stands for its entries."""
         by_worker: dict[int, dict[msg.AttemptKey, Task]] = {}
-        for task_id in ids:
-            task = self.lifecycle.tasks.get(task_id)
-            if task is None or not self.was_cancelled_by_user(task):
-                continue
+        for task in cancelled:
             meant = [task]
             if task.spec.array is not None:
-                meant = [entry for worker in self.registry for entry in entries_at(worker, task_id)]
+                meant = [entry for worker in self.registry for entry in entries_at(worker, task.id)]
             for each in meant:
                 if each.key is not None:
                     by_worker.setdefault(each.record.attempts[-1].worker, {})[each.key] = each
