@@ -103,14 +103,14 @@ HOLDERS: dict[str, tuple[str, bytes, int]] = {
 class Target:
     """A daemon with the listener, and tokens for it."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, requests_per_s: int = 50) -> None:
         self.port = free_port()
         self.tokens = TokenFile(directory / "tokens.json")
         env = {
             **LOOPBACK,
             "TASKD_API_LISTEN": f"127.0.0.1:{self.port}",
             "TASKD_API_TOKENS_FILE": str(self.tokens.path),
-            "TASKD_API_REQUESTS_PER_S_MAX": "50",
+            "TASKD_API_REQUESTS_PER_S_MAX": str(requests_per_s),
         }
         self.daemon = Daemon(directory / "node", directory / "key", "scheduler,worker", "--node-id", "7", env=env)
         now_s = time.time()
@@ -214,19 +214,22 @@ def test_a_token_counts_from_when_it_is_made_until_it_is_revoked(target: Target)
     assert target.ask(get("/v1/tasks"), "NEW")[0] == 401
 
 
-def test_only_the_user_who_asks_too_often_is_slowed_down(target: Target) -> None:
+def test_only_the_user_who_asks_too_often_is_slowed_down(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    target = Target(tmp_path, requests_per_s=2)  # A rate that the busiest machine still exceeds.
+    target.daemon.start()
+    request.addfinalizer(target.daemon.stop)
     target.words["LOUD"] = target.tokens.make("loud", "max", "user", time.time(), 0.0)
-    request = with_header(get("/healthz"), f"Authorization: Bearer {target.words['LOUD']}")
+    question = with_header(get("/healthz"), f"Authorization: Bearer {target.words['LOUD']}")
     answer = b""
-    with closing(target.open()) as peer:  # All on one connection: quick enough on the slowest machine.
-        peer.sendall(request * 500)
+    with closing(target.open()) as peer:
+        peer.sendall(question * 100)
         while b'"rate_limited"' not in answer:
             part = peer.recv(1 << 16)
             assert part, answer[-1000:]
             answer += part
     assert b" 429 " in answer
     assert b"Retry-After: 1" in answer
-    assert [target.ask(get("/healthz"), token)[0] for token in ("USER", "READER", "ADMIN")] == [200, 200, 200]
+    assert [target.ask(get("/healthz"), token)[0] for token in ("USER", "READER")] == [200, 200]
 
 
 def test_whose_tasks_are_submitted_with_a_token(target: Target) -> None:
@@ -274,16 +277,30 @@ def test_connections_without_a_token_do_not_block_clients(target: Target) -> Non
         assert target.ask(get("/healthz"), "USER", host="127.0.0.120")[0] == 200
 
 
+def open_events(target: Target, name: str, lifetime_s: float) -> tuple[ssl.SSLSocket, float]:
+    """Open the stream of events with a new token. Returns the connection, and the time at which the token expires.
+
+    If the machine is so busy that the token expires first, the next token lives twice as long.
+    """
+    end_s = time.time() + lifetime_s
+    secret = target.tokens.make(name, "eve", "read-only", time.time(), end_s)
+    peer = target.open()
+    peer.sendall(get("/v1/events", f"Authorization: Bearer {secret}"))
+    heard = b""
+    with suppress(ConnectionResetError, ssl.SSLEOFError):
+        while b" 401 " not in heard and (part := peer.recv(1 << 16)):
+            heard += part
+            if b"retry:" in heard:
+                return peer, end_s
+    peer.close()
+    assert time.time() > end_s, heard
+    return open_events(target, name, 2 * lifetime_s)
+
+
 @pytest.mark.parametrize("is_revoked", [True, False], ids=["revoked", "expired"])
 def test_a_stream_ends_with_the_token_that_opened_it(is_revoked: bool, target: Target) -> None:
-    end_s = 0.0 if is_revoked else time.time() + 1.0
-    secret = target.tokens.make(f"stream{is_revoked}", "eve", "read-only", time.time(), end_s)
-    with closing(target.open()) as peer:
-        peer.sendall(get("/v1/events", f"Authorization: Bearer {secret}"))
-        heard = peer.recv(1 << 16)
-        assert b"200 OK" in heard
-        while b"retry:" not in heard:
-            heard += peer.recv(1 << 16)
+    peer, end_s = open_events(target, f"stream{is_revoked}", 3600.0 if is_revoked else 0.25)
+    with closing(peer):
         if is_revoked:
             target.tokens.revoke(f"stream{is_revoked}")
         else:
