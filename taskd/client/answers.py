@@ -51,7 +51,7 @@ class Result(TaskResult, frozen=True):
         """Return the result of the task, or raise its error.
 
         Returns:
-            The value that the handler or the HTTP service returned. None for a command.
+            The result in its JSON form: see `Handle.result`.
 
         Raises:
             TaskFailed: The task failed. For a handler, `traceback` has the traceback from the worker.

@@ -50,7 +50,9 @@ class Handle(TaskReference["Client"]):
             timeout: Seconds to wait. None waits for ever, and 0 asks the daemon once. The task continues in any case.
 
         Returns:
-            The value that the handler or the HTTP service returned. None for a command or an array.
+            The value that the handler or the HTTP service returned, in its JSON form: a dataclass arrives as a dict,
+            and a date as text, whatever the handler's type hint says. For a command, what it has written to
+            `$TASKD_RESULT_FILE`, or None. None for an array.
 
         Raises:
             TaskFailed: The task failed. For a handler, `traceback` has the traceback from the worker.

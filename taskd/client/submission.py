@@ -62,7 +62,8 @@ class Options(TypedDict, total=False):
         send: Files and directories that are sent with a command, without what `.gitignore` and `.taskdignore` exclude.
             In an array, a path with a placeholder, such as "{video}", is sent only to the entries that have that value.
         data: Large files and directories that a command only reads. Each worker unpacks them once.
-        fetch: Patterns of the files that a command returns, such as `out/*.csv`. `Handle.fetch` writes them.
+        fetch: Patterns of the files that a command returns, such as `out/*.csv`. `Handle.fetch` writes them. A link
+            comes back as a copy of its target.
         resume: Start each attempt, also of a retry, with the newest files that an earlier attempt returned by `fetch`.
         input: The standard input of a command. Text is encoded as UTF-8.
         software: The name of a software environment that the workers have, in which a command runs.

@@ -65,7 +65,7 @@ class TokenFile:
         try:
             return _decode(text)
         except msgspec.DecodeError as error:
-            raise ConfigError(f"{self.path} is no file of tokens: {error}") from None
+            raise ConfigError(f"{self.path} is not a file of tokens: {error}") from None
 
     def make(self, name: str, user: str, role: Role, now_s: float, expires_s: float) -> str:
         """Make a token and return its secret, which is not stored. Raises ConfigError, also if the name belongs to a
