@@ -160,9 +160,11 @@ class Process:
             self._warnings.begin()
             ending = _dumps(call(*args, **kwargs))
         except BaseException as error:
+            if os.getpid() != self._id:
+                _exit_forked_child(error)
             ending = self._describe(error)
-        if os.getpid() != self._id:  # The function has forked, and its child has returned.
-            os._exit(70)
+        if os.getpid() != self._id:
+            _exit_forked_child(SystemExit())
         return ending, self._warnings.end()
 
     def _warn_of_lost_files(self) -> list[tuple[Any, ...]]:
@@ -179,6 +181,18 @@ class Process:
         seen = traceback.TracebackException(type(error), error, frames and frames.tb_next)
         message = _encodable(str(seen)[:CHARS_MAX])  # This also works if `__str__` of the error raises.
         return _dumps_or_empty(error), type(error).__name__, message, _encodable("".join(seen.format())[-CHARS_MAX:])
+
+
+def _exit_forked_child(error: BaseException) -> None:
+    """End a child that has left the function which forked it, as Python ends a program with this exception."""
+    code = 1
+    with contextlib.suppress(BaseException):  # The child may have closed its streams.
+        if isinstance(error, SystemExit) and (error.code is None or isinstance(error.code, int)):
+            code = (error.code or 0) % 256
+        else:
+            sys.excepthook(type(error), error, error.__traceback__)
+        sys.stdout.flush()
+    os._exit(code)
 
 
 # -- Pickles -----------------------------------------------------------------------------------------------------------

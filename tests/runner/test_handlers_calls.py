@@ -411,3 +411,34 @@ async def test_a_running_call_reports_progress_and_its_last_word_counts(stage: H
     assert stage.calls <= calls + 2, "once for its start, once for all that it said"
     stage.pool.on_progress_reported(stage.children[0], ProgressReported("of an earlier call", AttemptProgress(0.1)))
     assert stage.progress[key] == "100% step 10 ?"
+
+
+@pytest.mark.parametrize(("how", "code"), [("return", 0), ("raise", 1), ("exit", 3)])
+async def test_a_forked_child_ends_as_a_program_does(stage: HandlerStage, how: str, code: int) -> None:
+    await stage.result("noop")
+    pids = stage.pids
+    assert await stage.result("fork", how=how) == code
+    assert await stage.result("add", left=1) == 2
+    assert stage.pids == pids
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("how", ["close", "close descriptor", "wrap", "detach", "reopen"])
+async def test_a_call_cannot_spoil_the_output_of_the_next(tmp_path: Path, how: str) -> None:
+    async with HandlerStage(tmp_path) as stage:
+        pids = stage.pids
+        assert (await stage.run("spoil_stdout", how=how)).report.stdout_tail == b"before\n"
+        report = (await stage.run("say", out="after")).report
+        assert (report.stdout_tail, report.warnings) == (b"after", ())
+        assert (stage.pids != pids) == how.startswith("close")
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("module", ["staged", "staged_concurrently"])
+async def test_output_that_goes_elsewhere_is_named_and_never_trimmed(tmp_path: Path, module: str) -> None:
+    async with HandlerStage(tmp_path, modules=(module,)) as stage:
+        await stage.result("redirect_stdout", path=str(tmp_path / "log"), size=2 << 20)
+        await stage.result("spoil_stdout", how="replace")
+        (warning,) = (await stage.run("say", out="lost")).report.warnings
+    assert warning.startswith("output may be missing")
+    assert (tmp_path / "log").read_bytes().count(b"x") == 2 << 20

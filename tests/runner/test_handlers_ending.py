@@ -105,14 +105,6 @@ async def test_a_handler_that_writes_to_our_pipes_costs_one_attempt(stage: Handl
     assert await stage.result("add", left=1) == 2
 
 
-@pytest.mark.parametrize("how", ["return", "raise"])
-async def test_a_forked_child_does_not_go_on_as_the_process(stage: HandlerStage, how: str) -> None:
-    pids = stage.pids
-    assert await stage.result("fork", how=how) == 70
-    assert await stage.result("add", left=1) == 2
-    assert stage.pids == pids
-
-
 async def test_a_dead_supervisor_costs_no_call_a_retry(tmp_path: Path) -> None:
     async with HandlerStage(tmp_path) as stage:
         running, waiting = stage.start_all(stage.begin("spin"), stage.begin("add", left=1))

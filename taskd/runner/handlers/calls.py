@@ -17,10 +17,12 @@ from msgspec.structs import replace
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, encode, error_info
 from taskd.formats.json_form import to_json
 from taskd.handler.declaration import Handler, LoadProblem, enter, enter_secrets
+from taskd.runner.handlers.forks import ForkGuard
 from taskd.runner.handlers.hooks import awaited, entered_hooks, fresh_connections, has_hooks
 from taskd.runner.handlers.leftovers import LeftoverProcesses, LeftoverTasks, processes_warning, tasks_warning
 from taskd.runner.handlers.messages import Call
 from taskd.runner.handlers.outcomes import Terminated, UnusableResult, error_of, failure_of, result_json, within_limit
+from taskd.runner.handlers.streams import StandardStreams
 from taskd.runner.handlers.task_log import TaskLog
 from taskd.runner.output.memory_capture import MemoryCapture
 
@@ -37,17 +39,25 @@ class CallRunner:
     """The handlers of this process, and the one call that is being made."""
 
     def __init__(
-        self, handlers: dict[str, Handler], problems: list[LoadProblem], printed: MemoryCapture, log: TaskLog
+        self,
+        handlers: dict[str, Handler],
+        problems: list[LoadProblem],
+        printed: MemoryCapture,
+        log: TaskLog,
+        fork_guard: ForkGuard,
     ) -> None:
         self.running = 0  # The number of the current call while handler code runs, otherwise 0.
         self.terminated_call = 0  # The number of the last call that was asked to end while it ran.
-        # True: the process must exit, because a call was interrupted or left something running.
+        # True: the process must exit, because a call was interrupted, left something running or closed a stream.
         self.must_leave = False
         self.processes = LeftoverProcesses()
         self._handlers = handlers
         self._problems = problems
         self._printed = printed
+        self._streams = StandardStreams()
+        self._streams.flush()
         self._log = log
+        self._fork_guard = fork_guard
         self._has_hooks = has_hooks()
         self._runner: asyncio.Runner | None = None
         self._task: asyncio.Task[Any] | None = None
@@ -100,9 +110,10 @@ class CallRunner:
     def _call_function(self, handler: Handler, params: bytes) -> Any:
         # Binding may run user code, such as `__post_init__` of a dataclass.
         arguments, keywords = handler.parameters.bind(params)
-        value = handler.function(*arguments, **keywords)
-        # A plain function that wraps an async function also returns a coroutine.
-        return self._wait_for(value) if isinstance(value, Coroutine) else value
+        with self._fork_guard:
+            value = handler.function(*arguments, **keywords)
+            # A plain function that wraps an async function also returns a coroutine.
+            return self._wait_for(value) if isinstance(value, Coroutine) else value
 
     def _call_each(self, handler: Handler, params: bytes) -> tuple[dict[str, Any], ErrorInfo | None]:
         """The result of a task with many calls, and the first error. Each call has its result, or its error."""
@@ -149,6 +160,8 @@ class CallRunner:
         """Clean up what the call left running, and return warnings. Child processes end when this process exits."""
         is_interrupted = self.must_leave
         warnings = self._end_tasks(has_failed=has_failed) if self._has_used_loop else ()
+        warnings += self._streams.flush()
+        self.must_leave |= self._streams.are_closed
         if is_interrupted:
             return ()  # The handler had no chance to wait for anything.
         if time.monotonic() - self._began_at > SPAWN_S_MIN and (names := self.processes.names()):

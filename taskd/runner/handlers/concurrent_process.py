@@ -26,6 +26,7 @@ from taskd.handler.declaration import Handler, enter, enter_secrets, take_progre
 from taskd.ipc.frames import READ_BYTES, framed, take_frames
 from taskd.protocol.messages import AttemptProgress
 from taskd.runner.handlers.calls import new_runner
+from taskd.runner.handlers.forks import ForkGuard
 from taskd.runner.handlers.hooks import awaited, entered_hooks
 from taskd.runner.handlers.loading import described, load_application
 from taskd.runner.handlers.messages import (
@@ -46,6 +47,7 @@ from taskd.runner.handlers.messages import (
 from taskd.runner.handlers.outcomes import Terminated, UnusableResult, failure_of, result_json
 from taskd.runner.handlers.pool_connection import PoolConnection
 from taskd.runner.handlers.shared_memory import SharedPage
+from taskd.runner.handlers.streams import REPLACED_WARNING
 from taskd.runner.handlers.task_log import TaskLog
 from taskd.runner.output.memory_capture import MemoryCapture
 from taskd.runner.output.retention import STREAMS, Stream
@@ -99,23 +101,28 @@ def serve_concurrently(pool: PoolConnection, page: SharedPage, setup: Setup) -> 
     # Before the application is loaded, because its handlers for `logging` keep the streams that they find.
     sys.stdout = io.TextIOWrapper(CallOutput("stdout", 1), "utf-8", "backslashreplace", write_through=True)
     sys.stderr = io.TextIOWrapper(CallOutput("stderr", 2), "utf-8", "backslashreplace", write_through=True)
+    fork_guard = ForkGuard(pool)
     handlers, problems = load_application(setup, page.enter)
     page.enter("")
     pool.send_results(framed(encode(Ready(described(handlers), tuple(problems), os.getpid(), bool(problems)))))
     with new_runner() as runner:
         loop = runner.get_loop()
-        serving = loop.create_task(ConcurrentProcess(pool, page, handlers, setup).serve())
+        serving = loop.create_task(ConcurrentProcess(pool, page, handlers, setup, fork_guard).serve())
         while not serving.done():
             # If an asyncio task of a call raises one of these, the loop stops. Only that call is to fail.
-            with contextlib.suppress(SystemExit, KeyboardInterrupt):
+            with contextlib.suppress(SystemExit, KeyboardInterrupt), fork_guard:
                 loop.run_until_complete(serving)
 
 
 class ConcurrentProcess:
     """The calls of one process."""
 
-    def __init__(self, pool: PoolConnection, page: SharedPage, handlers: dict[str, Handler], setup: Setup) -> None:
+    def __init__(
+        self, pool: PoolConnection, page: SharedPage, handlers: dict[str, Handler], setup: Setup, fork_guard: ForkGuard
+    ) -> None:
         self._pool = pool
+        self._fork_guard = fork_guard
+        self._streams = (sys.stdout, sys.stderr)
         self._page = page
         self._handlers = handlers
         self._received = bytearray()
@@ -125,7 +132,7 @@ class ConcurrentProcess:
         self._log = TaskLog(self._send_notice)
         self._is_closed = asyncio.Event()
         self._has_calls = asyncio.Event()
-        self._unowned_output = MemoryCapture(1, 2)
+        self._unowned_output = MemoryCapture()
         self._memory_bytes_max = setup.memory_bytes_max and max(setup.memory_bytes_max, 2 * _memory_bytes())
 
     async def serve(self) -> None:
@@ -185,6 +192,8 @@ class ConcurrentProcess:
             outcome, report = failure_of(error, handler)
             self._log.report_failure(report)
         del self._running[call.number]
+        if (sys.stdout, sys.stderr) != self._streams:  # Only these streams know which call writes.
+            report = replace(report, warnings=(REPLACED_WARNING,))
         stdout = running.output["stdout"]
         stderr = running.output["stderr"]
         report = replace(
@@ -202,7 +211,7 @@ class ConcurrentProcess:
             raise UnusableResult("NoHandler", f"this process has no handler for {running.call.type!r}")
         if running.is_terminated:
             raise Terminated
-        with entered_hooks():
+        with entered_hooks(), self._fork_guard:
             arguments, keywords = handler.parameters.bind(running.call.params)
             value = await awaited(handler.function(*arguments, **keywords))
         if running.is_terminated:  # The handler has caught the cancellation, and its work is not complete.

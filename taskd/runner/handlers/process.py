@@ -27,6 +27,7 @@ from taskd.handler.declaration import LoadProblem, progress_reports, take_progre
 from taskd.ipc.frames import READ_BYTES, framed, take_frames
 from taskd.protocol.messages import AttemptProgress
 from taskd.runner.handlers.calls import CallRunner
+from taskd.runner.handlers.forks import ForkGuard
 from taskd.runner.handlers.loading import described, load_application
 from taskd.runner.handlers.messages import (
     PACKET_BYTES_MAX,
@@ -62,7 +63,6 @@ TICKS_PROGRESS = 330  # Ticks between progress reports: about one second.
 TERMINATE_TRIES = 5  # The watcher waits this many ticks for a call that is about to start.
 MEMORY_CHECK_S = 0.1  # Interval between checks of the memory that the process uses.
 EXIT_S = 2  # Time for atexit hooks and non-daemon threads, when the process exits without a request from the pool.
-LEFT_STATUS = 70  # The exit code of a child that a handler forked, if that child returns from the handler.
 _STATM = "/proc/self/statm"
 
 
@@ -85,7 +85,7 @@ class HandlerProcess:
         self._is_busy = False
         self._watcher_sleeps = False
         self._kick_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
-        self._is_forked = False
+        self._fork_guard = ForkGuard(pool)
         self._is_leaving = False  # True: the last result is not sent, and the pool reads it from the shared page.
         self._terminated = 0  # The number of the call that TERM is meant for.
 
@@ -93,7 +93,6 @@ class HandlerProcess:
         """Serve until the pool closes the stream. Raises SystemExit if this process has to be replaced."""
         self._prepare(setup)
         threading.Thread(target=self._watch, name="taskd-watcher", daemon=True).start()
-        os.register_at_fork(after_in_child=self._on_fork)
         signal.signal(signal.SIGTERM, self._on_term)
         for body in self._read_frames():
             self._take_in(decode_calls(body))
@@ -112,7 +111,7 @@ class HandlerProcess:
         self._printed = MemoryCapture()
         log = TaskLog(self._send_record)
         logging.getLogger().addHandler(log)
-        self._caller = CallRunner(loaded, problems, self._printed, log)
+        self._caller = CallRunner(loaded, problems, self._printed, log, self._fork_guard)
         self._printed.take()  # What modules printed while they were loaded belongs to no call.
         started_s = time.monotonic() - self._began_at
         self._calls_made = 0
@@ -172,12 +171,11 @@ class HandlerProcess:
                 self._flush(ended_s)
             started_s = time.time()
             page.begin(call.number, started_s, printed.stdout_from, printed.stderr_from)
-            outcome, report = make(call)
+            with self._fork_guard:  # Hooks can fork too.
+                outcome, report = make(call)
             ended_s = time.time()
             took_s = ended_s - started_s
             usual_s[call.type] = took_s if took_s > usually_s else usually_s * 0.8 + took_s * 0.2
-            if self._is_forked:
-                os._exit(LEFT_STATUS)
             done = encode(Done(call.number, outcome, started_s, ended_s, report))
             if self._caller.must_leave:
                 self._leave(done)
@@ -258,7 +256,7 @@ class HandlerProcess:
         with contextlib.suppress(OSError):  # A forked child has no pipe, and exit hooks may log after the pool's end.
             self._pool.send_notice(record)
 
-    # -- Signals, forks ------------------------------------------------------------------------------------------------
+    # -- Signals -------------------------------------------------------------------------------------------------------
 
     def _on_term(self, number: int, frame: FrameType | None) -> None:
         """Handle TERM in the main thread. The watcher sends it for one call; a TERM from outside ends any call."""
@@ -271,12 +269,6 @@ class HandlerProcess:
             raise SystemExit(0)
         self._caller.terminated_call = running
         raise Terminated
-
-    def _on_fork(self) -> None:
-        """Disconnect a child that a handler has forked from the pool."""
-        self._is_forked = True
-        self._pool.close()
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
     # -- The watcher ---------------------------------------------------------------------------------------------------
 

@@ -9,8 +9,6 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import sys
-from io import TextIOWrapper
 from typing import NamedTuple
 
 from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES
@@ -51,23 +49,17 @@ class MemoryCapture:
         # The offsets at which the output of the next call starts.
         self.stdout_from = 0
         self.stderr_from = 0
-        self._stdout_fd, self._stderr_fd = descriptors or (STDOUT, STDERR)
-        self._own = () if descriptors else (sys.stdout, sys.stderr)
-        for stream in self._own:
-            if isinstance(stream, TextIOWrapper):
-                # Line buffering keeps the last output of a process that crashes.
-                stream.reconfigure(encoding="utf-8", errors="backslashreplace", line_buffering=True)
+        # Copies, because a handler may open a file of its own as descriptor 1, and that file must never be trimmed.
+        self._stdout_fd, self._stderr_fd = descriptors or (os.dup(STDOUT), os.dup(STDERR))
 
     def take(self) -> WrittenOutput:
         """The output since the previous call of this method."""
         stdout_fd = self._stdout_fd
         stderr_fd = self._stderr_fd
         try:
-            for stream in self._own:
-                stream.flush()
             stdout_to = os.lseek(stdout_fd, 0, os.SEEK_END)
             stderr_to = os.lseek(stderr_fd, 0, os.SEEK_END)
-        except Exception:  # A handler has closed or replaced the streams, so its output is lost.
+        except OSError:  # A handler has closed the descriptors, so its output is lost.
             return WrittenOutput()
         if stdout_to == self.stdout_from and stderr_to == self.stderr_from:
             return WrittenOutput()

@@ -9,6 +9,7 @@ import dataclasses
 import datetime
 import decimal
 import functools
+import io
 import os
 import signal
 import subprocess
@@ -350,8 +351,35 @@ def fork(how: str) -> int:
     if child == 0:
         if how == "raise":
             raise ValueError("in the child")
+        if how == "exit":
+            sys.exit(3)
         return 1
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+
+
+@task
+def spoil_stdout(how: str) -> None:
+    print("before")
+    match how:
+        case "close":
+            sys.stdout.close()
+        case "replace":
+            sys.stdout = io.StringIO()
+        case "wrap":
+            sys.stdout = io.TextIOWrapper(sys.stdout.buffer, "utf-8")
+        case "detach":
+            sys.stdout = io.TextIOWrapper(sys.stdout.detach(), "utf-8")
+        case "reopen":
+            sys.stdout = os.fdopen(1, "w")
+        case "close descriptor":
+            os.close(1)
+
+
+@task
+def redirect_stdout(path: str, size: int) -> None:
+    with open(path, "wb") as file:
+        os.dup2(file.fileno(), 1)
+    os.write(1, b"x" * size)
 
 
 @task
