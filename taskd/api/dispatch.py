@@ -23,6 +23,7 @@ from taskd.errors import Forbidden, InvalidRequest, NoLeader, NotFound, Stopping
 
 TARGET_CHARS_MAX = 8192  # Length of path and query together. A relayed request cannot carry more.
 
+_EMPTY_BODIES = (b"", b"{}", b"[]", b"null")  # What HTTP libraries send when they are given no data.
 _log = logging.getLogger("taskd.api")
 
 
@@ -131,6 +132,8 @@ def _check(route: Route, request: ApiRequest, *, is_relayed: bool) -> None:
         raise Forbidden()
     if route.refuses_tasks and request.caller.is_task:
         raise Forbidden("a task may not add, change, pause or resume a schedule: do that from a login, or with a token")
+    if route.body is None and request.body.strip() not in _EMPTY_BODIES:
+        raise InvalidRequest(f"{route.method} {route.path} takes no body")
     for name in request.query:
         if all(name != parameter.name for parameter in route.parameters):
             # If a misspelt filter were ignored, the request would select everything.

@@ -58,6 +58,7 @@ def describe(routes: Iterable[Route]) -> bytes:
     routes = tuple(routes)
     types = [kind for route in routes for kind in _types(route)] + [ErrorAnswer]
     schemas, components = msgspec.json.schema_components(types, ref_template=_REFERENCE)
+    _drop_refused_defaults(components)
     schema_of = {id(kind): schema for kind, schema in zip(types, schemas, strict=True)}
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
@@ -151,3 +152,12 @@ def _parameters(route: Route, group: str) -> list[dict[str, Any]]:
 
 def _errors(route: Route) -> list[int]:
     return sorted({*_ERRORS_OF_ALL, *route.errors, *(_ERRORS_OF_LEADER if route.by_leader else ())})
+
+
+def _drop_refused_defaults(components: dict[str, Any]) -> None:
+    """A field that may be left out, but not be empty, has no default. Generated clients would send the default."""
+    for component in components.values():
+        for field in component.get("properties", {}).values():
+            has_minimum = any(map(field.get, ("minItems", "minLength", "minProperties")))
+            if has_minimum and not field.get("default"):
+                field.pop("default", None)

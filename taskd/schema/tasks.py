@@ -37,7 +37,7 @@ UNFINISHED = ("scheduled", "waiting", "queued", "assigned", "running", "retrying
 FINISHED = ("succeeded", "failed", "cancelled", "timed_out", "expired")
 
 Name = Annotated[str, Meta(max_length=255)]
-Choices = Annotated[tuple[Name, ...], Meta(max_length=1000)]
+Choices = Annotated[tuple[Name, ...], Meta(min_length=1, max_length=1000)]
 Duration = Annotated[float, Meta(ge=0, le=DURATION_S_MAX)] | Annotated[str, Meta(max_length=64)]
 Size = Annotated[int, Meta(ge=0, le=1 << 50)] | Annotated[str, Meta(max_length=64)]
 Instant = Annotated[float, Meta(ge=0, le=1e11)] | Annotated[str, Meta(max_length=64)]
@@ -203,17 +203,19 @@ class Submission(RequestBody, frozen=True):
 
 class Selection(RequestBody, frozen=True):
     """Tasks by id (or an unambiguous end of an id, or `last`), or by their properties. All given fields must match;
-    several values of one field match any of them. `states` also takes `unfinished` and `finished`."""
+    several values of one field match any of them. `states` also takes `unfinished` and `finished`.
 
-    ids: tuple[Name, ...] = ()
+    A field that is given must not be empty: an empty list of ids must never come to mean all tasks."""
+
+    ids: Annotated[tuple[Name, ...], Meta(min_length=1)] = ()
     states: Choices = ()
     queues: Choices = ()
     types: Choices = ()
     owners: Choices = ()
     names: Choices = ()
-    labels: Annotated[dict[Name, Name], Meta(max_length=64)] = {}
+    labels: Annotated[dict[Name, Name], Meta(min_length=1, max_length=64)] = {}
     # The id of an array: selects its entries, which are left out otherwise.
-    within: Name = msgspec.field(default="", name="in")
+    within: Annotated[Name, Meta(min_length=1)] = msgspec.field(default="", name="in")
     cursor: Annotated[str, Meta(max_length=36)] = ""  # where an earlier call stopped
 
 

@@ -198,7 +198,7 @@ async def test_only_the_leader_accepts_writes(service: FakeService, standby: Fak
     standby.allowed_reads, standby.leader = OwnReads.ALL, None
     task = await service.add()
     for target in ("/v1/tasks", f"/v1/tasks/{task}/cancel", "/v1/tasks/cancel"):
-        status, answer = await standby.ask("POST", target, {"argv": ["true"]})
+        status, answer = await standby.ask("POST", target, {"argv": ["true"]} if target == "/v1/tasks" else {})
         assert (status, answer["error"]["code"]) == (503, "no_leader")
 
 

@@ -14,7 +14,8 @@ from tests.api.fakes import FakeService
 
 SCHEMA_WORDS = {
     "$ref", "additionalProperties", "anyOf", "contentEncoding", "default", "description", "enum", "examples", "items",
-    "maxItems", "maxLength", "maxProperties", "maximum", "minItems", "minLength", "minimum", "pattern", "prefixItems",
+    "maxItems", "maxLength", "maxProperties", "maximum", "minItems", "minLength", "minProperties", "minimum",
+    "pattern", "prefixItems",
     "properties", "propertyNames", "required", "title", "type",
 }  # fmt: skip
 

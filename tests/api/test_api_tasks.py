@@ -436,6 +436,23 @@ async def test_a_selection_of_many_goes_on_from_its_cursor(
     assert {decode_spec(service.stored[raw_id(task)].spec).retry_of for task in new} == set(map(raw_id, ids))
 
 
+@pytest.mark.parametrize("action", ["cancel", "retry"])
+async def test_an_empty_field_never_widens_a_selection(service: FakeService, action: str) -> None:
+    await service.add()
+    lists: dict[str, object] = {name: [] for name in ("ids", "states", "queues", "types", "owners", "names")}
+    for field, empty in (lists | {"labels": {}, "in": ""}).items():
+        body = {"states": ["queued"], "queues": ["default"], field: empty}
+        status, answer = await service.ask("POST", f"/v1/tasks/{action}", body)
+        assert (status, error(answer)) == (400, ("invalid", field))
+
+
+async def test_a_body_is_refused_where_it_would_be_ignored(service: FakeService) -> None:
+    task = await service.add()
+    assert (await service.ask("POST", f"/v1/tasks/{task}/cancel", {"grace": 0}))[0] == 400
+    assert (await service.ask("POST", f"/v1/tasks/{task}/cancel", {}))[0] == 200
+    assert (await service.ask("POST", f"/v1/tasks/{task}/retry", {"timeout": 77}))[0] == 400
+
+
 async def test_an_error_after_the_first_batch_leaves_a_cursor(
     service: FakeService, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -81,7 +81,7 @@ async def test_a_long_wait_begins_its_answer_at_once(service: FakeService) -> No
 async def test_waits_that_are_refused(service: FakeService, wait: str) -> None:
     task = await service.add()
     for method, target in (("GET", f"/v1/tasks/{task}/result"), ("POST", "/v1/tasks")):
-        status, answer = await service.ask(method, f"{target}?wait={wait}", {"argv": ["a"]})
+        status, answer = await service.ask(method, f"{target}?wait={wait}", {"argv": ["a"]} if method == "POST" else {})
         assert (status, answer["error"]["field"]) == (400, "wait")
     assert len(service.stored) == 1
 

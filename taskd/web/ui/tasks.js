@@ -29,7 +29,7 @@ export const page = {
     return ["list", ...pairs.flat()];
   },
   open(_, query) {
-    filter = Object.fromEntries([...query].filter(([key]) => KEYS.includes(key)));
+    filter = Object.fromEntries([...query].filter(([key, text]) => KEYS.includes(key) && text));
     rows = [];
     selected.clear();
     const asked = { ...filter, cursor: query.get("cursor") ?? "", limit: ROWS, search_time: 0.5 };
@@ -157,7 +157,7 @@ async function actOnAll(word) {
   const path = `/v1/tasks?${new URLSearchParams({ ...wanted, limit: COUNTED })}`;
   const found = await ask("GET", path).catch((error) => error);
   if (!found.tasks?.length) return notify(found.message ?? "There are none");
-  const { in: array = "", ...others } = wanted;
+  const { in: array, ...others } = wanted;
   const lists = Object.entries(others).map(([key, text]) => [`${key}s`, text.split(",")]);
   const tasks = { in: array, ...Object.fromEntries(lists) };
   if (wanted.label) tasks.labels = Object.fromEntries(tasks.labels.map((label) => label.split(/=(.*)/s, 2)));
