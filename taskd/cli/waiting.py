@@ -188,6 +188,11 @@ class Waiting:
                 if array_id in self.results:
                     count["cancelled"] += count.pop("to_come")  # The entries still to come will never start.
                 self._progress.on_count(array_id, count)
+        for array_id in filter(is_array, self.results):
+            if array_id not in arrays:
+                self._progress.on_count(array_id, {})
+                self._progress.clear()
+                note(f"{short(array_id)} ended so long ago that it was deleted, so its tasks are not counted")
         failures = self._failures
         if self._progress.is_shown:
             self._progress.end()
@@ -218,6 +223,8 @@ class Waiting:
             self._print_once(details)
         if not is_array(result.id) or result.state == "succeeded":
             return
+        if self._session.find(endpoints.task(result.id), TaskDetail) is None:
+            return  # It was purged while other tasks still ran.
         name = short(result.id)
         entries = self._entries(result.id)
         lines = failure_lines(entries, FAILURES_SHOWN_MAX)
