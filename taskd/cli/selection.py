@@ -49,6 +49,13 @@ def _complete_state(ctx: click.Context, param: click.Parameter, incomplete: str)
     return [state for state in STATES if state.startswith(incomplete)]
 
 
+def _filter_value(text: str) -> str:
+    """An empty value is usually an unset variable. If it were ignored, `cancel` would end unrelated tasks."""
+    if not text.strip(","):
+        raise click.BadParameter("it is empty: give a value, or leave the option out")
+    return text
+
+
 def filters(function: Function) -> Function:
     """Add --state, --queue, --type, --label, --name, --owner. The command gets `filters` for `endpoints.tasks`."""
 
@@ -61,9 +68,9 @@ def filters(function: Function) -> Function:
 
     wrapped: Function = command
     for option in (
-        click.option("--in", "array", metavar="ID", help="Tasks of this array."),
-        click.option("--owner", metavar="USER", help="Tasks of this user; `me` for your own."),
-        click.option("--name", help="Tasks of this name."),
+        click.option("--in", "array", type=_filter_value, metavar="ID", help="Tasks of this array."),
+        click.option("--owner", type=_filter_value, metavar="USER", help="Tasks of this user; `me` for your own."),
+        click.option("--name", type=_filter_value, metavar="TEXT", help="Tasks of this name."),
         click.option(
             "--label",
             "labels",
@@ -72,13 +79,16 @@ def filters(function: Function) -> Function:
             callback=without_conflicts,
             help="Tasks with this label; may be repeated.",
         ),
-        click.option("--type", "types", multiple=True, metavar="TYPE", help="Tasks of this type."),
-        click.option("--queue", "queues", multiple=True, metavar="QUEUE", help="Tasks of this queue."),
+        click.option("--type", "types", type=_filter_value, multiple=True, metavar="TYPE", help="Tasks of this type."),
+        click.option(
+            "--queue", "queues", type=_filter_value, multiple=True, metavar="QUEUE", help="Tasks of this queue."
+        ),
         click.option(
             "-s",
             "--state",
             "states",
             multiple=True,
+            type=_filter_value,
             metavar="STATE",
             shell_complete=_complete_state,
             help="Tasks in this state, such as failed, running, unfinished; may be repeated.",

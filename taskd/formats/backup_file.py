@@ -114,10 +114,13 @@ class BackupFile:
             raise StoreError(f"{self.path} is damaged: its checksum is another one than when it was made")
 
     def _opened(self) -> tarfile.TarFile:
+        if not self._file.seekable():
+            raise StoreError(f"{self.path} is not a regular file", advice="save the backup to a file first")
         try:
             return tarfile.open(fileobj=self._file, mode="r:")
         except tarfile.TarError as error:
-            raise StoreError(f"{self.path} is not a backup of taskd: {error}") from None
+            advice = "if you have compressed or encrypted it, undo that first"
+            raise StoreError(f"{self.path} is not a backup of taskd: {error}", advice=advice) from None
 
     def _read_manifest(self) -> Manifest:
         try:

@@ -87,6 +87,7 @@ def _environment(job: JobInput, allocation: JobAllocation, commands: str) -> dic
         from taskd.slurm.login import login_environment
 
         variables |= login_environment()
+        variables.pop("TASKD_ACCESS", None)  # The commands of a job ask its own worker.
     variables |= job.environment
     # The task's own directory is not the default, because its path is too long for the sockets of `multiprocessing`.
     if "TMPDIR" not in job.environment or not os.access(variables["TMPDIR"], os.W_OK):

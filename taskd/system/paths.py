@@ -141,9 +141,14 @@ def socket_candidates(explicit: str | None = None, environ: Mapping[str, str] | 
 
 
 def find_access(explicit: str | None = None, socket: str | None = None) -> str | None:
-    """The access file to use, if any: the given one, else TASKD_ACCESS if no socket is given."""
-    if explicit or socket or os.environ.get(SOCKET_VARIABLE):
+    """The access file to use, if any: the given one, else TASKD_ACCESS if no socket is given. Raises ConfigError."""
+    if explicit or socket:
         return explicit
+    if os.environ.get(SOCKET_VARIABLE) and os.environ.get(ACCESS_VARIABLE):
+        raise ConfigError(
+            f"{SOCKET_VARIABLE} and {ACCESS_VARIABLE} both name a daemon",
+            advice="unset one of them or make it empty, or choose with --socket or --access",
+        )
     return os.environ.get(ACCESS_VARIABLE) or None
 
 

@@ -339,6 +339,8 @@ def test_a_token_that_cannot_be_used_yet_says_so(taskd: Taskd, home: Path, monke
     assert "HTTPS is off, so this token cannot be used yet" in ran.err
     assert 'set listen = [":7711"]' in ran.err
     monkeypatch.setenv("TASKD_API_LISTEN", ":7712")
+    assert "cluster.key, which does not exist" in taskd("token", "create", "astray").err
+    assert taskd("key", "create").code == 0
     ran = taskd("token", "create", "desktop")
     assert (ran.code, ':7712"' in ran.out, ran.err) == (0, True, "")
 

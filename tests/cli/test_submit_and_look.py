@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -580,6 +581,27 @@ def test_cancel_by_id_and_by_filter(taskd: Taskd, daemon: FakeDaemon) -> None:
     assert daemon.bodies[-1] == {"queues": ["q"], "names": ["n"], "owners": ["me"]}
     assert taskd("cancel").code == 2
     assert "not both" in taskd("cancel", "last", "--queue", "q").err
+
+
+@pytest.mark.parametrize("option", ["--in", "--owner", "--name", "--type", "--queue", "--state"])
+def test_an_unset_variable_cancels_nothing(taskd: Taskd, daemon: FakeDaemon, option: str) -> None:
+    ran = taskd("cancel", "--label", "a=b", option, "")
+    assert (ran.code, "it is empty" in ran.err, daemon.bodies) == (2, True, [])
+
+
+def test_two_variables_may_not_name_two_daemons(
+    taskd: Taskd, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TASKD_ACCESS", "laptop.access")
+    assert "both name a daemon" in taskd("submit", "--", "true").err
+    assert not daemon.tasks
+
+
+def test_a_backup_is_only_written_to_a_regular_file(taskd: Taskd, tmp_path: Path) -> None:
+    (tmp_path / "link").symlink_to("older.tar")
+    os.mkfifo(tmp_path / "pipe")
+    for file in ("-", f"{tmp_path}/link", f"{tmp_path}/pipe", f"{tmp_path}/new/"):
+        assert "is not a regular file" in taskd("backup", "--force", file).err
 
 
 def test_retry_makes_new_tasks(taskd: Taskd, daemon: FakeDaemon) -> None:

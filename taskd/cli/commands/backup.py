@@ -35,6 +35,9 @@ def backup(session: Session, file: str, *, force: bool, as_json: bool) -> None:
     from taskd.system.private_files import sync_directory
 
     path = Path(file)
+    # The backup is checked and then renamed, which would replace a link, a pipe or a device.
+    if file == "-" or not os.path.basename(file) or path.is_symlink() or (path.exists() and not path.is_file()):
+        raise ConfigError(f"{file!r} is not a regular file", advice="name the file itself, such as backup.tar")
     if path.exists() and not force:
         raise ConfigError(f"{path} already exists; use --force to replace it")
     partial = path.with_name(f".{path.name}.partial")

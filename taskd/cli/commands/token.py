@@ -76,7 +76,7 @@ def create(
 
     The token is shown only once: this machine keeps a digest of it. Anyone who can read the file acts as that user.
     """
-    from taskd.config.settings import API_PORT_DEFAULT
+    from taskd.config.settings import API_PORT_DEFAULT, key_path
     from taskd.system.private_files import save_private
 
     if expires == 0:
@@ -108,6 +108,11 @@ def create(
         warn(
             "HTTPS is off, so this token cannot be used yet. In taskd.toml, below [api], set listen = "
             f'[":{API_PORT_DEFAULT}"], and restart the daemon'
+        )
+    elif not key_path(settings).exists():
+        warn(
+            f"this token is for a daemon with the key {key_path(settings)}, which does not exist. If yours runs with "
+            "--key-file, set TASKD_NODE_KEY_FILE to that file, and create the token again"
         )
 
 
