@@ -98,11 +98,11 @@ class ResultMultiplexer:
         return ready[0]
 
 
-def _wait_step_s(streams: Iterable[ResultStream[Result]]) -> float | None:
+def _wait_step_s(streams: Iterable[ResultStream[Result]]) -> float:
     if IS_WINDOWS:
         return WAIT_STEP_S
-    # Without a deadline, `silence_s` is None for all streams, and the wait has no limit.
-    return max(stream.silence_s or 0.0 for stream in streams) or None
+    # Without a deadline, `silence_s` is None for all streams.
+    return max(stream.silence_s or 0.0 for stream in streams) or WAIT_STEP_S
 
 
 def readable(

@@ -30,7 +30,7 @@ from taskd.client.request import (
     error_from,
     trouble_connecting,
 )
-from taskd.client.windows import IS_WINDOWS, WAIT_STEP_S
+from taskd.client.windows import WAIT_STEP_S
 from taskd.system.paths import find_access, find_socket
 
 if TYPE_CHECKING:
@@ -365,8 +365,7 @@ class Transport(AnyTransport):
 def _receive(connection: socket.socket, reader: ResponseReader, timeout_s: float | None) -> list[bytes]:
     """Wait for bytes and read them. Raises TimeoutError, ConnectionLost, ProtocolError."""
     try:
-        connection.settimeout(timeout_s)
-        data = _receive_in_steps(connection, timeout_s) if IS_WINDOWS else connection.recv(READ_BYTES)
+        data = _receive_in_steps(connection, timeout_s)
     except TimeoutError:
         raise
     except OSError as error:
@@ -375,7 +374,7 @@ def _receive(connection: socket.socket, reader: ResponseReader, timeout_s: float
 
 
 def _receive_in_steps(connection: socket.socket, timeout_s: float | None) -> bytes:
-    """Like `recv`, but Ctrl-C is noticed on Windows too."""
+    """Like `recv`, but Ctrl-C is always noticed."""
     left_s = math.inf if timeout_s is None else timeout_s
     while left_s > WAIT_STEP_S:
         connection.settimeout(WAIT_STEP_S)

@@ -11,7 +11,8 @@ from pathlib import PureWindowsPath
 from taskd.errors import InvalidRequest
 
 IS_WINDOWS = sys.platform == "win32"
-# Ctrl-C does not interrupt a wait for a socket on Windows. Python notices it between two waits of this length.
+# Ctrl-C does not interrupt a wait for a socket on Windows. Elsewhere it does not if it arrives just before the wait, or
+# in another thread. Python notices it between two waits of this length.
 WAIT_STEP_S = 0.2
 
 # These rules are from Microsoft's "Naming Files, Paths, and Namespaces". A colon names a drive or a data stream.

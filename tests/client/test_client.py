@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _thread
 import math
 import os
 import pickle
@@ -166,6 +167,21 @@ def test_a_wait_may_be_very_long(client: Client, daemon: FakeDaemon, timeout: fl
     daemon.release("late")
     assert list(values) == ["late"] * 2001
     assert held.result(timeout=timeout) == "late"
+
+
+@pytest.mark.timeout(20)
+def test_ctrl_c_is_noticed_although_it_has_interrupted_no_system_call(client: Client) -> None:
+    """This happens if the signal arrives just before the call, or in another thread."""
+    handle = client.submit("hold")
+    timer = threading.Timer(0.1, _thread.interrupt_main)
+
+    def wait() -> None:
+        timer.start()
+        handle.wait()
+
+    with pytest.raises(KeyboardInterrupt):
+        wait()
+    timer.join()
 
 
 def test_a_long_wait_goes_in_steps(client: Client, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
