@@ -180,6 +180,7 @@ def test_returns_never_fail_a_task_which_waits_with_growing_pauses_and_stays_lis
     assert (lab.state(task), lab.listed()) == (TaskState.RUNNING, [])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("workers", [2, RETURNS_KEPT + 5])
 def test_the_record_of_a_task_that_is_returned_for_ever_stops_growing(workers: int) -> None:
     lab = ObstacleLab(workers)
@@ -260,6 +261,7 @@ def test_other_tasks_pass_the_entries_that_a_worker_returns() -> None:
 # -- Missing programs --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("workers", [3, 3 * MISSES_MAX])
 def test_an_array_succeeds_on_the_one_worker_that_has_its_program(workers: int) -> None:
     lab = ObstacleLab(workers, slots=1)

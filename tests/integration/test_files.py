@@ -84,10 +84,13 @@ def test_the_file_process_comes_back(tmp_path: Path) -> None:
     try:
         head.start()
         assert eventually(lambda: ask(head, "PUT", CONTENT)[0] == 200)
-        os.kill(process_of(head), signal.SIGKILL)
+        first = process_of(head)
+        os.kill(first, signal.SIGKILL)
+        eventually(lambda: not Path(f"/proc/{first}").exists())  # A dying process may still accept a connection.
         assert ask(head, "GET") == (200, CONTENT)
+        second = process_of(head)
         head.signal(signal.SIGHUP)  # It has to know new keys and settings.
-        eventually(lambda: "configuration reloaded" in head.log.read_text())
+        eventually(lambda: not Path(f"/proc/{second}").exists())
         assert eventually(lambda: ask(head, "GET") == (200, CONTENT))
         head.kill()
         head.start()
