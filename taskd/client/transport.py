@@ -366,6 +366,7 @@ def _receive(connection: socket.socket, reader: ResponseReader, timeout_s: float
     """Wait for bytes and read them. Raises TimeoutError, ConnectionLost, ProtocolError."""
     try:
         data = _receive_in_steps(connection, timeout_s)
+        connection.settimeout(timeout_s)  # An upload may follow, which must not inherit the length of a step.
     except TimeoutError:
         raise
     except OSError as error:

@@ -3,9 +3,11 @@ measures the memory of the daemons."""
 
 from __future__ import annotations
 
+import hashlib
 import io
 import os
 import signal
+import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -20,6 +22,7 @@ from taskd.client.errors import ApiError
 from taskd.client.files.task_files import TaskFiles
 from taskd.client.request import HttpRequest
 from taskd.client.transport import Transport
+from taskd.client.windows import WAIT_STEP_S
 from taskd.daemon.file_transfers import USER_TRANSFERS_MAX
 from taskd.system.paths import files_socket
 from tests.support.cluster import Cluster, eventually
@@ -52,6 +55,19 @@ def must_not_send(_: BinaryIO) -> None:
 
 def partial_uploads(made: Cluster) -> list[Path]:
     return list((made.head.home / "scheduler/files").glob("*.new"))
+
+
+def test_an_upload_outlasts_a_pause_of_the_daemon(made: Cluster, remote: Transport) -> None:
+    content = os.urandom(LARGE_BYTES)
+    resume = threading.Timer(3 * WAIT_STEP_S, made.daemons[1].signal, [signal.SIGCONT])
+
+    def send(file: BinaryIO) -> None:
+        made.daemons[1].signal(signal.SIGSTOP)
+        resume.start()
+        file.write(content)
+
+    assert remote.request(upload(len(content), send, hashlib.sha256(content).hexdigest())) == b'{"copies": 1}'
+    resume.join()
 
 
 def test_an_archive_above_the_limit_of_a_request_goes_in_and_comes_back(remote: Transport) -> None:
