@@ -106,6 +106,7 @@ def test_the_leader_accepts_only_files_that_each_standby_can_store(make: Make, f
     head, roomy, small = make(1, "scheduler"), make(2, "scheduler"), make(3, "scheduler", files_max=files_max)
     for node in (head, roomy, small):
         node.tell(head, head, roomy, small)
+    small.wait_for_report("")  # Its first comparison would fetch the archive too, and two copies do not fit.
     earlier = bytes(files_max // 2)
     assert head.ask("PUT", named(earlier), earlier) == (200, b'{"copies": 3}')
     refused, answer = head.ask("PUT", NAME, CONTENT)
