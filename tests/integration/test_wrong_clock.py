@@ -18,9 +18,7 @@ def test_a_leader_with_a_wrong_clock_deletes_nothing_early(tmp_path: Path) -> No
 
 @pytest.mark.skipif(shutil.which("faketime") is None, reason="there is no faketime here: apt install faketime")
 def test_a_daemon_whose_clock_is_decades_behind_names_the_clock(fresh: Cluster) -> None:
-    # With wrong times of files, Python would rewrite all cached bytecode, and other tests would write it back.
-    wrong_clock = ("env", "NO_FAKE_STAT=1", "faketime", "2002-01-01 12:00")
-    head = fresh.add("head", "scheduler", "--node-id", "1", prefix=wrong_clock)
+    head = fresh.add("head", "scheduler", "--node-id", "1", prefix=("faketime", "2002-01-01 12:00"))
     head.is_forked = False
     assert head.start(wait=False).wait_exit() == 1
     assert "taskd: the clock says 2002-01-01" in head.log.read_text()
