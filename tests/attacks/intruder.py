@@ -8,6 +8,8 @@ import os
 import socket
 import ssl
 import struct
+from collections import deque
+from collections.abc import Iterator
 from typing import Any, ClassVar
 
 from taskd.net.connection import BANNER
@@ -34,6 +36,7 @@ class Intruder:
         self.socket = socket.create_connection(("127.0.0.1", port), WAIT_S, source_address=(source or own_address(), 0))
         self.socket.settimeout(WAIT_S)
         self._reader = FrameReader()
+        self._unread: deque[msg.Message] = deque()
         self.made.append(self)
 
     @classmethod
@@ -74,22 +77,17 @@ class Intruder:
 
     def hear(self, kind: type[msg.Message]) -> Any:
         """The next message of a kind. Fails where the connection ends first."""
-        while True:
-            data = self._receive()
-            assert data, f"the connection ended before {kind.__name__}"
-            for message in self._reader.feed(data):
-                if isinstance(message, kind):
-                    return message
+        for message in self._messages():
+            if isinstance(message, kind):
+                return message
+        raise AssertionError(f"the connection ended before {kind.__name__}")
 
     def end(self) -> str:
         """Waits for the end: why, in the words of the Goodbye; "closed" where there is none."""
         said = "closed"
-        while data := self._receive():
-            if not isinstance(self.socket, ssl.SSLSocket):
-                continue  # An alert of TLS.
-            for message in self._reader.feed(data):
-                if isinstance(message, msg.Goodbye):
-                    said = message.reason
+        for message in self._messages():
+            if isinstance(message, msg.Goodbye):
+                said = message.reason
         return said
 
     def raw_end(self) -> bytes:
@@ -99,18 +97,27 @@ class Intruder:
     def until_pong(self, number: int) -> str | None:
         """None when a ping of this number is answered; else why the connection has ended."""
         said = "closed"
-        while data := self._receive():
-            for message in self._reader.feed(data):
-                if isinstance(message, msg.Goodbye):
-                    said = message.reason
-                elif isinstance(message, msg.Pong) and message.number == number:
-                    return None
+        for message in self._messages():
+            if isinstance(message, msg.Goodbye):
+                said = message.reason
+            elif isinstance(message, msg.Pong) and message.number == number:
+                return None
         return said
 
     def answers(self) -> bool:
         """Whether the other side still answers a ping."""
         self.say(msg.Ping(424242, 0.0))
         return self.until_pong(424242) is None
+
+    def _messages(self) -> Iterator[msg.Message]:
+        """The messages until the connection ends. Those that the caller does not take stay for the next caller."""
+        while True:
+            while self._unread:
+                yield self._unread.popleft()
+            if not (data := self._receive()):
+                return
+            if isinstance(self.socket, ssl.SSLSocket):  # Otherwise the data is an alert of TLS.
+                self._unread.extend(self._reader.feed(data))
 
     def _receive(self) -> bytes:
         try:
