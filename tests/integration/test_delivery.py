@@ -30,7 +30,7 @@ SETTINGS = {
     "TASKD_NETWORK_MDNS": "false",
     "TASKD_WORKER_TASK_USER": "self",
     "TASKD_WORKER_STOP_GRACE_S": "1",
-    "TASKD_SCHEDULER_RESTART_GRACE_S": "60",  # Among so many workers on a busy machine, a restart takes long.
+    "TASKD_SCHEDULER_WORKER_GRACE_S": "60",  # Among so many workers on a busy machine, a restart takes long.
 }
 
 # `save` writes the file to return. `begin` tells the test that the command is ready for what comes.
