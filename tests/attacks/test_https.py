@@ -219,6 +219,8 @@ def test_only_the_user_who_asks_too_often_is_slowed_down(tmp_path: Path, request
     target.daemon.start()
     request.addfinalizer(target.daemon.stop)
     target.words["LOUD"] = target.tokens.make("loud", "max", "user", time.time(), 0.0)
+    # Not root, who may have used up the rate while waiting for the daemon to start.
+    target.words["ADMIN"] = target.tokens.make("office", "ida", "admin", time.time(), 0.0)
     question = with_header(get("/healthz"), f"Authorization: Bearer {target.words['LOUD']}")
     answer = b""
     with closing(target.open()) as peer:
@@ -229,7 +231,7 @@ def test_only_the_user_who_asks_too_often_is_slowed_down(tmp_path: Path, request
             answer += part
     assert b" 429 " in answer
     assert b"Retry-After: 1" in answer
-    assert [target.ask(get("/healthz"), token)[0] for token in ("USER", "READER")] == [200, 200]
+    assert [target.ask(get("/healthz"), token)[0] for token in ("USER", "READER", "ADMIN")] == [200, 200, 200]
 
 
 def test_whose_tasks_are_submitted_with_a_token(target: Target) -> None:
@@ -291,6 +293,7 @@ def open_events(target: Target, name: str, lifetime_s: float) -> tuple[ssl.SSLSo
         while b" 401 " not in heard and (part := peer.recv(1 << 16)):
             heard += part
             if b"retry:" in heard:
+                assert b"200 OK" in heard
                 return peer, end_s
     peer.close()
     assert time.time() > end_s, heard

@@ -90,6 +90,7 @@ def test_the_file_process_comes_back(tmp_path: Path) -> None:
         assert ask(head, "GET") == (200, CONTENT)
         second = process_of(head)
         head.signal(signal.SIGHUP)  # It has to know new keys and settings.
+        eventually(lambda: "configuration reloaded" in head.log.read_text())
         eventually(lambda: not Path(f"/proc/{second}").exists())
         assert eventually(lambda: ask(head, "GET") == (200, CONTENT))
         head.kill()
