@@ -1156,3 +1156,9 @@ def test_an_array_is_explained_before_it_has_entries(world: World, resources: di
         world.settle()
     assert list(world.scheduler.task_cache.tasks) == [task_id]
     assert explain(world.scheduler, world.scheduler.task_cache.tasks[task_id]).reason == reason
+
+    # A request may also come after the rows were counted, and before the turn ends that writes the first entry.
+    node_id, read = world.held_reads.pop()
+    world.hears(node_id, world.hosts[node_id].read(read))
+    assert list(world.scheduler.task_cache.tasks) == [task_id]
+    assert explain(world.scheduler, world.scheduler.task_cache.tasks[task_id]).reason == reason

@@ -76,13 +76,18 @@ class Arrays:
     def first_waiting(self, array: bytes) -> bytes | None:
         """The id of the lowest entry that has a row and does not run. None if there is none.
 
-        While the rows of a new array are being counted, this is its first entry.
+        If the array has no unfinished row, as in its first moments, this is the entry that is about to get one.
         """
         tally = self._array_counts.get(array)
-        if tally is not None and tally.array is not None and tally.numbers is None:
-            assert tally.array.spec.array is not None
-            return entry_id(array, next(numbers_from(tally.array.spec.array, 0)))
-        for number in sorted(tally.open if tally is not None else ()):
+        if tally is None or tally.array is None:
+            return None
+        spec = tally.array.spec
+        assert spec.array is not None
+        if tally.numbers is None:  # The rows are being counted.
+            return entry_id(array, next(numbers_from(spec.array, 0)))
+        if not tally.open and self._room(spec.owner) and (coming := tally.next()) is not None:
+            return entry_id(array, coming)
+        for number in sorted(tally.open):
             task = self._lifecycle.task_cache.tasks.get(entry_id(array, number))
             if task is None or task.state not in (RUNNING, CANCELLING):
                 return entry_id(array, number)
