@@ -16,6 +16,7 @@ import pytest
 from taskd.cli import files, following
 from tests.cli.conftest import ROOT, Taskd
 from tests.support.fake_daemon import FakeDaemon
+from tests.support.notes import without_wait_notes
 
 Start = Callable[..., "subprocess.Popen[bytes]"]
 
@@ -164,8 +165,8 @@ def test_ctrl_c_cancels_the_task_and_waits_for_its_end(start: Start, daemon: Fak
     _, err = process.communicate(timeout=10)
     assert process.returncode == 130
     assert states(daemon) == ["cancelled"]
-    err = re.sub(rb"taskd: task \w{8} waits: .*\n", b"", err)  # A slow machine has time for this note.
-    assert re.fullmatch(rb"taskd: cancelling task \w{8}; press Ctrl-C again to leave it running\n", err)
+    notes = without_wait_notes(err.decode())
+    assert re.fullmatch(r"taskd: cancelling task \w{8}; press Ctrl-C again to leave it running\n", notes)
 
 
 def test_sigterm_cancels_too(start: Start, daemon: FakeDaemon) -> None:

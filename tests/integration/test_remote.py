@@ -20,6 +20,7 @@ from taskd.client.files.task_files import TaskFiles
 from taskd.errors import ConfigError, NoDaemon, TaskdError
 from taskd.web.gateway import Gateway
 from tests.support.cluster import LOOPBACK, Daemon, eventually, free_port
+from tests.support.notes import without_wait_notes
 
 Taskd = Callable[..., subprocess.CompletedProcess[str]]
 _numbers = itertools.count(1)
@@ -73,7 +74,7 @@ def change(access: Path, script: str) -> None:
 
 def test_the_command_line_works_from_elsewhere(taskd: Taskd, access: Path) -> None:
     ran = taskd("run", "--access", str(access), "--", "sh", "-c", "echo hi; echo there >&2; exit 7")
-    assert (ran.returncode, ran.stdout, ran.stderr) == (7, "hi\n", "there\n")
+    assert (ran.returncode, ran.stdout, without_wait_notes(ran.stderr)) == (7, "hi\n", "there\n")
     long = taskd("run", "--", "sh", "-c", "seq 200000", TASKD_ACCESS=str(access))
     assert long.stdout.splitlines()[-1] == "200000"
     assert len(long.stdout) == sum(len(str(number)) + 1 for number in range(1, 200_001))

@@ -20,6 +20,7 @@ from taskd.client.files.task_files import TaskFiles
 from taskd.errors import Conflict, InvalidRequest, TaskdError
 from tests.support.cluster import Cluster, Daemon, UnixConnection, cluster
 from tests.support.handler_stage import python_for_everybody
+from tests.support.notes import without_wait_notes
 from tests.support.stage import USER, needs_root, open_directory
 
 SCRIPT = """
@@ -151,7 +152,8 @@ def test_success_resume_and_force_replace_files_and_one_line_counts_them(
     monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
     options = ["--fetch", "*", "--shell"]
     assert taskd(["run", "-n", *options, "echo succeeded > sim.sh; touch new"]) == 0
-    assert (Path("sim.sh").read_text(), capfd.readouterr().err) == ("succeeded\n", "taskd: replaced 1 file: sim.sh\n")
+    assert Path("sim.sh").read_text() == "succeeded\n"
+    assert without_wait_notes(capfd.readouterr().err) == "taskd: replaced 1 file: sim.sh\n"
 
     assert taskd(["submit", "--wait", "--array", "1", "--resume", *options, "echo resumes > sim.sh; false"]) == 1
     assert Path("sim.sh").read_text() == "resumes\n"

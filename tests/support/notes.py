@@ -1,0 +1,12 @@
+"""Removes what taskd prints only on a slow machine, so that a test can compare all the rest of stderr."""
+
+from __future__ import annotations
+
+import re
+
+_WAIT_NOTE = re.compile(r"^taskd: task \w{8} waits: .*\n", re.MULTILINE)
+
+
+def without_wait_notes(stderr: str) -> str:
+    """The stderr of `taskd run`, without the notes that it prints if its task has not started after a second."""
+    return _WAIT_NOTE.sub("", stderr)
