@@ -220,7 +220,7 @@ def test_a_terminal_that_gets_no_answer_says_so_and_attaches_again(lab: Replicas
     os.kill(file_process, signal.SIGSTOP)
     terminal.expect("the connection was lost")
     os.kill(file_process, signal.SIGCONT)
-    terminal.expect("connected again")
+    terminal.expect("connected again; some keys or output may be lost")
     terminal.type("exit 4")
     expect_end(terminal, 4)
 

@@ -54,7 +54,7 @@ def use_terminal(
         while True:
             stream = _open(transport, task_id, kind=kind, name=name, argv=argv)
             if kind == "attach":
-                warn("connected again")
+                warn("connected again; some keys or output may be lost")
             kind = "attach"
             with contextlib.suppress(StreamBroken), _raw_mode(), _size_changes() as changes:
                 on_ready = {changes: partial(_send_size, stream, changes)}
