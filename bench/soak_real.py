@@ -16,9 +16,10 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
@@ -99,12 +100,12 @@ def start_cluster(quiet: Machine, busy: Machine, slow: Machine) -> None:
         quiet.run(f"cd /tmp && taskd run --constraint {name} --send /mnt/short.sh --fetch out -- cp /bin/sh out")
 
 
-def sweep_until(quiet: Machine, user: str, directory: str, end: float) -> int:
+def sweep_until(quiet: Machine, user: str, directory: str, stop: threading.Event) -> int:
     """Run one sweep after the other, check all results, and return how many tasks there were."""
     options = f"--array 1-{ENTRIES} --constraint busy --send /mnt/short.sh --fetch 'result-*' --timeout 10m"
     expected = [f"{number} 10000" for number in range(1, ENTRIES + 1)]
     count = 0
-    while time.monotonic() < end:
+    while not stop.is_set():
         quiet.run(f"install -d -o {user} {directory}")
         submit = f"cd {directory} && runuser -u {user} -- taskd submit -q {options} -- ./short.sh {{}}"
         array = quiet.run(submit)
@@ -145,11 +146,15 @@ def check_streams(quiet: Machine, node: str) -> None:
     print(f"{node}: {report.splitlines()[-1]}")
 
 
-def watch(quiet: Machine, busy: Machine, task: str, end: float) -> None:
-    """Check that the progress of the long task never stops, and print what the machines use."""
+def watch(quiet: Machine, busy: Machine, task: str, sweeps: list[Future[int]], end: float) -> None:
+    """Print what the machines use. Raises as soon as a sweep or a stream has failed, or the long task stands still."""
     last_fraction = 0.0
     while time.monotonic() + SAMPLE_S < end:
         time.sleep(SAMPLE_S)
+        for sweep in filter(Future.done, sweeps):
+            sweep.result()
+        states = quiet.run("systemctl is-failed streams-quiet streams-busy", check=False)
+        assert "failed" not in states, quiet.run("tail -n 50 /srv/streams-*")
         fraction = json.loads(quiet.run(f"taskd show --json {task}"))["progress"]["fraction"]
         assert fraction > last_fraction, f"the progress has stopped at {fraction}"
         last_fraction = fraction
@@ -181,9 +186,13 @@ def soak(quiet: Machine, busy: Machine, slow: Machine, seconds: int) -> None:
     end = time.monotonic() + seconds
     task = quiet.run(f"taskd submit -q --constraint quiet --send /mnt/long.sh --fetch result -- ./long.sh {seconds}")
     transfer = start_slow_transfer(quiet, seconds // 3)
+    stop = threading.Event()
     with ThreadPoolExecutor(SWEEPS) as pool:
-        sweeps = [pool.submit(sweep_until, quiet, USERS[n % 2], f"/srv/sweep{n}", end) for n in range(SWEEPS)]
-        watch(quiet, busy, task, end)
+        sweeps = [pool.submit(sweep_until, quiet, USERS[n % 2], f"/srv/sweep{n}", stop) for n in range(SWEEPS)]
+        try:
+            watch(quiet, busy, task, sweeps, end)
+        finally:
+            stop.set()
         count = sum(sweep.result() for sweep in sweeps)
 
     quiet.until(f"taskd wait -q --timeout 60s {task}", timeout_s=seconds)
