@@ -126,6 +126,7 @@ def test_selected_tasks_are_retried_with_the_keyboard(visit: Visit, lab: Replica
     page.keyboard.press("j")
     page.keyboard.press("x")
     page.get_by_role("button", name="retry 1").click()
+    page.get_by_role("dialog").wait_for()  # It is drawn with the next frame.
     page.keyboard.press("Escape")
     page.get_by_role("dialog").wait_for(state="detached")
     assert lab.head.ok("GET", f"/v1/tasks/{tasks['bad']}")["retried_as"] is None
