@@ -20,7 +20,7 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check --quiet
 export PYTHONDONTWRITEBYTECODE :=
 # So is this. It would hide the faults that buffered output has on the machines of users.
 export PYTHONUNBUFFERED :=
-LINT = $(BIN)/ruff check . && { $(BIN)/ruff format --check --quiet . || { echo "run: make format"; exit 1; }; } && $(BIN)/mypy
+PYTEST_IN_PARALLEL = $(BIN)/pytest -n $(TESTS_AT_ONCE) --dist loadfile --no-loadscope-reorder -r sEf
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
@@ -43,13 +43,13 @@ help:
 ##@ Every day
 
 check: $(VENV)/.develops ## Lint, format, types, import directions and names, in seconds
-	@$(LINT)
+	$(BIN)/ruff check .
+	@$(BIN)/ruff format --check --quiet . || { echo "run: make format"; exit 1; }
+	$(BIN)/mypy
 	$(BIN)/pytest tests/test_layers.py tests/test_messages.py tests/test_names.py
 
-test: $(VENV)/.develops ## Lint, types, layers, units, one real case of each story, a LAN of network namespaces where permitted
-	@log=$$(mktemp); { $(LINT); } >$$log 2>&1 & lint=$$!; \
-	$(BIN)/pytest -n $(TESTS_AT_ONCE) --dist loadfile --no-loadscope-reorder -r s $(ARGS); tests=$$?; \
-	wait $$lint; lint=$$?; cat $$log; rm $$log; exit $$((tests ? tests : lint))
+test: $(VENV)/.develops ## The tests that need no daemon, the simulator, and the main path on a real cluster; three minutes
+	$(PYTEST_IN_PARALLEL) -m 'not slow' $(ARGS)
 
 format: $(VENV)/.develops ## Bring the code into form
 	$(BIN)/ruff check --fix .
@@ -74,41 +74,41 @@ clean: ## Remove what was made here, the virtual environment too
 
 ##@ Slower tests; some need root or other programs
 
-test-slow: $(VENV)/.develops ## All other cases: failing leaders, links and machines, all mutants, the installed service; some fifteen minutes
-	$(BIN)/pytest -n $(TESTS_AT_ONCE) --dist loadfile -r s --no-loadscope-reorder -m slow $(ARGS)
+test-slow: $(VENV)/.develops ## All other tests: real daemons and tasks, attacks, projects, the installed service, all mutants; half an hour
+	$(PYTEST_IN_PARALLEL) -m 'slow and not browser' tests $(ARGS)
 
 test-postgres: $(VENV)/.develops ## `taskd forward` and `[store] url` with a real PostgreSQL server, in two minutes; skipped where there is none
-	$(BIN)/pytest -r s tests/postgres $(ARGS)
+	$(BIN)/pytest -r sEf tests/postgres $(ARGS)
 
 test-faults: $(VENV)/.develops ## Each process, disk, port and service is gone, hangs, is full, is damaged or flaps; needs root and bindfs
-	$(BIN)/pytest -n $(FAULTS_AT_ONCE) --maxschedchunk 1 -r s tests/faults $(ARGS)
+	$(BIN)/pytest -n $(FAULTS_AT_ONCE) --maxschedchunk 1 -r sEf tests/faults $(ARGS)
 
 test-applications: $(VENV)/.applications ## Django, FastAPI, Sentry, OpenTelemetry and watchfiles with real daemons and PostgreSQL; a minute
-	$(BIN)/pytest -r s tests/applications $(ARGS)
+	$(BIN)/pytest -r sEf tests/applications $(ARGS)
 
 test-web: $(VENV)/.browses $(WEB)/node_modules ## The dashboard in a real browser: chromium; a minute or two; skipped where there is none
-	$(BIN)/pytest -r s -m browser tests/web $(ARGS)
+	$(BIN)/pytest -r sEf -m browser tests/web $(ARGS)
 
 test-guest: $(VENV)/.develops ## Limits of tasks in a real cgroup v2: a guest of QEMU's, in a minute or two; skipped where there is none
 	@$(BIN)/python -m tests.guest; code=$$?; [ $$code = 77 ] || exit $$code
 
 test-deploy: executables | $(VENV)/.develops ## The how-to guides, and node add, upgrade, remove and key rotate, on booted machines with sshd; needs root and micromamba; 40 minutes
-	$(BIN)/pytest -r s -x tests/deploy $(ARGS)
+	$(BIN)/pytest -r sEf -x tests/deploy $(ARGS)
 
-test-pythons: $(VENV)/.develops ## The tests of the worker on Python 3.11 to 3.14 from conda-forge, and on Debian's; needs root and micromamba; ten minutes
+test-pythons: $(VENV)/.develops ## The tests of the worker on Python 3.11 to 3.14 from conda-forge, and on Debian's; needs root and micromamba; half an hour
 	$(BIN)/python -m tests.pythons --jobs $(TESTS_AT_ONCE) $(ARGS)
 
 test-container: $(VENV)/.develops ## Builds packaging/Containerfile on a base from debootstrap, and runs it; needs root and buildah; five minutes
-	$(BIN)/pytest -r s tests/others/container.py $(ARGS)
+	$(BIN)/pytest -r sEf tests/others/container.py $(ARGS)
 
 test-windows: $(VENV)/.develops ## The client in Windows Python under Wine, with a real daemon; needs wine and micromamba, else skipped; two minutes
-	$(BIN)/pytest -r s tests/windows $(ARGS)
+	$(BIN)/pytest -r sEf tests/windows $(ARGS)
 
 test-others: $(VENV)/.others ## The tests of CPython, joblib and Dask for pools of processes, with our Executor; some five minutes
 	$(BIN)/python -m tests.others $(ARGS)
 
 test-workflows: $(VENV)/.others $(VENV)/.browses ## Job scripts, MPI, and Snakemake, Parsl, JupyterHub and other clients, with our sbatch; twenty minutes
-	$(BIN)/pytest -r s tests/others/job_scripts.py tests/others/slurm_clients.py tests/others/jupyter.py tests/others/workflows.py $(ARGS)
+	$(BIN)/pytest -r sEf tests/others/job_scripts.py tests/others/slurm_clients.py tests/others/jupyter.py tests/others/workflows.py $(ARGS)
 
 fuzz: $(VENV)/.develops ## Hostile frames and messages into sessions and whole clusters: N of them, from SEED on
 	$(BIN)/python -m tests.fuzz --seed $(SEED) --count $(N) --jobs $(JOBS) $(ARGS)

@@ -59,7 +59,7 @@ MEASURE = """
 supervisor=$(systemctl show taskd-tasks -p MainPID --value); worker=$(systemctl show taskd@worker -p MainPID --value)
 grep -lsE "^Uid:.($(grep ^taskd-task /etc/passwd | cut -d: -f3 | paste -sd'|'))[^0-9]" /proc/[0-9]*/status | wc -l
 ls /proc/$supervisor/fd /proc/$worker/fd | wc -l
-ls /var/lib/taskd-tasks/tasks /var/lib/taskd/worker/running | grep -c '^[0-9]'
+ls /var/lib/taskd-tasks/tasks /var/lib/taskd/worker/running | grep -v -e - | grep -c '^[0-9]'
 sed -n 's/^VmRSS:[^0-9]*\\([0-9]*\\).*/\\1/p' /proc/$supervisor/status
 """
 
@@ -166,7 +166,7 @@ def watch(quiet: Machine, busy: Machine, task: str, sweeps: list[Future[int]], e
 
 def idle_usage(machine: Machine) -> Usage:
     """The usage after the last idle shim has gone."""
-    machine.until('test -z "$(ls /var/lib/taskd-tasks/tasks)"')
+    machine.until('test -z "$(ls /var/lib/taskd-tasks/tasks | grep -v -e -)"')  # Kept directories have a hyphen.
     time.sleep(1.0)
     return Usage.of(machine)
 

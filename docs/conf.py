@@ -60,10 +60,10 @@ def show_examples_as_code(app, what, name, obj, options, lines):
         lines[index : index + 1] = ["Example::", ""]
 
 
-def unlink_builtin_type(app, doctree):
-    """In a type hint, `type` is the builtin. Sphinx would link it to an attribute of that name."""
+def unlink_builtin_types(app, doctree):
+    """In a type hint, `type` and `bytes` are builtins. Sphinx would link them to attributes of these names."""
     for reference in list(doctree.findall(addnodes.pending_xref)):
-        if reference["reftarget"] == "type":
+        if reference["reftarget"] in ("type", "bytes"):
             reference.replace_self(reference.children)
 
 
@@ -76,5 +76,5 @@ def publish_llms_txt(app, error):
 def setup(app):
     app.connect("autodoc-process-docstring", show_examples_as_code, priority=400)  # before Napoleon
     app.connect("doctree-read", add_keywords)
-    app.connect("doctree-read", unlink_builtin_type)
+    app.connect("doctree-read", unlink_builtin_types)
     app.connect("build-finished", publish_llms_txt)

@@ -10,6 +10,8 @@ from typing import Any
 
 NO_DAEMON_EXIT_CODE = 3  # of a command that has ended with NoDaemon
 
+NO_ANSWER_TYPE = "NoAnswer"  # The error of an HTTP call that was given up while its service had not answered.
+
 
 class TaskdError(Exception):
     """Something went wrong inside taskd."""
@@ -31,7 +33,9 @@ class TaskdError(Exception):
             problem: What is wrong, for people.
             field: The part of the request that is wrong, if that is known.
             advice: What to do next, for people. A program that does this by itself shows only `problem`.
-            details: Facts for programs, as JSON. Each class names its keys.
+            details: Facts for programs, as JSON. Each class names its keys. Any error may have `owner`, the user or
+                address whose share is full, or `node`, another node that has caused the error (empty if its name
+                is not known).
         """
         if problem is None:
             problem = " ".join((type(self).__doc__ or "").split())
@@ -83,6 +87,12 @@ class NotFound(TaskdError):
     status = 404
 
 
+class DirectoryGone(NotFound):
+    """The worker of the task does not have its directory."""
+
+    code = "directory_gone"
+
+
 class MethodNotAllowed(TaskdError):
     """This path does not support this method."""
 
@@ -103,6 +113,12 @@ class Conflict(TaskdError):
 
     code = "conflict"
     status = 409
+
+
+class WorkerUnreachable(Conflict):
+    """The directory of the task is on a worker that is off, or cannot read it."""
+
+    code = "worker_unreachable"
 
 
 class FilesMissing(Conflict):
@@ -169,6 +185,10 @@ class Stopping(Unavailable):
 
 class DiskHangs(Unavailable):
     """A disk does not answer."""
+
+
+class DirectoryHangs(Unavailable):
+    """The directory of users does not answer."""
 
 
 class DiskFull(TaskdError):

@@ -50,9 +50,12 @@ def pytest_collection_finish() -> None:
 
 
 @pytest.hookimpl(tryfirst=True)  # Before tests are chosen by their markers.
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    quick = {path for pattern in config.getini("testpaths") for path in config.rootpath.glob(pattern)}
     sampled = set()
     for item in items:
+        if item.path not in quick and item.path.parent not in quick:
+            item.add_marker("slow")
         if item.get_closest_marker("sampled"):
             function = item.nodeid.partition("[")[0]
             if function in sampled:

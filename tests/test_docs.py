@@ -149,7 +149,7 @@ def test_every_variable_of_a_command_is_documented():
     from taskd.core.tasks.spec import Entry
     from taskd.protocol.messages import AttemptKey, Term
     from taskd.runner.base import WorkerContext
-    from taskd.supervisor.task_files import AttemptDirectory
+    from taskd.supervisor.shim.task_files import AttemptDirectory
 
     place = WorkerContext(Path("/worker"), "/taskd.sock", "00" * 16)
     own = place.environment(AttemptKey(bytes(16), 1, Term(1, 2, 3), 4), Entry(bytes(16), 1))
@@ -226,7 +226,8 @@ def test_modules_that_docstrings_and_the_architecture_name_exist():
     }
     for path in [ROOT / "docs" / "architecture.md", *(ROOT / "taskd").rglob("*.py")]:
         for name in re.findall(
-            r"(?<![\w/.])(?<!python3 )(?<!python )(?<!--send )((?:[a-z_0-9]+/)*[a-z_0-9]+\.py)\b", path.read_text()
+            r"(?<![\w/.])(?<!python3 )(?<!python )(?<!pdb )(?<!--send )((?:[a-z_0-9]+/)*[a-z_0-9]+\.py)\b",
+            path.read_text(),
         ):
             is_known = name == "setup.py" or any(module.endswith(f"/{name}") for module in known)
             assert is_known, f"{name_of(path)}: there is no {name}"

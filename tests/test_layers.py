@@ -6,6 +6,7 @@ import ast
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import cache
 from graphlib import CycleError, TopologicalSorter
 
 import pytest
@@ -59,7 +60,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.handler": (*COMMON, "taskd.client"),
     "taskd.futures": (*COMMON, "taskd.client", "taskd.files", "taskd.schema"),
     "taskd.web": (*COMMON, "taskd.client", "taskd.files", "taskd.net", "taskd.schema"),
-    "taskd.forwarder": (*COMMON, "taskd.client"),
+    "taskd.forwarder": (*COMMON, "taskd.client", "taskd.schema"),
     "taskd.notify": (*COMMON, "taskd.client", "taskd.core.tasks"),
     "taskd.slurm": (*COMMON, "taskd.client"),
     "taskd.install": (*COMMON, "taskd.client", "taskd.config", "taskd.net"),
@@ -78,6 +79,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.version": (),
     "taskd.__init__": ("taskd.client", "taskd.futures", "taskd.handler", "taskd.version"),
     "taskd.__main__": ("taskd.cli",),
+    "taskd.isolated": ("taskd.cli",),
     "taskd.joblib": ("taskd.futures",),
     "taskd.testing": (*COMMON, "taskd.client", "taskd.handler"),
 }
@@ -120,9 +122,10 @@ class Import:
         self.is_typing = is_typing  # below `if TYPE_CHECKING`
 
 
-def imports(source: str) -> Iterator[Import]:
+@cache
+def imports(source: str) -> tuple[Import, ...]:
     """All imports of a module, wherever they stand."""
-    yield from _walk(ast.parse(source), is_lazy=False, is_typing=False)
+    return tuple(_walk(ast.parse(source), is_lazy=False, is_typing=False))
 
 
 def _walk(node: ast.AST, is_lazy: bool, is_typing: bool) -> Iterator[Import]:
@@ -231,11 +234,28 @@ def test_the_supervisor_loads_no_event_loop_library():
     assert subprocess.check_output([sys.executable, "-c", code], text=True, timeout=60).split() == []
 
 
+def test_root_calls_little_of_the_code_for_the_users_of_tasks():
+    """The code in supervisor/shim follows paths that a task controls. That is safe only as the task's user."""
+    found = [it.module for path in (PACKAGE / "supervisor").glob("*.py") for it in imports(path.read_text())]
+    assert {name for name in found if is_below(name, "taskd.supervisor.shim")} == {
+        "taskd.supervisor.shim.process.become_shim",  # after the fork
+        "taskd.supervisor.shim.attempt.serve",  # after become_shim
+        "taskd.supervisor.shim.cache_entry.recorded_bytes",  # reads one number
+    }
+
+
 def test_no_test_imports_another_test():
     """What two of them share belongs into tests/support, or into a module of their folder."""
     paths = [path for folder in ("tests", "bench") for path in (ROOT / folder).rglob("*.py")]
     found = [(path, it.module) for path in paths for it in imports(path.read_text()) if is_below(it.module, "tests")]
     assert [f"{name_of(path)} imports {module}" for path, module in found if ".test_" in module] == []
+
+
+def test_the_quick_suite_starts_only_one_cluster(pytestconfig: pytest.Config):
+    """Each daemon takes a second. This rule keeps `make test` short: see "Tests" in CONTRIBUTING.md."""
+    starters = {f"tests.support.{name}" for name in ("cluster.Cluster", "cluster.cluster", "replicas.replicas")}
+    paths = [path for folder in pytestconfig.getini("testpaths") for path in (ROOT / folder).glob("*.py")]
+    assert [name_of(path) for path in paths if starters & {it.module for it in imports(path.read_text())}] == []
 
 
 def test_there_are_modules_to_look_at():

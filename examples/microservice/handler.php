@@ -11,12 +11,12 @@
 
 declare(strict_types=1);
 
-interface TaskHandler
+interface TaskInterface
 {
     public function execute(array $params): mixed;
 }
 
-final class Digest implements TaskHandler
+final class Digest implements TaskInterface
 {
     public function execute(array $params): mixed
     {

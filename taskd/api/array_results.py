@@ -22,6 +22,7 @@ from taskd.api.selection import ROWS_AT_ONCE, find_row
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service
 from taskd.api.submit.arrays import read_range
 from taskd.api.task_views import parameters_of, result_of_row
+from taskd.api.unwritten_entries import is_being_deleted
 from taskd.core.tasks.arrays import (
     NUMBER_MAX,
     Entries,
@@ -53,6 +54,7 @@ class Link(Struct, frozen=True):
     state: int
     spec: TaskSpec
     array: ArraySpec
+    is_being_deleted: bool = False
 
     @property
     def is_open(self) -> bool:
@@ -61,7 +63,12 @@ class Link(Struct, frozen=True):
 
     @property
     def absent(self) -> TaskState:
-        """The state of entries without a row. An array that has ended creates no more rows."""
+        """The state of entries without a row. An array that has ended creates no more rows.
+
+        Raises NotFound if such entries were deleted.
+        """
+        if self.is_being_deleted:
+            raise NotFound(f"the array {id_text(self.id)} is older than finished_age_max, and is being deleted")
         return QUEUED if self.is_open else CANCELLED
 
 
@@ -98,7 +105,8 @@ async def with_retries(array: TaskDetail, row: TaskRow, service: Service) -> Tas
     if len(rows) < len(chain):  # A part of the chain may have been purged a moment ago.
         return array
     count = Counter(await service.tasks.count(rows[-1]))
-    count[_counted_as(original.absent)] += count.pop("to_come", 0)
+    if without_row := count.pop("to_come", 0):
+        count[_counted_as(original.absent)] += without_row
     replaced = (number for number in numbers_of(retries) if has_number(original.array, number))
     count.subtract([_counted_as(state) async for _, _, state in chains.states([original], replaced)])
     count.update([_counted_as(state) async for _, _, state in chains.states(retries, numbers_of(retries))])
@@ -185,7 +193,9 @@ class Chains:
             while older and (rows := await self._service.tasks.rows([older])):
                 spec = decode_spec(rows[0].spec)
                 assert spec.array is not None
-                chain.append(Link(older, rows[0].state, spec, spec.array))
+                chain.append(
+                    Link(older, rows[0].state, spec, spec.array, await is_being_deleted(rows[0], self._service))
+                )
                 older = spec.retry_of
             if not chain:
                 raise NotFound(f"there is no array {id_text(array)}")
@@ -198,7 +208,8 @@ class Chains:
         while part := dict(newest(chain, number) for number in islice(left, STATES_AT_ONCE)):
             states = await self._service.tasks.states(list(part))
             for entry, link in part.items():
-                yield number_of(entry), link, states.get(entry, link.absent)
+                state = states.get(entry)
+                yield number_of(entry), link, link.absent if state is None else state
 
     async def upstreams(self, row: TaskRow, wanted: Condition) -> list[bytes]:
         """The ids to wait for in place of a task that may have been retried.

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import logging
 import secrets
+from http import HTTPStatus
 from urllib.parse import urlencode
 
 import msgspec
@@ -18,7 +19,6 @@ from taskd.api.selection import ROWS_AT_ONCE
 from taskd.api.service import ApiRequest, ApiResponse, OwnReads, Service
 from taskd.api.streams import begin
 from taskd.api.visibility import seen_by
-from taskd.core.tasks.spec import TaskState
 from taskd.errors import Forbidden, InvalidRequest, NoLeader, NotFound, Stopping, TaskdError, TooLarge
 
 TARGET_CHARS_MAX = 8192  # Length of path and query together. A relayed request cannot carry more.
@@ -58,7 +58,9 @@ async def _by_route(route: Route, request: ApiRequest, service: Service, *, is_r
     except TaskdError as error:
         return error_response(error)
     except Exception:
-        return error_response(_unexpected(request))
+        failure = _unexpected(request)
+        service.failures.failed(_kind(route), failure)
+        return error_response(failure)
 
 
 def says_no_leader(response: ApiResponse) -> bool:
@@ -102,10 +104,28 @@ async def _is_known_here(route: Route, request: ApiRequest, service: Service) ->
     if not ids or len(ids) > ROWS_AT_ONCE:
         return False
     rows = await service.tasks.rows(ids)
-    return len(rows) == len(ids) and all(TaskState(row.state).is_final for row in rows)
+    # Only the leader knows whether the other standbys have the latest results.
+    settled = [row for row in rows if row.finished_s and not service.tasks.is_provisional(row.commit_id)]
+    return len(settled) == len(ids)
 
 
 async def _answer(route: Route, request: ApiRequest, service: Service) -> ApiResponse:
+    """Answer on this node, and count its failures. Those of a relayed request count on the node that answers."""
+    try:
+        response = await _begin_answer(route, request, service)
+    except TaskdError as error:
+        service.failures.failed(_kind(route), error)
+        raise
+    if response.status < HTTPStatus.BAD_REQUEST:  # A handler can pass on an error of the file process.
+        service.failures.succeeded(_kind(route))
+    return response
+
+
+def _kind(route: Route) -> str:
+    return f"{route.method} {route.path}"
+
+
+async def _begin_answer(route: Route, request: ApiRequest, service: Service) -> ApiResponse:
     response = await route.handler(request, seen_by(request.caller, service))
     if response.stream is None:
         return response

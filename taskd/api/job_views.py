@@ -76,7 +76,7 @@ class JobViews:
         reason, report = reason_and_report(row.state, record, last)
         entry = spec.entry
         is_own = row.owner == self._caller.user or self._caller.is_admin
-        submit_dir = spec.submit_dir[0] if spec.submit_dir is not None else ""
+        submit_dir = spec.submit_dir.path if spec.submit_dir is not None else ""
         conditions = spec.after if state is TaskState.WAITING else ()
         return JobView(
             id=id_text(row.id),
@@ -113,6 +113,7 @@ class JobViews:
             env=_slurm_variables(spec.env) if is_own else {},
             cpu_s=report.cpu_s,
             memory_peak_bytes=report.memory_peak_bytes,
+            cancelled_by=record.cancelled_by or None,
         )
 
     def _wait_reason(self, state: TaskState, spec: TaskSpec) -> str:

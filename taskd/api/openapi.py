@@ -35,6 +35,7 @@ _ID = {
     "schedules": "The name of a schedule",
     "queues": "A queue's name",
     "executors": "The id in the params of the Executor's tasks: 32 hexadecimal digits",
+    "streams": "The `stream` of a packed directory: 32 hexadecimal digits",
     "files": "The SHA-256 of the archive, a tar file, as 64 hexadecimal digits",
 }
 _ARCHIVE_BODY = {

@@ -13,7 +13,9 @@ from taskd.api import array_results, selection
 from taskd.api.bodies import LINES
 from taskd.api.endpoints import (
     checkpoint,
+    clean,
     cluster,
+    directories,
     jobs,
     live,
     output,
@@ -25,6 +27,7 @@ from taskd.api.endpoints import (
     usage,
     wait,
 )
+from taskd.api.endpoints.exec import exec_after_end
 from taskd.api.openapi import describe
 from taskd.api.route import Route
 from taskd.api.service import ApiRequest, ApiResponse, Service
@@ -32,6 +35,7 @@ from taskd.api.streams import EVENTS_TYPE
 from taskd.api.submit import files
 from taskd.errors import MethodNotAllowed, NotFound
 from taskd.schema import cluster as ct
+from taskd.schema import directories as dt
 from taskd.schema import jobs as jt
 from taskd.schema import live as lt
 from taskd.schema import schedules as st
@@ -140,6 +144,34 @@ ROUTES: tuple[Route, ...] = (
         {JSON: (t.NewStream,)}, errors=(*_TASK_ERRORS, 503), changes=True,
     ),
     Route(
+        "GET", "/v1/tasks/{id}/directory", directories.list_files,
+        "The files that a command has left on its worker. Only for its owner",
+        {JSON: (dt.DirectoryListing,)}, (output.ATTEMPT,), errors=_TASK_ERRORS,
+    ),
+    Route(
+        "POST", "/v1/tasks/{id}/directory/archive", directories.pack_files,
+        "Pack files of a command that runs or has ended. Only for its owner",
+        {JSON: (dt.PackedFiles,)}, (output.ATTEMPT,), dt.PackRequest, errors=(*_TASK_ERRORS, 413),
+    ),
+    Route(
+        "GET", "/v1/streams/{id}", directories.read_stream, "A large archive of a command's directory, once",
+        {TAR: ()}, by_leader=False, errors=(*_TASK_ERRORS, 503),
+    ),
+    Route(
+        "POST", "/v1/tasks/directories", directories.locate, "Which workers still have the directories of these tasks",
+        {JSON: (dt.Directories,)}, body=dt.DirectoriesRequest, errors=(*_TASK_ERRORS, 413),
+    ),
+    Route(
+        "POST", "/v1/tasks/{id}/exec", exec_after_end,
+        "Submit a command that runs among the files of an ended one. Only for its owner",
+        {JSON: (dt.ExecAccepted,)}, body=dt.ExecRequest, errors=(404, *_SUBMIT_ERRORS), makes_tasks=True, changes=True,
+    ),
+    Route(
+        "POST", "/v1/tasks/clean", clean.clean,
+        "Delete the kept directories and the returned files of your own finished tasks",
+        {JSON: (dt.Cleaned,)}, body=t.Selection, errors=(*_TASK_ERRORS, 413), changes=True,
+    ),
+    Route(
         "POST", "/v1/jobs/list", jobs.list_jobs, "List Slurm jobs and the entries of their arrays, a line for each",
         {LINES: (jt.JobView,)}, body=jt.JobSelection, errors=(413,),
     ),
@@ -191,7 +223,7 @@ ROUTES: tuple[Route, ...] = (
     ),
     Route(
         "POST", "/v1/node/reload", cluster.reload,
-        "Read the key, the settings and the handlers of the node that is asked again, as SIGHUP does",
+        "Read the key, the settings, the certificate and the handlers of the node that is asked again, as SIGHUP does",
         {JSON: (ct.Reloaded,)}, needs_admin=True, by_leader=False, errors=(409,), changes=True,
     ),
     Route(

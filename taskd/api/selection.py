@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncGenerator, Collection, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Sequence
 from typing import cast
 
 from msgspec.structs import replace
@@ -222,9 +222,10 @@ def find_cursor(text: str) -> bytes:
     return before
 
 
-def find_owners(names: Iterable[str], request: ApiRequest) -> tuple[str, ...]:
-    """The users with these names; `me` is the caller."""
-    return tuple(request.caller.user if name == "me" else name for name in names)
+def find_owners(names: Collection[str], request: ApiRequest) -> tuple[str, ...]:
+    """The users with these names; `me` is the caller. Empty, which means no restriction, if one of them is `all`."""
+    owners = tuple(request.caller.user if name == "me" else name for name in names)
+    return () if "all" in names else owners
 
 
 async def find_array(text: str, request: ApiRequest, service: Service) -> bytes:
@@ -238,12 +239,12 @@ async def find_array(text: str, request: ApiRequest, service: Service) -> bytes:
 async def selected(
     selection: Selection, states: Iterable[TaskState], request: ApiRequest, service: Service
 ) -> AsyncGenerator[list[TaskRow], None]:
-    """The selected tasks in one of `states` that the caller may change, newest first, up to ROWS_AT_ONCE in one step.
-    Raises the same as find_ids, and Forbidden for the id of another user's task."""
-    selection = replace(selection, owners=find_owners(selection.owners, request))
+    """The selected tasks in one of `states`, newest first, up to ROWS_AT_ONCE in one step. Filters select the caller's
+    own tasks unless they name owners. Raises the same as find_ids, and Forbidden for the tasks of others."""
     wanted = set(find_states(selection.states, "states")) or {int(state) for state in TaskState}
     wanted &= {int(state) for state in states}
     if selection.ids:
+        selection = replace(selection, owners=find_owners(selection.owners, request))
         async for rows in _by_ids(selection, wanted, request, service):
             yield rows
         return
@@ -259,11 +260,12 @@ async def selected(
         )
     ):
         raise InvalidRequest("nothing is selected: give ids, states, queues, types, names, labels, owners or in")
-    owners = selection.owners
-    if not request.caller.is_admin:
-        owners = (request.caller.user,)
-        if selection.owners and selection.owners != owners:
-            raise Forbidden("only members of the group taskd-admin may act on the tasks of others")
+    owners = find_owners(selection.owners or ("me",), request)
+    if set(owners) != {request.caller.user} and not request.caller.is_admin:
+        raise Forbidden("only members of the group taskd-admin may act on the tasks of others")
+    array = await find_array(selection.within, request, service)
+    if array and not selection.owners:
+        await _check_own_array(array, request, service)
     if not wanted:
         return
     query = Query(
@@ -276,10 +278,18 @@ async def selected(
         before=find_cursor(selection.cursor),
         limit=ROWS_AT_ONCE,
         skips_retried=skips_retried(selection.states),
-        array=await find_array(selection.within, request, service),
+        array=array,
     )
     async for rows in pages(query, service):
         yield rows
+
+
+async def _check_own_array(array: bytes, request: ApiRequest, service: Service) -> None:
+    """Raise Forbidden or InvalidRequest for the array of another user, where a filter would silently find nothing."""
+    for row in await service.tasks.rows([array]):
+        check_owner(row, request)
+        if row.owner != request.caller.user:
+            raise InvalidRequest(f"the array belongs to {row.owner}: add --owner {row.owner}", field="in")
 
 
 async def pages(query: Query, service: Service) -> AsyncGenerator[list[TaskRow], None]:
@@ -330,3 +340,13 @@ def _fits(row: TaskRow, selection: Selection) -> bool:
         return False
     labels = decode_spec(row.spec).labels if selection.labels else {}
     return all(labels.get(name) == value for name, value in selection.labels.items())
+
+
+async def scan_pages(query: Query, service: Service) -> AsyncIterator[list[TaskRow]]:
+    """All rows that match, in pages of up to `query.limit`. A page may be empty."""
+    while True:
+        rows, before = await service.tasks.scan(query)
+        yield rows
+        if before is None:
+            return
+        query = replace(query, before=before)

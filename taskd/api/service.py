@@ -6,14 +6,24 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from enum import Enum
 from typing import Literal, Protocol
 
-from msgspec import Struct
+from msgspec import Struct, field
 
+from taskd.api.failed_requests import FailedRequests
 from taskd.api.time_slicing import TimeSlicer
 from taskd.core.effects import Change
 from taskd.core.events import NewTask
 from taskd.core.tasks.schedule import Access, ScheduledRun
 from taskd.core.tasks.spec import Backoff, TaskSpec
-from taskd.protocol.messages import AttemptKey, MetadataKind, MetadataRow, Problem, Role, SignalTarget, TaskRow
+from taskd.files.directory_query import FileQuery, StateQuery
+from taskd.protocol.messages import (
+    AttemptKey,
+    CommitId,
+    MetadataKind,
+    MetadataRow,
+    Role,
+    SignalTarget,
+    TaskRow,
+)
 from taskd.schema.cluster import (
     ClusterView,
     EventFilter,
@@ -28,6 +38,7 @@ from taskd.schema.cluster import (
     PauseRequest,
     QueueView,
     Ready,
+    Reloaded,
 )
 from taskd.schema.tasks import Explanation, ProgressView
 from taskd.store.base import Query
@@ -128,6 +139,7 @@ class Service(Struct):
     tasks: TaskService
     time_slicer: TimeSlicer
     reads_own: bool  # Users see only their own tasks ([api] read).
+    failures: FailedRequests = field(default_factory=FailedRequests)
 
 
 class NodeService(Protocol):
@@ -184,8 +196,8 @@ class NodeService(Protocol):
         Raises Conflict if this node is not a scheduler or is already making a backup, DiskFull, StoreError."""
 
     @property
-    def reload(self) -> Callable[[], Awaitable[list[Problem]]]:
-        """Reads this node's key, settings and handlers again, and returns what could not be loaded."""
+    def reload(self) -> Callable[[], Awaitable[Reloaded]]:
+        """Reads this node's key, settings, certificate and handlers again."""
 
     def set_pause(self, user: str, wanted: PauseRequest | None, /) -> Awaitable[OwnWorker]:
         """Pause this node's worker for a while, or end the pause (None). Raises Conflict if this node has no worker."""
@@ -196,6 +208,15 @@ class NodeService(Protocol):
 
     async def get_archive(self, caller: Caller, name: str, /) -> ApiResponse:
         """Files of tasks as a stream, or the error of the store. Raises Unavailable."""
+
+    async def read_stream(self, caller: Caller, name: str, /) -> ApiResponse:
+        """The archive that a shim sends to a stream. Raises NotFound, WorkerUnreachable, Unavailable."""
+
+    async def delete_results(self, owner: str, archives: dict[str, float], tasks: set[bytes], /) -> tuple[int, int]:
+        """Delete archives of this owner, unless a task outside `tasks` names them, or they were just stored again.
+
+        `archives` has the time at which the task of each has ended. Returns the freed bytes, and how many archives
+        stay. Raises like `free_files`."""
 
     async def file_store(self) -> FileStore:
         """What each owner has in the file store of this scheduler. Raises Unavailable."""
@@ -264,7 +285,7 @@ class TaskService(Protocol):
         task is accepted. After NoLeader or Unavailable, some tasks may have been accepted; a second call reports them
         as known."""
 
-    async def cancel(self, ids: list[bytes], *, is_by_id: bool) -> list[bytes]:
+    async def cancel(self, ids: list[bytes], user: str, *, is_by_id: bool) -> list[bytes]:
         """Cancel these tasks: see CancelRequested. Returns those that were unfinished. Raises NoLeader."""
 
     async def requeue(self, keys: list[AttemptKey]) -> list[bytes]:
@@ -272,6 +293,9 @@ class TaskService(Protocol):
 
     async def enter(self, key: AttemptKey, stream: str) -> bool:
         """Ask the worker of an attempt to connect it to a stream. Returns False if the worker is not connected."""
+
+    async def ask_directories(self, worker: int, query: StateQuery | FileQuery, /) -> bytes:
+        """The msgpack with which a worker answers a query. Raises NotFound, Unavailable."""
 
     async def send_signal(self, keys: list[AttemptKey], number: int, target: SignalTarget) -> list[bytes]:
         """Ask workers to send a signal to these attempts. Returns the ids of the tasks whose worker was asked."""
@@ -306,9 +330,9 @@ class TaskService(Protocol):
     async def watch(self, ids: list[bytes]) -> Watch:
         """Watch for the end of these tasks, including those that have already ended. The watch has to be closed."""
 
-    def is_provisional(self, ended_s: float, decided_by: int) -> bool:
-        """Whether a task's final state may still be replaced. That is the case if the leader `decided_by` ended the
-        task while another scheduler was away, and that scheduler has not returned."""
+    def is_provisional(self, commit_id: CommitId) -> bool:
+        """Whether a final state that this commit has written may still be replaced, because another scheduler is not
+        known to have the commit."""
 
     def running_on(self, node_id: int) -> list[NodeTask]:
         """The ten tasks that have run longest on a node."""

@@ -27,6 +27,7 @@ from taskd.core.tasks.spec import (
     ErrorInfo,
     FilesSpec,
     HttpCall,
+    LeftFiles,
     Outcome,
     ProjectSpec,
     Record,
@@ -48,6 +49,7 @@ from taskd.schema.tasks import (
     ErrorView,
     FilesView,
     HttpTarget,
+    LeftFilesView,
     LocalPackageRequest,
     ProjectRequest,
     TaskDetail,
@@ -103,13 +105,14 @@ def _common(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> d
         "command": command_text(spec),
         "retried_as": id_text(row.retried_as) if row.retried_as else None,
         "retry_of": id_text(spec.retry_of) if spec.retry_of else None,
-        "provisional": bool(row.finished_s) and service.tasks.is_provisional(row.finished_s, record.decided_by),
+        "provisional": bool(row.finished_s) and service.tasks.is_provisional(row.commit_id),
         "count": service.tasks.progress(row.id) if spec.array is not None else None,
         "array": id_text(spec.entry.array) if spec.entry is not None else None,
         "index": spec.entry.number if spec.entry is not None else None,
         "progress": service.tasks.reported(row.id),
         "job_number": spec.job_number or None,
         "array_job_number": (spec.entry.array_job_number or None) if spec.entry is not None else None,
+        "cancelled_by": record.cancelled_by or None,
     }
 
 
@@ -257,7 +260,7 @@ def _spec_fields(spec: TaskSpec) -> dict[str, Any]:
         "env": spec.env,
         "secrets": spec.secrets,
         "cwd": spec.cwd,
-        "submit_dir": spec.submit_dir[0] if spec.submit_dir is not None else "",
+        "submit_dir": spec.submit_dir.path if spec.submit_dir is not None else "",
         "resources": {name: amount / 1000 for name, amount in spec.resources.items()},
         "exclusive": spec.exclusive,
         "terminal": spec.terminal,
@@ -282,6 +285,7 @@ def _spec_fields(spec: TaskSpec) -> dict[str, Any]:
         "data": files.data_parts,
         "project": None if files.project is None else _project_view(files.project),
         "notify_task": id_text(spec.notify.task) if spec.notify is not None and spec.notify.task else None,
+        "exec_of": id_text(spec.exec_of.task) if spec.exec_of is not None else None,
         "input_bytes": len(spec.input),
         "input_file": files.input,
         "software": spec.software,
@@ -323,6 +327,7 @@ def attempt_views(task_id: bytes, record: Record, service: Service) -> list[Atte
             cpu_s=report.cpu_s,
             missed_submit_dir=report.missed_submit_dir,
             warnings=report.warnings,
+            left=_left(report.left),
         )
         for attempt in record.attempts
         for report in (decode_report(attempt.report),)
@@ -346,7 +351,7 @@ def change_of(row: TaskRow) -> Change:
         last.worker,
         report=last.report,
         reason=reason,
-        decided_by=record.decided_by,
+        commit_id=row.commit_id,
         name=row.name,
         owner=row.owner,
         reason_code=record.reason_code,
@@ -407,7 +412,7 @@ def _result(change: Change, row: TaskRow | None, service: Service, caller: Calle
         _error(report.error),
         reason,
         change.attempt,
-        change.state >= SUCCEEDED and service.tasks.is_provisional(change.at_s, change.decided_by),
+        change.state >= SUCCEEDED and service.tasks.is_provisional(change.commit_id),
         change.name,
         entry.number if entry is not None else None,
         id_text(entry.array) if entry is not None and entry.array else None,
@@ -418,6 +423,7 @@ def _result(change: Change, row: TaskRow | None, service: Service, caller: Calle
         seconds,
         report.memory_peak_bytes or None,
         change.reason_code,
+        _left(report.left),
     )
 
 
@@ -468,6 +474,12 @@ def cause_of(result: TaskResult) -> str:
     if result.exit_code:
         return f"exit code {result.exit_code}"
     return result.reason
+
+
+def _left(left: LeftFiles | None) -> LeftFilesView | None:
+    if left is None:
+        return None
+    return LeftFilesView(left.count, left.bytes, left.largest_bytes, left.is_notable, left.is_lost)
 
 
 def _error(error: ErrorInfo | None) -> ErrorView | None:

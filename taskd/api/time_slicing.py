@@ -117,13 +117,17 @@ class FairShare:
             del self._held[user]
         self._admit()
 
+    def is_beyond_share(self, user: str, amount: int) -> bool:
+        """Whether this amount has to wait for what the same user holds."""
+        held = self._held.get(user, 0)
+        return held > 0 and held + amount > self._share
+
     def _admit(self) -> None:
         total = self._held.total()
         # Users whose next request does not fit: later ones of the same user must not overtake it.
         late: set[str] = set()
         for waiter, (user, amount) in list(self._waiting.items()):
-            held = self._held.get(user, 0)
-            if user in late or (held and held + amount > self._share):
+            if user in late or self.is_beyond_share(user, amount):
                 late.add(user)
             elif total and total + amount > self._size:
                 break

@@ -8,8 +8,19 @@ from msgspec.structs import replace
 
 from taskd.api.service import Service, Watch
 from taskd.core.effects import Change
-from taskd.core.tasks.arrays import Entries, array_prefix, has_number, is_entry, number_of
-from taskd.core.tasks.spec import CANCELLED, OPEN, QUEUED, SUCCEEDED, Record, TaskSpec, TaskState, decode_spec, encode
+from taskd.core.tasks.arrays import Entries, array_prefix, entry_id, has_number, is_entry, number_of, numbers_from
+from taskd.core.tasks.spec import (
+    CANCELLED,
+    OPEN,
+    QUEUED,
+    SUCCEEDED,
+    Record,
+    TaskSpec,
+    TaskState,
+    decode_record,
+    decode_spec,
+    encode,
+)
 from taskd.errors import Conflict
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.tasks import Explanation
@@ -25,9 +36,26 @@ async def rows_of(ids: list[bytes], service: Service) -> list[TaskRow]:
         known = {row.id for row in rows}
         missing = [task_id for task_id in ids if task_id not in known]
         for array, spec, absent in await _arrays_of(missing, service):
+            if await is_being_deleted(array, service):
+                continue
             entries = Entries(array.id, spec)
             rows += [_row_to_come(task_id, array, entries.spec(number_of(task_id))) for task_id in absent]
     return rows
+
+
+async def is_being_deleted(array: TaskRow, service: Service) -> bool:
+    """Whether the entries that this array lacks were deleted for their age. Otherwise they were never written.
+
+    An old array is deleted after its entries. Entries are written and deleted from the lowest number on, and only a
+    cancel ends an array between the first and the last of them.
+    """
+    age_max_s = service.cluster.finished_age_max_s()
+    if not (age_max_s and 0 < array.finished_s < service.node.now_s() - age_max_s):
+        return False
+    numbers = decode_spec(array.spec).array
+    assert numbers is not None
+    first = entry_id(array.id, next(numbers_from(numbers, 0)))
+    return not (decode_record(array.record).cancel_wanted and await service.tasks.states([first]))
 
 
 def _row_to_come(entry: bytes, array: TaskRow, spec: TaskSpec) -> TaskRow:

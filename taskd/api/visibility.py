@@ -48,7 +48,7 @@ def visible(row: TaskRow, user: str) -> TaskRow:
         exclusive=spec.exclusive,
     )
     attempts = [replace(attempt, report=b"", reason="") for attempt in record.attempts[-1:]]
-    record = replace(record, attempts=attempts, reason="", reason_code="")
+    record = replace(record, attempts=attempts, reason="", reason_code="", cancelled_by="")
     return replace(row, type="", name="", priority=0, spec=encode(shown), record=encode(record))
 
 
@@ -84,6 +84,7 @@ class _OwnTasks:
         self.cancel = service.cancel
         self.requeue = service.requeue
         self.enter = service.enter
+        self.ask_directories = service.ask_directories
         self.send_signal = service.send_signal
         self.need_files = service.need_files
         self.end_executor = service.end_executor

@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from taskd.cli.output import note, warn
-from taskd.cli.submission import json_of, objects_in
+from taskd.cli.work import json_of, objects_in
 from taskd.client.arrays import packed
 from taskd.client.request import Json
 

@@ -6,6 +6,7 @@ from collections import Counter
 
 from taskd.cli.output import clean, short, warn
 from taskd.client.request import Json
+from taskd.errors import NO_ANSWER_TYPE
 
 TIMED_OUT = 124  # as in the command `timeout`
 OUTPUT_MISSING = 125  # Output or files are missing. `timeout` and `env` use this code for their own failures.
@@ -38,12 +39,15 @@ def text_of(result: Json) -> str:
     reason = result.get("reason")
     if state == "succeeded":
         return "succeeded"
+    unanswered = f"; {clean(error['message'])}" if error and error.get("type") == NO_ANSWER_TYPE else ""
     if state == "timed_out":
-        return "ran longer than its --timeout"
+        return f"ran longer than its --timeout{unanswered}"
     if state == "expired":
         return "did not start before its --deadline"
+    if state == "cancelled" and result.get("reason_code") == "administrator":
+        return f"was {clean(result['reason'])}{unanswered}"
     if state == "cancelled":
-        return "was cancelled" + (f": {reason}" if reason else "")
+        return "was cancelled" + (f": {reason}" if reason else "") + unanswered
     if result["exit_code"]:
         return f"exit code {result['exit_code']}" + (f": {clean(reason, LINE_BREAK)}" if reason else "")
     if reason:  # `reason` explains why the task got no further attempt. The end of the last attempt was not the cause.

@@ -3,26 +3,32 @@
 from __future__ import annotations
 
 import os
+import posixpath
 import re
 import shlex
 import shutil
 import stat
 import sys
 import time
+from collections.abc import Iterator, Sequence
 from threading import Timer
-from typing import TYPE_CHECKING, Any, BinaryIO, TextIO
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, TextIO
 
 import click
 
 from taskd.cli.output import bar_text, clean, note, size_text, warn
 from taskd.client import endpoints
-from taskd.client.request import Json
+from taskd.client.directory import current_directory
+from taskd.client.request import Json, words_of
 from taskd.client.windows import IS_WINDOWS
 
 if TYPE_CHECKING:
     from taskd.cli.session import Session
+    from taskd.client.answers import Result
     from taskd.client.files.fetched_files import FetchedFiles
+    from taskd.client.files.task_inputs import TaskInputs
 
+FILE_OPTIONS = ("project", "send", "data", "fetch")
 BAR_DELAY_S = 0.5  # A shorter transfer shows no bar.
 REDRAW_S = 0.1
 IN_MEMORY_BYTES = 1 << 20
@@ -30,9 +36,6 @@ FIRST_LINE_BYTES_MAX = 256  # Linux reads this much of a script to find its inte
 SILENCE_S = 3.0  # After this time without input, print what the command is waiting for.
 # Matches interpreters. The word after an interpreter is a program file.
 INTERPRETER = re.compile(r"(.*/)?(python|bash$|sh$|perl$|Rscript$|julia$|node$)")
-NETWORKS = ("nfs", "cifs", "smb", "fuse.", "ceph", "lustre", "gpfs", "beegfs", "afs", "9p")
-QUOTE = "Quote a pattern, so that your shell does not replace it: --fetch 'result-*.csv'"
-SEND = "--send takes one file or directory, not a pattern. Give it several times, or send the directory"
 
 
 class TransferBar:
@@ -142,83 +145,145 @@ def _fill(file: Any, pipe: BinaryIO) -> BinaryIO:
     return file  # type: ignore[no-any-return]
 
 
+def report_left(session: Session, results: Sequence[Result]) -> None:
+    """Print the line about the files that these tasks have left on their workers, if it is due."""
+    from taskd.client.left_files import left_files_line
+
+    if line := left_files_line(session.transport, results):
+        warn(clean(line))
+
+
 def report_fetched(returned: FetchedFiles) -> None:
     """Print which files were replaced, written elsewhere or not written, and how many tasks have no files."""
     for sentence in returned.sentences():
         warn(clean(sentence))
 
 
-def check_words(session: Session, task: Json) -> None:
-    """Warn about unquoted patterns and about files that exist only locally. Raises UsageError if the task must fail."""
-    program, *arguments = task.get("argv") or [""]
-    if any("*" in path and not os.path.exists(path) for path in task.get("send", ())):
-        raise click.UsageError(SEND)
-    if IS_WINDOWS:
-        _check_backslashes(program, arguments)
-    _check_line_ends(program, arguments)
+class MissingFile(NamedTuple):
+    """A file or directory that exists here, and that the task will not find at this path."""
+
+    path: str
+    problem: str  # follows the path in a sentence
+    option: str = ""  # the option that sends it; empty if the command has to name it differently
+    other_ways: str = ""
+    is_script: bool = False
+    is_argument: bool = True  # False: the command line does not name it.
+    may_be_output: bool = False  # A directory, or an ignored file: a correct command often names those.
+
+
+def check_command(
+    session: Session, task: Json, inputs: TaskInputs | None = None, directory: str = ""
+) -> list[MissingFile]:
+    """The files that a command may miss, for `hint_at_missing`. Raises UsageError if it cannot run its script."""
+    words = words_of_task(task)
+    if not words:
+        return []
+    _check_line_ends(words[0], words[1:])
+    missing = [] if "cwd" in task else list(_missing_arguments(task, words, inputs, directory))
+    if "argv" in task and not directory:
+        _check_executable(words[0], task)
+    if inputs is not None:
+        missing += [_unsent(path, path, is_ignored=True)._replace(is_argument=False) for path in inputs.ignored]
+    elif missing and not task.get("after_files") and (here := current_directory()):
+        if _is_only_worker(session):
+            return []
+        if _may_run_as_submitter(session):
+            if not here["required"] and (files := [file for file in missing if not file.may_be_output]):
+                problem = "is not sent, so workers have it only if they share this directory"
+                note(_hint([file._replace(problem=problem) for file in files]))
+            return []
+        cwd = "; or --cwd . if the workers see this directory"
+        missing = [file._replace(other_ways=file.other_ways + cwd) for file in missing]
+    if any(file.is_script for file in missing):
+        raise click.UsageError(_hint([file for file in missing if file.is_script or not file.may_be_output]))
+    if misnamed := [file for file in missing if not file.option]:  # These are wrong even if the command succeeds.
+        warn(_hint(misnamed))
+    return [file for file in missing if file.option]
+
+
+def hint_at_missing(missing: Sequence[MissingFile], reason: str | None = None) -> None:
+    """Print one hint: after a failure with this `reason`, or without a reason if nobody waits for the task."""
+    likely = [file for file in missing if not file.may_be_output]
+    if reason is not None:
+        named = [file for file in missing if re.search(rf"(?<![\w.-]){re.escape(_bare(file.path))}(?![\w.-])", reason)]
+        likely = [*named[:1], *likely] or [file for file in missing if file.is_argument]
+    if likely:
+        warn(_hint(likely))
+
+
+def words_of_task(task: Json) -> list[str]:
+    """The words of a task's command; empty if it has none."""
+    command = task.get("argv") or task.get("shell")
+    return words_of(command) if isinstance(command, str | list) else []
+
+
+def _bare(path: str) -> str:
+    return path.rpartition("../")[2]  # The error of git names .git, also in a subdirectory.
+
+
+def _hint(files: Sequence[MissingFile]) -> str:
+    first = files[0]
+    options = " ".join(dict.fromkeys(file.option for file in files if file.option))
+    add = ": add" if first.is_script else ". If the command reads it, add"
+    return clean(f"{first.path} {first.problem}" + (f"{add} {options}{first.other_ways}" if first.option else ""))
+
+
+def _missing_arguments(
+    task: Json, words: list[str], inputs: TaskInputs | None, directory: str
+) -> Iterator[MissingFile]:
+    """Look at each word of a command, or at its part after `=`. The first entry of an array stands for all."""
+    filled = words
+    fetch = [str(pattern) for pattern in task.get("fetch", ())]
+    if "array" in task and any("{" in word for word in words):
+        from taskd.client.files.entry_files import of_first_entry
+
+        filled = of_first_entry(words, task["array"])
+        fetch = of_first_entry(fetch, task["array"])
+    for place, (word, value) in enumerate(zip(words, filled, strict=True)):
+        is_whole = os.path.exists(os.path.join(directory, value))
+        path = value if is_whole else value.partition("=")[2]
+        here = os.path.join(directory, path)
+        is_on_path = place == 0 and not os.path.dirname(path)
+        is_of_earlier_task = task.get("after_files") and os.path.normpath(path).split(os.sep)[0] == "inputs"
+        if not path.strip("./\\") or is_on_path or is_of_earlier_task or not os.path.exists(here):
+            continue
+        is_run = is_whole and (place == 0 or (place == 1 and INTERPRETER.match(words[0]) is not None))
+        is_script = is_run and os.path.isfile(here) and not path.startswith("/")  # Workers may have an absolute path.
+        if is_script or not (inputs is not None and inputs.returns(path, fetch)):
+            typed = word if is_whole else word.partition("=")[2] or path
+            if file := _why_missing(path, typed, here, inputs):
+                yield file._replace(is_script=is_script, may_be_output=file.may_be_output or os.path.isdir(here))
+
+
+def _why_missing(path: str, typed: str, here: str, inputs: TaskInputs | None) -> MissingFile | None:
+    if IS_WINDOWS and path.find("\\") > 0:  # A word that begins with a backslash is more likely a regular expression.
+        better = os.path.basename(path) if os.path.isabs(path) else path.replace("\\", "/")
+        return MissingFile(path, f"is a path of Windows, but workers run Linux: send the file, and write {better}")
+    if inputs is not None and inputs.has(path):
+        return None
+    if inputs is not None and (name := inputs.arrival_of(here)):
+        return MissingFile(path, f"arrives as {name}: write that name in the command")
+    if os.path.isabs(path):
+        return None
+    ignored = tuple(f"{top}/" for top in inputs.ignored) if inputs is not None else ()
+    file = _unsent(path, typed, is_ignored=f"{posixpath.normpath(path)}/".startswith(ignored))
+    if path.endswith(".py") and not (inputs is not None and inputs.root):
+        return file._replace(other_ways=", or --project for the whole project with its packages")
+    return file
+
+
+def _unsent(path: str, typed: str, *, is_ignored: bool) -> MissingFile:
+    problem = "is not sent, because it is ignored" if is_ignored else "is not sent"
+    value = shlex.quote(typed.removeprefix("./"))
+    for_output = f"; or --fetch {value} if it writes there" if is_ignored and os.path.isdir(path) else ""
+    return MissingFile(path, problem, f"--send {value}", for_output, may_be_output=is_ignored)
+
+
+def _check_executable(program: str, task: Json) -> None:
     may_differ = "/" in program and ("cwd" in task or "project" in task or os.path.isabs(program))
     if "." in program and os.path.isfile(program) and not _is_program(program) and not may_differ:
         name = program.removeprefix("./")
-        pattern = QUOTE if "fetch" in task else SEND
-        hint = pattern if "--" in arguments else f"To run it: chmod +x {name}; write ./{name}"
-        raise click.UsageError(f"{program} is a file, not a program. {hint}")
-    if "array" in task and "{" not in session.results_to:
-        for name in filter(os.path.isfile, task.get("fetch", ())):
-            warn(f"--fetch {name} is one name for all tasks. To get each task's file, use --to 'runs/{{#}}'. {QUOTE}")
-    if "project" not in task:
-        _check_sent_paths(task, arguments)
-    if not task.keys() & {"cwd", "send", "project"}:
-        _check_unsent(session, task, program, arguments)
-
-
-def _check_sent_paths(task: Json, arguments: list[str]) -> None:
-    """Warn if the command will look for a sent file where that file does not arrive."""
-    sent = task.get("send", ())
-    for path in (path for path in sent if os.path.isabs(path) and path in arguments):
-        warn(clean(f"{path} arrives as {os.path.basename(os.path.normpath(path))}: write that name in the command"))
-    if sent and os.path.isabs(task.get("cwd", "")):
-        warn("with an absolute --cwd, the files of --send are not in the working directory, but in $TASKD_TASK_DIR")
-
-
-def _check_unsent(session: Session, task: Json, program: str, arguments: list[str]) -> None:
-    """Warn about words that name a local file, in a task without files. Raises UsageError if that is the script."""
-    words = [program, *arguments] if "/" in program else arguments
-    paths = words
-    if "array" in task:
-        from taskd.client.files.entry_files import of_first_entry
-
-        paths = of_first_entry(words, task["array"])
-    data = tuple(os.path.basename(os.path.normpath(path)) + os.sep for path in task.get("data", ()))
-    to_send = {}  # for each local file, the value of --send
-    for word, path in zip(words, paths, strict=True):
-        name = os.path.normpath(path)
-        if os.path.isabs(path) or not os.path.isfile(path) or (name + os.sep).startswith(data):
-            continue
-        top = name.split(os.sep)[0]
-        if top == "..":
-            return
-        to_send[path] = top if word == path else word  # Sending the top directory keeps the path below it.
-    if not to_send or (not data and _finds_files(session)):
-        return
-    first = next(iter(to_send))
-    options = " ".join(f"--send {shlex.quote(value)}" for value in dict.fromkeys(to_send.values()))
-    hint = f"{first} is on this machine only: add {options}"
-    hint += ", or --project for the whole project with its packages" if first.endswith(".py") else ""
-    if first in (program, *arguments[: bool(INTERPRETER.match(program))]):
-        raise click.UsageError(hint)
-    note(clean(hint))
-
-
-def _check_backslashes(program: str, arguments: list[str]) -> None:
-    """Warn about Windows paths in the arguments. Raises UsageError if the program is one."""
-    for word in (program, *arguments):
-        # A word that begins with a backslash is more likely a regular expression.
-        if word.find("\\") > 0 and os.path.exists(word):
-            better = os.path.basename(word) if os.path.isabs(word) else word.replace("\\", "/")
-            text = f"{word} is a path of Windows, but workers run Linux: send the file, and write {better}"
-            if word == program:
-                raise click.UsageError(text)
-            warn(text)
+        raise click.UsageError(f"{program} is a file, not a program. To run it: chmod +x {name}; write ./{name}")
 
 
 def _check_line_ends(program: str, arguments: list[str]) -> None:
@@ -240,20 +305,19 @@ def _has_crlf(path: str) -> bool:
 
 def _is_program(path: str) -> bool:
     """Whether a worker could run this file by this name. Windows has no execute bit that would show it."""
-    return "/" in path if IS_WINDOWS else shutil.which(path) is not None
+    return bool(os.path.dirname(path)) if IS_WINDOWS else shutil.which(path) is not None
 
 
-def _finds_files(session: Session) -> bool:
-    """Whether commands that start in the current directory find its files: it is on a network file system, or this
-    user's own daemon is the only worker."""
-    if sys.platform != "linux":
-        return False
-    device = os.stat(".").st_dev
-    with open("/proc/self/mountinfo", encoding="utf-8", errors="replace") as mounts:
-        for mount, _, kind in (line.partition(" - ") for line in mounts):
-            if mount.split()[2] == f"{os.major(device)}:{os.minor(device)}" and kind.startswith(NETWORKS):
-                return True
+def _may_run_as_submitter(session: Session) -> bool:
+    """False only if all workers are known to run this user's commands as another user."""
+    plan = session.ask(endpoints.plan(endpoints.encode({"argv": ["true"]})))
+    nodes = (plan.get("explanation") or {}).get("nodes", ())
+    return not nodes or any(node.get("runs_as_owner") is not False for node in nodes)
+
+
+def _is_only_worker(session: Session) -> bool:
+    """Whether this user's own daemon is the only worker. Then commands start in the current directory."""
     if session.transport.is_remote or os.stat(session.transport.path).st_uid != os.geteuid():
         return False
     cluster = session.ask(endpoints.cluster())
-    return cluster["workers"] == 1 and "worker" in cluster["roles"]
+    return bool(cluster["workers"] == 1 and "worker" in cluster["roles"])

@@ -36,13 +36,14 @@ def follow(
     attempt: int | None = None,
     *,
     is_quiet: bool = False,
+    returns_files: bool = False,
 ) -> None:
     """Print the output of all attempts of a task until it has ended, or that of one `attempt`. Unless `is_quiet`, also
-    print why the task waits.
+    print why the task waits, and with `returns_files` how far its results have come.
 
     Raises ApiError, NoDaemon.
     """
-    waiting = _Waiting(session, task_id)
+    waiting = _Waiting(session, task_id, returns_files)
     for part in follow_output(session.transport, task_id, streams, attempt, silence_s=SILENCE_S):
         if part is not None:
             printer.report_missing(part.stream, part.missing)
@@ -56,8 +57,9 @@ class _Waiting:
     """Prints why a task is waiting, once for each reason, until it has started. Afterwards it prints the progress of
     the files that the task returns."""
 
-    def __init__(self, session: Session, task_id: str) -> None:
+    def __init__(self, session: Session, task_id: str, returns_files: bool) -> None:
         self._session = session
+        self._returns_files = returns_files
         self._id = task_id
         self._ask_at_s = 0.0
         self._seen_running = 0
@@ -68,8 +70,7 @@ class _Waiting:
         """Call this after each second without output. Raises NoDaemon."""
         now_s = time.monotonic()
         has_started = self._seen_running >= SEEN_RUNNING_MAX
-        returns_files = self._session.returned is not None and bool(self._session.returned.patterns)
-        if (has_started and not returns_files) or now_s < self._ask_at_s:
+        if (has_started and not self._returns_files) or now_s < self._ask_at_s:
             return
         try:
             why = self._session.ask(endpoints.explain(self._id))

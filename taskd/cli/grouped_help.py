@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
@@ -74,7 +75,7 @@ class GroupedCommand(click.Command):
     }
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        separators = args.count("--")
+        typed = list(args)  # The parser empties `args`.
         try:
             rest = super().parse_args(ctx, args)
         except click.NoSuchOption as error:
@@ -83,9 +84,7 @@ class GroupedCommand(click.Command):
                 raise
             raise click.UsageError(f"`{ctx.command_path}` has no {error.option_name}; {advice}", ctx) from None
         command = list(ctx.params.get("command") or ())
-        if ctx.params.get("each") and separators and command.count("--") == separators:
-            # The command has begun before the first `--`, as in `--each seed=1 2 3 -- train`.
-            raise click.UsageError(f"{command[0]!r} follows an option: separate the values of --each by commas", ctx)
+        _check_stray_words(ctx, typed[: len(typed) - len(command)], command)
         return rest
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
@@ -124,3 +123,23 @@ def print_whole_help(ctx: click.Context, param: click.Parameter, value: Any) -> 
         ctx.meta[SHOW_ALL] = True
         click.echo(ctx.get_help())
         ctx.exit()
+
+
+def _check_stray_words(ctx: click.Context, before: list[str], command: list[str]) -> None:
+    """Refuse a word between an option and `--`, as in `--fetch a b -- sim`. But `git log -- file` is a command."""
+    options = [word.partition("=")[0] for word in before if word.startswith("-")]
+    if not options or "--" in before or "--" not in command:
+        return
+    import shutil
+
+    word = command[0]
+    if shutil.which(word) and ("/" in word or not os.path.lexists(word)):
+        return
+    option = options[-1]
+    param = next((param for param in ctx.command.params if option in param.opts), None)
+    advice = f"{option} takes {'no' if isinstance(param, click.Option) and param.is_flag else 'one'} value"
+    if option == "--each":
+        advice = "separate the values of --each by commas"
+    elif param is not None and param.multiple:
+        advice += ", so repeat it for each" + (", or put a pattern in quotes" if option == "--fetch" else "")
+    raise click.UsageError(f"{word!r} follows an option: {advice}. If it is the program, write -- before it", ctx)

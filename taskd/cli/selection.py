@@ -69,7 +69,7 @@ def filters(function: Function) -> Function:
     wrapped: Function = command
     for option in (
         click.option("--in", "array", type=_filter_value, metavar="ID", help="Tasks of this array."),
-        click.option("--owner", type=_filter_value, metavar="USER", help="Tasks of this user; `me` for your own."),
+        click.option("--owner", type=_filter_value, metavar="USER", help="Tasks of this user, of `me`, or of `all`."),
         click.option("--name", type=_filter_value, metavar="TEXT", help="Tasks of this name."),
         click.option(
             "--label",
@@ -150,3 +150,8 @@ def selection(ids: tuple[str, ...], filters: dict[str, Any]) -> dict[str, Any]:
     if "array" in chosen:
         chosen["in"] = chosen.pop("array")
     return chosen
+
+
+def of_yours(chosen: dict[str, Any]) -> str:
+    """For a message that nothing was found: " of yours" if the selection has left out the tasks of other users."""
+    return "" if "ids" in chosen or "owners" in chosen else " of yours"

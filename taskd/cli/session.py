@@ -6,6 +6,7 @@ import functools
 import json
 import os
 import re
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from math import inf
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -24,8 +25,6 @@ from taskd.system.paths import ROLE_SOCKET_NAMES
 
 if TYPE_CHECKING:
     from taskd.client.async_transport import AsyncTransport
-    from taskd.client.files.fetched_files import FetchedFiles
-    from taskd.client.files.task_files import TaskFiles
     from taskd.schema.base import Answer
     from taskd.schema.tasks import TaskView
 
@@ -44,10 +43,6 @@ class Session:
             raise click.UsageError("--socket names a daemon on this machine and --access one on another: give one")
         self._access = access
         self.transport = Transport(socket, access=access, on_trouble=self._on_trouble)
-        self.results_to = ""  # the value of --to for these files; empty: where their patterns start
-        self.fetches_in_place = False  # True: all results of this command join the files that it sends.
-        self.files: TaskFiles | None = None  # uploads the files of the tasks that are submitted
-        self.returned: FetchedFiles | None = None  # writes the files of the tasks that are submitted
         self._has_warned = False
         self.before_warning: Callable[[], None] = lambda: None
 
@@ -83,10 +78,6 @@ class Session:
             if error.status != 404:
                 raise
             return None
-
-    def submit(self, call: HttpRequest) -> Any:
-        """Like `ask`, for a submission. Sends the files that the leader lacks for it."""
-        return self.ask(call) if self.files is None else json.loads(self.files.submit(call))
 
     def whole_ids(self, texts: Iterable[str], deadline: Deadline = ENDLESS) -> list[str]:
         """Whole ids for ends of ids, `last`, and tasks of arrays such as `last.1-20`, without duplicates."""
@@ -168,3 +159,9 @@ def pass_session(function: Callable[..., Any]) -> Callable[..., Any]:
             return function(session, *args, **options)
 
     return command
+
+
+def check_local(session: Session, what: str) -> None:
+    """Raises UsageError unless the daemon is on this machine."""
+    if sys.platform != "linux" or session.transport.is_remote:
+        raise click.UsageError(f"{what} works only on a machine of the cluster: log in to one with ssh")

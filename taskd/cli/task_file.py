@@ -6,13 +6,13 @@ import datetime
 import os
 import time
 import tomllib
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from difflib import get_close_matches
 from graphlib import CycleError, TopologicalSorter
 
 import click
 
-from taskd.cli.submission import with_address
+from taskd.cli.work import with_address
 from taskd.client.request import Json
 from taskd.client.submission import OPTION_NAMES
 from taskd.formats.values import in_local_zone
@@ -22,10 +22,10 @@ ARRAY_FIELDS = {"array.numbers", "array.items", "array.at_once", "array.max_fail
 FIELDS = OPTION_NAMES | {"argv", "shell", "type", "params", "http", "array", "each"} | ARRAY_FIELDS
 
 
-def read_tasks(source: str, options: Json, prepare: Callable[[Json], Json] = dict) -> list[Json]:
+def read_tasks(source: str, options: Json) -> list[Json]:
     """The tasks of a file, each after the tasks that it waits for, and with a new label `run`. Raises UsageError.
 
-    `options` come from the command line, are already prepared, and apply to all tasks.
+    `options` come from the command line and apply to all tasks.
     """
     with click.open_file(source, "rb") as file:
         try:
@@ -49,7 +49,7 @@ def read_tasks(source: str, options: Json, prepare: Callable[[Json], Json] = dic
         _check_names([*table, *(f"array.{key}" for key in array)], FIELDS, f"[task.{name}]")
         tasks[name] = _merged(
             {"name": name, "after": []},
-            prepare(with_address(_merged(defaults, table))),
+            with_address(_merged(defaults, table)),
             options,
             {"labels": {"run": run}},
         )

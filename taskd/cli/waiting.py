@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection
-from contextlib import closing
+from contextlib import closing, nullcontext
 from functools import cached_property
 from itertools import chain
+from typing import TYPE_CHECKING
 
 import click
 from msgspec import to_builtins
@@ -14,7 +15,7 @@ from msgspec.structs import replace
 
 from taskd.cli.commands.cancel import RETRIED_STATES
 from taskd.cli.exit_codes import OUTPUT_MISSING, TIMED_OUT, exit_code_of, print_warnings, sentence, text_of
-from taskd.cli.files import report_fetched
+from taskd.cli.files import report_fetched, report_left
 from taskd.cli.output import clean, note, plural, print_json, print_lines, short, warn
 from taskd.cli.progress import ProgressLine
 from taskd.cli.session import Session
@@ -22,12 +23,16 @@ from taskd.cli.sweeps import means_whole_sweep, read_sweeps, warn_of_rest
 from taskd.client import endpoints
 from taskd.client.answers import Result, decode_result
 from taskd.client.arrays import entry_ids, is_array
+from taskd.client.left_files import has_left_files
 from taskd.client.request import ENDLESS, Deadline
 from taskd.client.result_table import failure_lines, memory_advice
 from taskd.client.results import MapWindow
 from taskd.client.streams import ResultMultiplexer
 from taskd.client.submission import groups_of
 from taskd.schema.tasks import TaskDetail
+
+if TYPE_CHECKING:
+    from taskd.client.files.fetched_files import FetchedFiles
 
 FAILURES_SHOWN_MAX = 10
 BUILD_ERROR = "EnvironmentFailed"  # The type of the error of a task whose packages could not be installed.
@@ -44,10 +49,12 @@ class Waiting:
         is_quiet: bool = False,
         run: str = "",
         typed: Collection[str] | None = None,
+        returned: FetchedFiles | None = None,
     ) -> None:
         """`run` is the label of tasks that belong together. If it is given, each task is reported when it ends.
 
         `typed` are the arguments of `taskd wait`, which also waits for the retries of sweeps: see sweeps.py.
+        `returned` writes the files of the tasks.
         """
         session.retry_for()
         self._session = session
@@ -57,11 +64,12 @@ class Waiting:
         self._is_quiet = is_quiet
         self._is_timed_out = False
         self._warnings = Counter[str]()
+        self._with_left_files: dict[str, Result] = {}
         self._printed_details: set[str] = set()
         self._progress = ProgressLine(ids, is_quiet)
         session.before_warning = self._progress.clear
         self.results: dict[str, Result] = {}
-        self._returned = session.returned if session.returned and session.returned.patterns else None
+        self._returned = returned
 
     def run(self, deadline: Deadline = ENDLESS) -> None:
         """Wait until all tasks have ended or the time is up, then print a summary. Raises ApiError, NoDaemon."""
@@ -71,11 +79,18 @@ class Waiting:
         entries = chain.from_iterable(map(entry_ids, details))
         window = MapWindow(groups_of(chain(self._ids, entries), self._progress.on_news), is_ordered=False)
         try:
-            with closing(ResultMultiplexer(self._session.transport, window, deadline).results()) as results:
+            with (
+                self._returned or nullcontext(),
+                closing(ResultMultiplexer(self._session.transport, window, deadline).results()) as results,
+            ):
                 for result in results:
                     self._warnings.update(result.warnings)
+                    if has_left_files(result):
+                        self._with_left_files[result.id] = result
                     if self._returned and (result.files or (result.is_success and not is_array(result.id))):
                         self._returned.take(result)
+                    elif self._returned:
+                        self._returned.compare(result)
                     if self._returned and result.array is not None:
                         continue
                     self.results[result.id] = result
@@ -97,6 +112,7 @@ class Waiting:
             report_fetched(self._returned)
         if not self._is_quiet:
             self._summarise()
+            report_left(self._session, list(self._with_left_files.values()))
 
     def _wait_for_retries(self, typed: Collection[str], deadline: Deadline) -> None:
         """Replace the result of each array that stands for its whole sweep by the end of that sweep."""
@@ -244,6 +260,9 @@ class Waiting:
 
     def _report_array(self, array: TaskDetail) -> None:
         """Print what else there is to know about an array that has ended, and how to see its results."""
+        if array.type == "command" and self._returned is None:  # Otherwise `run` has seen each entry.
+            entries = map(decode_result, self._session.transport.lines(endpoints.results(array.id)))
+            self._with_left_files |= {entry.id: entry for entry in entries if has_left_files(entry)}
         reserved_bytes = array.resources.get("memory")
         if reserved_bytes and (advice := memory_advice(self._entries(array.id), reserved_bytes)):
             warn(advice)

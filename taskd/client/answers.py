@@ -9,7 +9,9 @@ from msgspec.structs import replace
 
 from taskd.client.arrays import short_id
 from taskd.client.errors import TaskCancelled, TaskError, TaskExpired, TaskFailed, TaskTimedOut
+from taskd.errors import NO_ANSWER_TYPE
 from taskd.schema.cluster import ClusterView, Handlers, Nodes, Queues, QueueView
+from taskd.schema.directories import Cleaned, DirectoryListing
 from taskd.schema.schedules import ScheduleView
 from taskd.schema.tasks import AffectedTasks, ErrorView, Explanation, OutputPart, TaskDetail, TaskPage, TaskResult
 from taskd.schema.usage import UsageReport
@@ -28,7 +30,7 @@ class Result(TaskResult, frozen=True):
         error: The type, message and traceback of the exception.
         reason: Why the task ended like this. For a failed command, its last line on stderr.
         attempts: The number of attempts.
-        provisional: A scheduler was not connected when the task ended, and may bring another result.
+        provisional: A scheduler is not known to have this result, and may bring another result.
         name: The name of the task.
         index: For an entry of an array, its number.
         array: For an entry of an array, the id of the array.
@@ -38,7 +40,8 @@ class Result(TaskResult, frozen=True):
         parameters: For an entry of an array: its named parameters, its line as "item", or the params of its handler.
             All values are text.
         seconds: How long the last attempt ran; None if that is not known.
-        reason_code: Why the task ended, for programs: "dependency", "broken_workers", or empty.
+        reason_code: Why the task ended, for programs: "dependency", "broken_workers", "administrator" (it was
+            cancelled, but not by its owner), or empty.
         memory_peak: The most memory that the last attempt used, in bytes; None if that is not known.
     """
 
@@ -92,6 +95,10 @@ class Result(TaskResult, frozen=True):
             return None
         who = f"task {short_id(self.id, self.array, self.index)}" + (f" ({self.name})" if self.name else "")
         because = f": {self.reason}" if self.reason else ""
+        if self.reason_code == "administrator":
+            return TaskCancelled(f"{who} was {self.reason}", self.id, self.reason)
+        if self.error is not None and self.error.type == NO_ANSWER_TYPE:
+            because += f"; {self.error.message}"
         if self.state == "cancelled":
             return TaskCancelled(f"{who} was cancelled{because}", self.id, self.reason)
         if self.state == "timed_out":
@@ -128,9 +135,11 @@ def decode_wait_line(line: bytes) -> Result:
 
 
 decode_acted = msgspec.json.Decoder(AffectedTasks).decode
+decode_cleaned = msgspec.json.Decoder(Cleaned).decode
 decode_cluster = msgspec.json.Decoder(ClusterView).decode
 decode_detail = msgspec.json.Decoder(TaskDetail).decode
 decode_explanation = msgspec.json.Decoder(Explanation).decode
+decode_listing = msgspec.json.Decoder(DirectoryListing).decode
 decode_handlers = msgspec.json.Decoder(Handlers).decode
 decode_nodes = msgspec.json.Decoder(Nodes).decode
 decode_output = msgspec.json.Decoder(OutputPart).decode

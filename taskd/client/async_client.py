@@ -9,6 +9,8 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from datetime import datetime
 from typing import Any, Literal, Unpack
 
+from msgspec import UNSET, UnsetType, to_builtins
+
 from taskd.client import answers, endpoints, submission
 from taskd.client.answers import Result, decode_output, decode_schedule
 from taskd.client.async_streams import AsyncResultMultiplexer
@@ -25,7 +27,7 @@ from taskd.client.results import DoneAndPending, MapWindow, TaskReference
 from taskd.client.schedules import Scheduled, Times
 from taskd.client.submission import ArrayOptions, HttpOptions, Options, groups_of
 from taskd.formats.values import rate_per_s
-from taskd.schema.cluster import ClusterView, HandlerView, NodeView, QueueView
+from taskd.schema.cluster import ClusterView, HandlerView, NodeView, QueueRequest, QueueView
 from taskd.schema.schedules import ScheduleView
 from taskd.schema.tasks import Explanation, OutputPart, TaskDetail, TaskView
 from taskd.schema.usage import UsageReport
@@ -104,6 +106,16 @@ class AsyncHandle(TaskReference["AsyncClient"]):
         options = {"memory": memory, "timeout": timeout, "constraints": constraints}
         new_id = await asyncio.to_thread(retry_task, self._client.files, self.id, same_files=same_files, **options)
         return AsyncHandle(self._client, new_id)
+
+    async def left_files(self) -> dict[str, int]:
+        """See `Handle.left_files`."""
+        listing = answers.decode_listing(await self._client.transport.request(endpoints.directory(self.id)))
+        return {file.name: file.bytes for file in listing.files}
+
+    async def clean(self) -> bool:
+        """See `Handle.clean`."""
+        cleaned = answers.decode_cleaned(await self._client.transport.request(endpoints.clean({"ids": [self.id]})))
+        return not (cleaned.in_use or cleaned.unreachable)
 
     async def explain(self) -> Explanation:
         """See `Handle.explain`."""
@@ -454,19 +466,14 @@ class AsyncClient(AnyClient[AsyncTransport]):
         name: str,
         /,
         *,
-        at_once: int | None = None,
-        rate: float | str | None = None,
-        paused: bool = False,
-        priority: int = 0,
+        at_once: int | UnsetType | None = UNSET,
+        rate: float | str | UnsetType | None = UNSET,
+        paused: bool | UnsetType = UNSET,
+        priority: int | UnsetType = UNSET,
     ) -> QueueView:
         """See `Client.set_queue`."""
-        settings = {
-            "at_once": at_once,
-            "rate": rate_per_s(rate) if isinstance(rate, str) else rate,
-            "paused": paused,
-            "priority": priority,
-        }
-        return answers.decode_queue(await self.transport.request(endpoints.set_queue(name, settings)))
+        changes = QueueRequest(at_once, rate_per_s(rate) if isinstance(rate, str) else rate, paused, priority)
+        return answers.decode_queue(await self.transport.request(endpoints.set_queue(name, to_builtins(changes))))
 
     async def cluster(self) -> ClusterView:
         """See `Client.cluster`."""

@@ -9,6 +9,8 @@ from copy import copy
 from datetime import datetime
 from typing import Any, Generic, Literal, Self, TypeVar, Unpack
 
+from msgspec import UNSET, UnsetType, to_builtins
+
 from taskd.client import answers, endpoints, submission
 from taskd.client.answers import Result, decode_output, decode_schedule
 from taskd.client.endpoints import Filters
@@ -24,7 +26,7 @@ from taskd.client.streams import ResultMultiplexer
 from taskd.client.submission import ArrayOptions, HttpOptions, Options, groups_of
 from taskd.client.transport import Transport
 from taskd.formats.values import rate_per_s
-from taskd.schema.cluster import ClusterView, HandlerView, NodeView, QueueView
+from taskd.schema.cluster import ClusterView, HandlerView, NodeView, QueueRequest, QueueView
 from taskd.schema.schedules import ScheduleView
 from taskd.schema.tasks import Explanation, OutputPart, TaskDetail, TaskView
 from taskd.schema.usage import UsageReport
@@ -296,20 +298,20 @@ class Handle(TaskReference["Client"]):
         """Wait without a time limit until the task has ended, and write the files that it has returned.
 
         Some files go into a new directory task-ID inside `directory`: all of them, unless you give `patterns` or have
-        submitted the task on this machine; and those that would replace a file, if the task has not succeeded and
-        does not have the option `resume`.
+        submitted the task on this machine; and those that cannot take their place. For example, a task that has not
+        succeeded replaces no file unless it resumes, and entries that return the same name each get task-ID/NUMBER.
 
         Args:
             directory: Where to write the files. It is created if needed. For an array, "runs/{#}" gives each entry its
                 own directory.
-            patterns: Write only the files that match these patterns. The default is the task's option `fetch`.
-            force: Make no directory task-ID: write all files into `directory`, and replace those that are there.
+            patterns: Any files in the task's directory, which its worker keeps. The default is what it has returned.
+            force: Write into `directory` and replace the files there, unless several entries return the same name.
 
         Returns:
             The paths of the files that were written.
 
         Raises:
-            Conflict: A file was not written. The other files are written first.
+            Conflict: Something is in the way of a file, or its name is unsafe. The other files are written first.
             Forbidden: The task belongs to another user.
             OSError: A file or the directory cannot be written.
             ProtocolError: The files have arrived damaged.
@@ -318,6 +320,32 @@ class Handle(TaskReference["Client"]):
         """
         self.wait()
         return self._client.files.fetch(self.id, directory, patterns, force=force)
+
+    def left_files(self) -> dict[str, int]:
+        """List the new and changed files that a command has on its worker, and has not returned. This does not wait.
+
+        Returns:
+            The size in bytes of the largest 1,000 files, by the names that `fetch` takes.
+
+        Raises:
+            ApiError: The worker has no such directory (code "directory_gone") or is off ("worker_unreachable").
+            NoDaemon: No daemon answers.
+        """
+        listing = answers.decode_listing(self._client.transport.request(endpoints.directory(self.id)))
+        return {file.name: file.bytes for file in listing.files}
+
+    def clean(self) -> bool:
+        """Delete the kept directories and the returned files of a task that has ended, or of an array's ended entries.
+
+        Returns:
+            False if something stays, because another task uses it or its worker is off.
+
+        Raises:
+            ApiError: The task has not ended, or belongs to another user.
+            NoDaemon: No daemon answers.
+        """
+        cleaned = answers.decode_cleaned(self._client.transport.request(endpoints.clean({"ids": [self.id]})))
+        return not (cleaned.in_use or cleaned.unreachable)
 
 
 class AnyClient(Generic[_Transport]):
@@ -793,12 +821,12 @@ class Client(AnyClient[Transport]):
         name: str,
         /,
         *,
-        at_once: int | None = None,
-        rate: float | str | None = None,
-        paused: bool = False,
-        priority: int = 0,
+        at_once: int | UnsetType | None = UNSET,
+        rate: float | str | UnsetType | None = UNSET,
+        paused: bool | UnsetType = UNSET,
+        priority: int | UnsetType = UNSET,
     ) -> QueueView:
-        """Replace all settings of a queue. An omitted setting is reset to its default.
+        """Change settings of a queue. An omitted setting keeps its value.
 
         Args:
             name: The name of the queue.
@@ -815,13 +843,8 @@ class Client(AnyClient[Transport]):
             ApiError: The user is not an administrator (status 403), or a setting is not valid.
             NoDaemon: No daemon answers.
         """
-        settings = {
-            "at_once": at_once,
-            "rate": rate_per_s(rate) if isinstance(rate, str) else rate,
-            "paused": paused,
-            "priority": priority,
-        }
-        return answers.decode_queue(self.transport.request(endpoints.set_queue(name, settings)))
+        changes = QueueRequest(at_once, rate_per_s(rate) if isinstance(rate, str) else rate, paused, priority)
+        return answers.decode_queue(self.transport.request(endpoints.set_queue(name, to_builtins(changes))))
 
     def cluster(self) -> ClusterView:
         """Get the state of the cluster.

@@ -6,12 +6,17 @@ import os
 from typing import Any
 
 from taskd.client.windows import IS_WINDOWS
+from taskd.system import mounts
 
 
-def current_directory() -> dict[str, Any] | None:
-    """The path of the current directory as a shell shows it, and the inode number by which workers recognise it.
+def current_directory(*, is_required: bool = False) -> dict[str, Any] | None:
+    """The path of the current directory as a shell shows it, and what workers recognize it by.
 
-    None for `/`, because services run there and each machine has its own. None on Windows, whose paths no worker has.
+    A directory on a network file system is always `required`, because a worker that lacks it has not mounted it yet.
+    The private directory of a task never is, because it is removed when that task ends.
+
+    None for `/` unless it `is_required`, because services run there and each machine has its own. None on Windows,
+    whose paths no worker has.
     """
     if IS_WINDOWS:
         return None
@@ -22,10 +27,15 @@ def current_directory() -> dict[str, Any] | None:
         if not path.startswith("/") or os.path.realpath(path) != real:
             path = real
         path.encode()
-        inode = os.stat(real).st_ino
+        found = os.stat(real)
     except (OSError, UnicodeEncodeError):
         return None
-    return {"path": path, "inode": inode} if path.startswith("/") and path != "/" else None
+    if not path.startswith("/") or (path == "/" and not is_required):
+        return None
+    private = os.environ.get("TASKD_TASK_DIR")
+    is_private = private is not None and f"{real}/".startswith(f"{os.path.realpath(private)}/")
+    is_required = (is_required or mounts.is_on_network(found.st_dev)) and not is_private
+    return {"path": path, "inode": found.st_ino, "uid": found.st_uid, "required": is_required}
 
 
 def current_umask() -> int | None:

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 # early.
 LIST_TASKS_MAX = 2000
 LIST_BYTES_MAX = 4 << 20
+SEARCH_S = 130.0  # A worker may search a large directory for 100 s, and the leader waits a little longer.
 
 
 class Filters(TypedDict, total=False):
@@ -29,7 +30,7 @@ class Filters(TypedDict, total=False):
         queues: Any of these queues.
         types: Any of these types, such as "command" or the type of a handler.
         labels: All these labels, with these values.
-        owner: The user who submitted the task. "me" is the user of this client.
+        owner: The user who submitted the task. "me" is the user of this client, and "all" is everybody.
         name: The name of the task.
         array: The id of an array, to list its entries.
         ended_within: A duration such as "5m". Tasks that ended longer ago are left out.
@@ -166,6 +167,11 @@ def task_with_retries(task_id: str) -> HttpRequest:
     return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}?with_retries=1")
 
 
+def result(task_id: str) -> HttpRequest:
+    """The result of this very task, or its state so far. Unlike `results`, this does not lead to a retry."""
+    return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}/result")
+
+
 def results(task_id: str) -> HttpRequest:
     """A line for each entry of an array, in the order of their numbers: its result, or its state so far."""
     return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}/results")
@@ -174,6 +180,37 @@ def results(task_id: str) -> HttpRequest:
 def open_stream(task_id: str) -> HttpRequest:
     """A stream into a running command."""
     return HttpRequest("POST", f"/v1/tasks/{quote(task_id)}/streams")
+
+
+def directory(task_id: str) -> HttpRequest:
+    """The files that a command has left on its worker."""
+    return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}/directory", timeout_s=SEARCH_S)
+
+
+def pack_directory(task_id: str, patterns: Sequence[str], attempt: int | None = None) -> HttpRequest:
+    """Files in the directory of a command."""
+    target = f"/v1/tasks/{quote(task_id)}/directory/archive{query(attempt=attempt)}"
+    return HttpRequest("POST", target, encode({"patterns": list(patterns)}), timeout_s=SEARCH_S)
+
+
+def packed_stream(name: str) -> HttpRequest:
+    """The large archive that `pack_directory` has announced."""
+    return HttpRequest("GET", f"/v1/streams/{quote(name)}", is_repeatable=False, timeout_s=None)
+
+
+def directories(task_ids: Sequence[str]) -> HttpRequest:
+    """Which workers still have the directories of these tasks."""
+    return HttpRequest("POST", "/v1/tasks/directories", encode({"ids": list(task_ids)}))
+
+
+def exec_after_end(task_id: str, body: bytes) -> HttpRequest:
+    """Submit a command that runs among the files of an ended one."""
+    return HttpRequest("POST", f"/v1/tasks/{quote(task_id)}/exec", body)
+
+
+def clean(selection: Json) -> HttpRequest:
+    """Delete the kept directories and the returned files of finished tasks."""
+    return HttpRequest("POST", "/v1/tasks/clean", encode(selection), timeout_s=SEARCH_S)
 
 
 def explain(task_id: str) -> HttpRequest:
@@ -278,9 +315,9 @@ def queue(name: str) -> HttpRequest:
     return HttpRequest("GET", f"/v1/queues/{quote(name)}")
 
 
-def set_queue(name: str, settings: Mapping[str, object]) -> HttpRequest:
-    """Give a queue these settings; what is missing gets its default."""
-    return HttpRequest("PUT", f"/v1/queues/{quote(name)}", encode(settings))
+def set_queue(name: str, changes: Mapping[str, object]) -> HttpRequest:
+    """Change these settings of a queue. The others keep their values."""
+    return HttpRequest("PUT", f"/v1/queues/{quote(name)}", encode(changes))
 
 
 def remove_queue(name: str) -> HttpRequest:

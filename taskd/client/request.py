@@ -5,8 +5,9 @@ from __future__ import annotations
 import errno
 import json
 import math
+import shlex
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, BinaryIO, NamedTuple
 
 from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, ProtocolError, TaskdError
@@ -189,3 +190,13 @@ def error_from(status: int, body: bytes) -> ApiError:
     code, problem, advice = (str(error.get(key, "")) for key in ("code", "message", "advice"))
     details = error.get("details")
     return ApiError(status, code, problem, error.get("field"), advice, details if isinstance(details, dict) else None)
+
+
+def words_of(command: Sequence[object] | str) -> list[str]:
+    """The words of a task's `argv`, or of its `shell`, which is split roughly as the shell does it."""
+    if not isinstance(command, str):
+        return [str(word) for word in command]
+    try:
+        return shlex.split(command)
+    except ValueError:  # A quote is not closed.
+        return command.split()

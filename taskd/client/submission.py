@@ -60,6 +60,7 @@ class Options(TypedDict, total=False):
         project: Send the project of the current directory, and run the command in its Python environment. The command
             starts in the same subdirectory. See docs/how-to/python-projects.md.
         send: Files and directories that are sent with a command, without what `.gitignore` and `.taskdignore` exclude.
+            A relative path below the current directory arrives under that path, any other under its last name.
             In an array, a path with a placeholder, such as "{video}", is sent only to the entries that have that value.
         data: Large files and directories that a command only reads. Each worker unpacks them once.
         fetch: Patterns of the files that a command returns, such as `out/*.csv`. `Handle.fetch` writes them. A link

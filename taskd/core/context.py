@@ -44,8 +44,8 @@ class SchedulerContext:
         self.reads = Reads(self.outbox)
         self.metadata = MetadataTable(self.outbox)
         self.ages = Ages(self.metadata)
-        self.nodes = KnownNodes(self.outbox, self.ages)
-        self.sender = PageSender(self.outbox, self.reads, self.nodes, self.metadata)
+        self.nodes = KnownNodes(self.outbox, self.metadata, self.ages)
+        self.sender = PageSender(self.outbox, self.reads)
         self.flaps = Flaps()
         self.signer = Signer(b"")  # The daemon sets the real secrets at start-up, if the cluster has a key.
         self.stats = Stats()

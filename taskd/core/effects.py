@@ -12,7 +12,6 @@ from taskd.protocol.messages import (
     CommitId,
     Message,
     MetadataRow,
-    NodeRow,
     SignalTarget,
     TaskRow,
     Term,
@@ -57,7 +56,6 @@ class Commit(Effect, frozen=True):
     term: Term | None = None  # the greatest term that this node has seen; None if unchanged
     inserted: list[TaskRow] = []
     updated: list[TaskRow] = []
-    nodes: list[NodeRow] = []
     # Rows from other schedulers. A row is written if its task is new, or its commit id ranks above the stored row's.
     taken: list[TaskRow] = []
     purged: list[bytes] = []
@@ -65,7 +63,7 @@ class Commit(Effect, frozen=True):
     version_vector: list[CommitId] = []  # the last lsn of each term that has advanced; never lower than before
     last_purge: CommitId | None = None  # None if unchanged
     has_unreplicated: bool | None = None  # whether rows exist that the version vector does not cover; None if unchanged
-    metadata: list[MetadataRow] = []
+    metadata: list[MetadataRow] = []  # rows and removals, at most one for each key
     # None if this commit contains no decisions of this scheduler. In a shared store, the first commit of a term takes
     # the lead, later commits are written only while that term leads, and commits without an id are not written.
     commit_id: CommitId | None = None
@@ -159,7 +157,7 @@ class Change(Struct, frozen=True, gc=False):
     worker: int  # node id, 0 for none
     report: bytes = b""  # the report of the attempt that decided the result
     reason: str = ""
-    decided_by: int = 0  # node id of the leader that ended the task
+    commit_id: CommitId = CommitId(Term(0, 0, 0), 0)  # the commit that has made this change
     name: str = ""  # the name that the user gave the task
     owner: str = ""
     omitted_bytes: int = 0  # the size of a report that was left out to save memory. It is in the task's row.

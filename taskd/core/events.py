@@ -37,7 +37,6 @@ class Loaded(Event, frozen=True):
 
     term: msg.Term | None
     version_vector: list[msg.CommitId]
-    nodes: list[msg.NodeRow]
     purged: msg.CommitId | None = None
     is_empty: bool = False
     has_unreplicated: bool = False
@@ -278,6 +277,7 @@ class CancelRequested(Event, frozen=True):
     call: int
     ids: list[bytes]
     is_by_id: bool = True
+    user: str = ""  # who asks
 
 
 class RequeueRequested(Event, frozen=True):
@@ -327,6 +327,12 @@ class DrainRequested(Event, frozen=True):
     reason: str | None
 
 
+class CopiesAwaited(Event, frozen=True):
+    """A client is about to get results. The reply comes when each standby that is in sync has all commits so far."""
+
+    call: int
+
+
 class ForgetRequested(Event, frozen=True):
     """A client asks to forget a node that is not connected."""
 
@@ -367,6 +373,12 @@ class ClockRead(Event, frozen=True):
     """The offset from the monotonic `now` to UTC. Posted at start-up and whenever the clock was set."""
 
     utc_offset_s: float
+
+
+class DiallingChanged(Event, frozen=True):
+    """Whether this node still waits for the first answers from the addresses that it knew at its start."""
+
+    is_dialling: bool
 
 
 class Stalled(Event, frozen=True):

@@ -12,7 +12,6 @@ from typing import Any
 from taskd.core import events as ev
 from taskd.core.context import LeaderContext, SchedulerContext
 from taskd.core.deadlines import earliest
-from taskd.core.disk.nodes import is_doubtful
 from taskd.core.disk.outbox import NO_TERM
 from taskd.core.effects import Commit, Disconnect, Effect, Exit, Log, Reply
 from taskd.core.election.election import HEARTBEAT_TIMEOUT_S, JOIN_S
@@ -25,7 +24,6 @@ from taskd.core.replication.row_checks import first_problem
 from taskd.core.replication.standby import Stage, Standby
 from taskd.core.replication.standby_tracker import StandbyView
 from taskd.core.settings import SchedulerSettings
-from taskd.core.tasks.spec import decode_record
 from taskd.core.tasks.task import Task
 from taskd.errors import NoLeader, Stopping, Unavailable
 from taskd.protocol import messages as msg
@@ -55,7 +53,7 @@ class Scheduler:
         self.flaps = common.flaps
         self._common = common
         self._is_founder = is_founder
-        self._standby = Standby(self.outbox, common.sender, self.nodes, common.metadata)
+        self._standby = Standby(self.outbox, common.sender, common.metadata)
         self.leadership = Leadership(common, self._standby, files_port)
         self.election = self.leadership.election
         self._no_task_cache = TaskCache(LeaderContext(NO_TERM, common))
@@ -117,12 +115,6 @@ class Scheduler:
         """Whether tasks are refused because `min_replicas` requires a copy and no standby would keep it."""
         return self.settings.min_replicas > 0 and self.leader is not None and not self.leader.standbys.is_promising
 
-    def away(self, now: float) -> list[msg.NodeRow]:
-        """Other schedulers that were recently part of the cluster and are not in sync now."""
-        if self.leader is not None:
-            return self.leader.standbys.away(now)
-        return self.nodes.away(self.utc(now), (self.node.node_id,))
-
     def counts(self) -> dict[tuple[str, str], int]:
         """How many tasks are unfinished, by state and queue. Tasks of arrays without a row are `to_come`."""
         found = self.task_cache.counts.as_dict()
@@ -137,16 +129,32 @@ class Scheduler:
         """The progress of an array. None if the array is not open, or if we do not lead."""
         return self.leader.arrays.progress(array) if self.leader is not None else None
 
-    def is_provisional(self, row: msg.TaskRow, now: float) -> bool:
-        """Whether a result may still be superseded: a scheduler was away when it was decided, and still is."""
-        return is_doubtful(row.finished_s, decode_record(row.record).decided_by, self.away(now))
+    def is_provisional(self, commit_id: msg.CommitId) -> bool:
+        """Whether a result that this commit has written may still be superseded: another scheduler is not known to have
+        the commit, and could lead and decide differently."""
+        if self.outbox.is_shared:
+            return False
+        return not all(self._has(node_id, commit_id) for node_id in self.nodes.lacking(commit_id))
+
+    def _has(self, node_id: int, commit_id: msg.CommitId) -> bool:
+        """Whether a scheduler has a commit, by what this process has heard since the scheduler's row was written."""
+        if node_id == self.node.node_id:
+            return True
+        if self.leader is not None:
+            return self.leader.standbys.has(node_id, commit_id)
+        followed = self._standby.term
+        return followed is not None and followed.node_id == node_id and self._standby.leader_has(commit_id)
+
+    def is_being_copied(self, commit_id: msg.CommitId) -> bool:
+        """Whether a standby that is in sync has yet to acknowledge this commit. CopiesAwaited waits for that."""
+        leader = self.leader
+        return leader is not None and commit_id.term == leader.term and commit_id.lsn > leader.standbys.lsn_everywhere
 
     # -- Start-up and configuration ------------------------------------------------------------------------------------
 
     def on_loaded(self, event: ev.Loaded, now: float) -> None:
         self.election.greatest = event.term
         self.outbox.load(event.version_vector, event.purged, has_unreplicated=event.has_unreplicated)
-        self.nodes.load(event.nodes)
         self.metadata.load(event.metadata)
         waits = event.is_empty and not self._is_founder
         if self._common.is_shared:
@@ -190,6 +198,12 @@ class Scheduler:
             return Unavailable("no standby keeps a copy, and min_replicas asks for one")
         return None
 
+    def on_copies_awaited(self, event: ev.CopiesAwaited, now: float) -> None:
+        if self.leader is not None:
+            self.leader.standbys.await_copies(event.call)
+        else:
+            self.outbox.at_once(Reply(event.call, None))
+
     def on_list_ended(self, event: ev.ListEnded, now: float) -> None:
         if self.leader is not None:
             self.leader.admission.end_list(event.list_id)
@@ -223,7 +237,7 @@ class Scheduler:
 
     def _refuses(self, sender: int, message: msg.Page | msg.Replicate) -> bool:
         """Return whether the message has invalid rows. If so, disconnect the sender, which then has to start again."""
-        problem = first_problem(message.rows, message.nodes)
+        problem = first_problem(message.rows, message.metadata)
         if problem:
             self.outbox.at_once(Log("error", "rows refused", {"peer": sender, "reason": problem}))
             self.outbox.at_once(Disconnect(sender, problem))
@@ -298,6 +312,7 @@ class Scheduler:
         lsn = self.outbox.lsn
         released = self.outbox.release()
         if leader is not None:
+            leader.standbys.answer_waiting_calls()
             for effect in released:
                 if type(effect) is Commit:
                     leader.standbys.stream(effect, lsn, now)
@@ -332,6 +347,7 @@ ON_EVENT: dict[type[ev.Event], Callable[[Scheduler, Any, float], None]] = {
     ev.SettingsChanged: Scheduler.on_settings_changed,
     ev.KeysChanged: Scheduler.on_keys_changed,
     **dict.fromkeys(ON_CLIENT, Scheduler.on_client),
+    ev.CopiesAwaited: Scheduler.on_copies_awaited,
     ev.ListEnded: Scheduler.on_list_ended,
     ev.RunLeftOut: Scheduler.on_run_left_out,
     **dict.fromkeys(ev.ReadDone.__subclasses__(), Scheduler.on_read),

@@ -6,6 +6,8 @@ archive in memory.
 
 from __future__ import annotations
 
+import asyncio
+import re
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
 from http import HTTPStatus
@@ -17,12 +19,14 @@ import aiohttp
 from taskd.api.endpoints.cluster import TAR_TYPE
 from taskd.api.service import ApiResponse, Caller, StreamedBody
 from taskd.api.time_slicing import FairShare
-from taskd.errors import TaskdError, Unavailable
+from taskd.errors import NotFound, TaskdError, Unavailable, WorkerUnreachable
 from taskd.fileserver.main import CONNECTIONS_MAX, sender_headers, sender_of
+from taskd.ipc.stream_frames import FRAME_BYTES_MAX, FRAME_HEAD, SWITCHED, FrameKind, request_head
 
 # Concurrent transfers; further transfers wait. The daemon needs its other connections to the file process for tasks.
 TRANSFERS_MAX = CONNECTIONS_MAX // 2
 USER_TRANSFERS_MAX = 8
+STREAM_SILENCE_S = 60.0
 
 
 class FileTransfers:
@@ -58,6 +62,37 @@ class FileTransfers:
         await anext(parts, None)
         return answered[0] if answered else ApiResponse(content_type=TAR_TYPE, stream=parts)
 
+    async def read_stream(self, caller: Caller, name: str) -> ApiResponse:
+        """The archive that a shim sends, as a stream that must be closed. Raises NotFound, WorkerUnreachable."""
+        if not re.fullmatch("[0-9a-f]{32}", name):
+            raise NotFound("this is not the name of a stream", field="id")
+
+        async def receive() -> AsyncGenerator[bytes, None]:
+            async with self._running.hold(caller.user, 1), self._joined(name) as reader:
+                yield b""  # From here on, closing the generator ends the stream.
+                while part := await _next_data(reader):
+                    yield part
+
+        parts = receive()
+        await anext(parts)
+        return ApiResponse(content_type=TAR_TYPE, stream=parts)
+
+    @asynccontextmanager
+    async def _joined(self, stream: str) -> AsyncIterator[asyncio.StreamReader]:
+        try:
+            reader, writer = await asyncio.open_unix_connection(self._socket, limit=FRAME_BYTES_MAX)
+        except OSError as error:
+            raise no_answer(error) from None
+        try:
+            writer.write(request_head(stream, "client"))
+            if await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), STREAM_SILENCE_S) != SWITCHED:
+                raise WorkerUnreachable("the worker has not sent the files", advice="see `taskd status`")
+            yield reader
+        except (OSError, EOFError):
+            raise WorkerUnreachable("the transfer from the worker has broken off") from None
+        finally:
+            writer.close()
+
     @asynccontextmanager
     async def _request(
         self, caller: Caller, method: str, name: str, headers: dict[str, str], **options: Any
@@ -74,6 +109,17 @@ class FileTransfers:
             if isinstance(error.__cause__, TaskdError):  # aiohttp wraps the errors of a request's body.
                 raise error.__cause__ from None
             raise no_answer(error) from None
+
+
+async def _next_data(reader: asyncio.StreamReader) -> bytes:
+    """The content of a stream's next frame; empty at its proper end. Raises OSError, EOFError."""
+    async with asyncio.timeout(STREAM_SILENCE_S):
+        kind, size = FRAME_HEAD.unpack(await reader.readexactly(FRAME_HEAD.size))
+        if kind == FrameKind.EOF:
+            return b""
+        if kind != FrameKind.DATA or not 0 < size <= FRAME_BYTES_MAX:
+            raise EOFError
+        return await reader.readexactly(size)
 
 
 def open_session(socket: str) -> aiohttp.ClientSession:

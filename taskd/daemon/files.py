@@ -23,6 +23,7 @@ import aiohttp
 import msgspec
 from msgspec.structs import replace
 
+from taskd.api.bodies import read_error
 from taskd.api.dispatch import error_response
 from taskd.api.server.socket_file import SocketFile
 from taskd.api.server.unix_listener import close_listener
@@ -78,6 +79,8 @@ COUNTING_MAX = 24  # Submissions that make such requests at the same time.
 OWNER_COUNTING_MAX = 8
 IDLE_S = 300.0  # Archives that were used more recently are not freed: their task or result may not be written yet.
 SEE_LOG = "see the log there: journalctl -u 'taskd*'"
+# The errors of a connection whose cause is on this machine. EADDRNOTAVAIL means that all local ports are in use.
+_LOCAL_ERRNOS = (errno.EADDRNOTAVAIL, errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 _UNFINISHED = tuple(set(TaskState) - FINAL)
 _decode_report = msgspec.msgpack.Decoder(Pong | Comparison).decode
 _NAMES = re.compile(ARCHIVE_NAME_PATTERN.encode())
@@ -88,8 +91,8 @@ OnBytes = Callable[[int], None]
 class Files:
     """The store or cache of one daemon, and the process that serves it."""
 
-    def __init__(self, directory: Path, api_socket: str, config: Config, node: NodeInfo) -> None:
-        """Raises ConfigError."""
+    def __init__(self, directory: Path, api_socket: str, config: Config, node: NodeInfo, gid: int | None) -> None:
+        """`gid` is the group of files.sock. Raises ConfigError."""
         # This secret signs the keys of tasks. It is stored, because tasks continue while the daemon restarts.
         key_path = directory.with_name("files.key")
         self.secret = (read_private(key_path) or "").strip()
@@ -99,6 +102,7 @@ class Files:
         self.port = 0  # 0: this node is not a scheduler
         self.is_reachable = False  # whether the leader's port accepts connections from here
         self.config = config  # with finished_age_max from the last reload
+        self.on_lack_of_space: OnBytes = lambda free_bytes: None  # gets the free space that a download needs
         self._directory = directory
         self._node = node
         # The task user may lack access to the API, but tasks have keys. The file process itself rejects other users.
@@ -109,7 +113,7 @@ class Files:
             # The file process of a dead daemon may still listen here. Removal is safe, because we hold the API socket's
             # lock.
             path.unlink()
-        self._socket_file = SocketFile(path, mode, config.api.socket_group)
+        self._socket_file = SocketFile(path, mode, gid)
         self._listeners = [self._socket_file.listen()]
         self.socket_for_tasks = _lasting_name(path, node) if node.roles == ("worker",) else self.socket
         if self.socket_for_tasks != self.socket:
@@ -120,8 +124,8 @@ class Files:
         self._process: subprocess.Popen[bytes] | None = None
         self._control: socket.socket | None = None  # the connection to the file process, while it runs
         self._cluster = Cluster(None, ())  # the last Cluster that was sent to a running file process
-        # the leader's file port, if this worker's last probe found it closed
-        self._closed_port: FilesPort | None = None
+        # The leader's id and the problem, if this worker's last probe has not reached its file port.
+        self._unreached: tuple[int, Problem] | None = None
         self._start_error = ""
         self._hang_detector: HangDetector | None = None  # while the file process runs
         self._pings = 0
@@ -133,6 +137,7 @@ class Files:
         self._crashes = Flaps()
         self._fault = ""  # the last one that a file process has reported
         self._fault_at = -math.inf
+        self._reported: tuple[Problem, ...] = ()  # by the file process that runs now
         self._comparison: Comparison | None = None  # the last report of the file process
         self._compared_at = monotonic()  # when no comparison was outstanding for the last time
         self._needed_by: dict[str, bytes] = {}  # for each old archive, the task that needed it at the last purge
@@ -141,6 +146,11 @@ class Files:
         # Held while an archive is deleted, so that no task that needs the archive is accepted meanwhile.
         self._deleting = asyncio.Lock()
         self._counting = FairShare(COUNTING_MAX, OWNER_COUNTING_MAX)
+
+    @property
+    def taken_port(self) -> int:
+        """The usual port, if another program has it. Otherwise 0."""
+        return 0 if self.port in (0, PORT_DEFAULT) else PORT_DEFAULT
 
     @property
     def bytes_max(self) -> int:
@@ -168,6 +178,8 @@ class Files:
         until = math.inf
         while (response := await self.ask("GET", name, Range="bytes=0-0")).status >= 400:
             problem = error_of(response)
+            if response.status == DiskFull.status:
+                self.on_lack_of_space(read_error(response.body).error.details.get("free_bytes_needed", 0))
             until = min(until, monotonic() + DOWNLOAD_RETRY_S)
             if not isinstance(problem, Unavailable) or response.status == DiskFull.status or monotonic() > until:
                 raise problem
@@ -205,7 +217,7 @@ class Files:
                     if not store.renew(name):
                         missing.append(name)
                 except OSError as error:
-                    raise machine_error(error) from None
+                    raise machine_error(error, self._node.name) from None
                 if count % RENEWALS_AT_ONCE == 0:
                     await asyncio.sleep(0)
         if missing:
@@ -241,11 +253,8 @@ class Files:
     def problems(self) -> list[Problem]:
         """Why tasks with files cannot run on this node."""
         found = self._socket_file.problems()
-        if self._closed_port is not None and self._closed_port.node_id == self._cluster.leader:
-            port = self._closed_port.port
-            name = self._closed_port.name
-            text = f"no task with files runs here, because TCP port {port} of the leader is closed"
-            found.append(Problem("files_port", text, f"open TCP port {port} in the firewall of {name}"))
+        if self._unreached is not None and self._unreached[0] == self._cluster.leader:
+            found.append(self._unreached[1])
         check_disk = f"check the disk: findmnt -T {shlex.quote(str(self._directory))}; sudo dmesg | tail"
         if self._start_error:
             text = f"the process that moves files cannot be started: {self._start_error}"
@@ -256,7 +265,7 @@ class Files:
             found.append(Problem("files_process", "the process that moves files ends again and again", SEE_LOG))
         elif monotonic() < self._fault_at + FAULT_S:
             found.append(Problem("files_process", f"files cannot be stored or moved: {self._fault}", check_disk))
-        return found
+        return [*found, *self._reported]
 
     def copies_problems(self) -> dict[int | None, str]:
         """Why some archives may not be on all connected schedulers, by the node id of the other scheduler, if known."""
@@ -297,12 +306,14 @@ class Files:
             elif has_changed:
                 self._send(cluster)
             if cluster.leader is not None and (cluster != probed or monotonic() >= probe_at):
-                is_reachable = await asyncio.to_thread(_reaches, cluster, self._node.node_id)
+                leader = next((port for port in ports if port.node_id == cluster.leader), None)
+                problem = await asyncio.to_thread(_probe, leader) if leader is not None else None
+                is_reachable = cluster.leader == self._node.node_id or (leader is not None and problem is None)
                 probed = cluster
                 probe_at = monotonic() + (PROBE_S if is_reachable else PROBE_AGAIN_S)
-                self._closed_port = None
-                if not is_reachable and "worker" in self._node.roles:
-                    self._closed_port = next((port for port in ports if port.node_id == cluster.leader), None)
+                self._unreached = None
+                if problem is not None and "worker" in self._node.roles:
+                    self._unreached = cluster.leader, problem
                 if is_reachable != self.is_reachable:
                     self.is_reachable = is_reachable
                     on_reachable()
@@ -425,6 +436,7 @@ class Files:
     def _on_pong(self, pong: Pong) -> None:
         self._is_ping_open = False
         self._has_hung = False
+        self._reported = pong.problems
         if pong.fault:
             self._fault = pong.fault
             self._fault_at = monotonic()
@@ -449,6 +461,7 @@ class Files:
         with contextlib.suppress(subprocess.TimeoutExpired):  # Its exit can hang while it closes its files.
             self._process.wait(EXIT_WAIT_S)
         self._comparison = None
+        self._reported = ()
         self._process = None
 
     # -- Old archives --------------------------------------------------------------------------------------------------
@@ -463,6 +476,18 @@ class Files:
             try:
                 await self.purge(store, metadata)
             except (OSError, StoreError, Overloaded) as error:
+                log("error", "old files of tasks cannot be deleted", reason=str(error))
+
+    async def keep_pruning_cache(self) -> None:
+        """On a node that is only a worker, delete the archives that no task has used for `finished_age_max`. A task
+        that needs one downloads it again. Runs until cancelled."""
+        while True:
+            await asyncio.sleep(PURGE_S)
+            archives = ArchiveStore(self._directory, self.config)
+            try:
+                for name in await asyncio.to_thread(archives.expired):
+                    await asyncio.to_thread(archives.purge, name)
+            except OSError as error:
                 log("error", "old files of tasks cannot be deleted", reason=str(error))
 
     async def purge(self, store: Store, metadata: MetadataRows) -> None:
@@ -512,20 +537,42 @@ class Files:
     async def free(self, wanted: FreeRequest, store: Store, metadata: MetadataRows) -> None:
         """Delete archives of one owner now. Standbys delete theirs at their next purge. Raises OSError, Unavailable,
         StoreError, Overloaded."""
+
+        def is_given_up(row: TaskRow) -> bool:
+            return wanted.finished and row.owner == wanted.owner and row.state not in _UNFINISHED
+
+        names = await asyncio.to_thread(ArchiveStore(self._directory, self.config).sent_by, wanted.owner)
+        await self._delete(dict.fromkeys(names, IDLE_S), is_given_up, store, metadata)
+
+    async def delete_results(
+        self, owner: str, ages_s: dict[str, float], tasks: set[bytes], store: Store, metadata: MetadataRows
+    ) -> tuple[int, int]:
+        """See NodeService. `ages_s` has the time since the end of each archive's task."""
+        started = monotonic()
+        own = await asyncio.to_thread(ArchiveStore(self._directory, self.config).sent_by, owner) if ages_s else set()
+        idle_s = {name: min(IDLE_S, ages_s[name] + monotonic() - started) for name in own & ages_s.keys()}
+        sizes = await self._delete(idle_s, lambda row: row.id in tasks, store, metadata)
+        return sum(sizes), len(idle_s) - len(sizes)
+
+    async def _delete(
+        self, idle_s: dict[str, float], is_given_up: Callable[[TaskRow], bool], store: Store, metadata: MetadataRows
+    ) -> list[int]:
+        """Delete the archives that were unused for so long, and that only given-up tasks name. Returns their sizes."""
         archives = ArchiveStore(self._directory, self.config)
         started = monotonic()
-        names = await asyncio.to_thread(archives.sent_by, wanted.owner)
-        names -= await _names_of_schedules(metadata)
+        names = idle_s.keys() - await _names_of_schedules(metadata)
         async for name, row in _tasks_that_name(names, store, Query()):
-            is_given_up = wanted.finished and row.owner == wanted.owner and row.state not in _UNFINISHED
-            if not is_given_up:
+            if not is_given_up(row):
                 names.discard(name)
+        sizes = []
         async with open_session(self.socket) as session:
             for name in names:
                 async with self._deleting:
-                    if archives.is_idle(name, IDLE_S + monotonic() - started):
+                    if archives.is_idle(name, idle_s[name] + monotonic() - started):
+                        sizes.append(archives.path(name).stat().st_size)
                         await self._release(session, name)
                         await asyncio.to_thread(archives.purge, name)
+        return sizes
 
     async def _release(self, session: aiohttp.ClientSession, name: str) -> None:
         response = await self._ask(session, "DELETE", name)
@@ -634,11 +681,15 @@ def _files_port(peer: PeerView) -> FilesPort:
     return FilesPort(peer.node.node_id, peer.node.name, host, peer.files_port, peer.fingerprint, peer.node.boot)
 
 
-def _reaches(cluster: Cluster, own_id: int) -> bool:
-    """Whether the file port of the leader accepts connections."""
-    for port in cluster.schedulers:
-        if port.node_id == cluster.leader:
-            with contextlib.suppress(OSError):
-                reset(socket.create_connection((port.host, port.port), PROBE_TIMEOUT_S))
-                return True
-    return cluster.leader == own_id
+def _probe(leader: FilesPort) -> Problem | None:
+    """The problem, unless the file port of the leader accepts a connection."""
+    try:
+        reset(socket.create_connection((leader.host, leader.port), PROBE_TIMEOUT_S))
+    except OSError as error:
+        if error.errno in _LOCAL_ERRNOS:
+            why = "all its local ports are in use" if error.errno == errno.EADDRNOTAVAIL else error.strerror
+            text = f"no task with files runs here, because this machine cannot open a connection: {why}"
+            return Problem("files_port", text, "find the program that has too many connections there: sudo ss -tanp")
+        text = f"no task with files runs here, because TCP port {leader.port} of the leader is closed"
+        return Problem("files_port", text, f"open TCP port {leader.port} in the firewall of {leader.name}")
+    return None

@@ -10,10 +10,12 @@ import socket
 import ssl
 import time
 from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import NamedTuple
 
 from taskd.api.server.app import ApiServer
-from taskd.api.server.https import TlsListener, fingerprint_of, own_certificate, server_context
+from taskd.api.server.https import TlsListener, fingerprint_of, own_certificate, server_context, validity_of
 from taskd.api.server.rate_limits import UserLimits
 from taskd.api.server.token_auth import TokenAuthenticator
 from taskd.api.service import Service
@@ -27,6 +29,22 @@ from taskd.protocol.messages import Problem
 from taskd.system.named_path import NamedPath
 
 RETRY_S = 2.0
+RENEW_BEFORE = timedelta(weeks=2)
+_TIME = "%Y-%m-%d at %H:%M UTC"
+
+
+class _Certificate(NamedTuple):
+    path: Path
+    context: ssl.SSLContext
+    fingerprint: str
+    valid_from: datetime
+    expiry: datetime
+
+    def why_invalid(self, now: datetime) -> str:
+        """The end of a sentence about this certificate. Empty if it is valid."""
+        if now < self.valid_from:
+            return f"is not valid before {self.valid_from:{_TIME}}"
+        return f"has expired on {self.expiry:{_TIME}}" if now > self.expiry else ""
 
 
 class Https:
@@ -41,8 +59,12 @@ class Https:
             tokens_path(config), lambda what: complaints.say(what, time.monotonic(), "warning", what)
         )
         self._key_directory = key_path(config).parent
-        self._certificate_disk = NamedPath(self._api.certificate or str(self._key_directory), "HTTPS is off")
+        place = self._api.certificate or str(self._key_directory)
+        self._certificate_disk = NamedPath(place, "HTTPS is off")
+        self.reload_disk = NamedPath(place, "the old certificate stays in use")
         self._server: ApiServer | None = None
+        self._listeners: list[TlsListener] = []
+        self._served: _Certificate | None = None
         self._is_closed = False
         self._logged_reason = ""
         self._certificate_error = ""
@@ -50,7 +72,7 @@ class Https:
     async def open(self) -> bool:
         """Start to serve. Returns False if another process uses the port, or a disk hangs. Raises ConfigError."""
         try:
-            context, fingerprint = await self._certificate_disk.run(self._load_certificate)
+            certificate = await self._certificate_disk.run(self._load_certificate)
         except (DiskHangs, OSError):
             return False
         if self._is_closed:
@@ -63,17 +85,34 @@ class Https:
             self._log_once("warning", "HTTPS is off until the port is free", error)
             return False
         self._server = ApiServer(self._service, self._authenticator, self._api.body_bytes_max, self._user_limits)
-        listeners = [TlsListener(made, context, self._server.http) for made in sockets]
-        self._server.listeners += listeners
-        log("info", "the API listens", address=",".join(each.address for each in listeners), fingerprint=fingerprint)
+        self._served = certificate
+        self._listeners = [TlsListener(made, certificate.context, self._server.http) for made in sockets]
+        self._server.listeners += self._listeners
+        addresses = ",".join(each.address for each in self._listeners)
+        log("info", "the API listens", address=addresses, fingerprint=certificate.fingerprint)
         return True
 
-    def _load_certificate(self) -> tuple[ssl.SSLContext, str]:
-        """The context and the fingerprint. Blocks if a disk hangs. Raises ConfigError."""
+    async def reload(self) -> None:
+        """Serve the current content of the certificate's files. Open connections stay. Raises ConfigError, also for a
+        new certificate that is not valid now; DiskHangs, OSError."""
+        if self._served is None:
+            return  # `keep_trying` reads the files anyway.
+        certificate = await self.reload_disk.run(self._load_certificate)
+        if certificate.fingerprint != self._served.fingerprint:
+            if reason := certificate.why_invalid(datetime.now(UTC)):
+                raise ConfigError(f"{certificate.path} {reason}")
+            log("info", "certificate reloaded", fingerprint=certificate.fingerprint)
+        self._served = certificate
+        for each in self._listeners:
+            each.context = certificate.context
+
+    def _load_certificate(self) -> _Certificate:
+        """Blocks if a disk hangs. Raises ConfigError."""
         certificate, key = Path(self._api.certificate), Path(self._api.certificate_key)
         if not self._api.certificate:
             certificate, key = own_certificate(self._key_directory)
-        return server_context(certificate, key), fingerprint_of(certificate)
+        context = server_context(certificate, key)
+        return _Certificate(certificate, context, fingerprint_of(certificate), *validity_of(certificate))
 
     async def keep_trying(self) -> None:
         """Serve as soon as the port is free. If the certificate cannot be used at that time, for example because it is
@@ -91,12 +130,23 @@ class Https:
                     return
 
     def problems(self) -> list[Problem]:
-        """Report a certificate or tokens that cannot be read. A port in use is not reported: that is normal with two
-        daemons on one machine."""
-        found = [*self._certificate_disk.problems(), *self._authenticator.disk.problems()]
+        """Report a certificate that is not valid or expires soon, and files that cannot be read. A port in use is not
+        reported: that is normal with two daemons on one machine."""
+        found = [*self._certificate_disk.problems(), *self.reload_disk.problems(), *self._authenticator.disk.problems()]
         if self._certificate_error:
             found.append(Problem("https", f"HTTPS is off: {self._certificate_error}", "check [api] certificate there"))
-        return found
+        return found + self._validity_problems()
+
+    def _validity_problems(self) -> list[Problem]:
+        now = datetime.now(UTC)
+        if self._served is None or self._served.valid_from <= now < self._served.expiry - RENEW_BEFORE:
+            return []
+        reason = self._served.why_invalid(now) or f"expires on {self._served.expiry:{_TIME}}"
+        remedy = "renew" if self._api.certificate else "delete"  # taskd makes its own certificate again.
+        advice = f"{remedy} {self._served.path}, then on that machine: taskd reload"
+        if now < self._served.valid_from:
+            advice = f"check the clock of that machine, or {advice}"
+        return [Problem("https", f"the certificate for HTTPS {reason}", advice, subject="expiry")]
 
     def _log_once(self, level: str, what: str, error: TaskdError) -> None:
         if error.message != self._logged_reason:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from taskd.daemon.logs import log
 from taskd.daemon.shell import Shell
 from taskd.net.connection import monotonic
+from taskd.net.dial_errors import DialCause
 from taskd.net.mesh import Mesh
 
 NO_LEADER_WARNING_S = 5.0  # Longer than a change of leaders takes.
@@ -38,9 +39,11 @@ async def report_search(shell: Shell, mesh: Mesh, tried: Sequence[str]) -> None:
             wait_s = NO_LEADER_WARNING_S
             continue
         places = dict.fromkeys([*tried, *mesh.address_book.where_met(monotonic()).values()])
-        log(
-            "warning",
-            "no scheduler reached: start one, or name one with --join HOST if multicast is blocked",
-            tried=", ".join(list(places)[:TRIED_MAX]) or "nothing: mDNS is off",
-        )
+        fields = {"tried": ", ".join(list(places)[:TRIED_MAX]) or "nothing: mDNS is off"}
+        if found := mesh.dial_errors.sentences(monotonic()):
+            fields["found"] = "; ".join(found)
+        text = "no scheduler reached: start one, or name one with --join HOST if multicast is blocked"
+        if DialCause.NO_ANSWER in mesh.dial_errors.causes(monotonic()):
+            text = "no scheduler reached: start the one that does not answer, or open its port in the firewall"
+        log("warning", text, **fields)
         wait_s = min(wait_s * 4, REPEAT_S_MAX)

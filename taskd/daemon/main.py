@@ -25,9 +25,11 @@ from taskd.daemon import logs
 from taskd.daemon.console_log import greet
 from taskd.daemon.container_init import fork_below_init
 from taskd.daemon.files import Files
+from taskd.daemon.https import Https
 from taskd.daemon.join_log import report_leader
 from taskd.daemon.logs import log
 from taskd.daemon.sd_notify import HealthCheck, Notifier, Startup, SystemdReporter
+from taskd.daemon.settings_check import INVALID, SettingsCheck, invalid_file_problem, settings_disk
 from taskd.daemon.shell import Shell
 from taskd.daemon.startup import (
     Parts,
@@ -39,6 +41,7 @@ from taskd.daemon.startup import (
     serve_api,
     start_background_work,
     start_worker,
+    wait_for_users,
 )
 from taskd.daemon.state_dir import StateDirectory, choose_socket, identify
 from taskd.daemon.stopping import wait_until_stopped
@@ -48,6 +51,7 @@ from taskd.net.keyring import Keys, load_keys
 from taskd.net.mesh import Mesh
 from taskd.net.tls import SchedulerKey
 from taskd.protocol.messages import NodeInfo, Problem, Role, is_printable
+from taskd.schema.cluster import Reloaded
 from taskd.store.base import Store
 from taskd.system.named_path import NamedPath
 from taskd.version import VERSION
@@ -115,13 +119,15 @@ class Daemon:
         self._startup = Startup(self._notifier)
         self._is_founder = False  # this process has made the cluster key
         self._is_restarting = False
-        self._reload_problems: list[Problem] = []
+        self._reload_problems: list[Problem] = []  # of the key and the certificate, until the next reload
         self._stop_wanted = asyncio.Event()
         self._was_signalled = False  # whether TERM or INT was received
         self._hurry_wanted = asyncio.Event()
         self._reload_wanted = asyncio.Event()
         self._key_disk = NamedPath(str(self._key_path), "the cluster key cannot be read")
-        self._settings_disk = NamedPath("the settings or of [worker] handler_path", "the settings cannot be read")
+        self._settings_disk = settings_disk()
+        self._settings_check = SettingsCheck(roles, config, reload)
+        self._https: Https | None = None
 
     async def run(self) -> int:
         """Open everything, serve, and close everything. Returns the exit code."""
@@ -132,6 +138,7 @@ class Daemon:
         # continue.
         loop.add_signal_handler(signal.SIGUSR2, self._on_restart)
         loop.add_signal_handler(signal.SIGHUP, self._on_hangup, sys.stderr.isatty())
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # The command line has blocked it until now.
         async with AsyncExitStack() as stack:
             config = self._config
             state = StateDirectory.opened(config.node, self._roles)
@@ -208,11 +215,14 @@ class Daemon:
         parts = await assemble(resources, keys, is_founder=self._is_founder)
         await join_cluster(parts)
         start_background_work(parts)
-        await serve_api(parts)
+        self._https = await serve_api(parts)
         reporter = self._report_started(parts)
-        parts.service.problems.watch(self._problems_of_reload)
+        parts.service.problems.watch(self._problems_of_reload, self._settings_check.problems)
+        parts.background.start(self._settings_check.run())
         self._key_disk.on_recovered = self._reload_wanted.set
         self._settings_disk.on_recovered = self._reload_wanted.set
+        if self._https is not None:
+            self._https.reload_disk.on_recovered = self._reload_wanted.set
         parts.service.reload = partial(self._reload_for_client, parts, reporter)
         parts.background.start(self._reload_when_wanted(parts, reporter))
         parts.background.start(self._hurry_when_wanted(parts.shell))
@@ -223,6 +233,9 @@ class Daemon:
         config = self._config
         roles = self._roles
         name = name_of(config)
+        users = await wait_for_users(config, self._stop_wanted, self._startup)
+        if users is None:
+            return None
         identity = identify(state, config.node.id, time.time())
         api_socket = choose_socket(config.node, roles)
         stack.callback(api_socket.close)
@@ -237,12 +250,13 @@ class Daemon:
             store, loaded = opened
         store_id = store.store_id if store is not None else bytes.fromhex(identity.store_id)
         info = NodeInfo(identity.node_id, name, roles, store_id, secrets.randbits(63), VERSION)
-        files = Files(state.main / "files", api_socket.path, config, info)
+        socket_gid = await users.group_id(config.api.socket_group)
+        files = Files(state.main / "files", api_socket.path, config, info, socket_gid)
         stack.callback(files.close)
         work: WorkerRunners | None = None
         if "worker" in roles:
             work = await start_worker(
-                stack, state, store_id, api_socket.path, config, keys=keys, files=files, name=name
+                stack, state, store_id, api_socket.path, config, keys=keys, files=files, name=name, users=users
             )
             await work.check_settings()
         return Resources(
@@ -251,6 +265,7 @@ class Daemon:
             state=state,
             socket=api_socket.path,
             info=info,
+            users=users,
             files=files,
             store=store,
             loaded=loaded,
@@ -318,20 +333,28 @@ class Daemon:
             self._reload_wanted.clear()
             parts.background.start(self._reload(parts, reporter))
 
-    async def _reload_for_client(self, parts: Parts, reporter: SystemdReporter) -> list[Problem]:
-        """Returns what could not be loaded. The reload continues if the client leaves."""
+    async def _reload_for_client(self, parts: Parts, reporter: SystemdReporter) -> Reloaded:
+        """The reload continues if the client leaves."""
         await asyncio.shield(parts.background.start(self._reload(parts, reporter)))
-        work = parts.resources.work
-        return self._problems_of_reload() + (work.handler_problems() if work is not None else [])
+        problems = self._problems_of_reload() + self._settings_check.errors()
+        if self._https is not None:
+            problems += self._https.reload_disk.problems()
+        if parts.resources.work is not None:
+            problems += parts.resources.work.handler_problems()
+        errors = [": ".join(filter(None, (problem.text, problem.detail))) for problem in problems]
+        return Reloaded(errors, self._settings_check.needs_restart)
 
     def _problems_of_reload(self) -> list[Problem]:
         return [*self._reload_problems, *self._key_disk.problems(), *self._settings_disk.problems()]
 
     async def _reload(self, parts: Parts, reporter: SystemdReporter) -> None:
-        """Read the keys, the settings and the handlers again. If a disk hangs, another reload follows its recovery."""
+        """Read the keys, the certificate, the settings and the handlers again. If a disk hangs, another reload follows
+        its recovery."""
         reporter.reloading()
         parts.audit.close()
-        found = await asyncio.gather(self._reload_keys(parts.mesh), self._reload_settings(parts))
+        found = await asyncio.gather(
+            self._reload_keys(parts.mesh), self._reload_certificate(), self._reload_settings(parts)
+        )
         self._reload_problems = [problem for problem in found if problem is not None]
         parts.resources.files.reload()
         if (work := parts.resources.work) is not None:
@@ -342,20 +365,32 @@ class Daemon:
                 await work.reload_handlers()
         reporter.reloaded()
 
-    async def _reload_settings(self, parts: Parts) -> Problem | None:
+    async def _reload_certificate(self) -> Problem | None:
+        try:
+            if self._https is not None:
+                await self._https.reload()
+        except DiskHangs:
+            return None
+        except (ConfigError, OSError) as error:
+            return _reload_failed("the new certificate cannot be used; the old one stays in use", error)
+        return None
+
+    async def _reload_settings(self, parts: Parts) -> None:
         try:
             config = await self._settings_disk.run(self._reload_config)
         except DiskHangs:
-            return None
+            return
         except (TaskdError, OSError) as error:
-            return _reload_failed("the configuration is not valid; the old one stays in use", error)
+            log("error", INVALID, reason=str(error))
+            self._settings_check.reload_failed(error)
+            return
         self._apply_settings(parts, config)
-        return None
 
     def _apply_settings(self, parts: Parts, config: Config) -> None:
         """Apply the settings that can change while the daemon runs, and log those that need a restart."""
-        # The comparison is with the settings at the start, so a setting that needs a restart is reported each time.
-        reloaded, waiting = changes(self._config, config)
+        reloaded, _ = changes(self._config, config)
+        self._settings_check.reloaded(config)
+        waiting = self._settings_check.needs_restart
         logs.set_level(config.node.log_level)
         parts.resources.files.config = config
         if parts.shell.node.scheduler is not None:
@@ -387,7 +422,7 @@ class Daemon:
 def _reload_failed(text: str, error: Exception) -> Problem:
     """A problem until the next reload, because the daemon would not start again with these files."""
     log("error", text, reason=str(error))
-    return Problem("configuration", text, "correct it there, then: taskd reload", subject=text, detail=str(error))
+    return invalid_file_problem(text, error)
 
 
 def check_host_name(name: str) -> None:

@@ -39,14 +39,15 @@ from taskd.daemon.status.problems import ProblemList
 from taskd.daemon.task_service import DaemonTasks
 from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import Conflict, StoreError
-from taskd.protocol.messages import Problem
 from taskd.schema.cluster import (
     ClusterView,
     FileStore,
     FreeRequest,
+    MovedPort,
     OwnWorker,
     PauseRequest,
     Ready,
+    Reloaded,
 )
 from taskd.store.base import Store
 
@@ -88,7 +89,7 @@ class DaemonService:
         self._metrics = NodeCollector(shell, lambda: shell.mesh.reconnects, peers, self.problems.current, reads_own)
         self._relay = Relay(shell, calls, lambda request: dispatch(request, self.api, is_relayed=True))
         self._work = work
-        self.reload: Callable[[], Awaitable[list[Problem]]] = _refuse_reload  # replaced once the daemon has started
+        self.reload: Callable[[], Awaitable[Reloaded]] = _refuse_reload  # replaced once the daemon has started
         self._access = access
         self._backups = backups
         self._audit_log = audit_log
@@ -97,6 +98,7 @@ class DaemonService:
         time_slicer = TimeSlicer()
         tasks = DaemonTasks(shell, calls, files, self._views, time_slicer, executor_ends=executor_ends, work=work)
         self.api = Service(self, self._views, tasks, time_slicer, reads_own)
+        self.problems.watch(self.api.failures.problems)
         self.feed = LiveFeed(shell, self.status, reads_own=reads_own)
 
     @property
@@ -130,11 +132,7 @@ class DaemonService:
                 await shell.subscriptions.wait_for_leader(left_s)
         if shell.leader is None or self.leads:
             return OwnReads.ALL
-        # If a scheduler is missing, only the leader knows which results may be replaced.
-        connected = {self._node.info.node_id, *(peer.node.node_id for peer in self._peers())}
-        schedulers = self._scheduler.nodes.schedulers(self.now_s())
-        sees_all = shell.store.is_shared or all(row.node_id in connected for row in schedulers)
-        return OwnReads.SETTLED if self._scheduler.is_in_sync and sees_all else OwnReads.NOTHING
+        return OwnReads.SETTLED if self._scheduler.is_in_sync else OwnReads.NOTHING
 
     def now_s(self) -> float:
         return self._shell.utc()
@@ -157,7 +155,13 @@ class DaemonService:
     def status(self) -> ClusterView:
         visibility = "own" if self.api.reads_own else "all"
         read = () if self._node.scheduler is None else (visibility,)
-        return replace(self._views.cluster(), read=read).with_problems(self.problems.current())
+        view = replace(self._views.cluster(), read=read, moved_ports=self.moved_ports())
+        return view.with_problems(self.problems.current())
+
+    def moved_ports(self) -> tuple[MovedPort, ...]:
+        """The ports that this scheduler has taken because the usual ones were in use."""
+        listeners = (self._shell.mesh, self._files)
+        return tuple(MovedPort(self._node.info.name, it.taken_port, it.port) for it in listeners if it.taken_port)
 
     def ready(self) -> Ready:
         return self._views.ready()
@@ -194,6 +198,13 @@ class DaemonService:
     async def get_archive(self, caller: Caller, name: str, /) -> ApiResponse:
         return await self._files.transfers.get(caller, name)
 
+    async def read_stream(self, caller: Caller, name: str, /) -> ApiResponse:
+        return await self._files.transfers.read_stream(caller, name)
+
+    async def delete_results(self, owner: str, archives: dict[str, float], tasks: set[bytes], /) -> tuple[int, int]:
+        idle_s = {name: self.now_s() - ended_s for name, ended_s in archives.items()}
+        return await self._files.delete_results(owner, idle_s, tasks, self._store, self._scheduler.metadata)
+
     async def file_store(self) -> FileStore:
         return await self._files.usage()
 
@@ -215,5 +226,5 @@ class DaemonService:
             self._shell.post_event(ev.SpaceChanged(not was_full))
 
 
-async def _refuse_reload() -> list[Problem]:
+async def _refuse_reload() -> Reloaded:
     raise Conflict("the daemon is still starting: try again")

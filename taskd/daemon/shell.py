@@ -26,7 +26,7 @@ from taskd.daemon.logs import log, log_bug
 from taskd.daemon.status.clock_jumps import ClockJumps
 from taskd.daemon.store_reader import StoreReader
 from taskd.daemon.subscriptions import Subscriptions
-from taskd.errors import NoRoom, Overloaded, Stopping, StoreError, TaskdError
+from taskd.errors import NoRoom, Overloaded, Stopping, StoreError, TaskdError, Unavailable
 from taskd.net.connection import monotonic as monotonic  # noqa: PLC0414  # The clock of the whole daemon.
 from taskd.net.mesh import Mesh
 from taskd.protocol.messages import AttemptEnded, Problem, TaskRow, Term
@@ -36,7 +36,10 @@ from taskd.store.journal.journal import Journal
 from taskd.system import failpoints
 
 CLOCK_CHECK_S = 0.5
-CLOCK_STEP_S = 0.05  # If UTC moves by more than this against the monotonic clock, the clock was set.
+# If UTC moves by more than this against the monotonic clock, the clock was set. The node's time can be wrong by this
+# much, so it is less than a result takes to reach a client. Otherwise an attempt could seem to end in the future.
+CLOCK_STEP_S = 0.001
+CLOCK_READINGS = 3
 STALL_S = 1.25  # The default for `stall_s` of Shell.
 COMMIT_RETRY_S = 0.5
 AWAY_S = 2.0  # A shared database that takes longer for a commit counts as unavailable.
@@ -104,6 +107,7 @@ class Shell:
         self._commit_started_at: float | None = None  # when the commit in progress started
         self._late_commit_ended_at: float | None = None
         self.lacks_room = False  # The commit in progress waits for free space on the disk.
+        self.is_store_removed = False  # The files of the database are gone, so commits are not durable.
         self._journal_fails = False
         self._unwritten: list[AttemptEnded] = []
         self._unsynced_since: float | None = None
@@ -185,15 +189,18 @@ class Shell:
 
     async def ask(self, make: Callable[[int], ev.Event]) -> Answered:
         """Post the event that `make` builds from a call number, and wait for the node's Reply.
-        Raises the TaskdError in the reply, or Stopping."""
+        Raises the TaskdError in the reply, Stopping, or Unavailable while the leader's database is removed."""
         if self.exited.done():
             raise Stopping()
         self._last_call += 1
         call = self._last_call
+        event = make(call)
+        if self.is_store_removed and self.leads and type(event) is not ev.CopiesAwaited:  # That call only waits.
+            raise Unavailable("nothing can be changed: the leader's database was removed", advice="taskd status")
         future: asyncio.Future[Answered] = self._loop.create_future()
         self._calls[call] = future
         try:
-            self.post_event(make(call))
+            self.post_event(event)
             return await future
         finally:
             self._calls.pop(call, None)
@@ -370,6 +377,7 @@ class Shell:
         """Commit as soon as the disk has enough space and the database answers. Raises StoreError, Overloaded."""
         is_away = False
         while True:
+            await self._wait_while_store_is_removed()
             try:
                 await store.commit(commit)
                 break
@@ -389,6 +397,18 @@ class Shell:
             log("info", "the database is back")
         self.lacks_room = False
 
+    async def _wait_while_store_is_removed(self) -> None:
+        """Hold a commit that would vanish with this process, and with it all effects: no task starts, and workers keep
+        their results. Another scheduler needs our commits to copy the tasks. Raises StoreError if the daemon stops."""
+        is_logged = False
+        while self.is_store_removed and not any("scheduler" in peer.node.roles for peer in self.mesh.peers()):
+            if self.is_stopping:
+                raise StoreError("the database was removed")
+            if not is_logged:
+                log("error", "commits wait until the database is back; tasks that run continue")
+            is_logged = True
+            await asyncio.sleep(COMMIT_RETRY_S)
+
     async def _watch_clock(self) -> None:
         while True:
             due = self._loop.time() + CLOCK_CHECK_S
@@ -400,7 +420,8 @@ class Shell:
             self._read_clock()
 
     def _read_clock(self) -> None:
-        offset_s = time.time() - monotonic()
+        # If this process is paused between the two clocks, the difference is too small. So the largest is the best.
+        offset_s = max(time.time() - monotonic() for _ in range(CLOCK_READINGS))
         if abs(offset_s - self._utc_offset_s) > CLOCK_STEP_S:
             self._utc_offset_s = offset_s
             self.post_event(ev.ClockRead(offset_s))

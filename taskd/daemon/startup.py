@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import sys
 from collections.abc import Coroutine
 from contextlib import AsyncExitStack
@@ -16,13 +17,13 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from taskd.api.dispatch import dispatch, error_response
 from taskd.api.endpoints.schedules import start_run
 from taskd.api.server.app import serve
 from taskd.api.server.rate_limits import UserLimits
-from taskd.api.server.unix_auth import UnixAuthenticator
+from taskd.api.server.unix_auth import ADMIN_GROUP, UnixAuthenticator
 from taskd.api.service import ApiRequest, ApiResponse
 from taskd.config.settings import Config, tokens_path
 from taskd.core import effects as fx
@@ -38,9 +39,10 @@ from taskd.daemon.https import Https
 from taskd.daemon.join_log import report_search
 from taskd.daemon.logs import log
 from taskd.daemon.lost_state import LOST_STATE, StateLossCheck
-from taskd.daemon.relay import executors
+from taskd.daemon.relay import directories, executors
 from taskd.daemon.relay.calls import CallMessage, Calls
 from taskd.daemon.relay.outputs import PREFIX, answer_output
+from taskd.daemon.removed_database import RemovalCheck
 from taskd.daemon.schedule_owner_check import ACCESS_PATH, AccessCheck
 from taskd.daemon.sd_notify import Startup
 from taskd.daemon.service import DaemonService
@@ -48,8 +50,8 @@ from taskd.daemon.shell import Shell
 from taskd.daemon.state_dir import Identity, StateDirectory
 from taskd.daemon.store_reader import LeaderWatch
 from taskd.daemon.subscriptions import Subscriptions
-from taskd.daemon.worker.runners import WorkerRunners
-from taskd.errors import NoRoom, StoreError, TaskdError
+from taskd.daemon.worker.runners import WorkerRunners, task_user
+from taskd.errors import DirectoryHangs, NoRoom, StoreError, TaskdError
 from taskd.formats.cron import next_after
 from taskd.net.discovery import Discovery
 from taskd.net.keyring import Keys
@@ -61,8 +63,9 @@ from taskd.runner.output.output import RUNNING_NAME
 from taskd.store.base import Store, StoreUnavailable
 from taskd.store.journal.journal import Journal
 from taskd.store.sqlite.store import SQLiteStore
+from taskd.system.user_directory import UserDirectory
 
-STORE_RETRY_S = 0.5
+RETRY_S = 0.5
 
 
 class Background:
@@ -96,6 +99,7 @@ class Resources:
     state: StateDirectory
     socket: str  # the path of the API socket
     info: NodeInfo
+    users: UserDirectory
     files: Files
     store: Store | None  # None: this node is not a scheduler
     loaded: ev.Loaded | None  # the content of `store`
@@ -112,6 +116,32 @@ class Parts:
     shell: Shell
     audit: AuditLog
     service: DaemonService
+
+
+# -- Users and groups --------------------------------------------------------------------------------------------------
+
+
+async def wait_for_users(config: Config, stop_wanted: asyncio.Event, startup: Startup) -> UserDirectory | None:
+    """The directory of users, once it has answered all that a daemon asks at its start. Later questions about these
+    users and groups cannot fail, because the last answers stay in use. Returns None if the daemon is stopped first."""
+    users = UserDirectory()
+    is_logged = False
+    while not stop_wanted.is_set():
+        try:
+            await users.user_name(os.geteuid())
+            await task_user(config.worker, users)
+            for group in (config.api.socket_group, ADMIN_GROUP, config.worker.pause_group):
+                await users.group_id(group)
+        except (DirectoryHangs, OSError) as error:
+            if not is_logged:
+                log("error", "waiting for the directory of users", reason=str(error))
+                startup.waits_for("the directory of users (for example LDAP), which does not answer")
+            is_logged = True
+        else:
+            return users
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(stop_wanted.wait(), RETRY_S)
+    return None
 
 
 # -- A scheduler's database --------------------------------------------------------------------------------------------
@@ -148,7 +178,7 @@ async def open_store(
                 startup.waits_for(f"{what}: {error.message}")
             is_logged = True
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(stop_wanted.wait(), STORE_RETRY_S)
+            await asyncio.wait_for(stop_wanted.wait(), RETRY_S)
     return None
 
 
@@ -179,8 +209,12 @@ async def start_worker(
     keys: Keys,
     files: Files,
     name: str,
+    users: UserDirectory,
 ) -> WorkerRunners:
     """Open the journal and the runners."""
+    settings = replace(config.worker, task_user=await task_user(config.worker, users))
+    if settings.task_user != config.worker.task_user:
+        log("info", "tasks do not run as root; [worker] task_user sets their user", user=settings.task_user)
     directory = state.of("worker")
     journal = Journal.open(directory / "journal")
     stack.callback(journal.close)
@@ -192,7 +226,7 @@ async def start_worker(
         directory,
         store_id,
         socket,
-        config.worker,
+        settings,
         journal,
         files=files,
         name=name,
@@ -315,7 +349,7 @@ def _open_service(resources: Resources, shell: Shell, calls: Calls, audit: Audit
     backups = None
     if isinstance(store, SQLiteStore):
         backups = Backups(store, resources.info, config.node.cluster, free_min_bytes)
-    authenticator = UnixAuthenticator(config.api.socket_group, config.api.socket_mode)
+    authenticator = UnixAuthenticator(resources.users, config.api.socket_group, config.api.socket_mode)
     access = AccessCheck(shell, calls, tokens_path(config), authenticator.may_connect)
     executor_ends = executors.ExecutorEnds(calls, work.python.end_executor if work is not None else None)
     service = DaemonService(
@@ -332,7 +366,7 @@ def _open_service(resources: Resources, shell: Shell, calls: Calls, audit: Audit
         backups=backups,
         work=work,
     )
-    service.problems.watch(shell.problems, shell.mesh.problems, resources.files.problems)
+    service.problems.watch(shell.problems, shell.mesh.problems, resources.files.problems, resources.users.problems)
     if work is not None:
         service.problems.watch(work.problems)
     if isinstance(store, SQLiteStore):
@@ -345,8 +379,10 @@ def _open_service(resources: Resources, shell: Shell, calls: Calls, audit: Audit
                 return await access.answer(request)
             if request.path.startswith(executors.PREFIX):
                 return executor_ends.answer(request)
+            if request.path == directories.PATH:
+                return await directories.answer(request, work.directories if work is not None else None)
             if request.path.startswith(PREFIX):
-                return answer_output(request, work.read_output if work is not None else None)
+                return answer_output(request, work.read_output if work is not None else None, service.api.failures)
         except TaskdError as error:
             return error_response(error)
         return await dispatch(request, service.api, is_relayed=True)
@@ -366,6 +402,7 @@ def _connect_scheduler(resources: Resources, shell: Shell, *, is_founder: bool) 
         store.watch_writer(shell.store_lost)  # The daemon ends at once, without waiting for a commit that would fail.
     shell.newest_id = loaded.newest_id
     shell.post_event(loaded)
+    shell.post_event(ev.DiallingChanged(is_dialling=True))
     if loaded.is_empty and not (is_founder or store.is_shared):
         log("info", "looking for other schedulers", seconds=round(resources.config.scheduler.empty_wait_s))
     scheduler.signer.change(*shell.mesh.ring.signing_secrets)
@@ -393,10 +430,14 @@ async def join_cluster(parts: Parts) -> None:
     addresses.load()
     await mesh.start()
     resources.stack.push_async_callback(mesh.stop, "stopping")
+    for moved in parts.service.moved_ports():
+        log("info", "the usual port is in use, so another one is taken", usual=moved.usual, port=moved.port)
     parts.background.start(addresses.keep())
     if shell.node.scheduler is None:
         sources = ["mDNS", *network.join] if network.mdns else list(network.join)
         parts.background.start(report_search(shell, mesh, sources))
+    else:
+        parts.background.start(_report_first_answers(shell, mesh))
     if network.mdns:
         discovery = Discovery(
             resources.info,
@@ -407,6 +448,12 @@ async def join_cluster(parts: Parts) -> None:
             lambda: shell.leader is not None,
         )
         parts.background.start(discovery.run())
+
+
+async def _report_first_answers(shell: Shell, mesh: Mesh) -> None:
+    """Let the scheduler claim. Until now, a leader may only have been slow to answer."""
+    await mesh.wait_for_first_answers()
+    shell.post_event(ev.DiallingChanged(is_dialling=False))
 
 
 # -- Background work ---------------------------------------------------------------------------------------------------
@@ -433,13 +480,19 @@ def start_background_work(parts: Parts) -> None:
         # Handlers are loaded in the background: a module may hang, and the service manager would give up on the daemon.
         start(work.pool.load(work.report_offer))
     start(parts.service.problems.run(parts.mesh.report))
-    if store is not None:
+    if store is None:
+        start(files.keep_pruning_cache())
+    else:
         problems = parts.service.problems
         metadata = parts.service.api.cluster.metadata
         start(files.keep_pruning(store, metadata, lambda: problems.own_problem(LOST_STATE) is not None))
         start(store.watch())
         start(parts.service.feed.run())
         start(parts.service.watch_disk())
+        if isinstance(store, SQLiteStore):
+            removal = RemovalCheck(store, shell)
+            problems.watch(removal.problems)
+            start(removal.run())
         if store.is_shared:
             leader_watch = LeaderWatch(store, shell.post_event, shell.node)
             problems.watch(leader_watch.problems)
@@ -449,8 +502,8 @@ def start_background_work(parts: Parts) -> None:
 # -- Clients -----------------------------------------------------------------------------------------------------------
 
 
-async def serve_api(parts: Parts) -> None:
-    """Answer clients on the socket and over HTTPS. Raises ConfigError."""
+async def serve_api(parts: Parts) -> Https | None:
+    """Answer clients on the socket and, if it is configured, over HTTPS. Raises ConfigError."""
     stack = parts.resources.stack
     config = parts.resources.config
     api = config.api
@@ -463,15 +516,18 @@ async def serve_api(parts: Parts) -> None:
         body_bytes_max=api.body_bytes_max,
         user_limits=user_limits,
         pause_group=config.worker.pause_group,
+        users=parts.resources.users,
     )
     stack.push_async_callback(local.close)
     assert local.file is not None
     parts.service.problems.watch(local.file.problems)
     keeping = parts.background.start(local.file.keep(local.use_unix_listener))
     stack.callback(keeping.cancel)  # This runs before `local.close` removes the file.
-    if api.listen:
-        https = Https(parts.service.api, config, user_limits)
-        stack.push_async_callback(https.close)
-        parts.service.problems.watch(https.problems)
-        if not await https.open():
-            parts.background.start(https.keep_trying())
+    if not api.listen:
+        return None
+    https = Https(parts.service.api, config, user_limits)
+    stack.push_async_callback(https.close)
+    parts.service.problems.watch(https.problems)
+    if not await https.open():
+        parts.background.start(https.keep_trying())
+    return https

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from itertools import islice
 
 from msgspec.structs import replace
@@ -31,9 +31,12 @@ _KINDS = {state: f"task.{state.word}" for state in TaskState}
 
 
 class TaskWatch:
-    """Waits for a set of tasks to end."""
+    """Waits for a set of tasks to end. `before_reporting` is awaited with the results that `next` will return."""
 
-    def __init__(self, subscriptions: Subscriptions) -> None:
+    def __init__(
+        self, subscriptions: Subscriptions, before_reporting: Callable[[list[Change]], Awaitable[None]] | None = None
+    ) -> None:
+        self._before_reporting = before_reporting
         # One tuple for all tasks that only this watch waits for, because there may be 100,000 such tasks.
         self.alone: tuple[TaskWatch, ...] = (self,)
         self._subscriptions = subscriptions
@@ -91,6 +94,8 @@ class TaskWatch:
         ended = self._ended
         self._ended = []
         self._report_bytes = 0
+        if self._before_reporting is not None:
+            await self._before_reporting(ended)
         return ended
 
     def close(self) -> None:

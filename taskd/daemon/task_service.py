@@ -18,7 +18,7 @@ from taskd.api.submit.dependencies import WHOLE_TASKS
 from taskd.api.task_views import change_of
 from taskd.api.time_slicing import FEW, FairShare, TimeSlicer
 from taskd.core import events as ev
-from taskd.core.disk.nodes import is_doubtful
+from taskd.core.effects import Change
 from taskd.core.leader.arrays import progress_of
 from taskd.core.leader.explain import WaitReason, explain, explain_ready
 from taskd.core.scheduler import Scheduler
@@ -28,16 +28,18 @@ from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.scheduling_class import CLASSES_MAX, SchedulingClassKey
 from taskd.core.tasks.spec import TaskSpec, TaskState, decode_spec
 from taskd.daemon.files import Files
+from taskd.daemon.relay import directories
 from taskd.daemon.relay.calls import Calls
 from taskd.daemon.relay.executors import ExecutorEnds
 from taskd.daemon.relay.outputs import output_request, read_answer
-from taskd.daemon.shell import Shell, monotonic
+from taskd.daemon.shell import Shell
 from taskd.daemon.status.cluster_view import NO_DATABASE, ClusterViews
 from taskd.daemon.status.machine_view import node_tasks
 from taskd.daemon.subscriptions import TaskWatch
 from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import DiskFull, NoLeader, Overloaded, Stopping, TooLarge, Unavailable
-from taskd.protocol.messages import AttemptKey, NodeRow, SignalTarget, TaskRow, id_text
+from taskd.files.directory_query import FileQuery, StateQuery
+from taskd.protocol.messages import AttemptKey, CommitId, SignalTarget, TaskRow, id_text
 from taskd.schema.cluster import (
     EventFilter,
     EventView,
@@ -47,7 +49,6 @@ from taskd.schema.tasks import Explanation, NodeFit, ProgressView
 from taskd.store.base import Query, Store
 from taskd.store.usage import UsageQuery, UsageSlice
 
-AWAY_CHECK_S = 1.0
 ROWS_AT_ONCE = 200  # Rows in memory at once. One row can have several MiB of params and output.
 # A long list is written in parts of this many tasks. Tasks of other users wait for one part, on the leader and on its
 # standby.
@@ -77,8 +78,6 @@ class DaemonTasks:
         self._time_slicer = time_slicer
         self._executor_ends = executor_ends
         self._work = work
-        self._away_checked_s = 0.0
-        self._away: list[NodeRow] = []  # schedulers that are away
         self._writing = FairShare(WRITTEN_TASKS, PART_TASKS)
         self._list_ids = itertools.count(1)
         # However many usage reports are being made, a search waits for one slice at most.
@@ -204,8 +203,8 @@ class DaemonTasks:
         ids = [task.id for task in tasks]
         return await self._store.existing(ids) if min(ids) <= self._shell.newest_id else set()
 
-    async def cancel(self, ids: list[bytes], *, is_by_id: bool) -> list[bytes]:
-        found: list[bytes] = (await self._shell.ask(lambda call: ev.CancelRequested(call, ids, is_by_id))).value
+    async def cancel(self, ids: list[bytes], user: str, *, is_by_id: bool) -> list[bytes]:
+        found: list[bytes] = (await self._shell.ask(lambda call: ev.CancelRequested(call, ids, is_by_id, user))).value
         return found
 
     async def requeue(self, keys: list[AttemptKey]) -> list[bytes]:
@@ -220,6 +219,11 @@ class DaemonTasks:
 
     async def enter(self, key: AttemptKey, stream: str) -> bool:
         return bool((await self._shell.ask(lambda call: ev.EntryRequested(call, key, stream))).value)
+
+    async def ask_directories(self, worker: int, query: StateQuery | FileQuery, /) -> bytes:
+        if worker == self._node.info.node_id and self._work is not None:
+            return await self._work.directories.answer(query)
+        return await directories.ask(self._calls, worker, query)
 
     def progress(self, array: bytes) -> dict[str, int] | None:
         progress = self._scheduler.progress(array)
@@ -242,7 +246,7 @@ class DaemonTasks:
         return await self._store.newest(owner, KEY_WINDOW_MS, self._shell.utc(), only_arrays=only_arrays)
 
     async def watch(self, ids: list[bytes]) -> Watch:
-        watch = TaskWatch(self._shell.subscriptions)
+        watch = TaskWatch(self._shell.subscriptions, self._await_copies)
         try:
             parts = [ids[start : start + FEW] for start in range(0, len(ids), FEW)]
             unsure = await self._time_slicer.each(lambda part: self._listen(watch, part), parts)
@@ -275,15 +279,13 @@ class DaemonTasks:
             is_new = self._scheduler.outbox.is_outdated
             watch.drop([task_id for task_id in unknown if not (is_entry(task_id) or is_new(task_id, None))])
 
-    def is_provisional(self, ended_s: float, decided_by: int) -> bool:
-        if self._shell.leader is not None and not self._shell.leads:
-            return False  # A standby answers reads only if it is in sync and sees all schedulers: see `own_reads`.
-        now = monotonic()
-        # Cached, because a task list calls this for a thousand rows at once.
-        if now - self._away_checked_s > AWAY_CHECK_S:
-            self._away_checked_s = now
-            self._away = self._scheduler.away(now)
-        return is_doubtful(ended_s, decided_by, self._away)
+    def is_provisional(self, commit_id: CommitId) -> bool:
+        return self._scheduler.is_provisional(commit_id)
+
+    async def _await_copies(self, changes: list[Change]) -> None:
+        """Wait the moment until all standbys that are in sync have these results, so that they are not provisional."""
+        if any(map(self._scheduler.is_being_copied, {change.commit_id for change in changes})):
+            await self._shell.ask(ev.CopiesAwaited)
 
     def running_on(self, node_id: int) -> list[NodeTask]:
         worker = self._scheduler.registry.get(node_id)
@@ -305,15 +307,21 @@ class DaemonTasks:
     async def output(
         self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool
     ) -> AsyncIterator[tuple[int, bytes]]:
-        if worker == self._node.info.node_id and self._work is not None:
-            source = self._work.read_output(id, attempt, stream, offset, follow)
-        else:
-            source = read_answer(await self._calls.ask(worker, output_request(id, attempt, stream, offset, follow)))
+        is_here = worker == self._node.info.node_id
         try:
-            async for chunk in source:
-                yield chunk
-        finally:
-            await close_stream(source)
+            if is_here and self._work is not None:
+                source = self._work.read_output(id, attempt, stream, offset, follow)
+            else:
+                source = read_answer(await self._calls.ask(worker, output_request(id, attempt, stream, offset, follow)))
+            try:
+                async for chunk in source:
+                    yield chunk
+            finally:
+                await close_stream(source)
+        except Unavailable as error:
+            if not is_here:
+                error.details["node"] = self._views.node_name(worker)
+            raise
 
     async def end_executor(self, executor_id: str) -> None:
         workers = [peer.node.node_id for peer in self._shell.mesh.peers() if "worker" in peer.node.roles]
@@ -348,5 +356,8 @@ class DaemonTasks:
 
 
 def _explanation(task_id: str, state: TaskState, why: WaitReason) -> Explanation:
-    nodes = [NodeFit(fit.node_id, fit.name, fit.fits, fit.ever, fit.why, fit.is_connected) for fit in why.fits]
+    nodes = [
+        NodeFit(fit.node_id, fit.name, fit.fits, fit.ever, fit.why, fit.is_connected, fit.runs_as_owner)
+        for fit in why.fits
+    ]
     return Explanation(task_id, state.word, why.reason, why.text, why.position, why.until_s, nodes)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import ipaddress
+import json
 import shlex
 import socket
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from taskd.config import settings
 from taskd.deploy.cluster import Node, connected_node, list_nodes, wait_for_nodes
@@ -63,8 +65,7 @@ class Addition:
         if connected_node(self._nodes, here.node_name, "scheduler") is None and not join:
             raise ConfigError("no scheduler runs on this machine: type the command on one that has a scheduler")
         self._program = Program()
-        path = Path(paths.SYSTEM.config if here.scope == "system" else paths.places().config, paths.CONFIG_NAME)
-        self._config = settings.load(path if path.exists() else None, {})
+        self._settings = _settings_of(here)
         self._keys: dict[str, str] = {}  # by role
         self._trusting: list[ManagedMachine] = []  # the machines that get task_user = "self"
         self._bundles: dict[ManagedMachine, str] = {}  # see `ManagedMachine.bundle_for`
@@ -138,7 +139,7 @@ class Addition:
         here = self._here
         machines = [it for it in self._fleet.machines if self._roles_of(it) == list(ROLES) and it.roles != list(ROLES)]
         is_first_time = len({node["name"] for node in self._nodes}) == 1
-        if is_first_time and "worker" in here.roles and not self._config.worker.task_user:
+        if is_first_time and "worker" in here.roles and not self._settings["worker.task_user"]:
             machines.insert(0, here)
         machines = [machine for machine in machines if machine.scope == "user"]
         if not machines:
@@ -164,7 +165,7 @@ class Addition:
         with suppress(ValueError):
             if not ipaddress.ip_address(machine.facts.caller_address).is_loopback:
                 hosts.insert(0, socket.gethostname())
-        listen = self._config.network.listen
+        listen = self._settings["network.listen"]
         port = listen[0].rpartition(":")[2] if listen else ""
         port = port if port.isdecimal() else str(settings.PORT_DEFAULT)
         return [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host in hosts if host]
@@ -173,8 +174,8 @@ class Addition:
 
     def _install(self, machine: ManagedMachine) -> None:
         options = [f"--join={address}" for address in self._join or self._addresses_for(machine)]
-        if self._config.node.cluster != settings.Config().node.cluster:
-            options.append(f"--cluster={self._config.node.cluster}")
+        if self._settings["node.cluster"] != settings.Config().node.cluster:
+            options.append(f"--cluster={self._settings['node.cluster']}")
         if machine in self._trusting:
             options.append("--task-user=self")
         command = machine.provide(self._program)
@@ -235,6 +236,16 @@ class Addition:
 
         self._fleet.each(undo, machines)
         change_inventory({}, undone)
+
+
+def _settings_of(here: ManagedMachine) -> dict[str, Any]:
+    """The settings of this machine, by `section.key`. Only root may be able to read those of the system's service."""
+    if here.scope == "system":
+        found: dict[str, Any] = json.loads(here.taskd("config", "show", "--json"))
+        return found
+    path = Path(paths.places().config, paths.CONFIG_NAME)
+    config = settings.load(path if path.exists() else None, {})
+    return {key: settings.value_of(config, key) for key in settings.SETTINGS}
 
 
 def _own_address(ssh_connection: str) -> str:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import importlib.metadata
 import io
+import json
 import os
 import platform
 import shlex
@@ -186,8 +187,13 @@ def _files_of_packages() -> Iterator[tuple[str, Path]]:
         for file in distribution.files:
             is_wanted = file.parts[0].endswith(".dist-info") if name == DISTRIBUTION else file.parts[0] != ".."
             path = Path(str(file.locate()))
-            if is_wanted and path.is_file():
+            if is_wanted and path.is_file() and not _marks_as_editable(path):
                 yield f"{bundle.SITE_PACKAGES}/{file}", path
+
+
+def _marks_as_editable(path: Path) -> bool:
+    """A copy imports nothing from the checkout. With this file, `service install` would assume that it does."""
+    return path.name == "direct_url.json" and bool(json.loads(path.read_bytes()).get("dir_info", {}).get("editable"))
 
 
 def _distributions() -> dict[str, importlib.metadata.Distribution]:

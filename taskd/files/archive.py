@@ -121,6 +121,7 @@ class ArchiveWriter:
     """Writes one archive. Small files are joined, so that the sink gets few and large pieces."""
 
     def __init__(self, file: Sink) -> None:
+        self.has_padded = False  # True: a file became shorter while it was read, and zeros stand for its rest.
         self._file = file
         self._pieces: list[bytes] = []
         self._waiting_bytes = 0
@@ -151,9 +152,12 @@ class ArchiveWriter:
         while missing:
             wanted = min(READ_BYTES, missing)
             try:
-                piece = os.read(descriptor, wanted) or bytes(wanted)  # The file may be shorter by now.
+                piece = os.read(descriptor, wanted)
             except OSError as error:
                 raise OSError(error.errno, error.strerror, path) from None
+            if not piece:
+                piece = bytes(wanted)
+                self.has_padded = True
             self._write(piece)
             missing -= len(piece)
         if padding := tar.padding(size):
@@ -209,13 +213,14 @@ def read_members(file: BinaryIO) -> Iterator[tuple[Header, Iterator[bytes]]]:
 def read_headers(file: BinaryIO) -> Iterator[Header]:
     """The headers of `read_members`, from a file that can seek. After the last one, the file is where it was.
 
-    Raises ProtocolError.
+    With each header, the file is at the content of that member, which the caller may read. Raises ProtocolError.
     """
     start = file.tell()
     for header in _checked_headers(file):
-        file.seek(header.size + -header.size % tar.BLOCK_BYTES, os.SEEK_CUR)
+        end = file.tell() + header.size + -header.size % tar.BLOCK_BYTES
         if header.name:
             yield header
+        file.seek(end)
     file.seek(start)
 
 

@@ -18,7 +18,7 @@ from typing import BinaryIO
 from msgspec.structs import replace
 
 from taskd.files.archive import Member, leads_out, read_headers, read_members
-from taskd.files.patterns import from_root, matches, may_contain_match
+from taskd.files.patterns import from_root, matches, may_contain_match, with_plain_parents
 from taskd.files.results import NOTES, FoundLink, ResultSearch, SentTree, result_name, state_of
 from taskd.files.tar import PERMISSIONS, Header
 from taskd.files.writing import OnBytes, replace_by_link, replace_file
@@ -40,7 +40,7 @@ class RoundTrip:
     def __init__(self, root: str, start: str, patterns: Sequence[str], sent: SentTree) -> None:
         self._root = os.path.realpath(root)
         self._start = start
-        self._patterns = [from_root(start, pattern) for pattern in patterns]
+        self._patterns = [from_root(start, pattern) for pattern in with_plain_parents(patterns)]
         self._sent = sent
 
     # -- At the end of an attempt --------------------------------------------------------------------------------------

@@ -3,18 +3,42 @@
 `*`, `?` and `[...]` match within one name, and `**` matches any number of directories. None of them matches a dot at
 the beginning of a name. A name also matches a pattern that is exactly this name, such as `Film [1080p].mkv`.
 A name that begins with `../` only matches a pattern that begins with as many.
+
+Braces are expanded first, as in bash: `*.{zip,html}`, `{01..10}`. A backslash is an ordinary character, so `[{]`, `[,]`
+and `[}]` stand for these characters themselves.
 """
 
 from __future__ import annotations
 
-import glob
-from collections.abc import Sequence
+import re
+from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
+from functools import lru_cache
 from itertools import product
 from operator import add
 
+from taskd.errors import InvalidRequest
+from taskd.formats import braces
+from taskd.formats.placeholders import as_pattern
+
 ANY_DIRECTORIES = "**"
 ITEMS_MAX = 4  # Occurrences of `{}` in one pattern. Each occurrence doubles the work.
+_RANGE_WITH_PLACEHOLDER = re.compile(r"\{(?=[-\w.]*\{)(?:[-\w]|\{#?\})+(?:\.\.(?:[-\w]|\{#?\})+){1,2}\}")
+_CHARACTER_CLASSES = {
+    "[:alnum:]": "0-9A-Za-z",
+    "[:alpha:]": "A-Za-z",
+    "[:blank:]": " \t",
+    "[:cntrl:]": "\x01-\x1f\x7f",
+    "[:digit:]": "0-9",
+    "[:graph:]": "0-~!-.",  # No range includes the slash, which would divide the pattern.
+    "[:lower:]": "a-z",
+    "[:print:]": "0-~ -.",
+    "[:punct:]": ":-@!-.[-`{-~",
+    "[:space:]": "\t-\r ",
+    "[:upper:]": "A-Z",
+    "[:xdigit:]": "0-9A-Fa-f",
+}
+_BRACKETS = re.compile(r"\[((?:\[:[a-z]+:\]|[^\]])+)\]")
 
 
 def matches(name: str, patterns: Sequence[str]) -> bool:
@@ -27,9 +51,46 @@ def may_contain_match(directory: str, patterns: Sequence[str]) -> bool:
     return any(_follow(directory, pattern)[1] for pattern in patterns)
 
 
+def is_literal(pattern: str) -> bool:
+    """Whether a pattern has neither wildcards nor braces."""
+    return set(pattern).isdisjoint("*?[{")
+
+
+def expand_braces(patterns: Iterable[str]) -> list[str]:
+    """The words that bash makes of these patterns. Raises InvalidRequest if there are too many."""
+    words: list[str] = []
+    budget = braces.ExpansionBudget()
+    for pattern in patterns:
+        expansions = _expansions(pattern, budget)
+        words += expansions
+        if not expansions or (len(expansions) > 1 and len(words) > braces.WORDS_MAX):
+            text = f"with {pattern!r}, braces make more than {braces.WORDS_MAX:,} patterns, or too much text"
+            raise InvalidRequest(f"{text}: use a wildcard such as *", field="fetch")
+    return words
+
+
+def with_plain_parents(patterns: Iterable[str]) -> list[str]:
+    """The same patterns, ready for `split_parents` and `from_root`, which do not look into braces.
+
+    Only a pattern such as `{../a,b}` or `{a,}` is replaced by its words.
+    """
+    found: list[str] = []
+    for pattern in patterns:
+        if "{" not in pattern:
+            found.append(pattern)
+            continue
+        words = _expansions(pattern)
+        has_empty_word = len(_expansions(f"./{pattern}")) > len(words)
+        if has_empty_word or any(split_parents(word)[0] != split_parents(pattern)[0] for word in words):
+            found += [word.replace("{", "[{]") for word in words]
+        else:
+            found.append(pattern)
+    return found
+
+
 def for_any_entry(pattern: str) -> list[str]:
     """Patterns that match at least what `pattern` matches in any entry of an array. An item can contain slashes."""
-    parts = pattern.replace("{#}", "*").split("{}", ITEMS_MAX)
+    parts = _RANGE_WITH_PLACEHOLDER.sub("*", pattern).replace("{#}", "*").split("{}", ITEMS_MAX)
     parts[-1] = parts[-1].replace("{}", "*")
     return ["".join(map(add, parts, (*items, ""))) for items in product(("*", "*/**/*"), repeat=len(parts) - 1)]
 
@@ -47,7 +108,7 @@ def from_root(start: str, pattern: str) -> str:
     A pattern that leads above the root keeps its other `..`, so no name below the root matches it.
     """
     parents, rest = split_parents(pattern)
-    steps = [glob.escape(step) for step in start.split("/") if step]
+    steps = [as_pattern(step) for step in start.split("/") if step]
     if parents <= len(steps):
         directories = steps[: len(steps) - parents]
     else:
@@ -56,32 +117,88 @@ def from_root(start: str, pattern: str) -> str:
     return "/".join([*directories, rest])
 
 
+def with_ranges_for_classes(pattern: str) -> str:
+    """The pattern with `[0-9]` for `[[:digit:]]`, and so on. The classes have only characters of ASCII."""
+
+    def with_ranges(brackets: re.Match[str]) -> str:
+        content = brackets[1]
+        for name, ranges in _CHARACTER_CLASSES.items():
+            content = content.replace(name, ranges)
+        return f"[{content}]"
+
+    return _BRACKETS.sub(with_ranges, pattern)
+
+
+def _expansions(pattern: str, budget: braces.ExpansionBudget | None = None) -> list[str]:
+    """The words for one pattern; none if there are too many."""
+    try:
+        return [word for word in braces.expand(pattern, budget) if word] or [pattern]
+    except ValueError:
+        return []
+
+
+class _PatternNode:
+    """A place between two slashes. The words of a pattern form a tree, so that a name is not compared with each."""
+
+    def __init__(self, step: str = "") -> None:
+        self.is_end = False
+        self.children: dict[str, _PatternNode] = {}  # by their step
+        self._with_wildcards: list[_PatternNode] = []  # some of the children
+        self._step = with_ranges_for_classes(step).replace("[^", "[!")
+
+    def child(self, step: str) -> _PatternNode:
+        """The node after this step. It is added if it is new."""
+        if step not in self.children:
+            self.children[step] = _PatternNode(step)
+            if any(wildcard in step for wildcard in "*?["):
+                self._with_wildcards.append(self.children[step])
+        return self.children[step]
+
+    def after(self, part: str) -> list[_PatternNode]:
+        """The nodes to which one name of a path leads."""
+        nodes = [node for node in self._with_wildcards if node._is_like(part)]
+        if part in self.children:
+            nodes.append(self.children[part])
+        if self._step == ANY_DIRECTORIES and self._is_like(part):
+            nodes.append(self)
+        return nodes
+
+    def _is_like(self, part: str) -> bool:
+        return fnmatchcase(part, self._step) and (not part.startswith(".") or self._step.startswith("."))
+
+
+@lru_cache(maxsize=2 * braces.WORDS_MAX)
+def _trees_of(pattern: str) -> dict[int, _PatternNode]:
+    """The pattern itself and its words, by the number of `..` that they begin with."""
+    trees: dict[int, _PatternNode] = {}
+    for word in {pattern, *_expansions(pattern)}:
+        steps = [step for step in word.split("/") if step not in ("", ".")]
+        if steps[-1:] == [ANY_DIRECTORIES]:
+            steps.append("*")
+        node = trees.setdefault(split_parents(word)[0], _PatternNode())
+        for step in steps:
+            node = node.child(step)
+        node.is_end = True
+    return trees
+
+
 def _follow(name: str, pattern: str) -> tuple[bool, bool]:
     """Whether the pattern matches the path or one of its parents, and whether a longer path could match."""
-    if name.startswith("../") and split_parents(name)[0] != split_parents(pattern)[0]:
-        return False, False
-    steps = [step for step in pattern.split("/") if step not in ("", ".")]
-    if steps[-1:] == [ANY_DIRECTORIES]:
-        steps.append("*")
-    places = _with_empty_matches({0}, steps)  # The positions in `steps` that the path so far can have reached.
+    tree = _trees_of(pattern).get(split_parents(name)[0] if name.startswith("..") else 0)
+    nodes = _with_empty_matches([tree] if tree else [])  # The places that the path so far can have reached.
     for part in name.split("/"):
-        if len(steps) in places:
+        if not nodes or any(node.is_end for node in nodes):
             break
-        staying = {place for place in places if steps[place] == ANY_DIRECTORIES and not part.startswith(".")}
-        advancing = {place + 1 for place in places if _is_like(part, steps[place])}
-        places = _with_empty_matches(staying | advancing, steps)
-    return len(steps) in places, bool(places)
+        nodes = _with_empty_matches([following for node in nodes for following in node.after(part)])
+    return any(node.is_end for node in nodes), bool(nodes)
 
 
-def _with_empty_matches(places: set[int], steps: list[str]) -> set[int]:
-    """Add the position after each `**` in `places`, because `**` also matches no directory at all."""
-    for place, step in enumerate(steps):
-        if step == ANY_DIRECTORIES and place in places:
-            places.add(place + 1)
-    return places
-
-
-def _is_like(part: str, step: str) -> bool:
-    return part == step or (
-        fnmatchcase(part, step.replace("[^", "[!")) and (not part.startswith(".") or step.startswith("."))
-    )
+def _with_empty_matches(nodes: list[_PatternNode]) -> set[_PatternNode]:
+    """Add the node after each `**` that follows, because `**` also matches no directory at all."""
+    found = set(nodes)
+    while nodes:
+        following = nodes.pop().children.get(ANY_DIRECTORIES)
+        if following is not None and following not in found:
+            found.add(following)
+            nodes.append(following)
+    return found

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from taskd.errors import InvalidRequest
 from taskd.files.archive import DEPTH_MAX, NAMES_MAX, OURS, ArchiveWriter, Member, Sink
-from taskd.files.patterns import from_root, matches, may_contain_match, split_parents
+from taskd.files.patterns import from_root, matches, may_contain_match, split_parents, with_plain_parents
 from taskd.files.tar import READ_BY_OTHERS, Header
 
 PARENT = f"{OURS}parent"
@@ -36,6 +36,15 @@ def state_of(status: os.stat_result) -> State:
     return status.st_mode, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
+def state_behind_link(path: str) -> State:
+    """The state of a file, or of a link's target. Results follow links, so a link that was sent has changed only if its
+    target has. Raises OSError."""
+    try:
+        return state_of(os.stat(path))
+    except OSError:
+        return state_of(os.lstat(path))
+
+
 def result_name(stored_name: str) -> str:
     """The name of a member as its user knows it, with `../` for PARENT. Empty for a note."""
     if not stored_name.startswith(OURS):
@@ -52,7 +61,7 @@ class SentTree(NamedTuple):
 
     states: Mapping[str, State]  # of files and directories, and of the targets of links
     links: Mapping[str, Header]
-    data: Collection[str] = ()  # The links to data sets. They are removed before the search for results.
+    data: Collection[str] = ()  # the links to data sets, which are never returned
 
 
 class FoundLink(NamedTuple):
@@ -80,7 +89,7 @@ class ResultSearch:
         self._private_directories: list[Member] = []  # those that fewer users may read than a result in them
         self._root = root
         self._start = start
-        self._typed = {from_root(start, pattern): pattern for pattern in patterns}
+        self._typed = {from_root(start, pattern): pattern for pattern in with_plain_parents(patterns)}
         self._patterns = list(self._typed)
         self._unmatched = list(self._patterns)
         self._sent = sent
@@ -151,6 +160,8 @@ class ResultSearch:
             raise _NotReturned(f"{name!r} is a name that taskd uses itself")
         status = os.lstat(path)
         if stat.S_ISLNK(status.st_mode):
+            if name in self._sent.data:
+                return
             if link is None:
                 link = FoundLink(Member.of(name, path, status), [])
                 self.links.append(link)

@@ -8,11 +8,10 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import posixpath
 import shlex
 import shutil
 from collections.abc import Callable, Iterator, Sequence
-from itertools import islice
+from itertools import islice, takewhile
 from typing import BinaryIO
 
 from msgspec import Struct
@@ -23,9 +22,10 @@ from taskd.errors import InvalidRequest
 from taskd.files import after_files
 from taskd.files.archive import Member, read_members
 from taskd.files.checkpoint import NOTHING_LEFT, RoundTrip
+from taskd.files.left_files import KnownFiles
 from taskd.files.new_tree import NewTree
-from taskd.files.patterns import from_root, matches, split_parents
-from taskd.files.results import ResultSearch, SentTree, State, result_name, state_of
+from taskd.files.patterns import is_literal, split_parents
+from taskd.files.results import ResultSearch, SentTree, State, result_name, state_behind_link, state_of
 from taskd.files.tar import Header
 from taskd.files.verify import verified
 
@@ -93,12 +93,15 @@ class Staging:
     def __init__(
         self, transfer: FileTransfer, directory: str, names: dict[int, str], on_bytes: Callable[[int], None]
     ) -> None:
+        self.has_matched_all = False  # True: `find_results` has found something for each pattern.
+        self.free_bytes_needed = 0  # set when `require_space` raises
         self._names = names
         self._transfer = transfer
         self._directory = directory
         self._on_bytes = on_bytes
         self._sent: dict[str, State] = {}  # What has not changed since it was unpacked is not returned.
         self._sent_links: dict[str, Header] = {}
+        self._result_paths: list[str] = []
         self._has_resumed = False  # True: the attempt has started with the files of an earlier one.
 
     def unpack(self, archives: Sequence[int]) -> None:
@@ -111,7 +114,7 @@ class Staging:
         os.makedirs(os.path.join(self._directory, self._transfer.directory), exist_ok=True)
         self._sent_links = tree.links
         for name in (*tree.links, *tree.directories):
-            self._sent[name] = _state_behind_link(f"{self._directory}/{name}")
+            self._sent[name] = state_behind_link(f"{self._directory}/{name}")
 
     def _note_sent(self, name: str, status: os.stat_result) -> None:
         self._sent[name] = state_of(status)
@@ -176,31 +179,47 @@ class Staging:
         for parent, directories, files in os.walk(self._directory):
             prefix = f"{parent}/".removeprefix(f"{self._directory}/")
             for name in (*directories, *files):
-                yield prefix + name, _state_behind_link(f"{parent}/{name}")
+                yield prefix + name, state_behind_link(f"{parent}/{name}")
 
-    def link_data(self, name: str, target: str) -> None:
-        """Give the task a link to data that it shares with other tasks."""
+    def link_data(self, name: str, target: str, *, is_again: bool = False) -> None:
+        """Give the task a link to data that it shares with other tasks.
+
+        `is_again` is for the directory of an earlier attempt. Its link is replaced, but not what its command has put
+        in that place.
+        """
         path = f"{self._directory}/{name}"
+        if is_again and os.path.lexists(path):
+            if not os.path.islink(path) or os.readlink(path) == target:
+                return
+            os.unlink(path)
         os.makedirs(os.path.dirname(path), exist_ok=True)
         if os.path.lexists(path):
             raise InvalidRequest(f"{name!r} is in --data and in --send: give it only once")
         os.symlink(target, path)
 
     def copy_input(self, descriptor: int, file: BinaryIO) -> None:
-        """Copy the standard input of the command. The original belongs to the daemon, and must stay as it is."""
+        """Copy a file that the command reads. The original belongs to the daemon, and must stay as it is."""
         self.require_space([descriptor])
         with self.open_stored(descriptor) as original:
             shutil.copyfileobj(original, file)
 
-    def find_results(self, warn: Callable[[str], None], *, has_succeeded: bool) -> list[Member]:
-        """The members of the archive to return: what matches the patterns, unless it was sent and has not changed."""
+    def find_results(self, warn: Callable[[str], None], *, status: int | None) -> list[Member]:
+        """The members of the archive to return: what matches the patterns, unless it was sent and has not changed.
+
+        `status` is the exit code of the command, or its negative signal number.
+        """
         for name in self._transfer.data:  # Data is never returned.
             if os.path.islink(link := f"{self._directory}/{name}"):
                 os.unlink(link)
         sent = SentTree(self._sent, self._sent_links, self._transfer.data)
         search = ResultSearch(self._directory, self._transfer.directory, self._transfer.fetch, sent, warn)
         search.run()
-        if search.unmatched and has_succeeded:  # After a failure, this would only repeat that failure.
+        self.has_matched_all = not search.unmatched
+        followed = (link.member for link in search.links if link.behind)
+        self._result_paths = [member.path for member in (*search.changed.values(), *followed)]
+        if status is not None and status > 0:
+            self._warn_of_missing_directory(search.unmatched, warn)
+        if search.unmatched and status == 0:  # After a failure, this would only repeat that failure.
             hint = "; files of --data are never returned" if self._transfer.data else ""
             warn(f"no file matches --fetch {shlex.join(search.unmatched)}{hint}")
         members = search.members()
@@ -209,34 +228,31 @@ class Staging:
         members += self._round_trip().notes(search)
         return members or ([NOTHING_LEFT] if self._has_resumed else [])
 
-    def first_unfetched(self) -> str:
-        """A file or directory that the command has made or changed, and that no pattern matches; empty if there is
-        none. The name starts where the command has started. Hidden files and Python's caches do not count."""
-        start = self._transfer.directory
-        patterns = [from_root(start, pattern) for pattern in self._transfer.fetch]
-        with contextlib.suppress(OSError, RecursionError):  # This is only for a hint.
-            for name in self._names_not_matching(patterns):
-                state = _state_behind_link(f"{self._directory}/{name}")
-                if name not in self._transfer.data and self._sent.get(name) != state:
-                    parents, rest = split_parents(posixpath.relpath(f"/{name}", f"/{start}"))
-                    return "../" * parents + (rest if patterns else rest.partition("/")[0])
-        return ""
+    def known_files(self, *, with_results: bool = False) -> KnownFiles:
+        """What was sent or installed. With `with_results`, also what `find_results` has found and could be read."""
+        results = (path for path in self._result_paths if with_results and os.access(path, os.R_OK))
+        links = {name: header.target for name, header in self._sent_links.items()}
+        return KnownFiles(self._sent, links, [state_behind_link(path) for path in results])
 
-    def _names_not_matching(self, patterns: Sequence[str]) -> Iterator[str]:
-        def is_of_interest(prefix: str, entry: str) -> bool:
-            return entry[0] != "." and entry != "__pycache__" and not matches(prefix + entry, patterns)
-
-        for parent, directories, files in os.walk(self._directory):
-            prefix = f"{parent}/".removeprefix(f"{self._directory}/")
-            directories[:] = sorted(entry for entry in directories if is_of_interest(prefix, entry))
-            yield from sorted(prefix + entry for entry in files if is_of_interest(prefix, entry))
+    def _warn_of_missing_directory(self, patterns: Sequence[str], warn: Callable[[str], None]) -> None:
+        """Many programs fail if the directory for their output is missing."""
+        for pattern in patterns:
+            steps = takewhile(is_literal, pattern.split("/")[:-1])
+            name = "/".join(steps)
+            if name and not os.path.lexists(os.path.join(self._directory, self._transfer.directory, name)):
+                warn(
+                    f"the task had no directory {name}, because there was none where it was submitted. "
+                    f"If the command needs it: mkdir -p {shlex.quote(name)}"
+                )
+                return
 
     def require_space(self, archives: Sequence[int]) -> None:
-        """Raise OSError unless the disk has space for a copy of these open files."""
-        size = sum(os.fstat(descriptor).st_size for descriptor in archives)
+        """Raise OSError unless the disk has space for a copy of these open files. Each file counts once."""
+        size = sum({(it.st_dev, it.st_ino): it.st_size for it in map(os.fstat, archives)}.values())
         needed_bytes = size + min(size, SPARE_BYTES)
         disk = os.statvfs(self._directory)
         if (free_bytes := disk.f_bavail * disk.f_frsize) < needed_bytes:
+            self.free_bytes_needed = needed_bytes
             text = f"the disk of this worker has {free_bytes >> 20} MiB free, and they need {needed_bytes >> 20} MiB"
             raise OSError(errno.ENOSPC, text)
 
@@ -245,12 +261,3 @@ class Staging:
         if descriptor in self._names:
             return verified(descriptor, self._names[descriptor])
         return open(descriptor, "rb", closefd=False)
-
-
-def _state_behind_link(path: str) -> State:
-    """The state of a file, or of a link's target. Results follow links, so a link that was sent has changed only if its
-    target has."""
-    try:
-        return state_of(os.stat(path))
-    except OSError:
-        return state_of(os.lstat(path))

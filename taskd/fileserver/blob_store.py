@@ -47,10 +47,11 @@ SENDER_SUFFIX = ".sender"
 RECOUNT_S = 5.0  # How often a full store checks which archives the daemon has purged.
 OWNERS_SHOWN_MAX = 1000  # Owners in the usage report. Limited, because a worker key can invent any number of owners.
 FREE_ADVICE = (
-    "Wait until old files are deleted, or ask an administrator to raise files_max or to delete files: "
-    "taskd cluster files --free OWNER"
+    "Delete results that you no longer need with `taskd clean ID`, or ask an administrator to raise files_max or to "
+    "delete files: taskd cluster files --free OWNER"
 )
 UNSYNCED_BYTES_MAX = 1 << 30  # Nothing shows progress during the last fsync, so that must not take minutes.
+_WHOLE_STORE = "it"  # in the message about a full store
 _NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
 
 
@@ -87,6 +88,7 @@ class ArchiveStore:
     """The archives of one node. The file process adds archives. The daemon reads, renews and purges them."""
 
     def __init__(self, directory: Path, config: Config, *, is_cache: bool = False) -> None:
+        self.node_name = config.node.name or os.uname().nodename
         self._directory = directory
         self._files_max = config.node.files_max
         self._free_min_bytes = config.scheduler.free_disk_min_bytes
@@ -258,9 +260,9 @@ class ArchiveStore:
             self._check_space(size, free, sender, is_result)
 
     def _begin(self, name: str, size: int, sender: Sender, used_s: float) -> Upload:
-        with _explained():
+        with _explained(self.node_name):
             self._directory.mkdir(mode=0o700, exist_ok=True)
-            upload = Upload(self.path(name), used_s, sender)
+            upload = Upload(self.path(name), used_s, sender, self.node_name)
         self._note(upload.temporary.name, size, sender)
         return upload
 
@@ -279,7 +281,7 @@ class ArchiveStore:
             self._recount()
         for part, free_bytes in self._free_bytes(sender, is_result).items():
             if size > free_bytes:
-                raise self._full(size, part, FREE_ADVICE)
+                raise self._full(size, part, FREE_ADVICE, {} if part == _WHOLE_STORE else {"owner": sender.user})
 
     def _free_bytes(self, sender: Sender, is_result: bool) -> dict[str, float]:
         """The bytes that each limit leaves to this sender. The keys describe the limits for an error message.
@@ -295,7 +297,7 @@ class ArchiveStore:
         for machine, bytes_max in parts.items():
             taken = self._taken[machine, None]
             own = self._taken[machine, sender.user]
-            whole = f"a quarter of it, the most for {machine}," if machine else "it"
+            whole = f"a quarter of it, the most for {machine}," if machine else _WHOLE_STORE
             where = f" in the quarter for {machine}" if machine else ""
             free_bytes[whole] = bytes_max * share - taken
             free_bytes[f"the share of {sender.user}{where}"] = user_share * (bytes_max - taken + own) - own
@@ -318,7 +320,7 @@ class ArchiveStore:
                     self.path(old).unlink(missing_ok=True)
                     self._forget(old)
         if self._taken[None, None] + size > limit:
-            raise self._full(size, "it", "Wait until old files are deleted, or raise it")
+            raise self._full(size, _WHOLE_STORE, "Wait until old files are deleted, or raise it", {})
 
     def _recount(self) -> None:
         self._counted_at = time.monotonic()
@@ -328,17 +330,20 @@ class ArchiveStore:
 
     def _setting(self) -> str:
         default = "" if self._files_max else " (a quarter of its disk)"
-        return f"[node] files_max on {os.uname().nodename} is {self.bytes_max >> 20} MiB{default}"
+        return f"[node] files_max on {self.node_name} is {self.bytes_max >> 20} MiB{default}"
 
-    def _full(self, size: int, part: str, advice: str) -> DiskFull:
+    def _full(self, size: int, part: str, advice: str, details: dict[str, str]) -> DiskFull:
         return DiskFull(
-            f"no room for these files ({format_size(size)}): {self._setting()}, and {part} is full. {advice}"
+            f"no room for these files ({format_size(size)}): {self._setting()}, and {part} is full. {advice}",
+            details=details,
         )
 
     def _nearly_full(self, size: int, free: int) -> DiskFull:
+        disk = self._disk()
         return DiskFull(
-            f"the disk of {self._directory} on {os.uname().nodename} is nearly full: these files need "
-            f"{format_size(size)}, and it has room for {format_size(max(0, free))}. Make room there"
+            f"the disk of {self._directory} on {self.node_name} is nearly full: these files need "
+            f"{format_size(size)}, and it has room for {format_size(max(0, free))}. Make room there",
+            details={"free_bytes_needed": disk.f_bavail * disk.f_frsize + size - free},
         )
 
     def end(self, upload: Upload) -> None:
@@ -367,8 +372,9 @@ class ArchiveStore:
 class Upload:
     """An archive that is arriving. It gets its name when it is complete and on disk. Thread-safe."""
 
-    def __init__(self, path: Path, used_s: float, sender: Sender = NO_SENDER) -> None:
+    def __init__(self, path: Path, used_s: float, sender: Sender, node_name: str) -> None:
         self.path = path
+        self._node_name = node_name
         self.temporary = _first_temporary(path)
         if self.temporary.exists():  # The same archive can arrive twice at once.
             self.temporary = path.with_name(f"{secrets.token_hex(8)}.new")
@@ -384,7 +390,7 @@ class Upload:
 
     def write(self, part: bytes) -> None:
         """Add bytes. Raises DiskFull, OSError."""
-        with self._lock, _explained():
+        with self._lock, _explained(self._node_name):
             self._writer.write(part)
             if self._writer.bytes - self._synced_bytes >= UNSYNCED_BYTES_MAX:
                 self._synced_bytes = self._writer.bytes
@@ -393,7 +399,7 @@ class Upload:
     def keep(self) -> None:
         """Make the archive durable under its name. Raises Conflict if its SHA-256 differs from the name, DiskFull,
         OSError."""
-        with self._lock, _explained():
+        with self._lock, _explained(self._node_name):
             if self._writer.name != self.path.name:
                 raise Conflict(f"these are not the bytes of {self.path.name}: send the files again")
             self._file.flush()
@@ -440,11 +446,11 @@ def _share_of_all(sender: Sender, is_result: bool) -> float:
 
 
 @contextlib.contextmanager
-def _explained() -> Iterator[None]:
+def _explained(node_name: str) -> Iterator[None]:
     """Raise DiskFull if the disk is full."""
     try:
         yield
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise DiskFull(f"the disk for files on {os.uname().nodename} is full: make room there") from None
+            raise DiskFull(f"the disk for files on {node_name} is full: make room there") from None
         raise

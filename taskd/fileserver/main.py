@@ -19,6 +19,7 @@ import signal
 import socket
 import ssl
 from collections import Counter
+from http import HTTPStatus
 from pathlib import Path
 from urllib.parse import quote, unquote
 from weakref import WeakValueDictionary
@@ -27,6 +28,7 @@ import msgspec
 from aiohttp import web
 from msgspec import Struct
 
+from taskd.api.failed_requests import CONNECTIONS, FailedRequests
 from taskd.api.server import unix_auth
 from taskd.api.server.https import TlsListener, plain_host
 from taskd.api.server.request_reader import accept_body, archive_size, body_parts
@@ -34,6 +36,7 @@ from taskd.api.server.unix_listener import UnixListener
 from taskd.api.service import Caller
 from taskd.config.settings import Config
 from taskd.errors import (
+    DirectoryHangs,
     DiskFull,
     Forbidden,
     NoLeader,
@@ -53,8 +56,9 @@ from taskd.ipc.stream_frames import STREAMS_PATH
 from taskd.net.handshake_limits import source_of
 from taskd.net.http_connection import HttpConnection, error_document
 from taskd.net.keyring import KeyRing, parse_keys
-from taskd.protocol.messages import NodeInfo
+from taskd.protocol.messages import NodeInfo, Problem
 from taskd.system.descriptors import probe_descriptors
+from taskd.system.user_directory import UserDirectory
 
 NICE = 10
 IDLE_S = 75.0  # Time for the headers of a request to arrive.
@@ -93,6 +97,7 @@ class Pong(Struct, frozen=True, tag=True):
     """The answer to a PING."""
 
     fault: str  # Why this process cannot store or move files. Empty if it can.
+    problems: tuple[Problem, ...] = ()
 
 
 class FilesConnection(HttpConnection):
@@ -104,10 +109,11 @@ class FilesConnection(HttpConnection):
         self.node_id = 0  # 0: a process of this machine
         self.is_scheduler = False
         self.has_worker_key = False  # the peer has only the worker key
-        self.caller: Caller | None = None  # a user of this machine who may use the API
+        self.caller: Caller | None = None  # a user of this machine who may use the API; see `admit`
         self._file_process = process
         self._counted_in: Counter[str] | None = None
         self._tls: ssl.SSLObject | None = None
+        self._unknown_peer: socket.socket | None = None  # a local peer whose user is not looked up yet
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Identify the peer. Connections above the limit are closed."""
@@ -115,22 +121,25 @@ class FilesConnection(HttpConnection):
         assert isinstance(transport, asyncio.Transport)
         try:
             self._identify(transport.get_extra_info("socket"), transport.get_extra_info("ssl_object"))
-        except Forbidden:
-            pass  # The peer may not use the API, but may still show the key of a task.
         except (Refused, OSError):
             transport.abort()
         self.count_in(self._file_process.connections)
         of_workers = self._file_process.of_workers
         is_beyond_total = self.has_worker_key and len(of_workers) >= WORKER_CONNECTIONS_MAX
-        if is_beyond_total or self._file_process.connections[self.source] > CONNECTIONS_MAX:
+        if self._file_process.connections[self.source] > CONNECTIONS_MAX:
             transport.abort()
-        elif self.has_worker_key:
-            of_workers.add(self)
+        elif is_beyond_total:
+            self._file_process.failures.failed(CONNECTIONS, Unavailable("too many connections of workers are open"))
+            transport.abort()
+        else:
+            self._file_process.failures.succeeded(CONNECTIONS)
+            if self.has_worker_key:
+                of_workers.add(self)
 
     def _identify(self, peer: socket.socket, tls: ssl.SSLObject | None) -> None:
         if tls is None:
             self.source = unix_auth.source_of(peer).partition("uid")[2]
-            self.caller = self._file_process.authenticator.admit(peer)
+            self._unknown_peer = peer
         else:
             self._tls = tls
             self.source = source_of(plain_host(peer.getpeername()[0]))
@@ -139,6 +148,13 @@ class FilesConnection(HttpConnection):
             self.has_worker_key = key_role == "worker"
             # Disconnect a peer that stops reading.
             peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(replication.SILENCE_S * 1000))
+
+    async def admit(self) -> None:
+        """Set `caller`, if the peer is a user of this machine who may use the API. Raises DirectoryHangs, OSError."""
+        if self._unknown_peer is not None:
+            with contextlib.suppress(Forbidden):  # The peer may still show the key of a task.
+                self.caller = await self._file_process.authenticator.admit(self._unknown_peer)
+            self._unknown_peer = None
 
     def has_valid_key(self) -> bool:
         """False if the grace period of the peer's cluster key has ended since it has connected."""
@@ -169,7 +185,10 @@ class FileProcess:
 
     def __init__(self, setup: Setup) -> None:
         self.ring = KeyRing(parse_keys(setup.keys), setup.node)
-        self.authenticator = unix_auth.UnixAuthenticator(setup.config.api.socket_group, setup.config.api.socket_mode)
+        self._users = UserDirectory()
+        api = setup.config.api
+        self.authenticator = unix_auth.UnixAuthenticator(self._users, api.socket_group, api.socket_mode)
+        self.failures = FailedRequests("the process that moves files")
         self.connections: Counter[str] = Counter()  # by source
         self.of_workers: set[FilesConnection] = set()  # the connections with a worker key
         self._stream_ends: Counter[str] = Counter()  # by source. These are not in `connections`.
@@ -193,28 +212,38 @@ class FileProcess:
         self._store.open()
         http = web.Server(self._handle, handler_cancellation=True)
         serving: list[object] = [  # References that keep the servers alive until the end.
-            UnixListener(local, lambda: FilesConnection(self, http)),
+            UnixListener(local, lambda: FilesConnection(self, http), self.failures),
         ]
         if remote is not None and (tls := self.ring.current.server) is not None:
             serving.append(TlsListener(remote, tls, lambda: FilesConnection(self, http)))
             serving.append(loop.create_task(self._copies.keep_complete(report)))
         while message := await _next_message(control):
             if message == PING:
-                report(Pong(_fault(self._directory)))
+                problems = (*self._users.problems(), *self.failures.problems())
+                report(Pong(_fault(self._directory), tuple(problem.bounded() for problem in problems)))
             else:
                 await self._others.change(msgspec.msgpack.decode(message, type=Cluster))
                 self._copies.compare_now.set()
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        kind = _kind_of(request)
         try:
-            return await self._answer(request)
+            response = await self._answer(request)
         except TaskdError as error:
-            return web.json_response(error_document(error), status=error.status)
+            failure = error
         except ConnectionError:
             raise
         except OSError as error:
-            fault = machine_error(error)
-            return web.json_response(error_document(fault), status=fault.status)
+            failure = machine_error(error, self._store.node_name)
+        except Exception:
+            self.failures.failed(kind, TaskdError())
+            raise
+        else:
+            if response.status < HTTPStatus.BAD_REQUEST:  # An error of the leader is only passed on.
+                self.failures.succeeded(kind)
+            return response
+        self.failures.failed(kind, failure)
+        return web.json_response(error_document(failure), status=failure.status)
 
     async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
         """Raises TaskdError."""
@@ -226,6 +255,11 @@ class FileProcess:
         task = None
         if not client.node_id:
             task = rights_of(self._secret, request.headers.get("Authorization", "").removeprefix("Bearer "))
+            try:
+                await client.admit()
+            except DirectoryHangs:
+                if task is None:  # The key of a task is enough to store its results.
+                    raise
         if not (client.node_id or client.caller):
             if task is None:
                 raise Forbidden("this user may not use this socket")
@@ -275,7 +309,8 @@ class FileProcess:
         # A source gets half of what the others leave, so that one machine cannot take all.
         if own_count >= free_count or (is_local and own_count >= USER_STREAMS_MAX):
             client.count_in(self.connections)
-            raise Unavailable("too many terminals and forwarded connections are open")
+            details = {"owner": client.source} if free_count else {}
+            raise Unavailable("too many terminals and forwarded connections are open", details=details)
         if request.transport is not None:
             client.count_in(self._stream_ends)
             path = request.path.removeprefix(STREAMS_PATH)
@@ -343,7 +378,7 @@ class FileProcess:
             self._others.leader(), "PUT", name, data=body_parts(request), headers=headers, expect100=True
         ) as response:
             if (response.content_length or MESSAGE_BYTES_MAX) >= MESSAGE_BYTES_MAX:
-                raise Unavailable("the leader's answer is too long")
+                raise self._others.leader().error("the leader's answer is too long")
             body = await response.read()
             return web.Response(status=response.status, body=body, content_type="application/json")
 
@@ -370,12 +405,28 @@ class FileProcess:
         try:
             await asyncio.wait_for(self._copies.fetch(name), FETCH_S)
         except TimeoutError:
-            raise Unavailable(f"no other scheduler has sent the files {name} in time") from None
+            raise Unavailable(f"no other scheduler has sent the files {name} in time", details={"node": ""}) from None
         self._store.renew(name)
         count = 1
         with contextlib.suppress(TimeoutError):
             count = await asyncio.wait_for(self._copies.copy(name), COUNT_COPIES_S)
         return web.json_response({"copies": count})
+
+
+def _kind_of(request: web.BaseRequest) -> str:
+    """The kind of a request, for FailedRequests. Kinds differ if one can fail while the other succeeds."""
+    if request.path.startswith(STREAMS_PATH):
+        return "streams"
+    if request.path.endswith(SIZE_CHECK_NAME):
+        return "checks for room"
+    if request.method == "PUT":
+        if replication.USED_HEADER in request.headers:
+            return "copies"
+        is_result = _RESULT_HEADER in request.headers or "Authorization" in request.headers
+        return "uploads of results" if is_result else "uploads"
+    if request.method == "GET":
+        return "lists" if request.path.endswith("/") else "downloads"
+    return "deletions" if request.method == "DELETE" else "look-ups"
 
 
 def _fault(directory: Path) -> str:
@@ -391,10 +442,10 @@ def _fault(directory: Path) -> str:
         return error.strerror or str(error)
 
 
-def machine_error(error: OSError) -> TaskdError:
+def machine_error(error: OSError, node_name: str) -> TaskdError:
     """The answer to a request that has met a fault of this machine. The sender must keep its files and try again."""
     kind = DiskFull if error.errno in (errno.EROFS, errno.EIO) else Unavailable
-    return kind(f"files cannot be stored or read on {os.uname().nodename}: {error.strerror}")
+    return kind(f"files cannot be stored or read on {node_name}: {error.strerror}")
 
 
 async def _next_message(control: socket.socket) -> bytes:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import Callable, Coroutine
 from http import HTTPStatus
 from typing import Any, TypeVar
@@ -55,10 +56,12 @@ class Copies:
         self._store = store
         self._others = others
         self._downloads: dict[str, asyncio.Task[None]] = {}
+        self._arriving: Counter[str] = Counter()  # An archive has its name before its disk has confirmed that.
         self._copying: dict[str, asyncio.Task[int]] = {}
 
     async def fill(self, upload: Upload, content: aiohttp.StreamReader) -> None:
         """Receive an archive. Raises TaskdError, OSError, aiohttp.ClientError."""
+        self._arriving[upload.path.name] += 1
         try:
             while True:
                 async with asyncio.timeout(SILENCE_S):
@@ -73,7 +76,10 @@ class Copies:
             await asyncio.shield(self._end(upload))  # Otherwise a client that leaves now would not be charged.
 
     async def _end(self, upload: Upload) -> None:
-        await asyncio.to_thread(upload.drop)
+        try:
+            await asyncio.to_thread(upload.drop)
+        finally:
+            self._arriving -= Counter((upload.path.name,))
         self._store.end(upload)
 
     # -- One archive ---------------------------------------------------------------------------------------------------
@@ -103,7 +109,8 @@ class Copies:
         with contextlib.suppress(Unavailable):
             async with self._others.ask(port, "POST", SIZE_CHECK_NAME, headers=headers, timeout=timeout) as response:
                 if kind := _REFUSALS.get(response.status):
-                    return kind(f"the scheduler {port.name} must keep a copy, but {message_in(await response.json())}")
+                    text = f"the scheduler {port.name} must keep a copy, but {message_in(await response.json())}"
+                    return kind(text, details={"node": port.name})
         return None
 
     async def release(self, name: str) -> None:
@@ -123,7 +130,7 @@ class Copies:
     async def _download(self, name: str, used_s: float | None) -> None:
         cluster = self._others.cluster
         problem: TaskdError = NotFound(
-            f"no scheduler that answers has an intact copy of the files {name}: submit the task again"
+            f"the files {name} were deleted, or no scheduler that answers has an intact copy: submit the task again"
         )
         if not self._others.is_led_from_here and all(port.node_id != cluster.leader for port in cluster.schedulers):
             problem = NoLeader()
@@ -136,13 +143,13 @@ class Copies:
                         upload = self._store.receive_copy(name, size, sender, used_s)
                         return await self.fill(upload, response.content)
                     if response.status != HTTPStatus.NOT_FOUND:
-                        problem = Unavailable(f"{port.name} does not send the files {name}: {response.status}")
+                        problem = port.error(f"{port.name} does not send the files {name}: {response.status}")
             except Unavailable as error:
                 problem = error
             except Conflict:
-                problem = Unavailable(f"the files {name} have arrived damaged from {port.name}")
+                problem = port.error(f"the files {name} have arrived damaged from {port.name}")
             except TooSlow:
-                problem = Unavailable(f"{port.name} has stopped sending the files {name}")
+                problem = port.error(f"{port.name} has stopped sending the files {name}")
         raise problem
 
     async def _copy(self, name: str) -> int:
@@ -201,10 +208,11 @@ class Copies:
 
     async def _compare(self, port: FilesPort, lacking: dict[str, float]) -> str:
         """Add to `lacking` what only that scheduler has, with its time of last use. Returns the difference in words."""
+        on_their_way = {*self._arriving, *self._copying}
         # List our own archives first. Otherwise an archive that arrives in between would seem to be missing on the
         # other scheduler.
         ours = {name: used_s for name, used_s, _ in await asyncio.to_thread(self._store.all)}
-        on_their_way = set(self._copying)
+        on_their_way |= {*self._arriving, *self._copying}
         try:
             theirs = await self._listing_of(port)
         except Unavailable as error:

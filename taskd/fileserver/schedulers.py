@@ -31,6 +31,10 @@ class FilesPort(Struct, frozen=True):
     # New at each start of that scheduler, so that even a quick restart changes the Cluster. 0 from an older daemon.
     boot: int = 0
 
+    def error(self, problem: str) -> Unavailable:
+        """An error that this other scheduler has caused, or the network on the way to it."""
+        return Unavailable(problem, details={"node": self.name})
+
 
 class Cluster(Struct, frozen=True):
     """The leader and the other connected schedulers. The daemon sends this after each change."""
@@ -77,7 +81,7 @@ class OtherSchedulers:
                     server_hostname=server_name(credentials),
                 )
         except (Refused, OSError) as error:
-            raise Unavailable(f"{port.name} ({port.host}, port {port.port}): {_reason(error)}") from error
+            raise port.error(f"{port.name} ({port.host}, port {port.port}): {_reason(error)}") from error
         return transport
 
     async def change(self, cluster: Cluster) -> None:
@@ -96,7 +100,7 @@ class OtherSchedulers:
         """Send a request to another scheduler. Raises Unavailable, also if the transfer breaks off."""
         problem = f"no files can be sent to or from {port.name} ({port.host}, port {port.port})"
         if port not in self.cluster.schedulers:
-            raise Unavailable(f"{problem}: it is gone")
+            raise port.error(f"{problem}: it is gone")
         if port.node_id not in self._sessions:
             self._sessions[port.node_id] = aiohttp.ClientSession(
                 connector=aiohttp.TCPConnector(limit=CALLS_MAX),
@@ -112,18 +116,18 @@ class OtherSchedulers:
                 method, url, ssl=credentials.client, server_hostname=server_name(credentials), **options
             ) as response:
                 if session.closed:
-                    raise Unavailable(f"{problem}: it is gone")
+                    raise port.error(f"{problem}: it is gone")
                 self._reading[response] = session
                 try:
                     yield response
                 finally:
                     del self._reading[response]
         except (Refused, aiohttp.ClientError, ConnectionError, TimeoutError) as error:
-            raise Unavailable(f"{problem}: {_reason(error)}") from error
+            raise port.error(f"{problem}: {_reason(error)}") from error
         except (AssertionError, RuntimeError) as error:  # aiohttp raises these errors if its session was closed.
             if not session.closed:
                 raise
-            raise Unavailable(f"{problem}: it is gone") from error
+            raise port.error(f"{problem}: it is gone") from error
 
 
 def _reason(error: BaseException) -> str:

@@ -43,6 +43,11 @@ class SplicedEnd(asyncio.Protocol):
         self.other = other
         other.other = self
 
+    def abort(self) -> None:
+        """Close at once. A TLS transport that is closed already would raise AttributeError."""
+        if not self.closed.is_set():
+            self.transport.abort()
+
     def data_received(self, data: bytes) -> None:
         if self.other is None:
             self.transport.abort()  # An end must wait for the answer.
@@ -59,10 +64,10 @@ class SplicedEnd(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.closed.set()
-        if self.other is not None and exc is None:
+        if self.other is not None and exc is not None:
+            self.other.abort()
+        elif self.other is not None and not self.other.transport.is_closing():
             self.other.transport.close()  # It first sends what it still has.
-        elif self.other is not None:
-            self.other.transport.abort()
         self._earlier.connection_lost(exc)
 
 
@@ -95,8 +100,8 @@ class StreamRelay:
         while not end.closed.is_set():
             if not is_allowed() or (leader is not None and not self._others.is_connected(leader.node_id)):
                 assert end.other is not None
-                end.other.transport.abort()
-                transport.abort()
+                end.other.abort()
+                end.abort()
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(end.closed.wait(), CHECK_S)
 
@@ -105,7 +110,7 @@ class StreamRelay:
         outgoing = await self._others.connect(leader)
         if transport.is_closing():
             outgoing.abort()
-            raise Unavailable("the client has left")
+            raise ConnectionResetError("the client has left")
         end = SplicedEnd(transport)
         end.join(SplicedEnd(outgoing))
         outgoing.write(request)
@@ -133,5 +138,6 @@ class StreamRelay:
         finally:
             del self._waiting[name]
         if not joined.done():
-            raise Unavailable(f"the task's machine has not answered within {JOIN_TIMEOUT_S:.0f} s")
+            text = f"the task's machine has not answered within {JOIN_TIMEOUT_S:.0f} s"
+            raise Unavailable(text, details={"node": ""})
         return joined.result()

@@ -14,6 +14,7 @@ NAMES_MAX = 64
 NUMBER = "#"
 PARTS = ("stem", "name", "dir")
 ITEM_BRACES = re.compile(r"\{\{#?\}\}|\{#?\}")  # The placeholders of an array without names.
+_SPECIAL_IN_PATTERN = re.compile(r"[*?[{,}]")
 
 
 class Placeholders:
@@ -63,6 +64,11 @@ def fill_item(text: str, number: int, item: str) -> str:
     """The text for one entry of an array without names: `{}` is its item, and `{#}` its number."""
     values = {"{}": item, "{#}": str(number), "{{}}": "{}", "{{#}}": "{#}"}
     return ITEM_BRACES.sub(lambda found: values[found[0]], text) if "{" in text else text
+
+
+def as_pattern(value: str) -> str:
+    """A pattern of `fetch` that matches only this value, also inside braces."""
+    return _SPECIAL_IN_PATTERN.sub(r"[\g<0>]", value)
 
 
 def parameters_text(values: Mapping[str, str]) -> str:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from fnmatch import fnmatchcase
 from uuid import UUID
 
+import msgspec
 from asyncpg import Connection, Record
 
 from taskd.client import endpoints
@@ -22,6 +23,7 @@ from taskd.client.async_transport import AsyncTransport
 from taskd.client.errors import ApiError
 from taskd.errors import ConfigError, TaskdError
 from taskd.forwarder.database import connected
+from taskd.schema.tasks import Submission
 
 POLL_S = 0.5
 AGAIN_S = 2.0  # Pause after an error, and before resending rows whose tasks still wait for a second copy.
@@ -31,9 +33,8 @@ REASONS_MAX = 20
 
 # At most 500 rows and 5 MB. taskd accepts such a list whole or not at all.
 _READ = """
-SELECT id, task, type, has_surroundings, has_notify FROM (
-    SELECT id, (task || jsonb_build_object('id', id))::text AS task, task->>'type' AS type,
-        task ?| '{env,cwd,secrets}' AS has_surroundings, task ? 'notify' AS has_notify,
+SELECT id, task FROM (
+    SELECT id, (task || jsonb_build_object('id', id))::text AS task,
         sum(octet_length(task::text)) OVER (ORDER BY id) AS bytes
     FROM (SELECT * FROM taskd_outbox.tasks WHERE refused IS NULL AND id > $1 ORDER BY id LIMIT 500) AS oldest
 ) AS batch WHERE bytes <= 5000000 ORDER BY id"""
@@ -42,6 +43,8 @@ _REFUSE = "UPDATE taskd_outbox.tasks SET refused = $2 WHERE id = ANY($1::uuid[])
 _STATUS = """
 SELECT refused, count(*) AS count, min(id::text) AS oldest FROM taskd_outbox.tasks
 GROUP BY refused ORDER BY refused IS NOT NULL, count(*) DESC LIMIT $1"""
+
+_decode_task = msgspec.json.Decoder(Submission).decode
 
 
 class Forwarder:
@@ -118,7 +121,7 @@ class Forwarder:
             good: list[Record] = []
             bad: dict[str, list[Record]] = defaultdict(list)
             for row in rows:
-                reason = self._reason_to_refuse(row)
+                reason = await self._reason_to_refuse(row)
                 (bad[reason] if reason else good).append(row)
             for reason, refused in bad.items():
                 await self._refuse(database, refused, reason)
@@ -126,21 +129,35 @@ class Forwarder:
                 kept = rows[-1]["id"]
         return kept.int == 0
 
-    def _reason_to_refuse(self, row: Record) -> str:
+    async def _reason_to_refuse(self, row: Record) -> str:
         """Why this task must not be submitted. Empty if it may be."""
-        name = row["type"] or ""
+        try:
+            task = _decode_task(row["task"])  # As the API does, which derives a missing type from other fields.
+        except (msgspec.DecodeError, RecursionError):
+            return await self._why_invalid(row)
+        name = task.type
         # A pattern such as * never matches the built-in types, because they let the sender run any program or reach any
         # server.
         if name not in self._types and (name in BUILT_IN or not any(fnmatchcase(name, glob) for glob in self._types)):
             return f"tasks of the type {name} are not forwarded: start `taskd forward` with --type {name}"
         # A task that sets PATH could make a handler run other programs.
-        if row["has_surroundings"] and name not in BUILT_IN:
+        if (task.env or task.cwd or task.secrets) and name not in BUILT_IN:
             return "env, cwd and secrets are only for commands: use params"
-        if row["has_notify"]:  # An address would let the sender reach any server.
+        if task.notify:  # An address would let the sender reach any server.
             return "notify is not forwarded: submit a task that sends the message, with `after`"
         if (row["id"].int >> 80) / 1000 < time.time() - self._max_age_s:
             return "older than --max-age, so taskd may have run it and forgotten it"
         return ""
+
+    async def _why_invalid(self, row: Record) -> str:
+        """What the API says about a task that cannot be decoded here. The task is not submitted."""
+        try:
+            await self._taskd.request(endpoints.plan(f"[{row['task']}]".encode()))
+        except ApiError as error:
+            if not _is_about_a_task(error):
+                raise
+            return _reason_of(error)
+        return "the task needs a newer version of taskd than `taskd forward` has"
 
     async def _refuse(self, database: Connection, rows: Sequence[Record], reason: str) -> None:
         await database.execute(_REFUSE, [row["id"] for row in rows], reason)
@@ -159,8 +176,7 @@ class Forwarder:
             if not _is_about_a_task(error):
                 raise
             if len(rows) == 1:
-                field = (error.field or "").removeprefix("[0]").lstrip(".")
-                await self._refuse(database, rows, f"{field}: {error.message}" if field else error.message)
+                await self._refuse(database, rows, _reason_of(error))
                 return True
             half = len(rows) // 2
             halves = [await self._submit(database, part) for part in (rows[:half], rows[half:])]
@@ -175,6 +191,12 @@ class Forwarder:
 def _is_about_a_task(error: ApiError) -> bool:
     """Whether a task is invalid. Other errors, such as a full disk, are temporary or affect all tasks."""
     return error.status in (400, 404, 409, 413) or (error.field or "").startswith("[")
+
+
+def _reason_of(error: ApiError) -> str:
+    """The error of a list with one task, as the reason for its refusal."""
+    field = (error.field or "").removeprefix("[0]").lstrip(".")
+    return f"{field}: {error.message}" if field else error.message
 
 
 async def status(url: str) -> list[Record]:

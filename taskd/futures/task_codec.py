@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 import re
+import sys
 from base64 import b64decode, b64encode
 from collections.abc import Iterable
 from contextlib import suppress
@@ -67,6 +68,8 @@ class TaskCodec:
             shared["initial_variables"] = self.initializer.variables
             shared["initializer"] = self.initializer.function_and_arguments
         work: dict[str, Any] = {"calls": [call.arguments.for_process() for call in calls]}
+        if "taskd.joblib" in sys.modules:
+            work["has_joblib_backend"] = True
         modules = self._modules.archive()
         blobs = [modules, *(blob for call in calls for blob in call.arguments.blobs())]
         for name, pickled in shared.items():

@@ -157,6 +157,12 @@ def _parameters_for(function: Callable[..., Any], declared: inspect.Parameter) -
     name = declared.name
     annotation = Any if declared.annotation is declared.empty else declared.annotation
     written = annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)
+    if any(kind.__module__ == "fastapi.params" for kind in type(declared.default).__mro__):
+        marker = type(declared.default).__name__
+        raise UnusableHint(
+            f"`{name}: {written} = {marker}(...)` cannot be used: FastAPI does not call a handler, so the function "
+            f"would get the {marker} object itself. Give a plain default, or get the value inside the function"
+        )
     if is_pydantic_field(declared.default):
         raise UnusableHint(
             f"`{name}: {written} = Field(...)` cannot be used: the function would get the Field itself as its default. "

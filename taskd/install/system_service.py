@@ -101,6 +101,8 @@ class SystemService:
             steps.run("systemctl", "daemon-reload")
         units = [unit(role) for role in request.roles]
         steps.run("systemctl", *root, "enable", "--quiet", *units)
+        if by_hand is not None and self._sudo_user is not None and not steps.is_image:
+            takeover.delete_key(steps, self._sudo_user, self._key_path())
         if request.is_now and not steps.is_image:
             # The supervisor is not restarted here: the worker replaces an old supervisor when no task is running.
             for name in units:  # In one call, the worker would be away for as long as the scheduler restarts.

@@ -17,6 +17,7 @@ from taskd.client.transport import Transport
 from taskd.errors import Conflict, TaskdError
 from taskd.install.steps import StepFailed, Steps
 from taskd.install.unit_files import ROLES, state_in_user_unit, user_unit
+from taskd.net.keyring import load_keys
 from taskd.system import linux, paths
 from taskd.system.private_files import read_private, save_private
 
@@ -131,6 +132,29 @@ def move_worker_identity(
             save_private(new, identity.strip(), force=True)
     except OSError as error:
         raise StepFailed(f"{old} cannot be moved: {error}") from None
+
+
+def delete_key(steps: Steps, user: pwd.struct_passwd, copy: Path) -> None:
+    """Delete the user's own key, which the service now has in `copy`. Otherwise each program of that user, and each
+    task that runs as that user, could act as a node. Raises StepFailed, ConfigError."""
+    places = places_of(user)
+    own = Path(places.config, paths.KEY_NAME)
+    if has_other_machines(places):
+        steps.report("skip", f"{own}: delete it when no other machine with this home directory needs it")
+    elif steps.is_dry:
+        steps.report("remove", str(own))
+    elif _key_text(own) == _key_text(copy):  # The service may have got only the worker key of the same cluster.
+        steps.report("remove", str(own))
+        try:
+            with _acting_as(user):
+                own.unlink(missing_ok=True)
+        except OSError as error:
+            raise StepFailed(f"{own} cannot be deleted: {error}") from None
+
+
+def _key_text(path: Path) -> str:
+    keys = load_keys(path)
+    return "" if keys is None else keys.text
 
 
 @contextmanager

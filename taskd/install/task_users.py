@@ -15,10 +15,11 @@ from taskd.system.user_pool import DIRECTORY, NAMES, Leases
 TEMPORARY = ("/tmp", "/var/tmp", "/dev/shm", "/dev/mqueue", "/run/lock")  # noqa: S108
 IPC_OPTIONS = {"shm": "--shmem-id", "sem": "--semaphore-id", "msg": "--queue-id"}  # of ipcrm, by table in /proc/sysvipc
 CACHE = f"{os.path.dirname(DIRECTORY)}/cache"  # see supervisor/cache.py
+TASKS = f"{os.path.dirname(DIRECTORY)}/tasks"  # see supervisor/private_directories.py
 
 
 def free_user(name: str) -> None:
-    """End the lease of a user, and delete its home, its temporary files, its IPC objects and its cache entries.
+    """End the lease of a user, and delete its home, kept directories, temporary files, IPC objects and cache entries.
 
     Raises TaskdError, OSError.
     """
@@ -40,7 +41,11 @@ def free_user(name: str) -> None:
     subprocess.run(["find", *places, "-xdev", "-uid", str(uid), "-delete"], check=False)  # noqa: S607
     if objects := _ipc_objects_of(uid):
         subprocess.run(["ipcrm", *objects], check=False)  # noqa: S607
-    if subprocess.run(["rm", "-rf", "--one-file-system", leases.directory_of(name)], check=False).returncode:  # noqa: S607
+    remove = ["rm", "-rf", "--one-file-system"]
+    kept = ["find", TASKS, "-ignore_readdir_race", "-maxdepth", "1", "-uid", str(uid), "-exec", *remove, "{}", "+"]
+    if os.path.isdir(TASKS) and subprocess.run(kept, check=False).returncode:
+        raise Conflict(f"{name} stays out of use, because its directories in {TASKS} cannot be removed")
+    if subprocess.run([*remove, leases.directory_of(name)], check=False).returncode:
         raise Conflict(f"{name} stays out of use until {leases.directory_of(name)} is removed")
 
 

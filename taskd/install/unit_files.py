@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import stat
+import sys
 from collections.abc import Iterable, Sequence
 from importlib import resources
 from importlib.resources.abc import Traversable
@@ -15,6 +16,8 @@ from pathlib import Path, PurePosixPath
 from msgspec import Struct
 
 from taskd.errors import ConfigError
+from taskd.install.program_copies import SYSTEM_PROGRAMS
+from taskd.system import subprograms
 
 ROLES = ("scheduler", "worker")
 STOP_ORDER = ("worker", "scheduler")  # The files that tasks return at a stop need a leader.
@@ -51,8 +54,9 @@ def files(program: Sequence[str], is_package: bool) -> list[File]:
         File(f"{base}/tmpfiles.d/taskd.conf", (source / "tmpfiles.conf").read_text()),  # noqa: S108
         File(NEEDRESTART, (source / "needrestart.conf").read_text()),
     ]
+    command = " ".join(map(_quoted, _isolated(program)))
     for name, text in _units(source):
-        found.append(File(f"{base}/systemd/system/{name}", text.replace(PROGRAM, " ".join(map(_quoted, program)))))
+        found.append(File(f"{base}/systemd/system/{name}", text.replace(PROGRAM, command)))
     return found
 
 
@@ -106,18 +110,37 @@ def check_trusted(paths: Iterable[Path]) -> None:
     """Raise ConfigError if users other than root could replace one of these programs, because a part of the service
     runs as root. Missing paths are skipped."""
     for path in paths:
-        for part in (path, *path.parents):
-            try:
-                status = part.stat()
-            except OSError:
-                continue
-            # The administrator decides which group may write. In a sticky directory only root can replace root's files.
-            is_for_all = status.st_mode & stat.S_IWOTH and not status.st_mode & stat.S_ISVTX
-            if status.st_uid != 0 or is_for_all:
-                raise ConfigError(
-                    f"{part} can be changed by others than root, and a part of the service runs as root: install taskd "
-                    f"as root, such as in a virtual environment in /opt/taskd, or chown root {part} and chmod o-w"
-                )
+        if (part := untrusted_part(path)) is not None:
+            raise ConfigError(
+                f"{part} can be changed by others than root, and a part of the service runs as root: install taskd "
+                f"as root, such as in a virtual environment in /opt/taskd, or chown root {part} and chmod o-w"
+            )
+
+
+def untrusted_part(path: Path) -> Path | None:
+    """The path, or the directory above it, that users other than root can change. None if there is none."""
+    for part in (path, *path.parents):
+        try:
+            status = part.stat()
+        except OSError:
+            continue
+        # The administrator decides which group may write. In a sticky directory only root can replace root's files.
+        is_for_all = status.st_mode & stat.S_IWOTH and not status.st_mode & stat.S_ISVTX
+        if status.st_uid != 0 or is_for_all:
+            return part
+    return None
+
+
+def _isolated(program: Sequence[str]) -> Sequence[str]:
+    """The command in the units. It is isolated if an administrator can add packages to taskd's environment, so that
+    an editable installation made after this one reaches neither root nor the cluster key."""
+    path = Path(program[0])
+    directories = (path.parent, path.resolve().parent)  # The script may be a link in /usr/local/bin.
+    is_in_own_venv = sys.prefix != sys.base_prefix and Path(sys.executable).parent in directories
+    is_own = is_in_own_venv or program[0] == sys.executable
+    if not is_own or subprograms.is_self_contained() or path.is_relative_to(SYSTEM_PROGRAMS):
+        return program
+    return subprograms.isolated_command()
 
 
 def _units(source: Traversable) -> list[tuple[str, str]]:

@@ -23,7 +23,7 @@ LOOPBACK = "127.0.0.1"  # Both ends of a forwarded port have this address.
 STREAMS_PATH = "/v1/streams/"
 SWITCHED = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: taskd-stream\r\n\r\n"
 TASK_TERMINAL = "task"  # The name of the terminal of the task's own command.
-_HEAD = struct.Struct("!BI")
+FRAME_HEAD = struct.Struct("!BI")  # the kind, and the length of the content
 
 Side = Literal["client", "task"]
 
@@ -31,7 +31,7 @@ Side = Literal["client", "task"]
 class FrameKind(enum.IntEnum):
     """The content of DATA and STDERR is bytes, EOF has none, and the others have a JSON object."""
 
-    OPEN = 1  # The client's first frame: see `Sessions._open` in supervisor/sessions.py.
+    OPEN = 1  # The client's first frame: see `Sessions._open` in supervisor/shim/sessions.py.
     OPENED = 2  # The shim's answer, with `port`.
     REFUSED = 3  # The shim's answer, or its last frame: `message`, and the `exit_code` for the client.
     DATA = 4  # The shim sends an empty one each second, so that the client notices a cut link.
@@ -91,7 +91,7 @@ class StreamEnd:
 
     def send(self, kind: FrameKind, data: bytes = b"") -> None:
         """Queue a frame, and send what the socket takes."""
-        self._unsent += _HEAD.pack(kind, len(data)) + data
+        self._unsent += FRAME_HEAD.pack(kind, len(data)) + data
         self.flush()
 
     def send_json(self, kind: FrameKind, /, **fields: Any) -> None:
@@ -142,14 +142,14 @@ class StreamEnd:
     def _take_frames(self) -> list[tuple[int, bytes]]:
         frames = []
         start = 0
-        while len(self._received) - start >= _HEAD.size:
-            kind, size = _HEAD.unpack_from(self._received, start)
-            end = start + _HEAD.size + size
+        while len(self._received) - start >= FRAME_HEAD.size:
+            kind, size = FRAME_HEAD.unpack_from(self._received, start)
+            end = start + FRAME_HEAD.size + size
             if size > FRAME_BYTES_MAX:
                 self.close()
             if size > FRAME_BYTES_MAX or end > len(self._received):
                 break
-            frames.append((kind, bytes(self._received[start + _HEAD.size : end])))
+            frames.append((kind, bytes(self._received[start + FRAME_HEAD.size : end])))
             start = end
         del self._received[:start]
         return frames

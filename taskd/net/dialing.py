@@ -46,6 +46,7 @@ class Dialer:
         self._other_versions: set[str] = set()  # addresses that have just led to a scheduler of another version
         self._tasks: dict[int | str, asyncio.Task[None]] = {}
         self._wake: dict[int | str, asyncio.Event] = {}
+        self._tried: dict[int | str, asyncio.Event] = {}  # set when the first attempt has ended, in any way
 
     async def stop(self) -> None:
         """Stop connecting."""
@@ -61,8 +62,14 @@ class Dialer:
                 self._wake[target].set()
             return
         self._wake[target] = asyncio.Event()
+        self._tried[target] = asyncio.Event()
         task = self._tasks[target] = asyncio.get_running_loop().create_task(self._dial_for_ever(target))
         task.add_done_callback(lambda task: self._forget(target, task))
+
+    async def wait_until_tried(self) -> None:
+        """Wait until each present target has answered or failed once."""
+        for tried in tuple(self._tried.values()):
+            await tried.wait()
 
     def drop(self, target: int) -> None:
         """Stop connecting to this target."""
@@ -74,11 +81,13 @@ class Dialer:
     def _forget(self, target: int | str, task: asyncio.Task[None]) -> None:
         if self._tasks.get(target) is task:
             del self._tasks[target], self._wake[target]
+            self._tried.pop(target).set()
 
     async def _dial_for_ever(self, target: int | str) -> None:
         wait_s = 0.0
         missed_since = monotonic()
         wake = self._wake[target]
+        tried = self._tried[target]
         while True:
             if wait_s:
                 with contextlib.suppress(TimeoutError):
@@ -94,6 +103,7 @@ class Dialer:
                 isinstance(target, str) or self._address_book.is_met(target) or self._unmet.take(now)
             ):
                 connection = await self.dial_any(addresses, target if isinstance(target, int) else None)
+            tried.set()
             if connection is not None:
                 await connection.ended
                 wait_s = REDIAL_MIN_S

@@ -50,6 +50,7 @@ GUARD_S = 1.0
 HEARD_PER_S_MAX = 1000  # New or changed mDNS records per second. A LAN full of printers has a few hundred in total.
 HEARD_KEPT_MAX = 20_000  # Names of any service that the mDNS library remembers.
 _NAME = re.compile(r"[0-9a-f]{32}")  # A node announces itself under its store id.
+_CLUSTER_NAME = re.compile(r"[\w.-]{1,63}", re.ASCII)  # Version 0.9.0 announces none.
 # Bridges and tunnels of containers and virtual machines. No other machine of the LAN is behind them.
 _VIRTUAL = re.compile(r"(docker|veth|br-|virbr|vnet|cni|flannel|cali|podman|lxc|lxd|kube|vmnet|vboxnet|tap|zt)")
 
@@ -59,11 +60,12 @@ class HintTaker(Protocol):
 
     port: int
     hosts: tuple[str, ...]
+    cluster: str
 
     def add_hint(self, node_id: int, addresses: Sequence[str], name: str) -> None: ...
     def remove_hint(self, node_id: int, name: str) -> None: ...
     def add_twin(self, addresses: Sequence[str]) -> None: ...
-    def add_stranger(self, address: str) -> None: ...
+    def add_stranger(self, address: str, cluster: str = "") -> None: ...
 
 
 Adapters = Iterable[ifaddr.Adapter]
@@ -148,7 +150,7 @@ class Discovery:
         self._ids_by_name: dict[str, int] = {}
         self._networks: list[Network] = []
         self._problem = ""
-        self._has_other = False  # a cluster with another key was found
+        self._has_other = False  # a cluster with another key or name was found
 
     async def run(self) -> None:
         """Announce and listen, and start again whenever the machine's addresses change. Runs until cancelled."""
@@ -234,6 +236,7 @@ class Discovery:
             "id": str(self._node.node_id),
             "boot": str(self._node.boot),
             "cluster": ",".join(self._fingerprints()),
+            "name": self._mesh.cluster,
             "roles": ",".join(self._node.roles),
         }
         return ServiceInfo(
@@ -270,9 +273,12 @@ class Discovery:
         if not is_known or not info.port:
             return
         clusters = (info.properties.get(b"cluster") or b"").decode(errors="replace").split(",")
-        if not set(clusters) & set(self._fingerprints()):
+        has_our_key = bool(set(clusters) & set(self._fingerprints()))
+        # Machines with one home directory share the key, and only the names of their clusters differ.
+        cluster = (info.properties.get(b"name") or b"").decode(errors="replace")
+        if not has_our_key or (_CLUSTER_NAME.fullmatch(cluster) and cluster != self._mesh.cluster):
             address = next(iter(info.parsed_addresses(IPVersion.All)), "?")
-            self._mesh.add_stranger(address)
+            self._mesh.add_stranger(address, cluster if has_our_key else "")
             # For a user who starts a second cluster by mistake. Logged once, and not on a worker that has a leader.
             if not self._has_other and ("scheduler" in self._node.roles or not self._has_leader()):
                 self._has_other = True

@@ -8,6 +8,7 @@ on the listening port.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import socket
 from collections import Counter
@@ -45,6 +46,7 @@ PEERS_PER_HOST_MAX = 1536
 BOOTS_KEPT = 8192  # Nodes that are remembered after they have connected, to count reconnects.
 TWINS_MAX = 4  # A twin is another node with our own node id. This many twins are checked at the same time.
 TWIN_REDIAL_S = 10.0
+FIRST_ANSWERS_S = 5.0  # As long as a handshake may take.
 
 _CALLS = (msg.Request, msg.RequestPart, msg.Response, msg.ResponsePart, msg.Taken, msg.Abandon)
 Log = Callable[..., None]
@@ -103,6 +105,7 @@ class Mesh:
         self.standing = standing
         self.reconnects = 0  # reconnects of peers since this process started
         self.port = 0
+        self.taken_port = 0  # the usual port, if another program has it
         self.hosts: tuple[str, ...] = ()  # addresses that we listen on; empty: all
         self._listen = listen
         self._join = join
@@ -143,6 +146,12 @@ class Mesh:
             if address not in self._join:  # Also dial schedulers that we knew before the restart.
                 self._dialer.start(node_id)
 
+    async def wait_for_first_answers(self) -> None:
+        """After `start`: wait until each known address has answered or failed once, for at most FIRST_ANSWERS_S."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(FIRST_ANSWERS_S):
+                await self._dialer.wait_until_tried()
+
     def _start_listening(self) -> None:
         for address in self._listen or ("",):
             host, port = split_address(address) if address else ("", PORT_DEFAULT)
@@ -155,6 +164,7 @@ class Mesh:
                     text = f"cannot listen on {address}: {error.strerror}{advice}"
                     raise ConfigError(text, field="network.listen") from None
                 listening = listener(host, 0)
+                self.taken_port = port
             if host:
                 self.hosts = (*self.hosts, host)
             self._acceptors.append(Acceptor(listening, self._admit, self._accept, self._note_trouble))
@@ -283,10 +293,14 @@ class Mesh:
         """An announcement was withdrawn."""
         self.address_book.remove(node_id, name)
 
-    def add_stranger(self, address: str) -> None:
-        """A scheduler with another cluster key has announced itself. It is reported again as long as it answers."""
-        problem = "runs a scheduler with another cluster key"
-        self.dial_errors.note(address, DialCause.KEY, problem, monotonic() + REMEMBERED_S)
+    def add_stranger(self, address: str, cluster: str = "") -> None:
+        """A scheduler with another cluster key, or with our key and the name `cluster`, has announced itself. It is
+        reported again as long as it answers."""
+        cause, problem = DialCause.KEY, "runs a scheduler with another cluster key"
+        if cluster:
+            cause = DialCause.OTHER
+            problem = f"runs a scheduler of the cluster {cluster!r}, and [node] cluster is {self.cluster!r} here"
+        self.dial_errors.note(address, cause, problem, monotonic() + REMEMBERED_S)
 
     def add_twin(self, addresses: Sequence[str]) -> None:
         """Another store or process announces itself with our node id. Connect to it, so that both sides notice."""

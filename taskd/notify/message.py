@@ -43,7 +43,7 @@ def message_of(subject: MessageSubject, results: Iterable[Result], *, only_failu
     # A retry of some entries can succeed while other entries of its array have still failed.
     units = [unit for task in tasks for unit in entries.get(task.id, [task])]
     is_success = all(result.state == "succeeded" for result in (*tasks, *units))
-    if _is_cancelled_by_user(tasks) or (only_failures and not any(map(_has_failed, tasks))):
+    if _is_cancelled_by_owner(tasks) or (only_failures and not any(map(_has_failed, tasks))):
         return None
     counts = _counts(units) if len(units) > 1 else _state(units[0])
     lines = [counts, *_reasons(tasks, entries), "", *_next_commands(subject, tasks, bool(entries), is_success)]
@@ -51,14 +51,14 @@ def message_of(subject: MessageSubject, results: Iterable[Result], *, only_failu
     return NotifyMessage(_shortened(f"taskd: {subject.title}: {counts}"), body, is_success)
 
 
-def _is_cancelled_by_user(tasks: Sequence[Result]) -> bool:
-    """Whether a user has cancelled everything, and so already knows the end."""
+def _is_cancelled_by_owner(tasks: Sequence[Result]) -> bool:
+    """Whether the owner has cancelled everything, and so already knows the end."""
     return all(task.state == "cancelled" for task in tasks) and not all(map(_has_failed, tasks))
 
 
 def _has_failed(task: Result) -> bool:
     if task.state == "cancelled":
-        return task.reason_code == "dependency"
+        return task.reason_code in ("dependency", "administrator")
     return task.state != "succeeded"
 
 

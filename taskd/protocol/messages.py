@@ -8,13 +8,14 @@ are bytes. TaskSpec, Record, Outcome and Report (core/tasks/spec.py) are nested 
 from __future__ import annotations
 
 import re
+from math import inf
 from typing import Annotated, Literal, TypeVar, Union
 
-from msgspec import Meta, Struct, structs
+from msgspec import Meta, Struct, json, structs
 
 from taskd.formats.limits import CONCURRENCY_MAX, RETRIES_MAX, SIGNAL_MAX
 
-PROTOCOL_VERSION = 11  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
+PROTOCOL_VERSION = 13  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
 
 TaskId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 StoreId = Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -51,8 +52,6 @@ GPUS_MAX = 64  # GPUs in the Usage message of one worker.
 PROGRESS_CHARS_MAX = 200  # A task's progress text fits on one line.
 NODE_PROBLEMS_MAX = 20
 PROBLEM_CHARS_MAX = 1000
-FORGOTTEN_S = 7 * 86_400.0
-FORGOTTEN_MAX = 1000
 METADATA_BYTES_MAX = 256 << 10
 ANSWER_BYTES_AHEAD_MAX = 4 << 20  # Bytes of a relayed answer that may be sent before the caller has read them.
 
@@ -175,8 +174,8 @@ class TaskRow(Part, frozen=True):
 
 
 class NodeRow(Part, frozen=True):
-    """What the cluster remembers of a node across restarts. A row without roles means that the node was forgotten at
-    `seen_s`. Every scheduler deletes such rows after FORGOTTEN_S and keeps at most the latest FORGOTTEN_MAX."""
+    """What the cluster remembers of a node across restarts: as JSON, the value of a MetadataRow of the kind "node". A
+    row without roles means that the node was forgotten at `seen_s`."""
 
     node_id: Unsigned
     name: Name
@@ -185,17 +184,20 @@ class NodeRow(Part, frozen=True):
     seen_s: float
     has_stopped: bool = False  # the node is disconnected because it was stopped on purpose
     excused_until_s: Moment = 0.0  # from the node's last offer
+    version_vector: tuple[CommitId, ...] = ()  # of a scheduler: it has at least these commits
 
 
-MetadataKind = Literal["queue", "schedule", "mark"]
+decode_node = json.Decoder(NodeRow).decode
+
+MetadataKind = Literal["queue", "schedule", "node", "mark"]
+MetadataKey = tuple[MetadataKind, str, str]  # kind, owner and name
 
 
 class MetadataRow(Part, frozen=True):
-    """A queue, a schedule, or a watermark (kind "mark").
+    """A queue, a schedule, a node, or a watermark (kind "mark").
 
-    Of two versions of a queue or schedule, the greater commit id wins; of two watermarks, the greater number. An empty
-    value, or a watermark's infinite number, means that the row was deleted at `changed_s`. Every scheduler removes
-    deleted rows after FORGOTTEN_S.
+    Of two versions of a watermark, the greater number wins; of any other row, the greater commit id. In a commit, a row
+    with an infinite number is a removal. Removals are not stored.
     """
 
     kind: MetadataKind
@@ -204,12 +206,28 @@ class MetadataRow(Part, frozen=True):
     value: Annotated[bytes, Meta(max_length=METADATA_BYTES_MAX)]  # JSON; a watermark has a format of its own
     number: float
     changed_s: float
-    commit_id: CommitId
+    commit_id: CommitId  # of the last change
+    created: CommitId  # the commit that added the row
 
     @property
-    def key(self) -> tuple[str, str, str]:
+    def key(self) -> MetadataKey:
         """The row's primary key."""
         return (self.kind, self.owner, self.name)
+
+    @property
+    def is_removal(self) -> bool:
+        return self.number == inf
+
+    def removal(self) -> MetadataRow:
+        """What a commit contains to remove this row."""
+        return structs.replace(self, value=b"", number=inf)
+
+    def apply_to(self, rows: dict[MetadataKey, MetadataRow]) -> None:
+        """Write this row or removal to a table."""
+        if self.is_removal:
+            rows.pop(self.key, None)
+        else:
+            rows[self.key] = self
 
 
 class NodeInfo(Part, frozen=True):
@@ -267,6 +285,7 @@ class Offer(Part, frozen=True):
     # If the worker is stopped now, nobody misses it before this time (UTC), because it is paused or outside its hours.
     excused_until_s: Moment = 0.0
     closed_by: ClosedBy = ""
+    task_user: Name = ""  # the user of handlers, and of commands unless they run as lent users or as their submitters
 
     @property
     def full_capacity(self) -> dict[str, int]:
@@ -591,13 +610,12 @@ class Page(Message, frozen=True):
     term: Term
     number: Unsigned
     rows: tuple[TaskRow, ...]
-    nodes: tuple[NodeRow, ...]
     version_vector: tuple[CommitId, ...]
     is_last: bool
     present: tuple[TaskId, ...] | None = None
     after: Annotated[bytes, Meta(max_length=16)] = b""
     until: Annotated[bytes, Meta(max_length=16)] = b""
-    metadata: tuple[MetadataRow, ...] = ()  # the last pages carry all metadata rows
+    metadata: tuple[MetadataRow, ...] = ()  # the last pages carry all metadata, as of `version_vector`
 
 
 class PageTaken(Message, frozen=True):
@@ -616,7 +634,6 @@ class Replicate(Message, frozen=True):
     term: Term
     lsn: Unsigned
     rows: tuple[TaskRow, ...]
-    nodes: tuple[NodeRow, ...]
     purged: tuple[TaskId, ...]
     version_vector: tuple[CommitId, ...]
     is_last: bool

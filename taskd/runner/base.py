@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import Entry, ErrorInfo, Outcome, Report, encodable, encode, error_info
-from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, id_text
+from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted
 from taskd.supervisor.machine_check import MACHINE_ERROR
 
 OnProgress = Callable[[list[AttemptStarted], list[AttemptEnded]], None]
@@ -95,11 +95,7 @@ class WorkerContext(Struct, frozen=True):
             "TASKD_FENCE": key.fence,
             "TASKD_SOCKET": self.socket,
         }
-        if entry is not None:
-            variables["TASKD_ARRAY_ID"] = id_text(entry.array)
-            variables["TASKD_INDEX"] = str(entry.number)
-            variables["TASKD_ITEM"] = entry.item
-        return variables
+        return variables if entry is None else variables | entry.variables()
 
 
 def base_environment(inherited: Sequence[str] = INHERITED) -> dict[str, str]:

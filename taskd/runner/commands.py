@@ -1,7 +1,7 @@
 """Runs `command` tasks: programs in any language, each in a session of its own.
 
 This is the worker's side: it turns a task into a request to the supervisor, and the supervisor's answer into a report.
-A shim (supervisor/shim.py) sets up the environment that docs/reference/task-environment.md describes. Commands continue
+A shim (supervisor/shim/) sets up the environment that docs/reference/task-environment.md describes. Commands continue
 while the worker restarts: the supervisor keeps a note with the data that the next worker needs.
 """
 
@@ -44,6 +44,7 @@ from taskd.supervisor.messages import (
     ProcessEnded,
     SignalProcess,
 )
+from taskd.supervisor.shim.task_files import INPUTS_VARIABLE
 from taskd.system.programs import SHELL
 
 CLOSE_S_MAX = 15.0
@@ -145,7 +146,7 @@ class CommandRunner:
             self._supervisor.forget([capture.key.fence for capture in captures])
 
     def start_with_files(self, begin: Begin, stored: Sequence[int]) -> None:
-        """Start an attempt. `stored` are its open files, as `StoredFiles.of` takes them; the caller closes them."""
+        """Start an attempt. `stored` are its open files: see StartProcess. The caller closes them."""
         key = begin.key
         spec = begin.spec
         files: list[int] = []
@@ -171,6 +172,7 @@ class CommandRunner:
             timeout_s=spec.timeout_s,
             grace_s=spec.grace_s,
             returns_files=spec.files is not None and bool(spec.files.fetch),
+            directory=_directory_of(key, spec),
         )
         if advice := _advice_for_missing_module(spec):
             self._module_advice[key.fence] = advice
@@ -249,6 +251,13 @@ class CommandRunner:
             self._idle.set_result(None)
 
 
+def _directory_of(key: AttemptKey, spec: TaskSpec) -> str:
+    """See `StartProcess.directory`."""
+    if spec.exec_of is not None and spec.exec_of.fence:
+        return spec.exec_of.fence
+    return key.fence if spec.type == "command" and not os.path.isabs(spec.cwd) else ""
+
+
 def _prints_result(spec: TaskSpec) -> bool:
     return spec.entry is not None and bool(spec.entry.parameters)
 
@@ -267,6 +276,7 @@ def _advice_for_missing_module(spec: TaskSpec) -> str:
 def note(key: AttemptKey, spec: TaskSpec) -> Note:
     """The facts about this attempt that the worker needs after a restart."""
     env = {name: value for name, value in spec.env.items() if name.startswith(WORKER_VARIABLES)} if spec.env else {}
+    env.pop(INPUTS_VARIABLE, None)  # The command has a copy of that file.
     entry = None
     if spec.entry is not None and spec.entry.parameters:
         entry = structs.replace(spec.entry, parameters=dict.fromkeys(spec.entry.parameters, ""))

@@ -17,7 +17,6 @@ import asyncio
 import codecs
 import contextlib
 import os
-import signal
 import socket
 import string
 import time
@@ -34,6 +33,7 @@ from yarl import URL
 
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import (
+    LATE_SUCCESS,
     RESULT_BYTES_MAX,
     SECRET_REFERENCE,
     ErrorInfo,
@@ -43,11 +43,12 @@ from taskd.core.tasks.spec import (
     TaskSpec,
     error_info,
 )
+from taskd.errors import NO_ANSWER_TYPE
 from taskd.formats.urls import public_url
 from taskd.formats.values import retry_after_s
 from taskd.protocol.messages import AttemptKey, AttemptStarted
 from taskd.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, ended
-from taskd.supervisor.task_files import ERROR_BYTES_MAX, Fault
+from taskd.supervisor.shim.task_files import ERROR_BYTES_MAX, Fault
 from taskd.version import VERSION
 
 CONNECT_S_MAX = 30.0
@@ -57,6 +58,8 @@ EXCERPT_BYTES = 1024  # How much of an error response is shown.
 DISCARDED_BYTES_MAX = 64 << 20  # How much is read of a good answer that is too large to keep.
 RETRY_AFTER_S_MAX = 86400.0
 WARNING_CHARS_MAX = 200
+NO_ANSWER = ErrorInfo(NO_ANSWER_TYPE, "the service may still be working, so a later call may run beside this one")
+FINISHED_LATE = ErrorInfo(LATE_SUCCESS, "the call should have stopped, but the service has finished it all the same")
 _BODYLESS = ("GET", "HEAD", "DELETE")  # These methods have a body only if the task has params.
 _HOST_NAME_CODECS = ("idna", "punycode")  # They are no charsets, and take minutes for a megabyte.
 _COMPRESSIONS = ("gzip", "deflate", "br", "zstd", "compress")
@@ -98,7 +101,7 @@ class _RunningCall(Struct):
     is_by_type: bool  # The URL comes from this worker's settings, so another worker has another service.
     started_s: float
     timer: asyncio.TimerHandle  # reports the call as started
-    cancel_signal: signal.Signals = signal.SIGTERM  # the signal to report if the call is cancelled
+    is_in_grace: bool = False  # The call was asked to stop.
 
 
 class HttpCalls(Protocol):
@@ -170,35 +173,34 @@ class HttpRunner:
             task.add_done_callback(partial(self._done, begin.key))
 
     def terminate(self, key: AttemptKey) -> None:
-        """Cancel the call. HTTP has no gentler way to stop a request."""
-        self._interrupt(key, signal.SIGTERM)
+        """Keep waiting for the answer. HTTP cannot ask a service to stop, and most services continue when the
+        connection closes. So the call keeps its slot and its limits during the grace period."""
+        if (running := self._running.get(key)) is not None:
+            running.is_in_grace = True
 
     def kill(self, key: AttemptKey) -> None:
-        """Cancel the call."""
-        self._interrupt(key, signal.SIGKILL)
+        """Close the connection of the call."""
+        if (running := self._running.get(key)) is not None:
+            running.task.cancel()
 
     async def close(self) -> None:
         """Cancel the running calls, report their ends, and close all connections."""
         for key in self._running:
-            self._interrupt(key, signal.SIGKILL)
+            self.kill(key)
         while self._running:
             await asyncio.wait([running.task for running in self._running.values()])
         self._ends.close()
         await self._calls.close()
 
-    def _interrupt(self, key: AttemptKey, number: signal.Signals) -> None:
-        running = self._running.get(key)
-        if running is not None:
-            running.cancel_signal = number
-            running.task.cancel()
-
     def _done(self, key: AttemptKey, task: asyncio.Task[CallResult]) -> None:
         running = self._running.pop(key)
         running.timer.cancel()
         if task.cancelled():
-            self._ends.add(ended(key, Outcome.SIGNAL, Report(signal=int(running.cancel_signal)), running.started_s))
+            self._ends.add(ended(key, Outcome.EXCEPTION, Report(error=NO_ANSWER), running.started_s))
             return
         call = task.result() if (error := task.exception()) is None else unexpected_failure(error)
+        if running.is_in_grace and call.error is None:
+            call = msgspec.structs.replace(call, error=FINISHED_LATE)
         warnings = (call.warning,) if call.warning else ()
         report = Report(result=call.result, error=call.error, warnings=warnings, retry_after_s=call.retry_after_s)
         outcome = _outcome_of(call, is_by_type=running.is_by_type)

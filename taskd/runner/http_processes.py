@@ -51,8 +51,11 @@ class CallsAsTaskUser:
 
     async def call(self, key: AttemptKey, spec: TaskSpec) -> CallResult:
         """See HttpCalls."""
+        # The URL of a service may contain a password. Without an origin, the process runs as the user of handlers, so
+        # that the owner's commands cannot read its memory.
+        origin = spec.origin if spec.type == "http" else ""
         try:
-            process = self._process_for(spec.owner, spec.origin)
+            process = self._process_for(spec.owner, origin)
         except OSError as error:
             return CallResult(
                 error=error_info(error_type(error), f"the worker cannot start it: {error}"), is_sent=False

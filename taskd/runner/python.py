@@ -127,13 +127,15 @@ class PythonRunner:
             self.start_with_files(begin, ())
 
     def start_with_files(self, begin: Begin, stored: Sequence[int]) -> None:
-        """Start an attempt. `stored` are the open files of `spec.files.needed`; the caller closes them."""
+        """Start an attempt. `stored` are the open files of `spec.files.needed`, and then that of TASKD_INPUTS if the
+        task has one. The caller closes them."""
+        names = begin.spec.files.needed if begin.spec.files is not None else ()
+        archives = stored[: len(names)]
         files: list[int] = []
         try:
-            for descriptor in stored:
+            for descriptor in archives:
                 files.append(os.dup(descriptor))
-            names = begin.spec.files.needed if begin.spec.files is not None else ()
-            process = self._process_for(begin.spec, dict(zip(names, stored, strict=True)))
+            process = self._process_for(begin.spec, dict(zip(names, archives, strict=True)), stored[len(names) :])
         except (msgspec.DecodeError, ValueError, OSError) as error:
             close_all(files)
             self.ends.add(not_started(begin.key, error_info(error_type(error), str(error))))
@@ -181,8 +183,8 @@ class PythonRunner:
         line = command_line(spec, (program, "-c", START), transfer if stored else None, self.context, self.supervisor)
         return ProcessKind(spec.owner, spec.origin, line, spec.resources, params.executor, params.modules, stored)
 
-    def _process_for(self, spec: TaskSpec, files: Mapping[str, int]) -> PythonProcess:
-        """`files` are the open files of a task, by name. Raises OSError, and what `_kind_of` raises."""
+    def _process_for(self, spec: TaskSpec, files: Mapping[str, int], inputs: Sequence[int]) -> PythonProcess:
+        """`files` are the open archives of a task, by name. Raises OSError, and what `_kind_of` raises."""
         kind = self._kind_of(spec)
         staying = [process for process in self.processes if not process.is_leaving]
         free = sorted((process for process in staying if process.begin is None), key=attrgetter("started_s"))
@@ -192,9 +194,8 @@ class PythonRunner:
         if free and len(staying) >= self._processes_max:
             free[0].leave()
         self._count += 1
-        process = PythonProcess(
-            self, f"{self.context.worker}.python.{self._count}", spec, kind, [files[name] for name in kind.stored]
-        )
+        stored = [*(files[name] for name in kind.stored), *inputs]
+        process = PythonProcess(self, f"{self.context.worker}.python.{self._count}", spec, kind, stored)
         self.processes.append(process)
         return process
 
@@ -205,7 +206,7 @@ class PythonProcess:
     def __init__(
         self, owner: PythonRunner, name: str, spec: TaskSpec, kind: ProcessKind, stored: Sequence[int]
     ) -> None:
-        """`spec` is its first task. `stored` are the open files of `kind.stored`; the caller closes them. Raises
+        """`spec` is its first task. `stored` are the open files for its shim; the caller closes them. Raises
         OSError."""
         self.kind = kind
         self.begin: Begin | None = None

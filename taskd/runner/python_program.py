@@ -77,6 +77,8 @@ class Process:
             work = files.load_text(params["work"])
             if not self._is_started:
                 self._start(params, work, files)
+            if work.get("has_joblib_backend"):
+                _register_joblib_backend()
             self._update_variables(work, files)
             began = time.perf_counter()
             outcomes = [self._call(work["function"], arguments, files) for arguments in work["calls"]]
@@ -351,6 +353,14 @@ class WarningRecorder:
 
 
 # -- Files -------------------------------------------------------------------------------------------------------------
+
+
+def _register_joblib_backend() -> None:
+    """Let calls name the backend "taskd", as their client can. Nested calls use threads: see taskd/joblib.py, which
+    this Python may not have."""
+    with contextlib.suppress(ImportError):
+        parallel = importlib.import_module("joblib.parallel")
+        parallel.BACKENDS.setdefault("taskd", parallel.ThreadingBackend)
 
 
 def _make_importable(files: ReceivedFiles, name: str) -> str:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from taskd.core.tasks.spec import TaskSpec
+from taskd.core.tasks.spec import NOTIFY, TaskSpec
 from taskd.files.staging import FileTransfer
 from taskd.runner.base import WorkerContext
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.messages import UMASK_DEFAULT, CommandLine, ProcessLimits, StartProcess, encode
-from taskd.supervisor.task_setup import cache_keys
-
-NOWHERE = ("", 0)  # A directory that no machine has.
+from taskd.supervisor.shim.task_files import INPUTS_VARIABLE
+from taskd.supervisor.shim.task_setup import cache_keys
 
 
 def command_line(
@@ -22,13 +21,15 @@ def command_line(
     supervisor: SupervisorClient,
 ) -> CommandLine:
     """What the shim runs for a task. Two tasks with equal values can share a process."""
-    # Another user might not be able to write in the submitter's directory.
     is_same_user = context.runs_as_submitter or spec.owner == supervisor.user
     return CommandLine(
         argv=tuple(argv),
         environment={**spec.env, **spec.secrets},
         cwd=spec.cwd,
-        submit_dir=spec.submit_dir if spec.submit_dir is None or is_same_user else NOWHERE,
+        submit_dir=spec.submit_dir,
+        runs_as_submitter=is_same_user,
+        needs_home=is_same_user and spec.type != NOTIFY and "HOME" not in spec.env,
+        has_inputs=INPUTS_VARIABLE in spec.env,
         has_secret_path="PATH" in spec.secrets,
         umask=UMASK_DEFAULT if spec.umask is None else spec.umask,
         input=spec.input,
@@ -42,7 +43,8 @@ def command_line(
 def start_message(
     name: str, spec: TaskSpec, line: CommandLine, stored: Sequence[int], context: WorkerContext
 ) -> StartProcess:
-    """The message, without its fields about open files. `stored` are those of `line.files`. Raises OSError."""
+    """The message, without its fields about open files. `stored` are those for the shim. Raises OSError."""
+    archives = stored[: len(stored) - line.has_inputs]
     return StartProcess(
         name=name,
         command=encode(line),
@@ -50,7 +52,7 @@ def start_message(
         user=spec.owner if context.runs_as_submitter else "",
         owner=spec.owner,
         origin=spec.origin,
-        cached=cache_keys(line.files, stored) if line.files is not None else {},
+        cached=cache_keys(line.files, archives) if line.files is not None else {},
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import math
 import os
@@ -18,6 +19,7 @@ import msgspec
 
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, encode, error_info
 from taskd.errors import ConfigError
+from taskd.files.directory_query import DirectoryState, StateQuery
 from taskd.ipc.asyncio_loop import AsyncioWatcher
 from taskd.ipc.frames import FrameStream, close_all
 from taskd.ipc.loop import FrameChannel
@@ -96,6 +98,8 @@ class SupervisorClient:
         # start tickets (start_ticket.py) of the processes that are not known to have started
         self._tickets: dict[str, int] = {}
         self._check: asyncio.Future[list[Problem]] | None = None  # the check that the supervisor has not yet answered
+        self._directory_checks: dict[int, asyncio.Future[list[DirectoryState]]] = {}  # by call
+        self._calls = itertools.count()
         self._silent_probes = 0
         self._lost_at = 0.0  # monotonic
 
@@ -167,6 +171,23 @@ class SupervisorClient:
         self._configure_message = msgspec.structs.replace(self._configure_message, data_bytes_max=bytes_max)
         if self._channel is not None and not self._has_other_protocol:
             self._send(self._configure_message)
+
+    # -- Kept directories ----------------------------------------------------------------------------------------------
+
+    async def directory_states(self, query: StateQuery) -> list[DirectoryState]:
+        """The answer to a query. The caller needs a timeout, because no answer comes if the connection is lost."""
+        call = next(self._calls)
+        self._directory_checks[call] = self._loop.create_future()
+        self._send(msg.CheckDirectories(call, query))
+        try:
+            return await self._directory_checks[call]
+        finally:
+            del self._directory_checks[call]
+
+    def make_room(self, free_bytes: int) -> None:
+        """See MakeRoom."""
+        if self._channel is not None:
+            self._send(msg.MakeRoom(free_bytes))
 
     # -- Processes -----------------------------------------------------------------------------------------------------
 
@@ -406,6 +427,9 @@ class SupervisorClient:
         self._silent_probes = 0
         if isinstance(message, msg.MachineChecked):
             self._end_check(message.problems)
+        elif isinstance(message, msg.DirectoriesChecked):
+            if (check := self._directory_checks.get(message.call)) is not None and not check.done():
+                check.set_result(message.states)
         elif isinstance(message, msg.GpuReport):
             self._on_gpus(message)
         elif isinstance(message, msg.News):

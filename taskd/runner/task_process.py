@@ -86,7 +86,7 @@ class TaskProcess:
 
         Args:
             message: Its fields about open files are filled in here.
-            stored: The open files of its FileTransfer. The caller closes them.
+            stored: The open files for its shim. The caller closes them.
             shares_output: The process writes to the worker's files itself, and not through its shim. This is only for
                 the administrator's own code.
         """

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Annotated, Any, Literal
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
 from taskd.formats.limits import LIMIT_MAX, PRIORITY_MAX
@@ -130,9 +130,11 @@ class OwnWorker(Answer, frozen=True):
 
 
 class Reloaded(Answer, frozen=True):
-    """The end of a reload. `errors`: what could not be loaded, and why."""
+    """The end of a reload. `errors`: what could not be loaded, and why. `needs_restart`: the changed settings that
+    only a restart applies, as `section.key`."""
 
     errors: list[str]
+    needs_restart: list[str] = []
 
 
 class Nodes(Answer, frozen=True):
@@ -168,13 +170,21 @@ class SupervisorView(Answer, frozen=True):
     shared_user: str = ""
 
 
+class MovedPort(Answer, frozen=True):
+    """A scheduler listens on the TCP port `port`, because another program had the port `usual` at its start."""
+
+    node: str
+    usual: int
+    port: int
+
+
 class ClusterView(Answer, frozen=True):
     """The cluster as the leader sees it, or as the node that was asked sees it if no leader can be reached. `term`
     counts changes of leaders. `health` is ok if there are no `problems`, and down without a leader; `why` has their
     texts in one line. Only the leader knows the numbers of workers, slots and tasks (`by_leader`), and why it refuses
     new tasks (`refuses`, empty if it accepts them). `drained` workers and slots get no new tasks. `state_dir` and
     `supervisor` are those of the node that was asked. `read`: the setting of the leader, then that of the scheduler
-    that was asked, if it differs.
+    that was asked, if it differs. `moved_ports` are those of the leader and of the node that was asked.
     """
 
     cluster: str
@@ -203,6 +213,7 @@ class ClusterView(Answer, frozen=True):
     read: tuple[str, ...] = ()
     shares_database: bool = False  # The schedulers have one PostgreSQL database.
     problems: tuple[ProblemView, ...] = ()
+    moved_ports: tuple[MovedPort, ...] = ()
 
     def with_problems(self, problems: Sequence[ProblemView]) -> ClusterView:
         """This view with these problems, and with the `health` and `why` that follow from them."""
@@ -216,14 +227,14 @@ class ClusterView(Answer, frozen=True):
 
 
 class QueueRequest(RequestBody, frozen=True):
-    """All settings of a queue; a missing field gets its default. `at_once`: how many of the queue's tasks may run at
-    the same time; null: as many as fit. Queues with a higher `priority` go first. `rate`: how many tasks may start in a
-    second, at even intervals."""
+    """Changes to the settings of a queue; a missing field keeps its value. `at_once`: how many of the queue's tasks may
+    run at the same time; null: as many as fit. Queues with a higher `priority` go first. `rate`: how many tasks may
+    start in a second, at even intervals; null: no limit."""
 
-    at_once: Annotated[int, Meta(ge=1, le=LIMIT_MAX)] | None = None
-    rate: Annotated[float, Meta(ge=1 / 86400, le=1000)] | None = None
-    paused: bool = False
-    priority: Annotated[int, Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0
+    at_once: Annotated[int, Meta(ge=1, le=LIMIT_MAX)] | UnsetType | None = UNSET
+    rate: Annotated[float, Meta(ge=1 / 86400, le=1000)] | UnsetType | None = UNSET
+    paused: bool | UnsetType = UNSET
+    priority: Annotated[int, Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] | UnsetType = UNSET
 
 
 class QueueView(Answer, frozen=True):
@@ -285,7 +296,7 @@ class FreeRequest(RequestBody, frozen=True):
 
 class HandlerView(Answer, frozen=True):
     """A type of handler, the JSON Schema of its params, and the workers that run it. `retries` and `timeout` (0: none)
-    apply to tasks that do not set their own."""
+    apply to tasks that do not set their own. `concurrency` is the most calls that share a process on any worker."""
 
     type: str
     summary: str
@@ -294,6 +305,7 @@ class HandlerView(Answer, frozen=True):
     nodes: list[int]
     retries: int = 0
     timeout: float = 0.0
+    concurrency: int = 1
 
 
 class Handlers(Answer, frozen=True):

@@ -64,6 +64,7 @@ class JobView(Answer, frozen=True):
     env: dict[str, str]  # the variables SLURM_*; empty unless the caller is the owner or an administrator
     cpu_s: float
     memory_peak_bytes: int
+    cancelled_by: str | None = None  # who has cancelled the job, if that was not its owner
 
 
 class JobAttempts(RequestBody, frozen=True):

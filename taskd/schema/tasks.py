@@ -92,11 +92,15 @@ class SubmitDirectory(RequestBody, frozen=True):
     """The submitter's working directory.
 
     A command without `cwd` and without files starts there if it runs as this user, on a worker where this path has the
-    same inode number.
+    same inode number and the same owner.
     """
 
     path: Annotated[str, Meta(max_length=4096, pattern="^/")]
     inode: Annotated[int, Meta(ge=1)]
+    # The owner of the directory. If this is null, owners are not compared.
+    uid: Annotated[int, Meta(ge=0, le=(1 << 32) - 1)] | None = None
+    # If true, such a worker returns the task while it lacks the directory. Otherwise the command gets a private one.
+    required: bool = False
 
 
 class LocalPackageRequest(RequestBody, frozen=True):
@@ -122,6 +126,7 @@ class ProjectRequest(RequestBody, frozen=True):
     may_download_python: bool = False  # False: only workers that have one of `pythons` get the task.
     local_packages: Annotated[tuple[LocalPackageRequest, ...], Meta(max_length=200)] = ()
     wheelhouse: Path = ""  # a key of `data`: packages come only from the wheels in that directory
+    list_directory: Path = ""  # uv runs here, and reads the nearest pyproject.toml or uv.toml with settings.
 
 
 class Submission(RequestBody, frozen=True):
@@ -205,6 +210,8 @@ class Selection(RequestBody, frozen=True):
     """Tasks by id (or an unambiguous end of an id, or `last`), or by their properties. All given fields must match;
     several values of one field match any of them. `states` also takes `unfinished` and `finished`.
 
+    Without `ids` or `owners`, only the caller's own tasks are selected. `owners` also takes `me` and `all`.
+
     A field that is given must not be empty: an empty list of ids must never come to mean all tasks."""
 
     ids: Annotated[tuple[Name, ...], Meta(min_length=1)] = ()
@@ -277,6 +284,17 @@ class ErrorView(Answer, frozen=True):
     traceback: str = ""
 
 
+class LeftFilesView(Answer, frozen=True):
+    """The new and changed files that were in a command's directory at its end, and were not returned. Its worker keeps
+    them for a while."""
+
+    count: int
+    bytes: int
+    largest_bytes: int
+    notable: bool  # There was no `fetch`, a pattern has matched nothing, or more bytes have stayed than came back.
+    lost: bool  # The worker had no room to keep them.
+
+
 class AttemptView(Answer, frozen=True):
     """One attempt of a task. `outcome` is null while it is open."""
 
@@ -300,6 +318,7 @@ class AttemptView(Answer, frozen=True):
     cpu_s: float = 0.0
     missed_submit_dir: bool = False  # The attempt started in its private directory, not in `submit_dir`.
     warnings: tuple[str, ...] = ()  # for example, that leftover processes of the attempt were killed
+    left: LeftFilesView | None = None  # null if there was nothing to keep, or if only the worker knows
 
 
 class FilesView(Answer, frozen=True):
@@ -323,7 +342,7 @@ class TaskResult(Answer, frozen=True):
     error: ErrorView | None = None
     reason: str = ""  # why the task ended in this state; for a failed command, its last line on stderr
     attempts: int = 0
-    provisional: bool = False  # the task ended while a scheduler was away, and that scheduler may have another result
+    provisional: bool = False  # a scheduler is not known to have this result, and may bring another one
     name: str = ""
     index: int | None = None  # for an entry of an array: the entry's number
     array: str | None = None  # for an entry of an array: the array's id
@@ -335,8 +354,10 @@ class TaskResult(Answer, frozen=True):
     seconds: float | None = None  # how long the last attempt ran. Null in the answers of `wait`, except for entries
     memory_peak: int | None = None  # bytes; null if unknown
     # `dependency`: a task that it waited for has ended otherwise than it had to. `broken_workers`: all failed entries
-    # of an array ran on workers where none succeeded. Otherwise empty.
+    # of an array ran on workers where none succeeded. `administrator`: it was cancelled, but not by its owner.
+    # Otherwise empty.
     reason_code: str = ""
+    left: LeftFilesView | None = None  # of the last attempt
 
 
 class ProgressView(Answer, frozen=True):
@@ -371,7 +392,7 @@ class TaskView(Answer, frozen=True):
     reason: str  # why the task ended in this state; for a failed command, its last line on stderr
     labels: dict[str, str]
     command: str  # the command line, URL or type of the handler, shortened
-    provisional: bool = False  # the task ended while a scheduler was away, and that scheduler may have another result
+    provisional: bool = False  # a scheduler is not known to have this result, and may bring another one
     # The newest task that is a retry of this one; searches for a state leave out retried tasks.
     retried_as: str | None = None
     retry_of: str | None = None  # the task that this one is a retry of
@@ -382,6 +403,7 @@ class TaskView(Answer, frozen=True):
     progress: ProgressView | None = None  # what the running task last reported, if anything
     job_number: int | None = None  # the number of a Slurm job, which can be used in place of the id
     array_job_number: int | None = None  # for an entry of an array: the array's `job_number`
+    cancelled_by: str | None = None  # who has cancelled the task, if that was not its owner
 
     @property
     def is_finished(self) -> bool:
@@ -434,6 +456,7 @@ class TaskDetail(TaskView, frozen=True):
     limits: list[str] = []
     unfinished_arrays: list[str] = []  # with `with_retries`: those of this array and its retries that have not ended
     notify_task: str | None = None  # the id of the task that sends the message about this task's end
+    exec_of: str | None = None  # the ended task for which `taskd exec` has started this one
 
 
 class TaskPage(Answer, frozen=True):
@@ -530,6 +553,7 @@ class NodeFit(Answer, frozen=True):
     ever: bool | None
     why: str
     connected: bool = True
+    runs_as_owner: bool | None = None  # whether a command runs there as its submitter; null if the offer is unknown
 
 
 class Explanation(Answer, frozen=True):

@@ -120,7 +120,8 @@ def reason(job: Job) -> str:
         return _WAIT_REASONS.get(job.wait_reason, job.wait_reason)
     if job.outcome == "spawn_failed":
         return "JobLaunchFailure"
-    if job.state == "cancelled" and job.reason and not job.attempt and "SLURM_JOB_DEPENDENCY" in job.env:
+    is_cancelled_by_taskd = job.state == "cancelled" and job.reason and not job.cancelled_by
+    if is_cancelled_by_taskd and not job.attempt and "SLURM_JOB_DEPENDENCY" in job.env:
         return "DependencyNeverSatisfied"
     return _END_REASONS.get(state_code(job), "None")
 

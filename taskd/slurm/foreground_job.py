@@ -17,7 +17,7 @@ from taskd.client.output_stream import follow_output
 from taskd.client.result_stream import wait_for_result
 from taskd.client.transport import Transport
 from taskd.errors import InvalidRequest
-from taskd.slurm import environment, submission
+from taskd.slurm import environment, job_submission
 from taskd.slurm import options as opt
 from taskd.slurm.connection import connect
 from taskd.slurm.mail import notification_fields
@@ -34,7 +34,7 @@ def run_as_job(given: GivenOptions, arguments: Sequence[str], command: Sequence[
     options = read_variables(opt.SRUN_VARIABLES_OUTSIDE_JOB, variables, given)
     options.update(given, opt.ALTERNATIVES)
     name = options.text(opt.JOB_NAME) or os.path.basename(command[0])
-    task = submission.task_of(options, name, command) | {"on_lost": "fail"}  # Output must not be printed twice.
+    task = job_submission.task_of(options, name, command) | {"on_lost": "fail"}  # Output must not be printed twice.
     if opt.CPUS_PER_TASK in options:
         task["env"]["SRUN_CPUS_PER_TASK"] = options.text(opt.CPUS_PER_TASK)
     has_terminal = bool(options.get(opt.PTY))
@@ -45,15 +45,15 @@ def run_as_job(given: GivenOptions, arguments: Sequence[str], command: Sequence[
         script = f"#!/bin/bash\nexec {shlex.join(['srun', *arguments])} </dev/tty\n"
     else:
         script = _script(arguments, b"" if opt.INPUT in options else _read_input())
-    job = submission.input_of(options, script, (), variables)
+    job = job_submission.input_of(options, script, (), variables)
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _interrupt)
     with connect() as transport:
-        task = submission.after_earlier_jobs(transport, task, options)
-        submission.check_machines(transport, task, "srun")
+        task = job_submission.after_earlier_jobs(transport, task, options)
+        job_submission.check_machines(transport, task, "srun")
         if immediate_s := options.get(opt.IMMEDIATE):
             task["deadline"] = immediate_s
-        task_id, job_number = submission.submit(transport, task | notification_fields(options, "srun"), job)
+        task_id, job_number = job_submission.submit(transport, task | notification_fields(options, "srun"), job)
         try:
             is_complete = True
             if has_terminal:
@@ -70,7 +70,7 @@ def run_as_job(given: GivenOptions, arguments: Sequence[str], command: Sequence[
     if result["state"] != "succeeded" and (result["state"] != "failed" or not result["exit_code"]):
         state = result["state"].replace("_", " ")
         print(f"srun: error: job {job_number}: {state}. {result['reason']}".rstrip(". "), file=sys.stderr)
-    return submission.exit_code(result) or (0 if is_complete else 1)
+    return job_submission.exit_code(result) or (0 if is_complete else 1)
 
 
 def _interrupt(number: int, frame: FrameType | None) -> None:
@@ -86,7 +86,7 @@ def _read_input() -> bytes:
     if stat.S_ISCHR(mode):
         return b""
     if not select.select([0], [], [], INPUT_WAIT_S)[0]:
-        submission.warn("srun", "the standard input is silent, so the job gets none. To send it, use a file")
+        job_submission.warn("srun", "the standard input is silent, so the job gets none. To send it, use a file")
         return b""
     data = sys.stdin.buffer.read(INPUT_BYTES_MAX + 1)
     if len(data) > INPUT_BYTES_MAX:
@@ -112,7 +112,7 @@ def _print_output(transport: Transport, task_id: str, job_number: int, *, is_qui
     for part in follow_output(transport, task_id, list(files), silence_s=SILENCE_S):
         if part is not None:
             if part.missing:
-                submission.warn("srun", f"{part.missing:,} bytes of output are missing: write --output=FILE")
+                job_submission.warn("srun", f"{part.missing:,} bytes of output are missing: write --output=FILE")
                 is_complete = False
             files[part.stream].write(part.data)
             files[part.stream].flush()
@@ -120,5 +120,7 @@ def _print_output(transport: Transport, task_id: str, job_number: int, *, is_qui
             why = json.loads(transport.request(endpoints.explain(task_id)))
             if why["state"] in ("queued", "waiting", "scheduled"):
                 print(f"srun: job {job_number} queued and waiting: {why['text']}", file=sys.stderr, flush=True)
+            elif why["state"] == "assigned":
+                continue  # Its worker may still return it.
         should_explain = False
     return is_complete

@@ -15,8 +15,8 @@ import shlex
 import signal
 import sys
 import time
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import NoReturn
 
 from taskd.slurm.allocation import JobAllocation
@@ -28,7 +28,7 @@ from taskd.system import job_processes
 from taskd.system.programs import status_of, why_not_started
 
 CLUSTER_NAME = "taskd"
-SHARED_TMPDIR = "/tmp"  # noqa: S108  # as in Slurm
+SHARED_TMPDIR = "/tmp"  # noqa: S108  # only for a private directory inside it
 COPIED_BYTES_MAX = 1 << 20  # The end of each output file, for `taskd logs`.
 LIMIT_MARGIN_S = 5.0  # The worker's time limit starts a little before this process does.
 # Tasks are not bound to CPUs. If mpirun bound its ranks, all jobs of a machine would share the first cores.
@@ -37,6 +37,37 @@ MPI_DEFAULTS = {"OMPI_MCA_hwloc_base_binding_policy": "none", "PRTE_MCA_hwloc_de
 
 def main(_: list[str]) -> NoReturn:
     """Run the job that is on the standard input."""
+    with _private_tmpdir() as tmpdir:
+        status = _run(tmpdir)
+    end_like(status)
+
+
+@contextmanager
+def _private_tmpdir() -> Iterator[str]:
+    """A directory in /tmp that only the job's user can enter, and that is removed after the block.
+
+    The task's own TMPDIR is only the last resort. Containers do not see it, and its path can be too long for the
+    sockets of `multiprocessing`.
+    """
+    path = f"{SHARED_TMPDIR}/taskd-job-{os.urandom(6).hex()}"
+    try:
+        os.mkdir(path, 0o700)
+    except OSError:
+        yield os.environ["TMPDIR"]
+        return
+    try:
+        yield path
+    finally:
+        try:
+            os.rmdir(path)
+        except OSError:
+            from shutil import rmtree
+
+            rmtree(path, ignore_errors=True)
+
+
+def _run(tmpdir: str) -> int:
+    """Returns the exit code of the script, or its negative signal number."""
     started = time.monotonic()
     job = JobInput.decode(sys.stdin.buffer.read())
     task_directory = os.environ["TASKD_TASK_DIR"]
@@ -45,7 +76,7 @@ def main(_: list[str]) -> NoReturn:
     allocation = JobAllocation.of_this_job()
     allocation.save(state_directory)
     script = _write_script(job.script, state_directory)
-    os.environ.update(_environment(job, allocation, commands=f"{state_directory}/bin"))
+    os.environ.update(_environment(job, allocation, f"{state_directory}/bin", tmpdir))
 
     paths = {1: _path_in(OUTPUT_VARIABLE), 2: _path_in(ERROR_VARIABLE)}
     output_files = OutputFiles(appends=job.appends)
@@ -69,7 +100,7 @@ def main(_: list[str]) -> NoReturn:
     job_processes.write_pid_file(task_directory, "script", [pid])
     status = _wait_for_script(pid, job, started, error_file)
     _copy_to_log({stream: path for stream, path in paths.items() if stream in files}, has_failed=status != 0)
-    end_like(status)
+    return status
 
 
 def _write_script(text: str, directory: str) -> str:
@@ -79,7 +110,7 @@ def _write_script(text: str, directory: str) -> str:
     return file.name
 
 
-def _environment(job: JobInput, allocation: JobAllocation, commands: str) -> dict[str, str]:
+def _environment(job: JobInput, allocation: JobAllocation, commands: str, tmpdir: str) -> dict[str, str]:
     """The variables of the script. This process has those of the worker, and those that sbatch has given the task."""
     of_task = {name: value for name, value in os.environ.items() if name.startswith(("SLURM_", "SLURMD_", "TASKD_"))}
     variables = MPI_DEFAULTS | dict(os.environ)
@@ -89,9 +120,8 @@ def _environment(job: JobInput, allocation: JobAllocation, commands: str) -> dic
         variables |= login_environment()
         variables.pop("TASKD_ACCESS", None)  # The commands of a job ask its own worker.
     variables |= job.environment
-    # The task's own directory is not the default, because its path is too long for the sockets of `multiprocessing`.
     if "TMPDIR" not in job.environment or not os.access(variables["TMPDIR"], os.W_OK):
-        variables["TMPDIR"] = SHARED_TMPDIR if os.access(SHARED_TMPDIR, os.W_OK) else os.environ["TMPDIR"]
+        variables["TMPDIR"] = tmpdir
     variables["PATH"] = f"{commands}:{variables.get('PATH', os.defpath)}"
     if re.match(r"#!.*bash.*[ \t](-[a-z]*l|--login)", job.script):
         variables["BASH_ENV"] = _write_bash_env(commands, variables.get("BASH_ENV", ""))

@@ -101,6 +101,7 @@ class Job(NamedTuple):
     env: dict[str, str]
     cpu_s: float
     memory_peak_bytes: int
+    cancelled_by: str | None
 
     @property
     def slurm_state(self) -> JobState:

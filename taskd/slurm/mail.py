@@ -5,8 +5,8 @@ from __future__ import annotations
 from taskd.client.request import Json
 from taskd.errors import ConfigError
 from taskd.slurm import options as opt
+from taskd.slurm.job_submission import warn
 from taskd.slurm.parser import GivenOptions
-from taskd.slurm.submission import warn
 
 _AT_EVERY_END = frozenset({"END", "ALL"})
 _AT_FAILURE = frozenset({"FAIL", "TIME_LIMIT", "INVALID_DEPEND"})

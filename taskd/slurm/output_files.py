@@ -66,7 +66,7 @@ class OutputFiles:
     def _open(self, path: str) -> int | None:
         lacks_directory = os.path.samefile(".", os.environ["TASKD_TASK_DIR"])
         if lacks_directory and not os.path.isabs(path):
-            return None  # This directory is removed at the end.
+            return None  # Nobody would look for the output in this directory.
         with suppress(OSError):
             os.mkdir(os.path.dirname(path))  # Such as logs/, without which Slurm would lose the output.
         try:

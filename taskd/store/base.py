@@ -15,7 +15,7 @@ from taskd.core.effects import Commit
 from taskd.core.events import Loaded
 from taskd.core.tasks.backlog import Backlog
 from taskd.errors import StoreError, Unavailable
-from taskd.protocol.messages import CommitId, MetadataRow, NodeRow, TaskRow, Term
+from taskd.protocol.messages import CommitId, MetadataRow, TaskRow, Term
 from taskd.store.usage import UsageQuery, UsageSlice
 
 # The ids of the test tasks of `taskd doctor` begin with this time in 1970, so they are at the end of lists. They are
@@ -142,12 +142,14 @@ class Store(Protocol):
         """Close the files and connections."""
 
 
-def node_values(row: NodeRow) -> tuple[Any, ...]:
-    """The column values of a node's row. Text in PostgreSQL cannot contain a NUL."""
-    reason = row.drain_reason.replace("\0", "") if row.drain_reason is not None else None
-    return row.node_id, row.name, ",".join(row.roles), reason, row.seen_s, row.has_stopped, row.excused_until_s
-
-
 def metadata_values(row: MetadataRow) -> tuple[Any, ...]:
     """The columns of a queue, a schedule or another row of metadata."""
-    return *row.key, row.value, row.number, row.changed_s, *astuple(row.commit_id.term), row.commit_id.lsn
+    commit_ids = [value for it in (row.commit_id, row.created) for value in (*astuple(it.term), it.lsn)]
+    return *row.key, row.value, row.number, row.changed_s, *commit_ids
+
+
+def read_metadata(values: Sequence[Any]) -> MetadataRow:
+    """The reverse of `metadata_values`."""
+    kind, owner, name, value, number, changed_s = values[:6]
+    commit_id, created = (CommitId(Term(*values[first : first + 3]), values[first + 3]) for first in (6, 10))
+    return MetadataRow(kind, owner, name, value, number, changed_s, commit_id, created)

@@ -1,7 +1,7 @@
 """The cache of a worker: directories that the tasks of one owner share, with unpacked data and Python environments.
 
 This is the supervisor's side. It makes an empty entry for the user of a task, and removes entries that no process uses.
-Shims fill the entries (cache_entry.py). See docs/decisions/0071-projects.md.
+Shims fill the entries (shim/cache_entry.py). See docs/decisions/0071-projects.md.
 
 When two versions of a data set have a part in common, its files are stored only once. The sizes of a version's parts
 are recorded in ENTRY.parts. That file is kept outside the entry, where tasks cannot change it.
@@ -21,7 +21,7 @@ from typing import NamedTuple
 import msgspec
 
 from taskd.supervisor import messages as msg
-from taskd.supervisor.cache_entry import recorded_bytes
+from taskd.supervisor.shim.cache_entry import recorded_bytes
 from taskd.supervisor.shim_pool import ShimKey
 from taskd.supervisor.workdirs import Workdirs
 from taskd.system.uv_program import find_uv

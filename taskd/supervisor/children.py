@@ -71,6 +71,26 @@ class ChildProcesses:
         pid = self.fork(work, on_exit, keep)
         timer = self._loop.call_later(time_max_s, lambda: os.kill(pid, signal.SIGKILL))
 
+    def ask_helper(self, work: Callable[[], bytes], time_max_s: float, on_answer: Callable[[bytes], None]) -> None:
+        """Like `run_helper`, for an answer that fits into a pipe. It is empty if the helper fails. Raises OSError."""
+        read_end, write_end = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+
+        def answer() -> None:
+            os.write(write_end, work())
+
+        def on_end() -> None:
+            with open(read_end, "rb") as pipe:
+                found = pipe.read()
+            on_answer(found or b"")
+
+        try:
+            self.run_helper(answer, time_max_s, on_end, (write_end,))
+        except OSError:
+            os.close(read_end)
+            raise
+        finally:
+            os.close(write_end)
+
     def kill_tree(self, pid: int, on_done: Callable[[bool], None]) -> None:
         """Kill a forked child, unless it has ended, and all orphans. The child's `on_exit` is no longer called.
 

@@ -34,7 +34,7 @@ class Delivery:
     """
 
     def __init__(self, ended: AssignmentEnded, shim_pid: int, now: float) -> None:
-        self._ended = ended
+        self.ended = ended
         self._shim_pid = shim_pid
         self._progress: DeliveryProgress | None = None  # None: the shim is still looking for the files.
         self._advanced_at = now
@@ -89,20 +89,21 @@ class Delivery:
         cause = f" ({progress.waits_because})" if progress is not None and progress.waits_because else ""
         return f"the task had to end, and its files made no progress for {limit_s:.0f} s{cause}"
 
-    def given_up(self, reason: str) -> AssignmentEnded:
-        """The end of the attempt if the files do not arrive. `reason` completes the words "lost, because".
+    def given_up(self, reason: str, *, is_kept: bool) -> AssignmentEnded:
+        """The end of the attempt if the files do not arrive. `reason` follows the word "because".
 
         A success without its files does not count, so the task runs again unless it was cancelled.
         """
         progress = self._progress
         if progress is None:
-            lost = "the files to return are"
+            subject = "the files to return are"
         elif progress.files == 1:
-            lost = f"{progress.first_name[:NAME_CHARS_MAX]} ({format_size(progress.size_bytes)}) is"
+            subject = f"{progress.first_name[:NAME_CHARS_MAX]} ({format_size(progress.size_bytes)}) is"
         else:
-            lost = f"{_amount(progress)}, among them {progress.first_name[:NAME_CHARS_MAX]}, are"
-        ended = self._ended
-        report = replace(ended.report, warnings=(*ended.report.warnings, f"{lost} lost, because {reason}"))
+            subject = f"{_amount(progress)}, among them {progress.first_name[:NAME_CHARS_MAX]}, are"
+        ended = self.ended
+        fate = "only on the worker" if is_kept else "lost"
+        report = replace(ended.report, warnings=(*ended.report.warnings, f"{subject} {fate}, because {reason}"))
         if ended.outcome is not Outcome.OK:
             return replace(ended, report=report)
         error = error_info("FilesLost", "the command has succeeded, but its files did not arrive")

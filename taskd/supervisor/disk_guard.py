@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
@@ -41,10 +41,10 @@ class DiskGuard:
         self._baseline = _Baseline(0, {}, ENTRIES_MAX)
         self.find({})  # The first task may fill the disk before the next call.
 
-    def find(self, directories: Mapping[str, str]) -> list[tuple[str, ErrorInfo]]:
+    def find(self, directories: Mapping[str, Sequence[str]]) -> list[tuple[str, ErrorInfo]]:
         """The name of the attempt that has to end, with its error. The list is usually empty.
 
-        Call this often. `directories` has the private directory of each running attempt, by name.
+        Call this often. `directories` has the directories of each running attempt, by name.
         """
         now = time.monotonic()
         if now < self._check_at:
@@ -75,12 +75,15 @@ class DiskGuard:
         return [(name, error_info("DiskFull", why))]
 
 
-def _measure(directories: Mapping[str, str], entries_max: int) -> dict[str, int]:
-    """The bytes in the first `entries_max` entries of each directory."""
-    return {name: sum(islice(_sizes(path), entries_max)) for name, path in directories.items()}
+def _measure(directories: Mapping[str, Sequence[str]], entries_max: int) -> dict[str, int]:
+    """The bytes of each attempt, in the first `entries_max` entries of each of its directories."""
+    return {
+        name: sum(size for path in paths for size in islice(file_sizes(path), entries_max))
+        for name, paths in directories.items()
+    }
 
 
-def _sizes(name: str, parent: int | None = None, depth: int = 0) -> Iterator[int]:
+def file_sizes(name: str, parent: int | None = None, depth: int = 0) -> Iterator[int]:
     """The disk usage of each file below a directory, in bytes.
 
     The task may change the tree meanwhile, so no link is followed and only directories are opened.
@@ -94,6 +97,6 @@ def _sizes(name: str, parent: int | None = None, depth: int = 0) -> Iterator[int
                     with contextlib.suppress(FileNotFoundError):
                         yield entry.stat(follow_symlinks=False).st_blocks * 512
                     if depth < DEPTH_MAX and entry.is_dir(follow_symlinks=False):
-                        yield from _sizes(entry.name, directory, depth + 1)
+                        yield from file_sizes(entry.name, directory, depth + 1)
         finally:
             os.close(directory)

@@ -30,7 +30,7 @@ MACHINE_ERROR = "MachineError"
 
 FREE_BYTES_MIN = 1 << 20
 PART_OF_DISK = 64  # On a small disk, the required free space is the disk's size divided by this number.
-FREE_INODES_MIN = 16  # An attempt has three directories and up to six files of taskd.
+FREE_INODES_MIN = 16  # An attempt has four directories and up to seven files of taskd.
 FREE_PROCESSES_MIN = 2  # a shim and its command
 TEST_FILE_BYTES = 8192  # Some file systems keep smaller files without a block of their own.
 HELPER_S_MAX = 30.0
@@ -187,23 +187,14 @@ class SupervisorCheck:
         self, directory: str, margin: int, processes_max: int, on_found: Callable[[list[Problem]], None]
     ) -> None:
         """Raises OSError."""
-        read_end, write_end = os.pipe2(os.O_CLOEXEC)
 
-        def work() -> None:
+        def work() -> bytes:
             self._user.become(processes_max)
             linux.prctl(linux.PR_SET_DUMPABLE, 0)  # The helper's memory is a copy of the supervisor's.
             found = check_disk(directory, self._path, margin), check_processes(_SUPERVISOR, os.getppid(), margin)
-            os.write(write_end, msgspec.msgpack.encode([problem for problem in found if problem]))
+            return msgspec.msgpack.encode([problem for problem in found if problem])
 
-        def on_end() -> None:
-            with open(read_end, "rb") as pipe:
-                answer = pipe.read()
+        def on_answer(answer: bytes) -> None:
             on_found(_decode_problems(answer) if answer else [])  # A task of the same user can kill the helper.
 
-        try:
-            self._children.run_helper(work, HELPER_S_MAX, on_end, (write_end,))
-        except OSError:
-            os.close(read_end)
-            raise
-        finally:
-            os.close(write_end)
+        self._children.ask_helper(work, HELPER_S_MAX, on_answer)

@@ -172,7 +172,13 @@ class SupervisorServer:
             self._send(msg.Alive())
         elif isinstance(message, msg.CheckMachine):
             self._supervisor.check_machine(message.margin, lambda found: self._send(msg.MachineChecked(found)))
-        elif isinstance(message, msg.Configure):
+        elif isinstance(message, msg.CheckDirectories):
+            self._send(msg.DirectoriesChecked(message.call, self._supervisor.check_directories(message.query)))
+        else:
+            self._on_order(channel, message)
+
+    def _on_order(self, channel: FrameChannel, message: msg.FromWorker) -> None:
+        if isinstance(message, msg.Configure):
             self._supervisor.on_configure(message)
         elif isinstance(message, msg.StartProcess):
             self._supervisor.on_start(message, channel.stream.take_descriptors(message.descriptors + 1))
@@ -184,7 +190,9 @@ class SupervisorServer:
             self._supervisor.on_query_gpus(message)
         elif isinstance(message, msg.CheckMemory | msg.SignalProcess | msg.EnterProcess):
             self._supervisor.pass_to_shim(message)
-        else:
+        elif isinstance(message, msg.MakeRoom):
+            self._supervisor.on_make_room(message)
+        elif isinstance(message, msg.Forget):
             self._supervisor.on_forget(message)
 
     def _welcome(self, channel: FrameChannel, message: msg.Connect) -> None:

@@ -10,15 +10,18 @@ sides ignore fields and messages that they do not know.
 
 from __future__ import annotations
 
+import math
 from typing import Literal, TypeVar, get_args
 
 import msgspec
 from msgspec import Struct
 
+from taskd.core.tasks.spec import SubmitDir
+from taskd.files.directory_query import DirectoryState, FileQuery, StateQuery
 from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import AttemptProgress, Problem, SignalTarget
 
-PROTOCOL = 9
+PROTOCOL = 11
 UMASK_DEFAULT = 0o022
 
 Kind = TypeVar("Kind")
@@ -53,9 +56,10 @@ class CommandLine(SupervisorValue, frozen=True):
     argv: tuple[str, ...]
     environment: dict[str, str]  # added to `Connect.environment`
     cwd: str = ""  # relative to the private directory, where the command starts by default
-    # The submitter's current directory: its path and inode number. The command starts there if this machine has the
-    # same directory.
-    submit_dir: tuple[str, int] | None = None
+    submit_dir: SubmitDir | None = None  # The command starts there if it runs as its submitter.
+    runs_as_submitter: bool = False
+    needs_home: bool = False
+    has_inputs: bool = False  # An open file has the results of earlier tasks. The process gets a copy as TASKD_INPUTS.
     has_secret_path: bool = False  # PATH must not be in an error message.
     umask: int = UMASK_DEFAULT
     input: bytes = b""  # standard input, unless it comes with `files`
@@ -63,6 +67,14 @@ class CommandLine(SupervisorValue, frozen=True):
     has_terminal: bool = False
     has_port: bool = False
     software: str = ""  # the directory of the environment that comes first in PATH
+
+
+class ReadRequest(SupervisorValue, frozen=True):
+    """What a shim reads, in place of a CommandLine. `socket` and `key` are as in EnterProcess."""
+
+    query: FileQuery
+    socket: str
+    key: str
 
 
 # -- From the worker ---------------------------------------------------------------------------------------------------
@@ -86,15 +98,16 @@ class Configure(SupervisorMessage, frozen=True):
     # Size limit for each output stream of a command. Beyond it, the oldest output is dropped.
     output_bytes_max: int = 1 << 30
     data_bytes_max: int = 10 << 30  # limit for the unpacked data of all owners
+    kept_age_max_s: float = math.inf  # for the directories of commands that have ended
 
 
 class StartProcess(SupervisorMessage, frozen=True):
     """Start a process. The first two open files that come with this message are stdout and stderr. A process that
     is not a command inherits the next ones, up to six, as descriptors 3, 4 and so on. The last files belong to the
-    FileTransfer. One more follows them: see start_ticket.py."""
+    FileTransfer, followed by that of `CommandLine.has_inputs`. One more follows them: see start_ticket.py."""
 
     name: str  # the fencing token of an attempt, or a unique name for a process of handlers or functions
-    command: bytes  # msgpack of a CommandLine
+    command: bytes  # msgpack of a CommandLine, or of a ReadRequest
     descriptors: int = 0  # how many open files come with this message, without the ticket
     # True for an attempt of a command: it outlives the worker, and its output goes through pipes. Other processes
     # are killed when the worker disconnects.
@@ -103,17 +116,29 @@ class StartProcess(SupervisorMessage, frozen=True):
     limits: ProcessLimits | None = None
     user: str = ""  # the submitter, if the process is to run as that user. Empty: the task user
     owner: str = ""
-    origin: str = ""
+    origin: str = ""  # Empty for handlers and calls of services, which never run as a user of the pool.
     timeout_s: float = 0.0  # from the start until the command has exited. 0: no limit
     grace_s: float = 0.0  # time between TERM and KILL, after the timeout
     # The directories of the cache that the process needs, each with the sizes in bytes of the archives that will be
     # unpacked there. Only data has such sizes.
     cached: dict[CacheKey, dict[str, int]] = {}
-    stored: int = 0  # for a process that is not a command: how many of its open files belong to its FileTransfer
+    stored: int = 0  # for a process that is not a command: how many of its open files are only for its shim
     # For a process that is not a command: the positions of the open files that it must not share with the worker. It
     # gets a pipe in place of each, and the shim copies from that pipe to the file.
     piped: tuple[int, ...] = ()
     returns_files: bool = False
+    # The fencing token of the attempt whose private directory the process uses. For a new directory, this is `name`.
+    # Empty: the process gets a directory that is never kept.
+    directory: str = ""
+
+    @property
+    def reuses_directory(self) -> bool:
+        return self.directory not in ("", self.name)
+
+    @property
+    def is_reader(self) -> bool:
+        """Whether the shim only reads the directory: see shim/reader.py. Its one open file is for the answer."""
+        return self.reuses_directory and not self.is_command
 
 
 class TerminateProcess(SupervisorMessage, frozen=True):
@@ -179,6 +204,19 @@ class CheckMachine(SupervisorMessage, frozen=True):
     """Asks for a MachineChecked. `margin`: see machine_check.py."""
 
     margin: int
+
+
+class CheckDirectories(SupervisorMessage, frozen=True):
+    """Asks for a DirectoriesChecked with the same `call`."""
+
+    call: int
+    query: StateQuery
+
+
+class MakeRoom(SupervisorMessage, frozen=True):
+    """Remove kept directories until so many bytes are free, if that is possible."""
+
+    free_bytes: int
 
 
 # -- From the supervisor -----------------------------------------------------------------------------------------------
@@ -267,6 +305,13 @@ class MachineChecked(SupervisorMessage, frozen=True):
     problems: list[Problem]
 
 
+class DirectoriesChecked(SupervisorMessage, frozen=True):
+    """Answers CheckDirectories."""
+
+    call: int
+    states: list[DirectoryState]
+
+
 FromWorker = (
     Connect
     | Configure
@@ -281,8 +326,10 @@ FromWorker = (
     | Probe
     | QueryGpus
     | CheckMachine
+    | CheckDirectories
+    | MakeRoom
 )
-FromSupervisor = Welcome | Declined | News | Alive | GpuReport | MachineChecked
+FromSupervisor = Welcome | Declined | News | Alive | GpuReport | MachineChecked | DirectoriesChecked
 
 encode = msgspec.msgpack.Encoder().encode
 decode_command_line = msgspec.msgpack.Decoder(CommandLine).decode

@@ -19,7 +19,7 @@ class OwnerUsers:
     """
 
     def __init__(self, leases: Leases, groups: tuple[int, ...]) -> None:
-        self._leases = leases
+        self.leases = leases
         self._identities: dict[str, TaskIdentity] = {}
         for name in NAMES:
             with contextlib.suppress(KeyError):
@@ -40,19 +40,19 @@ class OwnerUsers:
         user is available."""
         try:
             name = self._lent.get(lease)
-            if name is None or self._leases.of(name) != lease:  # An administrator may have freed the user.
+            if name is None or self.leases.of(name) != lease:  # An administrator may have freed the user.
                 return self._lend(lease)
         except OSError as error:
             return f"no system user can be lent to its owner: {error}"
         return self._identities[name]
 
     def _lend(self, lease: Lease) -> TaskIdentity | str:
-        from_workers = sum(other.origin != "scheduler" for other in self._leases.all().values())
+        from_workers = sum(other.origin != "scheduler" for other in self.leases.all().values())
         if lease.origin != "scheduler" and from_workers >= FROM_WORKERS_MAX:
             return f"all {FROM_WORKERS_MAX} system users for tasks that were submitted on workers are lent: {ADVICE}"
         for name, identity in self._identities.items():
-            if self._leases.is_free(name):
-                self._leases.lend(name, identity.uid, identity.gid, lease)
+            if self.leases.is_free(name):
+                self.leases.lend(name, identity.uid, identity.gid, lease)
                 self._lent = {other: user for other, user in self._lent.items() if user != name} | {lease: name}
                 return identity
         return f"all {len(self._identities)} system users for tasks on this worker are lent: {ADVICE}"

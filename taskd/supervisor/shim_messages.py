@@ -6,12 +6,15 @@ from typing import Literal
 
 import msgspec
 
-from taskd.core.tasks.spec import Outcome, Report
+from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, error_info
+from taskd.files.left_files import DiskUsage
 from taskd.files.upload import DeliveryProgress
+from taskd.formats.values import format_size
 from taskd.protocol.messages import Phase
 from taskd.supervisor.messages import (
     CacheKey,
     CheckMemory,
+    Configure,
     EnterProcess,
     KillProcess,
     SignalProcess,
@@ -19,6 +22,13 @@ from taskd.supervisor.messages import (
     SupervisorMessage,
     TerminateProcess,
 )
+
+
+class ProcessEnvironment(msgspec.Struct, frozen=True):
+    """What all processes of one worker's tasks have in common."""
+
+    variables: dict[str, str]
+    settings: Configure
 
 
 class Assign(SupervisorMessage, frozen=True):
@@ -30,6 +40,7 @@ class Assign(SupervisorMessage, frozen=True):
     cached: dict[CacheKey, str]  # the path of each directory in `start.cached`
     unpacked_parts: dict[str, str]  # for parts of data that is not unpacked yet: a directory that already has them
     uv: str  # the path of a copy of uv that the shim's user can run; empty if the process needs no environment
+    private_top: str  # the path for `start.directory`; empty if that is empty
 
 
 # What shows that a step makes progress: the CPU time of the shim, that of the tool that it runs, or writes to disks.
@@ -57,6 +68,8 @@ class SetupEnded(SupervisorMessage, frozen=True):
 class CommandStarting(SupervisorMessage, frozen=True):
     """Everything is in place. No code of the task runs before this message is sent."""
 
+    is_in_private_directory: bool = False
+
 
 class ShimAlive(SupervisorMessage, frozen=True):
     """Sent every few seconds from CommandStarting until the delivery or the end."""
@@ -75,10 +88,15 @@ class AssignmentEnded(SupervisorMessage, frozen=True):
     outcome: Outcome
     ended_s: float
     report: Report
+    kept: DiskUsage | None = None  # the size of the directory, if it is worth keeping
+    free_bytes_needed: int = 0  # if the attempt could not start for lack of disk space
 
 
 class DeliveryBegan(SupervisorMessage, frozen=True):
-    """The command has ended, and its files follow: see delivery.py. `ended` is the end of the attempt without them."""
+    """The command has ended, and the shim turns to its files: see delivery.py.
+
+    This is sent before it returns files, and before long work on those that are left. `ended` is the end so far.
+    """
 
     ended: AssignmentEnded
 
@@ -109,3 +127,8 @@ FromShim = (
 
 TO_SHIM: msgspec.msgpack.Decoder[ToShim] = msgspec.msgpack.Decoder(ToShim)
 FROM_SHIM: msgspec.msgpack.Decoder[FromShim] = msgspec.msgpack.Decoder(FromShim)
+
+
+def out_of_memory(limit_bytes: int) -> ErrorInfo:
+    """The error of an attempt that was killed because it exceeded its limit."""
+    return error_info("OutOfMemory", f"it used more than {format_size(limit_bytes)} and was killed: raise --memory")

@@ -18,11 +18,11 @@ from msgspec.structs import replace
 from taskd.ipc.frames import FrameStream
 from taskd.ipc.loop import FrameChannel, Loop
 from taskd.supervisor import messages as msg
-from taskd.supervisor import shim
 from taskd.supervisor import shim_messages as shim_msg
 from taskd.supervisor.children import ChildProcesses
-from taskd.supervisor.shim import ProcessEnvironment
-from taskd.supervisor.shim_process import become_shim
+from taskd.supervisor.shim.attempt import serve
+from taskd.supervisor.shim.process import become_shim
+from taskd.supervisor.shim_messages import ProcessEnvironment
 from taskd.supervisor.users import TaskIdentity
 from taskd.supervisor.workdirs import Workdirs
 
@@ -113,7 +113,7 @@ class ShimPool:
             ours, theirs = socket.socketpair()
             with ours, theirs:
                 pid = self._children.fork(
-                    lambda: shim.serve(become_shim(theirs, key.user, common.settings), directory, common),
+                    lambda: serve(become_shim(theirs, key.user, common.settings), directory, common),
                     lambda status: self._on_exit(handle, status),
                     keep=[theirs.fileno()],
                 )

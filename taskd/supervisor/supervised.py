@@ -14,7 +14,9 @@ from collections.abc import Callable, Iterator
 
 from msgspec.structs import replace
 
-from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, encode, error_info
+from taskd.core.tasks.spec import DIRECTORY_GONE, ErrorInfo, Outcome, Report, encode, error_info
+from taskd.files.directory_query import DirectoryId
+from taskd.files.left_files import DiskUsage
 from taskd.ipc.frames import close_all
 from taskd.protocol.messages import NO_PROGRESS, AttemptProgress
 from taskd.supervisor import messages as msg
@@ -23,8 +25,9 @@ from taskd.supervisor.cache import WorkerCache
 from taskd.supervisor.cgroups import Cgroups, Group
 from taskd.supervisor.delivery import STALLED_S, Delivery
 from taskd.supervisor.machine_check import MACHINE_ERROR
+from taskd.supervisor.private_directories import PrivateDirectories, name_of
 from taskd.supervisor.setup_progress import STARTING, SetupProgress
-from taskd.supervisor.shim import out_of_memory
+from taskd.supervisor.shim_messages import out_of_memory
 from taskd.supervisor.shim_pool import ShimHandle, ShimKey, ShimPool
 
 # A shim counts as hung, and is killed, if it has not reported the end of its command this long after the command was
@@ -34,6 +37,11 @@ OVERDUE_S = 5.0
 # may have run for days.
 SILENT_S = 10.0
 BLOCKED = AttemptProgress(None, "does not hear from the process that looks after the task", "blocked")
+READER_SILENT_S = 120.0  # A shim that only reads a directory is killed after this time without progress.
+GONE = error_info(DIRECTORY_GONE, "the directory of the earlier task was removed")
+CROWDED_OUT = error_info(
+    MACHINE_ERROR, "it failed while the disk was full, before the worker had removed the directories of earlier tasks"
+)
 
 
 class SupervisedProcess:
@@ -44,6 +52,7 @@ class SupervisedProcess:
         start: msg.StartProcess,
         files: list[int],
         shims: ShimPool,
+        private: PrivateDirectories,
         on_began: Callable[[msg.ProcessBegan], None],
         on_end: Callable[[SupervisedProcess, msg.ProcessEnded], None],
     ) -> None:
@@ -52,6 +61,11 @@ class SupervisedProcess:
         self.shim: ShimHandle | None = None
         self._files = files
         self._shims = shims
+        self._private = private
+        self._directory = name_of(DirectoryId(start.owner, start.origin, start.directory)) if start.directory else ""
+        self._top = ""  # the path of that directory, while this process uses it
+        self._is_worth_keeping = False  # whether the command may have left something there
+        self._usage: DiskUsage | None = None  # of that directory, if the shim has measured it
         self._on_began = on_began
         self._on_end = on_end
         self._group: Group | None = None
@@ -68,6 +82,16 @@ class SupervisedProcess:
         self._error: ErrorInfo | None = None  # why the supervisor has killed the process
         self._is_ending = False  # True: the shim no longer decides the outcome.
 
+    @property
+    def lacks_directory(self) -> bool:
+        """Whether the process needs the directory of an earlier attempt, which is gone."""
+        return self.start.reuses_directory and self._private.state(self._directory) == "gone"
+
+    @property
+    def written_directories(self) -> list[str]:
+        """The paths of the directories that this process can fill."""
+        return [] if self.shim is None or self.start.is_reader else [self.shim.directory, *filter(None, [self._top])]
+
     def held(self) -> msg.HeldProcess:
         """What a new worker has to know about this attempt."""
         return msg.HeldProcess(self.start.name, self.start.note, self.started_s)
@@ -76,10 +100,17 @@ class SupervisedProcess:
         """Make the control group, and assign the process to a shim. Does nothing if it has already been ended."""
         if self._is_ending:
             return
+        if self.lacks_directory:
+            self.refuse(GONE)
+            return
         start = self.start
         memory_bytes = start.limits.memory_bytes if start.limits is not None else None
         with self._ending_on_error():
             try:
+                if self._directory:
+                    self._top = self._private.acquire(self._directory)
+                    if not start.reuses_directory:
+                        self._private.make(self._directory, key.user)
                 cached = cache.acquire(start.name, start.cached, key)
                 unpacked_parts = cache.find_parts(start.cached, key)
                 uv = cache.uv() if any(wanted.kind == "environment" for wanted in cached) else ""
@@ -95,7 +126,9 @@ class SupervisedProcess:
             self.started_s = time.time()
             self._setup = SetupProgress(self.shim.pid, time.monotonic())
             self._start_timeout()
-            assignment = shim_msg.Assign(start, self._group is not None, memory_bytes, cached, unpacked_parts, uv)
+            assignment = shim_msg.Assign(
+                start, self._group is not None, memory_bytes, cached, unpacked_parts, uv, self._top
+            )
             self.shim.send(assignment, self._files)
             self._files = []
             self.start = replace(start, command=b"")  # Shims that are forked later need no copy of its secrets.
@@ -104,6 +137,10 @@ class SupervisedProcess:
     def _overdue_s(self) -> float:
         """A command with much memory takes many seconds to die. Its files are worth the wait."""
         return STALLED_S if self.start.returns_files and not self._drops_files_because else OVERDUE_S
+
+    @property
+    def _has_filled_disk(self) -> bool:
+        return self._error is not None and self._error.type == "DiskFull"
 
     def _start_timeout(self) -> None:
         if self.start.timeout_s:
@@ -171,6 +208,8 @@ class SupervisedProcess:
         elif self._setup is not None:
             if self._setup.is_due(now):
                 self._report(self._setup.report(now))
+        elif self.shim is not None and self.start.is_reader and now >= self._heard_at + READER_SILENT_S:
+            self._abort(Outcome.TIMEOUT, Report(error=error_info("Overdue", "the directory cannot be read in time")))
         elif self.shim is not None and self._progress is not BLOCKED and now >= self._heard_at + SILENT_S:
             self._progress_before_block = self._progress or NO_PROGRESS
             self._report(BLOCKED)
@@ -180,8 +219,10 @@ class SupervisedProcess:
         if progress is None:
             return
         if reason := self._drops_files_because or delivery.why_stalled(self._told_to_end_at, now):
-            ended = delivery.given_up(reason)
-            is_own_fault = self._error is not None and ended.outcome is Outcome.PREEMPTED  # It has filled the disk.
+            ended = delivery.ended
+            if self.start.returns_files and ended.report.files is None:
+                ended = delivery.given_up(reason, is_kept=not self._has_filled_disk)
+            is_own_fault = self._has_filled_disk and ended.outcome is Outcome.PREEMPTED
             self._abort(Outcome.EXCEPTION if is_own_fault else ended.outcome, ended.report, ended.ended_s)
         else:
             self._report(progress)
@@ -211,6 +252,10 @@ class SupervisedProcess:
                 self._delivery.advance(message.progress, time.monotonic())
             elif isinstance(message, shim_msg.AssignmentEnded):
                 self.shim = None  # The shim is free for the next assignment.
+                self._usage = message.kept
+                self._is_worth_keeping = message.kept is not None
+                if message.free_bytes_needed:
+                    self._private.trim(message.free_bytes_needed)
                 self._finish(message.outcome, message.report, message.ended_s)
             elif self._setup is not None:
                 self._on_setup_message(self._setup, message)
@@ -228,6 +273,9 @@ class SupervisedProcess:
             setup.begin(STARTING, self._heard_at)
         elif isinstance(message, shim_msg.CommandStarting):
             self._setup = None
+            if message.is_in_private_directory:
+                self._is_worth_keeping = True
+                self._private.on_command_started(self._directory)
             if self._progress is not None:
                 self._report(NO_PROGRESS)
 
@@ -277,6 +325,11 @@ class SupervisedProcess:
             outcome, report = self._add_usage(group, outcome, report)
             group.kill()  # Kill the processes that the shim could not end.
             group.remove()
+        if self._top:
+            if outcome is Outcome.EXIT_NONZERO and self._is_worth_keeping and self._private.were_in_the_way():
+                outcome = Outcome.LOST  # By hand it would have had room.
+                report = replace(report, error=CROWDED_OUT)
+            report = self._leave_directory(report, ended_s)
         if outcome is not Outcome.OK and self._error is not None:
             report = replace(report, error=self._error)
         started_s = 0.0 if outcome is Outcome.SPAWN_FAILED else self.started_s
@@ -285,6 +338,23 @@ class SupervisedProcess:
         ended = msg.ProcessEnded(self.start.name, int(outcome), started_s, ended_s, encode(report))
         self._is_ending = True
         self._on_end(self, ended)
+
+    def _leave_directory(self, report: Report, ended_s: float) -> Report:
+        """Keep or remove the private directory. The returned report says if there was no room for it."""
+        self._top = ""
+        # If the task has filled the disk, other tasks would fail while a helper measures its directory.
+        cannot_wait = self._has_filled_disk and self._usage is None and not self.start.reuses_directory
+        is_kept = self._is_worth_keeping and not cannot_wait
+        if is_kept:
+            self._private.keep(self._directory, self._usage, max(0.0, ended_s - self.started_s))
+        elif not self.start.reuses_directory:
+            self._private.give_up(self._directory)
+        self._private.release(self._directory)
+        if self._is_worth_keeping:
+            self._private.trim()
+        if report.left is not None and self._private.state(self._directory) == "gone":
+            return replace(report, left=replace(report.left, is_lost=True))
+        return report
 
     def _add_usage(self, group: Group, outcome: Outcome, report: Report) -> tuple[Outcome, Report]:
         """Take the usage from the control group, which is more exact than the shim's, and detect out-of-memory

@@ -13,7 +13,8 @@ from collections.abc import Callable
 from msgspec import Struct
 from msgspec.structs import replace
 
-from taskd.core.tasks.spec import error_info
+from taskd.core.tasks.spec import NO_SUCH_USER, error_info
+from taskd.files.directory_query import DirectoryState, StateQuery
 from taskd.ipc.frames import close_all
 from taskd.ipc.loop import Loop
 from taskd.protocol.messages import Problem
@@ -23,12 +24,14 @@ from taskd.supervisor.cgroups import Cgroups
 from taskd.supervisor.children import ChildProcesses
 from taskd.supervisor.disk_guard import DiskGuard
 from taskd.supervisor.gpus import GpuQueries
+from taskd.supervisor.largest_home import LargestHome
 from taskd.supervisor.machine_check import MACHINE_ERROR, SupervisorCheck
 from taskd.supervisor.owner_users import OwnerUsers
-from taskd.supervisor.shim import ProcessEnvironment
+from taskd.supervisor.private_directories import PrivateDirectories, name_of
+from taskd.supervisor.shim_messages import ProcessEnvironment
 from taskd.supervisor.shim_pool import ShimKey, ShimPool
 from taskd.supervisor.start_ticket import take_ticket
-from taskd.supervisor.supervised import SupervisedProcess
+from taskd.supervisor.supervised import GONE, SupervisedProcess
 from taskd.supervisor.user_lookup import UserLookup
 from taskd.supervisor.users import TaskIdentity
 from taskd.supervisor.workdirs import Workdirs
@@ -38,6 +41,8 @@ NICE_MAX = 19
 ANNOUNCE_S = 0.01  # A process that ends sooner is only reported as ended.
 MONITOR_S = 0.25
 TRIM_S = 10.0
+ROOM_WAIT_S = 5.0  # The longest that a start or a check waits for kept directories to be removed.
+ROOM_POLL_S = 0.01
 STOP_GRACE_S = 10.0  # Time between TERM and KILL when the supervisor itself is stopped.
 
 
@@ -84,7 +89,9 @@ class Supervisor:
         workdirs = Workdirs(children, directory)
         self._shims = ShimPool(loop, children, workdirs)
         self._cache = WorkerCache(cache_directory, workdirs)
+        self._private = PrivateDirectories(children, workdirs, directory)
         self._check = SupervisorCheck(children, workdirs, directory, task_user)
+        self._largest_home = LargestHome(children, owner_users.leases) if owner_users is not None else None
         self._gpus = GpuQueries(children, task_user, processes_max, send)
         self._disk_guard = DiskGuard(directory)
         self._common = ProcessEnvironment({}, msg.Configure(processes_max=processes_max))
@@ -94,7 +101,7 @@ class Supervisor:
         if cgroups is not None:
             cgroups.clear()
         self._monitor()
-        loop.call_later(TRIM_S, self._trim_cache)
+        loop.call_later(TRIM_S, self._expire)
 
     @property
     def has_processes(self) -> bool:
@@ -145,6 +152,8 @@ class Supervisor:
     def close(self) -> None:
         """Let the idle shims exit, and remove their directories."""
         self._shims.retire_idle(0.0)
+        self._private.trim()
+        self._private.save()
 
     def _kill_all(self, reason: str) -> None:
         for process in list(self._processes.values()):
@@ -165,8 +174,19 @@ class Supervisor:
         if is_withdrawn or message.name in self._processes or message.name in self._ended:
             close_all(files)
             return
-        process = SupervisedProcess(message, files, self._shims, self._on_began, self._on_end)
+        process = SupervisedProcess(message, files, self._shims, self._private, self._on_began, self._on_end)
         self._processes[message.name] = process
+        self._after_removals(lambda: self._start(process), time.monotonic() + ROOM_WAIT_S)
+
+    def _after_removals(self, action: Callable[[], None], until: float) -> None:
+        """Act now, unless the disk is short and kept directories are about to make room."""
+        if self._private.is_making_room and time.monotonic() < until:
+            self._loop.call_later(ROOM_POLL_S, lambda: self._after_removals(action, until))
+        else:
+            action()
+
+    def _start(self, process: SupervisedProcess) -> None:
+        message = process.start
 
         def begin(user: TaskIdentity | str | OSError) -> None:
             if isinstance(user, OSError):
@@ -174,13 +194,15 @@ class Supervisor:
                 return
             if isinstance(user, str):
                 problem = f"tasks of {message.user!r} cannot run as this user here: {user}" if message.user else user
-                process.refuse(error_info("NoSuchUser", problem))
+                process.refuse(error_info(NO_SUCH_USER, problem))
                 return
             process.begin(ShimKey(user, message.owner, message.origin, self._common), self._cgroups, self._cache)
             self._loop.call_later(ANNOUNCE_S, process.announce)
 
         if self._is_stopping:
             process.preempt()
+        elif process.lacks_directory:  # No user of the pool is lent for that.
+            process.refuse(GONE)
         elif message.user:
             self._users.find(message.user, begin)
         elif message.origin and self._owner_users is not None and not self._is_user_named:  # Handlers have no origin.
@@ -209,8 +231,27 @@ class Supervisor:
         self._gpus.query(self._common.variables, message.time_max_s)
 
     def check_machine(self, margin: int, on_done: Callable[[list[Problem]], None]) -> None:
-        """Find out what keeps processes from starting."""
-        self._check.run(margin, self._common.settings.processes_max, on_done)
+        """Find out what keeps processes from starting, and whose home fills the disk."""
+        of_homes = self._largest_home.problems() if self._largest_home is not None else []
+
+        def check() -> None:
+            self._check.run(margin, self._common.settings.processes_max, lambda problems: on_done(problems + of_homes))
+
+        self._private.trim()
+        self._after_removals(check, time.monotonic() + ROOM_WAIT_S)
+
+    def check_directories(self, query: StateQuery) -> list[DirectoryState]:
+        """See StateQuery."""
+        states: list[DirectoryState] = []
+        for name in map(name_of, query.directories):
+            states.append(self._private.state(name))
+            if query.removes and states[-1] == "kept":
+                self._private.remove(name)
+        return states
+
+    def on_make_room(self, message: msg.MakeRoom) -> None:
+        """See MakeRoom."""
+        self._private.trim(message.free_bytes)
 
     def on_forget(self, message: msg.Forget) -> None:
         """Forget attempts whose ends are in the worker's journal."""
@@ -230,20 +271,22 @@ class Supervisor:
         self._send(msg.News(ended=(end,)))
 
     def _monitor(self) -> None:
-        """Several times a second: look for overdue shims, idle shims, and a task that fills the disk."""
+        """Several times a second: look for overdue shims, idle shims, a short disk, and a task that fills it."""
         self._loop.call_later(MONITOR_S, self._monitor)
         now = time.monotonic()
         for process in list(self._processes.values()):
             process.check_deadlines(now)
         self._shims.retire_idle()
-        directories = {
-            name: process.shim.directory for name, process in self._processes.items() if process.shim is not None
-        }
+        self._private.trim()
+        if self._private.is_making_room:
+            return
+        directories = {name: paths for name, it in self._processes.items() if (paths := it.written_directories)}
         for name, error in self._disk_guard.find(directories):
             # Its directory has to go now, or other tasks would fail while its files are delivered.
             self._processes[name].kill(error, drops_files_because="the task has filled the disk of its worker")
 
-    def _trim_cache(self) -> None:
-        self._loop.call_later(TRIM_S, self._trim_cache)
+    def _expire(self) -> None:
+        self._loop.call_later(TRIM_S, self._expire)
+        self._private.expire(self._common.settings.kept_age_max_s)
         with contextlib.suppress(OSError):  # The next round tries again.
             self._cache.trim(self._common.settings.data_bytes_max)

@@ -1,4 +1,4 @@
-"""The directories of shims. Each has one owner, and contains the private directory and TMPDIR of one attempt at a time.
+"""The directories of shims. Each has one owner, and contains TMPDIR and the small files of one attempt at a time.
 
 A shim empties its directory itself. If it cannot, a helper process does it. Both have only the rights of the owner,
 because a task's tree can contain links to anywhere, and can change while it is removed.
@@ -9,12 +9,14 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import re
 from collections import defaultdict
 
 from taskd.supervisor.children import ChildProcesses
 from taskd.system import linux
 
 REMOVE_S_MAX = 600.0  # Time limit for removing directories. A million files take 20 s.
+PRIVATE_NAME = re.compile(r"[0-9a-f]{16}-[0-9a-f]{16}")  # These directories belong to private_directories.py.
 _NO_GROUP = 65534
 _OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
@@ -23,6 +25,7 @@ class Workdirs:
     """The directories below `path`. Those of an earlier supervisor are removed. Raises OSError."""
 
     def __init__(self, children: ChildProcesses, path: str) -> None:
+        self.leaving: set[str] = set()  # the paths that a helper removes, or is about to
         self._children = children
         self._path = path
         self._last_number = 0
@@ -33,7 +36,8 @@ class Workdirs:
         for entry in os.scandir(path):
             if entry.name.isdecimal():
                 self._last_number = max(self._last_number, int(entry.name))
-            self.remove(entry.path, entry.stat(follow_symlinks=False).st_uid)
+            if not PRIVATE_NAME.fullmatch(entry.name):
+                self.remove(entry.path, entry.stat(follow_symlinks=False).st_uid)
 
     def make(self, uid: int, gid: int) -> str:
         """The path of a new directory that only this user can enter. Raises OSError."""
@@ -48,12 +52,16 @@ class Workdirs:
         """Whether directories are being removed in the background."""
         return bool(self._removing)
 
-    def discard(self, path: str, uid: int) -> None:
-        """Remove another directory of this user on the same file system. Its path is free at once. Raises OSError."""
+    def discard(self, path: str, uid: int) -> str:
+        """Remove another directory of this user on the same file system. Raises OSError.
+
+        Its path is free at once. Returns the path that it has until it is gone.
+        """
         self._last_number += 1
         moved = f"{self._path}/{self._last_number}"
         os.rename(path, moved)
         self.remove(moved, uid)
+        return moved
 
     def remove(self, path: str, uid: int) -> None:
         """Remove a directory of this user: at once if it is empty, otherwise in the background."""
@@ -62,6 +70,7 @@ class Workdirs:
         except OSError as error:
             if error.errno == errno.ENOTEMPTY:
                 self._unwanted[uid].append(path)
+                self.leaving.add(path)
                 self._start_helper(uid)
 
     def _start_helper(self, uid: int) -> None:
@@ -70,11 +79,7 @@ class Workdirs:
         paths = self._unwanted[uid]
 
         def work() -> None:
-            if os.geteuid() == 0:
-                os.setgroups(())
-                os.setresgid(_NO_GROUP, _NO_GROUP, _NO_GROUP)
-                os.setresuid(uid, uid, uid)
-            linux.prctl(linux.PR_SET_DUMPABLE, 0)  # The helper's memory is a copy of the supervisor's.
+            become_owner(uid)
             for path in paths:
                 remove_contents(path)
 
@@ -82,6 +87,7 @@ class Workdirs:
             for path in paths:
                 with contextlib.suppress(OSError):  # The next supervisor tries again.
                     os.rmdir(path)
+            self.leaving.difference_update(paths)
             self._removing.discard(uid)
             self._start_helper(uid)
 
@@ -89,6 +95,15 @@ class Workdirs:
             self._children.run_helper(work, REMOVE_S_MAX, on_end)
             self._removing.add(uid)
             del self._unwanted[uid]
+
+
+def become_owner(uid: int) -> None:
+    """Give a helper process only the rights of the owner of a directory. Raises OSError."""
+    if os.geteuid() == 0:
+        os.setgroups(())
+        os.setresgid(_NO_GROUP, _NO_GROUP, _NO_GROUP)
+        os.setresuid(uid, uid, uid)
+    linux.prctl(linux.PR_SET_DUMPABLE, 0)  # The helper's memory is a copy of the supervisor's.
 
 
 def remove_contents(path: str) -> bool:
@@ -118,6 +133,9 @@ def remove_contents(path: str) -> bool:
 
 def _flatten(top: int, name: str, pending: list[str]) -> None:
     """Remove the directory `name` in `top`. Its subdirectories move to `top`, and are added to `pending`."""
+    with contextlib.suppress(OSError):  # Most are empty.
+        os.rmdir(name, dir_fd=top)
+        return
     os.chmod(name, 0o700, dir_fd=top)
     directory = os.open(name, _OPEN_DIRECTORY, dir_fd=top)
     try:

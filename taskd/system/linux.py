@@ -20,6 +20,7 @@ _CAPABILITY_VERSION_3 = 0x20080522
 _FALLOC_KEEP_SIZE = 1
 _FALLOC_PUNCH_HOLE = 2
 _BLOCK_BYTES = 4096
+_USUAL_GROUPS_MAX = 64
 _KCMP_VM = 1
 # The C library has no function for kcmp(2), and its number depends on the processor.
 _KCMP_NUMBERS = {"x86_64": 312, "aarch64": 272, "riscv64": 272, "armv7l": 378, "armv6l": 378, "ppc64le": 354}
@@ -48,6 +49,17 @@ def prctl(option: int, value: int | bytes) -> None:
 def drop_capabilities() -> None:
     """Clear the effective, permitted and inheritable capabilities of this process. Raises OSError."""
     _check(_libc.capset(struct.pack("=Ii", _CAPABILITY_VERSION_3, 0), bytes(24)))
+
+
+def group_list(user: str, gid: int) -> list[int]:
+    """Like `os.getgrouplist`, which stops all threads while it waits for the directory of users."""
+    count = ctypes.c_int(_USUAL_GROUPS_MAX)
+    while True:
+        groups = (ctypes.c_uint * count.value)()
+        if _libc.getgrouplist(os.fsencode(user), ctypes.c_uint(gid), groups, ctypes.byref(count)) >= 0:
+            return groups[: count.value]
+        if count.value <= len(groups):  # Otherwise the call has said how many groups there are.
+            raise OSError(f"the groups of {user} cannot be read")
 
 
 def release_free_memory() -> None:

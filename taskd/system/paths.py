@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from taskd.errors import ConfigError, NoDaemon
+from taskd.system import mounts
 
 CONFIG_NAME = "taskd.toml"
 CLIENT_SETTINGS_NAME = "client.toml"
@@ -212,10 +213,7 @@ def answers(path: str) -> bool:
 
 def is_in_memory(path: str) -> bool:
     """Whether a reboot deletes this path. Raises OSError."""
-    device = os.stat(path).st_dev
-    number = f"{os.major(device)}:{os.minor(device)}"
-    with open("/proc/self/mountinfo") as mounts:
-        return any(line.split()[2] == number and " - tmpfs " in line for line in mounts)
+    return mounts.type_of(os.stat(path).st_dev) == "tmpfs"
 
 
 def _xdg(environ: Mapping[str, str], name: str) -> str:

@@ -57,10 +57,23 @@ def command(program: str, *arguments: object) -> list[str]:
     rest = [str(argument) for argument in arguments]
     if is_self_contained():
         return [sys.executable, INTERNAL_OPTION, program, *rest]
-    # -P: do not import from the working directory. Some programs have the environment of a task or of a user, so -I
-    # ignores variables such as PYTHONPATH, and -S saves a third of their start: they need no installed packages.
-    options = ["-I", "-S"] if program in ("slurm", "slurm-job") else ["-P"]
-    return [sys.executable, *options, "-c", _START, str(Path(__file__).parents[2]), PROGRAMS[program], *rest]
+    start = _START
+    if program in ("slurm", "slurm-job"):
+        # These have the environment of a task or of a user, so -I ignores variables such as PYTHONPATH. -S saves a
+        # third of their start: they need no installed packages.
+        options = ["-I", "-S"]
+    elif sys.flags.no_site and program != "handlers":
+        # This process is isolated, and so are its programs. Only the packages of handlers may need `.pth` files.
+        options = ["-I", "-S"]
+        start = f"import sys; sys.path[:] = {sys.path!r}; sys.prefix = sys.exec_prefix = {sys.prefix!r}; {_START}"
+    else:
+        options = ["-P"]  # Do not import from the working directory.
+    return [sys.executable, *options, "-c", start, str(Path(__file__).parents[2]), PROGRAMS[program], *rest]
+
+
+def isolated_command() -> list[str]:
+    """The command that starts this Python's taskd without `.pth` files: see taskd/isolated.py."""
+    return [sys.executable, "-I", "-S", str(Path(__file__).parents[1] / "isolated.py")]
 
 
 def environment(base: Mapping[str, str]) -> dict[str, str]:

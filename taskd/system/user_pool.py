@@ -32,7 +32,7 @@ class Leases:
     """The leases in one directory. Methods raise OSError."""
 
     def __init__(self, directory: str = DIRECTORY) -> None:
-        self._directory = directory
+        self.directory = directory
 
     def of(self, user: str) -> Lease | None:
         """The lease of a user; None if it has none."""
@@ -52,7 +52,7 @@ class Leases:
 
     def directory_of(self, user: str) -> str:
         """The directory with the lease and the home of a user."""
-        return f"{self._directory}/{user}"
+        return f"{self.directory}/{user}"
 
     def home_of(self, user: str) -> str:
         """The home directory of a lent user."""
@@ -68,7 +68,7 @@ class Leases:
             file.flush()
             os.fsync(file.fileno())
         sync_directory(Path(self.directory_of(user)))
-        sync_directory(Path(self._directory))
+        sync_directory(Path(self.directory))
 
     def end(self, user: str) -> None:
         """Remove the lease. The user is free when its directory is gone too."""

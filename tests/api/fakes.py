@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from taskd.api.dispatch import dispatch
+from taskd.api.failed_requests import FailedRequests
 from taskd.api.service import (
     ApiRequest,
     ApiResponse,
@@ -39,13 +40,13 @@ from taskd.core.tasks.spec import (
     decode_spec,
     encode,
 )
-from taskd.errors import Conflict, InvalidRequest, NoLeader, NotFound, Stopping, TaskdError
+from taskd.errors import Conflict, InvalidRequest, NoLeader, NotFound, Stopping, TaskdError, Unavailable
+from taskd.files.directory_query import FileQuery, StateQuery
 from taskd.protocol.messages import (
     AttemptKey,
     CommitId,
     MetadataKind,
     MetadataRow,
-    Problem,
     SignalTarget,
     TaskRow,
     Term,
@@ -66,6 +67,7 @@ from taskd.schema.cluster import (
     QueueRequest,
     QueueView,
     Ready,
+    Reloaded,
     SchedulerView,
 )
 from taskd.schema.tasks import Explanation, NodeFit, ProgressView
@@ -135,7 +137,7 @@ def change_of(row: TaskRow) -> Change:
     last = record.attempts[-1] if record.attempts else None
     return Change(
         row.id, TaskState(row.state), row.changed_s, last.number if last else 0, last.worker if last else 0,
-        last.report if last else b"", record.reason or (last.reason if last else ""), record.decided_by, row.name,
+        last.report if last else b"", record.reason or (last.reason if last else ""), row.commit_id, row.name,
         row.owner,
     )  # fmt: skip
 
@@ -159,6 +161,7 @@ class FakeService:
         self.is_stopping = self.reads_own = False
         self.leader: FakeService | None = None  # whom relay() reaches
         self.relayed: list[ApiRequest] = []
+        self.failures = FailedRequests()
         self.audited: list[tuple[ApiRequest, ApiResponse]] = []
         self.allowed_reads = OwnReads.NOTHING
         self.durability: Literal["local", "replicated"] = "local"
@@ -222,7 +225,7 @@ class FakeService:
 
     @property
     def api(self) -> Service:
-        return Service(self, self, self, self.time_slicer, self.reads_own)
+        return Service(self, self, self, self.time_slicer, self.reads_own, self.failures)
 
     def request(self, method: str, target: str, body: Any = None, caller: Caller = ALICE) -> ApiRequest:
         """The request for a target and a body."""
@@ -346,7 +349,8 @@ class FakeService:
         self._last += 1
         self.named_rows.pop((kind, owner, name), None)
         if value:
-            row = MetadataRow(kind, owner, name, value, 0.0, self.now, CommitId(TERM, self._last))
+            commit_id = CommitId(TERM, self._last)
+            row = MetadataRow(kind, owner, name, value, 0.0, self.now, commit_id, commit_id)
             self.named_rows[row.key] = row
 
     def key_ids(self) -> list[str]:
@@ -374,7 +378,7 @@ class FakeService:
                 self.stored[repeated.id] = replace(repeated, retried_as=task.id)
         return Receipt(known, self.durability)
 
-    async def cancel(self, ids: list[bytes], *, is_by_id: bool) -> list[bytes]:
+    async def cancel(self, ids: list[bytes], user: str, *, is_by_id: bool) -> list[bytes]:
         if self.cancel_error is not None:
             raise self.cancel_error
         unfinished = [task_id for task_id in ids if not TaskState(self.stored[task_id].state).is_final]
@@ -390,8 +394,8 @@ class FakeService:
         changed = msgspec.structs.replace(view, state=state, drain_reason=reason or "")
         self.node_views[self.node_views.index(view)] = self.nodes_by_id[node_id] = changed
 
-    async def reload(self) -> list[Problem]:
-        return []
+    async def reload(self) -> Reloaded:
+        return Reloaded([])
 
     async def set_pause(self, user: str, wanted: PauseRequest | None, /) -> OwnWorker:
         self.pause = wanted
@@ -437,8 +441,8 @@ class FakeService:
     async def watch(self, ids: list[bytes]) -> FakeWatch:
         return FakeWatch(self, ids)
 
-    def is_provisional(self, ended_s: float, decided_by: int) -> bool:
-        return decided_by in self.doubted
+    def is_provisional(self, commit_id: CommitId) -> bool:
+        return commit_id.term.node_id in self.doubted
 
     async def explain(self, id: bytes) -> Explanation | None:
         row = self.stored.get(id)
@@ -455,6 +459,9 @@ class FakeService:
 
     async def enter(self, key: AttemptKey, stream: str) -> bool:
         return True
+
+    async def ask_directories(self, worker: int, query: StateQuery | FileQuery) -> bytes:
+        raise Unavailable("that machine is off")
 
     async def send_signal(self, keys: list[AttemptKey], number: int, target: SignalTarget) -> list[bytes]:
         return [key.task_id for key in keys]
@@ -530,6 +537,12 @@ class FakeService:
         if name not in self.archives:
             self.archives[name] = b"".join([part async for part in upload.parts])
         return ApiResponse(body=b'{"copies":1}')
+
+    async def read_stream(self, caller: Caller, name: str) -> ApiResponse:
+        return await self.get_archive(caller, name)
+
+    async def delete_results(self, owner: str, archives: dict[str, float], tasks: set[bytes]) -> tuple[int, int]:
+        return 0, 0
 
     async def get_archive(self, caller: Caller, name: str) -> ApiResponse:
         async def parts() -> AsyncIterator[bytes]:

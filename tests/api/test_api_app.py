@@ -13,12 +13,13 @@ from typing import Any
 import msgspec
 import pytest
 
+from taskd.api import failed_requests
 from taskd.api.server import app, request_reader
 from taskd.api.server.app import ApiServer, serve
 from taskd.api.server.rate_limits import UserLimits
 from taskd.api.time_slicing import FairShare
 from taskd.core.tasks.spec import Report
-from taskd.errors import ConfigError, Unavailable
+from taskd.errors import ConfigError, Forbidden, Unavailable
 from taskd.schema.cluster import EventView
 from tests.api.fakes import ALICE, BOB, NOW_S, ROOT, FakeService, written
 from tests.api.growing import Growing
@@ -291,7 +292,7 @@ async def test_one_user_does_not_keep_all_others_out(
 ) -> None:
     monkeypatch.setattr(app, "USER_CONNECTIONS_MAX", 1)
     callers = iter([BOB, BOB, ALICE, ROOT, ROOT, BOB])
-    monkeypatch.setattr(app.UnixAuthenticator, "admit", lambda authenticator, peer: next(callers))
+    monkeypatch.setattr(app.UnixAuthenticator, "admit", lambda authenticator, peer: asyncio.sleep(0, next(callers)))
     async with connected(service, path) as bob:
         assert (await bob.ask("GET", "/healthz"))[0] == 200
         again = await Http.open(path)
@@ -307,7 +308,7 @@ async def test_two_users_do_not_keep_an_administrator_out(
 ) -> None:
     monkeypatch.setattr(app, "CONNECTIONS_MAX", 16)
     callers = iter([*[BOB, ALICE] * 8, ROOT])
-    monkeypatch.setattr(app.UnixAuthenticator, "admit", lambda authenticator, peer: next(callers))
+    monkeypatch.setattr(app.UnixAuthenticator, "admit", lambda authenticator, peer: asyncio.sleep(0, next(callers)))
     async with connected(service, path):
         others = [await Http.open(path) for _ in range(16)]
         assert [(await other.ask("GET", "/healthz"))[0] for other in others] == [200] * 16
@@ -453,6 +454,11 @@ async def test_large_bodies_of_one_user_wait_for_each_other(
         monkeypatch.setattr(request_reader, "BODY_TIMEOUT_S", 0.05)
         assert (await other.ask("POST", "/v1/tasks", body))[0] == 429
         await other.close()
+        for _ in range(failed_requests.IN_A_ROW):
+            other = await Http.open(path)
+            assert (await other.ask("POST", "/v1/tasks", body))[0] == 429
+            await other.close()
+        assert service.failures.problems() == [], "a full share is not a fault of the daemon"
         slow.writer.write(body[-1:])
         assert (await slow.answer())[0] == 200
         assert (await slow.ask("POST", "/v1/tasks", body))[0] == 200
@@ -540,8 +546,8 @@ async def test_a_second_daemon_is_refused_and_a_later_one_is_not(service: FakeSe
 async def test_a_forbidden_user_gets_403_and_the_reason(
     service: FakeService, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(self: object, peer: object) -> None:
-        raise app.Forbidden("the user eve may not use this socket")
+    async def refuse(self: object, peer: object) -> None:
+        raise Forbidden("the user eve may not use this socket")
 
     monkeypatch.setattr(app.UnixAuthenticator, "admit", refuse)
     async with serving(service, path):

@@ -238,6 +238,22 @@ async def test_an_entry_can_be_seen_before_it_is_written(service: FakeService) -
     assert (await service.ask("GET", f"/v1/tasks/{array}.2"))[1]["state"] == "cancelled"
 
 
+@pytest.mark.parametrize("state", [TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED])
+async def test_a_deleted_entry_of_an_old_array_is_not_called_cancelled(service: FakeService, state: TaskState) -> None:
+    array = await service.add({"argv": ["a"], "array": {"numbers": "1-2"}})
+    first, second = service.write(array, 1, 2)
+    for task_id in (first, second):
+        service.end(task_id)
+    service.end(array, state=state)
+    service.now += service.finished_age_max_s() + 60.0
+    assert (await service.ask("GET", f"/v1/tasks/{array}/results"))[0] == 200
+    del service.stored[raw_id(first)]
+    status, answer = await service.ask("GET", f"/v1/tasks/{array}/results")
+    assert (status, answer["error"]["message"].endswith("is being deleted")) == (404, True)
+    assert (await service.ask("GET", f"/v1/tasks/{array}.1"))[0] == 404
+    assert (await service.ask("GET", f"/v1/tasks/{array}.2"))[1]["state"] == "succeeded"
+
+
 async def test_why_an_entry_waits_that_is_not_written(service: FakeService) -> None:
     array = await service.add({"argv": ["a"], "array": {"numbers": "5-9,20-30", "at_once": 2}})
     service.counts[raw_id(array)] = COUNT

@@ -58,7 +58,7 @@ async def test_drains_that_are_refused(service: FakeService) -> None:
 
 async def test_only_administrators_reload_a_node_or_set_the_variables_of_a_handler(service: FakeService) -> None:
     assert (await service.ask("POST", "/v1/node/reload", None, ALICE))[0] == 403
-    assert await service.ask("POST", "/v1/node/reload", None, ROOT) == (200, {"errors": []})
+    assert await service.ask("POST", "/v1/node/reload", None, ROOT) == (200, {"errors": [], "needs_restart": []})
     for option in ({"env": {"BASH_ENV": "x"}}, {"cwd": "/tmp"}):
         assert (await service.ask("POST", "/v1/tasks", {"type": "resize", **option}, ALICE))[0] == 400
         assert (await service.ask("POST", "/v1/tasks", {"type": "resize", **option}, ROOT))[0] < 300
@@ -98,7 +98,7 @@ async def test_both_nodes_of_a_machine_are_forgotten_by_its_name(service: FakeSe
     assert "old" not in [view.name for view in service.node_views]
 
 
-async def test_a_queue_gets_exactly_the_settings_of_the_request(service: FakeService) -> None:
+async def test_a_queue_keeps_the_settings_that_a_request_does_not_name(service: FakeService) -> None:
     gpu = "/v1/queues/gpu%2Fbig"
     assert (await service.ask("GET", gpu))[0] == 404
     assert (await service.ask("PUT", gpu, {"at_once": 8}, ALICE))[0] == 403
@@ -106,7 +106,9 @@ async def test_a_queue_gets_exactly_the_settings_of_the_request(service: FakeSer
     assert (status, answer["name"], answer["at_once"], answer["priority"]) == (200, "gpu/big", 8, 1)
     assert service.audited[-1][1].did == 'set queue gpu/big {"at_once":8,"priority":1}'
     status, answer = await service.ask("PUT", gpu, {"paused": True}, ROOT)
-    assert (answer["at_once"], answer["paused"], answer["priority"]) == (None, True, 0)
+    assert (answer["at_once"], answer["paused"], answer["priority"]) == (8, True, 1)
+    status, answer = await service.ask("PUT", gpu, {"at_once": None, "paused": False}, ROOT)
+    assert (answer["at_once"], answer["paused"], answer["priority"]) == (None, False, 1)
     assert (await service.ask("GET", "/v1/queues"))[1]["queues"] == [answer]
     assert (await service.ask("DELETE", gpu, None, ALICE))[0] == 403
     assert await service.ask("DELETE", gpu, None, ROOT) == (200, answer)
@@ -152,6 +154,7 @@ async def test_the_cluster_and_its_handlers(service: FakeService) -> None:
             "nodes": [8],
             "retries": 0,
             "timeout": 0.0,
+            "concurrency": 1,
         }
     ]
 

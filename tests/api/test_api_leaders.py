@@ -157,6 +157,17 @@ async def test_a_standby_in_sync_answers_for_ended_tasks(
         standby.relayed.clear()
 
 
+async def test_a_standby_asks_the_leader_about_a_result_that_may_be_provisional(
+    service: FakeService, standby: FakeService
+) -> None:
+    standby.allowed_reads = OwnReads.SETTLED
+    standby.doubted.add(TERM.node_id)
+    task = await service.add()
+    service.end(task)
+    assert (await standby.ask("GET", f"/v1/tasks/{task}"))[1]["provisional"] is False
+    assert len(standby.relayed) == 1
+
+
 async def test_a_standby_in_sync_answers_waits_for_ended_tasks(service: FakeService, standby: FakeService) -> None:
     standby.allowed_reads = OwnReads.SETTLED
     one, two = await service.add(), await service.add()

@@ -90,7 +90,9 @@ async def test_a_run_is_named_by_its_moment_and_waits_for_the_last_one(service: 
 async def test_a_run_that_was_left_out_is_shown_until_the_next_one(service: FakeService) -> None:
     await service.ask("PUT", PATH, NIGHTLY)
     run = due(service, NOW_S)
-    mark = MetadataRow("mark", "alice", watermark_name("dealt", run), b"too late", NOW_S, NOW_S, run.commit_id)
+    mark = MetadataRow(
+        "mark", "alice", watermark_name("dealt", run), b"too late", NOW_S, NOW_S, run.commit_id, run.commit_id
+    )
     service.named_rows[mark.key] = mark
     for last_s, shown in ((NOW_S - 1, [NOW_S, "too late"]), (NOW_S + 1, [None, ""])):
         service.marks["alice", watermark_name("ran", run)] = last_s
@@ -119,6 +121,18 @@ async def pause_and_resume_as_root(service: FakeService) -> None:
 
 def origins(service: FakeService) -> list[str]:
     return [decode_spec(row.spec).origin for row in service.stored.values()]
+
+
+async def test_an_administrator_cannot_write_the_tasks_of_another_user(service: FakeService) -> None:
+    theirs = f"{PATH}?owner=alice"
+    assert (await service.ask("PUT", theirs, NIGHTLY, ROOT))[0] == 403
+    task = {"type": "sim", "params": {"count": 1}}
+    await service.ask("PUT", PATH, {**NIGHTLY, "tasks": task})
+    for other in (TASK, {**task, "env": {"BASH_ENV": "/tmp/x"}}, {**task, "params": {"count": 2}}, [task, TASK]):
+        assert (await service.ask("PUT", theirs, {**NIGHTLY, "tasks": other}, ROOT))[0] in (400, 403)
+    changed = {"tasks": {**task, "params": {"count": True}}, "every": "1h", "paused": True}
+    _, answer = await service.ask("PUT", theirs, changed, ROOT)
+    assert (answer["every"], answer["paused"], repr(answer["tasks"])) == (3600, True, repr(task))
 
 
 async def test_an_administrator_does_not_raise_the_origin_of_a_schedule(service: FakeService) -> None:
@@ -155,7 +169,7 @@ async def test_a_schedule_is_paused_when_its_owner_has_left(service: FakeService
 async def test_a_schedule_of_a_worker_key_ends_with_that_key(service: FakeService, keys: tuple[bytes, ...]) -> None:
     service.signer.change(keys)
     await service.ask("PUT", PATH, NIGHTLY)
-    await from_a_worker(service, "PUT", f"{PATH}?owner=alice", {**NIGHTLY, "tasks": {"argv": ["steal"]}}, ROOT)
+    await from_a_worker(service, "PUT", f"{PATH}?owner=alice", {**NIGHTLY, "cron": "* * * * *"}, ROOT)
     service.signer.change((b"new",), (b"old",))
     await pause_and_resume_as_root(service)
     await start_run(due(service, NOW_S + 10), service)

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from taskd.api.service import Caller
+from taskd.core.tasks.spec import Outcome, Report, TaskState
 from tests.api.fakes import ALICE, BOB, ROOT, FakeService
 
 
@@ -26,6 +27,22 @@ async def test_only_the_owner_enters_a_task(service: FakeService, caller: Caller
     task_id = await service.add({"argv": ["sleep", "9"]})
     status, answer = await service.ask("POST", f"/v1/tasks/{task_id}/streams", None, caller)
     assert (status, text in answer["error"]["message"]) == (403, True)
+
+
+@pytest.mark.parametrize("caller", [BOB, ROOT, replace(ALICE, origin="worker")])
+async def test_only_the_owner_uses_a_kept_directory(service: FakeService, caller: Caller) -> None:
+    task_id = await service.add({"argv": ["false"]})
+    service.end(task_id, Report(1), Outcome.EXIT_NONZERO, TaskState.FAILED)
+    for request in (
+        ("GET", f"/v1/tasks/{task_id}/directory", None),
+        ("POST", f"/v1/tasks/{task_id}/directory/archive", {"patterns": ["."]}),
+        ("POST", f"/v1/tasks/{task_id}/exec", {"argv": ["true"]}),
+        ("POST", "/v1/tasks/clean", {"ids": [task_id]}),
+    ):
+        assert (await service.ask(*request, caller))[0] == 403
+        assert (await service.ask(*request, ALICE))[0] != 403
+    _, answer = await service.ask("POST", "/v1/tasks/directories", {"ids": [task_id]}, caller)
+    assert [directory["state"] for directory in answer["directories"]] == ["forbidden"]
 
 
 async def test_a_task_from_a_worker_may_be_entered_from_a_worker(service: FakeService) -> None:

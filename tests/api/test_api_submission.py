@@ -110,9 +110,9 @@ async def test_every_field_of_a_command(service: FakeService) -> None:
 async def test_only_plain_commands_and_functions_start_in_the_submit_directory(
     service: FakeService, task: dict[str, Any], starts_there: bool
 ) -> None:
-    here = {"path": "/home/alice/sim", "inode": (1 << 64) - 1}
+    here = {"path": "/home/alice/sim", "inode": (1 << 64) - 1, "uid": 1000, "required": True}
     spec = await spec_of(service, **{"argv": ["ls"], "submit_dir": here, **task})
-    assert spec.submit_dir == (("/home/alice/sim", (1 << 64) - 1) if starts_there else None)
+    assert spec.submit_dir == (("/home/alice/sim", (1 << 64) - 1, 1000, True) if starts_there else None)
 
 
 async def test_a_handler_task_keeps_its_params_as_they_were_written(service: FakeService) -> None:
@@ -345,6 +345,7 @@ async def test_keyed_ids_are_uuids_of_version_7_and_of_about_now(service: FakeSe
         ({"argv": ["a"], "env": {"": "b"}}, "env", "environment variable"),
         ({"argv": ["a"], "env": {"A=B": "c"}}, "env", "environment variable"),
         ({"argv": ["a"], "env": {"TASKD_RESOURCE_GPUS": "0"}}, "env.TASKD_RESOURCE_GPUS", "the worker sets"),
+        ({"argv": ["a"], "env": {"TASKD_TASK_ID": "1"}}, "env.TASKD_TASK_ID", "the worker sets"),
         ({"argv": ["a"], "env": {"TASKD_INPUTS": "/etc/passwd"}}, "env.TASKD_INPUTS", "the worker sets"),
         ({"argv": ["a"], "env": {"A": "b\0"}}, "env.A", "NUL"),
         ({"argv": ["a"], "secrets": {"A=B": "key"}}, "secrets", "cannot be the variable"),

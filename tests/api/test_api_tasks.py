@@ -49,7 +49,7 @@ async def test_a_list_is_newest_first_and_shows_what_matters(service: FakeServic
         "owner": "alice", "submitted": NOW_S, "changed": NOW_S, "finished": NOW_S, "attempt": 1, "worker": 8,
         "worker_name": "worker-a", "started": NOW_S, "exit_code": 3, "reason": "it broke", "labels": {"team": "x"},
         "command": "echo 'a b'", "provisional": False, "retried_as": None, "count": None, "array": None, "index": None,
-        "retry_of": None,
+        "retry_of": None, "cancelled_by": None,
         "progress": None, "job_number": None, "array_job_number": None,
     }  # fmt: skip
     waiting = answer["tasks"][0]
@@ -191,7 +191,7 @@ async def test_a_task_in_full(service: FakeService) -> None:
         "error": {"type": "ExitStatus", "message": "2", "traceback": ""},
         "reason": "", "stdout_tail": "café \ufffd", "stderr_tail": "",
         "stdout_bytes": 7, "stderr_bytes": 0, "memory_peak_bytes": 1 << 20, "cpu_s": 0.5,
-        "missed_submit_dir": False, "warnings": [],
+        "missed_submit_dir": False, "warnings": [], "left": None,
     }  # fmt: skip
     assert await service.ask("GET", f"/v1/tasks/{task}/attempts") == (200, {"attempts": [attempt]})
 
@@ -357,8 +357,34 @@ async def test_cancel_a_selection(service: FakeService) -> None:
     theirs = await service.add({"argv": ["a"], "queue": "ci"}, BOB)
     status, answer = await service.ask("POST", "/v1/tasks/cancel", {"queues": ["ci"]})
     assert (status, sorted(answer["ids"]), answer["cursor"]) == (200, mine[1:], None)
-    status, answer = await service.ask("POST", "/v1/tasks/cancel", {"queues": ["ci"]}, ROOT)
+    status, answer = await service.ask("POST", "/v1/tasks/cancel", {"queues": ["ci"], "owners": ["bob"]}, ROOT)
     assert (status, answer["ids"]) == (200, [theirs])
+
+
+@pytest.mark.parametrize("action", ["cancel", "retry"])
+@pytest.mark.parametrize(
+    ("owners", "changed"),
+    [([], ["root"]), (["me"], ["root"]), (["bob"], ["bob"]), (["all"], ["alice", "bob", "root"])],
+)
+async def test_a_filter_changes_the_tasks_of_others_only_if_it_names_them(
+    service: FakeService, action: str, owners: list[str], changed: list[str]
+) -> None:
+    tasks = {await service.add({"argv": ["a"], "name": "train"}, caller): caller.user for caller in (ALICE, BOB, ROOT)}
+    for task in tasks if action == "retry" else ():
+        service.end(task)
+    selection = {"names": ["train"]} | ({"owners": owners} if owners else {})
+    if owners not in ([], ["me"]):
+        assert (await service.ask("POST", f"/v1/tasks/{action}", selection, ALICE))[0] == 403
+    _, answer = await service.ask("POST", f"/v1/tasks/{action}", selection, ROOT)
+    assert sorted(tasks[task] for task in answer.get("retry_of", answer["ids"])) == changed
+
+
+async def test_the_array_of_another_user_is_not_passed_over_in_silence(service: FakeService) -> None:
+    array = await service.add({"argv": ["a"], "array": {"numbers": "1-2"}}, ALICE)
+    assert (await service.ask("POST", "/v1/tasks/retry", {"in": array}, BOB))[0] == 403
+    _, answer = await service.ask("POST", "/v1/tasks/retry", {"in": array}, ROOT)
+    assert answer["error"]["message"] == "the array belongs to alice: add --owner alice"
+    assert (await service.ask("POST", "/v1/tasks/retry", {"in": array, "owners": ["alice"]}, ROOT))[0] == 200
 
 
 async def test_cancel_by_ids_and_more_conditions(service: FakeService) -> None:
@@ -460,8 +486,8 @@ async def test_an_error_after_the_first_batch_leaves_a_cursor(
     ids = [await service.add() for _ in range(3)]
     cancel = service.cancel
 
-    async def cancel_once(batch: list[bytes], *, is_by_id: bool) -> list[bytes]:
-        done = await cancel(batch, is_by_id=is_by_id)
+    async def cancel_once(batch: list[bytes], user: str, *, is_by_id: bool) -> list[bytes]:
+        done = await cancel(batch, user, is_by_id=is_by_id)
         service.cancel_error = Unavailable("the disk is gone")
         return done
 

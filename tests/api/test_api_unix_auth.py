@@ -14,13 +14,14 @@ from pathlib import Path
 
 import pytest
 
-from taskd.api.server import unix_auth, unix_socket
+from taskd.api.server import unix_socket
 from taskd.api.server.app import serve
 from taskd.api.server.unix_auth import UnixAuthenticator
 from taskd.api.server.unix_socket import open_socket
 from taskd.api.service import Caller
 from taskd.errors import ConfigError, Forbidden
-from taskd.system import paths
+from taskd.system import linux, paths, user_directory
+from taskd.system.user_directory import UserDirectory
 from tests.api.fakes import FakeService
 
 STRANGER = 54321  # A user id that nobody has.
@@ -48,37 +49,39 @@ class FakePeer:
 @pytest.fixture
 def groups(monkeypatch: pytest.MonkeyPatch) -> dict[str, int]:
     found = {"taskd": MEMBERS, "taskd-admin": ADMINS}
-    monkeypatch.setattr(unix_auth, "group_id", found.get)
+    monkeypatch.setattr(user_directory, "group_id", found.get)
     return found
 
 
 def authenticator(mode: int = 0o660) -> UnixAuthenticator:
-    return UnixAuthenticator("taskd", mode)
+    return UnixAuthenticator(UserDirectory(), "taskd", mode)
 
 
 # -- Who may come in ---------------------------------------------------------------------------------------------------
 
 
-def test_root_and_the_daemons_own_user_may_do_everything(groups: dict[str, int]) -> None:
-    assert authenticator().admit(FakePeer(0)) == Caller("root", True)
+async def test_root_and_the_daemons_own_user_may_do_everything(groups: dict[str, int]) -> None:
+    assert await authenticator().admit(FakePeer(0)) == Caller("root", True)
     own = pwd.getpwuid(os.geteuid()).pw_name
-    assert authenticator().admit(FakePeer(os.geteuid())) == Caller(own, True)
+    assert await authenticator().admit(FakePeer(os.geteuid())) == Caller(own, True)
 
 
-def test_root_is_recognised_without_a_passwd_entry(groups: dict[str, int], monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_root_is_recognised_without_a_passwd_entry(
+    groups: dict[str, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(pwd, "getpwuid", {}.__getitem__)
-    assert authenticator().admit(FakePeer(0)) == Caller("root", True)
+    assert await authenticator().admit(FakePeer(0)) == Caller("root", True)
 
 
-def test_of_a_daemon_without_privileges_root_still_is_an_admin(
+async def test_of_a_daemon_without_privileges_root_still_is_an_admin(
     groups: dict[str, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: STRANGER)
     entrance = authenticator()
-    assert entrance.admit(FakePeer(0)) == Caller("root", True)
-    assert entrance.admit(FakePeer(STRANGER)) == Caller(str(STRANGER), True)
+    assert await entrance.admit(FakePeer(0)) == Caller("root", True)
+    assert await entrance.admit(FakePeer(STRANGER)) == Caller(str(STRANGER), True)
     with pytest.raises(Forbidden):
-        entrance.admit(FakePeer(STRANGER + 1))
+        await entrance.admit(FakePeer(STRANGER + 1))
 
 
 @pytest.mark.parametrize(
@@ -90,39 +93,39 @@ def test_of_a_daemon_without_privileges_root_still_is_an_admin(
         (FakePeer(STRANGER, gid=MEMBERS, groups=(ADMINS, 1)), True),
     ],
 )
-def test_members_of_the_groups(groups: dict[str, int], peer: FakePeer, is_admin: bool) -> None:
-    assert authenticator().admit(peer) == Caller(str(STRANGER), is_admin)
+async def test_members_of_the_groups(groups: dict[str, int], peer: FakePeer, is_admin: bool) -> None:
+    assert await authenticator().admit(peer) == Caller(str(STRANGER), is_admin)
 
 
-def test_users_outside_the_groups_are_refused(groups: dict[str, int]) -> None:
+async def test_users_outside_the_groups_are_refused(groups: dict[str, int]) -> None:
     with pytest.raises(Forbidden, match=r"the user 54321 may not use this socket; .* to the group taskd"):
-        authenticator().admit(FakePeer(STRANGER, groups=(1, 2)))
+        await authenticator().admit(FakePeer(STRANGER, groups=(1, 2)))
 
 
-def test_a_world_writable_socket_admits_every_user(groups: dict[str, int]) -> None:
-    assert authenticator(0o666).admit(FakePeer(STRANGER)) == Caller(str(STRANGER), False)
-    assert authenticator(0o666).admit(FakePeer(STRANGER, groups=(ADMINS,))) == Caller(str(STRANGER), True)
+async def test_a_world_writable_socket_admits_every_user(groups: dict[str, int]) -> None:
+    assert await authenticator(0o666).admit(FakePeer(STRANGER)) == Caller(str(STRANGER), False)
+    assert await authenticator(0o666).admit(FakePeer(STRANGER, groups=(ADMINS,))) == Caller(str(STRANGER), True)
 
 
-def test_missing_groups_admit_no_user(groups: dict[str, int]) -> None:
+async def test_missing_groups_admit_no_user(groups: dict[str, int]) -> None:
     groups.clear()
     with pytest.raises(Forbidden):
-        authenticator().admit(FakePeer(STRANGER, groups=(MEMBERS, ADMINS)))
+        await authenticator().admit(FakePeer(STRANGER, groups=(MEMBERS, ADMINS)))
 
 
-def test_groups_that_are_made_later_count_soon(groups: dict[str, int], monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_groups_that_are_made_later_count_soon(groups: dict[str, int], monkeypatch: pytest.MonkeyPatch) -> None:
     groups.clear()
     entrance, peer = authenticator(), FakePeer(STRANGER, groups=(MEMBERS,))
     now = 1000.0
-    monkeypatch.setattr(unix_auth.time, "monotonic", lambda: now)
+    monkeypatch.setattr(user_directory, "monotonic", lambda: now)
     with pytest.raises(Forbidden):
-        entrance.admit(peer)
+        await entrance.admit(peer)
     groups["taskd"] = MEMBERS
-    now += unix_auth.KNOWN_FOR_S
-    assert entrance.admit(peer) == Caller(str(STRANGER), False)
+    now += user_directory.KNOWN_FOR_S
+    assert await entrance.admit(peer) == Caller(str(STRANGER), False)
 
 
-def test_groups_come_from_the_user_database_if_the_kernel_gives_none(
+async def test_groups_come_from_the_user_database_if_the_kernel_gives_none(
     groups: dict[str, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked = []
@@ -131,16 +134,16 @@ def test_groups_come_from_the_user_database_if_the_kernel_gives_none(
         asked.append((user, gid))
         return [gid, MEMBERS]
 
-    monkeypatch.setattr(os, "getgrouplist", getgrouplist)
+    monkeypatch.setattr(linux, "group_list", getgrouplist)
     peer = FakePeer(STRANGER, groups=OSError(errno.ENOPROTOOPT, "no such option"))
-    assert authenticator().admit(peer) == Caller(str(STRANGER), False)
+    assert await authenticator().admit(peer) == Caller(str(STRANGER), False)
     assert asked == [(str(STRANGER), STRANGER)]
 
 
-def test_a_real_socket() -> None:
+async def test_a_real_socket() -> None:
     one, other = socket.socketpair()
     with one, other:
-        caller = authenticator().admit(one)
+        caller = await authenticator().admit(one)
     assert caller == Caller(pwd.getpwuid(os.geteuid()).pw_name, True)
 
 
@@ -205,26 +208,26 @@ def test_socket_permissions_and_the_authenticator_agree(
 
 def test_the_files_mode_and_directory(path: Path) -> None:
     deep = path.parent / "run" / "taskd.sock"
-    with open_socket(deep, 0o600, "no-such-group")[0]:
+    with open_socket(deep, 0o600, None)[0]:
         assert stat.S_IMODE(deep.stat().st_mode) == 0o600
 
 
 def test_without_its_group_a_socket_has_no_group_permissions(path: Path) -> None:
-    listener, mode = open_socket(path, 0o666, "no-such-group")
+    listener, mode = open_socket(path, 0o666, None)
     assert stat.S_IMODE(path.stat().st_mode) == mode == 0o606
     listener.close()
 
 
 @needs_root
 def test_the_files_group(path: Path) -> None:
-    with open_socket(path, 0o660, "daemon")[0]:
+    with open_socket(path, 0o660, 1)[0]:
         assert (path.stat().st_gid, stat.S_IMODE(path.stat().st_mode)) == (1, 0o660)
 
 
 def test_a_busy_socket_is_alive(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(unix_socket, "BACKLOG", 0)
     monkeypatch.setattr(paths, "CONNECT_TIMEOUT_S", 0.001)
-    listener, _ = open_socket(path, 0o600, "taskd")
+    listener, _ = open_socket(path, 0o600, None)
     waiting = []
     code = 0
     while code == 0:
@@ -262,7 +265,7 @@ def make_below_file(path: Path) -> Path:
 def test_paths_that_cannot_be_used(path: Path, make: Callable[[Path], Path], words: str) -> None:
     wanted = make(path)
     with pytest.raises(ConfigError, match=words):
-        open_socket(wanted, 0o600, "taskd")
+        open_socket(wanted, 0o600, None)
     assert not path.exists() or path.read_text() == "precious"
 
 
@@ -275,9 +278,9 @@ def test_access_ends_with_the_account_or_the_group(groups: dict[str, int], monke
     assert [user for user in users if not authenticator(0o666).may_connect(user)] == ["deleted"]
 
 
-def test_only_members_of_the_pause_group_may_pause(groups: dict[str, int]) -> None:
+async def test_only_members_of_the_pause_group_may_pause(groups: dict[str, int]) -> None:
     groups["desk"] = 5002
     member, other = FakePeer(STRANGER, groups=(MEMBERS, 5002)), FakePeer(STRANGER, groups=(MEMBERS,))
-    entrance = UnixAuthenticator("taskd", 0o660, "desk")
-    assert [entrance.admit(peer).may_pause for peer in (member, other)] == [True, False]
-    assert not authenticator().admit(member).may_pause
+    entrance = UnixAuthenticator(UserDirectory(), "taskd", 0o660, "desk")
+    assert [(await entrance.admit(peer)).may_pause for peer in (member, other)] == [True, False]
+    assert not (await authenticator().admit(member)).may_pause

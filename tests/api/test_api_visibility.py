@@ -53,6 +53,10 @@ BODIES: dict[str, tuple[Any, ...]] = {
     "POST /v1/tasks/cancel": ({"ids": ["{id}"]}, {"states": ["unfinished"]}),
     "POST /v1/tasks/retry": ({"ids": ["{id}"]}, {"states": ["finished"]}),
     "POST /v1/tasks/retry-plan": ({"ids": ["{id}"]}, {"states": ["finished"]}),
+    "POST /v1/tasks/clean": ({"ids": ["{id}"]}, {"states": ["finished"]}),
+    "POST /v1/tasks/directories": ({"ids": ["{id}"]},),
+    "POST /v1/tasks/{id}/directory/archive": ({"patterns": ["."]},),
+    "POST /v1/tasks/{id}/exec": ({"argv": ["true"]},),
     "PUT /v1/schedules/{id}": ({"every": 60, "tasks": {"argv": ["true"], "after": ["{id}"]}},),
     "PUT /v1/queues/{id}": ({"paused": True},),
 }

@@ -19,9 +19,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from fastapi import Depends, Query, Security
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
 from taskd import Client
+from taskd.handler.hints import Parameters, UnusableHint
 from tests.support.cluster import Cluster, Daemon, eventually, free_port
 from tests.support.postgres_server import ADMIN, Server, programs
 
@@ -255,3 +257,11 @@ def test_watchfiles_reloads_the_handlers(tmp_path: Path) -> None:
         eventually(lambda: "handlers reloaded" in daemon.log.read_text())  # watchfiles runs the command at its start.
         (directory / "tasks.py").write_text(module.format("newer"))
         eventually(lambda: client.submit("version").result() == "newer")
+
+
+@pytest.mark.parametrize("marker", [Depends(bool), Security(bool), Query(False)], ids=lambda it: type(it).__name__)
+def test_a_marker_of_fastapi_never_reaches_a_handler_as_its_default(marker: Any) -> None:
+    def purge(dry_run: bool = marker) -> None: ...
+
+    with pytest.raises(UnusableHint, match=rf"`dry_run: bool = {type(marker).__name__}\(...\)` cannot be used"):
+        Parameters(purge, takes_params=False)

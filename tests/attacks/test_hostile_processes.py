@@ -149,7 +149,6 @@ def withstands(cluster: Replicas, service: str, kind: str, seeds: range | list[i
     assert int(status.partition("VmHWM:")[2].split()[0]) < RSS_KIB_MAX
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(120 + 10 * SEEDS)
 @pytest.mark.parametrize("kind", KINDS)
 def test_no_process_harms_the_worker_or_other_users(cluster: Replicas, service: str, kind: str) -> None:
@@ -161,7 +160,6 @@ def test_a_function_can_neither_freeze_nor_flood_its_worker(cluster: Replicas, s
     withstands(cluster, service, "function", [seed for seed, act in enumerate(ACTS) if act.__name__ in acts])
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(120 + 2 * SEEDS)
 async def test_the_process_of_http_calls_cannot_block_the_worker(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -180,5 +178,7 @@ async def test_the_process_of_http_calls_cannot_block_the_worker(
                 await asyncio.wait_for(calls.call(new_key(), spec), 1.5)
         assert len(os.listdir("/proc/self/fd")) < DESCRIPTORS_MAX
     finally:
+        ends = [process.gone for process in calls._processes]
         await calls.close()
+        await asyncio.gather(*ends)  # One that blocks its shim ends only when the supervisor notices that.
         await supervisor.close()

@@ -6,8 +6,6 @@ import contextlib
 import json
 from pathlib import Path
 
-import pytest
-
 from tests.support.cluster import Cluster, UnixConnection
 
 RESULT_BYTES = 1_000_000
@@ -18,7 +16,6 @@ def resident_mib(pid: int) -> int:
     return int(Path(f"/proc/{pid}/status").read_text().partition("VmRSS:")[2].split()[0]) >> 10
 
 
-@pytest.mark.slow
 def test_a_stream_of_results_takes_little_memory_until_it_is_read(tmp_path: Path) -> None:
     with contextlib.closing(Cluster(tmp_path)) as cluster, contextlib.ExitStack() as stack:
         head = cluster.start().head

@@ -62,6 +62,7 @@ class Listener:
     """Stands in for the mesh: what it is told, in order."""
 
     port, hosts = 7710, ("127.0.0.1",)
+    cluster = "default"
 
     def __init__(self) -> None:
         self.told: asyncio.Queue[tuple[int, int]] = asyncio.Queue()
@@ -73,7 +74,7 @@ class Listener:
     def remove_hint(self, node_id: int, name: str) -> None:
         self.removed.append(name)
 
-    def add_stranger(self, address: str) -> None:
+    def add_stranger(self, address: str, cluster: str = "") -> None:
         pass
 
     def add_twin(self, addresses: Sequence[str]) -> None:

@@ -104,13 +104,11 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
 
 
 @pytest.mark.parametrize("name", ROUTE_OF)
-@pytest.mark.sampled
 def test_answers_match_the_description_and_the_role(name: str, target: Target) -> None:
     check(name, target, is_valid=True)
 
 
 @pytest.mark.parametrize("name", [name for name, route in ROUTE_OF.items() if route.body or route.parameters])
-@pytest.mark.sampled
 def test_answers_to_invalid_requests_match_the_description(name: str, target: Target) -> None:
     check(name, target, is_valid=False)
 

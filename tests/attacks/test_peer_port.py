@@ -376,7 +376,7 @@ def as_scheduler(*things: msg.Message | bytes) -> Any:
 ABSURD = msg.Term((1 << 48) - 1, BIG - 1, 7)
 ROW = next(it for it in ONE_OF_EACH if isinstance(it, msg.Page)).rows[0]
 DOT = msg.CommitId(TERM, BIG)
-NEVER = msg.NodeRow(1, "", (), None, float("nan"))
+NEVER = msg.MetadataRow("node", "", "1", b'[1,"",[],null,null]', 0.0, 0.0, DOT, DOT)
 WITH_SCHEDULER_KEY: dict[str, tuple[Any, str]] = {
     f"sends {type(message).__name__}": (as_scheduler(message), f"a scheduler may not send {type(message).__name__}")
     for message in ONE_OF_EACH
@@ -392,11 +392,11 @@ WITH_SCHEDULER_KEY: dict[str, tuple[Any, str]] = {
     "attaches to a leader that is none": (as_scheduler(msg.Attach(ABSURD, (DOT,), True)), STAYS),
     "wants what it may not": (as_scheduler(msg.Wanted(TERM, ())), STAYS),
     "takes pages that were not sent": (as_scheduler(msg.PageTaken(TERM, BIG)), STAYS),
-    "a page that nobody asked for": (as_scheduler(msg.Page(TERM, 1, (), (), (DOT,), True)), STAYS),
-    "a page of rows that cannot be": (as_scheduler(msg.Page(TERM, 1, (ROW,), (), (), True)), "cannot be read"),
-    "commits of a leader that is none": (as_scheduler(msg.Replicate(TERM, BIG, (), (), (), (), True)), STAYS),
-    "commits of rows that cannot be": (as_scheduler(msg.Replicate(TERM, 1, (ROW,), (), (), (), True)), "be read"),
-    "nodes seen at no time": (as_scheduler(msg.Page(TERM, 1, (), (NEVER,), (), True)), "no number"),
+    "a page that nobody asked for": (as_scheduler(msg.Page(TERM, 1, (), (DOT,), True)), STAYS),
+    "a page of rows that cannot be": (as_scheduler(msg.Page(TERM, 1, (ROW,), (), True)), "cannot be read"),
+    "commits of a leader that is none": (as_scheduler(msg.Replicate(TERM, BIG, (), (), (), True)), STAYS),
+    "commits of rows that cannot be": (as_scheduler(msg.Replicate(TERM, 1, (ROW,), (), (), True)), "be read"),
+    "nodes seen at no time": (as_scheduler(msg.Page(TERM, 1, (), (), True, metadata=(NEVER,))), "cannot be read"),
     "has copies of what never was": (as_scheduler(msg.Replicated(TERM, BIG)), STAYS),
     "hands over what it has not": (as_scheduler(msg.HandOver(TERM, BIG)), STAYS),
     "takes a leader in that it does not follow": (as_scheduler(msg.Registered(ABSURD)), STAYS),

@@ -20,7 +20,7 @@ from taskd.net.keyring import load_keys
 from taskd.protocol import messages as msg
 from tests.attacks.intruder import Intruder
 from tests.attacks.target import ALONE, somebody
-from tests.support.cluster import Cluster, Daemon, eventually, free_port
+from tests.support.cluster import Cluster, Daemon, eventually, free_port, is_listening
 from tests.support.stage import USER, needs_root, open_directory
 from tests.support.strangers import stranger
 
@@ -38,7 +38,7 @@ class Lab:
         command = [sys.executable, "-m", "taskd", "supervisor", "--user", "daemon", "--submitters", group]
         command += ["--directory", str(directory / "tasks"), "--socket", str(self.socket)]
         self.supervisor = subprocess.Popen(command, stderr=subprocess.DEVNULL)
-        eventually(self.socket.exists)
+        eventually(lambda: is_listening(self.socket))
         self.head = self.cluster.add("head", "scheduler", "--listen", f"127.0.0.1:{self.port}", env=ENV).start()
         self.head.home.chmod(0o711)  # Its socket is below.
         lab = {"TASKD_SUPERVISOR": str(self.socket), "TASKD_WORKER_TASK_USER": "@submitter"}

@@ -7,6 +7,7 @@ from __future__ import annotations
 import os
 import pwd
 import resource
+import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -221,9 +222,23 @@ def test_attacks_of_a_task_fail(attack: str, target: Target) -> None:
 
 def test_results_of_earlier_tasks_can_be_read_and_not_changed(target: Target) -> None:
     (first,) = target.daemon.submit({"shell": "echo 1 > $TASKD_RESULT_FILE"})
-    script = "grep -c succeeded $TASKD_INPUTS; echo x >> $TASKD_INPUTS || ls ${TASKD_INPUTS%/*} || echo denied"
+    script = "grep -c succeeded $TASKD_INPUTS; echo x >> $TASKD_INPUTS || echo denied"
     end, output = target.run(argv=["bash", "-c", script], after=[first])
     assert (end["state"], output) == ("succeeded", "1\ndenied\n")
+
+
+def test_the_path_of_the_results_of_earlier_tasks_is_useless_to_other_users(target: Target) -> None:
+    (first,) = target.daemon.submit({"shell": "echo 1 > $TASKD_RESULT_FILE"})
+    (task,) = target.daemon.submit({"shell": "echo $TASKD_INPUTS; exec sleep 1000", "after": [first]})
+    eventually(lambda: target.daemon.ok("GET", f"/v1/tasks/{task}")["state"] == "running")
+    shown = eventually(lambda: target.daemon.ok("GET", f"/v1/tasks/{task}/output")).strip()
+    try:
+        for path in (shown, *target.home.glob("worker/inputs-*/*")):
+            read = subprocess.run(["/bin/cat", path], user="daemon", capture_output=True, check=False)
+            assert (read.stdout, b"Permission denied" in read.stderr) == (b"", True)
+    finally:
+        target.daemon.ok("POST", f"/v1/tasks/{task}/cancel")
+    eventually(lambda: not os.path.exists(shown))
 
 
 def test_a_task_runs_as_the_configured_user(target: Target) -> None:
@@ -231,11 +246,12 @@ def test_a_task_runs_as_the_configured_user(target: Target) -> None:
     assert (end["state"], output) == ("succeeded", f"{USER}\n"), "or all rows prove nothing"
 
 
-def test_forged_taskd_variables_are_overridden(target: Target) -> None:
-    forged = {"TASKD_TASK_ID": "x", "TASKD_FENCE": "x", "TASKD_SOCKET": "/x", "TASKD_ERROR_FILE": "/etc/shadow"}
-    _, output = target.run(argv=["env"], env=forged)
-    found = dict(line.split("=", 1) for line in output.splitlines())
-    assert not forged.items() & found.items()
+def test_forged_taskd_variables_are_refused_or_overridden(target: Target) -> None:
+    for name in ("TASKD_TASK_ID", "TASKD_FENCE", "TASKD_ERROR_FILE"):
+        status, answer = target.daemon.ask("POST", "/v1/tasks", [{"argv": ["env"], "env": {name: "/etc/shadow"}}])
+        assert (status, answer["error"]["field"]) == (400, f"[0].env.{name}")
+    _, output = target.run(argv=["env"], env={"TASKD_SOCKET": "/x"})
+    assert "TASKD_SOCKET=/x" not in output.splitlines()
 
 
 def test_a_secret_is_in_its_process_and_nowhere_else(target: Target) -> None:

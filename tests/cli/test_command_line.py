@@ -355,9 +355,12 @@ def test_a_terminal_gets_hints(
     monkeypatch.chdir(tmp_path)
     Path("sim.py").touch()
     Path("tasks.json").write_text('[{"argv": ["true"]}, {"argv": ["true"]}]')
+    daemon.runs_as_owner = False
     for verb in ("submit", "run"):
-        assert "sim.py is on this machine only: add --send sim.py" in at_terminal(verb, "--", "exit", "7", "sim.py")
-        assert "this machine only" not in at_terminal(verb, "--cwd", ".", "--", "exit", "7", "sim.py")
+        assert "sim.py is not sent. If the command reads it, add --send sim.py" in at_terminal(
+            verb, "--", "exit", "7", "sim.py"
+        )
+        assert "is not sent" not in at_terminal(verb, "--cwd", ".", "--", "exit", "7", "sim.py")
     assert "taskd wait --owner me" in at_terminal("submit", "--from-json", "tasks.json")
     assert "follow it: taskd logs -f" in at_terminal("submit", "--", "true")
     assert "follow it" not in at_terminal("submit", "-q", "--", "true")
@@ -379,20 +382,28 @@ def test_words_that_the_shell_has_replaced_and_missing_programs_are_refused(
         Path(name).touch()
     array = ("submit", "--array", "1-3")
     ran = taskd(*array, "--fetch", "1.csv", "2.csv", "--wait", "--", "python3", "sim.py")
-    assert "2.csv is a file, not a program. Quote a pattern" in ran.err
+    assert "'2.csv' follows an option: --fetch takes one value" in ran.err
     for words, answer in (
-        (("--send", "1.csv", "2.csv", "--", "true"), "--send takes one file or directory"),
+        (("--send", "1.csv", "2.csv", "--", "true"), "--send takes one value"),
+        (("--port", "9000", "--", "true"), "--port takes no value"),
+        (("--fetch", "a.csv", "b.csv", "--", "true"), "--fetch takes one value"),
         (("--send", "*.csv", "--", "true"), "--send takes one file or directory"),
         (("sim.py",), "To run it: chmod +x sim.py; write ./sim.py"),
         (("--send", "sim.py", "--", "./sim.py"), "To run it: chmod +x sim.py; write ./sim.py"),
     ):
         assert answer in taskd("run", *words).err
-    assert "sim.py is on this machine only: add --send sim.py" in taskd(*array, "--", "python3", "sim.py", "{}").err
+    daemon.runs_as_owner = False
+    assert "sim.py is not sent: add --send sim.py" in taskd(*array, "--", "python3", "sim.py", "{}").err
+    assert "--cwd ." in taskd("run", "-n", "--", "python3", "sim.py").err
     assert not daemon.tasks
+    daemon.runs_as_owner = True  # This machine may export its directory to the workers.
+    assert taskd("submit", "--", "python3", "sim.py").code == 0
+    assert "share this directory: add --send" in at_terminal("submit", "--", "python3", "sim.py")
     daemon.cluster["roles"] = ["scheduler", "worker"]  # The only worker is this user's own, and starts tasks here.
-    assert "this machine only" not in taskd("submit", "--", "python3", "sim.py").err
+    assert "is not sent" not in taskd("submit", "--", "python3", "sim.py").err
     ran = taskd(*array, "--send", "sim.py", "--fetch", "1.csv", "--", "true")
-    assert (ran.code, "--fetch 1.csv is one name for all tasks" in ran.err) == (0, True)
+    assert (ran.code, ran.err) == (0, "")
+    assert taskd("submit", "--cpus", "1", "true", "--", "file").code == 0, "this -- belongs to the command"
 
 
 @pytest.mark.parametrize(
@@ -409,8 +420,11 @@ def test_a_forgotten_file_of_each_entry_is_named(
     monkeypatch.chdir(tmp_path)
     for name in ("1.avi", "2.avi", "names"):
         Path(name).write_text("1.avi\n2.avi\n")
-    assert f"1.avi is on this machine only: add --send '{word}'" in at_terminal("submit", *array, "--", "wc", word)
-    assert "this machine only" not in at_terminal("submit", *array, "--", "echo", f"{word}.mp4")
+    daemon.runs_as_owner = False
+    assert f"1.avi is not sent. If the command reads it, add --send '{word}'" in at_terminal(
+        "submit", *array, "--", "wc", word
+    )
+    assert "is not sent" not in at_terminal("submit", *array, "--", "echo", f"{word}.mp4")
 
 
 def test_a_wait_for_many_shows_its_progress(daemon: FakeDaemon, taskd: Taskd) -> None:

@@ -280,7 +280,7 @@ def test_options_of_client_and_task_come_together(client: Client, daemon: FakeDa
     client.submit_command("echo hi")
     client.submit_http("http://localhost/sum", {"a": 1}, headers={"x": "y"}, expect_status=(200,), priority=2)
     first, second, third, fourth, fifth = ({**task, "id": ""} for task in submitted(daemon))
-    here = {"path": os.getcwd(), "inode": os.stat(".").st_ino}
+    here = {"path": os.getcwd(), "inode": os.stat(".").st_ino, "uid": os.stat(".").st_uid, "required": False}
     common = {"type": "echo", "queue": "bulk", "timeout": 60.0, "id": "", "params": {}}
     assert first == {**common, "retries": 3, "backoff": {"initial": "5s"}}
     assert second == {**common, "retries": 0, "at": 2_000_000_000.0, "backoff": {"initial": 1.0, "factor": 3}}
@@ -455,7 +455,8 @@ def test_schedules(client: Client, daemon: FakeDaemon, monkeypatch: pytest.Monke
 
 def test_queues(client: Client, daemon: FakeDaemon) -> None:
     assert client.set_queue("gpu", at_once=8).at_once == 8
-    assert client.set_queue("gpu", priority=2).at_once is None
+    assert client.set_queue("gpu", priority=2).at_once == 8
+    assert client.set_queue("gpu", at_once=None).at_once is None
     assert [(queue.name, queue.priority, queue.waiting) for queue in client.queues()] == [("gpu", 2, 2)]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 import uuid
@@ -30,6 +31,7 @@ from taskd.client.request import (
 from taskd.client.result_stream import ResultReader
 from taskd.client.results import MapWindow
 from taskd.client.submission import chunks, groups_of
+from taskd.system import mounts
 
 
 def test_ids_are_uuids_of_version_7_in_order() -> None:
@@ -48,9 +50,24 @@ def test_the_current_directory_has_the_path_that_the_shell_shows(
     inode = tmp_path.stat().st_ino
     for shown, path in ((str(home), home), ("/", tmp_path), ("home", tmp_path), ("", tmp_path)):
         monkeypatch.setenv("PWD", shown)
-        assert current_directory() == {"path": str(path), "inode": inode}
+        assert current_directory() == {"path": str(path), "inode": inode, "uid": os.geteuid(), "required": False}
     monkeypatch.chdir("/")
     assert current_directory() is None
+    assert (current_directory(is_required=True) or {})["path"] == "/", "a Slurm job never runs elsewhere"
+
+
+def test_a_directory_on_a_network_is_required_unless_it_ends_with_a_task(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    device = tmp_path.stat().st_dev
+    table = tmp_path / "mountinfo"
+    table.write_text(f"40 1 {os.major(device)}:{os.minor(device)} / /home rw shared:1 - nfs4 nas:/home rw\n")
+    monkeypatch.setattr(mounts, "MOUNTED", str(table))
+    monkeypatch.setattr(mounts, "is_on_network", mounts.is_on_network.__wrapped__)
+    monkeypatch.chdir(tmp_path)
+    assert (current_directory() or {})["required"]
+    monkeypatch.setenv("TASKD_TASK_DIR", str(tmp_path))
+    assert not (current_directory(is_required=True) or {})["required"]
 
 
 def test_threads_never_make_the_same_id() -> None:

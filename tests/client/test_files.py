@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import hashlib
 import io
+import itertools
 import os
 import tarfile
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import BinaryIO
 
 import pytest
 
 from taskd.client.answers import Result
 from taskd.client.files.fetched_files import FetchedFiles
+from taskd.client.files.placement import Destination
 from taskd.client.files.task_files import TaskFiles
 from taskd.client.transport import Transport
 from taskd.errors import Forbidden, InvalidRequest, ProtocolError
@@ -20,76 +22,129 @@ from taskd.schema.tasks import FilesView
 
 
 class Archives:
-    """Each has files with these names, whatever the user has asked for."""
+    """The name of an archive lists its files, whatever the user has asked for. Each file contains that list."""
 
-    submitted_ns = 0
-
-    def __init__(self, *names: str) -> None:
-        self.names = names
+    def __init__(self) -> None:
+        self.downloads = 0
 
     def get(self, name: str, size: int, file: BinaryIO) -> None:
+        self.downloads += 1
         with tarfile.open(fileobj=file, mode="w", format=tarfile.GNU_FORMAT) as archive:
-            for path in self.names:
+            for path in name.split():
                 info = tarfile.TarInfo(path)
                 info.size = len(name)
                 archive.addfile(info, io.BytesIO(name.encode()))
         file.seek(0)
 
+    def resumes(self, task_id: str) -> bool:
+        return False
 
-def result(index: int, name: str = "") -> Result:
-    return Result(f"task{index}", "succeeded", index=index, files=FilesView(name, 1, 1))
+
+@pytest.fixture(autouse=True)
+def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
 
 
-def test_only_names_that_the_user_asked_for_are_written(tmp_path: Path) -> None:
-    files: Any = Archives("out/a.csv", "out/.b.csv", ".bashrc", "out.csv")
-    returned = FetchedFiles(files, ["out/*.csv"], tmp_path)
-    assert returned.take(result(1, "one")) == [f"{tmp_path}/out/a.csv"]
-    assert [path.name for path in tmp_path.rglob("*") if path.is_file()] == ["a.csv"]
+def task(names: str, state: str = "succeeded") -> Result:
+    return Result("one", state, files=FilesView(names, 1, 1))
+
+
+def entry(index: int, names: str = "", state: str = "succeeded") -> Result:
+    return Result(f"entry{index}", state, index=index, array="sweep", files=FilesView(names, 1, 1) if names else None)
+
+
+def fetch(*results: Result, pattern: str = "*", to: str = ".") -> FetchedFiles:
+    with FetchedFiles(Archives(), Destination([pattern], to)) as fetched:
+        for result in results:
+            fetched.take(result)
+    return fetched
+
+
+def tree() -> dict[str, str]:
+    return {str(path): path.read_text() for path in Path().rglob("*") if path.is_file()}
+
+
+def test_only_names_that_the_user_asked_for_are_written() -> None:
+    assert fetch(task("out/a.csv out/.b.csv .bashrc out.csv"), pattern="out/*.csv").written == ["./out/a.csv"]
+    assert list(tree()) == ["out/a.csv"]
     with pytest.raises(Forbidden):
-        returned.take(result(2))
+        fetch(task(""))
 
 
-def test_nothing_is_written_from_an_archive_with_a_bad_name_further_on(tmp_path: Path) -> None:
-    files: Any = Archives("good", "../evil")
-    (tmp_path / "to").mkdir()
+def test_a_hidden_name_for_a_placeholder_is_not_written_among_the_files_of_the_user() -> None:
+    assert fetch(entry(1, ".bashrc"), pattern="{}").problem
+    assert list(tree()) == ["task-sweep/1/.bashrc"]
+
+
+def test_nothing_is_written_from_an_archive_with_a_bad_name_further_on() -> None:
     with pytest.raises(ProtocolError):
-        FetchedFiles(files, ["*"], tmp_path / "to").take(result(1, "one"))
-    assert list(tmp_path.rglob("*")) == [tmp_path / "to"]
+        fetch(task("good ../evil"), to="to")
+    assert not tree()
 
 
-def test_the_second_task_does_not_replace_the_files_of_the_first(tmp_path: Path) -> None:
-    files: Any = Archives("out")
-    (tmp_path / "out").write_text("old")
-    returned = FetchedFiles(files, ["*"], tmp_path)
-    assert (returned.take(result(1, "one")), returned.take(result(2, "two"))) == ([f"{tmp_path}/out"], [])
-    assert (tmp_path / "out").read_text() == "one"
-    assert "came from several tasks. To get all: taskd fetch task2 --to 'runs/{#}'" in returned.sentences()[1]
-    assert returned.sentences()[0] == f"replaced 1 file: {tmp_path}/out"
-    each = FetchedFiles(files, ["*"], tmp_path / "{#}")
-    assert each.take(result(0, "one")) + each.take(result(2, "two")) == [f"{tmp_path}/0/out", f"{tmp_path}/2/out"]
+@pytest.mark.parametrize("mine", [{}, {"m": "mine"}])
+@pytest.mark.parametrize("order", list(itertools.permutations(range(4))))
+def test_entries_with_the_same_name_get_their_own_directories_in_any_order(
+    order: list[int], mine: dict[str, str]
+) -> None:
+    for name, text in mine.items():
+        Path(name).write_text(text)
+    entries = [entry(1, "m x"), entry(2, "m", "failed"), entry(3, "a"), entry(4, "b")]
+    fetched = fetch(*(entries[place] for place in order))
+    aside = {"task-sweep/1/m": "m x", "task-sweep/1/x": "m x", "task-sweep/2/m": "m"}
+    assert tree() == {"a": "a", "b": "b", **aside, **mine}
+    (sentence,) = fetched.sentences()
+    assert (fetched.problem, sentence.partition("the same name: ")[2]) == ("", ", ".join(aside))
 
 
+def test_new_names_are_written_at_once_and_files_are_replaced_at_the_end() -> None:
+    Path("c").write_text("mine")
+    with FetchedFiles(Archives(), Destination(["*"])) as fetched:
+        fetched.take(entry(1, "a"))
+        assert tree() == {"c": "mine"}
+        fetched.take(entry(2, "b"))
+        fetched.take(entry(3, "c"))
+        assert tree() == {"a": "a", "b": "b", "c": "mine"}
+    assert (tree()["c"], fetched.sentences()) == ("c", ["replaced 1 file: c"])
+
+
+@pytest.mark.parametrize("state", ["running", "failed"])
 @pytest.mark.parametrize(
-    ("passed_on", "is_problem"), [({"task1", "task2"}, False), ({"task1"}, True), ({"task2"}, True)]
+    ("name", "to", "path"), [("m", ".", "task-sweep/1/m"), ("m", "{#}", "1/m"), ("m-1", ".", "m-1")]
 )
-def test_one_name_from_two_tasks_is_no_problem_if_a_later_task_gets_both(tmp_path: Path, passed_on, is_problem) -> None:
-    files: Any = Archives("out")
-    returned = FetchedFiles(files, ["*"], tmp_path)
-    returned.passed_on = passed_on
-    returned.take(result(1, "one"))
-    returned.take(result(2, "two"))
-    assert (bool(returned.problem), len(returned.sentences())) == (is_problem, 1)
+def test_the_only_result_of_a_sweep_so_far_needs_a_path_of_its_own(state: str, name: str, to: str, path: str) -> None:
+    fetch(entry(1, name), entry(2, state=state), to=to)
+    assert list(tree()) == [path]
 
 
-def test_missing_files_are_reported(tmp_path: Path) -> None:
-    files: Any = Archives("1.csv", "2.csv")
-    (tmp_path / "1.csv").mkdir()
-    returned = FetchedFiles(files, ["*.csv"], tmp_path)
-    assert returned.take(result(1, "one")) == [f"{tmp_path}/2.csv"]
-    for state in ("succeeded", "succeeded", "failed", "running", "queued"):
-        assert returned.take(Result("task", state, array="sweep")) == []
-    assert returned.sentences() == [
-        f"{tmp_path}/1.csv is a directory here. To get the file: taskd fetch task1 --to other",
+def test_other_entries_are_downloaded_only_until_the_place_is_decided() -> None:
+    archives = Archives()
+    with FetchedFiles(archives, Destination(["*"])) as fetched:
+        for index in range(1, 9):
+            (fetched.take if index == 1 else fetched.compare)(entry(index, "m"))
+    assert (list(tree()), archives.downloads) == (["task-sweep/1/m"], 2)
+
+
+def test_an_open_archive_of_a_running_task_replaces_nothing() -> None:
+    Path("m").write_text("mine")
+    with FetchedFiles(Archives(), Destination(["*"])) as fetched, io.BytesIO() as file:
+        Archives().get("m log", 1, file)
+        fetched.write(Result("one", "running"), file)
+    assert tree() == {"m": "mine", "log": "m log", "task-one/m": "m log"}
+
+
+def test_a_directory_of_a_failed_task_goes_elsewhere_if_a_local_file_has_its_name() -> None:
+    Path("a").write_text("good")
+    assert fetch(task("a/x z", "failed")).written == ["./task-one/a/x", "./z"]
+    assert Path("a").read_text() == "good"
+
+
+def test_missing_files_are_reported() -> None:
+    Path("1.csv").mkdir()
+    states = ("succeeded", "succeeded", "failed", "running", "queued")
+    empty = (entry(index, state=state) for index, state in enumerate(states))
+    assert fetch(task("1.csv 2.csv"), *empty, pattern="*.csv").sentences() == [
+        "wrote 1 file to a new directory, because another file or directory is in the way: task-one/1.csv",
         "2 tasks have returned no file that matches --fetch '*.csv'",
         "1 task has not succeeded",
         "2 tasks have not ended: taskd wait sweep",
@@ -120,29 +175,3 @@ def test_an_input_is_a_part_of_the_task_unless_it_is_large() -> None:
     file = io.BytesIO(b"a line\n" + bytes(1 << 21))
     file.readline()
     assert files.named({"input": file}) == {"input_file": hashlib.sha256(bytes(1 << 21)).hexdigest()}
-
-
-class ArchivesWithoutResume(Archives):
-    def resumes(self, task_id: str) -> bool:
-        return False
-
-
-def failed(index: int, name: str) -> Result:
-    return Result(f"task{index}", "failed", index=index, files=FilesView(name, 1, 1))
-
-
-def test_the_file_of_a_task_that_succeeded_goes_before_that_of_a_failed_task(tmp_path: Path) -> None:
-    files: Any = ArchivesWithoutResume("out")
-    returned = FetchedFiles(files, ["*"], tmp_path)
-    for each in (failed(1, "bad"), result(2, "good"), result(3, "late"), failed(4, "worse")):
-        returned.take(each)
-    assert (tmp_path / "out").read_text() == "good"
-    assert "came from several tasks" in returned.problem
-
-
-def test_a_directory_of_a_failed_task_goes_elsewhere_if_a_local_file_has_its_name(tmp_path: Path) -> None:
-    files: Any = ArchivesWithoutResume("a/x", "z")
-    (tmp_path / "a").write_text("good")
-    written = FetchedFiles(files, ["*"], tmp_path).take(failed(1, "bad"))
-    assert written == [f"{tmp_path}/z", f"{tmp_path}/task-task1/a/x"]
-    assert (tmp_path / "a").read_text() == "good"

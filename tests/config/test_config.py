@@ -41,6 +41,12 @@ def problems(path: Path | None = None, environ: dict[str, str] | None = None, **
 # -- Where values come from --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("default", [paths.key_file, paths.secrets_directory])
+def test_the_shipped_file_names_the_default_paths(default, monkeypatch):
+    monkeypatch.setattr("os.geteuid", lambda: 0)
+    assert f"Empty: {default()} for root" in SHIPPED.read_text()
+
+
 def test_without_anything_the_defaults_count(tmp_path, monkeypatch):
     monkeypatch.setattr(paths, "SYSTEM", paths.Places(str(tmp_path), str(tmp_path), str(tmp_path)))
     assert load(None, {"HOME": str(tmp_path)}, {}) == Config()

@@ -123,6 +123,21 @@ def test_a_cancelled_array_writes_no_more_and_ends_with_its_last_entry(monkeypat
     assert world.record(array).reason == "12 cancelled, 38 never started"
 
 
+@pytest.mark.parametrize(("user", "shown"), [("ana", ""), ("dave", "dave")])
+def test_an_array_and_its_entries_say_who_has_cancelled_them_unless_it_was_their_owner(user: str, shown: str) -> None:
+    world = World().cluster(offer=offer(1))
+    array = submit(world, 2, owner="ana")
+    world.run(1.0)
+    world.ask(lambda call: ev.CancelRequested(call, [array], user=user))
+    world.run(0.1)
+    world.ask(lambda call: ev.CancelRequested(call, [array, entry_id(array, 1)], user="eve"))  # too late to count
+    world.end(entry_id(array, 1), Outcome.SIGNAL)
+    records = [world.record(task) for task in (entry_id(array, 1), entry_id(array, 2), array)]
+    assert {(record.cancelled_by, record.reason_code) for record in records} == {(shown, shown and "administrator")}
+    reasons = ["cancelled by dave"] * 2 + ["cancelled by dave; 2 cancelled"] if shown else ["", "", "2 cancelled"]
+    assert [record.reason for record in records] == reasons
+
+
 def test_entries_to_come_can_be_cancelled(monkeypatch):
     monkeypatch.setattr(arrays, "WINDOW", 4)
     monkeypatch.setattr(arrays, "BATCH", 2)

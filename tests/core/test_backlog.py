@@ -75,8 +75,9 @@ ELSEWHERE = {
     "type", "name", "queue", "priority", "owner", "submitted_s", "argv", "shell", "http", "params",
     "timeout_s", "grace_s", "retries", "backoff", "labels", "retry_of", "secrets",
     "not_before_s", "after",  # The state says it.
+    "runs_alone",  # The record says it.
     "array", "entry",  # The id says it.
-    "files", "software", "terminal", "port",  # A constraint says it.
+    "files", "software", "terminal", "port", "exec_of",  # A constraint says it.
     "input", "submit_dir", "umask", "job_number", "notify",
 }  # fmt: skip
 NEEDS: dict[str, object] = {

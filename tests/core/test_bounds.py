@@ -39,7 +39,7 @@ from taskd.errors import TooLarge
 from taskd.files.archive import INLINE_BYTES_MAX
 from taskd.protocol import frames
 from taskd.protocol import messages as msg
-from taskd.supervisor.shim import WARNING_CHARS_MAX, WARNINGS_MAX
+from taskd.supervisor.shim.attempt import WARNING_CHARS_MAX, WARNINGS_MAX
 from tests.support.core_world import Host, World, offer
 
 LARGEST = (1 << 63) - 1
@@ -110,8 +110,8 @@ def test_the_largest_row_fits_into_a_frame() -> None:
         bytes(bounds.ROW_BYTES_MAX), b"", bytes(16), (1 << 31) - 1,
     )  # fmt: skip
     terms = (COMMIT,) * 25_000  # A change of leaders in every hour of three years.
-    frames.encode(msg.Page(TERM, LARGEST, (row,), (), terms, is_last=False))
-    frames.encode(msg.Replicate(TERM, LARGEST, (row,), (), (), terms, is_last=True))
+    frames.encode(msg.Page(TERM, LARGEST, (row,), terms, is_last=False))
+    frames.encode(msg.Replicate(TERM, LARGEST, (row,), (), terms, is_last=True))
     assert PAGE_BYTES + bounds.SPEC_BYTES_MAX + growth_bytes < bounds.ROW_BYTES_MAX  # any batch, also in Run
     assert FINISHED_BYTES_MAX + bounds.REPORT_BYTES_MAX < bounds.ROW_BYTES_MAX
 
@@ -212,7 +212,7 @@ def test_old_reports_are_dropped_by_bytes_but_not_the_checkpoint(world: WiredWor
     (task,) = world.submit(retries=9, backoff=AT_ONCE, input=bytes(bounds.SPEC_BYTES_MAX - 200))
     files = ReturnedFiles("0" * 64, 1, 1)
     for number in range(10):
-        report = Report(stdout_tail=bytes(bounds.REPORT_BYTES_MAX - 200), files=None if number else files)
+        report = Report(stdout_tail=bytes(bounds.REPORT_BYTES_MAX - 1000), files=None if number else files)
         world.report(Outcome.EXIT_NONZERO, encode(report))
     attempts = world.record(task).attempts
     assert [attempt.number for attempt in attempts if attempt.report] == [1, 8, 9, 10]
@@ -297,7 +297,7 @@ def test_rows_of_nodes_and_metadata_travel_in_parts(world: WiredWorld) -> None:
     world.add(3, "scheduler")
     world.run(2.0)
     for standby in (world.hosts[2], world.hosts[3]):
-        assert (standby.node_rows, standby.metadata) == (world.hosts[1].node_rows, world.hosts[1].metadata)
+        assert standby.metadata == world.hosts[1].metadata
 
 
 def test_a_worker_offers_only_the_handlers_that_fit_into_a_message(world: WiredWorld) -> None:

@@ -15,6 +15,7 @@ from taskd.protocol import messages as msg
 from taskd.protocol.messages import TaskRow
 from tests.core.schedulers import cluster, leaders, submit
 from tests.support.core_world import World, offer
+from tests.support.store_samples import node_row
 
 NAN, INFINITE = float("nan"), float("inf")
 TERM = msg.Term(1, 2, 3)
@@ -74,7 +75,7 @@ def test_invalid_rows_are_refused_with_the_reason(row: TaskRow, name: str) -> No
 
 
 def test_a_node_row_with_a_nan_time_is_refused() -> None:
-    assert "node 7" in first_problem([], [msg.NodeRow(7, "seven", ("worker",), None, NAN)])
+    assert "node '7'" in first_problem([], [node_row(msg.NodeRow(7, "seven", ("worker",), None, NAN))])
 
 
 @pytest.mark.parametrize("name", BAD)
@@ -84,7 +85,7 @@ def test_a_standby_takes_nothing_from_a_leader_with_invalid_rows(row: TaskRow, n
     assert term is not None
     before = dict(world.hosts[2].rows)
     bad = BAD[name][0](row)
-    message = msg.Replicate(term, world.hosts[2].version_vector[term] + 1, (row, bad), (), (), (), is_last=True)
+    message = msg.Replicate(term, world.hosts[2].version_vector[term] + 1, (row, bad), (), (), is_last=True)
     ended = watch(world)
     world.post(2, ev.Received(1, [message]))
     world.settle()
@@ -100,7 +101,7 @@ def test_a_leader_takes_nothing_from_a_standby_with_invalid_rows(row: TaskRow) -
     ended = watch(world)
     for message in (
         msg.Attach(term, (msg.CommitId(TERM, 9),), has_unreplicated=False),
-        msg.Page(term, 1, (structs.replace(row, state=99),), (), (msg.CommitId(TERM, 9),), is_last=True),
+        msg.Page(term, 1, (structs.replace(row, state=99),), (msg.CommitId(TERM, 9),), is_last=True),
     ):
         world.post(1, ev.Received(2, [message]))
     world.settle()

@@ -26,7 +26,7 @@ def why(world: World, task: bytes) -> WaitReason:
 
 def fit(world: World, task: bytes, node_id: int = 11) -> WorkerFit:
     (found,) = (fit for fit in why(world, task).fits if fit.node_id == node_id)
-    return found
+    return replace(found, runs_as_owner=None)
 
 
 def test_a_delayed_task_shows_its_start_time(world: World) -> None:
@@ -61,6 +61,18 @@ def test_a_worker_that_runs_tasks_as_their_submitters_names_both_ways_out(world:
     assert "none as root" in why(world, of_root).text
     (handler,) = world.submit(type="resize", owner="ann", origin="worker")
     assert world.state(handler) is not TaskState.QUEUED
+
+
+@pytest.mark.parametrize(
+    ("labels", "task_user", "expected"),
+    [({SUBMITTERS_LABEL: "yes"}, "taskd-task", True), ({}, "ann", True), ({}, "taskd-task", False)],
+)
+def test_a_client_learns_whether_a_worker_runs_commands_as_their_owner(
+    world: World, labels: dict[str, str], task_user: str, expected: bool
+) -> None:
+    world.cluster(offer=replace(offer(), labels=labels, task_user=task_user))
+    (task,) = world.submit(owner="ann", constraints=("missing",))
+    assert [fit.runs_as_owner for fit in why(world, task).fits] == [expected]
 
 
 def test_a_leader_can_trust_workers_about_users(world: World) -> None:
@@ -256,7 +268,7 @@ def test_explain_changes_no_state(world: World) -> None:
     world.cluster()
     (task,) = world.submit()
     world.crash(1)
-    world.hosts[1].node_rows.clear()
+    world.hosts[1].metadata.clear()
     del world.hosts[11]
     world.restart(1)
     world.run(1)

@@ -10,7 +10,8 @@ from taskd.core.disk.outbox import Outbox
 from taskd.core.tasks.spec import Attempt, Outcome, Record, TaskSpec, TaskState
 from taskd.core.tasks.task import Task
 from taskd.errors import Unavailable
-from taskd.protocol.messages import CommitId, NodeRow, Term
+from taskd.protocol.messages import CommitId, MetadataRow, NodeRow, Term
+from tests.support.store_samples import node_row
 
 TERM = Term(4, 1, 9)
 
@@ -19,8 +20,8 @@ def task(number: int = 1) -> Task:
     return Task(number.to_bytes(16, "big"), TaskSpec("command"), b"", TaskState.QUEUED, Record([]))
 
 
-def node(number: int) -> NodeRow:
-    return NodeRow(number, f"node{number}", ("worker",), None, 0.0)
+def node(number: int) -> MetadataRow:
+    return node_row(NodeRow(number, f"node{number}", ("worker",), None, 0.0))
 
 
 def reply(number: int) -> fx.Reply:
@@ -72,14 +73,14 @@ def test_an_effect_leaves_in_order_and_when_all_earlier_rows_are_durable(operati
     def commit() -> None:
         nonlocal in_flight
         if in_flight is not None:
-            durable.update(row.node_id for row in in_flight.nodes)
+            durable.update(int(row.name) for row in in_flight.metadata)
             seq, in_flight = in_flight.seq, None
             carry_out(outbox.committed(seq))
 
     for number, operation in enumerate(operations):
         if operation == "row":
             rows.add(number)
-            outbox.node(node(number))
+            outbox.write_metadata(node(number))
         elif operation == "effect":
             outbox.after_durable(reply(len(asked)))
             asked.append((number, set(rows)))
@@ -177,8 +178,7 @@ def test_a_change_carries_the_last_report_only_in_a_final_state() -> None:
         outbox.update(it)
         commit = only_commit(outbox.release())
         (announce,) = outbox.committed(commit.seq)
-        decided_by = TERM.node_id if state.is_final else 0
-        assert announce == fx.Announce([fx.Change(it.id, state, 7.0, 1, 11, report, "why", decided_by)])
+        assert announce == fx.Announce([fx.Change(it.id, state, 7.0, 1, 11, report, "why", commit.commit_id)])
 
 
 # -- Copies ------------------------------------------------------------------------------------------------------------

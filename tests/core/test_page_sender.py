@@ -6,7 +6,6 @@ from typing import Any
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.disk.metadata import MetadataTable
 from taskd.core.disk.outbox import Outbox
 from taskd.core.disk.reads import Reads
 from taskd.core.disk.version_vector import VersionVector
@@ -33,7 +32,7 @@ class Stage:
         outbox: Any = Outbox()
         outbox.recent_changes.beyond, outbox.at_once = lambda theirs, ours: list(self.rows), self.said.append
         self.reads = Reads(outbox)
-        self.sender = PageSender(outbox, self.reads, {}, MetadataTable(outbox))
+        self.sender = PageSender(outbox, self.reads)
 
     def store_reader(self) -> list[fx.ReadRows]:
         return [effect for effect in self.said if isinstance(effect, fx.ReadRows)]

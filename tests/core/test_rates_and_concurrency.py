@@ -10,9 +10,10 @@ from msgspec.structs import replace
 from taskd.core import events as ev
 from taskd.core.leader.explain import explain
 from taskd.core.leader.queue_rates import RateLimits
-from taskd.core.tasks.spec import Outcome, TaskSpec, TaskState
+from taskd.core.tasks.spec import SHARED_PROCESS_FAILED, ErrorInfo, Outcome, Report, TaskSpec, TaskState, encode
 from taskd.core.worker.run_queue import RunQueue
-from taskd.protocol.messages import HandlerInfo
+from taskd.protocol.messages import AttemptEnded, HandlerInfo
+from tests.core.schedulers import cluster
 from tests.support.core_world import World, offer
 from tests.support.stage import new_key
 
@@ -80,6 +81,26 @@ def test_calls_that_overlap_do_not_keep_their_slot_from_an_older_task(world: Wor
 
 def test_a_call_with_its_own_variables_takes_a_whole_slot(world: World) -> None:
     assert running(world, world.submit(5, type="call", env={"A": "1"})) == 2
+
+
+def test_calls_that_were_lost_with_their_process_take_whole_slots_also_under_the_next_leader() -> None:
+    world = cluster(World(), workers=0)
+    worker = world.add(11, "worker", offer=replace(offer(2), handlers=(HandlerInfo("call", b"{}", concurrency=10),)))
+    world.run(1.0)
+    calls = world.submit(5, type="call")
+    assert len(worker.running) == 5
+    report = encode(Report(error=ErrorInfo(SHARED_PROCESS_FAILED)))
+    lost = [AttemptEnded(key, Outcome.LOST, world.utc - 5.0, world.utc, report) for key in worker.running]
+    worker.running.clear()
+    world.post(11, ev.Progressed([], lost))
+    world.run(1.0)
+    assert len(worker.running) == 2
+    world.crash(1)
+    world.run(3.0)
+    world.end(calls[0], took_s=5.0)
+    world.end(calls[1], took_s=5.0)
+    world.run(1.0)
+    assert [begin.spec.runs_alone for begin in worker.running.values()] == [True, True]
 
 
 def test_a_short_call_does_not_share_the_slot_of_concurrent_calls() -> None:

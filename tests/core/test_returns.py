@@ -1,4 +1,4 @@
-"""Attempts that make no progress, and workers that cannot start a task or lack its program."""
+"""Attempts that make no progress, and workers that cannot start a task or lack something that it needs."""
 
 from __future__ import annotations
 
@@ -9,12 +9,16 @@ import pytest
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.leader.returns import MISSES_MAX, PAUSE_S_MAX, STREAK_GAP_S
+from taskd.core.leader.returns import AWAITED_S, MISSES_MAX, PAUSE_S_MAX, STREAK_GAP_S
 from taskd.core.leader.stalls import stalled_tasks
 from taskd.core.tasks.arrays import array_id, entry_id
 from taskd.core.tasks.spec import (
+    DIRECTORY_NOT_FOUND,
+    NO_SUCH_USER,
+    NOT_MOUNTED,
     PROGRAM_NOT_FOUND,
     RETURNS_KEPT,
+    SECRET_REFUSED,
     ArraySpec,
     ErrorInfo,
     Outcome,
@@ -38,6 +42,7 @@ class ObstacleLab(Lab):
     def __init__(self, workers: int, slots: int = 2) -> None:
         self.returning: set[int] = set()
         self.lacking: set[int] = set()
+        self.lack = PROGRAM_NOT_FOUND  # the error of those workers
         self.too_large: set[bytes] = set()  # tasks that every worker returns
         self.silent: set[int] = set()
         self.tried_at: list[float] = []
@@ -50,7 +55,12 @@ class ObstacleLab(Lab):
         elif node_id in self.returning or begin.key.task_id in self.too_large:
             self._refuse(node_id, begin, Outcome.RETURNED, ErrorInfo("MachineError", "no room"))
         elif node_id in self.lacking or begin.spec.argv[0] == "typo":
-            self._refuse(node_id, begin, Outcome.SPAWN_FAILED, ErrorInfo(PROGRAM_NOT_FOUND, "no such program"))
+            self._refuse(
+                node_id,
+                begin,
+                Outcome.RETURNED if self.lack == NOT_MOUNTED else Outcome.SPAWN_FAILED,
+                ErrorInfo(self.lack, "it is missing"),
+            )
         else:
             super()._begin(node_id, host, begin)
 
@@ -339,3 +349,98 @@ def test_entries_with_programs_of_their_own_are_judged_one_by_one() -> None:
     lab.run(5.0)
     states = [lab.state(entry_id(array, number)) for number in (1, 2, 3)]
     assert states == [TaskState.SUCCEEDED, TaskState.FAILED, TaskState.SUCCEEDED]
+
+
+# -- Missing directories, secrets and users ----------------------------------------------------------------------------
+
+NAMED_BY_THE_TASK = [DIRECTORY_NOT_FOUND, SECRET_REFUSED, NO_SUCH_USER]
+
+
+def lab_that_lacks(lack: str, workers: int, *lacking: int) -> ObstacleLab:
+    lab = ObstacleLab(workers)
+    lab.lack = lack
+    lab.lacking.update(lacking)
+    return lab
+
+
+@pytest.mark.parametrize("lack", [*NAMED_BY_THE_TASK, NOT_MOUNTED])
+def test_single_tasks_succeed_beside_a_worker_that_lacks_something_and_that_worker_is_listed(lack: str) -> None:
+    lab = lab_that_lacks(lack, 3, 11)
+    tasks = lab.submit(12, on_lost="fail")
+    for _ in range(3):
+        lab.run(6.0)
+        lab.end_round()
+    assert {lab.state(task) for task in tasks} == {TaskState.SUCCEEDED}
+    assert lab.listed() == [("node11", "returned")]
+    lab.run(STREAK_GAP_S + 1)
+    assert lab.listed() == []
+
+
+@pytest.mark.parametrize("lack", NAMED_BY_THE_TASK)
+def test_a_name_that_no_worker_has_fails_its_tasks_and_blames_no_worker(lack: str) -> None:
+    lab = lab_that_lacks(lack, 3, 11, 12, 13)
+    tasks = [*lab.submit(), submit(lab, 100)]
+    for _ in range(5):
+        lab.run(1.0)
+        assert lab.listed() == []
+    assert {lab.state(task) for task in tasks} == {TaskState.FAILED}
+
+
+def test_tasks_wait_while_no_worker_has_mounted_their_directory() -> None:
+    lab = lab_that_lacks(NOT_MOUNTED, 2, 11, 12)
+    (task,) = lab.submit(on_lost="fail")
+    for _ in range(100):
+        lab.run(7.0)
+        assert lab.listed()
+        assert "could not start it: it is missing" in lab.why(task).text
+    lab.lacking.clear()
+    lab.run(STREAK_GAP_S + IDLE_S_MAX)
+    assert (lab.state(task), lab.listed()) == (TaskState.RUNNING, [])
+
+
+def test_a_worker_stays_listed_while_an_array_lasts_and_joins_it_after_its_repair() -> None:
+    lab = lab_that_lacks(DIRECTORY_NOT_FOUND, 2, 12)
+    submit(lab, 100)
+    for _ in range(50):
+        lab.run(7.0)
+        assert lab.listed() == [("node12", "returned")]
+    lab.lacking.clear()
+    lab.run(STREAK_GAP_S)
+    assert (len(lab.running(12)), lab.listed()) == (2, [])
+
+
+@pytest.mark.parametrize("lack", [SECRET_REFUSED, PROGRAM_NOT_FOUND])
+def test_tasks_wait_for_a_drained_worker_that_may_have_what_the_others_lack(lack: str) -> None:
+    lab = lab_that_lacks(lack, 2, 12)
+    lab.ask(lambda call: ev.DrainRequested(call, 11, ""))
+    tasks = [*lab.submit(), submit(lab, 10)]
+    lab.run(AWAITED_S + 2 * PAUSE_S_MAX)
+    awaited = "Only node11 (drained) may have what it needs"
+    assert [awaited in lab.why(task).text for task in tasks] == [True, True]
+    assert [awaited in stalled.detail for stalled in stalled_tasks(lab.leader, lab.utc)] == [True]
+    lab.ask(lambda call: ev.DrainRequested(call, 11, None))
+    lab.run(2.0)
+    for task in tasks:
+        lab.finish(task)
+        assert lab.state(task) is TaskState.SUCCEEDED
+
+
+@pytest.mark.parametrize("has_new_leader", [False, True])
+def test_a_task_waits_for_a_worker_that_is_away_but_not_for_long(has_new_leader: bool) -> None:
+    lab = lab_that_lacks(SECRET_REFUSED, 2, 12)
+    lab.run(AWAITED_S)
+    if has_new_leader:
+        lab.kill(1)
+    lab.kill(11)
+    if has_new_leader:
+        lab.restart(1)
+        lab.connect(1, 12)
+        lab.run(20.0)
+    (task,) = lab.submit()
+    lab.run(AWAITED_S - 60)
+    assert "Only node11 (away) may have what it needs" in lab.why(task).text
+    assert lab.listed() == [("node12", "returned")]
+    lab.run(60 + PAUSE_S_MAX + 2)
+    (later,) = lab.submit()
+    lab.run(1.0)
+    assert (lab.state(task), lab.state(later)) == (TaskState.FAILED, TaskState.FAILED)

@@ -144,7 +144,7 @@ def test_a_full_cluster_is_asked_again_and_an_invalid_run_is_left_out(world: Wor
     world.refuses_runs = "there is no such handler"
     world.run(100.0)
     assert left_out(world) == [("schedule.failed", "job of ana: there is no such handler")]
-    assert [row.value for row in metadata(world).rows() if row.kind == "mark"].count(b"there is no such handler") == 1
+    assert [row.value for row in world.hosts[1].metadata.values()].count(b"there is no such handler") == 1
     assert stuck(world) == ["its last run failed to start: there is no such handler"]
     world.refuses_runs = ""
     world.run(100.0)

@@ -278,29 +278,23 @@ def test_schedules_of_one_owner_leave_room_and_invented_owners_leave_the_reserve
     assert sets_schedule(world, "bob", "job0", ""), "removing always works"
 
 
-def test_replaced_and_removed_schedules_count_until_they_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replaced_and_removed_schedules_leave_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metadata, "TOTAL_BYTES_MAX", 40 << 10)
     world = cluster(World(), 1, 0)
-    assert 10 < sum(sets_schedule(world, "bob", "job") for _ in range(50)) < 30
+    assert all(sets_schedule(world, "bob", "job") for _ in range(50))
     assert sets_schedule(world, "bob", "job", "")
-    restart(world)
-    assert not sets_schedule(world, "bob", "other")
-    assert sets_schedule(world, "alice", "job")
-    world.utc_offset_s += msg.FORGOTTEN_S
-    world.post(1, ev.ClockRead(world.utc_offset_s))
-    assert sets_schedule(world, "bob", "other")
-    assert len(world.scheduler.metadata.rows()) == 2
+    assert [row for row in world.hosts[1].metadata.values() if row.owner] == []
 
 
 def test_a_standby_gets_schedules_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(page_sender, "PAGE_BYTES", 1000)
+    monkeypatch.setattr(page_sender, "PAGE_BYTES", 400)
     world = cluster(World(), 1, 0)
     for number in range(20):
         sets_schedule(world, "bob", f"job{number % 5}")
     world.add(2, "scheduler")
     world.run(2.0)
     assert world.hosts[2].metadata == world.hosts[1].metadata
-    assert max(len(message.metadata) for *_, message in world.sent if isinstance(message, msg.Page)) == 4
+    assert sum(bool(message.metadata) for *_, message in world.sent if isinstance(message, msg.Page)) > 1
 
 
 def test_a_new_leader_finds_the_next_times_of_schedules_a_few_in_each_turn(monkeypatch: pytest.MonkeyPatch) -> None:

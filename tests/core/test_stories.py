@@ -756,7 +756,7 @@ def test_a_leader_on_a_new_disk_learns_the_term_its_workers_have_obeyed(world: W
         world.run(1)
     world.crash(1)
     host = world.hosts[1]
-    host.rows, host.node_rows, host.term, host.version_vector = {}, {}, None, {}
+    host.rows, host.metadata, host.term, host.version_vector = {}, {}, None, {}
     world.restart(1)
     world.run(1)
     assert world.scheduler.leads

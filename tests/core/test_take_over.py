@@ -431,6 +431,8 @@ def test_results_decided_while_a_scheduler_is_lost_are_provisional(world: World)
     world.work = lambda begin: Outcome.OK
     (before,) = submit(world, 1)
     world.run(1.0)
+    submit(world, 1)  # A standby knows that a commit is on the leader's disk when the next commit arrives.
+    world.run(1.0)
     world.crash(1)
     world.run(1.0)
     (after,) = submit(world, 2)
@@ -438,11 +440,37 @@ def test_results_decided_while_a_scheduler_is_lost_are_provisional(world: World)
     scheduler = world.hosts[2].node.scheduler
     assert scheduler is not None
     rows = world.hosts[2].rows
-    assert not scheduler.is_provisional(rows[before], world.now)
-    assert scheduler.is_provisional(rows[after], world.now)
+    assert not scheduler.is_provisional(rows[before].commit_id)
+    assert scheduler.is_provisional(rows[after].commit_id)
     world.restart(1)
     world.run(2.0)
-    assert not scheduler.is_provisional(rows[after], world.now)
+    assert not scheduler.is_provisional(rows[after].commit_id)
+
+
+def test_a_result_is_provisional_until_every_scheduler_has_it(world: World) -> None:
+    cluster(world, schedulers=3, workers=1)
+    world.work = lambda begin: Outcome.OK
+    (copied,) = submit(world, 1)
+    world.run(1.0)
+    world.links -= {(1, 3), (3, 1)}  # What is sent is lost, and nobody knows yet.
+    (task,) = submit(world, 1)
+    world.run(1.0)
+    leader, standby = world.hosts[1].node.scheduler, world.hosts[2].node.scheduler
+    assert leader is not None
+    assert standby is not None
+    rows = world.hosts[1].rows
+    assert leader.leader.standbys.in_sync == [2, 3]
+    assert not leader.is_provisional(rows[copied].commit_id)
+    assert leader.is_provisional(rows[task].commit_id)
+    assert standby.is_provisional(rows[task].commit_id)
+    world.post(1, ev.CopiesAwaited(777))
+    world.run(1.0)
+    assert 777 not in world.replies, "clients that wait hear of the result when the standby has it, or is given up"
+    world.post(1, ev.PeerDown(3, "silent", False), 3)
+    world.run(1.0)
+    assert 777 in world.replies
+    assert not leader.is_provisional(rows[copied].commit_id)
+    assert leader.is_provisional(rows[task].commit_id)
 
 
 def test_results_that_a_lost_standby_had_not_acknowledged_are_provisional(world: World) -> None:
@@ -455,7 +483,7 @@ def test_results_that_a_lost_standby_had_not_acknowledged_are_provisional(world:
     world.run(3.0)
     scheduler = world.hosts[1].node.scheduler
     assert scheduler is not None
-    assert scheduler.is_provisional(world.hosts[1].rows[task], world.now)
+    assert scheduler.is_provisional(world.hosts[1].rows[task].commit_id)
 
 
 @pytest.mark.slow
@@ -516,7 +544,7 @@ def test_a_node_with_both_roles_keeps_both_after_changes_to_the_worker(world: Wo
     assert (row.roles, row.drain_reason, row.seen_s) == (("scheduler", "worker"), "upkeep", seen_s)
     scheduler = world.hosts[2].node.scheduler
     assert scheduler is not None
-    assert [other.node_id for other in scheduler.away(world.now)] == [1]
+    assert [other.node_id for other in scheduler.leader.standbys.away(world.now)] == [1]
 
 
 def test_a_task_being_assigned_is_not_lost_when_histories_merge(world: World) -> None:

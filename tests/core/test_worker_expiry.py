@@ -7,13 +7,11 @@ import pytest
 from taskd.core import events as ev
 from taskd.core.disk.ages import Ages
 from taskd.core.disk.metadata import MetadataTable
-from taskd.core.disk.nodes import AWAY_MAX_S, KnownNodes
+from taskd.core.disk.nodes import AWAY_MAX_S, FORGOTTEN_MAX, FORGOTTEN_S, KnownNodes
 from taskd.core.disk.outbox import Outbox
 from taskd.core.leader import worker_expiry as upkeep_module
 from taskd.core.leader.worker_expiry import PRUNE_S
 from taskd.errors import Conflict, NotFound
-from taskd.protocol import messages as msg
-from taskd.protocol.messages import FORGOTTEN_MAX, FORGOTTEN_S, NodeRow
 from tests.support.core_world import World
 
 
@@ -89,34 +87,22 @@ def test_the_oldest_absent_workers_are_dropped_beyond_the_limit(
     assert {11, 119} <= set(workers(world))
 
 
-def test_another_schedulers_older_row_does_not_bring_a_node_back() -> None:
-    nodes = KnownNodes(Outbox(), Ages(MetadataTable(Outbox())))
-    old = NodeRow(11, "arm", ("worker",), None, 100.0)
-    nodes.write(old)
-    nodes.forget(11, 200.0)
-    assert not nodes.learn(old)
-    assert list(nodes.workers()) == []
-    # The worker itself comes back, at a leader whose clock is behind.
-    nodes.write_worker(NodeRow(11, "arm", ("worker",), None, 150.0), is_connected=True)
-    assert nodes[11].roles == ("worker",)
-    assert nodes[11].seen_s > 200.0
-
-
 def test_rows_of_forgotten_nodes_expire() -> None:
-    nodes = KnownNodes(Outbox(), Ages(MetadataTable(Outbox())))
-    nodes.forget(1, 100.0)
-    nodes.forget(2, 200.0)
-    nodes.forget(3, 150.0 + FORGOTTEN_S)
+    metadata = MetadataTable(Outbox())
+    nodes = KnownNodes(Outbox(), metadata, Ages(metadata))
+    nodes.forget([1], 100.0)
+    nodes.forget([2], 200.0)
+    nodes.forget([3], 150.0 + FORGOTTEN_S)
     assert list(nodes) == [2, 3]
-    for node_id in range(10, 10 + FORGOTTEN_MAX):
-        nodes.forget(node_id, 151.0 + FORGOTTEN_S)
+    nodes.forget(range(10, 10 + FORGOTTEN_MAX), 151.0 + FORGOTTEN_S)
     assert len(nodes) == FORGOTTEN_MAX
 
 
 def test_a_connected_worker_stays_although_another_leader_forgot_it(world: World) -> None:
     world.cluster(workers=1)
     scheduler = world.scheduler
-    scheduler.leader.worker_expiry.learn(msg.NodeRow(11, "node11", (), None, scheduler.utc(world.now) + 5.0))
+    scheduler.nodes.forget([11], scheduler.utc(world.now))
+    scheduler.leader.worker_expiry.follow(11)
     world.run(1.0)
     assert workers(world) == [11]
     assert world.hosts[1].node_rows[11].roles == ("worker",)

@@ -93,6 +93,6 @@ async def head(store: FakeStore, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     node = Node(info, Random(1), SchedulerSettings(), None, is_founder=True)
     shell = Shell(node, Subscriptions(), FakeMesh(), store=store)  # type: ignore[arg-type]
     async with running(shell):
-        shell.post_event(ev.Loaded(None, [], []))
+        shell.post_event(ev.Loaded(None, []))
         await until(lambda: shell.leader == HEAD)
         yield shell

@@ -17,6 +17,7 @@ from taskd.daemon.worker.runners import task_user
 from taskd.errors import ConfigError
 from taskd.protocol.messages import HandlerInfo
 from taskd.runner.base import WorkerContext
+from taskd.system.user_directory import UserDirectory
 
 MIB = 1 << 20
 AFFINITY = len(os.sched_getaffinity(0))
@@ -163,12 +164,12 @@ def test_this_machine_has_something_to_offer():
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="other users run tasks as themselves")
-def test_root_runs_tasks_as_the_packages_do_where_their_user_exists(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_root_runs_tasks_as_the_packages_do_where_their_user_exists(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runners, "USUAL_TASK_USER", "no-such-user")
-    assert task_user(WorkerSection()) == ""
+    assert await task_user(WorkerSection(), UserDirectory()) == ""
     monkeypatch.setattr(runners, "USUAL_TASK_USER", "daemon")
-    assert task_user(WorkerSection()) == "daemon"
-    assert task_user(WorkerSection(task_user="self")) == "self"
+    assert await task_user(WorkerSection(), UserDirectory()) == "daemon"
+    assert await task_user(WorkerSection(task_user="self"), UserDirectory()) == "self"
 
 
 def test_only_the_service_runs_tasks_as_their_submitters(tmp_path: Path) -> None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
+import socket
 import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -25,6 +27,7 @@ from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.subscriptions import Subscriptions
 from taskd.errors import ConfigError, FilesMissing
 from taskd.fileserver.blob_store import SENDER_SUFFIX, Sender
+from taskd.fileserver.schedulers import FilesPort
 from taskd.net.keyring import Keys
 from taskd.net.mesh import Mesh, PeerView
 from taskd.protocol.messages import MetadataRow, NodeInfo, TaskRow
@@ -44,7 +47,7 @@ async def files(tmp_path: Path) -> AsyncIterator[Files]:
     (tmp_path / "files").mkdir()
     config = Config(network=NetworkSection(listen=("127.0.0.1:0",)))
     node = NodeInfo(1, "head", ("scheduler",), b"s" * 16, 1, "1")
-    made = Files(tmp_path / "files", f"{tmp_path}/taskd.sock", config, node)
+    made = Files(tmp_path / "files", f"{tmp_path}/taskd.sock", config, node, None)
     yield made
     made.close()
 
@@ -87,7 +90,14 @@ async def test_old_archives_are_deleted_unless_a_listed_task_uses_them(
     done = task_row(9, TaskState.SUCCEEDED, finished_s=1.0, spec=spec(released))
     rows.append(replace(done, record=encode(Report(files=ReturnedFiles(returned, 1, 1)))))
     schedule = MetadataRow(
-        "schedule", "ana", "job", b'{"tasks":{"send":["%b"]}}' % nightly.encode(), 0.0, 0.0, rows[0].commit_id
+        "schedule",
+        "ana",
+        "job",
+        b'{"tasks":{"send":["%b"]}}' % nightly.encode(),
+        0.0,
+        0.0,
+        rows[0].commit_id,
+        rows[0].commit_id,
     )
     schedules = MetadataTable(Outbox())
     schedules.load([schedule])
@@ -163,7 +173,9 @@ async def test_freeing_deletes_only_files_of_that_owner_which_are_not_in_use(fil
     rows = [naming(1, finished), naming(2, waiting, TaskState.QUEUED), naming(3, waiting)]
     rows += [naming(4, shared, owner="ana"), naming(5, shared)]
     schedules = MetadataTable(Outbox())
-    schedules.load([MetadataRow("schedule", "bob", "job", nightly.encode(), 0.0, 0.0, rows[0].commit_id)])
+    schedules.load(
+        [MetadataRow("schedule", "bob", "job", nightly.encode(), 0.0, 0.0, rows[0].commit_id, rows[0].commit_id)]
+    )
     shell = SimpleNamespace(leader=1, subscriptions=Subscriptions())
     mesh = SimpleNamespace(peers=list, ring=SimpleNamespace(keys=Keys(KEY)))
     running = asyncio.create_task(files.run(cast("Shell", shell), cast("Mesh", mesh), lambda: None))
@@ -246,3 +258,28 @@ async def test_the_submissions_of_one_owner_leave_connections_for_others(
     assert asked.count("of bert") == files_module.OWNER_COUNTING_MAX
     is_answered.set()
     await many
+
+
+async def test_a_worker_deletes_archives_that_no_task_has_used_for_long(
+    files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(files_module, "PURGE_S", 0.001)
+    new, old = put(tmp_path, b"new", 0), put(tmp_path, b"old", MONTH_S)
+    pruning = asyncio.create_task(files.keep_pruning_cache())
+    await until(lambda: not (tmp_path / "files" / old).exists())
+    pruning.cancel()
+    await asyncio.gather(pruning, return_exceptions=True)
+    assert os.listdir(tmp_path / "files") == [new]
+
+
+@pytest.mark.parametrize(("number", "is_blamed"), [(errno.ECONNREFUSED, True), (errno.EADDRNOTAVAIL, False)])
+def test_the_firewall_is_not_blamed_when_local_ports_are_used_up(
+    monkeypatch: pytest.MonkeyPatch, number: int, is_blamed: bool
+) -> None:
+    def fail(*arguments: object) -> None:
+        raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr(socket, "create_connection", fail)
+    problem = files_module._probe(FilesPort(1, "head", "127.0.0.1", 7712, ""))
+    assert problem is not None
+    assert ("firewall" in problem.advice) == is_blamed

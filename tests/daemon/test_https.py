@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 import socket
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
 from taskd.api.server.https import CERTIFICATE_NAME
 from taskd.api.server.rate_limits import UserLimits
-from taskd.api.service import Service
 from taskd.config.settings import load
 from taskd.daemon import https as https_module
 from taskd.daemon.https import Https
+from tests.api.fakes import FakeService
 
 WAIT_S = 20.0  # Never reached, unless something is broken.
 
@@ -35,7 +35,7 @@ async def test_a_broken_certificate_is_logged_once_and_waited_for(
     address = f"127.0.0.1:{other.getsockname()[1]}"
     (tmp_path / "taskd.toml").write_text(f'[node]\nkey_file = "{tmp_path}/key"\n[api]\nlisten = ["{address}"]\n')
     config = load(tmp_path / "taskd.toml", {}, {})
-    https = Https(cast("Service", None), config, UserLimits(config.api.requests_per_s_max))
+    https = Https(FakeService().api, config, UserLimits(config.api.requests_per_s_max))
     assert not await https.open()
     assert "until the port is free" in await lines.get()
 

@@ -107,7 +107,7 @@ async def stage(tmp_path: Path) -> AsyncIterator[Stage]:
 async def test_results_are_there_in_the_order_of_after(stage: Stage) -> None:
     file = await stage.file_of(stage.start(TWO, PART, ONE))
     assert file.read_text() == "two.1\ntwo.2\none\n"
-    assert (file.stat().st_mode & 0o777, stage.directory.stat().st_mode & 0o777) == (0o444, 0o711)
+    assert (file.stat().st_mode & 0o777, stage.directory.stat().st_mode & 0o777) == (0o444, 0o700)
     assert stage.asked == [("ann", id_text(TWO)), ("ann", id_text(ONE))]
 
 

@@ -71,8 +71,8 @@ class FakeScheduler:
         self.is_in_sync = self.is_loading = False
         self.durability = "local"
         self.attached: list[StandbyView] = []
-        self.missing: list[NodeRow] = []
-        self.nodes = KnownNodes(Outbox(), Ages(MetadataTable(Outbox())))
+        metadata = MetadataTable(Outbox())
+        self.nodes = KnownNodes(Outbox(), metadata, Ages(metadata))
         self.election = FakeElection()
         counts = Counts()
         counts.add(TaskState.QUEUED, TaskSpec("command", queue="q"), 2)
@@ -83,13 +83,11 @@ class FakeScheduler:
         self.outbox = Outbox()
         self.registry = FakeRoster()
         self.lacks_copies = False
+        self.is_being_copied = lambda commit_id: False
         self.flaps = Flaps()
 
     def standbys(self, now: float) -> list[StandbyView]:
         return self.attached
-
-    def away(self, now: float) -> list[NodeRow]:
-        return self.missing
 
 
 class FakeRoster(list[Any]):
@@ -139,11 +137,15 @@ class Stage:
             leader=None, term=None, is_stopping=False,
             leaderless_since=monotonic(), newest_id=bytes(16), exited=asyncio.get_running_loop().create_future(),
             utc=lambda: self.now_s, ask=self.ask, post_event=self.told.append, lacks_room=False, is_store_away=False,
-            mesh=SimpleNamespace(dial_errors=DialErrors(), peers=lambda: self.peers, fingerprint=""), leads=False,
+            is_store_removed=False,
+            mesh=SimpleNamespace(dial_errors=DialErrors(), peers=lambda: self.peers, fingerprint="", taken_port=0),
+            leads=False,
         )  # fmt: skip
         shell: Any = self.shell
         calls: Any = None
-        files: Any = SimpleNamespace(ask_for=None, need=AsyncMock(return_value=True), copies_problems=dict)
+        files: Any = SimpleNamespace(
+            ask_for=None, need=AsyncMock(return_value=True), copies_problems=dict, taken_port=0
+        )
         unused: Any = None
         self.service = DaemonService(
             shell,
@@ -301,7 +303,9 @@ async def test_an_absent_scheduler_shows_when_it_was_last_seen(stage: Stage) -> 
     stage.scheduler.nodes.write(NodeRow(OTHER, "renamed", ("scheduler",), None, 1030.0))
     (view,) = (one for one in stage.service.status().replicas if one.node_id == OTHER)
     assert (view.name, view.seen) == ("renamed", 1030.0)
-    stage.now_s = 1030.0 + AWAY_MAX_S
+    stage.now_s = 1030.0 + 10 * AWAY_MAX_S
+    assert [one.node_id for one in stage.service.status().replicas] == [OWN, OTHER], "there is still only one copy"
+    stage.scheduler.nodes.forget([OTHER], stage.now_s)
     assert [one.node_id for one in stage.service.status().replicas] == [OWN]
     assert stage.service.status().why == "no worker is connected"
 
@@ -354,8 +358,6 @@ async def test_a_standby_answers_reads_only_while_it_is_in_sync(stage: Stage) ->
     assert await stage.service.own_reads() is OwnReads.NOTHING
     stage.scheduler.is_in_sync = True
     assert await stage.service.own_reads() is OwnReads.SETTLED
-    stage.remember(THIRD)  # It is away: results may be provisional, which the leader alone can tell.
-    assert await stage.service.own_reads() is OwnReads.NOTHING
 
 
 async def test_without_a_leader_one_is_waited_for_a_moment(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -379,7 +381,7 @@ async def test_a_watch_on_a_standby_receives_results_of_the_leader(stage: Stage)
     assert watch.open == 1
     assert [change.id for change in await watch.next(0)] == [(1).to_bytes(16)]
     stage.shell.subscriptions.announce_rows([row(2)])
-    assert await watch.next(0) == [Change((2).to_bytes(16), TaskState.SUCCEEDED, 5.0, 0, 0, b"", "")]
+    assert await watch.next(0) == [Change((2).to_bytes(16), TaskState.SUCCEEDED, 5.0, 0, 0, b"", "", row(2).commit_id)]
 
 
 async def test_a_task_that_ends_during_the_store_read_is_reported_once(stage: Stage) -> None:
@@ -393,19 +395,6 @@ async def test_a_task_that_ends_during_the_store_read_is_reported_once(stage: St
     watch = await watching
     assert [change.id for change in await watch.next(0)] == [ended, running]
     assert watch.open == 0, unknown
-
-
-async def test_results_from_the_absence_of_a_scheduler_are_provisional(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(task_service, "AWAY_CHECK_S", -1.0)
-    stage.lead()
-    assert not stage.service.api.tasks.is_provisional(5.0, OWN)
-    stage.scheduler.missing = [NodeRow(OTHER, "x", ("scheduler",), None, 40.0)]
-    assert stage.service.api.tasks.is_provisional(41.0, OWN)
-    assert not stage.service.api.tasks.is_provisional(39.0, OWN)
-    stage.follow(OTHER)
-    assert not stage.service.api.tasks.is_provisional(41.0, OWN)
 
 
 # -- Submitting --------------------------------------------------------------------------------------------------------

@@ -238,6 +238,22 @@ async def test_a_clock_change_is_reported_to_the_node(head: Shell, monkeypatch: 
     assert 3599 < head.utc() - before_s < 3700
 
 
+async def test_a_small_clock_change_is_followed(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise an attempt that has just ended on this machine would end in the future."""
+    real_time = time.time
+    monkeypatch.setattr(shell_module.time, "time", lambda: real_time() + 0.04)
+    head._read_clock()
+    assert time.time() <= head.utc() + 0.002
+
+
+async def test_a_pause_while_the_clocks_are_read_is_not_a_change(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    real_time = time.time
+    pauses_s = iter([0.5])
+    monkeypatch.setattr(shell_module.time, "time", lambda: real_time() - next(pauses_s, 0.0))
+    head._read_clock()
+    assert real_time() <= head.utc() + 0.002
+
+
 async def test_the_clock_is_looked_at_from_time_to_time(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shell_module, "CLOCK_CHECK_S", 0.001)
     real_time = time.time
@@ -290,7 +306,7 @@ async def test_a_slow_startup_is_not_a_stall(monkeypatch: pytest.MonkeyPatch) ->
     told = told_to(shell, monkeypatch)
     real = shell_module.monotonic
     monkeypatch.setattr(shell_module, "monotonic", lambda: real() + 60.0)
-    shell.post_event(ev.Loaded(None, [], []))
+    shell.post_event(ev.Loaded(None, []))
     assert [type(event).__name__ for event in told] == ["Loaded"]
     shell.close()
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import HttpCall, Outcome, TaskSpec, error_info
+from taskd.core.tasks.spec import NOT_MOUNTED, HttpCall, Outcome, TaskSpec, error_info
 from taskd.daemon.worker import health
 from taskd.daemon.worker.health import WorkerHealth
 from taskd.protocol.messages import AttemptEnded
@@ -62,6 +62,13 @@ async def test_a_task_that_never_starts_on_a_healthy_machine_is_returned(tmp_pat
         await until(lambda: bool(ended))
         assert [it.outcome for it in ended] == [Outcome.RETURNED]
         assert health.problems() == []
+
+
+async def test_a_task_that_waits_for_its_directory_frees_its_slot_at_once(tmp_path: Path) -> None:
+    """Otherwise a few dozen such tasks keep all later tasks of their owner from starting."""
+    attempt = not_started(new_key(), error_info(NOT_MOUNTED, "/home is not mounted"))
+    async with watched(tmp_path, tmp_path, []) as health:
+        assert [it.outcome for it in health.hold_back([attempt])] == [Outcome.RETURNED]
 
 
 async def test_only_a_start_that_the_supervisor_has_not_taken_is_withdrawn(tmp_path: Path) -> None:

@@ -180,6 +180,7 @@ IN_THE_CLUSTER = {
         running={"taskd run --gpus": "leads to the port"},
         check="tar -tf checkpoints.tar checkpoints/last && taskd cancel --state unfinished",
     ),
+    "kept-files.md": Story(check="test -s model.pt -a -s runs/3/curve.csv"),
     "large-data.md": Story(files={"train.py": "open('images/1.png')", "images/1.png": "", "sim.py": ""}),
     "monitoring.md": Story(
         changes={"taskd events --kind problem": "echo listening; taskd events --kind problem"},

@@ -109,7 +109,7 @@ def test_one_command_makes_a_cluster_that_returns_after_a_reboot(lab: Lab) -> No
     assert took_s < 120
     assert all(f"lab{number} ready: " in said for number in range(2, COUNT + 1))
     assert "without sudo on lab5" in said
-    assert lab.anna("taskd run --constraint node=lab1 -- hostname", number=5).splitlines()[-1] == "lab1"
+    assert lab.anna("taskd run --constraint node=lab1 -- hostname 2>/dev/null", number=5).splitlines()[-1] == "lab1"
 
     lab[2].run("echo anna:secret | chpasswd && rm /etc/sudoers.d/anna && gpasswd --add anna sudo")
     assert "sudo needs a password" in lab.anna_fails("taskd node add lab2")
@@ -210,6 +210,7 @@ def test_the_service_of_the_system_takes_over_the_cluster_of_a_user(lab: Lab) ->
     assert "use --role scheduler,worker" in lab.anna_fails(install.replace("scheduler,", ""), number=3)
     lab.anna(install, number=3)
     assert lab[3].run("/usr/local/bin/taskd key fingerprint") == key
+    lab.anna("test ! -e .config/taskd/cluster.key", number=3)
     assert "earlier" in lab.anna("/usr/local/bin/taskd list --all", number=3)
     assert lab.anna("/usr/local/bin/taskd run -- whoami", number=3).splitlines()[-1] == "taskd-task-01"
     nodes = lab.anna("/usr/local/bin/taskd node list --json", number=3)

@@ -204,6 +204,18 @@ class ThenRestarted(Around):
 
 
 @dataclass
+class UntilRestarted(Around):
+    """Another fault, on a machine without a service manager: a daemon that ends is started again only by the repair."""
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        lab.started_by_hand.update(self.machines)
+        with self.fault.active(lab):
+            yield
+        lab.started_by_hand.clear()
+
+
+@dataclass
 class UntilReboot(Around):
     """Another fault. The repair is a reboot."""
 

@@ -30,6 +30,7 @@ class Fault:
     variant: str = ""  # tells apart the faults of one cell
     work: Work = field(default_factory=Work)  # the sweep with new files that is submitted during the fault
     may_fail: MayFail = MayFail.NONE
+    listed_as: str = ""  # the kind of problem that must name the machine, even if all sweeps end
 
     @property
     def machines(self) -> tuple[str, ...]:

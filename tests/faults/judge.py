@@ -3,7 +3,8 @@
 1. A sweep runs on both workers. Its first entries have filled the caches, and wait in the middle of their commands.
 2. The fault begins, and the entries go on. Two more sweeps are submitted that only WORKER may run: one with the same
    files, and one with new files. So the healthy worker cannot hide a fault by doing all the work.
-3. Within LISTED_S, all sweeps must have ended, or a problem must name the faulty machine.
+3. Within LISTED_S, all sweeps must have ended, or a problem must name the faulty machine. Some faults demand the
+   problem in any case.
 4. The fault is repaired. Within WELL_S, the status must be "all well".
 5. All sweeps must end, and so must a last one on WORKER. Every entry must have succeeded with the right bytes, unless
    the promises allow it to fail. The status must still be "all well".
@@ -65,16 +66,18 @@ class Trial:
             self._interrupted = {(first.name, number) for number in first.at_gate()}
             repair.enter_context(self._fault.active(lab))
         self._start(Sweep(lab, "known files", known, Work(), *ONLY_ON_WORKER))
-        self._start(Sweep(lab, "new files", new_inputs(lab.directory / "new", work.data_bytes), work, *ONLY_ON_WORKER))
+        where = ONLY_ON_WORKER if work.is_for_one_worker else ()
+        self._start(Sweep(lab, "new files", new_inputs(lab.directory / "new", work.data_bytes), work, *where))
 
     def _expect_end_or_problem(self) -> None:
         assert _within(WELL_S, self._fault.has_struck), self._unfinished()
         begun_s = time.monotonic()
         while (passed_s := time.monotonic() - begun_s) < LISTED_S:
-            if self._have_ended():
+            if self._have_ended() and not self._fault.listed_as:
                 self.outcome = f"healed in {passed_s:.0f} s"
                 return
-            if kinds := self._kinds_that_name_the_machine():
+            kinds = self._kinds_that_name_the_machine()
+            if kinds and self._fault.listed_as in ("", *kinds):
                 self.outcome = f"listed in {passed_s:.0f} s: {', '.join(kinds)}"
                 _within(KEPT_S, self._have_ended)
                 return

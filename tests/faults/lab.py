@@ -44,6 +44,8 @@ class Lab(Replicas):
         self.network = network
         self.cleanup = cleanup
         self.settings: dict[str, dict[str, str]] = defaultdict(dict)  # the environment variables of each machine
+        self.with_own_mounts: set[str] = set()  # the machines whose daemon starts in a mount namespace of its own
+        self.started_by_hand: set[str] = set()  # the machines whose daemon is not started again when it ends
         self._daemons_lock = threading.Lock()  # Held to start, kill or poll a daemon.
 
     def add(
@@ -53,6 +55,7 @@ class Lab(Replicas):
         options = (*options, "--config", str(self._config_file(name)))
         daemon = super().add(name, role, *options, env=self.settings[name], prefix=prefix)
         daemon.is_forked = "LD_PRELOAD" not in self.settings[name]  # Only a new program loads that library.
+        daemon.is_forked &= name not in self.with_own_mounts  # `ip netns exec` makes that namespace.
         return daemon
 
     def start_cluster(self) -> None:
@@ -137,7 +140,7 @@ class Lab(Replicas):
         """Do what `Restart=always` does in the unit. Nothing stands in for systemd's watchdog."""
         with self._daemons_lock:
             for daemon in self.live:
-                if daemon.process.poll() not in (None, WRONG_SETTINGS):
+                if daemon.process.poll() not in (None, WRONG_SETTINGS) and daemon.home.name not in self.started_by_hand:
                     daemon.process = None
                     daemon.start(wait=False)
 

@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 
 from taskd.supervisor.process_tree import command_line_of, name_of
-from taskd.supervisor.shim_process import SHIM_NAME
+from taskd.supervisor.shim.process import SHIM_NAME
 from taskd.system.subprograms import PROGRAMS
 from tests.faults.fault import Around, OnMachine
 from tests.faults.lab import HEALTHY_WORKER, WORKER, Lab

@@ -34,6 +34,7 @@ sleep "$seconds"
 { echo "$digest"; cat sent; } > result
 echo "{\\"digest\\": \\"$digest\\"}"
 """
+IN_SHARED_DIRECTORY = '(cd "$TASKD_TASK_DIR" && sh "$0" "$@") && mkdir "$1" && cp "$TASKD_TASK_DIR/result" "$1"'
 TOOL_OUTPUT = "ours"
 DATA_FILES = 4
 POLL_S = 0.5
@@ -50,6 +51,8 @@ class Work:
     data_bytes: int = 1 << 20
     options: tuple[str, ...] = ("--software", "lab")
     tool: tuple[str, ...] = ("whoami",)  # The system has a program of this name too.
+    is_for_one_worker: bool = True  # False: the healthy worker may run it too.
+    shared_directory: Path | None = None  # Entries start there with --cwd, and put their results there without --fetch.
 
 
 def install_software(lab: Lab) -> None:
@@ -83,7 +86,7 @@ class Sweep:
         self._id = ""
         self._gate = lab.directory / "gates" / name
         self._gate.mkdir(parents=True)
-        self._fetched = lab.directory / "fetched" / name
+        self._fetched = work.shared_directory or lab.directory / "fetched" / name
         self._last_error = ""
         self._has_ended = threading.Event()
         self._is_abandoned = threading.Event()
@@ -144,16 +147,19 @@ class Sweep:
 
     def _play(self) -> None:
         work = self._work
-        files = ("--send", "entry.sh", "--send", "sent", "--data", "set", "--fetch", "result")
-        command = ("sh", "entry.sh", "{n}", str(self._gate), str(work.entry_s), *work.tool)
-        options = ("--each", f"n=1-{work.entries}", *files, *work.options, *self._options)
+        files = ("--send", "entry.sh", "--send", "sent", "--data", "set")
+        shared = work.shared_directory
+        results = ("--cwd", str(shared)) if shared else ("--fetch", "result")
+        shell = ("sh", "-c", IN_SHARED_DIRECTORY) if shared else ("sh",)
+        command = (*shell, "entry.sh", "{n}", str(self._gate), str(work.entry_s), *work.tool)
+        options = ("--each", f"n=1-{work.entries}", *files, *results, *work.options, *self._options)
         self._id = self._taskd("submit", *options, "--", *command).strip()
         self.step = "has not ended"
         while (self._lab.get(f"/v1/tasks/{self._id}") or {}).get("state") not in FINAL_STATES:
             self._pause(POLL_S)
         self.step = "is being fetched"
         self.entries = self._results()
-        if any(entry.is_success for entry in self.entries):
+        if not shared and any(entry.is_success for entry in self.entries):
             self._taskd("fetch", self._id, "--force", "--to", f"{self._fetched}/{{#}}")
         self._has_ended.set()
 

@@ -26,10 +26,12 @@ from tests.faults.disks import (
     ThenRestarted,
     UntilNewDisk,
     UntilReboot,
+    UntilRestarted,
 )
 from tests.faults.fault import Fault, Flapping, MayFail
 from tests.faults.installation import Installing
 from tests.faults.lab import LEADER, STANDBY, WORKER
+from tests.faults.needs import NotMounted, WithSecret, on_both_workers
 from tests.faults.network import (
     CLUSTER_PORT,
     FILES_PORT,
@@ -61,6 +63,7 @@ from tests.faults.processes import (
     supervisor,
 )
 from tests.faults.sweeps import Work
+from tests.faults.users import SilentDirectory
 
 Cell = Fault | list[Fault] | str
 
@@ -214,11 +217,22 @@ TABLE = {
     "leader_disk": scheduler_disk(LEADER),
     "standby_disk": scheduler_disk(STANDBY),
     "leader_database": Row(
-        gone=ThenRestarted(Deleted(LEADER, "scheduler/taskd.db*")),
+        gone=[
+            Deleted(LEADER, "scheduler/taskd.db*", variant="while_it_runs", listed_as="database"),
+            ThenRestarted(Deleted(LEADER, "scheduler/taskd.db*"), variant="then_restarted"),
+        ],
         hangs=SEE_ITS_DISK,
         full=SEE_ITS_DISK,
         read_only=SEE_ITS_DISK,
         damaged=UntilNewDisk(Scrambled(LEADER, "scheduler/taskd.db*")),
+        flaps=DISK_FLAPS,
+    ),
+    "standby_database": Row(
+        gone=UntilRestarted(Deleted(STANDBY, "scheduler/taskd.db*"), listed_as="node_lost"),
+        hangs=SEE_ITS_DISK,
+        full=SEE_ITS_DISK,
+        read_only=SEE_ITS_DISK,
+        damaged="as the leader's database",
         flaps=DISK_FLAPS,
     ),
     "file_store": Row(
@@ -305,6 +319,22 @@ TABLE = {
         damaged="taskd does not know what belongs into this directory",
         flaps="a command finds its programs itself, so taskd cannot help one that has already started",
     ),
+    "shared_directory": Row(
+        gone=[NotMounted(WORKER, variant="empty"), NotMounted(WORKER, is_in_fstab=True, variant="late")],
+        hangs="a command that has started waits as it does by hand. Before its start, this is as for `software`",
+        full="only commands write there, and they get the error",
+        read_only="only commands write there, and they get the error",
+        damaged="taskd does not know what belongs into this directory",
+        flaps="a command opens its files itself, so taskd cannot help one that has already started",
+    ),
+    "secret": Row(
+        gone=WithSecret(MovedAway(WORKER, "secrets/token"), work=on_both_workers(WithSecret.work)),
+        hangs=WithSecret(Hanging(WORKER, "secrets")),
+        full="taskd only reads it",
+        read_only="taskd only reads it",
+        damaged="taskd does not know the right value",
+        flaps=DISK_FLAPS,
+    ),
     "settings_and_key": left_out("they are read only at a start or a reload: see tests/integration/test_problems.py"),
     # -- Sockets, links and ports --------------------------------------------------------------------------------------
     "api_socket": unix_socket("only clients use it, and they say at once that no daemon answers"),
@@ -339,6 +369,17 @@ TABLE = {
         damaged=NameServer(WORKER, Answer.WRONG_ADDRESS),
         flaps="it is only needed to find a scheduler: see `gone`",
     ),
+    "user_directory": Row(
+        gone="the system then says that a user does not exist, and taskd cannot tell that from a deleted account",
+        hangs=[
+            SilentDirectory(LEADER, variant="leader", listed_as="user_directory"),
+            SilentDirectory(WORKER, variant="worker", listed_as="user_directory"),
+        ],
+        full="taskd only reads it",
+        read_only="taskd only reads it",
+        damaged="as `gone`",
+        flaps="the last answers stay in use: see `hangs`",
+    ),
     "package_index": Row(
         gone="the task fails with uv's message, because taskd cannot tell this from a package that does not exist",
         hangs=Installing(),
@@ -372,6 +413,7 @@ SAMPLE = {
     "unpacked_data-damaged-file_missing",
     "software-gone",
     "software-hangs",
+    "shared_directory-gone-late",
     "worker_link-flaps",
     "leader_files_port-gone",
     "dns-hangs",

@@ -126,7 +126,7 @@ def test_a_full_disk_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.M
 
 def test_partial_files_of_a_dead_process_are_removed(tmp_path: Path) -> None:
     (tmp_path / "files").mkdir()
-    arrival = Upload(opened(tmp_path).path(named(b"x")), 0.0)
+    arrival = Upload(opened(tmp_path).path(named(b"x")), 0.0, Sender(), "head")
     arrival.write(b"x")
     opened(tmp_path)
     assert list((tmp_path / "files").iterdir()) == []

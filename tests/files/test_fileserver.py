@@ -18,10 +18,12 @@ import pytest
 
 from taskd.api.server.https import HANDSHAKES_MAX
 from taskd.api.server.unix_auth import UnixAuthenticator
-from taskd.errors import Forbidden
+from taskd.config.settings import Config, NodeSection, SchedulerSection
+from taskd.errors import DiskFull, Forbidden
 from taskd.files.keys import task_key
-from taskd.fileserver import main, replication, schedulers
+from taskd.fileserver import blob_store, main, replication, schedulers
 from taskd.fileserver.blob_store import Sender
+from taskd.fileserver.streams import SplicedEnd
 from taskd.ipc.stream_frames import request_head
 from taskd.net.keyring import Keys
 from taskd.protocol.messages import Role
@@ -427,3 +429,43 @@ def test_transfers_that_stop_are_given_up(make: Make, monkeypatch: pytest.Monkey
         reader.sendall(f"GET /v1/files/{named(large)} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
         assert b" 200 " in reader.recv(15)
         eventually(lambda: is_served(hand, head))
+
+
+def test_an_archive_that_waits_for_the_leaders_disk_is_not_missing_on_the_standby(
+    make: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk_answers = tmp_path / "disk answers"
+    monkeypatch.setattr(blob_store, "sync_directory", lambda path: eventually(disk_answers.exists))
+    head, standby = make(1, "scheduler"), make(2, "scheduler")
+    head.tell(head)
+    with ThreadPoolExecutor(1) as thread:
+        stored = thread.submit(head.ask, "PUT", NAME, CONTENT)
+        eventually(lambda: head.has(CONTENT))
+        head.tell(head, head, standby)
+        while not (comparison := head.next_comparison()).cluster.schedulers:
+            pass
+        disk_answers.touch()
+        assert stored.result()[0] == 200
+    assert comparison.problems == {}
+
+
+async def test_a_stream_whose_ends_both_break() -> None:
+    """asyncio's TLS transport cannot be aborted after its connection is lost, and aiohttp has closed it."""
+    transports = [Mock(), Mock()]
+    one, other = map(SplicedEnd, transports)
+    one.join(other)
+    one.connection_lost(None)
+    transports[0].abort.side_effect = AttributeError
+    other.connection_lost(ConnectionResetError())
+    assert other.closed.is_set()
+
+
+def test_a_full_store_names_the_node_and_says_whose_share_is_full(tmp_path: Path) -> None:
+    config = Config(NodeSection(name="lab7", files_max=1 << 20), scheduler=SchedulerSection(free_disk_min_bytes=0))
+    store = blob_store.ArchiveStore(tmp_path, config)
+    upload = store.receive(NAME, 700_000, sender=Sender("ana"))
+    for size, details in ((100_000, {"owner": "ana"}), (300_000, {})):
+        with pytest.raises(DiskFull, match="on lab7") as raised:
+            store.check_room(size, Sender("ana"))
+        assert raised.value.details == details
+    upload.drop()

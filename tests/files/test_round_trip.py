@@ -47,7 +47,7 @@ class Attempts:
             staging.unpack([sent.fileno()])
             staging.restore(checkpoint.fileno())
         output = subprocess.check_output(["sh", "-ec", line], cwd=self.root / self._transfer.directory, text=True)
-        if members := staging.find_results(print, has_succeeded=True):
+        if members := staging.find_results(print, status=0):
             pack_results(members, file := io.BytesIO(), print)
             self.checkpoint = file.getvalue()
         return " ".join(output.split())

@@ -13,7 +13,6 @@ import time
 from pathlib import Path
 
 from taskd import version
-from taskd.core import scheduler
 from taskd.core.leader import stalls
 from taskd.core.worker.run_queue import RunQueue
 from taskd.daemon.status import cluster_problems
@@ -24,8 +23,6 @@ if __name__ == "__main__":
     messages.PROTOCOL_VERSION = int(os.environ.get("ALTERED_PROTOCOL", messages.PROTOCOL_VERSION))
     stalls.IDLE_RESERVATION_S = float(os.environ.get("ALTERED_IDLE_S", stalls.IDLE_RESERVATION_S))
     cluster_problems.STOPPED_S = float(os.environ.get("ALTERED_STOPPED_S", cluster_problems.STOPPED_S))
-    # On a busy machine, the first handshake with another version takes long.
-    scheduler.JOIN_S = 3.0  # type: ignore[attr-defined]
     if clock := os.environ.get("ALTERED_CLOCK"):
         real_time = time.time
         time.time = lambda: real_time() + float(Path(clock).read_text())

@@ -54,8 +54,8 @@ CASES = {
     ),
     "a file that is not fetched": Case(
         "touch .taskdignore; git init -q; taskd run --project --shell 'echo 1 >model'",
-        r"add (--fetch \S+)",
-        "taskd run --project ADVICE --shell 'echo 1 >model' && test -e model",
+        r"still on \S+: (.*)",
+        "ADVICE && test -e model",
     ),
     "an option of Slurm": Case("taskd run --mem 100M true", r"write (--\w+)", "taskd run ADVICE 100M true"),
     "a size without a unit": Case("taskd run --memory 100 true", r"write (100M\w*)", "taskd run --memory ADVICE true"),
@@ -95,15 +95,15 @@ CASES = {
         "later: taskd fetch ID (.*)",
         "taskd wait $(taskd submit --fetch m --shell 'echo 1 >m') && taskd fetch last ADVICE && test -e out/m",
     ),
-    "one name for all tasks": Case(TWO_MODELS, "To get all: (.*)", "ADVICE && test $(cat runs/2/m) = 2"),
+    "one name for all tasks": Case(TWO_MODELS, r"same name: \S+ (\S+)", "test $(cat ADVICE) = 2"),
     "a directory in the way": Case(
         "taskd wait $(taskd submit --fetch m --shell 'echo 1 >m'); mkdir m; taskd fetch last",
-        "To get the file: (.*)",
-        "ADVICE && test -f other/m",
+        "in the way: (.*)",
+        "test -f ADVICE",
     ),
     "a file of a failed task": Case(
         "echo mine >m; taskd run --fetch m --shell 'echo theirs >m; false'",
-        "To replace yours: (.*)",
+        "among your files: (.*)",
         "ADVICE; grep theirs m",
     ),
     "files of a task that has not ended": Case(
@@ -227,7 +227,6 @@ def bash(lab: Cluster, tmp_path: Path) -> Bash:
     return run
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", CASES)
 def test_the_advice_works(bash: Bash, name: str) -> None:
     case = CASES[name]
@@ -238,7 +237,6 @@ def test_the_advice_works(bash: Bash, name: str) -> None:
     assert code == 0, said
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("line", "words"),
     [
@@ -246,7 +244,7 @@ def test_the_advice_works(bash: Bash, name: str) -> None:
         ("taskd submit --array 1-2 --array 5-6 -- echo {}", "--array takes one value"),
         ("taskd run -e A=1 -e B=2 -- echo --name a --name b", "--name a --name b"),
         ("taskd submit --array 1-2 -e 'X={}' -- echo {}", "not replaced in --env"),
-        ("taskd run -e TASKD_ATTEMPT=9 true", "has no effect"),
+        ("taskd run -e TASKD_ATTEMPT=9 true", "the worker sets this variable"),
         ("taskd run --backoff 5s true", "without --retries"),
         ("taskd run --at '2020-01-01 10:00' true", "has passed"),
         ("taskd run --name last true", "only by its id"),

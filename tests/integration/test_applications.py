@@ -25,7 +25,7 @@ from tests.support.cluster import Cluster, Daemon, eventually
 from tests.support.replicas import leader_at, replicas
 
 APPLICATION = """
-import asyncio, logging, os, pathlib, time
+import asyncio, ctypes, logging, os, pathlib, time
 from taskd import Retry, around_calls, current, task
 
 VERSION = {version}
@@ -71,6 +71,21 @@ async def misbehave(how: str):
         async with asyncio.TaskGroup() as group:
             group.create_task(inner())
     await asyncio.gather(inner())
+
+@task(concurrency=100)
+async def convert(number: int, until: str, fault: str = ""):
+    print("converting", number)
+    while not os.path.exists(until):
+        await asyncio.sleep(0.02)
+    if fault == "crash":
+        ctypes.string_at(0)
+    if fault:
+        pathlib.Path(until + ".blocked").touch()
+        time.sleep(float(fault))
+        await asyncio.sleep(1)
+    while not os.path.exists(until + ".end"):
+        await asyncio.sleep(0.02)
+    return number
 
 @task
 def crash():
@@ -161,10 +176,10 @@ def test_only_the_named_exceptions_are_retried_and_a_hook_cannot_hide_them(app: 
     later.cancel()
 
 
-@pytest.mark.parametrize(("handler", "text"), [("hold", "INFO shop: holding"), ("wait", "INFO shop: waiting in")])
-def test_records_of_logging_are_live_output_and_in_the_log_of_the_worker(app: Application, handler: str, text: str):
+def test_records_of_logging_are_live_output_and_in_the_log_of_the_worker(app: Application) -> None:
     gate = app.gate()
-    handle = app.client.submit(handler, until=gate)
+    text = "INFO shop: holding"
+    handle = app.client.submit("hold", until=gate)
     eventually(lambda: text in app.output(handle))
     assert f"task={handle.id}" in app.daemon.log.read_text()
     gate.touch()
@@ -182,7 +197,18 @@ def test_concurrent_calls_share_one_process_and_one_slot(app: Application) -> No
     gate.touch()
     assert len({call.result()[1] for call in calls}) == 1
     assert [outcomes(call) for call in calls] == [["ok"]] * 19
-    assert app.output(calls[3]).split()[-1] == calls[3].id
+    assert app.daemon.log.read_text().count(f"waiting in {calls[3].id}") == 1
+
+
+def test_logs_says_where_the_output_of_a_concurrent_call_is(app: Application) -> None:
+    gate = app.gate()
+    call = app.client.submit("convert", number=4711, until=gate)
+    eventually(lambda: "converting 4711" in app.daemon.log.read_text())
+    assert "is in the log of the worker node" in app.output(call)
+    for path in (gate, gate.with_suffix(".end")):
+        path.touch()
+    assert call.result() == 4711
+    assert "is in the log of the worker node" in app.output(call)
 
 
 @pytest.mark.parametrize(
@@ -199,15 +225,40 @@ def test_a_failed_concurrent_call_is_retried_by_the_rules_and_spares_others(app:
     assert (other.exception(), outcomes(other)) == (None, ["ok"])
 
 
-def test_a_call_that_blocks_its_event_loop_is_killed_and_the_others_run_again(app: Application) -> None:
+def started(handle: Handle) -> list[str | None]:
+    return [outcome for outcome in outcomes(handle) if outcome != "preempted"]
+
+
+def test_a_call_that_crashes_fails_alone_and_99_others_succeed(app: Application) -> None:
     gate = app.gate()
-    other = app.client.submit("wait", until=gate)
-    wait_until_running([other])
-    blocking = app.client.with_options(timeout=0.2, grace=0.2).submit("wait", until=gate, blocks=True)
-    assert (blocking.exception() is not None, outcomes(blocking)) == (True, ["timeout"])
+    bad = app.client.submit("convert", number=0, until=gate, fault="crash")
+    others = app.client.submit_many("convert", [{"number": number, "until": gate} for number in range(1, 100)])
+    wait_until_running([bad, *others])
     gate.touch()
-    other.result()
-    assert [outcome for outcome in outcomes(other) if outcome != "preempted"] == ["lost", "ok"]
+    eventually(lambda: "lost" in outcomes(bad))
+    gate.with_suffix(".end").touch()
+    assert (bad.exception() is not None, started(bad)) == (True, ["lost", "signal"])
+    assert "Segmentation fault" in app.output(bad)
+    assert [other.result() for other in others] == list(range(1, 100))
+    assert [started(other) for other in others] == [["lost", "ok"]] * 99
+
+
+@pytest.mark.parametrize(
+    ("blocks_s", "grace_s"), [pytest.param(3600, 0, id="killed"), pytest.param(9, 60, id="spared")]
+)
+def test_a_call_that_blocks_fails_alone_and_99_others_succeed(app: Application, blocks_s: int, grace_s: int) -> None:
+    gate = app.gate()
+    client = app.client.with_options(timeout=6, grace=grace_s)
+    # The time of the others is up first.
+    calls = [{"number": number, "until": gate} for number in range(1, 100)]
+    *others, bad = client.submit_many("convert", [*calls, {"number": 0, "until": gate, "fault": str(blocks_s)}])
+    eventually(lambda: bad.info().state == "running")
+    gate.touch()
+    eventually(gate.with_suffix(".blocked").exists)
+    gate.with_suffix(".end").touch()
+    assert [other.result() for other in others] == list(range(1, 100))
+    assert bad.exception() is not None
+    assert started(bad) == ["lost", "timeout"]
 
 
 def test_submit_works_after_a_fork_and_in_asyncio(app: Application) -> None:
@@ -260,7 +311,6 @@ def test_tasks_wait_if_the_last_old_process_ends_while_the_code_is_broken(app: A
     assert (waiting.result(), outcomes(waiting)) == (3, ["ok"])
 
 
-@pytest.mark.slow
 def test_twenty_deploys_under_load_interrupt_no_call(app: Application) -> None:
     handles: list[Handle] = []
     for version in range(10, 30):
@@ -290,7 +340,6 @@ def test_as_process_1_taskd_collects_orphans_and_stops_at_term(tmp_path: Path) -
         assert app.daemon.wait_exit() == 0
 
 
-@pytest.mark.slow
 def test_a_rate_holds_while_the_leader_is_killed_every_five_seconds(tmp_path: Path) -> None:
     calls: list[float] = []
 

@@ -49,7 +49,6 @@ def network() -> Iterator[Lan]:
 
 @pytest.mark.namespaces
 @pytest.mark.skipif(REASON is not None, reason=str(REASON))
-@pytest.mark.slow
 def test_both_sides_of_a_divided_network_go_on_with_an_array(tmp_path, network: Lan) -> None:  # type: ignore[no-untyped-def]
     """Each side has a scheduler and a worker. The first merge is broken off."""
     with replicas(tmp_path, 2, 2, network) as made:

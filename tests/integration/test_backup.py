@@ -7,8 +7,6 @@ import json
 import sqlite3
 from pathlib import Path
 
-import pytest
-
 from tests.support.backups import restore, taskd
 from tests.support.cluster import Cluster, Daemon, eventually, free_port
 from tests.support.load import Load
@@ -55,7 +53,6 @@ def test_a_single_scheduler_goes_on_from_its_backup(fresh: Cluster, tmp_path: Pa
     assert (tmp_path / "ended").read_text() == "run\n", "what had ended is not run again"
 
 
-@pytest.mark.slow
 def test_a_task_that_outlives_its_row_is_a_problem_until_it_ends(fresh: Cluster, tmp_path: Path) -> None:
     settings = {"TASKD_NETWORK_MDNS": "false", "TASKD_SCHEDULER_EMPTY_WAIT_S": "1"}
     address = f"127.0.0.1:{free_port()}"
@@ -78,7 +75,6 @@ def test_a_task_that_outlives_its_row_is_a_problem_until_it_ends(fresh: Cluster,
     eventually(lambda: not problems(), 60)
 
 
-@pytest.mark.slow
 def test_an_old_copy_joins_a_cluster_and_brings_nothing_back(tmp_path: Path) -> None:
     with replicas(tmp_path / "cluster", 2, 1) as made:
         first, second = made.schedulers
@@ -108,7 +104,6 @@ def test_an_old_copy_joins_a_cluster_and_brings_nothing_back(tmp_path: Path) -> 
         eventually(lambda: rows_of(first) == rows_of(second))
 
 
-@pytest.mark.slow
 def test_a_copy_does_not_lead_while_its_original_is_running(fresh: Cluster, tmp_path: Path) -> None:
     settings = {"TASKD_NETWORK_MDNS": "false"}
     node = fresh.add("node", "scheduler", env=settings).start()

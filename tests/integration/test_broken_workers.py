@@ -21,7 +21,7 @@ from tests.support.cluster import HANDLERS, Cluster, Daemon, eventually, supervi
 from tests.support.problems import assert_all_well, assert_shown
 from tests.support.stage import USER, open_directory
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it mounts and sets limits")]
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it mounts and sets limits")
 
 BROKEN = "worker1"
 SLOTS = {"TASKD_WORKER_SLOTS": "2"}

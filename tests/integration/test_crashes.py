@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-import pytest
-
 from tests.support.cluster import HANDLERS, Cluster, Daemon, eventually
 
 TASKS = 2000
@@ -52,7 +50,6 @@ def test_kill_of_the_scheduler_loses_nothing_and_restarts_nothing_needlessly(fre
     assert max(runs(tmp_path / "marks")) == 1, "workers kept what they had: no second run"
 
 
-@pytest.mark.slow
 def test_kill_of_a_worker_moves_its_work(fresh: Cluster, tmp_path: Path) -> None:
     fresh.start(2, env={"TASKD_WORKER_SLOTS": "2"})
     head, victim = fresh.head, fresh.daemons[1]
@@ -65,7 +62,6 @@ def test_kill_of_a_worker_moves_its_work(fresh: Cluster, tmp_path: Path) -> None
     assert min(runs(tmp_path / "marks")) >= 1
 
 
-@pytest.mark.slow
 def test_handlers_survive_kills_of_both(fresh: Cluster) -> None:
     fresh.start(2, env=HANDLERS)
     head = fresh.head
@@ -77,7 +73,6 @@ def test_handlers_survive_kills_of_both(fresh: Cluster) -> None:
     assert [results[task]["result"] for task in ids] == [number + 1 for number in range(TASKS * 5)]
 
 
-@pytest.mark.slow
 def test_a_restart_with_a_great_many_kinds_of_tasks(fresh: Cluster) -> None:
     """Each asks for another amount, so that each is the head of a queue of its own, and all are on the disk alone."""
     head = fresh.start(0).head

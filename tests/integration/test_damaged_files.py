@@ -16,11 +16,10 @@ import pytest
 import taskd
 from taskd.cli.main import run as command_line
 from taskd.client import ApiError, Client, TaskFailed
-from taskd.supervisor.checked_copy import QUICK_NAMES_MAX, RECORD
+from taskd.supervisor.shim.checked_copy import QUICK_NAMES_MAX, RECORD
 from tests.support.cluster import Daemon, eventually
 from tests.support.replicas import Replicas, replicas
 
-pytestmark = pytest.mark.slow
 SIZE = 3 << 20  # A download has several parts.
 
 

@@ -125,7 +125,6 @@ def wait_for(step: str, made: Replicas) -> Callable[[], object]:
     return lambda: eventually(lambda: len(archives_of(daemon)) >= count + 3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kill", [kill_leader, kill_worker])
 @pytest.mark.parametrize("step", ["upload", "copy", "download", "unpack", "link"])
 def test_a_machine_dies_at_each_step(made: Replicas, step: str, kill: Callable[[Replicas], None]) -> None:
@@ -148,7 +147,6 @@ def test_a_machine_dies_at_each_step(made: Replicas, step: str, kill: Callable[[
 
 
 @needs_root
-@pytest.mark.slow
 @pytest.mark.parametrize("disk", DISKS)
 def test_a_disk_fills_at_each_step(tmp_path: Path, disk: str) -> None:
     place = tmp_path / "cluster" / DISKS[disk]

@@ -11,7 +11,6 @@ from tests.support.replicas import Replicas
 
 # The first commit keeps the term, or what was missed; the thirtieth is one of many under load.
 @pytest.mark.parametrize("point", [*(f"{point}:{count}" for point in COMMITS for count in (1, 30)), "send.before.Run"])
-@pytest.mark.sampled
 def test_a_leader_dies_when_it_has_come_back(pair: Replicas, point: str) -> None:
     """Scheduler 1 comes back, catches up, leads again, and works."""
 
@@ -25,7 +24,6 @@ def test_a_leader_dies_when_it_has_come_back(pair: Replicas, point: str) -> None
 
 
 @pytest.mark.parametrize("point", [f"{point}:2" for point in COMMITS])
-@pytest.mark.sampled
 def test_the_only_leader_dies(pair: Replicas, point: str) -> None:
     """Scheduler 1 comes back where no other one is left."""
 

@@ -12,7 +12,6 @@ from tests.support.replicas import Replicas
 @pytest.mark.parametrize(
     "point", [*(f"{point}:{count}" for point in COMMITS for count in (1, 10)), "send.after.Replicated:10"]
 )
-@pytest.mark.sampled
 def test_a_standby_dies(pair: Replicas, point: str) -> None:
     """Scheduler 2 comes back, catches up, and stays in sync."""
 
@@ -24,7 +23,6 @@ def test_a_standby_dies(pair: Replicas, point: str) -> None:
     die_between_two_steps(pair, story, point)
 
 
-@pytest.mark.sampled
 def test_a_stand_in_dies_when_it_hands_over(pair: Replicas) -> None:
     """Scheduler 2 takes over from a dead leader, and hands over to it when it is back."""
 

@@ -12,7 +12,6 @@ from tests.support.replicas import Replicas
 @pytest.mark.parametrize(
     "point", ["journal.before:1", "journal.after:1", "journal.before:10", "journal.after:10", "send.after.Finished"]
 )
-@pytest.mark.sampled
 def test_a_worker_dies(pair: Replicas, point: str) -> None:
     """A worker comes back, reports what it left unfinished, and works."""
 
@@ -30,7 +29,6 @@ def has_ended(daemon: Daemon) -> bool:
 
 
 @pytest.mark.parametrize("point", ["journal.sync.before", "journal.sync.after"])
-@pytest.mark.sampled
 def test_a_worker_dies_while_no_scheduler_is_running(pair: Replicas, point: str) -> None:
     """A worker has results, and there is no scheduler to take them."""
 

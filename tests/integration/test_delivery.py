@@ -232,7 +232,6 @@ def play(ways: dict[str, Way], cluster: Cluster, network: Lan) -> dict[str, tupl
         return dict(zip(ways, pool.map(one, ways.values(), machines), strict=True))
 
 
-@pytest.mark.slow
 def test_the_files_arrive_however_the_attempt_ends(cluster: Cluster, network: Lan) -> None:
     played = play(ARRIVES, cluster, network)
     found = {
@@ -245,10 +244,9 @@ def test_the_files_arrive_however_the_attempt_ends(cluster: Cluster, network: La
     assert "waiting for the files of tasks" in stopped.log.read_text()
 
 
-@pytest.mark.slow
 def test_a_task_says_which_files_were_given_up_and_why(cluster: Cluster, network: Lan) -> None:
     for name, (machine, attempt) in play(GIVEN_UP, cluster, network).items():
         way = GIVEN_UP[name]
         assert (attempt["outcome"], machine.state(), machine.has_delivered()) == (way.outcome, way.state, False), name
         (warning,) = attempt["warnings"]
-        assert warning.startswith(f"saved (4.77MiB) is lost, because {way.lost_because}"), name
+        assert warning.startswith(f"saved (4.77MiB) is only on the worker, because {way.lost_because}"), name

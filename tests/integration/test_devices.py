@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-import pytest
-
 from taskd.client import Client
 from tests.cli.conftest import Taskd, taskd  # noqa: F401  # a fixture
 from tests.support.cluster import Cluster, eventually
@@ -32,7 +30,6 @@ def test_a_worker_that_died_gives_no_gpu_twice(fresh: Cluster, tmp_path: Path) -
         assert len(first.info().attempts) == 1
 
 
-@pytest.mark.slow
 def test_a_gpu_that_another_program_holds_is_waited_for(fresh: Cluster, tmp_path: Path, taskd: Taskd) -> None:  # noqa: F811
     smi = NvidiaSmi(tmp_path / "bin")
     smi.processes((0, os.getpid(), "python"))

@@ -78,7 +78,6 @@ def test_four_hosts_on_a_lan(fresh: Cluster, network: Lan, tmp_path: Path) -> No
 
 
 @pytest.mark.namespaces
-@pytest.mark.slow
 def test_nodes_that_start_before_their_links_find_each_other(fresh: Cluster, network: Lan) -> None:
     """As after a power cut: computers are up before the switch is."""
     fresh.env = {}

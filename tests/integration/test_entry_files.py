@@ -90,7 +90,7 @@ def test_a_retry_has_the_present_files_and_names_those_that_are_gone(
     capfd.readouterr()
     assert taskd(["retry", "last"]) == 0
     told = capfd.readouterr().err
-    assert "changed: b.txt, c.txt (removed)" in told
+    assert "files have changed" in told
     assert "does not exist any more: c.txt" in told
     assert taskd(["wait", "last"]) != 0
     with Client() as client:
@@ -116,18 +116,13 @@ def test_a_chain_passes_on_the_newest_files_and_returns_only_changed_ones(here: 
     assert [str(path) for path in Path("inputs").rglob("*") if path.is_file()] == ["inputs/3/out"]
 
 
-@pytest.mark.parametrize(("after_files", "exit_code"), [("true", 0), ("false", 125)])
-def test_files_of_one_name_fail_a_pipeline_only_if_no_task_gets_them_all(
-    here: Path, capfd: pytest.CaptureFixture[str], after_files: str, exit_code: int
-) -> None:
+def test_files_of_one_name_do_not_fail_a_pipeline(here: Path, capfd: pytest.CaptureFixture[str]) -> None:
     sweep = '[task.a]\neach = "n=1,2"\nfetch = ["part"]\nshell = "echo $n > part"\n'
-    join = (
-        f'[task.b]\nafter = "a"\nafter_files = {after_files}\nfetch = ["all"]\nshell = "cat inputs/*/part | cat > all"'
-    )
+    join = '[task.b]\nafter = "a"\nafter_files = true\nfetch = ["all"]\nshell = "cat inputs/*/part | cat > all"'
     write({"tasks.toml": sweep + join})
-    assert taskd(["submit", "--wait", "--from-toml", "tasks.toml"]) == exit_code
-    assert Path("all").read_text() == ("" if exit_code else "1\n2\n")
-    assert "part came from several tasks" in capfd.readouterr().err
+    assert taskd(["submit", "--wait", "--from-toml", "tasks.toml"]) == 0
+    assert Path("all").read_text() == "1\n2\n"
+    assert "several tasks have returned the same name" in capfd.readouterr().err
 
 
 def test_an_array_that_can_never_run_says_why_at_once(here: Path, capfd: pytest.CaptureFixture[str]) -> None:
@@ -169,7 +164,6 @@ def test_the_files_of_an_earlier_task_do_not_replace_sent_ones(here: Path, capfd
     assert "inputs/first was sent" in capfd.readouterr().err
 
 
-@pytest.mark.slow
 def test_files_that_do_not_fit_together_are_refused_before_the_first_byte(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -188,7 +182,6 @@ def test_files_that_do_not_fit_together_are_refused_before_the_first_byte(
         assert set(store.glob("*")) == stored
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("ffmpeg"), reason="ffmpeg is not installed")
 @pytest.mark.parametrize("way", ["socket", "https"])
 def test_ffmpeg_converts_each_video(here: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str) -> None:

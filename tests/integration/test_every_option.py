@@ -139,9 +139,10 @@ class User:
         assert row.python is not None
         python = "" if row.python.keys() & {"software", "project"} else sys.executable
         executor = Executor(socket=self._socket, python=python, ship=False, **row.python)
-        self._stack.callback(executor.shutdown, wait=False, cancel_futures=True)
+        self._stack.enter_context(executor)  # Otherwise its thread would look for the daemon in later tests.
         before = newest()
         future = executor.submit(observe, OBSERVER)
+        self._stack.callback(future.cancel)
         eventually(lambda: future.done() or newest() != before)
         if future.done():
             future.result()  # It raises the refusal.

@@ -55,6 +55,18 @@ def is_gone(path: Path) -> bool:
     return not os.path.exists(f"/proc/{path.read_text()}")
 
 
+def test_a_call_can_name_the_backend_for_joblib_that_its_client_has_imported(executor):
+    importlib.import_module("taskd.joblib")
+
+    def total(count):
+        from joblib import Parallel, delayed, parallel_config
+
+        with parallel_config(backend="taskd", n_jobs=2):
+            return sum(Parallel()(delayed(abs)(-number) for number in range(count)))
+
+    assert executor.submit(total, 4).result() == 6
+
+
 def test_functions_with_large_data_return_large_values(executor):
     table = os.urandom(1 << 20)
     assert list(executor.map(partial(lambda data, place: data[place], table), range(300))) == list(table[:300])
@@ -295,7 +307,6 @@ def test_a_program_says_why_it_waits_for_ever(shared: Cluster, monkeypatch, capl
             future.cancel()
 
 
-@pytest.mark.slow
 def test_a_map_survives_the_deaths_of_a_worker_and_of_the_leader(pair: Replicas):
     pair.wait_until_whole()
     first, second = pair.workers
@@ -318,16 +329,22 @@ def test_a_map_survives_the_deaths_of_a_worker_and_of_the_leader(pair: Replicas)
     pair.wait_until_whole()
 
 
+def executor_threads() -> set[threading.Thread]:
+    return {thread for thread in threading.enumerate() if thread.name == "taskd-executor"}
+
+
 def test_nothing_stays_when_all_results_are_there(executor):
+    others = executor_threads()
     assert executor.submit(abs, -1).result() == 1
-    eventually(lambda: not any(thread.name == "taskd-executor" for thread in threading.enumerate()))
+    eventually(lambda: executor_threads() <= others)
 
 
 def test_the_thread_ends_when_everything_was_cancelled(executor):
+    others = executor_threads()
     for _ in range(50):
         for call in [executor.submit(abs, 1) for _ in range(3)]:
             assert call.cancel() or call.done()
-    eventually(lambda: not any(thread.name == "taskd-executor" for thread in threading.enumerate()))
+    eventually(lambda: executor_threads() <= others)
 
 
 INTERRUPTED = """
@@ -439,7 +456,6 @@ def test_a_call_runs_again_if_the_file_with_its_result_is_lost(shared: Cluster, 
     assert len(executor.submit(os.urandom, 1 << 20).result()) == 1 << 20
 
 
-@pytest.mark.slow
 def test_a_task_that_only_a_lost_disk_had_is_submitted_again(fresh: Cluster):
     scheduler = fresh.add("alone", "scheduler,worker")
     scheduler.start()

@@ -1,6 +1,6 @@
 """Programs give the same results on an Executor as on ProcessPoolExecutor.
 
-For a longer search: TASKD_TESTS_EXAMPLES=300 make test ARGS="-k generated_programs"
+For a longer search: TASKD_TESTS_EXAMPLES=300 make test-slow ARGS="-k generated_programs"
 """
 
 from __future__ import annotations
@@ -142,7 +142,6 @@ def programs(draw: st.DrawFn) -> str:
 
 @settings(max_examples=EXAMPLES, suppress_health_check=[HealthCheck.too_slow])
 @given(programs())
-@pytest.mark.slow
 def test_generated_programs_give_the_same_results_with_any_size_of_batch(shared: Cluster, program: str):
     found, expected = run(shared, "-c", program)
     assert found == expected

@@ -52,7 +52,6 @@ def test_files_survive_the_death_of_the_leader(tmp_path: Path) -> None:
         assert (other.home / "worker" / "files" / NAME).read_bytes() == CONTENT
 
 
-@pytest.mark.slow
 def test_an_administrator_sees_and_frees_the_store(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with replicas(tmp_path, 2, 1) as made:
         (hand,) = made.workers

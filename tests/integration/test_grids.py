@@ -78,7 +78,6 @@ def test_the_table_has_entries_that_have_no_row_yet(shared: Cluster) -> None:
         sweep.cancel()
 
 
-@pytest.mark.slow
 def test_a_dry_run_prints_the_commands_and_a_file_of_tasks_has_grids(taskd: Taskd) -> None:
     ran = taskd("submit", "--array", "0-20:10", "--dry-run", "--", "echo", "a {}")
     assert (ran.stdout, ran.stderr) == ("echo 'a 0'\necho 'a 10'\necho 'a 20'\n", "taskd: 3 tasks would be submitted\n")
@@ -88,7 +87,6 @@ def test_a_dry_run_prints_the_commands_and_a_file_of_tasks_has_grids(taskd: Task
     assert [json.loads(line)["square"] for line in taskd("results", "squares", "--json").stdout.splitlines()] == [4, 9]
 
 
-@pytest.mark.slow
 def test_a_retry_of_one_entry_keeps_the_others_in_sight(taskd: Taskd, tmp_path: Path) -> None:
     refused = taskd("submit", "--each", "n=1", "2", "--wait", "--", "echo", "{n}")
     assert (refused.returncode, "separate the values of --each by commas" in refused.stderr) == (2, True)
@@ -142,7 +140,6 @@ def test_the_id_of_a_retry_spares_the_rest_of_its_sweep(taskd: Taskd) -> None:
     assert taskd("wait", "spared").returncode == 1
 
 
-@pytest.mark.slow
 def test_a_wait_sees_the_whole_of_a_very_large_retry(taskd: Taskd) -> None:
     sweep = taskd("submit", "-q", "--name", "vast", "--array", "1-10005", "--at-once", "1", "--", "true").stdout.strip()
     for command in (["cancel", sweep], ["wait", sweep], ["retry", sweep], ["cancel", sweep], ["wait", sweep]):
@@ -157,13 +154,7 @@ def test_a_retry_never_exceeds_at_once(taskd: Taskd) -> None:
     Path("go").touch()
     assert taskd("wait", sweep).returncode == 1
     assert taskd("retry", "limited.1", "--wait").returncode == 0
-    assert "no task has a result" in taskd("results", "limited").stderr
-
-
-def test_sent_files_that_match_fetch_are_named(taskd: Taskd) -> None:
-    Path("in.txt").touch()
-    ran = taskd("run", "--send", "in.txt", "--fetch", "*.txt", "--to", "out", "--", "touch", "new.txt")
-    assert ran.stderr.startswith("taskd: --fetch returns sent files only if the task changes them: in.txt\n")
+    assert not taskd("results", "limited").stderr
 
 
 def test_csv_has_no_cell_that_a_spreadsheet_would_run(taskd: Taskd) -> None:
@@ -243,7 +234,7 @@ def test_retries_write_where_they_were_submitted_and_notice_equal_names(
     (tmp_path / "other/res").mkdir(parents=True)
     monkeypatch.chdir(tmp_path / "other")
     ran = taskd("retry", *ids, "--wait")
-    assert (ran.returncode, "../res/o came from several tasks" in ran.stderr, os.listdir("res")) == (125, True, [])
+    assert (ran.returncode, "the same name: ../res/task-" in ran.stderr, os.listdir("res")) == (0, True, [])
 
 
 def test_a_retried_sweep_says_which_files_are_missing(taskd: Taskd) -> None:

@@ -22,7 +22,6 @@ from tests.support.problems import assert_all_well, assert_shown, problems_of
 from tests.support.replicas import Replicas, leader_at, replicas
 from tests.support.stage import needs_root
 
-pytestmark = pytest.mark.slow
 ADD = {"type": "add", "params": {"left": 1, "right": 2}}
 HEALS_S = 60.0
 FILES = b"taskd.fileserver.main"

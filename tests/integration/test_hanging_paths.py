@@ -22,8 +22,6 @@ from tests.support.asking import asking_files
 from tests.support.cluster import Cluster, Daemon, eventually, free_port
 from tests.support.problems import assert_all_well, problems_of
 
-pytestmark = pytest.mark.slow
-
 SETTINGS = """
 [network]
 mdns = false
@@ -109,6 +107,7 @@ def test_no_daemon_is_lost_and_unrelated_tasks_run(fresh: Cluster, disk: Path) -
         *((name, "the settings cannot be read") for name in ("head", "lab2")),
         *((name, "the cluster key cannot be read") for name in ("head", "lab2")),
         ("head", "requests over HTTPS are refused"),
+        ("head", "the old certificate stays in use"),
         ("lab2", "HTTPS is off"),
         ("lab2", "tasks with secrets do not start here"),
     }

@@ -95,8 +95,6 @@ def test_a_process_of_exec_ends_with_the_task_and_leaves_no_warning(lab: Replica
     assert (done.returncode, done.stderr) == (137, "taskd: the task has ended\n")
     assert handle.exception() is None
     assert not lab.head.ok("GET", f"/v1/tasks/{handle.id}")["attempts"][0].get("warnings")
-    late = subprocess.run(taskd(lab, "exec", handle.id), input="", capture_output=True, text=True, check=False)
-    assert "the task is not running: its state is succeeded" in late.stderr
 
 
 def test_a_reader_that_stalls_stops_the_writer_and_no_process_grows(lab: Replicas, running: Handle) -> None:
@@ -122,7 +120,6 @@ def test_a_reader_that_stalls_stops_the_writer_and_no_process_grows(lab: Replica
     eventually(lambda: not counters.exists())
 
 
-@pytest.mark.slow
 def test_a_process_that_reads_no_input_ends_with_its_client(lab: Replicas, running: Handle) -> None:
     words = taskd(lab, "exec", running.id, "--", "sh", "-c", "echo $$; exec sleep 600")
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
@@ -163,7 +160,6 @@ def test_a_shell_has_a_size_job_control_and_an_exit_code(terminal: Tmux) -> None
     expect_end(terminal, 3)
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not (shutil.which("vim") and shutil.which("top")), reason="there is no vim or top")
 def test_vim_top_and_python_work(terminal: Tmux, tmp_path: Path) -> None:
     terminal.type(f"taskd run -t -- vim -u NONE -N {tmp_path}/note", "^~")
@@ -194,7 +190,7 @@ def test_the_output_of_a_short_command_is_complete_and_term_cancels(terminal: Tm
     assert (info.state, info.timeout, info.on_lost) == ("cancelled", 12 * 3600, "fail")
 
 
-@pytest.mark.parametrize("way", ["run", pytest.param("exec", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("way", ["run", "exec"])
 def test_a_shell_survives_a_killed_leader_and_a_restarted_worker(lab: Replicas, terminal: Tmux, running: Handle, way):
     terminal.type(f"taskd {'run -t' if way == 'run' else f'exec {running.id}'} -- {SHELL}", "remote>")
     terminal.type("kept=42; echo set$kept", "set42")
@@ -212,7 +208,6 @@ def test_a_shell_survives_a_killed_leader_and_a_restarted_worker(lab: Replicas, 
     expect_end(terminal, 4)
 
 
-@pytest.mark.slow
 def test_a_terminal_that_gets_no_answer_says_so_and_attaches_again(lab: Replicas, terminal: Tmux) -> None:
     terminal.type(f"taskd run -t -- {SHELL}", "remote>")
     children = descendants(lab.workers[0].process.pid)
@@ -225,7 +220,6 @@ def test_a_terminal_that_gets_no_answer_says_so_and_attaches_again(lab: Replicas
     expect_end(terminal, 4)
 
 
-@pytest.mark.slow
 def test_exec_waits_for_a_task_that_is_about_to_start(lab: Replicas, client: Client, tmp_path: Path) -> None:
     (tmp_path / "large").write_bytes(os.urandom(30 << 20))
     with chdir(tmp_path):
@@ -270,7 +264,6 @@ second.sendall(bytes(3_000_000))
 """
 
 
-@pytest.mark.slow
 def test_a_reset_stays_a_reset_and_the_last_data_of_a_task_arrives(lab: Replicas, tmp_path: Path) -> None:
     with forwarded(lab, tmp_path, sys.executable, "-c", RESETTING_SERVER, "{port}") as address:
         place = ("127.0.0.1", int(address.split(":")[2][:-1]))
@@ -282,7 +275,6 @@ def test_a_reset_stays_a_reset_and_the_last_data_of_a_task_arrives(lab: Replicas
             assert len(answer.read()) == 3_000_000
 
 
-@pytest.mark.slow
 def test_srun_gives_a_job_a_terminal(lab: Replicas, tmp_path: Path) -> None:
     if not shutil.which("tmux"):
         pytest.skip("there is no tmux")
@@ -314,7 +306,6 @@ def test_a_worker_key_enters_only_tasks_that_were_submitted_with_one(lab: Replic
         thief.stop()
 
 
-@pytest.mark.slow
 def test_a_worker_can_turn_it_off(tmp_path: Path) -> None:
     with replicas(tmp_path, 1, 1, env={"TASKD_WORKER_ALLOW_EXEC": "false"}) as made:
         command, shell = made.head.submit({"argv": ["sleep", "600"]}, {"argv": ["sh"], "terminal": True})

@@ -99,7 +99,6 @@ def test_a_key_is_replaced_and_no_task_notices(fresh: Cluster) -> None:
 
 
 @pytest.mark.parametrize("commands", [("rotate --grace 0",), ("rotate --grace 1h", "end-grace")])
-@pytest.mark.slow
 def test_a_stolen_key_is_worthless_from_the_reload_on(fresh: Cluster, commands: tuple[str, ...]) -> None:
     port = free_port()
     head = fresh.add("head", "scheduler", "--listen", f"127.0.0.1:{port}", env=ALONE).start()
@@ -139,7 +138,6 @@ def test_the_key_of_another_cluster_is_not_taken_by_mistake(fresh: Cluster) -> N
     assert head.ok("GET", "/v1/cluster")["health"] != "down"
 
 
-@pytest.mark.slow
 def test_a_command_that_would_lose_a_key_says_so(fresh: Cluster, tmp_path: Path) -> None:
     path = tmp_path / "some.key"
     head = fresh.add("head", "scheduler", env=ALONE).start()

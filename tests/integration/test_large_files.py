@@ -132,7 +132,6 @@ def test_a_token_must_allow_an_upload_until_its_end(made: Cluster, tmp_path: Pat
     eventually(lambda: not partial_uploads(made))
 
 
-@pytest.mark.slow
 def test_an_upload_fails_with_a_reason_when_the_leaders_file_process_ends(made: Cluster, remote: Transport) -> None:
     def reload_leader(connection: BinaryIO) -> None:
         connection.write(PART)
@@ -144,7 +143,6 @@ def test_an_upload_fails_with_a_reason_when_the_leaders_file_process_ends(made: 
     assert not partial_uploads(made)
 
 
-@pytest.mark.slow
 def test_a_large_input_arrives_and_a_large_result_returns(
     made: Cluster, remote: Transport, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -234,7 +234,6 @@ def assert_same(comparison: Comparison, argv: list[str], *options: str) -> None:
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-@pytest.mark.sampled
 def test_a_script_behaves_as_in_bash(comparison: Comparison, name: str) -> None:
     program = SCRIPTS[name].split()[0]
     if program in ("cc", "git", "make", "perl") and shutil.which(program) is None:

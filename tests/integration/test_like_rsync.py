@@ -103,7 +103,6 @@ def without_write_bits(tree: Tree) -> Tree:
 
 
 @pytest.mark.skipif(not shutil.which("rsync"), reason="rsync is not installed")
-@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(8))
 def test_a_task_sees_what_rsync_gives(client: Client, seed: int) -> None:
     chance = random.Random(seed)
@@ -147,7 +146,6 @@ def some_step(chance: random.Random) -> str:
     )
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(25))
 def test_three_attempts_with_resume_leave_what_three_runs_in_one_directory_leave(client: Client, seed: int) -> None:
     chance = random.Random(seed)

@@ -52,7 +52,6 @@ def test_a_worker_logs_that_its_journal_is_gone(fresh: Cluster) -> None:
     assert problems_of(node, "lost_state") == []
 
 
-@pytest.mark.slow
 def test_a_backup_ends_the_problem_and_an_empty_directory_is_no_problem(fresh: Cluster, tmp_path: Path) -> None:
     head = fresh.add("head", "scheduler", env=QUICK).start()
     assert taskd("backup", str(tmp_path / "backup.tar"), socket=head.socket).returncode == 0
@@ -69,7 +68,6 @@ def test_a_backup_ends_the_problem_and_an_empty_directory_is_no_problem(fresh: C
     assert problems_of(head.start(), "lost_state") == []
 
 
-@pytest.mark.slow
 def test_only_a_scheduler_that_has_the_tasks_ends_the_problem(fresh: Cluster) -> None:
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(2)]
     first, second = (
@@ -102,7 +100,6 @@ def test_only_a_scheduler_that_has_the_tasks_ends_the_problem(fresh: Cluster) ->
     eventually(lambda: {problem["node"] for problem in problems_of(first, "lost_state")} == {"first", "second"})
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("path", ["/v1/backup", "/v1/usage"])
 def test_the_first_read_that_meets_damage_begins_a_problem(fresh: Cluster, path: str) -> None:
     head = fresh.add("head", "scheduler", env=QUICK).start()

@@ -24,7 +24,7 @@ from tests.support.problems import assert_shown
 from tests.support.replicas import Replicas, replicas, wipe
 
 REASON = why_not()
-pytestmark = [pytest.mark.slow, pytest.mark.namespaces, pytest.mark.skipif(REASON is not None, reason=str(REASON))]
+pytestmark = [pytest.mark.namespaces, pytest.mark.skipif(REASON is not None, reason=str(REASON))]
 STEPS = ["upload", "copy", "download", "return", "fetch"]
 
 
@@ -57,10 +57,11 @@ def made(whole: Replicas, network: Lan, tmp_path: Path, monkeypatch: pytest.Monk
 
 
 def wait_until_healthy(made: Replicas) -> None:
-    """All nodes are connected. They may still be listed, because these tests lose them again and again."""
+    """All nodes are connected and have all files. What has gone wrong a moment ago may still be listed."""
     made.wait_until_whole()
     leader = made.schedulers[0]
-    eventually(lambda: all(it["kind"] == "node_lost" for it in leader.ok("GET", "/v1/cluster")["problems"]))
+    fading = {"node_lost", "failed_requests"}
+    eventually(lambda: all(it["kind"] in fading for it in leader.ok("GET", "/v1/cluster")["problems"]))
 
 
 def uploads_reach_all(made: Replicas) -> bool:

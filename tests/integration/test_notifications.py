@@ -82,7 +82,6 @@ def test_a_message_comes_while_all_slots_are_busy(head: Daemon, inbox: Inbox, tm
     (tmp_path / "release").touch()
 
 
-@pytest.mark.slow
 def test_a_toml_file_has_one_message(head: Daemon, inbox: Inbox, tmp_path: Path) -> None:
     user = User(head, tmp_path)
     user.set_address(inbox.webhook)
@@ -101,7 +100,6 @@ def test_a_toml_file_has_one_message(head: Daemon, inbox: Inbox, tmp_path: Path)
     assert inbox.next()[0] == "taskd: echo hello: succeeded"
 
 
-@pytest.mark.slow
 def test_good_runs_of_a_schedule_and_cancelled_tasks_send_nothing(head: Daemon, inbox: Inbox, tmp_path: Path) -> None:
     user = User(head, tmp_path)
     user.set_address(inbox.webhook)
@@ -120,7 +118,6 @@ def test_good_runs_of_a_schedule_and_cancelled_tasks_send_nothing(head: Daemon, 
     assert inbox.next()[0] == "taskd: nightly: failed"
 
 
-@pytest.mark.slow
 def test_an_address_that_does_not_answer_is_reported(head: Daemon, tmp_path: Path) -> None:
     user = User(head, tmp_path)
     user.set_address(f"json://ana:{PASSWORD}@127.0.0.1:{free_port()}/{PASSWORD}")
@@ -135,7 +132,6 @@ def test_an_address_that_does_not_answer_is_reported(head: Daemon, tmp_path: Pat
     assert not any(PASSWORD in log.read_text() for log in head.home.parent.glob("*/*log"))
 
 
-@pytest.mark.slow
 def test_the_message_comes_if_the_leader_is_killed_after_the_end(inbox: Inbox, tmp_path: Path) -> None:
     with replicas(tmp_path, 2, 1) as made:
         first, second = made.schedulers

@@ -19,7 +19,6 @@ from tests.support.replicas import Replicas, leader_at, replicas, wipe
 
 REASON = why_not()
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.namespaces,
     pytest.mark.skipif(REASON is not None, reason=str(REASON)),
 ]

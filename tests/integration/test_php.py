@@ -25,7 +25,7 @@ GUIDE = fences((Path(__file__).parents[2] / "docs/how-to/php.md").read_text())
 NGINX = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
 FPM = max(glob.glob("/usr/sbin/php-fpm*"), default=None)
 SLOTS = 2
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not (NGINX and FPM), reason="apt install nginx php-fpm php-curl")]
+pytestmark = pytest.mark.skipif(not (NGINX and FPM), reason="apt install nginx php-fpm php-curl")
 
 
 def blocks(language: str) -> list[str]:
@@ -50,7 +50,7 @@ class PhpServer:
         )
         (directory / "fpm.conf").write_text(
             f"[global]\nerror_log = {directory}/fpm.log\n[tasks]\nlisten = {directory}/fpm.sock\n"
-            f"pm = static\npm.max_children = {SLOTS}\n"
+            f"pm = static\npm.max_children = {SLOTS}\nphp_admin_flag[opcache.enable] = off\n"
         )
 
     def localized(self, text: str) -> str:
@@ -135,6 +135,25 @@ def test_the_callers_of_the_guide(made: Cluster) -> None:
         "InvalidArgumentException",
         "path must name a JPEG file",
     )
+
+
+def test_the_caller_of_the_guide_prints_why_a_task_has_failed(made: Cluster) -> None:
+    (made.directory / "wrong.php").write_text(blocks("php")[1].replace("a.jpg", "a.txt"))
+    assert typed(made, "php wrong.php") == "failed: path must name a JPEG file"
+
+
+def test_a_fatal_error_arrives_with_its_reason(made: Cluster, servers: list[PhpServer]) -> None:
+    scripts = [server.directory / "tasks.php" for server in servers]
+    whole = scripts[0].read_text()
+    hungry = "ini_set('memory_limit', '8M'); for ($all = []; ; $all[] = str_repeat('x', 100000)); return "
+    try:
+        for script in scripts:
+            script.write_text(whole.replace('return "sent', hungry + '"sent'))
+        (failed,) = made.head.ok("POST", "/v1/tasks?wait=30", {"type": "send_mail"})["results"]
+    finally:
+        for script in scripts:
+            script.write_text(whole)
+    assert (failed["error"]["type"], failed["error"]["message"][:19]) == ("FatalError", "Allowed memory size")
 
 
 def submit_many(made: Cluster, count: int, retries: int) -> dict[str, Any]:

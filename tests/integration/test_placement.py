@@ -12,8 +12,6 @@ import pytest
 from taskd.cli.main import run as taskd
 from tests.support.cluster import HANDLERS, Cluster, Daemon, eventually, free_port
 
-pytestmark = pytest.mark.slow
-
 TWO_SLOTS = {"TASKD_WORKER_SLOTS": "2", "TASKD_WORKER_CPUS": "2"}
 
 

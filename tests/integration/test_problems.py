@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
+import socket
+import subprocess
 import sys
+from contextlib import ExitStack, suppress
 from datetime import datetime, timedelta
 from pathlib import Path
 
@@ -16,8 +20,6 @@ from taskd.net.tls import SchedulerKey
 from tests.support.cluster import Cluster, Daemon, Events, eventually, free_port
 from tests.support.problems import assert_all_well, assert_leaves, assert_shown, problems_of
 from tests.support.replicas import replicas
-
-pytestmark = pytest.mark.slow
 
 NO_MDNS = {"TASKD_NETWORK_MDNS": "false"}
 YEAR_S = 365 * 86_400
@@ -230,6 +232,7 @@ def test_a_task_that_holds_the_only_slot_and_waits_for_its_own_task(fresh: Clust
 
 
 @pytest.mark.usefixtures("altered")
+@pytest.mark.timeout(240)  # The problem takes 15 s to appear, `doctor` waits 30 s for its task, and LEAVES_S follows.
 def test_a_task_that_waits_although_a_slot_is_free(fresh: Cluster) -> None:
     head, address = start_head(fresh)
     worker = add_worker(fresh, address).start(env={"ALTERED_RUN_QUEUE": "stuck"})
@@ -282,3 +285,18 @@ def test_a_reservation_that_keeps_a_slot_idle(fresh: Cluster) -> None:
     head.ok("POST", f"/v1/tasks/{endless}/cancel")
     head.wait(waiting)
     assert_all_well(head)
+
+
+def test_a_scheduler_whose_usual_ports_are_taken(fresh: Cluster) -> None:
+    with ExitStack() as stack:
+        for port in (7710, 7712):
+            with suppress(OSError):  # Another program has it already.
+                stack.enter_context(socket.create_server(("127.0.0.1", port)))
+        head = fresh.add("head", "scheduler,worker", env=NO_MDNS | {"TASKD_NETWORK_LISTEN": ""}).start()
+    terminal, its_end = os.openpty()
+    with open(terminal, "rb", buffering=0) as screen, open(its_end, "wb") as errors:
+        command = [sys.executable, "-m", "taskd", "status", "--socket", str(head.socket)]
+        assert b"all well" in subprocess.check_output(command, stderr=errors)
+        os.set_blocking(terminal, False)
+        shown = screen.read(4096) or b""
+    assert re.findall(rb"head listens on port \d+, because another program had (\d+)", shown) == [b"7710", b"7712"]

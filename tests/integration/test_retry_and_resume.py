@@ -53,7 +53,7 @@ def test_one_retry_runs_the_failed_third_of_a_sweep_with_the_fixed_code(
     monkeypatch.chdir(here.parent)
     capfd.readouterr()
     assert taskd(["retry", "last"]) == 0
-    assert "changed: sim.sh, notes.txt (new), requirements.in (removed)\n" in capfd.readouterr().err
+    assert f"submitted in {here}; files have changed" in capfd.readouterr().err
     assert taskd(["wait", "last"]) == 0
     assert taskd(["fetch", "last"]) == 0
     assert [Path(f"{number}.out").read_text() for number in range(1, 7)] == ["old\n", "old\n", "new\n"] * 2
@@ -116,7 +116,6 @@ def test_the_client_sends_data_and_projects_again_and_refuses_a_deleted_path(her
     asyncio.run(story())
 
 
-@pytest.mark.slow
 def test_a_task_that_times_out_twice_ends_like_an_uninterrupted_run(
     here: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -136,7 +135,8 @@ def test_each_entry_resumes_on_its_own_through_attempts_and_retries(here: Path) 
     Path("log").write_text("sent ")
     Path("count.sh").write_text('printf "$1 " >> log; test $(wc -w < log) -gt $((2 * $1))')
     with Client(send=["count.sh", "log"], fetch=["log"], resume=True, retries=1, backoff=0) as client:
-        sweep = client.array(["sh", "count.sh", "{}"], numbers="1-3")
+        with pytest.warns(UserWarning, match="resume from one checkpoint, which is sent: log"):
+            sweep = client.array(["sh", "count.sh", "{}"], numbers="1-3")
         sweep.wait()
         sweep.retry().wait()
         sweep.retry().wait()
@@ -176,7 +176,6 @@ def test_resume_needs_fetch(here: Path) -> None:
         client.submit_command(["true"], resume=True)
 
 
-@pytest.mark.slow
 def test_a_checkpoint_survives_the_leader(tmp_path: Path) -> None:
     script = "test -e model && exec wc -c model; head -c 200000 /dev/urandom > model; exit 1"
     with replicas(tmp_path, 2, 1) as made, Client(made.workers[0].socket) as client:

@@ -38,7 +38,6 @@ def taskd(lab: Cluster, directory: Path, *arguments: str) -> subprocess.Complete
     )
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(FFMPEG is None, reason="needs ffmpeg")
 def test_all_conversions_succeed_with_ffmpeg_on_one_of_three_machines(fresh: Cluster, tmp_path: Path) -> None:
     assert FFMPEG is not None
@@ -70,7 +69,6 @@ def test_only_a_program_that_has_not_started_moves_on(fresh: Cluster, tmp_path: 
     assert attempts(script) == [("exit_nonzero", 127)]
 
 
-@pytest.mark.slow
 def test_run_prints_the_output_of_the_worker_that_has_the_program(fresh: Cluster, tmp_path: Path) -> None:
     (start_lab(fresh, tmp_path)[2] / "cat").symlink_to("/bin/cat")
     (tmp_path / "note").write_text(json.dumps("hello"))

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import signal
+import socket
 from pathlib import Path
 
 import pytest
 
+from taskd.core.election.election import JOIN_S
 from taskd.core.election.other_versions import REFUSAL_VALID_S
 from taskd.protocol.messages import PROTOCOL_VERSION
 from tests.support.cluster import Cluster, Daemon, eventually, free_port
 from tests.support.problems import assert_all_well, assert_in_status, assert_shown, problems_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 NEWER = {"ALTERED_PROTOCOL": str(PROTOCOL_VERSION + 1), "ALTERED_VERSION": "9.0.0"}
 SETTINGS = {
@@ -139,3 +142,15 @@ def test_the_new_version_leads_when_the_old_leader_dies_and_the_old_one_then_wai
     eventually(lambda: answers(old))
     assert_keeps_waiting(old, new, "s2 leads with a newer version of taskd")
     assert terms_led(old) == 1
+
+
+def test_a_scheduler_that_starts_waits_for_the_answer_of_a_slow_leader(fresh: Cluster) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as slow:
+        options = ("--listen", "127.0.0.1:0", "--join", f"127.0.0.1:{slow.getsockname()[1]}")
+        scheduler = fresh.add("s1", "scheduler", *options, env=SETTINGS).start(wait=False)
+        with slow.accept()[0] as connection:
+            connection.settimeout(3 * JOIN_S)  # An absence cannot be waited for.
+            with contextlib.suppress(TimeoutError):
+                connection.recv(1)
+            assert terms_led(scheduler) == 0
+        eventually(lambda: terms_led(scheduler) == 1)

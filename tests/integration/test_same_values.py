@@ -105,7 +105,6 @@ def meaning(daemon: Daemon, option: str, task_id: str | None) -> Any:
     return {"at": detail["not_before"], "timeout": detail["timeout"], **detail["resources"]}[option]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("option", "written", "expected"), VALUES)
 def test_a_value_has_one_meaning(made: Cluster, tmp_path: Path, option: str, written: str, expected: Any) -> None:
     head = made.head

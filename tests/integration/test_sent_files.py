@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import hashlib
 import os
+import re
 import signal
 import tarfile
 from contextlib import closing
@@ -17,7 +18,7 @@ from taskd.cli.main import INTERRUPTED
 from taskd.cli.main import run as taskd
 from taskd.client import AsyncClient, Client
 from taskd.client.files.task_files import TaskFiles
-from taskd.errors import Conflict, InvalidRequest, TaskdError
+from taskd.errors import InvalidRequest, TaskdError
 from tests.support.cluster import Cluster, Daemon, UnixConnection, cluster
 from tests.support.handler_stage import python_for_everybody
 from tests.support.notes import without_wait_notes
@@ -45,9 +46,8 @@ def test_results_of_an_array_come_back_and_the_newest_of_what_was_retried(shared
     worker = shared.daemons[1]
     with Client(worker.socket, send=["sim.sh", here / "data"], fetch=["out/{}.txt", "out/id"]) as client:
         sweep = client.array(["sh", "sim.sh", "{}"], numbers="1-3")
-        with pytest.raises(Conflict, match="out/id came from several tasks"):
-            sweep.fetch("all")
-        assert Path("all/out/3.txt").read_text() == "5\n"
+        sweep.fetch("all")
+        assert Path(f"all/task-{sweep.id[-8:]}/3/out/3.txt").read_text() == "5\n"
         again = sweep.retry()
         again.wait()
         newest = list(again.results())[1].id
@@ -142,7 +142,7 @@ def test_a_task_that_did_not_succeed_replaces_no_file(
         stated = capfd.readouterr().err
 
     assert (Path("data/factor").read_text(), Path("log").read_text()) == ("5\n", "broken\n")
-    (other,) = Path().glob("task-*/data/factor")
+    (other,) = Path().glob("task-*/**/data/factor")
     assert (other.read_text(), str(other) in stated) == ("broken\n", True)
 
 
@@ -155,7 +155,22 @@ def test_success_resume_and_force_replace_files_and_one_line_counts_them(
     assert Path("sim.sh").read_text() == "succeeded\n"
     assert without_wait_notes(capfd.readouterr().err) == "taskd: replaced 1 file: sim.sh\n"
 
-    assert taskd(["submit", "--wait", "--array", "1", "--resume", *options, "echo resumes > sim.sh; false"]) == 1
+    assert (
+        taskd(
+            [
+                "submit",
+                "--wait",
+                "--array",
+                "1",
+                "--resume",
+                "--send",
+                "sim.sh",
+                *options,
+                "echo resumes > sim.sh; false",
+            ]
+        )
+        == 1
+    )
     assert Path("sim.sh").read_text() == "resumes\n"
 
     assert taskd(["run", "-n", *options, "echo forced > sim.sh; false"]) == 1
@@ -201,7 +216,7 @@ def test_ctrl_c_ends_the_sending_of_files(shared: Cluster, here: Path, monkeypat
         if signals:
             signal.raise_signal(signals.pop())
 
-    monkeypatch.setattr("taskd.cli.files.show_bytes", show_bytes)
+    monkeypatch.setattr("taskd.cli.sending.show_bytes", show_bytes)
     command = ["run", "--socket", str(shared.head.socket), "--name", "interrupted", "--send", "data", "--", "true"]
     assert taskd(command) == INTERRUPTED
     with Client(shared.head.socket) as client:
@@ -285,6 +300,8 @@ def test_results_go_to_another_folder_in_one_command(
         ("run -n --fetch a --to sim.sh/b", "is not a directory that you can write to"),
         ("submit --wait --each lr=1,2 -e A={lr} --fetch a --to {rate}", "{rate} is not known"),
         ("run -n --fetch ../a", "is not below the directory of the task"),
+        ("run -n --fetch {a,../b}", "is not below the directory of the task"),
+        ("run -n --fetch {a,/b}", "is not below the directory of the task"),
     ],
 )
 def test_a_folder_that_cannot_get_results_is_refused_before_the_work(
@@ -306,14 +323,14 @@ def test_results_come_back_from_anywhere_in_a_project(
     monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
     os.mkdir(".git")
     monkeypatch.chdir("data")
-    run = ["run", "-n", "--project", "--shell", "mkdir -p ../results; echo 1 > ../results/a.csv; echo 2 > own.csv"]
+    run = ["run", "-n", "--project", "--shell", "mkdir -p ../results; echo 100 > ../results/a.csv; echo 2 > own.csv"]
     assert taskd([*run, "--fetch", "own.csv"]) == 0
-    assert "wrote ../results/a.csv, which was not returned" in capfd.readouterr().err
+    assert re.search(r"still on .*: taskd fetch \S+ \.\./results/a.csv", capfd.readouterr().err)
     assert taskd([*run, "--fetch", "../../results"]) == 2
     capfd.readouterr()
     assert taskd([*run, "--fetch", "../results/", "--fetch", "own.csv"]) == 0
     assert "not returned" not in capfd.readouterr().err
-    assert (here / "results/a.csv").read_text() == "1\n"
+    assert (here / "results/a.csv").read_text() == "100\n"
 
     (here / "results/a.csv").unlink()
     assert taskd(["fetch", "last", "--to", "copy"]) == 0
@@ -341,11 +358,14 @@ def test_a_name_that_comes_from_two_levels_of_a_project_is_not_lost(
         == 125
     )
     assert Path("o/a").read_text() == "own\n"
-    assert "../a would be a second o/a" in capfd.readouterr().err
+    (aside,) = Path("o").glob("task-*/a")
+    assert (aside.read_text(), str(aside) in capfd.readouterr().err) == ("up\n", True)
     assert (
         taskd(["run", "-n", "--after", "last", "--after-files", "--shell", "cd inputs/x; cat a .taskd-parent/a"]) == 0
     )
     assert capfd.readouterr().out == "own\nup\n"
+    # The directory is kept, and pytest cannot remove a tree of this depth.
+    assert taskd(["exec", "x", "--", "rm", "-r", "deep"]) == 0
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,9 @@ from typing import Any
 
 import pytest
 
+from taskd.cli.exit_codes import text_of
+from taskd.client.answers import decode_result
+from taskd.runner.http import FINISHED_LATE
 from tests.support.cluster import HANDLERS, Cluster, Daemon, cluster, eventually, free_port
 
 
@@ -22,6 +25,8 @@ class Service:
         self.url = f"http://127.0.0.1:{self.port}/execute"
         self.status = 200
         self.calls = 0
+        self.may_answer = threading.Event()
+        self.may_answer.set()
         self.most_at_once = 0
         self._running = 0
         self._lock = threading.Lock()
@@ -41,6 +46,7 @@ class Service:
         threading.Thread(target=self._server.serve_forever, args=(0.01,)).start()
 
     def stop(self) -> None:
+        self.may_answer.set()
         if self._server is not None:
             self._server.shutdown()
             self._server.server_close()
@@ -52,6 +58,7 @@ class Service:
             self._running += 1
             self.most_at_once = max(self.most_at_once, self._running)
         body = request.rfile.read(int(request.headers["Content-Length"]))
+        self.may_answer.wait()
         with self._lock:
             self._running -= 1
         if self.status:
@@ -122,7 +129,6 @@ def test_a_task_waits_without_a_retry_while_the_service_is_down(made: Cluster, s
     eventually(lambda: not problems_of(made.head))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("status", [502, 503, 0])
 def test_an_unavailable_service_costs_a_retry_and_is_a_problem_until_a_call_works(
     made: Cluster, service: Service, status: int
@@ -133,6 +139,48 @@ def test_an_unavailable_service_costs_a_retry_and_is_a_problem_until_a_call_work
     service.status = 200
     assert (run(made)["state"], service.calls) == ("succeeded", 2)
     eventually(lambda: not problems_of(made.head))
+
+
+@pytest.mark.parametrize(("status", "outcomes"), [(200, ["ok"]), (500, ["timeout", "exception"])])
+def test_a_call_that_times_out_keeps_its_limit_until_the_answer_comes(
+    made: Cluster, service: Service, status: int, outcomes: list[str]
+) -> None:
+    service.status = status
+    service.may_answer.clear()
+    limited = {"type": "resize", "limits": ["shop:1"]}
+    (slow,) = made.head.submit({**limited, "timeout": 1, "grace": 600, "retries": 1, "backoff": {"initial": 0.01}})
+    eventually(lambda: service.calls)
+    (other,) = made.head.submit(limited)
+    made.head.wait(made.head.submit({"argv": ["sleep", "600"], "timeout": 1.5}))  # This timeout comes later.
+    assert service.calls == 1
+    service.may_answer.set()
+    made.head.wait([slow, other])
+    attempts = made.head.ok("GET", f"/v1/tasks/{slow}")["attempts"]
+    assert ([attempt["outcome"] for attempt in attempts], service.most_at_once) == (outcomes, 1)
+    assert attempts[0]["warnings"] == ([FINISHED_LATE.message] if status == 200 else [])
+
+
+def test_a_cancelled_call_that_its_service_finishes_starts_no_later_task(made: Cluster, service: Service) -> None:
+    service.may_answer.clear()
+    call, later = made.head.submit(
+        {"type": "resize", "name": "call", "grace": 600}, {"type": "noop", "after": ["@call"]}
+    )
+    eventually(lambda: service.calls)
+    made.head.ok("POST", f"/v1/tasks/{call}/cancel")
+    made.head.wait(made.head.submit({"type": "noop"}))  # So the worker has got the cancel too.
+    service.may_answer.set()
+    results = made.head.wait([call, later])
+    assert [results[task]["state"] for task in (call, later)] == ["cancelled", "cancelled"]
+    assert results[call]["error"]["message"] == FINISHED_LATE.message
+
+
+def test_a_call_without_an_answer_says_that_the_service_may_still_be_working(made: Cluster, service: Service) -> None:
+    service.may_answer.clear()
+    service.status = 0
+    result = run(made, timeout=0.1, grace=0.1)
+    assert (result["state"], result["signal"]) == ("timed_out", None)
+    assert "the service may still be working" in text_of(result)
+    assert "the service may still be working" in str(decode_result(json.dumps(result).encode()).exception())
 
 
 def test_an_error_of_the_application_is_only_the_task_s_own(made: Cluster, service: Service) -> None:

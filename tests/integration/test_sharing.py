@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import os
+import subprocess
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import pytest
 
 from taskd.cli.main import run as taskd
 from tests.support.cluster import Cluster, Daemon, eventually, free_port
+from tests.support.slurm_users import environment_at
 from tests.support.stage import open_directory
 from tests.support.strangers import NO_MDNS, stranger
 
@@ -34,6 +37,33 @@ def running(head: Daemon, ids: list[str]) -> list[str]:
 def why(head: Daemon, task: str) -> str:
     found: dict[str, Any] = head.ok("GET", f"/v1/tasks/{task}/explain")
     return f"{found['reason']}: {found['text']}"
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become somebody else")
+@pytest.mark.parametrize(
+    ("own", "others"),
+    [
+        ("taskd cancel --name train", "taskd cancel --name train --owner all"),
+        ("scancel --name train", "scancel --name train --user {owner}"),
+    ],
+)
+def test_an_administrator_cancels_the_tasks_of_others_only_on_purpose(cluster: Cluster, own: str, others: str) -> None:
+    head = cluster.add("head", "scheduler", "--listen", "127.0.0.1:0", env=NO_MDNS).start()
+    run = partial(subprocess.check_output, shell=True, env=environment_at(head), cwd=head.home, text=True)
+    mine = run("sbatch --parsable -J train --wrap true").strip()
+    job = head.ok("GET", f"/v1/tasks/{mine}")
+    with stranger():
+        (theirs,) = head.submit({field: job[field] for field in ("argv", "name", "labels", "software")})
+
+    def ends() -> list[tuple[str, str | None, str]]:
+        tasks = [head.ok("GET", f"/v1/tasks/{task}") for task in (mine, theirs)]
+        return [(task["state"], task["cancelled_by"], task["reason"]) for task in tasks]
+
+    run(own)
+    assert ends() == [("cancelled", None, ""), ("queued", None, "")]
+    run(others.format(owner=head.ok("GET", f"/v1/tasks/{theirs}")["owner"]))
+    assert ends() == [("cancelled", None, ""), ("cancelled", "root", "cancelled by root")]
+    assert "cancelled by root" in run(f"taskd show {theirs}")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become somebody else")

@@ -198,7 +198,6 @@ def test_a_job_has_the_umask_and_open_files_of_its_submitter_and_no_thread_count
 
 @pytest.mark.namespaces
 @pytest.mark.skipif(NO_LAN is not None, reason=str(NO_LAN))
-@pytest.mark.slow
 def test_jobs_on_both_sides_of_a_divided_network_have_different_numbers(
     slurm: Slurm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):

@@ -96,6 +96,12 @@ scontrol show job $SLURM_JOB_ID | awk -F= '/Command=|StdOut=/ {print $2}'"""
     assert found.splitlines() == ["2 2 2 1 1 0 100", "taskd 1 user", "1 0 0 1", "host", *paths]
 
 
+def test_a_job_has_a_private_tmpdir_that_ends_with_it(user: SlurmUser):
+    user.environment = {name: value for name, value in user.environment.items() if name != "TMPDIR"}
+    mode, path = user.job("", "touch $TMPDIR/scratch.txt; stat -c '%a %n' $TMPDIR").split()
+    assert (mode, Path(path).parent, Path(path).exists()) == ("700", Path("/tmp"), False)
+
+
 def test_a_job_has_the_limits_of_its_submitter_unless_it_says_otherwise(user: SlurmUser):
     line = "ulimit -Ss 4000 -Sn 300; sbatch -W -o out --propagate={} --wrap 'ulimit -s; ulimit -n' >/dev/null; cat out"
     assert user.output_of(line.format("ALL")).split() == ["4000", "300"]
@@ -115,7 +121,6 @@ def test_export_none_gives_the_environment_of_a_login_with_our_commands(user: Sl
     assert "/usr/bin" in set(path.split(":")) & set(found[2].split(":"))
 
 
-@pytest.mark.slow
 def test_a_login_shell_keeps_our_commands(user: SlurmUser):
     assert user.job("", "#!/bin/bash -l\nsrun --version\n").splitlines()[-1] == "slurm-taskd 22.05.8"
 
@@ -151,7 +156,6 @@ SHOW_GPUS = "sh -c 'echo $CUDA_VISIBLE_DEVICES'"
         ("", "cp /bin/echo here; srun here found; srun srun echo nested", "found nested"),
     ],
 )
-@pytest.mark.sampled
 def test_the_options_of_srun_have_their_effect(user: SlurmUser, options: str, body: str, expected: str):
     assert sorted(user.job(options, body).split()) == expected.split()
 
@@ -164,7 +168,6 @@ rmdir gpu$CUDA_VISIBLE_DEVICES && echo $SLURM_STEP_ID"""
     assert sorted(user.job("-n 2 --gres=gpu:2", body).split()) == list("012345")
 
 
-@pytest.mark.slow
 def test_the_share_of_a_step_is_taken_until_its_srun_is_killed(user: SlurmUser):
     body = """srun sh -c 'echo $$ > pid; exec sleep 600' &
 until test -s pid; do sleep 0.05; done
@@ -179,7 +182,6 @@ def test_the_lines_of_tasks_are_not_mixed(user: SlurmUser):
     assert sorted(user.job("-n 2", f"srun sh -c '{task}'").split()) == ["start0end", "start1end"]
 
 
-@pytest.mark.slow
 def test_a_step_waits_a_moment_for_its_helpers(user: SlurmUser):
     assert user.job("", "srun bash -c 'echo text > >(sleep 0.2; cat > late)'; cat late") == "text\n"
 
@@ -237,7 +239,6 @@ test "$SLURM_RESTART_COUNT" = 2 || { scontrol requeue $SLURM_JOB_ID; exit ${SLUR
     assert user.output_of("sacct -nP --name again -o State,Restarts") == "COMPLETED|2\n"
 
 
-@pytest.mark.slow
 def test_a_script_may_requeue_itself_at_its_time_limit_and_then_save(user: SlurmUser):
     body = """test "$SLURM_RESTART_COUNT" && exit
 trap 'scontrol requeue $SLURM_JOB_ID; echo saved; exit' TERM
@@ -249,7 +250,6 @@ sleep 600 & wait"""
     assert "DUE TO TIME LIMIT" in user.read("err")
 
 
-@pytest.mark.slow
 def test_scontrol_requeues_a_running_job_unless_that_is_forbidden(user: SlurmUser):
     body = 'echo run $SLURM_RESTART_COUNT; test "$SLURM_RESTART_COUNT" || exec sleep 600'
     job = user.submit("--no-requeue", body)
@@ -277,20 +277,17 @@ def compile_world(user: SlurmUser, flavour: str) -> None:
     ("flavour", "launcher"),
     [("mpich", "srun"), ("mpich", "srun --mpi=pmi2"), ("mpich", "mpiexec.mpich"), ("openmpi", "mpirun.openmpi")],
 )
-@pytest.mark.sampled
 def test_four_ranks_are_one_world(user: SlurmUser, flavour: str, launcher: str):
     compile_world(user, flavour)
     assert sorted(user.job("-n 4", f"{launcher} ./world").split()) == ONE_WORLD, user.read("err")
 
 
-@pytest.mark.slow
 def test_srun_ends_a_world_that_has_lost_a_rank(user: SlurmUser):
     compile_world(user, "mpich")
     assert user.job("-n 2", "srun ./world leave || echo failed") == "failed\n"
 
 
 @pytest.mark.parametrize("command", ["./world", "sh -c 'exec ./world'"])
-@pytest.mark.sampled
 def test_srun_never_starts_copies_of_rank_0_of_open_mpi(user: SlurmUser, command: str):
     """Slurm does that, unless it has PMIx."""
     compile_world(user, "openmpi")

@@ -14,8 +14,6 @@ from tests.support.cluster import Events, eventually
 from tests.support.load import Load
 from tests.support.replicas import Replicas, leader_at, long_command, replicas, replication, store_of, wipe
 
-pytestmark = pytest.mark.slow
-
 Build = Callable[..., Replicas]
 
 

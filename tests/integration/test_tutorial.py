@@ -30,6 +30,8 @@ NOT_RUN = {
 }
 # These commands show a state that the cluster reaches a moment later, so they are repeated until it is reached.
 REPEATED = ("taskd status", "taskd cluster status")
+# Here all machines, and the clusters of other tests, share the ports of one computer.
+MOVED_PORT = re.compile(r"^\w+ listens on port \d+, because another program had .*\n", re.MULTILINE)
 
 
 class Lab:
@@ -93,7 +95,7 @@ class Lab:
         terminal = self._open(step.command, step.machine)
         try:
             terminal.read_until()
-            return terminal.screen, terminal.process.wait(TIMEOUT_S)
+            return MOVED_PORT.sub("", terminal.screen), terminal.process.wait(TIMEOUT_S)
         finally:
             terminal.end()
 
@@ -136,7 +138,6 @@ def read(page: str, replacements: Mapping[str, str]) -> str:
     return changed((ROOT / page).read_text(), replacements)
 
 
-@pytest.mark.slow
 def test_the_readme(lab: Lab) -> None:
     shutil.copytree(ROOT / "examples/sweep", lab.work / "examples/sweep", ignore=shutil.ignore_patterns("model-*"))
     for step in steps_of(read("README.md", {})):
@@ -162,7 +163,6 @@ SMALLER_SWEEP = {
 }
 
 
-@pytest.mark.slow
 def test_the_first_sweep(lab: Lab) -> None:
     text = read("docs/tutorials/first-sweep.md", SMALLER_SWEEP)
     (program,) = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
@@ -175,7 +175,6 @@ def test_the_first_sweep(lab: Lab) -> None:
     assert len((lab.work / "results.csv").read_text().splitlines()) == 7
 
 
-@pytest.mark.slow
 def test_the_reliable_cluster(lab: Lab) -> None:
     for step in steps_of(read("docs/tutorials/reliable-cluster.md", {"sleep 60": "sleep 5"})):
         if step.command.startswith("taskd logs"):

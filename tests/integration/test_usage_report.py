@@ -18,7 +18,6 @@ from tests.support.replicas import replicas
 from tests.support.usage_story import HOUR_S, WORKER, check_sums_across_a_change_of_leaders
 
 
-@pytest.mark.slow
 def test_usage_agrees_with_the_tasks_after_a_change_of_leaders(tmp_path: Path) -> None:
     with replicas(tmp_path, 2, 1, env=WORKER) as lab:
         check_sums_across_a_change_of_leaders(lab, tmp_path)

@@ -6,12 +6,9 @@ import signal
 import subprocess
 import sys
 
-import pytest
-
 from tests.support.replicas import Replicas
 
 
-@pytest.mark.slow
 def test_a_watched_status_names_the_next_leader(pair: Replicas) -> None:
     pair.wait_until_whole()
     command = [sys.executable, "-m", "taskd", "status", "-w", "--socket", str(pair.workers[0].socket)]

@@ -11,7 +11,6 @@ from tests.support.cluster import Cluster
 from tests.support.wrong_clock import check_deletion_with_a_wrong_clock
 
 
-@pytest.mark.slow
 def test_a_leader_with_a_wrong_clock_deletes_nothing_early(tmp_path: Path) -> None:
     check_deletion_with_a_wrong_clock(tmp_path, {})
 

@@ -83,13 +83,16 @@ class Listener:
     """Stands in for the mesh: it hears of hints."""
 
     def __init__(self, port: int = 7710, hosts: tuple[str, ...] = ("127.0.0.1",)) -> None:
+        self.cluster = "default"
+        self.strangers: asyncio.Queue[str] = asyncio.Queue()
         self.port = port
         self.hosts = hosts
         self.address_book: asyncio.Queue[tuple[int, list[str]]] = asyncio.Queue()
         self.removed: asyncio.Queue[int] = asyncio.Queue()
 
-    def add_stranger(self, address: str) -> None:
-        pass
+    def add_stranger(self, address: str, cluster: str = "") -> None:
+        if cluster:
+            self.strangers.put_nowait(cluster)
 
     def add_hint(self, node_id: int, addresses: Sequence[str], name: str) -> None:
         self.address_book.put_nowait((node_id, list(addresses)))
@@ -214,3 +217,16 @@ async def test_a_machine_without_network_waits_for_one(monkeypatch: pytest.Monke
         level, _, fields = await log.lines.get()
     assert level == "warning"
     assert fields["reason"] == "no network interface has an address"
+
+
+async def test_a_cluster_with_our_key_and_another_name_is_not_dialled() -> None:
+    fingerprint = "00000000000000cc"
+    heard, other, log = Listener(), Listener(7711), Log()
+    other.cluster = "test"
+    async with (
+        asyncio.timeout(WAIT_S),
+        discovering(HEAD, other, fingerprint, log),
+        discovering(HAND, heard, fingerprint, log),
+    ):
+        assert await heard.strangers.get() == "test"
+    assert heard.address_book.empty()

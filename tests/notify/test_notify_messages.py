@@ -90,6 +90,7 @@ def test_a_bad_setting_is_refused_with_the_line_to_write(
         ("timed_out", "", True, True),
         ("cancelled", "", False, False),
         ("cancelled", "dependency", True, True),
+        ("cancelled", "administrator", True, True),
     ],
 )
 def test_which_ends_send_a_message(state: str, reason_code: str, is_sent: bool, is_sent_by_schedule: bool) -> None:

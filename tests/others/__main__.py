@@ -33,7 +33,7 @@ class Suite(NamedTuple):
     left_out: dict[str, str]
 
 
-PYTEST = ("pytest", "-q", "-r", "s", "-p", "no:cacheprovider", "-o", "addopts=", "--timeout", "120")
+PYTEST = ("pytest", "-q", "-r", "sEf", "-p", "no:cacheprovider", "-o", "addopts=", "--timeout", "120")
 SUITES = {
     "CPython's concurrent.futures": Suite(
         "test.test_concurrent_futures",

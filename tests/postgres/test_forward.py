@@ -8,6 +8,8 @@ import subprocess
 import sys
 from typing import Any
 
+import pytest
+
 from tests.postgres.conftest import Forward
 from tests.support.cluster import Cluster, eventually
 from tests.support.postgres_server import ADMIN, APPLICATION, FORWARDER, STRANGER, Server
@@ -75,6 +77,18 @@ def test_commands_and_other_types_are_refused_unless_named(database: Server, tas
     database.psql("UPDATE taskd_outbox.tasks SET refused = NULL")
     refusals(database, 3)
     assert taskd.head.wait([command])[command]["state"] == "succeeded"
+
+
+@pytest.mark.parametrize("type", ["", None, ["command"]])
+def test_a_task_is_judged_by_the_type_that_the_api_gives_it(
+    database: Server, taskd: Cluster, forward: Forward, type: object
+) -> None:
+    forward("--type", "*")
+    ids = submit(database, {"type": type, "argv": ["true"]}, {"type": type, "http": {"url": "http://127.0.0.1:9/"}})
+    reasons = refusals(database, 2)
+    for task_id, derived in zip(ids, ("command", "http"), strict=True):
+        assert (f"--type {derived}" if type == "" else "type: ") in reasons[task_id]
+        assert taskd.head.ask("GET", f"/v1/tasks/{task_id}")[0] == 404
 
 
 def test_one_bad_task_does_not_stop_the_others(database: Server, taskd: Cluster, forward: Forward) -> None:

@@ -66,7 +66,7 @@ def test_the_leader_rewrites_commits_that_a_promoted_copy_lacks(durable: Server,
     try:
         with replicas(tmp_path, 1, 1, env={"TASKD_STORE_URL": hosts}) as made:
             (leader,) = made.schedulers
-            eventually(lambda: copy.psql("SELECT count(*) FROM taskd.nodes") == "2")
+            eventually(lambda: copy.psql("SELECT count(*) FROM taskd.metadata WHERE kind = 'node'") == "2")
             copy.psql("SELECT pg_wal_replay_pause()")
             durable.psql("SELECT pg_terminate_backend(pid) FROM pg_stat_replication")  # What follows reaches no copy.
             copy.psql("ALTER SYSTEM SET primary_conninfo = ''; SELECT pg_reload_conf(); SELECT pg_wal_replay_resume()")

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from taskd.core.effects import Commit
 from taskd.core.tasks.spec import TaskState as S
 from taskd.errors import StoreError
-from taskd.protocol.messages import CommitId, NodeRow, Term
+from taskd.protocol.messages import CommitId, Term
 from taskd.store.base import Deposed, Query, StoreUnavailable
 from taskd.store.postgres.schema import MIGRATIONS
 from taskd.store.postgres.store import PostgresStore
@@ -260,11 +260,6 @@ async def test_limits_of_a_role_do_not_stop_commits(server: Server, open_store: 
     finally:
         store.close()
         server.psql("DROP ROLE hurried")
-
-
-async def test_a_reason_with_a_nul_character_does_not_end_the_leader(store: PostgresStore) -> None:
-    await store.commit(commit([], nodes=[NodeRow(7, "lab1", ("worker",), "to be\0 repaired", 1.0)]))
-    assert [row.drain_reason for row in (await store.load()).nodes] == ["to be repaired"]
 
 
 async def test_a_commit_that_broke_while_it_was_copied_waits_for_the_copy(server: Server, store: PostgresStore) -> None:

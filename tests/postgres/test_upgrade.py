@@ -9,7 +9,7 @@ import pytest
 
 from taskd.core.effects import Commit
 from taskd.errors import StoreError
-from taskd.protocol.messages import CommitId, Term
+from taskd.protocol.messages import CommitId, NodeRow, Term, decode_node
 from taskd.store.base import Query
 from taskd.store.postgres.schema import MIGRATIONS
 from taskd.store.postgres.store import PostgresStore
@@ -21,7 +21,9 @@ OLD_TASK = f"""INSERT INTO taskd.tasks VALUES
 
 OLD_STATE = """UPDATE taskd.leadership SET epoch = 1, node_id = 5, boot = 1, lsn = 7, heartbeats = 40;
     INSERT INTO taskd.version_vector VALUES (1, 6, 1, 3);
-    INSERT INTO taskd.metadata VALUES ('queue', '', 'gpu', '\\x01', 0, 5, 1, 5, 1, 4)"""
+    INSERT INTO taskd.metadata VALUES ('queue', '', 'gpu', '\\x01', 0, 5, 1, 5, 1, 4),
+        ('queue', '', 'removed', '', 0, 5, 1, 5, 1, 4);
+    INSERT INTO taskd.nodes VALUES (7, 'lab1', 'scheduler,worker', 'fan', 1.5, true), (8, 'gone', '', NULL, 2, false)"""
 
 
 @pytest.fixture(scope="module")
@@ -54,7 +56,12 @@ async def test_schedulers_that_start_at_once_upgrade_the_database(server: Server
     await asyncio.gather(*(store.open() for store in stores))
     loaded = await stores[1].load()
     assert loaded.version_vector == [CommitId(Term(1, 6, 1), 3), CommitId(Term(1, 5, 1), 7)]
-    assert [(row.key, row.value) for row in loaded.metadata] == [(("queue", "", "gpu"), b"\x01")]
+    *nodes, queue = sorted(loaded.metadata, key=lambda row: row.key)
+    assert (queue.key, queue.value, queue.created) == (("queue", "", "gpu"), b"\x01", queue.commit_id)
+    assert [decode_node(row.value) for row in nodes] == [
+        NodeRow(7, "lab1", ("scheduler", "worker"), "fan", 1.5, True),
+        NodeRow(8, "gone", (), None, 2.0),
+    ]
     assert (await stores[1].look(None)).heartbeats == 40
     leader, term = stores[0], Term(2, 5, 1)
     await leader.commit(Commit(0, commit_id=CommitId(term, 1)))

@@ -319,4 +319,35 @@ COLLISIONS = {
     ),
 }
 
-SAMPLES = BACKENDS | VERSIONS_FROM_GIT | EXTENSIONS | DEPENDENCIES | BUILD_SETTINGS | INDEXES | COLLISIONS
+
+def in_subdirectory(sample: Sample, rest: Files | None = None) -> Sample:
+    """The same project in the directory `code` of a repository, which also has the files `rest`."""
+    files = {f"code/{name}": content for name, content in sample.files.items()}
+    return sample._replace(
+        files=files | (rest or {}),
+        directory=f"code/{sample.directory}",
+        command=sample.command.replace("python ", "python ../"),
+        expected=sample.expected.replace("project/", "project/code/"),
+    )
+
+
+QUICK: Files = {"uv.toml": "config-settings.mode = 'quick'"}
+SIBLING = "[tool.uv.sources]\ninner = { path = '../libs/inner', editable = true }"
+SUBDIRECTORIES = {
+    "below-workspace": in_subdirectory(DEPENDENCIES["workspace"]),
+    "below-workspace-member": in_subdirectory(DEPENDENCIES["workspace-member"]),
+    "below-own-settings": in_subdirectory(BUILD_SETTINGS["uv-toml"], {"uv.toml": "config-settings.mode = 'slow'"}),
+    "below-settings-above": in_subdirectory(uv("", {}, "solver", "solver quick", "solver"), QUICK),
+    "below-index-above": in_subdirectory(
+        uv("", {}, "secret", "secret 1.0", "secret"), {"pyproject.toml": pyproject("top", "beta", more=INDEX)}
+    ),
+    "below-sibling": in_subdirectory(uv(SIBLING, {}, "inner", "libs/inner", "inner"), INNER),
+    "below-pip": in_subdirectory(
+        pip("-e .\n-e ../libs/inner", {"pyproject.toml": pyproject("own", more=FLIT), **SRC}, "own inner", "own own"),
+        INNER,
+    ),
+}
+
+SAMPLES = (
+    BACKENDS | VERSIONS_FROM_GIT | EXTENSIONS | DEPENDENCIES | BUILD_SETTINGS | INDEXES | COLLISIONS | SUBDIRECTORIES
+)

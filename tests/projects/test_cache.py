@@ -13,9 +13,9 @@ import pytest
 
 from taskd.supervisor import cache
 from taskd.supervisor.cache import WorkerCache
-from taskd.supervisor.cache_entry import MARKER
 from taskd.supervisor.messages import CacheKey, Configure
-from taskd.supervisor.shim import ProcessEnvironment
+from taskd.supervisor.shim.cache_entry import MARKER
+from taskd.supervisor.shim_messages import ProcessEnvironment
 from taskd.supervisor.shim_pool import ShimKey
 from taskd.supervisor.users import TaskIdentity
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import subprocess
 import zlib
@@ -17,6 +18,7 @@ from tests.support.cluster import Cluster, eventually
 from tests.support.package_index import Index, Taskd, fill, installed_wheels, pyproject, source_files, wheel
 
 ON_ONE_WORKER = ("--project", "--constraint", "node=worker1")
+LARGE = "1" * 100_000  # uv shares equal files between packages, unless they are small.
 # Ends when as many entries have started as its first argument says. The second is the directory in which they meet.
 MEET = """
 import os, sys, time, own
@@ -72,7 +74,6 @@ def test_later_starts_need_no_network_and_leave_nothing_in_the_cache(
     assert len(set(counts)) == 1
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "damage",
     [
@@ -102,6 +103,31 @@ def test_damage_to_the_downloads_is_repaired_there(root: Path, index: Index, cli
     assert output_of(client, "python -c 'import own, flit_core.buildapi; print(1)'") == b"1\n"
 
 
+def test_damage_is_repaired_while_other_environments_and_another_uv_use_the_cache(
+    root: Path, index: Index, lab: Cluster, client: Client
+) -> None:
+    index.wheels.update([wheel("busy", "1.0", says=f"{LARGE} busy")])
+    fill(root, {"requirements.txt": ""})
+    output_of(client, "true")
+    show = "python -B -c 'import busy; print(busy.VERSION[0])'"
+    (path,) = lab.directory.glob("worker1/worker/cache/*/uv/.lock")
+    with path.open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_SH)
+        fill(root, {"requirements.txt": "busy"})
+        output_of(client, 'echo VERSION = 0 >> "$(echo "$VIRTUAL_ENV"/lib/*/site-packages/busy.py)"')
+        fill(root, {"requirements.txt": "busy\nflit-core"})
+        assert output_of(client, show) == b"1\n"
+
+
+def test_damage_does_not_pass_to_the_next_version_of_a_package(root: Path, index: Index, client: Client) -> None:
+    """Both versions have the same file. The damage keeps its size, and is older than the second download."""
+    index.wheels.update(wheel("twin", version, says=LARGE) for version in ("1.0", "2.0"))
+    fill(root, {"requirements.txt": "twin==1.0"})
+    output_of(client, 'printf X 1<> "$(echo "$VIRTUAL_ENV"/lib/*/site-packages/twin.py)"')
+    fill(root, {"requirements.txt": "twin==2.0"})
+    assert output_of(client, "python -B -c 'import twin; print(twin.VERSION[0])'") == b"1\n"
+
+
 def test_damage_during_a_build_is_not_taken_for_the_right_state(root: Path, index: Index, client: Client) -> None:
     index.add("shared", "1.0")
     show = "python -B -c 'import shared; print(shared.VERSION)'"
@@ -114,7 +140,7 @@ def test_damage_during_a_build_is_not_taken_for_the_right_state(root: Path, inde
     assert output_of(client, show) == b"1.0\n"
 
 
-@pytest.mark.parametrize("build", [FLIT, pytest.param(SETUPTOOLS, marks=pytest.mark.slow)], ids=["flit", "setuptools"])
+@pytest.mark.parametrize("build", [FLIT, SETUPTOOLS], ids=["flit", "setuptools"])
 def test_an_environment_is_not_made_again_without_a_cause(root: Path, client: Client, build: str) -> None:
     table = pyproject("own", "flit-core", more=f"scripts.own = 'own:main'\n{build}")
     fill(root, {"pyproject.toml": table, "own.py": "def main(): pass"})
@@ -168,7 +194,6 @@ def test_a_build_that_fails_shows_its_error_and_harms_no_later_task(root: Path, 
     assert taskd("run", *ON_ONE_WORKER, "--", "python", "-c", "import part; print(part.VERSION)").stdout == "7\n"
 
 
-@pytest.mark.slow
 def test_a_slow_build_is_named_with_the_way_out(root: Path, taskd: Taskd) -> None:
     burn = "any(__import__('time').process_time() > 10.5 for _ in iter(int, 1))"
     fill(root, {"requirements.txt": "./part"})
@@ -176,7 +201,6 @@ def test_a_slow_build_is_named_with_the_way_out(root: Path, taskd: Taskd) -> Non
     assert "make a wheel with `uv build --wheel`" in taskd("run", "--project", "--", "true").stderr
 
 
-@pytest.mark.slow
 def test_the_files_of_a_build_are_no_results(root: Path, taskd: Taskd) -> None:
     table = pyproject("own", more=f"{SETUPTOOLS}[tool.setuptools]\npackages = []")
     fill(root, {"pyproject.toml": table, "setup.py": SETUP_EXTENSION, "fast.c": EXTENSION})
@@ -185,7 +209,6 @@ def test_the_files_of_a_build_are_no_results(root: Path, taskd: Taskd) -> None:
     assert (ran.returncode, set(os.listdir(root)) - before) == (0, {"result"}), ran.stderr
 
 
-@pytest.mark.slow
 def test_data_files_that_git_lists_are_named_and_can_be_sent(root: Path, index: Index, taskd: Taskd) -> None:
     index.wheels |= installed_wheels("setuptools-scm")
     build = backend("setuptools.build_meta", "setuptools", "setuptools-scm")

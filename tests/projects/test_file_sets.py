@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from taskd.cli.task_inputs import summary
+from taskd.cli.sending import summary
 from taskd.client.files import archives
 from taskd.client.files.archives import Archives
 from taskd.client.files.parts import LARGE_BYTES
@@ -102,8 +102,8 @@ def test_tracked_files_in_named_directories_and_inner_repositories(root: Path) -
         subprocess.run(["git", *words], cwd="lib", check=True)
 
     assert sent(send=["."]) == ["lib/data/a.csv", "lib/runs/keep"]
-    assert sent(send=["lib/data"]) == ["data/a.csv"]
-    assert sent(send=["lib/runs"]) == ["runs/1", "runs/keep"]
+    assert sent(send=["lib/data"]) == ["lib/data/a.csv"]
+    assert sent(send=["lib/runs"]) == ["lib/runs/1", "lib/runs/keep"]
     assert not (root / "has-run").exists()
 
 
@@ -146,7 +146,7 @@ def test_a_named_directory_is_sent_although_a_file_above_ignores_it(root: Path, 
 def test_rules_from_above_apply_inside_a_named_directory(root: Path) -> None:
     fill(root, {".gitignore": ".env", "app/.env": "", "app/main.py": ""})
     assert sent(send=["app"]) == ["app/main.py"]
-    assert sent(send=["app/.env"]) == [".env"]
+    assert sent(send=["app/.env"]) == ["app/.env"]
 
 
 @pytest.mark.parametrize(
@@ -171,9 +171,9 @@ def test_a_taskdignore_above_applies_without_a_repository(root: Path) -> None:
     assert sent(send=["data"]) == ["data/x"]
     assert sent(send=["runs"]) == ["runs/1.tmp"]
     fill(root, {"data/.taskdignore": "*.log", "data/more/x.tmp": "", "data/more/x.log": "", "data/more/x": ""})
-    assert sent(send=["data/more"]) == ["more/x"]
+    assert sent(send=["data/more"]) == ["data/more/x"]
     root.chmod(0o1777)
-    assert sent(send=["data/more"]) == ["more/x", "more/x.tmp"], "anybody can have written that file"
+    assert sent(send=["data/more"]) == ["data/more/x", "data/more/x.tmp"], "anybody can have written that file"
 
 
 def test_data_has_all_its_files_and_is_not_a_part_of_the_project(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -195,7 +195,8 @@ def test_data_has_all_its_files_and_is_not_a_part_of_the_project(root: Path, mon
     [
         ({"data": ["."]}, "not the task's own directory"),
         ({"data": ["a"], "send": ["a"]}, "a is in --data and in --send"),
-        ({"data": ["a/x", "b/x"]}, "two paths in --data have the name 'x'"),
+        ({"data": ["a/./x", "b/./x"]}, "two paths in --data have the name 'x'"),
+        ({"data": ["a"], "send": ["a/x"]}, "a/x is in --data and in --send"),
         ({"send": "a"}, "give a list of paths"),
         ({"project": "a"}, "give true or false"),
     ],
@@ -267,7 +268,7 @@ def test_git_decides_also_where_our_reading_of_its_files_would_differ(root: Path
     fill(root, {"rules": "by-config", "main/.git/info/exclude": "by-info", "tree/.gitignore": "*.LOG\n[[:digit:]]"})
     fill(root / "tree", dict.fromkeys(["by-config", "by-info", "a.log", "7", "kept", "sub/by-info", "sub/kept"], ""))
     assert sent(send=["tree/."]) == [".gitignore", "kept", "sub/kept"]
-    assert sent(send=["tree/sub"]) == ["sub/kept"]
+    assert sent(send=["tree/sub"]) == ["tree/sub/kept"]
 
 
 @pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
@@ -330,3 +331,9 @@ def test_an_id_from_the_daemon_cannot_forge_a_record(root: Path) -> None:
     records = Records("test")
     records.remember({'forged ["/home"]\nreal': 1})
     assert (records.recall("forged"), records.recall_many(["forged", "real"])) == (None, {})
+
+
+def test_the_results_of_an_earlier_sweep_are_sent_only_if_they_are_named(root: Path) -> None:
+    fill(root, {"task-5b3f2a1c/1/model": "", "task-20260101/notes": ""})
+    assert sent(send=["."]) == ["task-20260101/notes"]
+    assert "task-5b3f2a1c/1/model" in sent(send=[".", "task-5b3f2a1c/1"])

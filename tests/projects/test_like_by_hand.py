@@ -32,7 +32,6 @@ def private(index: Index) -> Iterator[Index]:
         yield second
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("sample", SAMPLES.values(), ids=SAMPLES)
 def test_a_task_sees_what_the_same_command_sees_by_hand(
     root: Path, index: Index, private: Index, taskd: Taskd, sample: Sample, monkeypatch: pytest.MonkeyPatch

@@ -41,7 +41,6 @@ def main():
     assert (Path("result").read_text(), os.stat("kept").st_ino) == ("done", kept.st_ino)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("line", "directory"),
     [
@@ -72,8 +71,9 @@ def test_only_a_file_with_the_pinned_hash_is_installed(
     assert "no hash for pinned" in run_with("").stderr
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("options", [("--fetch", "out"), ("--fetch", "*/*/key"), ("--fetch", "out", "--resume")])
+@pytest.mark.parametrize(
+    "options", [("--fetch", "out"), ("--fetch", "*/*/key"), ("--fetch", "out", "--resume", "--send", "secret")]
+)
 def test_returned_files_are_as_private_as_by_hand(root: Path, taskd: Taskd, options: tuple[str, ...]) -> None:
     script = "umask 022; mkdir out; mkdir -m 700 out/own; echo new | tee out/own/key secret shared; chmod +x shared"
     places = (root, root.with_name("by-hand"))
@@ -88,7 +88,6 @@ def test_returned_files_are_as_private_as_by_hand(root: Path, taskd: Taskd, opti
     assert ours == by_hand
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("manifest", ["pyproject.toml", "requirements.txt"])
 def test_variables_in_the_paths_of_packages_are_expanded(root: Path, taskd: Taskd, manifest: str) -> None:
     file, content = wheel("packed", "1.0")
@@ -112,7 +111,6 @@ def test_the_build_is_explained_and_is_not_a_part_of_the_time_limit(root: Path, 
     assert task.outcome().state == "timed_out"
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("victim", ["shim", "task", "uv"])
 def test_an_interrupted_build_leaves_nothing_broken(
     root: Path, index: Index, lab: Cluster, client: Client, victim: str
@@ -223,7 +221,6 @@ def test_a_missing_module_ends_with_the_hint_to_add_project(taskd: Taskd) -> Non
         ([".venv/bin/python", "main.py"], "already runs in the project's environment: -- python main.py"),
     ],
 )
-@pytest.mark.sampled
 def test_commands_that_cannot_work_are_refused(root: Path, taskd: Taskd, command: list[str], message: str) -> None:
     fill(root, {"requirements.txt": "", ".gitignore": "scratch.py", "scratch.py": "", "main.py": ""})
     fill(root / ".venv", {"pyvenv.cfg": "", "bin/python": ""})
@@ -238,15 +235,13 @@ def test_explain_names_the_python_that_a_worker_lacks(lab: Cluster, root: Path) 
         task.cancel()
 
 
-def test_files_that_are_missing_lost_or_at_risk_are_named(root: Path, taskd: Taskd) -> None:
+def test_files_that_are_missing_or_lost_are_named(root: Path, taskd: Taskd) -> None:
     fill(root, {".gitignore": "inputs/\ncheckpoints/", "inputs/table": "", "checkpoints/last": "900"})
     assert (
-        "inputs was not sent, because it is ignored"
+        "inputs/table is not sent, because it is ignored"
         in taskd("run", "--project", "--shell", "cat in'puts/table'").stderr
     )
-    assert "add --fetch model.pt" in taskd("run", "--project", "--", "touch", "model.pt").stderr
-    refused = taskd("run", "--project", "--resume", "--fetch", "checkpoints/", "--", "true")
-    assert (refused.returncode, "To continue from it, add --send checkpoints" in refused.stderr) == (2, True)
+    assert re.search(r"taskd fetch \S+ model.pt", taskd("run", "--project", "--", "touch", "model.pt").stderr)
 
 
 def test_a_command_that_needs_the_repository_is_told_how_to_send_it(root: Path, taskd: Taskd) -> None:
@@ -257,11 +252,11 @@ def test_a_command_that_needs_the_repository_is_told_how_to_send_it(root: Path, 
 
 def test_a_file_that_is_edited_while_the_task_runs_is_kept(root: Path, taskd: Taskd) -> None:
     fill(root, {"notes": "old"})
-    ran = taskd("run", "--project", "--fetch", "notes", "--shell", f"echo task > notes; echo mine > {root}/notes")
+    with_same_size_and_time = f"echo task > notes; echo mine > {root}/notes; touch -r notes {root}/notes"
+    ran = taskd("run", "--project", "--fetch", "notes", "--shell", with_same_size_and_time)
     assert (ran.returncode, Path("notes").read_text()) == (125, "mine\n"), ran.stderr
 
 
-@pytest.mark.slow
 def test_the_sweep_of_the_readme_ends_with_a_message_and_a_table(
     root: Path, index: Index, taskd: Taskd, monkeypatch: pytest.MonkeyPatch
 ) -> None:

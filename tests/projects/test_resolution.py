@@ -38,7 +38,8 @@ def environment(*words: str, pythons: tuple[str, ...] = ("3.11",)) -> ProjectEnv
 
 
 def notes(*variables: str) -> list[str]:
-    return environment_of(find_project(str(Path.cwd()), ()), "", lambda: {"3.11"}, variables)[1]
+    _, found = environment_of(find_project(str(Path.cwd()), ()), "", lambda: {"3.11"}, variables)
+    return [note.text for note in found]
 
 
 def package_list(found: ProjectEnvironment) -> list[str]:

@@ -13,6 +13,7 @@ import pytest
 
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES, RESULT_BYTES_MAX, Entry, Outcome, TaskSpec
+from taskd.files.directory_query import DirectoryId, StateQuery
 from taskd.protocol.messages import AttemptKey
 from taskd.supervisor.users import TaskIdentity
 from tests.runner.programs import PYTHON
@@ -78,15 +79,16 @@ async def test_environment_is_small_and_names_the_attempt(stage: Stage) -> None:
     for line in (await output.rest()).decode().split("\0")[:-1]:
         name, _, found[name] = line.partition("=")
     directory = found["TASKD_TASK_DIR"]
+    of_shim = os.path.dirname(found["TMPDIR"])
     assert {name: value for name, value in found.items() if name.startswith("TASKD_")} == {
         "TASKD_TASK_ID": key.task_text,
         "TASKD_ATTEMPT": "1",
         "TASKD_FENCE": key.fence,
         "TASKD_SOCKET": "/run/taskd/taskd.sock",
         "TASKD_TASK_DIR": directory,
-        "TASKD_ERROR_FILE": f"{os.path.dirname(directory)}/error",
-        "TASKD_RESULT_FILE": f"{os.path.dirname(directory)}/result",
-        "TASKD_PROGRESS_FILE": f"{os.path.dirname(directory)}/progress",
+        "TASKD_ERROR_FILE": f"{of_shim}/error",
+        "TASKD_RESULT_FILE": f"{of_shim}/result",
+        "TASKD_PROGRESS_FILE": f"{of_shim}/progress",
         "TASKD_WORKER": stage.place.worker,
     }
     assert (found["COLOR"], found["PATH"], found["LC_TIME"]) == ("blue", os.environ["PATH"], "C")
@@ -120,19 +122,23 @@ async def test_an_entry_of_an_array_knows_its_number_and_item(stage: Stage) -> N
     [
         "mkdir -p a/b; touch a/b/c; chmod 0 a/b a .. .",
         "echo bad > planted; touch -d @0 .; mktemp; echo 1 > $TASKD_RESULT_FILE",
-        "cd ..; rm -r work tmp; ln -s /etc work",
+        "cd ..; rm -r work $TMPDIR; ln -s /etc work",
         f'{PYTHON} -c \'import os\nfor _ in range(3000): os.mkdir("deep"); os.chdir("deep")\'',
     ],
     ids=["closed", "planted", "replaced", "deep"],
 )
-async def test_each_task_has_empty_directories_of_its_own_that_go_with_it(stage: Stage, leave: str) -> None:
-    look = "pwd; stat -c '%a %U' . $TMPDIR; test $PWD != $TMPDIR -a $PWD = $TASKD_TASK_DIR; echo $?"
+async def test_each_task_has_empty_directories_of_its_own_that_can_be_removed(stage: Stage, leave: str) -> None:
+    names = "pwd; echo $TMPDIR $TASKD_FENCE"
+    look = "stat -c '%a %U' . $TMPDIR; test $PWD != $TMPDIR -a $PWD = $TASKD_TASK_DIR; echo $?"
     for script in (leave, "true"):
-        end = await stage.run(shell=f"{look}; find . $TMPDIR -mindepth 1; ({script}) > /dev/null")
-        directory, *found = end.stdout.split()
+        end = await stage.run(shell=f"{names}; {look}; find . $TMPDIR -mindepth 1; ({script}) > /dev/null", owner="ann")
+        directory, temporary, fence, *found = end.stdout.split()
         assert found == [*["700", stage.user or TaskIdentity.own().name] * 2, "0"]
         assert end.outcome is Outcome.OK
-        await until(lambda directory=directory: is_empty(os.path.dirname(directory)))
+        await until(lambda temporary=temporary: is_empty(os.path.dirname(temporary)))
+        query = StateQuery([DirectoryId("ann", "scheduler", fence)], removes=True)
+        assert await stage.supervisor.directory_states(query) == ["kept" if script == leave else "gone"]
+        await until(lambda directory=directory: not os.path.exists(os.path.dirname(directory)))
     assert end.report.result == b""
 
 

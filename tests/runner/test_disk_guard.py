@@ -36,7 +36,7 @@ class SmallDisk:
         self.free_mib -= size_mib
 
     def ended(self) -> list[str]:
-        return [name for name, _ in self._guard.find(self.directories)]
+        return [name for name, _ in self._guard.find({name: [path] for name, path in self.directories.items()})]
 
 
 def test_a_task_that_fills_the_disk_at_once_is_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,8 +14,8 @@ import pytest
 from taskd.core.tasks.spec import Outcome
 from taskd.runner.start_message import limits
 from taskd.supervisor.cgroups import Cgroups, delegated
-from taskd.supervisor.command import NotStarted, start_process
 from taskd.supervisor.messages import CommandLine, ProcessLimits
+from taskd.supervisor.shim.command import NotStarted, start_process
 from taskd.system import subprograms
 from tests.runner import cgroup_supervisor
 from tests.runner.cgroup_supervisor import Kernel

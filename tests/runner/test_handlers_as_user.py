@@ -6,9 +6,25 @@ import os
 import pwd
 import signal
 
-from taskd.core.tasks.spec import Outcome
-from tests.support.handler_stage import HandlerStage, python_for_everybody
-from tests.support.stage import USER, needs_root, open_directory, until
+from taskd.core.effects import Begin
+from taskd.core.tasks.spec import Outcome, TaskSpec
+from taskd.runner.handlers.messages import FRAME_FILES_MAX
+from tests.support.handler_stage import HandlerStage, python_for_everybody, result_of
+from tests.support.stage import USER, needs_root, new_key, open_directory, until
+
+
+@needs_root
+async def test_only_the_user_of_handlers_can_read_the_results_of_earlier_tasks() -> None:
+    with python_for_everybody(), open_directory() as directory:
+        (directory / "inputs").mkdir(0o700)
+        begins = []
+        for number in range(2 * FRAME_FILES_MAX):
+            file = directory / f"inputs/{number}"
+            file.write_text(f'{{"id":"a","name":"scan","index":{number},"state":"succeeded","attempts":1}}\n')
+            begins += [Begin(new_key(), TaskSpec("surroundings", env={"TASKD_INPUTS": str(file)})) for _ in range(2)]
+        async with HandlerStage(directory, user=USER) as stage:
+            for place, key in enumerate(stage.start_all(*begins)):
+                assert result_of(await stage.end_of(key))[2] == [["scan", place // 2, None]]
 
 
 @needs_root

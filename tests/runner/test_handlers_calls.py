@@ -22,7 +22,7 @@ from tests.support.handler_stage import MODULES, HandlerStage, result_of
 from tests.support.stage import descendants, new_key, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
-# Concurrent calls have only the output of sys.stdout and sys.stderr, share a crash, and must not block the event loop.
+# Concurrent calls have no output of their own, share a crash, and must not block the event loop.
 only_one_at_a_time = pytest.mark.parametrize("stage", ["one at a time"], indirect=True)
 
 
@@ -227,6 +227,15 @@ async def test_a_process_has_its_own_group_and_inherits_only_the_variables_of_th
     assert found["inheritable"] == [0, 1, 2]
 
 
+async def test_inputs_do_not_use_up_the_open_files_of_a_shared_process(tmp_path: Path) -> None:
+    begins = []
+    for number in range(600):
+        (inputs := tmp_path / f"inputs-{number}").touch()
+        begins.append(Begin(new_key(), TaskSpec("gather", env={"TASKD_INPUTS": str(inputs)})))
+    async with HandlerStage(tmp_path, modules=("crowd",)) as stage:
+        assert {(await stage.end_of(key)).outcome for key in stage.start_all(*begins)} == {Outcome.OK}
+
+
 async def test_a_call_knows_its_entry_and_the_results_before_it(stage: HandlerStage, tmp_path: Path) -> None:
     inputs = tmp_path / "inputs"
     inputs.write_text('{"id":"a","name":"scan","index":1,"state":"succeeded","result":{"x":2},"attempts":1}\n')
@@ -259,7 +268,7 @@ async def test_a_missing_directory_is_reported(stage: HandlerStage) -> None:
     key = new_key()
     stage.pool.start([Begin(key, TaskSpec(type="noop", cwd="/no/such/directory"))])
     end = await stage.end_of(key)
-    assert (end.outcome, end.error.type) == (Outcome.SPAWN_FAILED, "FileNotFoundError")
+    assert (end.outcome, end.error.type) == (Outcome.SPAWN_FAILED, "DirectoryNotFound")
     assert "/no/such/directory" in end.error.message
     assert await stage.result("add", left=1) == 2
 
@@ -295,6 +304,7 @@ async def test_each_call_has_what_it_printed(stage: HandlerStage) -> None:
     ]
 
 
+@only_one_at_a_time
 async def test_of_much_output_the_end_is_kept(stage: HandlerStage) -> None:
     text = "".join(f"{number}\n" for number in range(300_000))
     for _ in range(2):  # The second time in a file that has grown.
@@ -422,7 +432,6 @@ async def test_a_forked_child_ends_as_a_program_does(stage: HandlerStage, how: s
     assert stage.pids == pids
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("how", ["close", "close descriptor", "wrap", "detach", "reopen"])
 async def test_a_call_cannot_spoil_the_output_of_the_next(tmp_path: Path, how: str) -> None:
     async with HandlerStage(tmp_path) as stage:
@@ -433,47 +442,32 @@ async def test_a_call_cannot_spoil_the_output_of_the_next(tmp_path: Path, how: s
         assert (stage.pids != pids) == how.startswith("close")
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("module", ["staged_concurrently", "staged"])
-async def test_streams_that_an_application_wraps_at_import_are_captured(tmp_path: Path, module: str) -> None:
-    async with HandlerStage(tmp_path, modules=(module, "rewrapping")) as stage:
+async def test_streams_that_an_application_wraps_at_import_are_captured(tmp_path: Path) -> None:
+    async with HandlerStage(tmp_path, modules=("staged", "rewrapping")) as stage:
         for text in ("first", "x" * 9000, "last"):  # The long text makes a buffer overflow.
             report = (await stage.run("say", out=text, err=text)).report
             assert (report.stdout_bytes, report.stderr_bytes, report.warnings) == (len(text), len(text), ())
 
 
-@pytest.mark.parametrize("module", ["reopening", "proxying"])
-async def test_a_concurrent_call_is_warned_of_a_stream_that_was_replaced_at_import(tmp_path: Path, module: str) -> None:
-    async with HandlerStage(tmp_path, modules=("staged_concurrently", module)) as stage:
-        (warning,) = (await stage.run("say", out="a line\nand the rest")).report.warnings
-    assert warning.startswith("output may be missing")
+def logged_output(caplog: pytest.LogCaptureFixture) -> list[dict[str, Any]]:
+    return [record.__dict__["fields"] for record in caplog.records if record.msg == "handler output"]
 
 
-async def test_a_concurrent_call_has_its_output_or_a_warning(tmp_path: Path) -> None:
-    async with HandlerStage(tmp_path, modules=("indirect",)) as stage:
-        assert (await stage.run("start_printer")).report.warnings == ()
-        warned = {}
-        for way in ("executor", "task of an ended call", "descriptor", "program", "fork", "to_thread"):
-            end = await stage.run("print_through", way=way)
-            assert end.outcome is Outcome.OK, end.report
-            warned[way] = any(warning.startswith("output may be missing") for warning in end.report.warnings)
-        assert [way for way, is_warned in warned.items() if not is_warned] == ["to_thread"]
-        assert end.stdout == "text\n"
+async def test_what_a_shared_process_prints_is_in_the_log(
+    concurrent_stage: HandlerStage, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "taskd")
+    report = (await concurrent_stage.run("say", out="one\ntwo", err="three\n")).report
+    assert (report.stdout_bytes, report.stderr_bytes, report.warnings) == (0, 0, ())
+    wanted = {("stdout", "one"), ("stdout", "two"), ("stderr", "three")}
+    await until(lambda: wanted <= {(fields["stream"], fields["text"]) for fields in logged_output(caplog)})
+    await concurrent_stage.run("say", out="x" * (16 * OUTPUT_TAIL_BYTES) + "\nlast\n")
+    await until(lambda: any(fields["text"] == "last" for fields in logged_output(caplog)))
+    assert any(fields.get("bytes_dropped") for fields in logged_output(caplog))
 
 
-async def test_a_concurrent_call_is_warned_of_a_redirection_that_has_ended_before_it(tmp_path: Path) -> None:
-    async with HandlerStage(tmp_path, modules=("indirect",)) as stage:
-        types = ("redirect_until_released", "print_until_released", "release")
-        _, printing, _ = stage.start_all(*map(stage.begin, types))
-        end = await stage.end_of(printing)
-    assert end.stdout == ""
-    assert "has replaced sys.stdout" in "".join(end.report.warnings)
-
-
-@pytest.mark.sampled
-@pytest.mark.parametrize("module", ["staged", "staged_concurrently"])
-async def test_output_that_goes_elsewhere_is_named_and_never_trimmed(tmp_path: Path, module: str) -> None:
-    async with HandlerStage(tmp_path, modules=(module,)) as stage:
+async def test_output_that_goes_elsewhere_is_named_and_never_trimmed(tmp_path: Path) -> None:
+    async with HandlerStage(tmp_path) as stage:
         await stage.result("redirect_stdout", path=str(tmp_path / "log"), size=2 << 20)
         await stage.result("spoil_stdout", how="replace")
         (warning,) = (await stage.run("say", out="lost")).report.warnings

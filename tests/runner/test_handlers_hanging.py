@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from taskd.core.tasks.spec import Outcome
-from tests.support.handler_stage import HandlerStage, result_of
+from taskd.core.tasks.spec import SHARED_PROCESS_FAILED, Outcome
+from tests.support.handler_stage import HandlerStage, result_of, until_gone
+from tests.support.stage import until
 
 
 @pytest.fixture
@@ -32,7 +33,6 @@ async def test_the_concurrent_call_of_a_stopped_process_is_given_back(blocking: 
     assert await blocking.result("together", seconds=0) != pid
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("handler", ["alone", "together"])
 async def test_a_call_may_wait_behind_one_that_blocks_the_process(blocking: HandlerStage, handler: str) -> None:
     pid = await blocking.result(handler, seconds=0)
@@ -40,3 +40,25 @@ async def test_a_call_may_wait_behind_one_that_blocks_the_process(blocking: Hand
     await blocking.start_of(long)
     assert await blocking.result(handler, seconds=0) == pid
     assert result_of(await blocking.end_of(long)) == pid
+
+
+async def test_a_shared_process_with_an_abandoned_thread_is_replaced(blocking: HandlerStage, directory: Path) -> None:
+    pid = await blocking.result("together", seconds=0)
+    neighbour = blocking.start("neighbour", until=f"{directory}/go")
+    hanging = blocking.start("in_thread", begun=f"{directory}/begun")
+    await until((directory / "begun").exists)
+    blocking.pool.terminate(hanging)
+    await blocking.end_of(hanging)
+    assert await blocking.result("together", seconds=0) != pid
+    (directory / "go").touch()
+    assert result_of(await blocking.end_of(neighbour)) == pid
+    await until_gone(pid)
+
+
+@pytest.mark.parametrize("how", ["stop", "cancel"])
+async def test_a_call_that_shuts_the_event_loop_down_loses_its_neighbours(blocking: HandlerStage, how: str) -> None:
+    neighbour = blocking.start("neighbour", until="/never")
+    await blocking.start_of(neighbour)
+    blocking.start("shut_down", how=how)
+    end = await blocking.end_of(neighbour)
+    assert (end.outcome, end.error.type) == (Outcome.LOST, SHARED_PROCESS_FAILED)

@@ -10,6 +10,7 @@ import os
 import pwd
 import signal
 import socket
+import sys
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -22,9 +23,10 @@ from taskd.core.effects import Begin
 from taskd.core.tasks.spec import RESULT_BYTES_MAX, HttpCall, Outcome, TaskSpec
 from taskd.protocol.messages import AttemptKey
 from taskd.runner.base import WorkerContext
-from taskd.runner.http import DirectCalls, HttpCalls, HttpRunner
+from taskd.runner.http import NO_ANSWER, DirectCalls, HttpCalls, HttpRunner
 from taskd.runner.http_processes import CallsAsTaskUser
 from taskd.web.socket_owner import user_of
+from tests.support.cluster import is_listening
 from tests.support.handler_stage import python_for_everybody
 from tests.support.stage import (
     USER,
@@ -36,6 +38,7 @@ from tests.support.stage import (
     needs_root,
     new_key,
     supervisor_client,
+    until,
 )
 
 
@@ -390,13 +393,14 @@ async def test_header_that_cannot_be_sent(calls: Calls) -> None:
     assert (end.outcome, calls.service.requests) == (Outcome.EXCEPTION, [])
 
 
-async def test_terminate_aborts_a_request(calls: Calls) -> None:
+async def test_kill_closes_the_connection_and_reports_no_signal(calls: Calls) -> None:
     key = calls.start("hangs")
     await calls.start_of(key)
     await calls.service.is_called.wait()
     calls.kind.terminate(key)
+    calls.kind.kill(key)
     end = await calls.end_of(key)
-    assert (end.outcome, end.report.signal) == (Outcome.SIGNAL, signal.SIGTERM)
+    assert (end.outcome, end.report.signal, end.report.error) == (Outcome.EXCEPTION, None, NO_ANSWER)
     calls.kind.terminate(key)
     calls.kind.kill(new_key())
 
@@ -405,7 +409,7 @@ async def test_a_kill_before_the_request_starts_sends_nothing(calls: Calls) -> N
     key = calls.start("hangs")
     calls.kind.kill(key)
     end = await calls.end_of(key)
-    assert (end.outcome, end.report.signal) == (Outcome.SIGNAL, signal.SIGKILL)
+    assert end.report.error == NO_ANSWER
     assert calls.service.requests == []
 
 
@@ -417,13 +421,45 @@ async def test_close_breaks_off_all(calls: Calls) -> None:
     kind.start([Begin(key, TaskSpec("http", http=call)) for key in keys])
     await calls.service.is_called.wait()
     await kind.close()
-    assert {calls.ended[key].outcome for key in keys} == {Outcome.SIGNAL}
+    assert {calls.ended[key].report.error for key in keys} == {NO_ANSWER}
 
 
 @pytest.fixture
 def readable_python() -> Iterator[None]:
     with python_for_everybody():
         yield
+
+
+@needs_root
+@pytest.mark.usefixtures("readable_python")
+async def test_the_password_of_a_service_is_in_no_process_of_a_lent_user(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lent_uid = 64_001
+    passwd = directory / "passwd"
+    passwd.write_text(Path("/etc/passwd").read_text() + f"taskd-task-01:x:{lent_uid}:{lent_uid}::/:/bin/false\n")  # noqa: ASYNC240  # a small local file
+    with_pool = 'mount --bind "$0" /etc/passwd && mount -t tmpfs -o mode=755 empty /var/lib && exec "$@"'
+    options = ("--user", USER, "--directory", "/var/lib/taskd-tasks", "--socket", f"{directory}/service.sock")
+    service = await asyncio.create_subprocess_exec(
+        "unshare", "--mount", "sh", "-c", with_pool, passwd, sys.executable, "-m", "taskd", "supervisor", *options
+    )
+    monkeypatch.setenv("TASKD_SUPERVISOR", f"{directory}/service.sock")
+    place = WorkerContext(directory, "/nowhere", "0" * 32)
+    supervisor = supervisor_client(place)
+    calls = Calls(CallsAsTaskUser(place, supervisor))
+    await calls.service.server.start_server()
+    try:
+        await until(lambda: is_listening(directory / "service.sock"))
+        await supervisor.open()
+        call = HttpCall(str(calls.service.server.make_url("/user")))
+        ends = [await calls.end_of(calls.start_spec(TaskSpec(it, owner="bob", http=call))) for it in ("http", "resize")]
+        assert [int(end.report.result) for end in ends] == [lent_uid, pwd.getpwnam(USER).pw_uid]
+    finally:
+        await calls.kind.close()
+        await supervisor.close()
+        await calls.service.server.close()
+        service.terminate()
+        await service.wait()
 
 
 @needs_root
@@ -437,8 +473,8 @@ async def test_a_worker_of_root_calls_as_the_task_user(directory: Path) -> None:
     try:
         cancelled = calls.start("hangs")
         await asyncio.wait_for(calls.service.is_called.wait(), WAIT_S)
-        calls.kind.terminate(cancelled)
-        assert (await calls.end_of(cancelled)).outcome is Outcome.SIGNAL
+        calls.kind.kill(cancelled)
+        assert (await calls.end_of(cancelled)).error == NO_ANSWER
         assert int((await calls.run("user")).report.result) == pwd.getpwnam(USER).pw_uid
         assert (await calls.run("fault")).error.type == "OutOfPaper"
 

@@ -6,9 +6,11 @@ import asyncio
 import errno
 import os
 import resource
+import shutil
 from collections.abc import AsyncIterator
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -20,7 +22,7 @@ from taskd.runner.output.memory_capture import WrittenOutput
 from taskd.runner.output.output import Output
 from taskd.runner.output.retention import OutputRetention, Stream
 from taskd.supervisor.messages import Configure
-from taskd.supervisor.output import OutputCopier, OutputLost
+from taskd.supervisor.shim.output import OutputCopier, OutputLost
 from tests.support.stage import WAIT_S, Stage, new_key
 
 NOW_S = 1_800_000_000.0
@@ -274,7 +276,8 @@ def _keep(archive: OutputRetention, tmp_path: Path, key: AttemptKey, age_s: floa
 
 
 @pytest.mark.parametrize(
-    ("age_max_s", "bytes_max", "kept"), [(9.5, 1 << 30, 10), (5.5, 1 << 30, 6), (9.5, 4 * 40_960, 4), (9.5, 0, 0)]
+    ("age_max_s", "bytes_max", "kept"),
+    [(9.5, 1 << 30, 10), (5.5, 1 << 30, 6), (9.5, 4 * 40_960 + 20_000, 4), (9.5, 0, 0)],
 )
 def test_output_that_is_old_or_too_much_is_removed(tmp_path: Path, age_max_s: float, bytes_max: int, kept: int) -> None:
     archive = OutputRetention(tmp_path / "output")
@@ -295,3 +298,18 @@ def test_the_age_of_output_is_counted_over_restarts_and_without_the_clock(tmp_pa
         archive.sweep(NOW_S, 25.0, 1 << 30)
         archive.sweep(NOW_S + 10.0, 25.0, 1 << 30)
         assert os.path.exists(archive.path(key.task_id, 1, "stdout")) is is_kept
+
+
+def test_output_gives_way_when_its_disk_is_short(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    archive = OutputRetention(tmp_path / "output")
+    for age_s in range(10):
+        _keep(archive, tmp_path, new_key(), age_s)
+    disk = SimpleNamespace(free=2 << 30)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: disk)
+    assert not archive.is_too_large(1 << 30)
+    disk.free = 0
+    assert archive.is_too_large(1 << 30)
+    archive.sweep(0.0, 100.0, 1 << 30)
+    assert len(os.listdir(tmp_path / "output")) == 4
+    disk.free = 6 * 40_960
+    assert not archive.is_too_large(1 << 30)

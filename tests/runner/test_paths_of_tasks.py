@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from taskd.core.tasks.spec import Outcome
+from taskd.core.tasks.spec import Outcome, SubmitDir
 from tests.support.asking import AskingFiles, asking_files
 from tests.support.stage import USER, Stage, needs_root, open_directory
 
@@ -54,7 +54,7 @@ async def test_root_resolves_no_path_of_a_task(stage: Stage, files: AskingFiles)
     runs: list[tuple[Outcome, tuple[str, ...], dict[str, Any]]] = [
         (Outcome.OK, ("./program",), {"cwd": place}),
         (Outcome.OK, (f"{place}/program",), {}),
-        (Outcome.OK, ("true",), {"owner": USER, "submit_dir": (place, 1)}),
+        (Outcome.OK, ("true",), {"owner": USER, "submit_dir": SubmitDir(place, 1)}),
         (Outcome.OK, ("program",), {"env": {"PATH": f"{place}:/bin"}}),
         (Outcome.SPAWN_FAILED, ("./missing",), {"cwd": place}),
         (Outcome.SPAWN_FAILED, (f"{place}/missing",), {}),

@@ -9,8 +9,8 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from taskd.supervisor import sessions
-from taskd.supervisor.sessions import OpenRequest, Sessions
+from taskd.supervisor.shim import sessions
+from taskd.supervisor.shim.sessions import OpenRequest, Sessions
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="a socket of another user takes root")
 

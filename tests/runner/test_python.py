@@ -18,7 +18,7 @@ import pytest
 import pytest_asyncio
 
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import Outcome, TaskSpec
+from taskd.core.tasks.spec import Outcome, SubmitDir, TaskSpec
 from taskd.protocol.messages import AttemptKey
 from taskd.runner import python
 from taskd.runner.base import WorkerContext
@@ -79,7 +79,6 @@ async def stage(request: pytest.FixtureRequest, directory: Path) -> AsyncIterato
 
 
 @pytest.mark.asyncio
-@pytest.mark.slow
 @pytest.mark.usefixtures("quick_hangs")
 async def test_a_process_that_takes_no_call_is_replaced_and_a_busy_one_is_not(stage: PythonStage) -> None:
     pid = await stage.pid()
@@ -128,8 +127,20 @@ async def test_only_tasks_of_one_kind_share_a_process(stage: PythonStage, monkey
 
 
 @pytest.mark.asyncio
+async def test_a_function_gets_a_copy_of_the_results_of_earlier_tasks(stage: PythonStage, directory: Path) -> None:
+    (original := directory / "results").write_text("one\n")
+    params = {"python": PYTHON, "work": work("(path := __import__('os').environ['TASKD_INPUTS'], open(path).read())")}
+    spec = TaskSpec("python", params=msgspec.json.encode(params), env={"TASKD_INPUTS": str(original)})
+    descriptor = os.open(original, os.O_RDONLY)
+    stage.kind.start_with_files(begin := Begin(new_key(), spec), [descriptor])
+    os.close(descriptor)
+    [(_, (path, text))] = outcomes(await stage.end_of(begin.key))
+    assert (path != str(original), text) == (True, "one\n")
+
+
+@pytest.mark.asyncio
 async def test_functions_run_in_the_submit_directory(stage: PythonStage, directory: Path) -> None:
-    here = str(directory), os.stat(directory).st_ino
+    here = SubmitDir(str(directory), os.stat(directory).st_ino)
     for owner, is_here in ((stage.supervisor.user, True), ("ben", False)):  # Ben may not be allowed to write there.
         [found] = await stage.values("__import__('os').getcwd()", submit_dir=here, owner=owner)
         assert (found == str(directory)) is is_here

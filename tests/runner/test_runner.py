@@ -16,7 +16,7 @@ from taskd.protocol.messages import AttemptKey
 from taskd.runner.base import PATH_DEFAULT, EndBuffer, WorkerContext, base_environment, ended
 from taskd.runner.output.output import Output
 from taskd.runner.runner import Runner
-from taskd.supervisor.task_files import AttemptDirectory
+from taskd.supervisor.shim.task_files import AttemptDirectory
 from tests.support.stage import new_key, own_children, supervisor_client
 
 

@@ -225,7 +225,8 @@ async def test_a_delivery_that_is_ended_names_its_files(stage, files):
     stage.kind.end_delivery(EndDelivery(key, "somebody is in a hurry"))
     end = await stage.end_of(key)
     assert (end.outcome, end.report.exit_code, end.error.type) == (Outcome.PREEMPTED, 0, "FilesLost")
-    assert end.report.warnings == ("2 files (19.5KiB), among them result, are lost, because somebody is in a hurry",)
+    (warning,) = end.report.warnings
+    assert warning == "2 files (19.5KiB), among them result, are only on the worker, because somebody is in a hurry"
 
 
 async def test_the_store_is_asked_before_a_huge_file_is_read(stage, files):

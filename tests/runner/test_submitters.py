@@ -15,12 +15,13 @@ import msgspec
 import pytest
 
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import Outcome, TaskSpec
+from taskd.core.tasks.spec import NOT_MOUNTED, Outcome, SubmitDir, TaskSpec
 from taskd.errors import ConfigError
 from taskd.runner.base import PATH_DEFAULT, WorkerContext, base_environment
 from taskd.runner.commands import CommandRunner
 from taskd.runner.python import PythonRunner
 from taskd.runner.supervisor_client import SupervisorClient
+from taskd.supervisor.machine_check import MACHINE_ERROR
 from taskd.supervisor.main import SUBMITTER, SupervisorSettings
 from taskd.supervisor.messages import Configure, Connect
 from taskd.version import VERSION
@@ -51,7 +52,7 @@ async def lab() -> AsyncIterator[LabStage]:
 
 
 def place(path: Path) -> dict[str, Any]:
-    return {"submit_dir": (str(path), path.stat().st_ino)}
+    return {"submit_dir": SubmitDir(str(path), path.stat().st_ino, path.stat().st_uid)}
 
 
 @needs_root
@@ -83,10 +84,34 @@ async def test_a_function_runs_as_its_submitter(lab: LabStage) -> None:
 async def test_another_directory_of_the_same_name_is_not_taken_for_it(lab: LabStage) -> None:
     closed = lab.place.directory / "closed"
     closed.mkdir(0o700)
-    path, inode = place(lab.place.directory)["submit_dir"]
-    for there in ((path, inode + 1), ("/nowhere", inode), (str(closed), closed.stat().st_ino), ("\0", 1)):
+    own = place(lab.place.directory)["submit_dir"]
+    others = own._replace(inode=own.inode + 1), own._replace(path="/nowhere"), own._replace(path="\0")
+    for there in (*others, place(closed)["submit_dir"]):
         end = await lab.run(shell="test $PWD = $TASKD_TASK_DIR", owner=USER, submit_dir=there)
         assert (end.outcome, end.report.missed_submit_dir) == (Outcome.OK, True), there
+        assert "ran in a private directory" in end.report.warnings[0]
+        end = await lab.run("echo", "it ran", owner=USER, submit_dir=there._replace(is_required=True))
+        assert (end.outcome, end.error.type, end.stdout) == (Outcome.SPAWN_FAILED, NOT_MOUNTED, ""), there
+        assert there.path in end.error.message
+
+
+@needs_root
+async def test_another_user_cannot_choose_the_directory_by_its_inode_number(lab: LabStage) -> None:
+    planted = lab.place.directory / "planted"
+    planted.mkdir()
+    os.chown(planted, pwd.getpwnam(FIXED_USER).pw_uid, -1)
+    submitted_in = SubmitDir(str(planted), planted.stat().st_ino, pwd.getpwnam(USER).pw_uid)
+    end = await lab.run(shell="test $PWD = $TASKD_TASK_DIR", owner=USER, submit_dir=submitted_in)
+    assert (end.outcome, end.report.missed_submit_dir) == (Outcome.OK, True)
+    end = await lab.run("pwd", owner=USER, **place(planted))
+    assert end.stdout == f"{planted}\n", "a colleague's directory works, if the task was submitted there"
+
+
+@needs_root
+async def test_a_state_directory_that_tasks_cannot_enter_is_the_fault_of_the_machine(lab: LabStage) -> None:
+    lab.place.directory.chmod(0o700)
+    end = await lab.run("true", owner=USER)
+    assert (end.outcome, end.error.type) == (Outcome.SPAWN_FAILED, MACHINE_ERROR)
 
 
 @needs_root
@@ -133,5 +158,8 @@ async def test_a_worker_of_one_user_starts_only_that_users_commands_there(tmp_pa
     async with Stage(tmp_path / "worker") as stage:
         mine = await stage.run("pwd", owner=me, **place(tmp_path))
         other = await stage.run("pwd", owner="alice", **place(tmp_path))
+        wrote = await stage.run("touch", "answer.txt", owner="alice", **place(tmp_path))
     assert (mine.stdout.strip(), mine.report.missed_submit_dir) == (str(tmp_path), False)
     assert (other.stdout.strip() != str(tmp_path), other.report.missed_submit_dir) == (True, True)
+    assert (mine.report.warnings, other.report.warnings) == ((), ())
+    assert (wrote.report.left.count, wrote.report.left.is_notable) == (1, True)

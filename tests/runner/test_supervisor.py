@@ -184,16 +184,17 @@ async def test_an_attempt_whose_shim_is_killed_or_stopped_ends_with_all_its_proc
         other = stage.start(shell=WAITS)
         other_pid = await stage.follow(other).line()
         for number in (signal.SIGKILL, signal.SIGSTOP):
-            key = stage.start(shell=f"{HIDDEN} echo $$ $PWD; touch left; exec env -i sleep 1000")
+            key = stage.start(shell=f"{HIDDEN} touch left; echo $$ $PWD $TMPDIR; exec env -i sleep 1000")
             follower = stage.follow(key)
-            hidden, (pid, private) = await follower.line(), (await follower.line()).split()
+            hidden, (pid, private, temporary) = await follower.line(), (await follower.line()).split()
             os.kill(parent_of(int(pid)), number)
             end = await stage.end_of(key)
             assert (end.outcome, end.error.type) == (Outcome.LOST, "ShimLost")
             assert f"signal {number.value} " in end.error.message
             assert not is_there(int(hidden))
             assert not is_there(int(pid))
-            await until(lambda private=private: not os.path.exists(os.path.dirname(private)))
+            await until(lambda temporary=temporary: not os.path.exists(os.path.dirname(temporary)))
+            assert "left" in os.listdir(private)
             await follower.close()
         let_go(other_pid, 7)
         assert (await stage.end_of(other)).report.exit_code == 7

@@ -19,8 +19,8 @@ from taskd.supervisor.machine_check import MACHINE_ERROR
 from tests.support.stage import Stage, until
 
 # What a supervisor needs to start a process. After a change of these types, raise PROTOCOL, and write both here.
-STARTING = msg.Configure | msg.StartProcess, msg.CommandLine
-STARTING_CHECKSUM = {9: 618119789}
+STARTING = msg.Configure | msg.StartProcess, msg.CommandLine, msg.ReadRequest
+STARTING_CHECKSUM = {11: 115898323}
 
 # The messages about tasks that are running, with their fields in order. Only add names at the ends.
 FIELDS = {

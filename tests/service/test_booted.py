@@ -29,7 +29,7 @@ PROCESSES = "grep -lsz '[t]askd' /proc/[0-9]*/cmdline"
 # Whatever has the name of the package, beside the journal, and systemd's own files of units that ran.
 TRACES = (
     "find / -xdev \\( -path /proc -o -path /mnt -o -path /run/systemd -o -path /var/log "
-    "-o -path /root/.cache \\) -prune "
+    "-o -path /root/.cache -o -path '/home/*/.cache' \\) -prune "
     "-o -name '*taskd*' -print"
 )
 CONFIG = "/etc/taskd/taskd.toml"
@@ -38,7 +38,6 @@ NEWER = f"9{VERSION[1:]}"
 
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.skipif(bool(why_not()), reason=why_not()),
     pytest.mark.timeout(1200),  # The first time, a Debian is fetched.
 ]
@@ -63,7 +62,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
     booted = Machine(root, shared)
     try:
         booted.run("dpkg -i /mnt/*.deb")
-        booted.run("useradd --groups taskd anna && useradd bert")
+        booted.run("useradd --create-home --groups taskd anna && useradd bert")
         yield booted
     finally:
         booted.power_off()
@@ -161,7 +160,7 @@ def test_only_members_of_the_group_may_use_the_service(machine: Machine) -> None
 
 
 def test_tasks_of_one_user_cannot_reach_those_of_another(machine: Machine) -> None:
-    machine.run("useradd --groups taskd carl")
+    machine.run("useradd --create-home --groups taskd carl")
     work = "echo cached > $HOME/cache; echo private > data; echo $$ $PWD $HOME $TMPDIR $PPID; exec sleep 1000"
     task = machine.run(f"runuser -u anna -- taskd submit -q --cpus 0.1 --env TOKEN=hidden --shell '{work}'")
     pid, directory, home, temporary, shim = machine.until(f"taskd logs {task} | grep /").split()
@@ -212,13 +211,13 @@ def test_a_task_submits_as_its_owner_and_never_as_an_administrator(machine: Mach
 
 
 def test_a_user_that_was_freed_keeps_nothing_of_its_owner(machine: Machine) -> None:
-    leave = "for at in $HOME /tmp /dev/shm /run/lock; do touch $at/secret; done; ipcmk -M 100 >/dev/null; id -un"
+    leave = "for at in $HOME /tmp /dev/shm /run/lock .; do touch $at/secret; done; ipcmk -M 100 >/dev/null; id -un"
     user = machine.run(f"runuser -u carl -- taskd run --shell '{leave}'")
     assert {"user": user, "owner": "carl", "origin": "scheduler"} in json.loads(
         machine.run("taskd service users --json")
     )
     machine.until(f"taskd service free-user {user}")  # Its shim stays for some seconds.
-    machine.run("useradd --groups taskd dora")
+    machine.run("useradd --create-home --groups taskd dora")
     assert machine.run(f"find /var/lib/taskd-tasks -user {user}") == ""
     look = "id -un; find $HOME /tmp /dev/shm /run/lock -name secret; tail -n +2 /proc/sysvipc/shm"
     assert machine.run(f"runuser -u dora -- taskd run --shell '{look}'") == user
@@ -233,6 +232,11 @@ def test_an_http_task_connects_as_the_user_of_its_owner(machine: Machine) -> Non
         caller = json.loads(machine.run(f"taskd show {task} --json"))["result"]
         assert caller == int(machine.run(f"runuser -u {user} -- taskd run -- id -u"))
     machine.run("systemctl stop service")
+
+
+def test_only_the_worker_and_its_tasks_wait_for_file_servers(machine: Machine) -> None:
+    for unit, waits in (("taskd-tasks", True), ("taskd@worker", True), ("taskd@scheduler", False)):
+        assert ("remote-fs.target" in machine.run(f"systemctl show --property After {unit}")) is waits
 
 
 def test_submitters_cannot_read_secrets(machine: Machine) -> None:
@@ -251,6 +255,25 @@ def test_the_journal_has_levels_and_no_times_of_its_own(machine: Machine) -> Non
     machine.run("journalctl -u taskd@scheduler -o json | grep 'info leading' | grep -q '\"PRIORITY\":\"6\"'")
     warnings = machine.run("journalctl -u taskd@scheduler -u taskd@worker -u taskd-tasks -q -p warning -o cat")
     assert [line for line in warnings.splitlines() if "waiting for the cluster key" not in line] == []
+
+
+def test_only_its_owner_reaches_a_kept_directory(machine: Machine) -> None:
+    work = "seq 100000 > data; chmod 777 . .. data; pwd"
+    directory = machine.run(f"runuser -u anna -- taskd run --shell '{work}'")
+    task = json.loads(machine.run("runuser -u anna -- taskd show last --json"))["id"]
+    for user in ("carl", "root"):
+        for attack in (f"fetch {task} data", f"exec {task} -- cat data", f"clean {task}"):
+            assert "belongs to anna" in machine.fails(f"cd ~{user} && runuser -u {user} -- taskd {attack} </dev/null")
+    for user in ("carl", "taskd"):
+        assert "Permission denied" in machine.fails(f"runuser -u {user} -- cat {directory}/data")
+    machine.run(f"runuser -u carl -- taskd run -- ln -s {directory} {directory}/data .")
+    for pattern in ("data", "work/data", f"../../{Path(directory).parent.name}/work/data"):
+        machine.fails(f"cd ~carl && runuser -u carl -- taskd fetch last {pattern}")
+    assert machine.run("find ~carl -name data") == ""
+    machine.run("systemctl restart taskd-tasks")
+    machine.until(f"cd ~anna && runuser -u anna -- taskd fetch {task} data")
+    machine.run("seq 100000 | cmp - ~anna/data")
+    assert machine.run(f"runuser -u anna -- taskd exec {task} -- tail -1 data </dev/null") == "100000"
 
 
 @pytest.fixture

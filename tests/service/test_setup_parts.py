@@ -4,18 +4,24 @@ from __future__ import annotations
 
 import os
 import platform
+import pwd
 import subprocess
 import sys
 import tomllib
 from pathlib import Path
+from types import SimpleNamespace
+from typing import cast
 
 import pytest
 from msgspec.structs import replace
 
+from taskd.deploy.add import _settings_of
+from taskd.deploy.machine import ManagedMachine
 from taskd.deploy.machine_facts import survey
 from taskd.deploy.program import Program
 from taskd.deploy.shell import MachineFailed, MachineShell
 from taskd.errors import ConfigError
+from taskd.install import takeover
 from taskd.install.key_file import check_same_cluster, store_key
 from taskd.install.settings_file import change_settings
 from taskd.install.steps import Steps
@@ -35,6 +41,21 @@ def test_settings_are_changed_once_and_keep_their_comments_and_mode(tmp_path: Pa
     found = tomllib.loads(path.read_text())
     assert (found["network"]["join"], found["worker"]["task_user"]) == (["mine", "lab1:7710"], "self")
     assert ("# my own" in path.read_text(), path.stat().st_mode & 0o777) == (True, 0o640)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can take over the cluster of a user")
+@pytest.mark.parametrize("obstacle", ["", "dry run", "worker key", "other machine"])
+def test_a_take_over_deletes_the_key_of_the_user_if_nothing_needs_it(tmp_path: Path, obstacle: str) -> None:
+    user = pwd.struct_passwd(("anna", "x", 0, 0, "", str(tmp_path), "/bin/sh"))
+    keys = Keys(SchedulerKey.generate())
+    own, copy = tmp_path / ".config/taskd/cluster.key", tmp_path / "cluster.key"
+    own.parent.mkdir(parents=True)
+    store_key(own, keys)
+    store_key(copy, keys.of_workers() if obstacle == "worker key" else keys)
+    if obstacle == "other machine":
+        Path(takeover.places_of(user).state).with_name("lab2").mkdir(parents=True)
+    takeover.delete_key(Steps(Path("/"), obstacle == "dry run", lambda line: None), user, copy)
+    assert own.exists() == bool(obstacle)
 
 
 def test_a_key_is_replaced_only_by_the_next_key_of_its_cluster(tmp_path: Path) -> None:
@@ -71,7 +92,6 @@ def test_a_machine_that_cannot_run_a_copy_gets_a_bundle_or_is_refused() -> None:
             program.bundle_for(facts, sys.executable)
 
 
-@pytest.mark.slow
 def test_a_copy_runs_by_itself_and_a_torn_copy_leaves_nothing(tmp_path: Path) -> None:
     program = Program()
     script = program.unpack_script(str(tmp_path / "programs"), os.path.realpath(sys.executable))
@@ -81,3 +101,16 @@ def test_a_copy_runs_by_itself_and_a_torn_copy_leaves_nothing(tmp_path: Path) ->
     MachineShell().run(script, program.archive())
     said = subprocess.check_output([tmp_path / "programs" / program.name / "taskd", "--version"], env={}, text=True)
     assert said == f"taskd {VERSION}\n"
+
+
+def test_node_add_reads_the_settings_of_the_systems_service_as_root(tmp_path: Path) -> None:
+    """The user who types the command may be unable to read them."""
+    closed = tmp_path / "taskd.toml"
+    closed.write_text('[node]\ncluster = "lab"\n[network]\nlisten = [":7800"]')
+
+    def as_root(*words: str) -> str:
+        return subprocess.check_output([sys.executable, "-m", "taskd", *words, "--config", closed], text=True)
+
+    found = _settings_of(cast("ManagedMachine", SimpleNamespace(scope="system", taskd=as_root)))
+    assert (found["node.cluster"], found["worker.task_user"]) == ("lab", "")
+    assert found["network.listen"][0].endswith(":7800")

@@ -154,7 +154,7 @@ class Relay:
         call = self._last_call
         self._serving[call] = (wish, origin)
         if wish.kind == "cancel":
-            return self.host.tell(ev.CancelRequested(call, wish.ids))
+            return self.host.tell(ev.CancelRequested(call, wish.ids, user=("root", "admin")[wish.number % 2]))
         if wish.kind in ("requeue", "signal", "enter"):
             tasks = self.host.node.scheduler.task_cache.tasks if self.host.node.scheduler is not None else {}
             keys = [key for task_id in wish.ids if task_id in tasks and (key := tasks[task_id].key) is not None]

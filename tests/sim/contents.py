@@ -17,12 +17,15 @@ from taskd.core.tasks.spec import (
     RESULT_BYTES_MAX,
     Backoff,
     ErrorInfo,
+    ExecTarget,
     FilesSpec,
     HttpCall,
+    LeftFiles,
     Notification,
     Outcome,
     Report,
     ReturnedFiles,
+    SubmitDir,
     TaskSpec,
     encode,
 )
@@ -51,12 +54,13 @@ FIELDS: dict[str, Any] = {
     "secrets": {"TOKEN": "token"},
     "files": FilesSpec((ARCHIVE,), ("out-{}",), resume=True),
     "input": b"\xc2",
-    "submit_dir": ("/home/ann", 7),
+    "submit_dir": SubmitDir("/home/ann", 7, 1000, is_required=True),
     "umask": 0o22,
     "many": True,
     "notify": Notification("json://localhost"),
     "terminal": True,
     "port": True,
+    "exec_of": ExecTarget(bytes(16), "1.1.1.1.1.00"),
 }
 
 
@@ -66,7 +70,7 @@ def _nested(depth: int) -> bytes:
 
 SMALL_REPORTS = (
     encode(Report(exit_code=0, result=b"7", stdout_tail=b"done")),
-    encode(Report(files=ReturnedFiles(ARCHIVE, 1, 1))),
+    encode(Report(files=ReturnedFiles(ARCHIVE, 1, 1), left=LeftFiles(3, 9, 5, is_notable=True))),
     encode(Report(error=ErrorInfo("ValueError"), retry_after_s=0.1)),
     _nested(RESULT_DEPTH_MAX),
 )

@@ -13,7 +13,17 @@ from taskd.core import events as ev
 from taskd.core.tasks.arrays import array_prefix_of, is_array, is_entry, number_of
 from taskd.core.tasks.backlog import Backlog, BacklogLoader, Parts
 from taskd.core.tasks.spec import TaskState
-from taskd.protocol.messages import AttemptEnded, AttemptKey, CommitId, MetadataRow, NodeRow, TaskRow, Term
+from taskd.protocol.messages import (
+    AttemptEnded,
+    AttemptKey,
+    CommitId,
+    MetadataKey,
+    MetadataRow,
+    NodeRow,
+    TaskRow,
+    Term,
+    decode_node,
+)
 
 T = TypeVar("T")
 
@@ -26,18 +36,21 @@ class Database:
         self.page = page
         self.term: Term | None = None
         self.rows: dict[bytes, TaskRow] = {}
-        self.nodes: dict[int, NodeRow] = {}
-        self.metadata: dict[tuple[str, str, str], MetadataRow] = {}
+        self.metadata: dict[MetadataKey, MetadataRow] = {}
         self.version_vector: dict[Term, int] = {}
         self.last_purge: CommitId | None = None
         self.has_unreplicated = False
+
+    @property
+    def nodes(self) -> dict[int, NodeRow]:
+        return {int(row.name): decode_node(row.value) for row in self.metadata.values() if row.kind == "node"}
 
     def copy(self) -> Database:
         """As a backup has it: the same store, as it is now."""
         twin = Database(self.store_id, self.page)
         twin.term, twin.last_purge = self.term, self.last_purge
         twin.has_unreplicated, twin.metadata = self.has_unreplicated, self.metadata.copy()
-        twin.rows, twin.nodes, twin.version_vector = self.rows.copy(), self.nodes.copy(), self.version_vector.copy()
+        twin.rows, twin.version_vector = self.rows.copy(), self.version_vector.copy()
         return twin
 
     def write(self, commit: fx.Commit) -> None:
@@ -45,9 +58,8 @@ class Database:
         rows = self.rows
         if commit.term is not None:
             self.term = commit.term
-        for row in commit.nodes:
-            self.nodes[row.node_id] = row
-        self.metadata.update((metadata.key, metadata) for metadata in commit.metadata)
+        for row in commit.metadata:
+            row.apply_to(self.metadata)
         for new in commit.inserted:
             assert new.id not in rows, "a task is inserted twice"
             rows[new.id] = new
@@ -84,8 +96,8 @@ class Database:
         """What the daemon reads at start."""
         commit_ids = [CommitId(term, lsn) for term, lsn in self.version_vector.items()]
         is_empty = not self.version_vector and (self.has_unreplicated or not self.rows)
-        nodes, metadata = list(self.nodes.values()), list(self.metadata.values())
-        return ev.Loaded(self.term, commit_ids, nodes, self.last_purge, is_empty, self.has_unreplicated, metadata)
+        metadata = list(self.metadata.values())
+        return ev.Loaded(self.term, commit_ids, self.last_purge, is_empty, self.has_unreplicated, metadata)
 
     def read(self, effect: fx.Read) -> ev.ReadDone:
         """Answer a reading as of now."""

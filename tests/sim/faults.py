@@ -24,9 +24,10 @@ FAULTS: dict[str, tuple[Fault, float]] = {}
 
 OF_OWN_DISKS = ("failed_commit", "failed_read", "full_disk", "low_disk", "wiped_disk", "old_copy", "impostor")
 
-LATER = ("poison", "skew", "clock_leap", "broken_worker")
+LATER = ("poison", "skew", "clock_leap", "long_absence", "broken_worker")
 """Faults that are not struck from here: tasks that take their worker down, clocks wrong from the start or by years
-(clocks.py), and workers on which no program starts (placement.py)."""
+(clocks.py), schedulers that stay away for months (absences.py), and workers on which no program starts
+(placement.py)."""
 
 
 def fault(weight: float) -> Callable[[Fault], Fault]:

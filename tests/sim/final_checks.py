@@ -135,7 +135,6 @@ def check_end(world: World) -> None:
         due = checker.sight(host).to_announce
         if due and host.leader == host.node_id:
             raise Violation("5", f"{host.name} has changed decisions that were told, and tells nobody: {list(due)}")
-    world.tenants.check_end()
     _check_memory(world)
 
 

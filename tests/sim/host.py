@@ -62,6 +62,7 @@ class Host:
         self.stopped_for_s: float | None = 0.0  # by an operator, when it stops in good order
         self.installed_protocol = msg.PROTOCOL_VERSION  # of the next start
         self.is_retired = False  # never to be started again
+        self.is_absent = False  # switched off for months
         self.base_s = random.uniform(0.0, 1e6)  # of the monotonic clock
         self.skew_s = 0.0
         self.commit_s = 0.002  # how long a commit takes
@@ -164,7 +165,7 @@ class Host:
 
     def start(self) -> None:
         """Start the daemon on what is on the disk."""
-        if self.is_up:
+        if self.is_up or self.is_absent:
             return
         world, random = self.world, self.world.engine.random
         self.is_up, self.is_off, self.is_starting = True, False, False
@@ -534,9 +535,11 @@ class Host:
 
     def _announce(self, effect: fx.Announce) -> None:
         self.world.checker.on_announced(self, effect.changes)
+        self.world.results.ask(self, [change.id for change in effect.changes])
 
     def _announce_rows(self, effect: fx.AnnounceRows) -> None:
         self.world.checker.on_rows_announced(self, effect.rows)
+        self.world.results.ask(self, [row.id for row in effect.rows])
 
     def _superseded(self, effect: fx.Superseded) -> None:
         self.world.checker.on_superseded(self, effect)

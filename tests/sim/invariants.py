@@ -23,6 +23,7 @@ from tests.sim.rows import incoherence, is_final, key_of, missing_in, rank, reco
 from tests.sim.sweep_rules import SweepRules
 from tests.sim.trace_format import short
 from tests.sim.violation import Violation
+from tests.sim.work import SHARED_LOSS
 
 if TYPE_CHECKING:
     from tests.sim.clients import Wish
@@ -114,6 +115,7 @@ class InvariantChecker:
         self.sights: dict[int, Sight] = {}
         self.commit_ids: dict[int, CommitId | None] = {}  # by host: of the commit that is on its way to the disk
         self.minted: dict[AttemptKey, int] = {}  # for which worker
+        self.alone: set[AttemptKey] = set()  # attempts that must not share a process
         self.closed: dict[AttemptKey, CommitId] = {}  # by which commit an attempt first ended
         self.let_in: dict[bytes, None] = {}  # tasks that some leader took for ready
         self.begun: dict[AttemptKey, int] = {}
@@ -205,7 +207,6 @@ class InvariantChecker:
             ):
                 self.excused[task_id] = None
         self.gone.pop(old, None)
-        self.world.tenants.lost_a_disk = True
 
     # -- Disks ---------------------------------------------------------------------------------------------------------
 
@@ -341,6 +342,8 @@ class InvariantChecker:
                 raise Violation("3", f"{host.name} has {short(row.id)} run again, and on_lost is fail")
             if spec.on_lost == "fail":
                 self._check_first_run(host, row, commit_id)
+            if old is not None and any(it.reason == SHARED_LOSS.message for it in record_of(old.record).attempts):
+                self.alone.add(key)
             self.minted[key] = attempt.worker
         is_taken_for_ready = (
             old is not None and old.state in HELD_BACK and row.state in (TaskState.QUEUED, TaskState.OPEN)
@@ -395,10 +398,7 @@ class InvariantChecker:
 
     def before_write(self, host: Host, commit: fx.Commit) -> Before:
         """What stands where the commit will write."""
-        for node in commit.nodes:
-            known = host.database.nodes.get(node.node_id)
-            if known is not None and node.roles and not known.roles and node.seen_s <= known.seen_s:
-                raise Violation("8", f"{host.name} brings node {node.node_id} back, which was forgotten after that")
+        self.world.absences.before_write(host, commit, self.commit_ids.get(host.index))
         rows = host.database.rows
         changed: dict[bytes, TaskRow | None] = {}
         for row in (*commit.inserted, *commit.updated, *commit.taken):
@@ -415,6 +415,7 @@ class InvariantChecker:
         greatest, changed, greatest_seen = before
         self._check_term(host, commit, greatest)
         own_dot = self.commit_ids.get(host.index)
+        self.world.absences.after_write(host)
         gone = self.gone.setdefault(database, {})
         for task_id in commit.purged:
             gone[task_id] = greatest_seen
@@ -422,6 +423,8 @@ class InvariantChecker:
             if task_id in self.reborn:
                 continue
             new = database.rows.get(task_id)
+            if new is not None and new is not old:
+                self.world.results.on_row_written(host, new)
             if new is None:
                 if old is not None and task_id not in self.purged:
                     raise Violation("8", f"{short(task_id)} vanishes at {host.name}, and nobody purged it")
@@ -786,6 +789,8 @@ class InvariantChecker:
             raise Violation("4", f"{host.name} begins {key} of a leader below its greatest term")
         if begin.spec.origin == "worker" and (host.is_scheduler or SUBMITTERS_LABEL in host.offer.labels):
             raise Violation("12", f"{host.name} keeps such tasks away and begins {key}, which came in at a worker")
+        if key in self.alone and not begin.spec.runs_alone:
+            raise Violation("36", f"{host.name} lets {key} share a process, although it was lost with one")
         self._check_room(host, begin.spec)
         self.begun[key] = host.node_id
         self._begun_counts[key.task_id] += 1

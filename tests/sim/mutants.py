@@ -373,7 +373,7 @@ def streams_half_of_a_commit(patch: Patch) -> None:
 
     def half(term: msg.Term, commit: fx.Commit, lsn: int, outbox: Outbox) -> list[msg.Replicate]:
         updated = commit.updated[:-1] if len(commit.updated) > 1 else commit.updated
-        return parts(term, fx.Commit(commit.seq, commit.term, commit.inserted, updated, commit.nodes), lsn, outbox)
+        return parts(term, replace(commit, updated=updated), lsn, outbox)
 
     patch.set(standbys_module, "_parts", half)
 
@@ -384,10 +384,7 @@ def streams_no_purges(patch: Patch) -> None:
     parts = standbys_module._parts
 
     def keeping(term: msg.Term, commit: fx.Commit, lsn: int, outbox: Outbox) -> list[msg.Replicate]:
-        return [
-            msg.Replicate(part.term, part.lsn, part.rows, part.nodes, (), part.version_vector, part.is_last)
-            for part in parts(term, commit, lsn, outbox)
-        ]
+        return [replace(part, purged=()) for part in parts(term, commit, lsn, outbox)]
 
     patch.set(standbys_module, "_parts", keeping)
 
@@ -435,15 +432,15 @@ def trusts_the_count(patch: Patch) -> None:
 @mutant
 def joins_the_count_without_its_stamps(patch: Patch) -> None:
     """A merge takes the greater count of seconds, and keeps the stamps that were made under the lesser count."""
-    learn = metadata_module.MetadataTable.learn
+    merge = metadata_module.MetadataTable.merge
 
-    def mixing(table: metadata_module.MetadataTable, rows: Any) -> list[msg.MetadataRow]:
+    def mixing(table: metadata_module.MetadataTable, rows: Any, theirs: Any) -> list[msg.MetadataRow]:
         ours = table.get("mark", "", COUNT)
-        if ours is not None and table._outbox.lsn:
-            rows = [replace(row, value=ours.value) if row.key == ours.key else row for row in rows]
-        return learn(table, rows)
+        if ours is not None and ours.key in rows:
+            rows[ours.key] = replace(rows[ours.key], value=ours.value)
+        return merge(table, rows, theirs)
 
-    patch.set(metadata_module.MetadataTable, "learn", mixing)
+    patch.set(metadata_module.MetadataTable, "merge", mixing)
 
 
 @mutant
@@ -589,6 +586,18 @@ def forgets_the_wish_to_cancel(patch: Patch) -> None:
 
 
 @mutant
+def forgets_who_has_cancelled(patch: Patch) -> None:
+    """The join drops the name of the administrator."""
+    join = join_module.join
+
+    def forgetful(mine: msg.TaskRow, theirs: msg.TaskRow, commit_id: msg.CommitId) -> msg.TaskRow:
+        joined = join(mine, theirs, commit_id)
+        return replace(joined, record=encode(replace(decode_record(joined.record), cancelled_by="")))
+
+    patch.set(merger_module, "join", forgetful)
+
+
+@mutant
 def forgets_retries(patch: Patch) -> None:
     """The join takes one side's word for whether a task was retried."""
     join = join_module.join
@@ -597,6 +606,19 @@ def forgets_retries(patch: Patch) -> None:
         return replace(join(mine, theirs, commit_id), retried_as=min(mine.retried_as, theirs.retried_as))
 
     patch.set(merger_module, "join", forgetful)
+
+
+@mutant
+def shares_a_process_again(patch: Patch) -> None:
+    """A leader that reads a call from its disk does not see that the call has to run alone."""
+    from_row = Task.from_row
+
+    def forgetful(row: msg.TaskRow) -> Task:
+        task = from_row(row)
+        task.spec = replace(task.spec, runs_alone=False)
+        return task
+
+    patch.set(Task, "from_row", staticmethod(forgetful))
 
 
 @mutant
@@ -822,7 +844,7 @@ def throws_late_successes_away(patch: Patch) -> None:
 def cancels_while_it_runs(patch: Patch) -> None:
     """A task is called cancelled with an attempt still open."""
 
-    def hasty(lifecycle: TaskLifecycle, task: Any, now_s: float) -> None:
+    def hasty(lifecycle: TaskLifecycle, task: Any, now_s: float, user: str = "") -> None:
         if not task.record.cancel_wanted:
             task.record.cancel_wanted = True
             if task.key is not None:
@@ -1165,12 +1187,66 @@ def takes_a_drained_scheduler_for_a_worker(patch: Patch) -> None:
 @mutant
 def brings_forgotten_nodes_back(patch: Patch) -> None:
     """What another scheduler remembers of a node counts, however old it is."""
+    wins = metadata_module._wins
+    patch.set(metadata_module, "_wins", lambda row, other: row.kind == "node" or wins(row, other))
 
-    def careless(nodes: KnownNodes, row: msg.NodeRow) -> bool:
-        nodes.write(row)
-        return True
 
-    patch.set(KnownNodes, "learn", careless)
+@mutant
+def takes_removed_rows_back(patch: Patch) -> None:
+    """A merge takes every queue, schedule and node that it lacks."""
+    join = metadata_module._join
+    patch.set(metadata_module, "_join", lambda mine, other, *known: join(mine, other, *known) if mine else other)
+
+
+@mutant
+def keeps_rows_that_others_have_removed(patch: Patch) -> None:
+    """A scheduler that returns and leads keeps the queues, schedules and nodes that the others lack."""
+    join = metadata_module._join
+    patch.set(metadata_module, "_join", lambda mine, other, *known: join(mine, other, *known) if other else mine)
+
+
+@mutant
+def standby_keeps_removed_rows(patch: Patch) -> None:
+    """A standby that catches up adds the leader's metadata to its own."""
+    write = Standby._write_metadata
+
+    def adding(standby: Standby, given_lsn: int) -> None:
+        standby._metadata_of_pages = standby._metadata._rows | standby._metadata_of_pages
+        write(standby, given_lsn)
+
+    patch.set(Standby, "_write_metadata", adding)
+
+
+@mutant
+def lets_a_change_undo_a_removal(patch: Patch) -> None:
+    """A removed row returns if a scheduler that missed the removal has changed the row."""
+    join = metadata_module._join
+
+    def by_last_change(mine: Any, other: Any, ours: Any, theirs: Any) -> Any:
+        if mine is None or other is None:
+            row, is_known = (mine, theirs) if other is None else (other, ours)
+            return None if is_known(row.commit_id) else row
+        return join(mine, other, ours, theirs)
+
+    patch.set(metadata_module, "_join", by_last_change)
+
+
+@mutant
+def trusts_standbys_that_seem_in_sync(patch: Patch) -> None:
+    """A result is not provisional although a standby has not acknowledged it, until the leader misses that standby."""
+    patch.set(StandbyTracker, "has", lambda standbys, node_id, commit_id: node_id in standbys.in_sync)
+
+
+@mutant
+def trusts_the_last_commit_of_the_leader(patch: Patch) -> None:
+    """A standby assumes that the leader's own disk has each commit that the leader has streamed."""
+    replicate = Standby.replicate
+
+    def trusting(standby: Standby, sender: int, message: msg.Replicate, now: float) -> None:
+        replicate(standby, sender, message, now)
+        standby.on_leader_idle()
+
+    patch.set(Standby, "replicate", trusting)
 
 
 @mutant

@@ -98,8 +98,20 @@ class Placement:
         self.broken.clear()
         if self.random.random() < 0.5:
             self.stream(is_short=self.random.random() < 0.3)
-        else:
+        elif not self._awaits_retired_worker():
             self.sweep(retries=self.random.choice((0, 1)))
+
+    def _awaits_retired_worker(self) -> bool:
+        """Whether a leader knows a worker only from another scheduler, and that worker will never come. An array waits
+        five minutes for such a worker before it uses a broken one."""
+        retired = {host.node_id for host in self.world.hosts if host.is_retired}
+        schedulers = (host.node.scheduler for host in self.world.leaders())
+        return any(
+            worker.info is None and worker.node_id in retired
+            for scheduler in schedulers
+            if scheduler is not None and scheduler.leader is not None
+            for worker in scheduler.leader.registry
+        )
 
     def stream(self, *, is_short: bool) -> None:
         """Tasks that need a whole worker come while small tasks keep all workers full, until these have started.

@@ -69,6 +69,10 @@ def missing_in(newer: TaskRow, older: TaskRow) -> str:
     new, old = record_of(newer.record), record_of(older.record)
     if old.cancel_wanted and not new.cancel_wanted:
         return "the wish to cancel"
+    if old.runs_alone and not new.runs_alone:
+        return "that it runs alone"
+    if old.cancelled_by > new.cancelled_by:
+        return f"that {old.cancelled_by} has cancelled it"
     if rank(older.state) > rank(newer.state):
         return f"the decision {TaskState(older.state).name}"
     attempts = {token_of(attempt): attempt for attempt in new.attempts}

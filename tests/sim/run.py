@@ -182,6 +182,8 @@ def draw_world(seed: int, *, is_traced: bool = False) -> World:
         world.schedules.draw(length_s)
     elif seed % 3 == 0:  # A leap would put the schedules off for years.
         world.clocks.draw(length_s)
+    elif seed % 5 < 2:
+        world.absences.draw(length_s)
     if seed % LARGE_EVERY == 33 and not world.plays_bytes:
         world.contents.draw_large(length_s)
     if seed % 4 >= 2:

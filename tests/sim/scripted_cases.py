@@ -246,6 +246,23 @@ def forgets_retries(world: World) -> None:
         submit(world, [host], [Plan()], retry_of=ids[0])
 
 
+@scripted_case("36")
+def shares_a_process_again(world: World) -> None:
+    """A call is lost with its shared process while its queue is paused. The next leader hands it out."""
+    s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
+    worker = world.add(11, "worker")
+    lead_and_follow(world, s1, s2)
+    worker.start()
+    ids = submit(world, [s1, s2], [Plan((2.0,), (Outcome.SIGNAL, Outcome.OK))], type="http")
+    wait_for_state(world, s2, ids, TaskState.RUNNING)
+    world.clients.set_queue("default", b'{"paused":true}')
+    wait_for_state(world, s2, ids, TaskState.QUEUED)
+    s1.kill()
+    wait_for_lead(world, s2)
+    world.clients.set_queue("default", b"")
+    wait_for_state(world, s2, ids, TaskState.SUCCEEDED)
+
+
 @scripted_case("5")
 def supersedes_without_a_word(world: World) -> None:
     """On one side of a cut a task succeeds. The other side cancels it, and leads when the cut is over."""
@@ -280,6 +297,12 @@ def forgets_the_wish_to_cancel(world: World) -> None:
     wait_for_state(world, s2, ids, TaskState.CANCELLING)
     wait_for_attempts(world, s1, task_id, 2)
     wait_for_state(world, s1, ids, TaskState.RUNNING)
+
+
+@scripted_case("7")
+def forgets_who_has_cancelled(world: World) -> None:
+    """An administrator cancels a task on one side of a cut, while it continues on the other side."""
+    forgets_the_wish_to_cancel(world)
 
 
 @scripted_case("8")
@@ -838,6 +861,90 @@ def brings_forgotten_nodes_back(world: World) -> None:
     submit(world, [s1], [Plan()])
     mend(world, s1, s2)
     until(world, lambda: not s1.database.nodes[11].roles, "the other scheduler has forgotten it too")
+
+
+def _miss_a_removal(world: World, away: Host, other: Host) -> None:
+    """One of two schedulers is off for months. Meanwhile a queue is removed, and later another queue is changed."""
+    key = ("queue", "", "gpu")
+    lead_and_follow(world, *sorted((away, other), key=lambda host: host.node_id))
+    world.clients.set_queue("gpu", b'{"paused":true}')
+    until(world, lambda: key in away.database.metadata and not world.clients.open_count, "both have the queue")
+    away.kill()
+    world.clients.set_queue("gpu", b"")
+    until(world, lambda: key not in other.database.metadata, "the queue is removed")
+    world.absences.let_months_pass(8)
+    world.clients.set_queue("ci", b'{"at_once":1}')
+    until(world, lambda: not world.clients.open_count, "another queue is changed")
+
+
+@scripted_case("34")
+def takes_removed_rows_back(world: World) -> None:
+    """The scheduler that has missed a removal leads alone for a moment. Then it follows the other one."""
+    s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
+    _miss_a_removal(world, s2, s1)
+    s1.kill()
+    s2.start()
+    wait_for_lead(world, s2)
+    s2.kill()
+    s1.start()
+    wait_for_lead(world, s1)
+
+
+@scripted_case("34")
+def keeps_rows_that_others_have_removed(world: World) -> None:
+    """The scheduler that has missed a removal returns alone, and leads. Then the other one follows it."""
+    s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
+    _miss_a_removal(world, s1, s2)
+    s2.kill()
+    s1.start()
+    wait_for_lead(world, s1)
+
+
+@scripted_case("34")
+def lets_a_change_undo_a_removal(world: World) -> None:
+    """The scheduler that has missed a removal returns alone, and changes the queue before it meets the other one."""
+    s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
+    _miss_a_removal(world, s1, s2)
+    s2.kill()
+    s1.start()
+    wait_for_lead(world, s1)
+    world.clients.set_queue("gpu", b'{"at_once":2}')
+    until(world, lambda: not world.clients.open_count, "the queue is changed")
+
+
+@scripted_case("35")
+def trusts_standbys_that_seem_in_sync(world: World) -> None:
+    """Of three schedulers one stops hearing the leader, and a task is cancelled. The other two fail, and it leads."""
+    s1, s2, s3 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2, 3))
+    worker = world.add(11, "worker")
+    lead_and_follow(world, s1, s2, s3)
+    ids = submit(world, [s1, s2, s3], [Plan()])
+    cut(world, s3, s1, s2)
+    world.clients.cancel(ids, host=s1)
+    wait_for_state(world, s2, ids, TaskState.CANCELLED)
+    wait(world, 0.5)
+    s1.kill()
+    s2.kill()
+    worker.start()
+    wait_for_state(world, s3, ids, TaskState.SUCCEEDED)
+
+
+@scripted_case("35")
+def trusts_the_last_commit_of_the_leader(world: World) -> None:
+    """A leader streams a cancel and dies before its own disk has it. Then the standby fails, and the leader returns."""
+    s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
+    worker = world.add(11, "worker")
+    lead_and_follow(world, s1, s2)
+    ids = submit(world, [s1, s2], [Plan()])
+    until(world, lambda: not world.clients.open_count, "the task is accepted")
+    s1.commit_s, s1.dies_at_commit, s1.is_absent = 0.5, "before", True
+    world.clients.cancel(ids, patience_s=0.0, host=s1)
+    until(world, lambda: not s1.is_up, "the leader dies")
+    s2.kill()
+    s1.commit_s, s1.is_absent = 0.002, False
+    s1.start()
+    worker.start()
+    wait_for_state(world, s1, ids, TaskState.SUCCEEDED)
 
 
 @scripted_case("9")

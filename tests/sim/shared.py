@@ -50,7 +50,7 @@ class SharedDatabase(Database):
     def go_back(self, before: Database) -> None:
         """Another server has taken over that lacks the last commits."""
         self.lost.append(self.copy())
-        for name in ("term", "rows", "nodes", "metadata", "version_vector", "last_purge"):
+        for name in ("term", "rows", "metadata", "version_vector", "last_purge"):
             setattr(self, name, getattr(before, name))
 
     def last_commit(self) -> CommitId:

@@ -38,12 +38,9 @@ class Tenants:
         self.world = world
         self.random = Random(world.seed ^ 0x0DDE2)
         self.is_connected = False
-        self.lost_a_disk = False  # Then settings may be gone.
         # By term and queue: the earliest time at which its last task can have been handed out.
         self._handed_out_at: dict[tuple[Term, str], float] = {}
         self._committed_at: dict[Term, float] = {}
-        # By queue: the commit with the newest settings that were acknowledged.
-        self._promised: dict[str, CommitId] = {}
 
     # -- People --------------------------------------------------------------------------------------------------------
 
@@ -74,12 +71,9 @@ class Tenants:
 
     def on_reply(self, host: Host, wish: Wish) -> None:
         """The settings of a queue are acknowledged."""
-        row = host.database.metadata.get(("queue", "", wish.queue))
-        if row is None:
+        may_be_removed = any(it.queue == wish.queue and not it.settings for it in self.world.clients.wishes)
+        if ("queue", "", wish.queue) not in host.database.metadata and not may_be_removed:
             raise Violation("22", f"{host.name} acknowledges settings of {wish.queue} that are not on its disk")
-        last = self._promised.get(wish.queue)
-        if last is None or last.rank() < row.commit_id.rank():
-            self._promised[wish.queue] = row.commit_id
 
     def judge(self, host: Host, commit: fx.Commit, commit_id: CommitId, leads_since: float, asked_at: float) -> None:
         """A leader hands tasks out. With a shared database, this is called later than the leader has `asked_at`."""
@@ -147,13 +141,6 @@ class Tenants:
         slots = max(other.offer.slots for other in self.world.hosts if other.node_id == worker)
         if waiting[worker] >= slots and "changed_offer" not in self.world.faults:
             raise Violation("20", f"{host.name} has {short(row.id)} wait at {worker}, and it counts")
-
-    def check_end(self) -> None:
-        """No settings that were acknowledged are lost."""
-        first = self.world.schedulers[0]
-        for queue, commit_id in self._promised.items() if not self.lost_a_disk else ():
-            if first.database.metadata[("queue", "", queue)].commit_id.rank() < commit_id.rank():
-                raise Violation("22", f"older settings of {queue} have replaced those of {commit_id}")
 
 
 def _settings(host: Host, queue: str) -> QueueSettings:

@@ -32,6 +32,7 @@ def test_every_invariant_holds_in_random_worlds(first: int) -> None:
     "seed",
     [
         pytest.param(3034, id="a retry comes twice while its rows are read"),
+        pytest.param(3470, id="an array waits for a worker that only the other side has met"),
         pytest.param(3897, id="a shared database loses the last commits of two leaders"),
         pytest.param(5591, id="a merge purges a task that counted for its queue"),
         pytest.param(6309, id="a merge resumes a drained worker"),
@@ -56,8 +57,9 @@ def drawn_fields() -> set[str]:
     return found
 
 
-@pytest.mark.parametrize("field", TaskSpec.__struct_fields__)
+@pytest.mark.parametrize("field", [name for name in TaskSpec.__struct_fields__ if name != "runs_alone"])
 def test_each_field_of_a_spec_is_drawn(field: str) -> None:
+    """Except `runs_alone`, which is never stored."""
     assert field in drawn_fields(), "give it a value in FIELDS of tests/sim/contents.py"
 
 

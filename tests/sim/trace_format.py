@@ -30,8 +30,10 @@ def brief(thing: Any) -> str:
             return f"{brief(task_id)}#{number}@{brief(term)}:{lsn}"
         case msg.TaskRow():
             return f"{brief(thing.id)}={TaskState(thing.state).word}@{brief(thing.commit_id)}"
-        case msg.NodeRow(node_id, _, _, drain_reason, _):
-            return f"node {node_id}" + ("" if drain_reason is None else " drained")
+        case msg.MetadataRow(kind, _, name) if thing.is_removal:
+            return f"{kind} {name} removed"
+        case msg.MetadataRow("node", _, name):
+            return f"node {name}" + ("" if msg.decode_node(thing.value).drain_reason is None else " drained")
         case msg.NodeInfo(node_id, name, _, _, boot, _):
             return f"{name}.{boot % 0x1000:03x}" if name else str(node_id)
         case msg.AttemptEnded(key, outcome, _, _, _):
@@ -44,6 +46,8 @@ def brief(thing: Any) -> str:
             return short(thing) if len(thing) == 16 else f"{len(thing)} bytes"
         case list() | tuple():
             return _several(thing)
+        case set() | frozenset():  # Their order depends on the hashes of this process.
+            return _several(sorted(map(brief, thing)))
         case None | str() | int() | float() | bool():
             return f"{thing:.3f}" if isinstance(thing, float) else str(thing)
     if hasattr(thing, "__struct_fields__"):

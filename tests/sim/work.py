@@ -11,10 +11,11 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Literal
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.tasks.spec import PROGRAM_NOT_FOUND, ErrorInfo, Outcome, Report, encode
+from taskd.core.tasks.spec import PROGRAM_NOT_FOUND, SHARED_PROCESS_FAILED, ErrorInfo, Outcome, Report, encode
 from taskd.protocol import messages as msg
 
 if TYPE_CHECKING:
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 SHORT_S = 0.02  # Runners do not tell of the beginning of what ends sooner.
+SHARED_LOSS = ErrorInfo(SHARED_PROCESS_FAILED, "its shared process died")
 
 # What keeps an attempt from starting. `starts_late` hangs too, but its code starts just when the worker gives it up.
 Obstacle = Literal["machine_error", "no_program", "hangs", "starts_late"]
@@ -183,6 +185,8 @@ class Supervisor:
         started_s = 0.0 if outcome is Outcome.SPAWN_FAILED else process.started_s
         reports = self._world.plan_of(key.task_id).reports
         ended = msg.AttemptEnded(key, outcome, started_s, self._host.utc(), reports[min(key.number, len(reports)) - 1])
+        if outcome is Outcome.SIGNAL and not (process.survives or process.begin.spec.runs_alone):
+            ended = replace(ended, outcome=Outcome.LOST, report=encode(Report(error=SHARED_LOSS)))
         self.ended[key] = process, ended
         self._progressed([], [ended])
 

@@ -12,6 +12,7 @@ from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.spec import units
 from taskd.core.tasks.worker_refusals import guards
 from taskd.protocol import messages as msg
+from tests.sim.absences import Absences
 from tests.sim.clients import Clients
 from tests.sim.clocks import Clocks
 from tests.sim.contents import Contents
@@ -21,6 +22,7 @@ from tests.sim.host import UTC_S, Host
 from tests.sim.invariants import InvariantChecker
 from tests.sim.network import Way
 from tests.sim.placement import MEMORY, Placement
+from tests.sim.results import Results
 from tests.sim.schedules import SimulatedSchedules
 from tests.sim.shared import SharedDatabase
 from tests.sim.tenants import Tenants
@@ -45,6 +47,8 @@ class World:
         self.tenants = Tenants(self)
         self.placement = Placement(self)
         self.clocks = Clocks(self)
+        self.absences = Absences(self)
+        self.results = Results(self)
         self.contents = Contents(self)
         self.plans: dict[bytes, Plan] = {}
         self.faults: Counter[str] = Counter()
@@ -153,6 +157,7 @@ class World:
     def lose_database(self, host: Host, new: Database) -> None:
         """The disk of a machine that does not run is replaced."""
         self.checker.on_database_lost(host, new)
+        self.results.on_database_lost(host)
         host.lost_ids.update(dict.fromkeys(host.database.rows))
         host.database = new
 

@@ -47,3 +47,12 @@ def test_a_job_may_run_longer_than_one_request_waits(daemon: FakeDaemon, monkeyp
     daemon.wait_for(lambda: daemon.requests.count(WAIT) >= 2)
     daemon.release()
     assert exit_code.result() == 0
+
+
+@pytest.mark.parametrize(("runs_as_owner", "lines"), [(False, 1), (True, 0), (None, 0)])
+def test_sbatch_says_if_no_worker_can_write_into_this_directory(
+    daemon: FakeDaemon, capsys: pytest.CaptureFixture[str], runs_as_owner: bool | None, lines: int
+) -> None:
+    daemon.runs_as_owner = runs_as_owner
+    assert sbatch.run(["--wrap=true"]) == 0
+    assert ["files will not appear here" in line for line in capsys.readouterr().err.splitlines()] == [True] * lines

@@ -70,7 +70,7 @@ async def test_a_closed_channel_is_noticed_while_sending(ends):
 
 async def test_the_channel_closes_in_the_middle_of_a_long_request(ends):
     channel, theirs = ends
-    waiting = asyncio.ensure_future(channel.ask(wire.Write(None, [bytes(10 << 20)], [], [])))
+    waiting = asyncio.ensure_future(channel.ask(wire.Write(None, [bytes(10 << 20)], [])))
     await asyncio.sleep(0)
     theirs.recv(1000)
     theirs.close()

@@ -19,7 +19,17 @@ from taskd.errors import StoreError
 from taskd.protocol.messages import CommitId, NodeRow, TaskRow, Term
 from taskd.store.base import Store
 from tests.store.conftest import OpenStore
-from tests.support.store_samples import ALL_OLD, backlog, commit, commit_id, numbers, task_id, task_row, unfinished
+from tests.support.store_samples import (
+    ALL_OLD,
+    backlog,
+    commit,
+    commit_id,
+    node_row,
+    numbers,
+    task_id,
+    task_row,
+    unfinished,
+)
 
 S = TaskState
 GREATEST = (1 << 63) - 1
@@ -103,7 +113,7 @@ async def test_the_flag_for_unreplicated_rows_is_stored(open_store: OpenStore):
     ("held", "is_empty"),
     [
         ({}, True),
-        ({"nodes": [NodeRow(1, "a", (), None, 0.0)]}, True),
+        ({"metadata": [node_row(NodeRow(1, "a", (), None, 0.0))]}, True),
         ({"term": Term(1, 1, 1)}, True),
         ({"version_vector": [commit_id(1, 1, 1, 0)]}, False),
         ({"inserted": [task_row(1)]}, False),
@@ -271,7 +281,7 @@ async def test_range_purges_and_the_version_vector_share_one_commit(store: Store
     ]
     await store.commit(commit(purges=halves, version_vector=list(version_vector), last_purge=version_vector[0]))
     assert await all_ids(store) == [*ids[:20_000], *ids[30_000:49_000], *ids[49_991:]]
-    assert await store.load() == Loaded(None, list(version_vector), [], version_vector[0], newest_id=ids[-1])
+    assert await store.load() == Loaded(None, list(version_vector), version_vector[0], newest_id=ids[-1])
 
 
 # -- What others lack --------------------------------------------------------------------------------------------------

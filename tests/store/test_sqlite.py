@@ -48,7 +48,7 @@ def fill(path: Path, *rows: TaskRow) -> None:
 
 def write(*rows: TaskRow) -> wire.Write:
     """The commit of these new tasks, as the process gets it."""
-    return wire.Write(None, [[getattr(row, name) for name in row.__struct_fields__] for row in rows], [], [])
+    return wire.Write(None, [[getattr(row, name) for name in row.__struct_fields__] for row in rows], [])
 
 
 # -- Which SQLite, which file ------------------------------------------------------------------------------------------

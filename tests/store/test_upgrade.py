@@ -8,11 +8,13 @@ from pathlib import Path
 import apsw
 import pytest
 
+from taskd.core.tasks.job_numbers import COUNTER
 from taskd.core.tasks.spec import TaskState, decode_record, decode_spec
 from taskd.errors import StoreError
+from taskd.protocol.messages import NodeRow, decode_node
 from taskd.store.base import Query
 from taskd.store.sqlite import schema
-from taskd.store.sqlite.online_backup import adopt
+from taskd.store.sqlite.online_backup import SKIPPED_COUNTS, adopt
 from taskd.store.sqlite.store import SQLiteStore
 
 OLD = Path(__file__).parent / "schema_8.sql"
@@ -46,7 +48,7 @@ async def test_everything_is_still_there(path, caplog):
         assert decode_spec(by_name["never"].spec).labels == {"kind": "fixture"}
         assert len(decode_record(by_name["failed"].record).attempts) == 2
         loaded = await store.load()
-        assert [node.name for node in loaded.nodes] == ["old"]
+        assert [decode_node(row.value).name for row in loaded.metadata if row.kind == "node"] == ["old"]
         assert loaded.term is not None
         assert [(commit_id.term, commit_id.lsn) for commit_id in loaded.version_vector] == [
             (loaded.term, max(row.lsn for row in rows))
@@ -54,6 +56,34 @@ async def test_everything_is_still_there(path, caplog):
         assert not loaded.is_empty
     with contextlib.closing(schema.open_reader(path)) as connection:
         assert connection.pragma("user_version") == schema.MIGRATIONS.newest
+
+
+async def test_nodes_become_metadata_and_removed_rows_go(path):
+    with contextlib.closing(apsw.Connection(str(path))) as connection:
+        connection.execute("DELETE FROM nodes; DELETE FROM metadata")
+        connection.execute(
+            """INSERT INTO nodes VALUES (7, 'ü"', 'scheduler,worker', 'fan', 1.5, 1), (8, 'gone', '', NULL, 2.0, 0);
+            INSERT INTO metadata VALUES ('queue', '', 'gpu', x'01', 0, 5, 1, 5, 1, 4),
+                ('queue', '', 'removed', x'', 0, 5, 1, 5, 1, 4),
+                ('mark', 'ann', 'removed', x'', 9e999, 5, 1, 5, 1, 4)"""
+        )
+    with contextlib.closing(SQLiteStore(path)) as store:
+        loaded = await store.load()
+    *nodes, queue = loaded.metadata
+    assert [decode_node(row.value) for row in nodes] == [
+        NodeRow(7, 'ü"', ("scheduler", "worker"), "fan", 1.5, True),
+        NodeRow(8, "gone", (), None, 2.0),
+    ]
+    assert {row.created for row in nodes} == set(loaded.version_vector)
+    assert (queue.name, queue.created) == ("gpu", queue.commit_id)
+
+
+async def test_a_backup_of_an_older_version_can_be_restored(path):
+    adopt(path)
+    with contextlib.closing(SQLiteStore(path)) as store:
+        assert len(await store.list(Query())) == 4
+        loaded = await store.load()
+    assert [row.number in SKIPPED_COUNTS for row in loaded.metadata if row.name == COUNTER] == [True]
 
 
 @pytest.mark.parametrize(("version", "words"), [(99, "newer taskd"), (7, "never released")])

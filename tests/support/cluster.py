@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
+import functools
 import http.client
 import json
 import os
@@ -11,6 +13,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -23,6 +26,8 @@ from tests.support.forked import ForkedProcess
 
 Value = TypeVar("Value")
 START_TIMEOUT_S = 30.0
+
+_reserved_ports: set[int] = set()
 
 
 class UnixConnection(http.client.HTTPConnection):
@@ -275,7 +280,8 @@ def end_supervisor(home: Path) -> None:
     """End the supervisor of a worker that was killed, or that has stopped for a restart, and all of its tasks."""
     if not (home / "worker" / SOCKET_NAME).exists():
         return
-    with socket.socket(socket.AF_UNIX) as connection, contextlib.suppress(ConnectionRefusedError, ProcessLookupError):
+    # A supervisor that ends before it has accepted the connection resets it.
+    with socket.socket(socket.AF_UNIX) as connection, contextlib.suppress(ConnectionError, ProcessLookupError):
         os.kill(_connect_to_supervisor(connection, home), signal.SIGTERM)
         connection.recv(1)  # It has ended.
 
@@ -296,13 +302,32 @@ def _connect_to_supervisor(connection: socket.socket, home: Path) -> int:
     return int.from_bytes(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 4), sys.byteorder)
 
 
+def is_listening(path: Path) -> bool:
+    """Whether a Unix socket accepts connections. Its file exists a moment earlier."""
+    with socket.socket(socket.AF_UNIX) as probe:
+        return probe.connect_ex(str(path)) == 0
+
+
 def free_port() -> int:
-    """A TCP port that nobody uses, and that the system does not give to an outgoing connection meanwhile."""
+    """A TCP port that nobody uses, and that neither an outgoing connection nor another test gets while we run.
+
+    A daemon binds it later, and gives it up for each restart. So a lock on one byte of a shared file reserves it.
+    """
+    locks = _port_locks()
     while True:
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            port = random.randrange(10_000, 32_000)
-            probe.bind(("127.0.0.1", port))
-            return port
+        port = random.randrange(10_000, 32_000)
+        if port not in _reserved_ports:
+            with socket.socket() as probe, contextlib.suppress(OSError):
+                fcntl.lockf(locks, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
+                probe.bind(("127.0.0.1", port))
+                _reserved_ports.add(port)
+                return port
+
+
+@functools.cache
+def _port_locks() -> int:
+    path = Path(tempfile.gettempdir(), f"taskd-test-ports-{os.getuid()}")
+    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
 
 
 @contextmanager

@@ -50,7 +50,6 @@ class Host:
     def __init__(self, node: Node) -> None:
         self.node = node
         self.rows: dict[bytes, TaskRow] = {}
-        self.node_rows: dict[int, NodeRow] = {}
         self.term: msg.Term | None = None
         self.journal: list[fx.WriteJournal] = []
         self.running: dict[msg.AttemptKey, fx.Begin] = {}
@@ -62,7 +61,7 @@ class Host:
         self.version_vector: dict[msg.Term, int] = {}
         self.last_purge: msg.CommitId | None = None
         self.has_unreplicated = False
-        self.metadata: dict[tuple[str, str, str], msg.MetadataRow] = {}
+        self.metadata: dict[msg.MetadataKey, msg.MetadataRow] = {}
 
     def write(self, commit: fx.Commit) -> None:
         """Put a commit on the disk."""
@@ -92,15 +91,18 @@ class Host:
         self.last_purge = commit.last_purge or self.last_purge
         if commit.has_unreplicated is not None:
             self.has_unreplicated = commit.has_unreplicated
-        self.node_rows.update((row.node_id, row) for row in commit.nodes)
-        self.metadata.update((row.key, row) for row in commit.metadata)
+        for change in commit.metadata:
+            change.apply_to(self.metadata)
+
+    @property
+    def node_rows(self) -> dict[int, NodeRow]:
+        return {int(row.name): msg.decode_node(row.value) for row in self.metadata.values() if row.kind == "node"}
 
     def loaded(self) -> ev.Loaded:
         version_vector = [msg.CommitId(term, lsn) for term, lsn in self.version_vector.items()]
         return ev.Loaded(
             self.term,
             version_vector,
-            list(self.node_rows.values()),
             self.last_purge,
             is_empty=not version_vector,
             has_unreplicated=self.has_unreplicated,
@@ -270,7 +272,7 @@ class World:
 
         def make(fresh: Node) -> Host:
             host = Host(fresh)
-            host.rows, host.node_rows, host.term, host.journal = old.rows, old.node_rows, old.term, old.journal
+            host.rows, host.term, host.journal = old.rows, old.term, old.journal
             host.version_vector, host.last_purge, host.has_unreplicated = (
                 old.version_vector,
                 old.last_purge,

@@ -83,6 +83,7 @@ class FakeDaemon:
         self.event_lines: list[Json] = []
         self.events_end = True  # after those lines; else the stream stays open
         self.durability = ["replicated"]  # of what is submitted: the last holds on
+        self.runs_as_owner: bool | None = None  # what a plan says about the worker
         self.is_busy = False  # new tasks wait until `begin`
         self._keys: dict[str, str] = {}  # the id behind each idempotency key
         self._refusals: list[tuple[str, int, str, str, str]] = []
@@ -284,7 +285,8 @@ class FakeDaemon:
         document = json.loads(await request.read())
         tasks = document if isinstance(document, list) else [document]
         planned = [{**detail(self._new("", task)), "id": ""} for task in tasks]
-        return web.json_response({"tasks": planned, "explanation": EXPLANATION})
+        nodes = [{**node, "runs_as_owner": self.runs_as_owner} for node in EXPLANATION["nodes"]]
+        return web.json_response({"tasks": planned, "explanation": {**EXPLANATION, "nodes": nodes}})
 
     def _new(self, task_id: str, asked: Json) -> Json:
         return {"id": task_id, "state": "queued", "asked": asked, "written": [], "finished": None}
@@ -654,7 +656,7 @@ class FakeDaemon:
         if request.method == "DELETE":
             return web.json_response(self.queues.pop(name))
         plain = {"name": name, "at_once": None, "paused": False, "priority": 0, "running": 1, "waiting": 2}
-        self.queues[name] = plain | json.loads(await request.read())
+        self.queues[name] = self.queues.get(name, plain) | json.loads(await request.read())
         return web.json_response(self.queues[name])
 
     async def _limits(self, request: web.Request) -> web.StreamResponse:

@@ -94,11 +94,14 @@ class Node:
         )
         self._control.send(msgspec.msgpack.encode(Cluster(leader.node_id if leader else None, tuple(ports))))
 
+    def next_comparison(self) -> Comparison:
+        self._control.settimeout(30)
+        return msgspec.msgpack.decode(self._control.recv(MESSAGE_BYTES_MAX), type=Comparison)
+
     def wait_for_report(self, text: str) -> None:
         """Wait until the process reports a comparison with others whose problem has this text, or none for ""."""
-        self._control.settimeout(30)
         while True:
-            found = msgspec.msgpack.decode(self._control.recv(MESSAGE_BYTES_MAX), type=Comparison)
+            found = self.next_comparison()
             if found.cluster.schedulers and (text in "".join(found.problems.values()) if text else not found.problems):
                 return
 

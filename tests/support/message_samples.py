@@ -41,8 +41,8 @@ rows = st.builds(
     times, epochs, unsigned, unsigned, unsigned, bodies, bodies,
 )  # fmt: skip
 many_rows = st.lists(rows, max_size=3).map(tuple)
-many_node_rows = st.lists(
-    st.builds(msg.NodeRow, unsigned, names, st.just(("worker",)), st.none() | names, times), max_size=3
+many_metadata_rows = st.lists(
+    st.builds(msg.MetadataRow, st.just("queue"), names, names, bodies, times, times, commit_ids, commit_ids), max_size=3
 ).map(tuple)
 
 BY_KIND: dict[type[msg.Message], st.SearchStrategy[msg.Message]] = {
@@ -76,16 +76,16 @@ BY_KIND: dict[type[msg.Message], st.SearchStrategy[msg.Message]] = {
         terms,
         unsigned,
         many_rows,
-        many_node_rows,
         many_commit_ids,
         st.booleans(),
         st.none() | many_ids,
         ids,
         ids,
+        many_metadata_rows,
     ),
     msg.PageTaken: st.builds(msg.PageTaken, terms, unsigned),
     msg.Replicate: st.builds(
-        msg.Replicate, terms, unsigned, many_rows, many_node_rows, many_ids, many_commit_ids, st.booleans()
+        msg.Replicate, terms, unsigned, many_rows, many_ids, many_commit_ids, st.booleans(), many_metadata_rows
     ),
     msg.Replicated: st.builds(msg.Replicated, terms, unsigned),
     msg.HandOver: st.builds(msg.HandOver, terms, unsigned),
@@ -111,8 +111,8 @@ messages = st.one_of(list(BY_KIND.values()))
 _TERM = msg.Term(3, 17, 99)
 _KEYS = (msg.AttemptKey(bytes(16), 1, _TERM, 5),)
 _DOTS = (msg.CommitId(_TERM, 5),)
+_NODE_ROW = msg.MetadataRow("node", "", "7", b'[7,"seven",["worker"],null,1.0]', 0.0, 1.0, _DOTS[0], _DOTS[0])
 _ROW = msg.TaskRow(bytes(16), 3, 0, "default", "command", "", "root", 1.0, 1.0, 0.0, 3, 17, 99, 5, b"", b"")
-_NODE_ROW = msg.NodeRow(7, "seven", ("worker",), None, 1.0)
 _OFFER = msg.Offer(2, {"cpus": 2000}, {"os": "linux"}, ("command",))
 ONE_OF_EACH: tuple[msg.Message, ...] = (
     msg.Hello(1, "default", msg.NodeInfo(7, "seven", ("worker",), bytes(16), 1, "1.0")),
@@ -132,9 +132,9 @@ ONE_OF_EACH: tuple[msg.Message, ...] = (
     msg.Denied(_TERM, None, _TERM),
     msg.Attach(_TERM, _DOTS),
     msg.Wanted(_TERM, ()),
-    msg.Page(_TERM, 1, (_ROW,), (_NODE_ROW,), _DOTS, True, (bytes(16),)),
+    msg.Page(_TERM, 1, (_ROW,), _DOTS, True, (bytes(16),), metadata=(_NODE_ROW,)),
     msg.PageTaken(_TERM, 1),
-    msg.Replicate(_TERM, 1, (_ROW,), (_NODE_ROW,), (bytes(16),), (), True),
+    msg.Replicate(_TERM, 1, (_ROW,), (bytes(16),), (), True, (_NODE_ROW,)),
     msg.Replicated(_TERM, 1),
     msg.HandOver(_TERM, 1),
     msg.Register(_OFFER, _KEYS, (), None, b"", _KEYS[0]),

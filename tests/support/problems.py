@@ -13,6 +13,7 @@ from tests.support.cluster import Daemon, UnixConnection, eventually
 
 APPEARS_S = 30.0  # What docs/reference/problems.md promises.
 LEAVES_S = 90.0
+LOG_CHARS_MAX = 3000
 
 
 def problems_of(daemon: Daemon, kind: str) -> list[dict[str, Any]]:
@@ -26,10 +27,11 @@ def assert_shown(daemon: Daemon, kind: str, words: str) -> None:
     status = _taskd(daemon, "status")
     assert "all well" not in status.stdout
     assert words in " ".join(status.stdout.split())
+    assert f'taskd_problems{{kind="{kind}"' in daemon.ok("GET", "/metrics")
+    # This comes last, because it runs a task on each worker, and the end of a task can hide a problem for a moment.
     doctor = _taskd(daemon, "doctor", "--json")
     assert doctor.returncode == 1
     assert any(words in it["text"] for it in json.loads(doctor.stdout) if it["level"] == "fail"), doctor.stdout
-    assert f'taskd_problems{{kind="{kind}"' in daemon.ok("GET", "/metrics")
 
 
 def assert_in_status(daemon: Daemon, words: str) -> None:
@@ -44,7 +46,11 @@ def assert_leaves(daemon: Daemon, kind: str) -> None:
 
 def assert_all_well(daemon: Daemon) -> None:
     """Wait until no problem is left."""
-    eventually(lambda: not daemon.ok("GET", "/v1/cluster")["problems"], LEAVES_S)
+    try:
+        eventually(lambda: not daemon.ok("GET", "/v1/cluster")["problems"], LEAVES_S)
+    except BaseException as error:  # also the time limit of the test
+        error.add_note(f"The log of the daemon names the problems:\n{daemon.log.read_text()[-LOG_CHARS_MAX:]}")
+        raise
     eventually(lambda: "all well" in _taskd(daemon, "status").stdout)
 
 

@@ -30,7 +30,7 @@ from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.main import SupervisorSettings
 from taskd.supervisor.messages import Configure, Connect
 from taskd.supervisor.process_tree import name_of
-from taskd.supervisor.shim_process import SHIM_NAME
+from taskd.supervisor.shim.process import SHIM_NAME
 from taskd.supervisor.workdirs import remove_contents
 from taskd.system import subprograms
 from taskd.version import VERSION

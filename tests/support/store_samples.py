@@ -10,7 +10,7 @@ import msgspec
 from taskd.core.effects import Commit
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.spec import Record, TaskSpec, TaskState, encode
-from taskd.protocol.messages import CommitId, NodeRow, TaskRow, Term
+from taskd.protocol.messages import CommitId, MetadataRow, NodeRow, TaskRow, Term
 from taskd.store.base import Query, Store
 
 BOOT = (1 << 63) - 1
@@ -50,12 +50,11 @@ def task_row(number: int, state: TaskState = TaskState.QUEUED, **columns: Any) -
 def commit(
     inserted: Iterable[TaskRow] = (),
     updated: Iterable[TaskRow] = (),
-    nodes: Iterable[NodeRow] = (),
     term: Term | None = None,
     **more: Any,
 ) -> Commit:
     """A commit. Further fields as in Commit."""
-    return Commit(1, term, list(inserted), list(updated), list(nodes), **more)
+    return Commit(1, term, list(inserted), list(updated), **more)
 
 
 def commit_id(epoch: int, node_id: int, boot: int, lsn: int) -> CommitId:
@@ -82,3 +81,9 @@ async def backlog(store: Store) -> tuple[list[Backlog], list[bytes]]:
 def numbers(rows: Iterable[TaskRow]) -> list[int]:
     """Which tasks these are."""
     return [int.from_bytes(row.id[10:]) for row in rows]
+
+
+def node_row(node: NodeRow) -> MetadataRow:
+    """The metadata that describes a node."""
+    changed, created = CommitId(Term(4, 2, (1 << 63) - 1), 9), CommitId(Term(3, 1, 7), 5)
+    return MetadataRow("node", "", str(node.node_id), msgspec.json.encode(node), 0.0, node.seen_s, changed, created)

@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from taskd.core.events import Loaded
 from taskd.core.tasks.spec import Attempt, Outcome, Record, TaskState, encode
 from taskd.errors import StoreError
-from taskd.protocol.messages import FORGOTTEN_MAX, FORGOTTEN_S, NodeRow, TaskRow, Term
+from taskd.protocol.messages import NodeRow, TaskRow, Term
 from taskd.store.base import Query, Store
 from tests.store.conftest import OpenStore
-from tests.support.store_samples import commit, numbers, task_id, task_row, unfinished
+from tests.support.store_samples import commit, node_row, numbers, task_id, task_row, unfinished
 
 S = TaskState
 WINDOW_MS = 900_000
@@ -33,7 +33,7 @@ def finished(number: int, state: TaskState = S.SUCCEEDED, **columns):
 
 async def test_a_new_store_is_empty(store: Store):
     loaded = await store.load()
-    assert loaded == Loaded(None, [], [], None, is_empty=True)
+    assert loaded == Loaded(None, [], None, is_empty=True)
     assert len(store.store_id) == 16
     assert await store.rows([task_id(1)]) == []
 
@@ -73,28 +73,26 @@ async def test_insert_and_update_in_one_commit(store: Store):
     assert [row.state for row in await store.rows([task_id(1), task_id(2)])] == [S.RUNNING, S.QUEUED]
 
 
-async def test_nodes_that_were_forgotten_are_removed_after_a_week(open_store: OpenStore):
-    store = open_store()
-    kept = [NodeRow(1, "a", ("worker",), None, 1.0), NodeRow(3, "c", (), None, 20.0)]
-    await store.commit(commit(nodes=[kept[0], NodeRow(2, "b", (), None, 10.0), kept[1]]))
-    await store.commit(commit(nodes=[NodeRow(4, "d", (), None, 15.0 + FORGOTTEN_S)]))
-    assert (await store.load()).nodes == [*kept, NodeRow(4, "d", (), None, 15.0 + FORGOTTEN_S)]
-    crowd = [NodeRow(node_id, "", (), None, 16.0 + FORGOTTEN_S) for node_id in range(10, 10 + FORGOTTEN_MAX)]
-    await store.commit(commit(nodes=crowd))
-    assert (await store.load()).nodes == [kept[0], *crowd]
+async def test_removed_metadata_leaves_no_row(store: Store):
+    one, two, three = (node_row(NodeRow(node_id, "a", ("worker",), None, 1.0)) for node_id in (1, 2, 3))
+    await store.commit(commit(metadata=[one, two]))
+    await store.commit(commit(metadata=[one.removal(), three.removal()]))
+    assert (await store.load()).metadata == [two]
 
 
 async def test_a_restart_loads_unfinished_tasks_nodes_and_the_term(open_store: OpenStore):
     store = open_store()
     rows = [task_row(number, state) for number, state in enumerate(S)]
-    nodes = [NodeRow(3, "b", ("worker",), None, 1.5), NodeRow(2, "a", ("scheduler", "worker"), "", 2.5, True, 7.5)]
-    await store.commit(commit(rows, nodes=nodes, term=Term(4, 2, (1 << 63) - 1)))
-    await store.commit(commit(nodes=[NodeRow(3, "c", (), "kernel update", 9.0)]))
+    first = node_row(NodeRow(2, "a", ("scheduler", "worker"), "to be\0 repaired", 2.5, True, 7.5))
+    second = node_row(NodeRow(3, "b", ("worker",), None, 1.5))
+    changed = node_row(NodeRow(3, "c", (), "kernel update", 9.0))
+    await store.commit(commit(rows, metadata=[second, first], term=Term(4, 2, (1 << 63) - 1)))
+    await store.commit(commit(metadata=[changed]))
     store.close()
     store = open_store()
     assert await unfinished(store) == [row for row in rows if row.state in UNFINISHED]
     loaded = await store.load()
-    assert loaded.nodes == [nodes[1], NodeRow(3, "c", (), "kernel update", 9.0)]
+    assert set(loaded.metadata) == {first, changed}
     assert loaded.term == Term(4, 2, (1 << 63) - 1)
 
 
@@ -118,10 +116,10 @@ async def test_a_failed_commit_leaves_nothing_and_the_next_one_works(store: Stor
     await store.commit(commit([task_row(1)]))
     with pytest.raises(StoreError):
         await store.commit(
-            commit([task_row(2), task_row(1)], nodes=[NodeRow(1, "n", (), None, 0.0)], term=Term(9, 9, 9))
+            commit([task_row(2), task_row(1)], metadata=[node_row(NodeRow(1, "n", (), None, 0.0))], term=Term(9, 9, 9))
         )
     loaded = await store.load()
-    assert (numbers(await unfinished(store)), loaded.nodes, loaded.term) == ([1], [], None)
+    assert (numbers(await unfinished(store)), loaded.metadata, loaded.term) == ([1], [], None)
     await store.commit(commit([task_row(2)]))
     assert numbers(await unfinished(store)) == [1, 2]
 

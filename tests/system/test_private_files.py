@@ -29,7 +29,7 @@ def locked(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_a_foreign_lock_on_the_run_directory_does_not_stop_a_daemon(locked: Path) -> None:
-    listening, _ = open_socket(locked / "taskd.sock", 0o600, "taskd")
+    listening, _ = open_socket(locked / "taskd.sock", 0o600, None)
     listening.close()
 
 

@@ -18,11 +18,25 @@ from tests.support.cluster import Daemon, free_port
 from tests.support.replicas import Replicas, replicas
 
 AXE = Path(__file__).resolve().parents[2] / "packaging/web/node_modules/axe-core/axe.min.js"
+# A page is drawn with the frame after each change. Late frames make a test that does not wait for one fail each
+# time, and not only on a busy machine.
+LATE_FRAMES = """{
+  const onFrame = requestAnimationFrame;
+  window.requestAnimationFrame = (draw) => setTimeout(() => onFrame(draw), 100);
+}"""
+OPEN_AND_DRAW = """async (place) => {
+  if (location.hash === `#${place}`) return;
+  location.hash = place;
+  await new Promise((done) => addEventListener("hashchange", done, { once: true }));
+  await new Promise(requestAnimationFrame);
+}"""
 START_MS = 15_000  # The first page of a browser, on a busy machine.
 
 
 class Visitor:
     """A page, and everything that went wrong on it."""
+
+    has_late_frames = False  # True in tests, and False for benchmarks and pictures
 
     def __init__(self, page: Any, address: str) -> None:
         self.page = page
@@ -33,6 +47,8 @@ class Visitor:
         page.on("response", lambda it: self.wrong.append(f"{it.status} {it.url}") if it.status > 399 else None)
         page.on("request", self._on_request)
         page.set_default_timeout(START_MS)
+        if self.has_late_frames:
+            page.add_init_script(LATE_FRAMES)
         page.goto(address)
         page.get_by_role("status").filter(has_text=re.compile("all well|degraded")).wait_for()
 
@@ -45,8 +61,8 @@ class Visitor:
             self.wrong.append(f"another host: {request.url}")
 
     def go(self, place: str) -> None:
-        """Open a page: what follows # in its address."""
-        self.page.evaluate("place => { location.hash = place }", place)
+        """Open a page: what follows # in its address. Returns when it has replaced the previous page."""
+        self.page.evaluate(OPEN_AND_DRAW, place)
 
     def faults(self) -> list[str]:
         """What axe-core finds, and whether the page is wider than its window."""
@@ -66,6 +82,7 @@ def browser() -> Iterator[Any]:
     playwright = pytest.importorskip("playwright.sync_api", reason="playwright is missing: pip install -e '.[web]'")
     if not AXE.exists():
         pytest.skip("axe-core is missing: make test-web installs it")
+    Visitor.has_late_frames = True
     with playwright.sync_playwright() as started:
         opened = started.chromium.launch(executable_path=program)  # Playwright itself adds --no-sandbox.
         yield opened

@@ -79,6 +79,19 @@ def test_a_small_archive_is_listed_too(visit: Visit, lab: Replicas) -> None:
     visit(f"/task/{task}").page.get_by_role("button", name="download a.txt").wait_for()
 
 
+def test_left_files_are_listed_while_their_worker_has_them(visit: Visit, lab: Replicas) -> None:
+    (task,) = lab.head.submit({"shell": "seq 9000 >model.pt; echo >'<b>.log'; echo >a.txt", "fetch": ["a.txt"]})
+    lab.head.wait([task])
+    visitor = visit(f"/task/{task}")
+    left = visitor.page.get_by_role("region", name="Left on the worker")
+    left.wait_for()
+    assert left.locator("li > :first-child").all_inner_texts() == ["model.pt", "<b>.log"]
+    assert visitor.faults() == []
+    lab.head.ok("POST", "/v1/tasks/clean", {"ids": [task]})
+    visitor.page.reload()
+    visitor.page.get_by_text("no longer has").wait_for()
+
+
 def test_a_sweep_with_its_retry_is_one_row_with_one_count(visit: Visit, lab: Replicas, tmp_path: Path) -> None:
     grid = {"name": "mended", "shell": f"test $TASKD_INDEX != 2 -o -e {tmp_path}/go", "array": {"numbers": "1-3"}}
     ids = lab.head.submit(grid, {"name": "taskd node add", "argv": ["true"]})

@@ -102,6 +102,15 @@ def test_names_and_output_are_text(visit: Visit, tasks: dict[str, str]) -> None:
     assert page.locator("pre .ansi-red").inner_text() == "red"
 
 
+def test_a_call_without_output_says_where_a_shared_process_prints(visit: Visit, lab: Replicas) -> None:
+    (task,) = lab.head.wait(lab.head.submit({"type": "noop"}))
+    page = visit(f"/task/{task}").page
+    page.get_by_text("It wrote nothing.").wait_for()
+    page.route("**/v1/handlers", lambda route: route.fulfill(json={"handlers": [{"type": "noop", "concurrency": 9}]}))
+    page.reload()
+    page.get_by_text("is in the log of their worker").wait_for()
+
+
 def test_a_group_of_failures_is_retried_at_once(visit: Visit, lab: Replicas) -> None:
     ids = lab.head.submit(*({"shell": "echo no license >&2; exit 7", "name": f"solve {n}"} for n in range(3)))
     lab.head.wait(ids)

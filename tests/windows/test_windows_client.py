@@ -82,7 +82,8 @@ def test_names_that_windows_would_misread_are_not_written(windows: WindowsPython
     line = r"echo first >A; for name in a '..\up' C:drive ok:stream NUL aux.txt dot. ok; do echo x >$name; done"
     ran = windows.taskd("run", "--fetch", "*", "--fetch", "..*", "--shell", line)
     assert (ran.returncode, b"was not written" in ran.stderr) == (125, True), ran.stderr
-    assert sorted(str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*")) == ["here", "here/A", "here/ok"]
+    (aside,) = tmp_path.glob("here/task-*")
+    assert set(tmp_path.rglob("*")) == {aside.parent, tmp_path / "here/A", tmp_path / "here/ok", aside, aside / "a"}
     assert (tmp_path / "here/A").read_text() == "first\n"
 
 

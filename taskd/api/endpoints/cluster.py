@@ -27,7 +27,6 @@ from taskd.schema.cluster import (
     NodeView,
     PauseRequest,
     Ready,
-    Reloaded,
 )
 from taskd.schema.problems import NO_LEADER, ProblemView, visible_problems
 from taskd.schema.tasks import DrainRequest
@@ -148,6 +147,7 @@ async def _find_view(request: ApiRequest, service: Service) -> ClusterView:
                 state_dir=own.state_dir,
                 supervisor=own.supervisor,
                 read=tuple(dict.fromkeys(seen.read + own.read)),
+                moved_ports=seen.moved_ports + own.moved_ports,
             )
     except (TaskdError, TimeoutError, msgspec.DecodeError):
         pass  # Fall back to this node's own view: the status is needed most when something is wrong.
@@ -208,8 +208,7 @@ async def ready(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def reload(request: ApiRequest, service: Service) -> ApiResponse:
     """Reload this node, and answer when the new handlers take calls."""
-    errors = [": ".join(filter(None, (problem.text, problem.detail))) for problem in await service.node.reload()]
-    return answer(Reloaded(errors), did="reloaded the daemon")
+    return answer(await service.node.reload(), did="reloaded the daemon")
 
 
 async def pause(request: ApiRequest, service: Service) -> ApiResponse:

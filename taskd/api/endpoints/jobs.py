@@ -11,7 +11,7 @@ from taskd.api.bodies import LINES, answer, decode, encode_lines
 from taskd.api.endpoints.tasks import some_tasks
 from taskd.api.ids import parse_id
 from taskd.api.job_views import JobViews
-from taskd.api.selection import CHOICES_SHOWN, ROWS_AT_ONCE, check_owner, find_owners, find_states
+from taskd.api.selection import CHOICES_SHOWN, ROWS_AT_ONCE, check_owner, find_owners, find_states, scan_pages
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.core.tasks.arrays import array_prefix, array_prefix_of, is_array, is_entry, number_of
 from taskd.core.tasks.job_numbers import JOB_LABEL
@@ -57,7 +57,7 @@ async def _views(selection: JobSelection, views: JobViews, service: Service) -> 
             written: set[int] = set()
             # Of an open array, these entries are enough to find the numbers that have no row yet.
             states = find_states(["unfinished", "cancelled"], "") if selection.ended_within == 0 else ()
-            async for entries in _pages(Query(array=array.id, states=states, limit=ROWS_AT_ONCE), service):
+            async for entries in scan_pages(Query(array=array.id, states=states, limit=ROWS_AT_ONCE), service):
                 written.update(number_of(entry.id) for entry in entries)
                 wanted = [entry for entry in entries if _is_wanted(entry, ended_after_s)]
                 yield await service.time_slicer.each(views.of_job, wanted)
@@ -94,16 +94,7 @@ def _searched(selection: JobSelection, service: Service) -> AsyncIterator[list[T
         query = replace(query, states=find_states(["unfinished"], "ended_within"))
     elif selection.ended_within is not None:
         query = replace(query, ended_after_s=service.node.now_s() - selection.ended_within)
-    return _pages(query, service)
-
-
-async def _pages(query: Query, service: Service) -> AsyncIterator[list[TaskRow]]:
-    while True:
-        rows, before = await service.tasks.scan(query)
-        yield rows
-        if before is None:
-            return
-        query = replace(query, before=before)
+    return scan_pages(query, service)
 
 
 # -- Running jobs ------------------------------------------------------------------------------------------------------

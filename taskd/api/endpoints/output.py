@@ -33,7 +33,7 @@ from taskd.core.tasks.spec import (
     decode_record,
     decode_report,
 )
-from taskd.errors import InvalidRequest, NotFound, TaskdError, Unavailable
+from taskd.errors import InvalidRequest, NotFound, Stopping, TaskdError, Unavailable
 from taskd.protocol.messages import id_text
 from taskd.schema.tasks import OutputPart
 
@@ -213,7 +213,7 @@ async def _followed(wanted: _WantedOutput, service: Service) -> _Parts:
             if state.is_final:
                 return
             if not was_open:
-                raise Unavailable("this daemon is stopping", advice="ask again")
+                raise Stopping("this daemon is stopping", advice="ask again")
             if attempt is not None and not is_whole:
                 number = attempt.number
                 reader = _WorkerReader(wanted, attempt, offset, service)

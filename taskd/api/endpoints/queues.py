@@ -24,10 +24,12 @@ async def queue(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def set_queue(request: ApiRequest, service: Service) -> ApiResponse:
-    """Replace the settings of a queue."""
+    """Change the settings of a queue that the request names."""
     name = request.argument
-    settings = encode(decode(_queue_request, request.body))
+    changes = msgspec.to_builtins(decode(_queue_request, request.body))
     check_name(name, "id")
+    row = service.cluster.metadata.get("queue", "", name)
+    settings = encode((msgspec.json.decode(row.value) if row is not None else {}) | changes)
     await service.cluster.set_metadata("queue", "", name, settings, may_use_reserve=request.may_use_reserve)
     return answer(_find(name, service), did=f"set queue {name} {settings.decode()}")
 

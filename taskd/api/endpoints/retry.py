@@ -155,6 +155,9 @@ class _Repeats:
             if spec.type == NOTIFY:
                 if are_named or row.state not in (SUCCEEDED, CANCELLED):
                     notifications[row.id] = spec
+            elif spec.exec_of is not None:  # It would change the same files again, and lack its terminal.
+                entered = id_text(spec.exec_of.task)
+                why = f"`taskd exec` has started this task. To run the entered task again: taskd retry {entered}"
             elif spec.entry is not None:
                 numbers = wanted.setdefault((await self._chains.of(spec.entry.array))[0].id, set())
                 if numbers is not None:

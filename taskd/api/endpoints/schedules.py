@@ -66,6 +66,13 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     schedule = await _schedule(asked, owner, request, service)
     row = service.cluster.metadata.get("schedule", owner, name)
     before = decode_schedule(row.value) if row is not None else None
+    if owner != request.caller.user:
+        if before is None or not _are_same_tasks(before.tasks, schedule.tasks):
+            raise Forbidden(
+                f"only {owner} can write the tasks of their schedules, because those run with their files and secrets. "
+                "Administrators can pause, resume, run or remove a schedule, and change its times"
+            )
+        schedule = replace(schedule, tasks=before.tasks)  # Different texts can have equal values, such as 1 and true.
     if before is not None and asked.paused is msgspec.UNSET:
         schedule = replace(schedule, paused=before.paused)
     schedule = _with_rights(schedule, before, owner, request, service)
@@ -186,11 +193,10 @@ def _with_rights(
         return replace(schedule, access=before.access, paused_because=before.paused_because)
     if before.paused_because:  # The user who resumes the schedule takes responsibility for it.
         return replace(schedule, access=access)
-    is_owner = request.caller.user == owner  # A change by an administrator does not prolong the access of the owner.
-    if is_owner and not _are_same_tasks(before.tasks, schedule.tasks):
+    if not _are_same_tasks(before.tasks, schedule.tasks):
         return replace(schedule, access=access)
     # These tasks may come from a stolen token or key, so they must still end when that token or key ends.
-    is_first_token = is_owner and bool(access.token) and not before.access.token
+    is_first_token = request.caller.user == owner and bool(access.token) and not before.access.token
     kept = access if is_first_token else before.access
     return replace(schedule, access=replace(kept, key=before.access.key or access.key))
 
@@ -200,7 +206,7 @@ def _are_same_tasks(one: msgspec.Raw, other: msgspec.Raw) -> bool:
     try:
         return bool(json.loads(bytes(one)) == json.loads(bytes(other)))
     except (ValueError, RecursionError):
-        return True  # "Same tasks" is the safe answer, because it does not renew the schedule's access.
+        return True  # The safe answer: it renews no access, and an administrator's tasks are not stored.
 
 
 def _lowest(origin: Role, other: Role) -> Role:

@@ -62,7 +62,7 @@ STATE = Words("state", "States, or `unfinished`, or `finished`")
 QUEUE = Words("queue", "Names of queues")
 TYPE = Words("type", "Types of tasks")
 LABEL = Words("label", "Labels that all must match, each as key=value")
-OWNER = Words("owner", "Users; `me` stands for the caller")
+OWNER = Words("owner", "Users; `me` stands for the caller, and `all` for everybody")
 NAME = Words("name", "Names of tasks")
 IN = TextLine("in", "An array: lists its entries, which are left out otherwise", 255)
 ARRAYS = Flag("arrays", "List only arrays")
@@ -261,7 +261,7 @@ async def cancel(request: ApiRequest, service: Service) -> ApiResponse:
     """Cancel one task: at once if it is waiting, with TERM, a grace period and KILL if it is running."""
     row = await find_own_row(request, service)
     await check_cancellable([row], service)
-    cancelled = await service.tasks.cancel([row.id], is_by_id=True)
+    cancelled = await service.tasks.cancel([row.id], request.caller.user, is_by_id=True)
     if not cancelled:
         state = TaskState((await service.tasks.rows([row.id]) or [row])[0].state)
         if state is not TaskState.CANCELLED:
@@ -287,7 +287,7 @@ async def cancel_selected(request: ApiRequest, service: Service) -> ApiResponse:
             await check_cancellable(rows, service)
             try:
                 ids = [row.id for row in rows if row.type != NOTIFY or is_notify_meant]
-                done += await service.tasks.cancel(ids, is_by_id=is_by_id)
+                done += await service.tasks.cancel(ids, request.caller.user, is_by_id=is_by_id)
             except TaskdError:
                 if not done:
                     raise

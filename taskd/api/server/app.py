@@ -18,18 +18,18 @@ from pathlib import Path
 from aiohttp import web
 
 from taskd.api.dispatch import dispatch, error_response
+from taskd.api.failed_requests import CONNECTIONS, FailedRequests
 from taskd.api.routes import TAR, allowed_methods, takes_archive
-from taskd.api.server.https import TlsListener
+from taskd.api.server.https import TlsListener, plain_host
 from taskd.api.server.rate_limits import AnonymousConnections, UserLimits
 from taskd.api.server.request_reader import archive_size, body_parts, read_body, skip_body, target_of
 from taskd.api.server.socket_file import SocketFile
 from taskd.api.server.token_auth import TokenAuthenticator
-from taskd.api.server.unix_auth import UnixAuthenticator
+from taskd.api.server.unix_auth import UnixAuthenticator, source_of
 from taskd.api.server.unix_listener import UnixListener
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service, StreamedBody
 from taskd.api.streams import close_stream
 from taskd.errors import (
-    Forbidden,
     Overloaded,
     RateLimited,
     TaskdError,
@@ -38,6 +38,7 @@ from taskd.errors import (
 )
 from taskd.formats.limits import BODY_BYTES_MAX
 from taskd.net.http_connection import HttpConnection
+from taskd.system.user_directory import UserDirectory
 
 IDLE_TIMEOUT_S = 75.0  # Time for a request's headers to arrive, from the start of the connection or the last answer.
 STALLED_S = 60.0  # A client that stops reading an archive is disconnected after this time.
@@ -56,6 +57,7 @@ _HEADERS = {
     429: {"Retry-After": "1"},
     503: {"Retry-After": "2"},
 }
+_TOO_MANY = Overloaded("too many connections are open already", advice="try again later")
 _REVOKED = "the token was revoked, or has expired"
 _log = logging.getLogger("taskd.api")
 
@@ -69,12 +71,14 @@ async def serve(
     body_bytes_max: int = BODY_BYTES_MAX,
     user_limits: UserLimits | None = None,
     pause_group: str = "",
+    users: UserDirectory | None = None,
 ) -> ApiServer:
     """Serve on a Unix socket until closed. `mode` and `group` belong to its file and decide who may connect
-    (unix_auth.py). Raises ConfigError if the path cannot be used or is not free."""
-    file = SocketFile(path, mode, group)
+    (unix_auth.py). Raises ConfigError if the path cannot be used or is not free, and DirectoryHangs."""
+    users = users or UserDirectory()
+    file = SocketFile(path, mode, await users.group_id(group))
     listener = file.listen()
-    server = ApiServer(service, UnixAuthenticator(group, file.mode, pause_group), body_bytes_max, user_limits)
+    server = ApiServer(service, UnixAuthenticator(users, group, file.mode, pause_group), body_bytes_max, user_limits)
     server.file = file
     server.use_unix_listener(listener)
     return server
@@ -94,8 +98,10 @@ class ApiServer:
         self.file: SocketFile | None = None  # None: this server is for HTTPS
         self._service = service
         self._body_bytes_max = body_bytes_max
+        # The kind of request for failures before `dispatch` knows the route.
+        self._unread_kind = "any over HTTPS" if isinstance(entrance, TokenAuthenticator) else "any on the socket"
         self._user_limits = user_limits if user_limits is not None else UserLimits(0)
-        self.http = _Http(self._handle, entrance)  # makes the protocol object for a new connection
+        self.http = _Http(self._handle, entrance, service.failures)  # makes the protocol object for a connection
         # The timeout scopes of answers in progress. `close` ends an answer by moving its deadline.
         self._requests: set[asyncio.Timeout] = set()
         self._streams: set[asyncio.Timeout] = set()
@@ -104,7 +110,7 @@ class ApiServer:
         """Accept connections on this socket instead of the previous one. Open connections stay."""
         for previous in self.listeners:
             previous.close()
-        self.listeners = [UnixListener(listener, self.http)]
+        self.listeners = [UnixListener(listener, self.http, self._service.failures)]
 
     async def close(self, grace_s: float = GRACE_S) -> None:
         """Stop accepting connections, end open streams, and give other requests `grace_s` seconds before they get a
@@ -145,6 +151,7 @@ class ApiServer:
                 raise ConnectionResetError("the daemon is stopping") from None
             return _closing_error(Unavailable("this daemon is stopping", advice="ask again"), request)
         except TaskdError as error:
+            self._service.failures.failed(self._unread_kind, error)
             # The rest of the body may still arrive, so the start of the next request cannot be found.
             return _closing_error(error, request)
         finally:
@@ -156,6 +163,7 @@ class ApiServer:
         """Raises TaskdError if the request is refused before it is read."""
         connection = request.protocol
         assert isinstance(connection, _Connection)
+        await connection.identified.wait()
         if connection.refusal is not None:
             raise connection.refusal
         caller = connection.caller
@@ -176,6 +184,7 @@ class ApiServer:
                 await skip_body(request)  # The store may already have had the archive.
             return response
         body = await read_body(request, self._body_bytes_max, caller.user, self._user_limits.bodies, held)
+        self._service.failures.succeeded(self._unread_kind)
         asked = ApiRequest(request.method, path, query, caller, body, source=source, origin=caller.origin)
         return await dispatch(asked, self._service)
 
@@ -261,8 +270,10 @@ class _Http(web.Server):
         self,
         handler: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]],
         entrance: UnixAuthenticator | TokenAuthenticator,
+        failures: FailedRequests,
     ) -> None:
         super().__init__(handler, handler_cancellation=True)
+        self.failures = failures
         self.entrance = entrance
         self.by_user: Counter[str] = Counter()  # connections by user, or by address if the user is unknown
         self.anonymous: AnonymousConnections[_Connection] = AnonymousConnections(ANONYMOUS_MAX)
@@ -287,35 +298,71 @@ class _Connection(HttpConnection):
         self.caller: Caller | None = None
         self.refusal: TaskdError | None = None
         self.source = ""
+        self.identified = asyncio.Event()  # set when `caller` and `refusal` are final
+        self._identifying: asyncio.Task[None] | None = None
         self._http = http
         self._user = ""  # this connection's key in `_Http.by_user`
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Identify the caller. If there are too many connections, answer with an error and close at once."""
-        try:
-            self.caller, self.source = self._http.entrance.greet(transport)
-        except Forbidden as error:
-            self.refusal = error
-        except OSError as error:  # The connection is already closed.
-            self.refusal = Forbidden(f"the socket does not say who you are: {error}")
         super().connection_made(transport)
-        caller = self.caller
         http = self._http
-        if self.refusal is None:
-            self._user = caller.user if caller is not None else self.source
-            http.by_user[self._user] += 1
-        is_bounded = caller is None or not caller.is_admin
-        # Local administrators have a reserve, so that two users cannot lock them out.
-        connections_max = CONNECTIONS_MAX if is_bounded else CONNECTIONS_MAX + CONNECTIONS_MAX // 16
-        if self.transport is not None and (
-            len(http.connections) > connections_max or (is_bounded and http.by_user[self._user] > USER_CONNECTIONS_MAX)
-        ):
-            self.transport.write(_REFUSED)
-            self.force_close()
-        elif caller is None and self.refusal is None:
+        if isinstance(http.entrance, UnixAuthenticator):
+            peer = transport.get_extra_info("socket")
+            self._identifying = asyncio.get_running_loop().create_task(self._identify(http.entrance, peer))
+            return
+        address = transport.get_extra_info("peername")
+        self.source = plain_host(address[0]) if address else "unknown"
+        if self._fits(self.source, is_admin=False):
             if http.anonymous.is_full:
                 http.anonymous.evict().abort()
             http.anonymous.add(self, self.source)
+        self.identified.set()  # Each request has its own token.
+
+    async def _identify(self, entrance: UnixAuthenticator, peer: socket.socket) -> None:
+        try:
+            self.source = source_of(peer)
+            uid = self.source.partition("uid")[2]
+            self._count_for(uid)  # Connections that wait for the directory of users must not lock out other users.
+            if self._http.by_user[uid] > USER_CONNECTIONS_MAX:
+                self._refuse()
+                return
+            self.caller = await entrance.admit(peer)
+            self._fits(self.caller.user, is_admin=self.caller.is_admin)
+        except (TaskdError, OSError) as error:
+            self.refusal = error if isinstance(error, TaskdError) else Unavailable(f"your user is not found: {error}")
+            self._fits(self._user, is_admin=False)
+        finally:
+            self.identified.set()
+
+    def _fits(self, user: str, *, is_admin: bool) -> bool:
+        """Count this connection for a user. Above a limit, refuse the connection and return False."""
+        http = self._http
+        self._count_for(user)
+        # Local administrators have a reserve, so that two users cannot lock them out.
+        connections_max = CONNECTIONS_MAX + CONNECTIONS_MAX // 16 if is_admin else CONNECTIONS_MAX
+        if not is_admin and http.by_user[user] > USER_CONNECTIONS_MAX:
+            self._refuse()
+        elif len(http.connections) > connections_max:
+            http.failures.failed(CONNECTIONS, _TOO_MANY)
+            self._refuse()
+        elif not is_admin or len(http.connections) <= CONNECTIONS_MAX:
+            http.failures.succeeded(CONNECTIONS)
+        return self.transport is not None
+
+    def _count_for(self, user: str) -> None:
+        """Count this connection for this user only. With an empty name, it counts for nobody."""
+        if self._user:
+            self._http.by_user -= Counter((self._user,))
+        if user:
+            self._http.by_user[user] += 1
+        self._user = user
+
+    def _refuse(self) -> None:
+        self.refusal = RateLimited()  # Never sent. A request that has already arrived must not be carried out.
+        if self.transport is not None:
+            self.transport.write(_refusal(_TOO_MANY))
+            self.force_close()
 
     def abort(self) -> None:
         """Close at once, without the TLS shutdown, which a silent client could delay."""
@@ -325,20 +372,17 @@ class _Connection(HttpConnection):
     def connection_lost(self, exc: BaseException | None) -> None:
         """The connection is closed."""
         super().connection_lost(exc)
+        if self._identifying is not None:
+            self._identifying.cancel()
         self._http.anonymous.remove(self)
-        if self._user:
-            self._http.by_user -= Counter((self._user,))
+        self._count_for("")
 
     def response_for(self, error: TaskdError, request: web.BaseRequest) -> web.Response:
         """The answer for an error, with the headers of the API."""
         return _whole(error_response(error), request)
 
 
-def _refusal() -> bytes:
-    error = Overloaded("too many connections are open already", advice="try again later")
+def _refusal(error: TaskdError) -> bytes:
     body = error_response(error).body
     head = f"HTTP/1.1 {error.status} {HTTPStatus(error.status).phrase}\r\nContent-Type: application/json\r\n"
     return f"{head}Content-Length: {len(body)}\r\nConnection: close\r\n\r\n".encode() + body
-
-
-_REFUSED = _refusal()

@@ -30,11 +30,12 @@ _VALID = timedelta(days=3650)
 
 
 class TlsListener:
-    """Listens on one address. `protocol` makes the protocol object after the handshake."""
+    """Listens on one address. `protocol` makes the protocol object after the handshake. A new `context` applies
+    from the next connection on."""
 
     def __init__(self, listener: socket.socket, context: ssl.SSLContext, protocol: Callable[[], asyncio.Protocol]):
         self._listener = listener
-        self._context = context
+        self.context = context
         self._protocol = protocol
         self._handshakes: AnonymousConnections[asyncio.Task[None]] = AnonymousConnections(HANDSHAKES_MAX)
         self._tasks: set[asyncio.Task[None]] = set()
@@ -83,7 +84,7 @@ class TlsListener:
             await asyncio.get_running_loop().connect_accepted_socket(
                 self._protocol,
                 end,
-                ssl=self._context,
+                ssl=self.context,
                 ssl_handshake_timeout=HANDSHAKE_S,
                 ssl_shutdown_timeout=SHUTDOWN_S,
             )
@@ -116,6 +117,17 @@ def fingerprint_of(certificate: Path) -> str:
         return hashlib.sha256(ssl.PEM_cert_to_DER_cert(first)).hexdigest()
     except (OSError, ValueError) as error:
         raise ConfigError(f"{certificate} is no certificate: {error}") from None
+
+
+def validity_of(certificate: Path) -> tuple[datetime, datetime]:
+    """When the first certificate in a file becomes valid, and when it expires. Raises ConfigError."""
+    from cryptography import x509  # noqa: PLC0415  # most daemons only use their socket
+
+    try:
+        first = x509.load_pem_x509_certificate(certificate.read_bytes())
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"{certificate} is no certificate: {error}") from None
+    return first.not_valid_before_utc, first.not_valid_after_utc
 
 
 def own_certificate(directory: Path) -> tuple[Path, Path]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from contextlib import AsyncExitStack
 from urllib.parse import parse_qsl
 
 from aiohttp import web
@@ -71,7 +71,7 @@ async def read_body(
                 if size > SMALL_BYTES and not is_large:
                     is_large = True
                     reading.reschedule(None)
-                    await _enter(held, bodies.hold(user, request.content_length or bytes_max))
+                    await _enter(held, bodies, user, request.content_length or bytes_max)
                     reading.reschedule(clock() + BODY_TIMEOUT_S)
     except TimeoutError:
         raise TooSlow() from None
@@ -80,12 +80,15 @@ async def read_body(
     return b"".join(parts)
 
 
-async def _enter(held: AsyncExitStack, reservation: AbstractAsyncContextManager[None]) -> None:
+async def _enter(held: AsyncExitStack, bodies: FairShare, user: str, size_bytes: int) -> None:
     try:
         async with asyncio.timeout(BODY_TIMEOUT_S):
-            await held.enter_async_context(reservation)
+            await held.enter_async_context(bodies.hold(user, size_bytes))
     except TimeoutError:
-        raise Overloaded("too many large requests at the same time", advice="try again later") from None
+        details = {"owner": user} if bodies.is_beyond_share(user, size_bytes) else {}
+        raise Overloaded(
+            "too many large requests at the same time", advice="try again later", details=details
+        ) from None
 
 
 def archive_size(request: web.BaseRequest) -> int:

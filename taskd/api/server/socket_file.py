@@ -23,17 +23,17 @@ _log = logging.getLogger("taskd")
 class SocketFile:
     """The path at which a daemon listens. The arguments are those of `open_socket`."""
 
-    def __init__(self, path: Path, mode: int, group: str) -> None:
+    def __init__(self, path: Path, mode: int, gid: int | None) -> None:
         self.path = path
         self.mode = mode  # after `listen`, the mode that the file has
         self.link: Path | None = None  # a symbolic link to the socket, in the same directory
-        self._group = group
+        self._gid = gid
         self._inode = 0
         self._error = ""
 
     def listen(self) -> socket.socket:
         """Create the file, and return its socket. Raises ConfigError."""
-        listener, self.mode = open_socket(self.path, self.mode, self._group)
+        listener, self.mode = open_socket(self.path, self.mode, self._gid)
         with contextlib.suppress(OSError):  # The file is already gone again, which `keep` notices.
             self._inode = self.path.lstat().st_ino
         return listener

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import time
 from collections.abc import Callable
 from pathlib import Path
 
-from taskd.api.server.https import plain_host
 from taskd.api.server.rate_limits import RateLimit
 from taskd.api.server.tokens import Token, TokenFile, digest
 from taskd.api.service import Caller
@@ -33,11 +31,6 @@ class TokenAuthenticator:
         self._tokens: dict[str, Token] = {}
         self._guesses = RateLimit(GUESSES_PER_S, GUESSES_BURST)  # by address
 
-    def greet(self, transport: asyncio.BaseTransport) -> tuple[None, str]:
-        """Returns None as the caller (only a token identifies a caller), and the address of the new connection."""
-        peer = transport.get_extra_info("peername")
-        return None, plain_host(peer[0]) if peer else "unknown"
-
     async def authenticate(self, authorization: str | None, address: str) -> tuple[Caller, str]:
         """The caller with this Authorization header, and its description for the audit file.
 
@@ -50,7 +43,9 @@ class TokenAuthenticator:
             return caller, f"token {token.name} from {address}"
         if not self._guesses.take(address, time.monotonic()):
             self._complain(f"too many requests without a valid token: address={address}")
-            raise Overloaded("too many requests without a valid token", advice="try again later")
+            raise Overloaded(
+                "too many requests without a valid token", advice="try again later", details={"owner": address}
+            )
         if authorization is not None:
             self._complain(f"a request without a valid token was refused: address={address}")
         raise Unauthorized(why)

@@ -12,24 +12,17 @@ The groups are those of the connecting process, or those of its user if the kern
 
 from __future__ import annotations
 
-import grp
 import os
 import pwd
 import socket
 import struct
-import time
-from asyncio import BaseTransport
-from collections.abc import Callable
-from typing import Any
 
 from taskd.api.service import Caller
 from taskd.errors import Forbidden
-from taskd.system import user_pool
+from taskd.system import linux, user_directory, user_pool
+from taskd.system.user_directory import UserDirectory
 
 ADMIN_GROUP = "taskd-admin"
-# Names and ids of users and groups may come over the network, so they are not looked up for each connection.
-KNOWN_FOR_S = 10.0
-NAMES_KEPT = 1024
 
 _CREDENTIALS = struct.Struct("iII")  # pid, uid, gid
 _SO_PEERGROUPS = 59  # Linux 4.13. Python has no name for it.
@@ -39,60 +32,47 @@ _GROUPS_BYTES_MAX = 1024  # The most that Python's getsockopt returns: 256 group
 class UnixAuthenticator:
     """Accepts connections on the Unix socket, each as the user of the connecting process."""
 
-    def __init__(self, group: str, mode: int, pause_group: str = "") -> None:
+    def __init__(self, users: UserDirectory, group: str, mode: int, pause_group: str = "") -> None:
+        self._users = users
         self._group = group
         self._pause_group = pause_group
         self._is_open_to_others = bool(mode & 0o002)
         self._own_uid = os.geteuid()
-        self._known: dict[tuple[str, str | int], tuple[Any, float]] = {}
-
-    def greet(self, transport: BaseTransport) -> tuple[Caller, str]:
-        """The user and process of the peer. Raises Forbidden, OSError."""
-        peer = transport.get_extra_info("socket")
-        return self.admit(peer), source_of(peer)
 
     async def is_accepted(self, authorization: str | None) -> bool:
         """Always True, because the kernel has identified the caller."""
         return True
 
-    def admit(self, peer: socket.socket) -> Caller:
-        """The user of the peer. Raises Forbidden."""
+    async def admit(self, peer: socket.socket) -> Caller:
+        """The user of the peer. Raises Forbidden, DirectoryHangs, OSError."""
         _, uid, gid = peer_credentials(peer)
-        user: str = self._look_up("user", user_name, uid)
+        user = await self._users.user_name(uid)
         if uid in (0, self._own_uid):
             return Caller(user, True)
         if user in user_pool.NAMES:
             return _owner_of(user)
-        members, admins = (self._look_up("group", group_id, name) for name in (self._group, ADMIN_GROUP))
-        groups = _groups(peer, user, gid)
-        if admins in groups:
+        try:
+            groups = {gid, *_groups_of_process(peer)}
+        except OSError:  # The kernel is too old or uses another option number, or the process has too many groups.
+            groups = set(await self._users.groups_of(user, gid))
+        if await self._users.group_id(ADMIN_GROUP) in groups:
             return Caller(user, True)
-        if members in groups or self._is_open_to_others:
-            may_pause = bool(self._pause_group) and self._look_up("group", group_id, self._pause_group) in groups
-            return Caller(user, False, may_pause=may_pause)
+        if self._is_open_to_others or await self._users.group_id(self._group) in groups:
+            return Caller(user, False, may_pause=await self._users.group_id(self._pause_group) in groups)
         remedy = f"; an administrator can add them to the group {self._group}" if self._group else ""
         raise Forbidden(f"the user {user} may not use this socket{remedy}")
 
     def may_connect(self, user: str) -> bool:
-        """Whether a new login of this user would be admitted. May wait for a directory of users. Raises OSError."""
+        """Whether a new login of this user would be admitted. Blocks while the directory of users hangs.
+        Raises OSError."""
         try:
             entry = pwd.getpwnam(user)
         except (KeyError, ValueError):  # ValueError: the name has a NUL.
-            return user == "root" or user.isdecimal()  # `user_name` returns these names without a passwd entry.
+            return user == "root" or user.isdecimal()  # UserDirectory returns these names without a passwd entry.
         if entry.pw_uid in (0, self._own_uid) or self._is_open_to_others:
             return True
-        groups = os.getgrouplist(user, entry.pw_gid)
-        return group_id(self._group) in groups or group_id(ADMIN_GROUP) in groups
-
-    def _look_up(self, kind: str, find: Callable[[Any], Any], key: str | int) -> Any:
-        now = time.monotonic()
-        found, until = self._known.get((kind, key), (None, 0.0))
-        if now >= until:
-            if len(self._known) >= NAMES_KEPT:
-                self._known.clear()
-            found = find(key)
-            self._known[kind, key] = found, now + KNOWN_FOR_S
-        return found
+        groups = linux.group_list(user, entry.pw_gid)
+        return any(user_directory.group_id(name) in groups for name in (self._group, ADMIN_GROUP))
 
 
 def _owner_of(pool_user: str) -> Caller:
@@ -115,25 +95,7 @@ def source_of(peer: socket.socket) -> str:
     return f"pid {pid} uid {uid}"
 
 
-def user_name(uid: int) -> str:
-    """The name of a user, or the number if there is none: a container may have no list of users."""
-    try:
-        return "root" if uid == 0 else pwd.getpwuid(uid).pw_name
-    except KeyError:
-        return str(uid)
-
-
-def group_id(name: str) -> int | None:
-    """The id of a group, None if it does not exist."""
-    try:
-        return grp.getgrnam(name).gr_gid
-    except KeyError:
-        return None
-
-
-def _groups(peer: socket.socket, user: str, gid: int) -> set[int | None]:
-    try:
-        packed = peer.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _GROUPS_BYTES_MAX)
-    except OSError:  # The kernel is too old or uses another option number, or the process has too many groups.
-        return {gid, *os.getgrouplist(user, gid)}
-    return {gid, *struct.unpack(f"{len(packed) // 4}I", packed)}
+def _groups_of_process(peer: socket.socket) -> tuple[int, ...]:
+    """Raises OSError."""
+    packed = peer.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _GROUPS_BYTES_MAX)
+    return struct.unpack(f"{len(packed) // 4}I", packed)

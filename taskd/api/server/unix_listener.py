@@ -19,7 +19,9 @@ import socket
 import subprocess
 from collections.abc import Callable
 
+from taskd.api.failed_requests import CONNECTIONS, FailedRequests
 from taskd.api.server.unix_auth import peer_credentials
+from taskd.errors import Unavailable
 
 READ_BYTES = 256 << 10
 WRITE_BUFFER_BYTES = 64 << 10  # Above this the protocol stops writing, until a quarter is left.
@@ -36,9 +38,13 @@ class _DescriptorsAttached(ConnectionAbortedError):
 
 
 class UnixListener:
-    """Accepts connections on a listening socket, and gives each a protocol."""
+    """Accepts connections on a listening socket, and gives each a protocol. `failures` learns of connections that
+    cannot be accepted."""
 
-    def __init__(self, listener: socket.socket, make_protocol: Callable[[], asyncio.Protocol]) -> None:
+    def __init__(
+        self, listener: socket.socket, make_protocol: Callable[[], asyncio.Protocol], failures: FailedRequests
+    ) -> None:
+        self._failures = failures
         listener.setblocking(False)
         self._listener = listener
         self._make_protocol = make_protocol
@@ -66,7 +72,8 @@ class UnixListener:
                 connection, _ = self._listener.accept()
             except BlockingIOError:
                 return
-            except OSError:
+            except OSError as error:
+                self._failures.failed(CONNECTIONS, Unavailable(f"no connection can be accepted: {error.strerror}"))
                 self._loop.remove_reader(self._listener.fileno())
                 self._resume = self._loop.call_later(TROUBLE_PAUSE_S, self._listen)
                 return

@@ -6,24 +6,23 @@ import os
 import socket
 from pathlib import Path
 
-from taskd.api.server.unix_auth import group_id
 from taskd.errors import ConfigError
 
 BACKLOG = 512
 _GROUP_BITS = 0o070
 
 
-def open_socket(path: Path, mode: int, group: str) -> tuple[socket.socket, int]:
-    """Listen at a free `path` with this mode and group. If the group does not exist, or this user may not give files to
-    it, the group gets no permissions. Also returns the mode that the file has. The caller removes the file at the end.
-    Raises ConfigError."""
+def open_socket(path: Path, mode: int, gid: int | None) -> tuple[socket.socket, int]:
+    """Listen at a free `path` with this mode and group. If `gid` is None, or this user may not give files to that
+    group, the group gets no permissions. Also returns the mode that the file has. The caller removes the file at the
+    end. Raises ConfigError."""
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         # The file inherits the socket's mode, so other users cannot connect before the final mode is set.
         os.fchmod(listener.fileno(), 0o600)
         listener.bind(os.fspath(path))
-        mode = _set_access(path, mode, group)
+        mode = _set_access(path, mode, gid)
         listener.listen(BACKLOG)
     except OSError as error:
         listener.close()
@@ -31,8 +30,7 @@ def open_socket(path: Path, mode: int, group: str) -> tuple[socket.socket, int]:
     return listener, mode
 
 
-def _set_access(path: Path, mode: int, group: str) -> int:
-    gid = group_id(group)
+def _set_access(path: Path, mode: int, gid: int | None) -> int:
     try:
         if gid is None:
             raise PermissionError

@@ -16,11 +16,11 @@ from taskd.api.service import ApiRequest, ApiResponse, OwnReads, Service
 from taskd.api.submit import entry_files
 from taskd.api.task_views import result_of_row
 from taskd.core.tasks.constraints import FILES_LABEL, PYTHON_LABEL, SOFTWARE_LABEL, is_label_key
-from taskd.core.tasks.spec import FilesSpec, ProjectSpec
+from taskd.core.tasks.spec import FilesSpec, ProjectSpec, SubmitDir
 from taskd.errors import Forbidden, InvalidRequest, NotFound, TooLarge
 from taskd.files import after_files
 from taskd.files.archive import decompress
-from taskd.files.patterns import from_root
+from taskd.files.patterns import expand_braces, from_root
 from taskd.formats.limits import INPUT_BYTES_MAX
 from taskd.schema.cluster import FreeRequest
 from taskd.schema.tasks import FILES_MAX, FilesView, ProjectRequest, Submission, SubmitDirectory
@@ -118,7 +118,7 @@ def files_of(task: Submission) -> FilesSpec:
         raise InvalidRequest("only commands have files", field=field)
     if task.input and task.input_file:
         raise InvalidRequest("give either `input` or `input_file`, not both", field="input_file")
-    for pattern in task.fetch:
+    for pattern in expand_braces(task.fetch):
         if pattern.startswith("/") or ".." in from_root(_start_of(task), pattern).split("/"):
             where = "inside the project" if task.project is not None else "below the directory of the task"
             raise InvalidRequest(f"{pattern!r} is not {where}", field="fetch")
@@ -171,6 +171,7 @@ def _project(task: Submission, project: ProjectRequest) -> ProjectSpec:
         raise InvalidRequest("an environment needs at least one version of Python", field="project.pythons")
     if project.wheelhouse and project.wheelhouse not in task.data:
         raise InvalidRequest(f"{project.wheelhouse!r} is not in `data`", field="project.wheelhouse")
+    _check_inner_path(project.list_directory, "project.list_directory")
     for package in project.local_packages:
         _check_inner_path(package.path, "project.local_packages")
     return convert(project, ProjectSpec, from_attributes=True)
@@ -190,7 +191,7 @@ def constraints_of(files: FilesSpec) -> tuple[str, ...]:
     return FILES_LABEL, "|".join(PYTHON_LABEL + version for version in sorted(project.pythons))
 
 
-def submit_dir_of(task: Submission, directory: SubmitDirectory) -> tuple[str, int] | None:
+def submit_dir_of(task: Submission, directory: SubmitDirectory) -> SubmitDir | None:
     """The submitter's working directory, if the command is to start there. Raises InvalidRequest."""
     if "\0" in directory.path:
         raise InvalidRequest("a NUL character cannot be part of a path", field="submit_dir.path")
@@ -199,4 +200,4 @@ def submit_dir_of(task: Submission, directory: SubmitDirectory) -> tuple[str, in
     has_files = task.data or task.project or (task.type == "command" and (task.send or task.fetch))
     gets_files = has_files or task.send_each or task.after_files
     starts_there = task.type in ("command", "python") and not (task.cwd or gets_files)
-    return (directory.path, directory.inode) if starts_there else None
+    return SubmitDir(directory.path, directory.inode, directory.uid, directory.required) if starts_there else None

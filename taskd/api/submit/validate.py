@@ -28,7 +28,7 @@ from taskd.core.tasks.spec import (
     NOTIFY,
     PARAMS_BYTES_MAX,
     SECRET_REFERENCE,
-    WORKER_VARIABLES,
+    SET_BY_WORKER,
     Backoff,
     HttpCall,
     Notification,
@@ -321,7 +321,7 @@ def _env(task: Submission) -> dict[str, str]:
     for name, value in task.env.items():
         if not name or "=" in name or "\0" in name:
             raise InvalidRequest(f"{name!r} cannot be the name of an environment variable", field="env")
-        if name.startswith(WORKER_VARIABLES):
+        if SET_BY_WORKER.match(name):
             raise InvalidRequest("the worker sets this variable: choose another name", field=f"env.{name}")
         if "\0" in value:
             raise InvalidRequest("a NUL character cannot be passed to a program", field=f"env.{name}")

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from taskd.cli.output import clean, name_of, plural, print_json
-from taskd.cli.selection import filters, ids_argument, selection
+from taskd.cli.selection import filters, ids_argument, of_yours, selection
 from taskd.cli.session import Session, pass_session
 from taskd.cli.sweeps import means_whole_sweep, read_sweeps, warn_of_rest, warn_of_retried_entries
 from taskd.client import endpoints
@@ -35,6 +35,8 @@ Examples:
 def cancel(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], as_json: bool, quiet: bool) -> None:
     """Cancel tasks. A running command gets TERM, and KILL after its grace time.
 
+    Filters select your own tasks. Administrators select those of others with --owner.
+
     A second cancel of the same ids, 10 s or more after the first, sends KILL at once.
 
     The files of --fetch are still returned, however long that takes. If you cancel the task again by its id while
@@ -54,7 +56,7 @@ def cancel(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], a
         print_json({"ids": acted})
     elif not quiet:
         ended = len(set(ids)) - len(acted) if ids else 0
-        what = plural(len(acted), "task")
+        what = plural(len(acted), "task") + ("" if acted else of_yours(chosen))
         if len(acted) == 1:
             task = session.read(endpoints.task(acted[0]), TaskView)
             what = f"{clean(task.name or task.command)} ({name_of(task)})"

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from taskd.cli.output import size_text
 from taskd.errors import TaskdError
-from taskd.system import paths
+from taskd.system import mounts, paths
 from taskd.system.paths import is_in_memory
 
 if TYPE_CHECKING:
@@ -164,6 +164,9 @@ def _state(settings: Config) -> Finding:
             continue
         if mode & (stat.S_IWGRP | stat.S_IWOTH):
             return Finding(FAIL, "state", f"{path} can be changed by other users", f"chmod 700 {path}")
+    if mounts.is_on_network(directory.stat().st_dev):
+        text = f"{directory} is on a network disk: if its server hangs, the daemon can end or lose its database"
+        return Finding(WARN, "state", text, "choose a directory on a local disk: [node] state_dir, or --state-dir")
     if is_in_memory(str(directory)):
         advice = "choose a directory on a disk: [node] state_dir, or --state-dir"
         return Finding(WARN, "state", f"{directory} is in memory (tmpfs): a reboot deletes it", advice)

@@ -19,6 +19,7 @@ from taskd.client import endpoints
 from taskd.client.answers import decode_wait_line
 from taskd.client.errors import ApiError
 from taskd.client.files.fetched_files import FetchedFiles
+from taskd.client.files.placement import Destination
 from taskd.client.files.task_files import TaskFiles
 from taskd.client.ids import new_id
 from taskd.client.request import Deadline, Json
@@ -149,7 +150,7 @@ class _Trial:
         self._why_open[result.id] = "its file has not arrived here"
         directory = self._directory / result.id
         try:
-            FetchedFiles(self._files, [RETURNED], directory).take(result)
+            FetchedFiles(self._files, Destination([RETURNED], str(directory)), is_single=True).take(result)
             content = (directory / RETURNED).read_bytes()
         except (TaskdError, OSError) as error:
             self._decide(result.id, FAIL, f"its file cannot be fetched: {error}")

@@ -1,18 +1,20 @@
-"""taskd exec: start a shell or a command inside a running task."""
+"""taskd exec: start a shell or a command inside a running task, or among the files of an ended one."""
 
 from __future__ import annotations
 
 import os
 import secrets
+import shlex
 import signal
 import sys
 
 import click
 
 from taskd.cli.following import Printer
-from taskd.cli.output import clean, warn
-from taskd.cli.session import Session, pass_session
+from taskd.cli.output import clean, note, warn
+from taskd.cli.session import Session, check_local, pass_session
 from taskd.client import endpoints
+from taskd.client.request import Json
 
 
 @click.command(
@@ -21,41 +23,66 @@ from taskd.client import endpoints
 Examples:
   taskd exec last.17
   taskd exec last -- nvidia-smi
-  taskd exec 5b3f2a1c -- tar -c checkpoints > checkpoints.tar
+  taskd exec grid.17 -- python -m pdb train.py
 
 \b
 It runs as the task's user, in its directory and with its variables, limits
-and GPUs, and ends with the task. It gets a terminal if you type it at one,
-but not in the background or under `timeout` in a script.
+and GPUs. In a running task, it ends with that task. If the task has ended,
+it is a new task on the same machine, among the files that were kept there.
+It gets a terminal if you type it at one, but not in the background or under
+`timeout` in a script.
 Exit code: that of the command; 125 if the connection fails.""",
 )
 @click.argument("task_id", metavar="ID")
 @click.argument("command", nargs=-1, metavar="[-- CMD...]")
 @pass_session
 def exec_in_task(session: Session, task_id: str, command: tuple[str, ...]) -> int:
-    """Start a shell or a command inside one of your running commands."""
-    check_local(session, "taskd exec")
-    from taskd.client.interactive.copying import copy_process
-    from taskd.client.interactive.opening import (
-        STREAM_FAILED,
-        StreamBroken,
-        StreamRefused,
-        open_stream,
-        wait_until_running,
-    )
-    from taskd.client.interactive.terminal import has_terminal, is_in_background, use_terminal
-    from taskd.ipc.stream_frames import FrameKind
-
+    """Start a shell or a command in the directory of one of your commands, running or ended."""
     whole_id, *others = session.whole_ids([task_id])
     if others:
         raise click.UsageError(f"{task_id} are several tasks: name one")
     if any(os.fsencode(word).decode(errors="replace") != word for word in command):
         raise click.UsageError("an argument is not UTF-8: let a shell in the task make it, with sh -c")
+    check_local(session, "taskd exec")
+    from taskd.client.interactive.opening import wait_until_running
+
+    task = session.ask(endpoints.task(whole_id))
+    if task["state"] in ("queued", "assigned", "running"):
+        wait_until_running(session.transport, whole_id, lambda text: warn(clean(text)))
+        task = session.ask(endpoints.task(whole_id))
+    return _after_end(session, task, command) if task["finished"] else _while_running(session, whole_id, command)
+
+
+def _after_end(session: Session, old: Json, command: tuple[str, ...]) -> int:
+    from taskd.cli.commands.run import Run
+    from taskd.cli.files import is_input
+    from taskd.cli.work import encode, prepare
+    from taskd.client.ids import new_id
+    from taskd.client.interactive.terminal import has_terminal
+
+    def on_accepted(answer: Json) -> None:
+        if answer["has_new_directory"]:
+            warn("the directory of the task was not kept, so this is a new one with the files that were sent")
+        if not command:
+            note(clean(f"the task ran on {answer['worker_name']}: {old['shell'] or shlex.join(old['argv'])}"))
+
+    # The command is added afterwards, because its words name files on the worker, and not here.
+    fields = {"id": new_id(), "terminal": has_terminal()}
+    work = prepare(session, [fields], input_path="-" if is_input(sys.stdin) else None)
+    session.retry_for()
+    call = endpoints.exec_after_end(old["id"], encode({**work.task, "argv": command}))
+    return Run(session, work, Printer()).run(call, on_accepted)
+
+
+def _while_running(session: Session, whole_id: str, command: tuple[str, ...]) -> int:
+    from taskd.client.interactive.copying import copy_process
+    from taskd.client.interactive.opening import STREAM_FAILED, StreamBroken, StreamRefused, open_stream
+    from taskd.client.interactive.terminal import has_terminal, is_in_background, use_terminal
+    from taskd.ipc.stream_frames import FrameKind
+
     for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):  # An exception lets the terminal be restored.
         signal.signal(number, lambda number, frame: sys.exit(128 + number))
     printer = Printer(is_kept=False)
-    if session.ask(endpoints.task(whole_id))["state"] in ("queued", "assigned", "running"):
-        wait_until_running(session.transport, whole_id, lambda text: warn(clean(text)))
     try:
         if has_terminal():
             return use_terminal(session.transport, whole_id, secrets.token_hex(8), command, warn)
@@ -70,9 +97,3 @@ def exec_in_task(session: Session, task_id: str, command: tuple[str, ...]) -> in
         return error.exit_code if isinstance(error, StreamRefused) else STREAM_FAILED
     printer.end()
     return printer.exit_code(exit_code)
-
-
-def check_local(session: Session, what: str) -> None:
-    """Raises UsageError unless the daemon is on this machine."""
-    if sys.platform != "linux" or session.transport.is_remote:
-        raise click.UsageError(f"{what} works only on a machine of the cluster: log in to one with ssh")

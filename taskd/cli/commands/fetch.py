@@ -1,4 +1,4 @@
-"""taskd fetch: the files that tasks have returned."""
+"""taskd fetch: the files that tasks have returned, or have left on their workers."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import shlex
 import click
 
 from taskd.cli.exit_codes import print_warnings
-from taskd.cli.files import report_fetched, show_bytes
+from taskd.cli.files import report_fetched, report_left, show_bytes
 from taskd.cli.output import clean, print_json
 from taskd.cli.selection import id_argument
 from taskd.cli.session import Session, pass_session
@@ -22,31 +22,42 @@ Examples:
   taskd fetch last
   taskd fetch 5b3f2a1c.17 --to 'runs/{#}'
   taskd fetch last --to 'runs/lr-{lr}/{seed}'
-  taskd fetch 5b3f2a1c 'result-*.csv'
+  taskd fetch 5b3f2a1c model.pt 'plots/*.{png,pdf}'
 
 \b
-These are the files that match --fetch of `taskd submit`. Of an array, you get
-those of all tasks that have ended. After a retry, you get the newest results.
+Without a pattern, you get the files of --fetch. With a pattern, you get any
+files in the task's directory, also while it runs; `.` means all new files.
+`taskd show` lists them. After a retry, you get the newest results.
 
 \b
 All files go into a new directory task-ID, unless you have typed their
 pattern: in this command, or when you submitted the task on this machine.
-A file also goes there instead of replacing yours, if its task did not
-succeed and has no --resume.""",
+A file also goes there if it cannot take its place: for example if several
+tasks return its name, or if a task that has failed would replace yours.""",
 )
 @id_argument
 @click.argument("patterns", nargs=-1, metavar="[PATTERN]...")
 @click.option(
     "--to", default=".", metavar="DIR", help="Write to this directory; {#} is each task's number, {NAME} its value."
 )
-@click.option("--force", is_flag=True, help="Make no directory task-ID: replace the files that are here.")
+@click.option("--force", is_flag=True, help="Replace the files that are here, instead of using task-ID.")
+@click.option("--attempt", type=click.IntRange(min=1), metavar="N", help="Files of this attempt, not the newest.")
 @click.option("--json", "as_json", is_flag=True, help="Print the names of the files as JSON.")
 @pass_session
-def fetch(session: Session, task_id: str, patterns: tuple[str, ...], to: str, *, force: bool, as_json: bool) -> int:
-    """Write the files that a task has returned, and print their names."""
+def fetch(
+    session: Session,
+    task_id: str,
+    patterns: tuple[str, ...],
+    to: str,
+    *,
+    force: bool,
+    attempt: int | None,
+    as_json: bool,
+) -> int:
+    """Write the files of a task or a sweep, and print their names."""
     from taskd.client.files.task_files import TaskFiles
 
-    returned = TaskFiles(session.transport, show_bytes).collect(task_id, to, patterns, force=force)
+    returned = TaskFiles(session.transport, show_bytes).collect(task_id, to, patterns, force=force, attempt=attempt)
     paths = [os.path.normpath(path) for path in returned.written]
     if as_json:
         print_json({"files": paths})
@@ -55,6 +66,8 @@ def fetch(session: Session, task_id: str, patterns: tuple[str, ...], to: str, *,
             click.echo(clean(path))
     print_warnings(returned.warnings)
     report_fetched(returned)
+    if not patterns:
+        report_left(session, returned.with_left_files)
     if not (returned.written or returned.warnings or returned.sentences()):
         raise NotFound(
             f"no file of {task_id} matches {shlex.join(patterns)}" if patterns else f"there is no task {task_id}"

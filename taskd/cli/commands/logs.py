@@ -21,6 +21,8 @@ from taskd.client.arrays import is_array, spread
 from taskd.client.errors import ApiError
 from taskd.client.files.fetch_directory import directory_for
 from taskd.errors import Forbidden
+from taskd.schema.cluster import Handlers
+from taskd.schema.tasks import TaskView
 
 
 @click.command(
@@ -112,6 +114,19 @@ def _number(entry: Result) -> int | str:
 
 
 def _explain_silence(session: Session, task_id: str, printer: Printer) -> None:
-    # Explain the empty output: for example, the task's program may not exist.
-    if not printer.has_written and sys.stderr.isatty():
+    """Explain an empty output: for example, the task's program may not exist."""
+    if printer.has_written:
+        return
+    task = session.read(endpoints.task(task_id), TaskView)
+    if _may_share_processes(session, task):
+        worker = f"the worker {clean(task.worker_name)}" if task.worker_name else "their workers"
+        warn(f"no output; what calls with `concurrency` print in a shared process is in the log of {worker}")
+    elif sys.stderr.isatty():
         note(f"no output; {clean(session.ask(endpoints.explain(task_id))['text'])}")
+
+
+def _may_share_processes(session: Session, task: TaskView) -> bool:
+    if task.type == "command":
+        return False
+    handlers = session.read(endpoints.handlers(), Handlers).handlers
+    return any(handler.type == task.type and handler.concurrency > 1 for handler in handlers)

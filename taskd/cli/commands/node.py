@@ -176,7 +176,7 @@ def resume(session: Session, node_id: str, as_json: bool) -> None:
 @node.command("forget")
 @_node_options
 def forget(session: Session, node_id: str, as_json: bool) -> None:
-    """Forget a node that is away for good. Workers are also forgotten after a week, unless they are drained.
+    """Forget a node that is away for good. Workers are also forgotten after a week, unless drained or schedulers.
 
     A name stands for all nodes of that machine that are away: its scheduler and its worker. An id stands for one.
     """

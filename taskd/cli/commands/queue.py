@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import Any
 
 import click
-from msgspec.structs import asdict
 
 from taskd.cli.output import clean, note, plural, print_json, print_table
 from taskd.cli.parameters import Parsed, count
@@ -15,7 +14,7 @@ from taskd.client import endpoints
 from taskd.client.request import Json
 from taskd.formats.limits import LIMIT_MAX
 from taskd.formats.values import format_rate, rate_per_s
-from taskd.schema.cluster import Limits, QueueRequest, Queues, QueueView
+from taskd.schema.cluster import Limits, Queues, QueueView
 
 
 def _queue_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -112,11 +111,9 @@ def remove(session: Session, name: str, as_json: bool) -> None:
 
 
 def _change(session: Session, name: str, changes: Json, as_json: bool) -> None:
-    """Send all settings of the queue, with these changes applied."""
     now = session.find(endpoints.queue(name), QueueView)
-    settings = {} if now is None else {field: asdict(now)[field] for field in QueueRequest.__struct_fields__}
     names = [queue.name for queue in session.read(endpoints.queues(), Queues).queues] if now is None else []
-    found = session.read(endpoints.set_queue(name, {**settings, **changes}), QueueView)
+    found = session.read(endpoints.set_queue(name, changes), QueueView)
     if as_json:
         print_json(found)
         return

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from taskd.cli.output import clean, note
+from taskd.cli.output import clean, note, warn
 from taskd.cli.session import Session, daemon_beside, pass_session
 from taskd.client import endpoints
 from taskd.system.paths import ROLE_SOCKET_NAMES, answers
@@ -13,17 +13,23 @@ from taskd.system.paths import ROLE_SOCKET_NAMES, answers
 @click.command("reload")
 @pass_session
 def reload(session: Session) -> None:
-    """Reload the settings, the key and the Python handlers of this machine's daemons. Only for administrators.
+    """Reload the settings, the key, the certificate and the Python handlers of this machine's daemons.
+
+    Only for administrators. It names the changed settings that need a restart.
 
     It returns when the new code takes calls. Calls that are running finish with the old code. If the new code cannot be
     imported, the old code stays, and the exit code is 1.
     """
-    errors = session.ask(endpoints.reload())["errors"]
+    answers_by_daemon = [session.ask(endpoints.reload())]
     for role in () if session.transport.is_remote else ROLE_SOCKET_NAMES:
         other = daemon_beside(session.transport.path, role)
         if other is not None and other.transport.path != session.transport.path and answers(other.transport.path):
             with other:
-                errors += other.ask(endpoints.reload())["errors"]
+                answers_by_daemon.append(other.ask(endpoints.reload()))
+    errors = [error for answer in answers_by_daemon for error in answer["errors"]]
+    keys = dict.fromkeys(key for answer in answers_by_daemon for key in answer.get("needs_restart", ()))
+    if keys:
+        warn(clean(f"these changed settings need a restart: {', '.join(keys)}"))
     if errors:
         raise click.ClickException("\n".join(map(clean, dict.fromkeys(errors))))
-    note("reloaded")
+    note("reloaded the rest" if keys else "reloaded")

@@ -14,6 +14,7 @@ import click
 
 from taskd.cli.csv_output import print_csv
 from taskd.cli.exit_codes import print_warnings
+from taskd.cli.files import report_left
 from taskd.cli.output import (
     GAP_CHARS,
     cells,
@@ -30,6 +31,7 @@ from taskd.cli.selection import id_argument
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.answers import decode_result
+from taskd.client.left_files import has_left_files
 from taskd.client.result_table import Row, columns_of, row_of, sorted_by
 
 CELL_CHARS_MAX = 60
@@ -67,15 +69,16 @@ def results(session: Session, task_id: str, *, sort: str | None, as_csv: bool, a
     rows = []
     has_result = Counter[bool]()  # among the tasks that have succeeded
     warnings = Counter[str]()
+    with_left_files = []
     for result in map(decode_result, session.transport.lines(endpoints.results(task_id))):
         rows.append(row_of(result))
         has_result[result.result is not None] += result.is_success
         warnings.update(result.warnings)
+        if has_left_files(result):
+            with_left_files.append(result)
     print_warnings(warnings)
     if has_result[True] and has_result[False]:
         warn(f"{plural(has_result[False], 'task')} succeeded without a result")
-    elif has_result[False] and not (as_csv or as_json):
-        warn("no task has a result: write JSON to $TASKD_RESULT_FILE. With --each, the last line of output counts too")
     columns = columns_of(rows)
     if sort is not None:
         rows = _sorted(rows, columns, sort)
@@ -89,6 +92,7 @@ def results(session: Session, task_id: str, *, sort: str | None, as_csv: bool, a
         counts = Counter(row["state"].replace("_", " ") for row in rows)
         if len(counts) > 1:
             note(", ".join(f"{count:,} {state}" for state, count in counts.most_common()))
+    report_left(session, with_left_files)
 
 
 def _sorted(rows: list[Row], columns: Sequence[str], sort: str) -> list[Row]:

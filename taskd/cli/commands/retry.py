@@ -13,7 +13,7 @@ from taskd.cli.commands.cancel import RETRIED_STATES
 from taskd.cli.exit_codes import OUTPUT_MISSING, print_warnings
 from taskd.cli.output import clean, name_of, note, plural, print_json, short, warn
 from taskd.cli.parameters import DURATION, SIZE
-from taskd.cli.selection import filters, ids_argument, selection
+from taskd.cli.selection import filters, ids_argument, of_yours, selection
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
@@ -32,8 +32,8 @@ Examples:
   taskd retry --state failed --label project=x
 
 \b
-Filters mean tasks that failed, timed out or expired, unless they name a
-state. --label run=... also means tasks that were cancelled.""",
+Filters select your own tasks that failed, timed out or expired, unless they
+name an owner or a state. --label run=... also selects cancelled tasks.""",
 )
 @ids_argument()
 @filters
@@ -65,10 +65,10 @@ def retry(
     """Run ended tasks again, each as a new task, and print the new ids.
 
     The paths of --send, --data and --project are sent as they are now, if you have submitted the task on this machine.
-    --wait writes the files where `submit --wait` would write them.
+    --wait writes the files where `submit --wait` would write them. A directory that has another owner now is refused.
 
     The exit code is 1 if ids are given and there is nothing to run again. With --wait it is that of `taskd wait`, or
-    125 if a returned file was not written."""
+    125 if a returned file cannot take its place."""
     chosen = selection(ids, filters)
     begun_ns = time.time_ns()
     if not ids:
@@ -89,7 +89,7 @@ def retry(
         advice = "" if acted else f"; to wait for the end: taskd wait {shlex.join(ids)}"
         warn(f"{which} has not ended{advice}")
     elif not acted and not (as_json or quiet):
-        note("nothing to run again: no such task has failed, or it was retried")
+        note(f"nothing to run again: no such task{of_yours(chosen)} has failed, or it was retried")
     if ids and len(acted) == 1 and _waits_in_vain(session, acted[0]):
         return 1
     if wait and acted:
@@ -117,13 +117,13 @@ def _wait(session: Session, ids: list[str], begun_ns: int, *, as_json: bool, qui
     """Wait for the retries, and write their files. Files that the user has changed since `begun_ns` are kept."""
     from taskd.cli.commands.submit import wait_and_print
     from taskd.cli.files import report_fetched, show_bytes
+    from taskd.cli.work import PreparedWork
     from taskd.client.files.task_files import TaskFiles
 
     has_result = len(ids) == 1 and session.read(endpoints.task(ids[0]), TaskView).type != "command"
-    code = wait_and_print(session, ids, as_json=as_json, quiet=quiet, has_result=has_result, run="")
+    code = wait_and_print(session, ids, PreparedWork(()), as_json=as_json, quiet=quiet, has_result=has_result)
     files = TaskFiles(session.transport, show_bytes)
-    files.submitted_ns = begun_ns
-    for returned in files.collect_retries(ids):
+    for returned in files.collect_retries(ids, since_ns=begun_ns):
         print_warnings(returned.warnings)
         report_fetched(returned)
         code = code or (OUTPUT_MISSING if returned.problem else 0)
@@ -135,7 +135,7 @@ def _retry(
 ) -> list[str]:
     """Retry all tasks of a selection, and print which files they have. Returns the new ids."""
     from taskd.cli.files import show_bytes
-    from taskd.cli.submission import refusal
+    from taskd.cli.work import refusal
     from taskd.client.files.retry import Retry
     from taskd.client.files.task_files import TaskFiles
 

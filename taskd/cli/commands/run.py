@@ -7,6 +7,7 @@ import os
 import signal
 import sys
 from collections import Counter
+from collections.abc import Callable
 from types import FrameType
 from typing import TYPE_CHECKING
 
@@ -14,16 +15,16 @@ import click
 
 from taskd.cli.commands.submit import what_to_do
 from taskd.cli.exit_codes import OUTPUT_MISSING, exit_code_of, print_warnings, text_of
-from taskd.cli.files import check_words, is_input, report_fetched
+from taskd.cli.files import is_input, report_fetched, report_left
 from taskd.cli.following import Printer, follow, raw_option
 from taskd.cli.grouped_help import GroupedCommand
 from taskd.cli.output import clean, short, warn
-from taskd.cli.session import Session, pass_session
-from taskd.cli.submission import check_to, conditions, encode, refusal, task_options, to_option, with_files
+from taskd.cli.session import Session, as_answer, check_local, pass_session
+from taskd.cli.work import PreparedWork, conditions, encode, prepare, refusal, task_options, to_option
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
 from taskd.client.ids import new_id
-from taskd.client.request import Json
+from taskd.client.request import HttpRequest, Json
 from taskd.client.result_stream import wait_for_result
 
 if TYPE_CHECKING:
@@ -84,20 +85,14 @@ def run(
         raise click.UsageError(
             f"{command[0]} would end at once without a terminal. Add -t: taskd run -t -- {command[0]}"
         )
-    check_words(session, {**task, **options})
-    if not has_no_input and "input" not in options and is_input(sys.stdin):
-        options["input"] = "-"
-    session.results_to = to
-    session.fetches_in_place = not to
-    task = with_files(session, {**task, **conditions(session, options), "id": new_id()})
-    check_to(session, task)
+    task |= {**conditions(session, options), "id": new_id()}
+    input_path = task.pop("input", "-" if not has_no_input and is_input(sys.stdin) else None)
+    work = prepare(session, [task], to=to, input_path=input_path)
     session.retry_for()
-    return Run(session, task, Printer(is_raw=is_raw)).run()
+    return Run(session, work, Printer(is_raw=is_raw)).run(endpoints.submit(encode(work.task)))
 
 
 def _interactive_fields(session: Session, options: Json, *, has_terminal: bool, has_port: bool) -> Json:
-    from taskd.cli.commands.exec import check_local
-
     check_local(session, "-t" if has_terminal else "--port")
     from taskd.client.interactive import terminal
 
@@ -121,19 +116,23 @@ def _wants_terminal(command: tuple[str, ...]) -> bool:
 class Run:
     """One task, from its submission to its end."""
 
-    def __init__(self, session: Session, task: Json, printer: Printer) -> None:
+    def __init__(self, session: Session, work: PreparedWork, printer: Printer) -> None:
         self._session = session
         self._printer = printer
-        self._task = task
-        self._id: str = task["id"]
+        self._work = work
+        self._task = work.task
+        self._id: str = work.task["id"]
         self._is_submitted = False
         self._signal = 0  # the first signal that this command received
 
-    def run(self) -> int:
-        """Submit the task, print its output, and return its exit code. Raises ApiError, NoDaemon."""
+    def run(self, call: HttpRequest, on_accepted: Callable[[Json], object] = bool) -> int:
+        """Submit the task with this request, print its output, and return its exit code. Raises ApiError, NoDaemon.
+
+        `on_accepted` gets the answer to the request.
+        """
         before = {number: signal.signal(number, self._on_signal) for number in _cancelling_signals()}
         try:
-            return self._run()
+            return self._run(call, on_accepted)
         except BrokenPipeError:
             self._cancel()  # The reader of the task's output is gone.
             raise
@@ -141,9 +140,9 @@ class Run:
             for number, handler in before.items():
                 signal.signal(number, handler)
 
-    def _run(self) -> int:
+    def _run(self, call: HttpRequest, on_accepted: Callable[[Json], object]) -> int:
         try:
-            self._session.submit(endpoints.submit(encode(self._task)))
+            on_accepted(self._work.submit(self._session, call))
         except ApiError as error:
             raise refusal(error) from None
         self._is_submitted = True
@@ -155,30 +154,39 @@ class Run:
 
             use_task_terminal(self._session.transport, self._id, lambda text: warn(clean(text)))
         else:
-            follow(self._session, self._id, self._printer)
+            follow(self._session, self._id, self._printer, returns_files=self._work.destination is not None)
         result = wait_for_result(self._session.transport, self._id)
         sys.stdout.flush()
         if forwarder is not None and not self._signal:
             forwarder.finish()
-        returned = self._session.returned
-        files = self._session.files
-        if files and returned and returned.patterns and (result.get("files") or result["state"] == "succeeded"):
-            returned = files.collect(self._id, self._session.results_to or ".", returned.patterns)
-            report_fetched(returned)
+        lacks_files = not self._fetch(result)
         print_warnings(Counter(result.get("warnings", ())))
+        if result.get("left") and result["left"]["notable"]:
+            from taskd.client.answers import Result
+
+            report_left(self._session, [as_answer(result, Result)])
         if self._signal:
             return 128 + self._signal
-        if returned is not None and result["state"] == "failed":
-            from taskd.cli.task_inputs import explain_missing_file
-
-            explain_missing_file(result["reason"])
+        if result["state"] == "failed":
+            self._work.explain_failure(result["reason"])
         # A command that has failed by itself has printed its own message, as in a shell.
         has_failed_by_itself = result["state"] == "failed" and result["exit_code"] and not result["error"]
         if result["state"] != "succeeded" and not has_failed_by_itself:
             verb = "failed: " if result["state"] == "failed" else ""
             warn(f"task {short(self._id)} {verb}{text_of(result)}")
-        lacks_files = returned is not None and returned.problem
         return self._printer.exit_code(exit_code_of(result)) or (OUTPUT_MISSING if lacks_files else 0)
+
+    def _fetch(self, result: Json) -> bool:
+        """Write the files of --fetch. Returns False if a file is not where the user expects it."""
+        returned = self._work.start_fetching(is_single=True)
+        if returned is None or not (result.get("files") or result["state"] == "succeeded"):
+            return True
+        from taskd.client.answers import Result
+
+        with returned:
+            returned.take(as_answer(result, Result))
+        report_fetched(returned)
+        return not returned.problem
 
     def _forward_port(self) -> PortForwarder:
         from taskd.client.interactive.port import PortForwarder
@@ -200,7 +208,7 @@ class Run:
         """
         if sys.platform != "win32" and self._signal and number == signal.SIGHUP:
             return  # The shell and the terminal each send a SIGHUP.
-        if self._signal or (self._session.files and self._session.files.is_sending):
+        if self._signal or (self._work.files and self._work.files.is_sending):
             raise KeyboardInterrupt
         self._signal = number
         if self._is_submitted:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from datetime import date, datetime
 from functools import cache
 from typing import Any, ClassVar
@@ -13,6 +13,7 @@ import click
 import msgspec
 
 from taskd.cli.commands.submit import read_work, work_options
+from taskd.cli.files import hint_at_missing
 from taskd.cli.grouped_help import GroupedCommand
 from taskd.cli.output import (
     clean,
@@ -29,7 +30,7 @@ from taskd.cli.output import (
 )
 from taskd.cli.parameters import DURATION
 from taskd.cli.session import Session, as_answer, pass_session
-from taskd.cli.submission import json_of, refusal
+from taskd.cli.work import PreparedWork, json_of, refusal
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
 from taskd.client.request import Json
@@ -124,22 +125,22 @@ def add(
     before = session.find(endpoints.schedule("GET", called, owner), ScheduleView)
     work["options"].pop("parent", None)  # The leader starts the runs, not the task that adds the schedule.
     has_work = any({**work, "options": work["options"].keys() - {"submit_dir", "umask"}}.values())
-    names: Sequence[str] = ()
+    found = PreparedWork(())
     if before is not None and not has_work:
         body = _request_of(before)
     else:
         found = read_work(session, verb=f"schedule add {called} --cron '30 2 * * *'", **work)
-        names = found.names
-        tasks = list(found.tasks) if found.one is None else {"name": called, **found.one}
+        hint_at_missing(found.missing)
+        tasks = list(found.tasks) if found.is_list else {"name": called, **found.task}
         zone = zone or default_zone(has_cron=cron is not None)
         body = {"tasks": tasks}
     given = {"cron": cron or "", "every": every or 0.0, "zone": zone, "missed": missed, "overlap": overlap}
     body.update((field, value) for field, value in given.items() if value is not None)
     try:
-        view = as_answer(session.submit(endpoints.schedule("PUT", called, owner, json_of(body))), ScheduleView)
+        view = as_answer(found.submit(session, endpoints.schedule("PUT", called, owner, json_of(body))), ScheduleView)
     except ApiError as error:
         error.field = (error.field or "").removeprefix("tasks").lstrip(".")
-        raise refusal(error, names=names) from None
+        raise refusal(error, names=found.names) from None
     replaced = f" (replaces {_when(before)})" if before else ""
     then = f"still paused: taskd schedule resume {called}" if view.paused else f"next run {_next(view)}"
     click.echo(f"{called}: {_when(view)}{replaced}; {then}")

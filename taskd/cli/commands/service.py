@@ -153,6 +153,7 @@ def _program_for(steps: Steps, given: str | None, roles: tuple[Role, ...]) -> li
     from taskd.deploy.machine import ManagedMachine
     from taskd.deploy.program import Program
     from taskd.deploy.shell import MachineShell
+    from taskd.install.linked_code import check_linked_code
     from taskd.system.subprograms import own_command
 
     if given is not None:
@@ -160,14 +161,18 @@ def _program_for(steps: Steps, given: str | None, roles: tuple[Role, ...]) -> li
             raise ConfigError(f"--program {given}: give the whole path", field="program")
         if _is_for_system(steps):
             _check_for_system([given])
+            check_linked_code(given)
         return [given]
     own = own_command()
     try:
         _check_for_system([own[0], os.path.realpath(own[0]), str(Path(__file__).parents[2])])
-        return own
     except ConfigError:
         if steps.is_image:
             raise
+    else:
+        if _is_for_system(steps):
+            check_linked_code(own[0])
+        return own
     here = ManagedMachine(MachineShell(), avoids_sudo=True)
     here.scope = "system" if _is_for_system(steps) else "user"
     program = Program()

@@ -33,9 +33,12 @@ from taskd.client import endpoints
 from taskd.client.arrays import is_array
 from taskd.client.request import Deadline, Json
 from taskd.errors import TaskdError
-from taskd.schema.tasks import AttemptView, Explanation, TaskDetail
+from taskd.schema.directories import DirectoryListing
+from taskd.schema.tasks import AttemptView, Explanation, LeftFilesView, TaskDetail
 
 TAIL_LINES = 10
+FILES_SHOWN_MAX = 20
+WORKER_S = 5.0  # The timeout for the list of files.
 LEADER_S = 1.0  # The timeout for asking the leader about a running task.
 TAB = "\t"
 VALUE_CHARS_MAX = 2000  # The limit for params and results; --json prints everything.
@@ -68,6 +71,7 @@ def show(session: Session, task_id: str, as_json: bool) -> None:
         _show_block("result", _cut(json.dumps(task.result, indent=2, ensure_ascii=False)))
     if task.attempts:
         _show_tails(task)
+        _show_files(session, task)
     if not task.type:
         note("only its owner and administrators see more")
     elif task.state in ("queued", "scheduled", "retrying", "assigned", "waiting"):
@@ -134,6 +138,7 @@ def _what(task: TaskDetail) -> list[tuple[str, str]]:
         ("each gets", _cut(", ".join(task.send_each))),
         ("inputs/", "the files that the earlier tasks have returned" if task.after_files else ""),
         ("resumes", "from the newest files that it has returned" if task.resume else ""),
+        ("exec of", task.exec_of or ""),
         ("retry of", task.retry_of or ""),
         ("retried as", task.retried_as or ""),
     ]
@@ -205,12 +210,38 @@ def _show_attempt(attempt: AttemptView, now_s: float, *, with_leader: bool) -> N
         ("peak memory", size_text(attempt.memory_peak_bytes) if attempt.memory_peak_bytes else ""),
         ("reason", attempt.reason),
         ("directory", ELSEWHERE if attempt.missed_submit_dir else ""),
+        ("left", _left_text(attempt.left)),
         *(("warning", text) for text in attempt.warnings),
     ]
     if error:
         fields.append(("error", f"{error.type}: {error.message}".rstrip(": ")))
         fields.append(("", error.traceback.rstrip()))
     print_fields(((name, clean(value, "\n\t")) for name, value in fields), indent="  ")
+
+
+def _left_text(left: LeftFilesView | None) -> str:
+    if left is None or not left.count:
+        return ""
+    return f"{plural(left.count, 'file')} ({size_text(left.bytes)})" + (", lost for lack of room" if left.lost else "")
+
+
+def _show_files(session: Session, task: TaskDetail) -> None:
+    """List the largest files that the command has on its worker, or say why that is not possible."""
+    last = task.attempts[-1]
+    if task.type != "command" or (last.left is None and last.outcome == "ok"):
+        return
+    try:
+        listing = session.read(endpoints.directory(task.id), DirectoryListing, Deadline(WORKER_S))
+    except (TaskdError, TimeoutError) as error:
+        if last.left is not None and last.left.count:
+            _show_block("files", error.message if isinstance(error, TaskdError) else "they were not listed in time")
+        return
+    lines = [f"{size_text(file.bytes):>8}  {clean(file.name)}" for file in listing.files[:FILES_SHOWN_MAX]]
+    if listing.count > len(lines):
+        lines.append(f"and {listing.count - len(lines):,} more")
+    if lines:
+        _show_block(f"files on {clean(listing.worker_name)}", "\n".join(lines))
+        note(f"to get some: taskd fetch {name_of(task)} PATTERN")
 
 
 def _show_tails(task: TaskDetail) -> None:

@@ -14,7 +14,7 @@ from shutil import get_terminal_size
 
 import click
 
-from taskd.cli.output import note, print_json
+from taskd.cli.output import clean, note, print_json
 from taskd.cli.session import Session, as_answer, pass_session
 from taskd.cli.status_screen import frame
 from taskd.client import endpoints
@@ -61,9 +61,21 @@ def status(session: Session, watch: bool, as_json: bool) -> int:
                 click.echo("\n".join(frame(live, failures, width, None)) + end)
             if not watch:
                 break
+    if not as_json and sys.stderr.isatty():
+        _note_moved_ports(session)
     if failures and not as_json:
         note("failures: taskd list --state failed; run one again: taskd retry ID")
     return 1 if live.health == "down" else 0
+
+
+def _note_moved_ports(session: Session) -> None:
+    """This is not a problem, because two schedulers may share a machine, and mDNS finds any port."""
+    with suppress(TaskdError):
+        for moved in session.read(endpoints.cluster(), ClusterView).moved_ports:
+            note(
+                f"{clean(moved.node)} listens on port {moved.port}, because another program had {moved.usual}. "
+                f"A firewall or --join may not know that. To find it: sudo ss -ltnp 'sport = :{moved.usual}'"
+            )
 
 
 @contextmanager

@@ -5,29 +5,29 @@ from __future__ import annotations
 import os
 import shlex
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
 
 import click
 
 from taskd.cli.arrays import array_of, grid_array
-from taskd.cli.files import check_words, has_unread_input
+from taskd.cli.files import has_unread_input, hint_at_missing
 from taskd.cli.grouped_help import GroupedCommand
 from taskd.cli.output import clean, note, plural, print_json, short, warn
 from taskd.cli.parameters import DOCUMENT, PAIR, count, without_conflicts
 from taskd.cli.session import Session, pass_session
-from taskd.cli.submission import (
-    check_to,
+from taskd.cli.work import (
+    PreparedWork,
     conditions,
     encode,
     json_of,
     lists_of,
     objects_in,
+    prepare,
     refusal,
     task_options,
     to_option,
-    with_files,
 )
 from taskd.client import endpoints
 from taskd.client.arrays import is_array
@@ -82,15 +82,6 @@ def work_options(function: Callable[..., Any]) -> Callable[..., Any]:
     return function
 
 
-class WantedWork(NamedTuple):
-    """What to submit: one task, or several. `names` and `run` come from a TOML file of tasks."""
-
-    one: Json | None
-    tasks: Iterable[Json] = ()
-    names: Sequence[str] = ()
-    run: str = ""
-
-
 def read_work(
     session: Session,
     *,
@@ -98,43 +89,44 @@ def read_work(
     options: Json,
     source: str | None,
     toml: str | None,
+    to: str = "",
     verb: str = "submit",
     **work: Any,
-) -> WantedWork:
+) -> PreparedWork:
     """What the command line asks for. Raises UsageError."""
     array = {name: work.pop(name) for name in ("each", "numbers", "each_line", "null", "at_once", "max_failures")}
     task = what_to_do(command, from_json=source, from_toml=toml, verb=verb, **work)
-    options.update(array_of(task, options, **array))
-    check_words(session, {**task, **options})
-    if options.get("input") == "-" and "-" in (source, array["each_line"]):
+    fields = {**options, **array_of(task, options, **array)}
+    input_path = fields.pop("input", None)
+    if input_path == "-" and "-" in (source, array["each_line"]):
         raise click.UsageError("standard input can only be read once: name a file for --input")
-    options = conditions(session, options)
-    if source is not None:
-        options = with_files(session, options)
-        return WantedWork(None, ({**options, **task} for task in objects_in(source, '{"argv": ["true"]}')))
+    fields = conditions(session, fields)
     if toml is not None:
-        tasks = _tasks_of_toml(session, toml, options)
-        return WantedWork(None, tasks, [task["name"] for task in tasks], tasks[0]["labels"]["run"])
-    return WantedWork(with_files(session, {**task, **options}))
+        tasks = _tasks_of_toml(toml, fields)
+        steps = prepare(session, tasks, to=to, directory=os.path.dirname(toml), input_path=input_path)
+        return steps._replace(is_list=True, names=[task["name"] for task in tasks], run=tasks[0]["labels"]["run"])
+    prepared = prepare(session, [task | fields], to=to, input_path=input_path)
+    if source is None:
+        return prepared
+    lines = objects_in(source, '{"argv": ["true"]}')
+    return prepared._replace(tasks=(prepared.task | line for line in lines), is_list=True)
 
 
-def _tasks_of_toml(session: Session, toml: str, options: Json) -> list[Json]:
+def _tasks_of_toml(toml: str, options: Json) -> list[Json]:
     """The tasks of a file. Paths in --send and --data are added to those of each task."""
     from taskd.cli.task_file import read_tasks
 
-    project = {"project": options.pop("project")} if "project" in options else {}
-    paths = {name: [os.path.join(os.getcwd(), path) for path in options.pop(name, ())] for name in ("send", "data")}
-
-    def prepare(task: Json) -> Json:
-        if "each" in task:
-            task = {**task}
-            each = task.pop("each")
+    directory = os.path.dirname(toml)
+    # The file's own paths start at its directory. After `/./`, those of the command line arrive as they were typed.
+    here = os.path.join(os.getcwd(), ".") if directory else ""
+    paths = {name: [os.path.join(here, path) for path in options[name]] for name in ("send", "data") if name in options}
+    tasks = read_tasks(toml, {name: value for name, value in options.items() if name not in paths})
+    for task in tasks:
+        task.update({name: [*task.get(name, ()), *more] for name, more in paths.items()})
+        if (each := task.pop("each", None)) is not None:
             texts = [each] if isinstance(each, str) else [str(text) for text in each]
-            task["array"] = task.get("array", {}) | grid_array({**task, **options}, texts, os.path.dirname(toml))
-        added = {name: [*task.get(name, ()), *more] for name, more in paths.items() if more}
-        return with_files(session, {**task, **project, **added}, os.path.dirname(toml))
-
-    return read_tasks(toml, with_files(session, options), prepare)
+            task["array"] = task.get("array", {}) | grid_array(task, texts, directory)
+    return tasks
 
 
 @click.command(
@@ -161,7 +153,8 @@ gets the files of --fetch, and `taskd fetch` does so later.
 
 \b
 For the value in/a.avi, {NAME.name} is a.avi, {NAME.stem} is a, and {NAME.dir}
-is in. With --wait, the exit code is 125 if a returned file was not written.""",
+is in. Tasks that return the same name each get a directory task-ID/NUMBER.
+With --wait, the exit code is 125 if another file cannot take its place.""",
 )
 @work_options
 @click.option(
@@ -187,27 +180,22 @@ def submit(
     """Submit a task, or many, and print their ids."""
     if to and not wait:
         raise click.UsageError(f"--to needs --wait. Or get the files later: taskd fetch ID --to {shlex.quote(to)}")
-    session.results_to = to
-    session.fetches_in_place = wait and not to and work["toml"] is None
-    found = read_work(session, **work)
-    check_to(session, found.one)
+    found = read_work(session, to=to, **work)
+    if dry_run or not (wait or quiet):
+        hint_at_missing(found.missing)
     _warn_of_unread_input(work)
     session.transport.retry_timeout_s = RETRY_TIMEOUT_S
     if dry_run:
-        return _show_plan(session, list(found.tasks) if found.one is None else [found.one], as_json=as_json)
-    if key is not None and found.one is None:
+        return _show_plan(session, list(found.tasks), as_json=as_json)
+    if key is not None and found.is_list:
         raise click.UsageError("--idempotency-key is for one task; in a file give each task an `id` of its own")
     accepted = _submit(session, found, key)
     if not (as_json or quiet):
         session.retry_for(0.0)  # The task is accepted; the hints below are not worth a delay.
         _warn_of_cluster(session, accepted)
     if wait:
-        if found.run and session.returned is not None:
-            session.returned.passed_on = _passed_on(found, accepted["ids"])
-        has_result = any(field in (found.one or ()) for field in ("type", "http"))
-        return wait_and_print(
-            session, accepted["ids"], as_json=as_json, quiet=quiet, has_result=has_result, run=found.run
-        )
+        has_result = not found.is_list and "type" in found.task
+        return wait_and_print(session, accepted["ids"], found, as_json=as_json, quiet=quiet, has_result=has_result)
     if as_json:
         print_json(accepted)
     else:
@@ -286,17 +274,15 @@ def _warn_of_unread_input(work: Json) -> None:
         warn("the task does not get the standard input of this command. To pass it on, add --input -")
 
 
-def _submit(session: Session, work: WantedWork, key: str | None) -> Json:
+def _submit(session: Session, work: PreparedWork, key: str | None) -> Json:
     """Submit all tasks in as few requests as possible. If one is refused, say how many were submitted before it."""
     accepted: Json = {"ids": [], "durability": "replicated", "existing": 0}
-    if work.one is None:
-        bodies = lists_of(work.tasks)
-    else:  # The daemon makes the id for a key.
-        bodies = iter([encode(work.one) if key is None else json_of(work.one)])
+    encode_one = encode if key is None else json_of  # The daemon makes the id for a key.
+    bodies = lists_of(work.tasks) if work.is_list else [encode_one(work.task)]
     try:
         for body in bodies:
             try:
-                answer = session.submit(endpoints.submit(body, key=key))
+                answer = work.submit(session, endpoints.submit(body, key=key))
             except ApiError as error:
                 raise refusal(error, len(accepted["ids"]), work.names) from None
             accepted["ids"] += answer["ids"]
@@ -310,12 +296,6 @@ def _submit(session: Session, work: WantedWork, key: str | None) -> Json:
     if not accepted["ids"]:
         raise click.UsageError("--from-json: the file contains no tasks")
     return accepted
-
-
-def _passed_on(work: WantedWork, ids: list[str]) -> set[str]:
-    """The ids of the tasks of a TOML file whose files a later task of the file gets."""
-    names = {text.partition("@")[2] for task in work.tasks if task.get("after_files") for text in task["after"]}
-    return {task_id for name, task_id in zip(work.names, ids, strict=True) if name in names}
 
 
 def _warn_of_cluster(session: Session, accepted: Json) -> None:
@@ -361,7 +341,9 @@ def _filter(run: str) -> str:
     return f"--label run={run}" if run else "--owner me"
 
 
-def wait_and_print(session: Session, ids: list[str], *, as_json: bool, quiet: bool, has_result: bool, run: str) -> int:
+def wait_and_print(
+    session: Session, ids: list[str], work: PreparedWork, *, as_json: bool, quiet: bool, has_result: bool
+) -> int:
     """Wait for all tasks. For a single task, print its result (`has_result`) or its output."""
     from taskd.cli.waiting import Waiting
 
@@ -369,16 +351,20 @@ def wait_and_print(session: Session, ids: list[str], *, as_json: bool, quiet: bo
         for task_id in ids:
             click.echo(task_id)
         sys.stdout.flush()
-    waiting = Waiting(session, ids, is_quiet=quiet, run=run)
+    run = work.run
+    returned = work.start_fetching(is_single=len(ids) == 1 and not is_array(ids[0]))
+    waiting = Waiting(session, ids, is_quiet=quiet, run=run, returned=returned)
     try:
         waiting.run()
     except KeyboardInterrupt:
         which = short(ids[0]) if len(ids) == 1 else _filter(run)
-        has_files = len(ids) == 1 and session.returned and session.returned.patterns
+        has_files = len(ids) == 1 and returned is not None
         later = "later: taskd fetch" if has_files else "wait again: taskd wait"
         stop = f"; or: taskd cancel {which}" if run or len(ids) == 1 else ""
         warn(f"{'it continues' if len(ids) == 1 else 'they continue'}; {later} {which}{stop}")
         raise
+    if not quiet and (failed := [result for result in waiting.results.values() if result.state == "failed"]):
+        work.explain_failure(failed[0].reason)
     if as_json:
         waiting.print_json()
     elif quiet or len(ids) > 1 or is_array(ids[0]):

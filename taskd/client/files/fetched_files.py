@@ -1,42 +1,41 @@
-"""Writes the files that tasks have returned, among the user's own files. This module blocks."""
+"""Gets the files that tasks have returned, and keeps tasks apart that return the same name. This module blocks."""
 
 from __future__ import annotations
 
 import io
-import itertools
 import os
-import posixpath
 import re
 import shlex
-import stat
+import shutil
 import tempfile
-import time
-from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cache
+from pathlib import PurePosixPath
 from typing import BinaryIO, Protocol
+
+from msgspec.structs import replace
 
 from taskd.client.answers import Result
 from taskd.client.arrays import short_id
-from taskd.client.files.fetch_directory import directory_for, valid_names
-from taskd.client.windows import IS_WINDOWS, folded, why_invalid
-from taskd.errors import Forbidden, short_list
-from taskd.files.archive import decompress, read_headers, read_members
-from taskd.files.patterns import ANY_DIRECTORIES, for_any_entry, matches, split_parents
-from taskd.files.results import State, result_name, state_of
-from taskd.files.tar import PERMISSIONS, Header
-from taskd.files.writing import replace_file
-from taskd.formats.placeholders import Placeholders
+from taskd.client.files.fetch_directory import directory_for
+from taskd.client.files.placement import Destination, IncomingArchive, Placement, WhyAside
+from taskd.client.left_files import has_left_files
+from taskd.errors import Forbidden, TaskdError, short_list
+from taskd.files.archive import decompress
+from taskd.files.tar import BLOCK_BYTES
 from taskd.schema.tasks import UNFINISHED, FilesView
 
 NOT_OWN = "only the owner of a task and administrators can fetch its files"
 NAMED_MAX = 4  # The most files that one sentence names.
+# With these reasons the command fails, because a script would go on with another file than the task's.
+_UNEXPECTED = (WhyAside.NOT_RESUMED, WhyAside.EDITED, WhyAside.OCCUPIED, WhyAside.HIDDEN)
+_IN_SPITE_OF_FORCE = (WhyAside.SAME_NAME, WhyAside.OCCUPIED, WhyAside.HIDDEN)
 
 
 class Downloads(Protocol):
     """What FetchedFiles needs from TaskFiles, which describes it."""
-
-    submitted_ns: int
 
     def get(self, name: str, size: int, file: BinaryIO) -> None: ...
 
@@ -44,288 +43,238 @@ class Downloads(Protocol):
 
 
 class FetchedFiles:
-    """Writes files that match the patterns to one directory, or to one for each entry (`{#}` in `to`).
+    """Writes the files of one task or of many. Use it in a `with` block. Methods raise TaskdError and OSError.
 
-    Without `force`, two kinds of files go into a new directory there, which is named after the task:
-
-    - all files, unless the user has typed the patterns (`is_typed`). Somebody else may have chosen their names;
-    - those that would replace a file, if their task has not succeeded and does not resume. They may be incomplete.
+    Tasks arrive one by one, and any later one may have the same name. So two kinds of archives are held back, at most
+    until the block ends: that of the first entry of a sweep, and those that would replace a file.
 
     Args:
-        start: The directory at which the patterns start on this machine, if known. Only if `to` is this directory, a
-            file such as `../results/a.csv` is written above it. Anywhere else it loses its `..`.
+        files: Downloads the archives.
+        destination: Where the files go.
+        is_single: Only one task is fetched, so nothing is held back.
+        task_id: See Placement.
     """
 
     def __init__(
-        self,
-        files: Downloads,
-        patterns: Sequence[str],
-        to: str | os.PathLike[str],
-        *,
-        start: str | None = ".",
-        is_typed: bool = True,
-        force: bool = False,
+        self, files: Downloads, destination: Destination, *, is_single: bool = False, task_id: str = ""
     ) -> None:
-        self.written: dict[str, None] = {}  # the paths that were written, in order
-        self.problem = ""  # why the last rejected file was not written
-        # The tasks and arrays whose files a later task gets. If these return the same name, that is only a `notice`.
-        self.passed_on: set[str] = set()
-        self.notice = ""
+        self.destination = destination
         self.gaps = Counter[str]()  # how many tasks have no files, by reason
         self.warnings = Counter[str]()  # how many tasks have each warning
+        self.unavailable = Counter[str]()  # how many tasks have wanted files that could not be fetched, by reason
+        self.with_left_files: list[Result] = []  # among the tasks of `take`
         self._files = files
-        self.patterns = list(patterns)
-        self._passed_on_paths: set[str] = set()
-        self._to = os.fspath(to)
-        self._is_at_start = is_typed and start is not None and os.path.abspath(to) == os.path.abspath(start)
-        self._is_trusted = is_typed or force
-        self._force = force
-        self._resumes: dict[str, bool] = {}  # by the id of a task or an array
-        self._new_directories: dict[tuple[str, str], str] = {}  # by their parent and their task
-        self._directory_modes: dict[str, int] = {}  # by their names in the archive that is being written
-        self._written_states: set[State] = set()
-        self._replaced: list[str] = []  # the paths of local files that were replaced
-        self._diverted: dict[str, list[str]] = {}  # by task: the files that were written elsewhere, to keep local ones
-        self._unsuccessful_paths: set[str] = set()  # the written paths whose task has not succeeded
-        self._spellings: dict[str, str] = {}  # the path of each accepted file, by its `folded` form
+        self._is_single = is_single
+        self._placement = Placement(destination, cache(files.resumes), task_id)
+        self._claims: dict[str, IncomingArchive] = {}  # by path: the first archive with a file for that place
+        self._shared: set[str] = set()  # the places for which several tasks have a file
+        self._entry_states: dict[str, str] = {}  # of all entries so far, by id
+        self._compared_entries: set[str] = set()  # the ids of the entries that have succeeded, and have files
+        self._held: dict[IncomingArchive, int] = {}  # each with its position in `_spool`
+        self._spool: BinaryIO | None = None
+
+    def __enter__(self) -> FetchedFiles:
+        return self
+
+    def __exit__(self, error_type: object, *_: object) -> None:
+        if self._spool is not None:
+            with self._spool:
+                if error_type is None:
+                    self._release(list(self._held), is_last=True)
+
+    @property
+    def written(self) -> list[str]:
+        """The paths that were written, in order."""
+        return list(self._placement.written)
+
+    @property
+    def problem(self) -> str:
+        """A sentence about a file that is not where the user expects it; empty if there is none."""
+        return self._placement.refusal or next(iter([*self.unavailable, *self._about_files_aside(_UNEXPECTED)]), "")
 
     def sentences(self) -> list[str]:
         """Describe the files that were replaced, written elsewhere or are missing: one sentence for each reason."""
+        replaced = self._placement.replaced
+        sentences = [f"replaced {_count(replaced)}: {_listed(replaced)}"] if replaced else []
+        sentences += filter(None, [*self._about_files_aside(list(WhyAside)), self._placement.refusal])
         gaps = (f"{count:,} task{'s have' if count > 1 else ' has'} {why}" for why, count in self.gaps.items())
-        return [*self._about_local_files(), *filter(None, [self.problem, self.notice]), *gaps]
+        sentences += (why if count == 1 else f"{count:,} tasks: {why}" for why, count in self.unavailable.items())
+        return [*sentences, *gaps]
 
-    def _about_local_files(self) -> Iterator[str]:
-        if self._replaced:
-            yield f"replaced {_count(self._replaced)}: {_listed(self._replaced)}"
-        to = "" if self._to == "." else f" --to {shlex.quote(self._to)}"
-        for task, paths in self._diverted.items():
-            yield (
-                f"kept {_count(paths)} of yours, because a task did not succeed. It returned {_listed(paths)}. "
-                f"To replace yours: taskd fetch {task} --force{to}"
-            )
-        if not self._is_trusted and self.written:
-            yield (
-                "the files are in a new directory, because you have not typed the patterns of this task here. "
-                "To write them among your files, name them in the command, or add --force"
-            )
-
-    def take(self, result: Result) -> list[str]:
-        """Write the files of one task, and return their paths. Raises TaskdError, OSError."""
-        name = short_id(result.array or result.id)
+    def take(self, result: Result) -> None:
+        """Download and write the files that a task has returned, or count it as a task without files."""
+        if has_left_files(result):
+            self.with_left_files.append(replace(result, result=None, files=None))
         if result.files is None:
-            why = f"not ended: taskd wait {name}" if result.state in UNFINISHED else "not succeeded"
-            if result.is_success:
-                why = f"returned no file that matches --fetch {shlex.join(self.patterns)}"
-            if not (result.is_success and result.warnings):  # Warnings already name the missing patterns.
-                self.gaps[why if self.patterns else "been submitted without --fetch"] += 1
-            return []
-        if not result.files.name:
-            raise Forbidden(NOT_OWN)
-        directory = directory_for(self._to, result)
+            self.compare(result)
+            self._count_gap(result)
+            return
+        directory = directory_for(self.destination.to, result)
         os.makedirs(directory, exist_ok=True)
-        try:
-            with self._archive(result.files, directory) as file:
-                # This reads the whole archive, so nothing is written from one that is damaged further on.
-                self._directory_modes = {result_name(it.name): it.mode for it in read_headers(file) if it.is_directory}
-                if not self._is_trusted:
-                    return self._write(
-                        file, self._new_directory(directory, name), result, lambda member, is_blocked: True
-                    )
-                return self._write_among_local_files(file, directory, result)
-        except OSError as error:
-            again = f"{error.strerror or error}. To try again: taskd fetch {name}"
-            raise OSError(error.errno, again, error.filename or directory) from None
+        with _advising(result, directory), self._open(result.files, directory) as file:
+            self.write(result, file)
 
-    def _write_among_local_files(self, file: BinaryIO, directory: str, result: Result) -> list[str]:
-        name = short_id(result.array or result.id)
-        kept: set[str] = set()  # the names in the archive that must not replace the local file
+    def write(self, result: Result, file: BinaryIO, sent: Collection[str] = ()) -> None:
+        """Write a tar archive with files of a task, which may still run. The file must be able to seek.
 
-        def is_for_here(member: Header, is_blocked: bool) -> bool:
-            path = self._path_in(directory, member.name)
-            is_local_file = os.path.lexists(path) and not os.path.isdir(path) and path not in self.written
-            if (is_local_file or is_blocked) and not self._may_replace(result):
-                kept.add(member.name)
-            return member.name not in kept
-
-        paths = self._write(file, directory, result, is_for_here)
-        if kept:
-            file.seek(0)
-            diverted = self._write(file, self._new_directory(directory, name), result, lambda it, _: it.name in kept)
-            if diverted:
-                self._diverted.setdefault(name, []).extend(diverted)
-            paths += diverted
-        return paths
-
-    def _may_replace(self, result: Result) -> bool:
-        if result.is_success or self._force:
-            return True
-        task_id = result.array or result.id
-        if task_id not in self._resumes:
-            self._resumes[task_id] = self._files.resumes(task_id)
-        return self._resumes[task_id]
-
-    def _new_directory(self, parent: str, task: str) -> str:
-        """A directory for a task that this object has made. One that was there could hold anything, also links."""
-        if (parent, task) not in self._new_directories:
-            first = os.path.join(parent, "task-" + re.sub(r"[^0-9a-z]", "", task))  # The id comes from the daemon.
-            for path in itertools.chain([first], (f"{first}-{number}" for number in itertools.count(2))):
-                with suppress(FileExistsError):
-                    os.mkdir(path)
-                    break
-            self._new_directories[parent, task] = path
-        return self._new_directories[parent, task]
-
-    def _write(
-        self, file: BinaryIO, directory: str, result: Result, is_for_here: Callable[[Header, bool], bool]
-    ) -> list[str]:
-        """Write those files of an archive that match the patterns and belong in this directory. Returns their paths.
-
-        `is_for_here` gets each member, and whether something is in the place of one of its directories.
+        The caller may close the file afterwards. A second archive of the same task replaces files of the first.
+        `sent` are names that were sent with the task. They replace nothing that the user has edited since.
         """
-        general = [_with_items_for_names(pattern, result) for pattern in self.patterns]
-        allowed = [*self.patterns, *(wider for pattern in general for wider in for_any_entry(pattern))]
-        paths: dict[str, None] = {}
-        directories: set[str] = set()  # These names are directories in the archive, and not the user's links.
-        for member, content in read_members(file):
-            member.name = result_name(member.name)
-            if not member.name:
-                continue
-            if member.is_directory:
-                directories.add(member.name)
-            if not matches(member.name, allowed):
-                if (
-                    not member.is_directory
-                    and any("{}" in pattern for pattern in general)
-                    and "/." in f"/{member.name}"
-                ):
-                    command = f"taskd fetch {short_id(result.array or result.id)} {shlex.quote(member.name)}"
-                    self.problem = f"{member.name} is hidden, and was not written: {command}"
-                continue
-            # This check is the first, because Windows would connect to another computer to look at some names.
-            if IS_WINDOWS and (why := why_invalid(*self._place_in(directory, member.name))):
-                self.problem = f"{member.name} was not written, because {why}. Let the task use another name"
-                continue
-            path = self._path_in(directory, member.name)
-            obstacle = self._obstacle_to(member, directory, directories)
-            if not is_for_here(member, bool(obstacle)):
-                continue
-            if path in paths and member.name.startswith("../"):
-                command = f"taskd fetch {short_id(result.array or result.id)} {shlex.quote(member.name)} --to other"
-                self.problem = f"{member.name} would be a second {os.path.normpath(path)}. To get it: {command}"
-                continue
-            if obstacle and not self._remove_obstacle(obstacle, directory, allowed, result):
-                continue
-            if not self._admit(member, path, result):
-                continue
-            self._make_listed_directories(directory, member.name)
-            if member.is_file:
-                replace_file(path, member, content)
-                paths[path] = None
-                self.written[path] = None
-                self._written_states.add(state_of(os.stat(path)))
-        if not result.is_success:
-            self._unsuccessful_paths.update(paths)
-        if (result.array or result.id) in self.passed_on:
-            self._passed_on_paths.update(paths)
-        return list(paths)
-
-    def _make_listed_directories(self, directory: str, name: str) -> None:
-        """Make the archive's directories on the way to a name. Those that exist keep their permissions."""
-        for step in itertools.accumulate(name.split("/"), posixpath.join):
-            if step in self._directory_modes:
-                permissions = self._directory_modes[step] & PERMISSIONS | stat.S_IRWXU
-                os.makedirs(self._path_in(directory, step), permissions, exist_ok=True)
-
-    def _obstacle_to(self, member: Header, directory: str, directories: set[str]) -> str:
-        """The name of what is here in the place of a directory that a member needs; empty if there is nothing.
-
-        A link is followed, unless the task has something else there: its `latest` may lead to a newer directory.
-        """
-        steps = member.name.split("/")
-        for count in range(split_parents(member.name)[0] + 1, len(steps) + member.is_directory):
-            name = "/".join(steps[:count])
-            path = self._path_in(directory, name)
-            if not os.path.isdir(path):
-                return name if os.path.lexists(path) else ""
-            if name in directories and count < len(steps) and os.path.islink(path):
-                return name
-        return ""
-
-    def _remove_obstacle(self, name: str, directory: str, allowed: Sequence[str], result: Result) -> bool:
-        """Remove a file or link, if a returned file of that name could replace it. Otherwise note the problem."""
-        path = self._path_in(directory, name)
-        is_edited = not os.path.isdir(path) and _was_changed_since(path, self._files.submitted_ns)
-        if not matches(name, allowed) or path in self.written or is_edited:
-            command = f"taskd fetch {short_id(result.array or result.id)} --to other"
-            self.problem = (
-                f"{os.path.normpath(path)} is in the way of a returned directory. To get its files: {command}"
-            )
-            return False
-        os.unlink(path)
-        self._replaced.append(path)
-        return True
-
-    def _place_in(self, directory: str, name: str) -> tuple[str, str]:
-        """A name without its `..`, and the directory at which it starts."""
-        parents, rest = split_parents(name)
-        may_leave = self._is_at_start and directory == self._to
-        return rest, os.path.join(directory, *[".."] * parents) if may_leave else directory
-
-    def _path_in(self, directory: str, name: str) -> str:
-        """The path for a name from an archive, with the separators of this system."""
-        rest, top = self._place_in(directory, name)
-        return os.path.join(top, *rest.split("/"))
-
-    def _admit(self, member: Header, path: str, result: Result) -> bool:
-        """Decide whether a member that matches is written to this path, and note why not."""
-        problem = self._why_not(member, path, short_id(result.array or result.id))
-        if result.is_success and member.is_file and path in self._unsuccessful_paths:
-            self._unsuccessful_paths.remove(path)  # The file of a task that has succeeded goes first.
-            self.problem = problem
-            return True
-        if problem and (result.array or result.id) in self.passed_on and path in self._passed_on_paths:
-            self.notice = problem
+        archive = IncomingArchive(result, file, self.destination, sent)
+        os.makedirs(archive.directory, exist_ok=True)
+        if not (archive.files or archive.directory_modes):
+            self.note_no_match()
+        self._claim(archive)
+        if self._must_wait(archive):
+            self._hold(archive, file)
         else:
-            self.problem = problem or self.problem
-        if not problem and member.is_file:
-            self._spellings[folded(path)] = path
-            if os.path.lexists(path):
-                self._replaced.append(path)
-        return not problem
+            self._placement.write(archive, file, self._apart(archive))
 
-    def _why_not(self, member: Header, path: str, task: str) -> str:
-        """Why a file that matches is not written; empty if it is."""
-        shown = os.path.normpath(path)
-        if member.is_link:  # A worker sends the content instead. A link could redirect the files of the next task.
-            return f"{shown} is a link, which is not written"
-        if not member.is_directory and path in self.written:
-            return f"{shown} came from several tasks. To get all: taskd fetch {task} --to 'runs/{{#}}'"
-        if not member.is_directory and os.path.isdir(path):
-            return f"{shown} is a directory here. To get the file: taskd fetch {task} --to other"
-        other = self._spellings.get(folded(path), path)
-        if other != path and _is_same_file(other, path):
-            return (
-                f"{shown} was not written, because this file system takes it for {os.path.normpath(other)}. "
-                f"To get it: taskd fetch {task} {shlex.quote(member.name)} --to other"
-            )
-        is_edited = member.is_file and _was_changed_since(path, self._files.submitted_ns)
-        # We may have written this very file a moment ago, under another name that a link gives it.
-        if is_edited and state_of(os.stat(path)) not in self._written_states:
-            return (
-                f"{shown} was changed here while the task ran, and is kept. "
-                f"To replace it: taskd fetch {task} {shlex.quote(member.name)}"
-            )
-        return ""
+    def note_no_match(self) -> None:
+        """Count one of several tasks that has none of the wanted files."""
+        if not self._is_single:
+            self.gaps[f"no file that matches {shlex.join(self.destination.patterns)}"] += 1
+
+    def compare(self, result: Result) -> None:
+        """Take note of an entry whose files are not wanted. They are downloaded only while another entry is held."""
+        if result.index is not None:
+            self._entry_states[result.id] = result.state
+        if result.files is not None and (result.files.data or self._held):
+            try:
+                with self._open(result.files, next((held.directory for held in self._held), ".")) as file:
+                    archive = IncomingArchive(result, file, self.destination)
+            except TaskdError:
+                return  # Its files are gone, so they cannot take any place.
+            self._claim(archive)
+
+    def _claim(self, archive: IncomingArchive) -> None:
+        """Note the places that a task wants, and act on what this shows about earlier tasks."""
+        result = archive.result
+        rivals: dict[IncomingArchive, None] = {}
+        for path in archive.files:
+            first = self._claims.setdefault(path, archive)
+            if first.result.id != result.id and path not in self._shared:
+                self._shared.add(path)
+                rivals[first] = None
+        for rival in rivals:
+            self._placement.take_back(rival, self._apart(rival))
+        could_compare = self._can_compare
+        if result.index is not None:
+            self._entry_states[result.id] = result.state
+            if result.is_success and archive.files:
+                self._compared_entries.add(result.id)
+        self._release(rivals if could_compare == self._can_compare else list(self._held))
+
+    @property
+    def _can_compare(self) -> bool:
+        return len(self._compared_entries) > 1
+
+    def _knows_all_names(self) -> bool:
+        """If nearly all entries have failed, only their retries will show whether the names differ."""
+        states = set(self._entry_states.values())
+        is_enough = self._can_compare or states == {"succeeded"} or len(self._entry_states) == 1
+        return is_enough and states.isdisjoint(UNFINISHED)
+
+    def _apart(self, archive: IncomingArchive) -> dict[str, WhyAside]:
+        """The places that a task leaves alone. The files of an entry stay together, as a checkpoint needs it."""
+        shared = [path for path in archive.files if path in self._shared]
+        is_entry = archive.result.index is not None
+        return dict.fromkeys(archive.files if shared and is_entry else shared, WhyAside.SAME_NAME)
+
+    def _must_wait(self, archive: IncomingArchive) -> bool:
+        if self._is_single or _has_own_names(archive.result, self.destination):
+            return False
+        places = archive.files.keys() - self._apart(archive).keys()
+        is_first_entry = archive.result.index is not None and not (self._can_compare or _is_named_after_entry(archive))
+        return any(is_first_entry or (path not in archive.identical and _is_taken(path)) for path in places)
+
+    def _hold(self, archive: IncomingArchive, file: BinaryIO) -> None:
+        if self._spool is None:
+            self._spool = tempfile.TemporaryFile(dir=archive.directory)  # noqa: SIM115  # closed by `__exit__`
+        self._held[archive] = self._spool.seek(0, os.SEEK_END)
+        shutil.copyfileobj(file, self._spool)
+        self._spool.write(bytes(2 * BLOCK_BYTES))  # Without its end, an archive would continue with the next one.
+
+    def _release(self, archives: Collection[IncomingArchive], *, is_last: bool = False) -> None:
+        """Write those of these archives that are held, and need not wait any longer."""
+        is_undecided = is_last and not (self.destination.force or self._knows_all_names())
+        for archive in archives:
+            if archive in self._held and (is_last or not self._must_wait(archive)):
+                apart = self._apart(archive)
+                if is_undecided and archive.result.index is not None:
+                    apart = apart or dict.fromkeys(archive.files, WhyAside.UNDECIDED)
+                assert self._spool is not None
+                self._spool.seek(self._held.pop(archive))
+                with _advising(archive.result, archive.directory):
+                    self._placement.write(archive, self._spool, apart)
 
     @contextmanager
-    def _archive(self, returned: FilesView, directory: str) -> Iterator[BinaryIO]:
+    def _open(self, returned: FilesView, directory: str) -> Iterator[BinaryIO]:
         """The archive that a result contains or names. A large one is downloaded to a temporary file in `directory`."""
+        if not returned.name:
+            raise Forbidden(NOT_OWN)
         if returned.data:
             yield io.BytesIO(decompress(returned.data))
         else:
             with tempfile.TemporaryFile(dir=directory) as file:
                 self._files.get(returned.name, returned.bytes, file)
                 yield file
+
+    def _count_gap(self, result: Result) -> None:
+        patterns = self.destination.patterns
+        name = short_id(result.array or result.id)
+        why = f"not ended: taskd wait {name}" if result.state in UNFINISHED else "not succeeded"
+        if result.is_success:
+            why = f"returned no file that matches --fetch {shlex.join(patterns)}"
+        if not (result.is_success and result.warnings):  # Warnings already name the missing patterns.
+            self.gaps[why if patterns else "been submitted without --fetch"] += 1
+
+    def _about_files_aside(self, reasons: Collection[WhyAside]) -> Iterator[str]:
+        to = "" if self.destination.to == "." else f" --to {shlex.quote(self.destination.to)}"
+        groups = defaultdict[tuple[WhyAside, str], list[str]](list)
+        for path, file in self._placement.written.items():
+            if file.why_aside is not None and file.why_aside in reasons:
+                selection = self.destination.selection or file.task
+                advice = f". To write among your files: taskd fetch {selection} --force{to}"
+                groups[file.why_aside, "" if file.why_aside in _IN_SPITE_OF_FORCE else advice].append(path)
+        for (why, advice), paths in groups.items():
+            yield f"wrote {_count(paths)} to a new directory, because {why.value}: {_listed(sorted(paths))}{advice}"
+
+
+def _has_own_names(result: Result, destination: Destination) -> bool:
+    """Whether the placeholders that the user has typed give this task other paths than any other task."""
+
+    def is_own(path: str) -> bool:
+        has_all_values = bool(result.parameters) and all(f"{{{name}}}" in path for name in result.parameters)
+        return "{#}" in path or "{}" in path or has_all_values
+
+    return all(is_own(f"{destination.to}/{pattern}") for pattern in destination.patterns)
+
+
+def _is_named_after_entry(archive: IncomingArchive) -> bool:
+    """Whether each file has the values of its entry in its name, like a.mp4 for in/a.avi. Such names rarely repeat."""
+    values = archive.result.parameters.values() or [str(archive.result.index)]
+    words = [rf"(?<![^\W_]){re.escape(PurePosixPath(value).stem)}(?![^\W_])" for value in values]
+    return all(re.search(word, os.path.basename(path)) for path in archive.files for word in words)
+
+
+def _is_taken(path: str) -> bool:
+    """Whether there is something at this path, or a file in the place of one of its directories."""
+    try:
+        os.lstat(path)
+    except OSError as error:
+        return not isinstance(error, FileNotFoundError)
+    return True
+
+
+@contextmanager
+def _advising(result: Result, directory: str) -> Iterator[None]:
+    """Add to an OSError how the user can try again."""
+    try:
+        yield
+    except OSError as error:
+        again = f"{error.strerror or error}. To try again: taskd fetch {short_id(result.array or result.id)}"
+        raise OSError(error.errno, again, error.filename or directory) from None
 
 
 def _count(paths: Sequence[str]) -> str:
@@ -334,30 +283,3 @@ def _count(paths: Sequence[str]) -> str:
 
 def _listed(paths: Sequence[str]) -> str:
     return short_list([os.path.normpath(path) for path in paths], NAMED_MAX)
-
-
-def _with_items_for_names(pattern: str, result: Result) -> str:
-    """The pattern with `{}` for each named placeholder.
-
-    The values come from the daemon, so they must not choose which files are overwritten.
-    """
-    names = valid_names(result.parameters)
-    whole_directories = {f"{{{name}.dir}}" for name in names}  # Such a step may also be ".".
-    pattern = "/".join(ANY_DIRECTORIES if step in whole_directories else step for step in pattern.split("/"))
-    for directory in whole_directories:
-        pattern = pattern.replace(directory, "{}")
-    return Placeholders(names).fill(pattern.replace("{#}", "{}"), dict.fromkeys(names, "{}"), 0) if names else pattern
-
-
-def _is_same_file(first: str, second: str) -> bool:
-    try:
-        return os.path.samestat(os.lstat(first), os.lstat(second))
-    except OSError:
-        return False
-
-
-def _was_changed_since(path: str, time_ns: int) -> bool:
-    try:
-        return 0 < time_ns < os.stat(path).st_mtime_ns <= time.time_ns()
-    except OSError:
-        return False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import stat
 import sys
 from collections.abc import Collection, Iterable
@@ -13,6 +14,9 @@ from taskd.files.archive import DEPTH_MAX, NAMES_MAX, OURS, Member, leads_out
 
 if TYPE_CHECKING:
     from taskd.client.files.ignore_rules import IgnoreRules
+
+# The directories that placement.py makes for results. An id needs a letter here, because task-20260101 is the user's.
+_RESULTS = re.compile(r"task-(?![0-9]{8})[0-9a-f]{8}(-[0-9]+)?")
 
 
 class Source(NamedTuple):
@@ -28,7 +32,7 @@ class FileSet:
     Args:
         without: Names in the task's directory that are skipped, because they travel in another way.
         is_filtered: Leave out what `.gitignore` and `.taskdignore` exclude, and what `is_never_sent` names.
-        root: The root of the project, if there is one. A path in it keeps its place when the user names it.
+        root: The root of the project, or else the user's directory. A path in it keeps its place when it is named.
     """
 
     def __init__(self, without: Collection[str] = (), *, is_filtered: bool = True, root: str = "") -> None:
@@ -86,7 +90,9 @@ class FileSet:
                 continue
             if rules is not None and is_never_sent(member.path, may_be_directory=kind != stat.S_IFREG):
                 continue
-            if rules is not None and rules.exclude(entry, is_directory=kind == stat.S_IFDIR):
+            if rules is not None and (
+                _RESULTS.fullmatch(entry) or rules.exclude(entry, is_directory=member.is_directory)
+            ):
                 self.left_out.append(member.name + ("/" if kind == stat.S_IFDIR else ""))
                 continue
             if kind == stat.S_IFLNK and leads_out(member.name.removeprefix(top), member.target):
@@ -99,9 +105,8 @@ class FileSet:
     def _advice_for_link(self, link: Member) -> str:
         if not self._is_filtered:
             return "give --data a directory that also has the target, or replace the link by a copy"
-        # Outside a project, a named path arrives under its last name. So it replaces only a link at the top.
-        can_be_named = link.path.startswith(self._root) if self._root else "/" not in link.name
-        if can_be_named:
+        # Any other path arrives under its last name. So it replaces only a link at the top.
+        if link.path == self._root + link.name.replace("/", os.sep) or "/" not in link.name:
             return "name it with --data or --send, or leave it out in .taskdignore"
         return "replace it by a copy, or leave it out in .taskdignore"
 

@@ -21,6 +21,7 @@ from pathspec import GitIgnoreSpec
 from taskd.client.project.discovery import directories_upwards
 from taskd.client.windows import folded
 from taskd.errors import InvalidRequest
+from taskd.files.patterns import with_ranges_for_classes
 
 OWN_FILE_NAME = ".taskdignore"
 GIT_FILE_NAME = ".gitignore"
@@ -29,22 +30,6 @@ GIT_S_MAX = 120.0  # Git waits for ever if a .gitignore is a pipe.
 _DIRECTORY = "\0d"
 _FILE = "\0f"
 _ANY_NAME = "any-name-8f3a"  # A rule that matches this name matches all files of a directory.
-# Git reads classes such as `[[:digit:]]`, and pathspec does not.
-_CHARACTER_CLASSES = {
-    "[:alnum:]": "0-9A-Za-z",
-    "[:alpha:]": "A-Za-z",
-    "[:blank:]": " \t",
-    "[:cntrl:]": "\x01-\x1f\x7f",
-    "[:digit:]": "0-9",
-    "[:graph:]": "0-~!-.",  # No range includes the slash, which would divide the pattern.
-    "[:lower:]": "a-z",
-    "[:print:]": "0-~ -.",
-    "[:punct:]": ":-@!-.[-`{-~",
-    "[:space:]": "\t-\r ",
-    "[:upper:]": "A-Z",
-    "[:xdigit:]": "0-9A-Fa-f",
-}
-_BRACKETS = re.compile(r"\[((?:\[:[a-z]+:\]|[^\]])+)\]")
 # The settings of a repository must not make git run a program. `ls-files` would run the monitor that they name, and
 # the command that fetches missing objects.
 _GIT_OPTIONS = ("-c", "core.fsmonitor=")
@@ -64,12 +49,13 @@ class IgnoreRules(NamedTuple):
     ignores_case: bool = False  # Git may list a file in another case or form of Unicode than the disk has.
 
     @classmethod
-    def above(cls, directory: str, *, is_named: bool) -> IgnoreRules:
+    def above(cls, directory: str, *, is_named: bool, lists_untracked: bool = True) -> IgnoreRules:
         """The rules from above a directory, up to the root of its git repository, and git's rules outside of that.
         Without a repository, the root is the outermost of the user's directories above that has a `.taskdignore`.
 
         They do not count if they exclude this directory. If the user has typed its name (`is_named`), they do not count
-        either if they exclude everything in it, as `data/*` does. Raises OSError.
+        either if they exclude everything in it, as `data/*` does. Without `lists_untracked`, git does not search
+        the directory, and the patterns decide about untracked files. Raises OSError.
         """
         path = PurePath(directory)
         none = cls(_Patterns(), _Patterns(), {})
@@ -92,7 +78,7 @@ class IgnoreRules(NamedTuple):
             is_ignored = True
             rules = none
         if repository is not None:
-            rules = rules._with_list_of(directory, lists_all=not is_ignored)
+            rules = rules._with_list_of(directory, lists_all=lists_untracked and not is_ignored)
         return rules._with_patterns_of(directory)
 
     def inside(self, directory: str) -> IgnoreRules:
@@ -232,7 +218,7 @@ def _for_the_entry_itself(line: str) -> str:
     pattern = re.sub(r"(?<!\\) +$", "", line.removeprefix("!"))
     if line.startswith("#") or not pattern.strip("/"):
         return ""
-    pattern = _BRACKETS.sub(_with_ranges, pattern)
+    pattern = with_ranges_for_classes(pattern)  # Git reads classes, and pathspec does not.
     last_name = _DIRECTORY if pattern.endswith("/") else "\0?"
     pattern = pattern.removesuffix("/")
     if "/" not in pattern:
@@ -245,10 +231,3 @@ def _for_the_entry_itself(line: str) -> str:
     except ValueError:
         return ""
     return rule
-
-
-def _with_ranges(brackets: re.Match[str]) -> str:
-    content = brackets[1]
-    for name, ranges in _CHARACTER_CLASSES.items():
-        content = content.replace(name, ranges)
-    return f"[{content}]"

@@ -8,19 +8,17 @@ from __future__ import annotations
 import json
 import logging
 import os
-from collections import defaultdict
 from collections.abc import Mapping
 from typing import Any
 
+from msgspec.structs import replace
+
 from taskd.client import endpoints
-from taskd.client.answers import decode_detail
 from taskd.client.arrays import short_id
-from taskd.client.errors import ApiError
-from taskd.client.files import sent_files
+from taskd.client.files import records
 from taskd.client.files.entry_files import EntryPaths
-from taskd.client.files.sent_files import Origin
-from taskd.client.files.task_files import RETRIES_FOLLOWED_MAX, TaskFiles
-from taskd.client.files.task_inputs import TaskInputs
+from taskd.client.files.records import SubmissionRecord, archives_key
+from taskd.client.files.task_files import TaskFiles
 from taskd.errors import InvalidRequest, short_list
 
 NAMED_MAX = 8
@@ -43,34 +41,39 @@ class Retry:
         self._same_files_option = same_files_option
         self._options = {name: value for name, value in options.items() if value is not None}
         self._has_replaced = False
-        self._changes: dict[str, None] = {}  # what has changed in the files, in order
+        self._has_changed = False
+        self._directories: set[str] = set()  # where the tasks were submitted
         self._with_old_files: list[str] = []  # new tasks that have the old files, although the user has not asked so
         self._gone_paths: list[str] = []  # paths of entries that do not exist any more
-        self._inputs: dict[Origin, TaskInputs] = {}  # by origins without a snapshot
+        self._fields: dict[SubmissionRecord, dict[str, Any]] = {}  # the present archives
 
     def run(self, selection: Mapping[str, Any], *, same_files: bool) -> None:
         """Retry the tasks, with as many requests as needed.
 
         Raises:
             InvalidRequest: The files cannot be sent, for example because a path does not exist any more.
+            Forbidden: The directory of the submission has another owner now.
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
         request = dict(selection)
         while True:
-            answer = self._retry_with_old_files(request) if same_files else self._retry_with_present_files(request)
+            answer = self._retry_some(request, same_files=same_files)
             self.ids += answer["ids"]
             if not answer["cursor"]:
                 return
             request["cursor"] = answer["cursor"]
 
     def changes_text(self) -> str:
-        """One line about the files that were sent again. Empty if no task got new files."""
-        if not self._has_replaced:
-            return ""
-        if not self._changes:
-            return "no file has changed since it was sent"
-        return f"sending the files as they are now; changed: {short_list(list(self._changes), NAMED_MAX)}"
+        """One line about the files that were sent again, and their directory if it is another one. May be empty."""
+        parts = []
+        if others := sorted(self._directories and self._directories - {os.getcwd()}):
+            parts.append(f"submitted in {short_list(others, NAMED_MAX)}")
+        if self._has_changed:
+            parts.append("files have changed, and are sent as they are now")
+        elif self._has_replaced:
+            parts.append("no file has changed since it was sent")
+        return "; ".join(parts)
 
     def old_files_text(self) -> str:
         """One line about the new tasks that have old files. Empty if there are none."""
@@ -93,80 +96,59 @@ class Retry:
             "If the files have changed, submit again"
         )
 
-    def _retry_with_old_files(self, selection: dict[str, Any]) -> Any:
-        return json.loads(self._files.api.request(endpoints.retry(selection | self._options)))
+    def _retry_some(self, selection: dict[str, Any], *, same_files: bool) -> Any:
+        """Send one request, and give each new task the record of the task that it retries."""
+        plan = {} if same_files else json.loads(self._files.api.request(endpoints.retry_plan(selection)))["with_files"]
+        present = records.recall(plan)
+        replacements: dict[str, dict[str, Any]] = {}  # by `archives_key`
+        for task_id, record in present.items():
+            # There are no fields if the task had only a directory for its results, which is gone here.
+            if record.archives and (fields := self._present_fields(record, task_id)):
+                archives = archives_key(fields)
+                replacements.setdefault(archives, {"ids": [], **fields})["ids"].append(task_id)
+                present[task_id] = replace(record, archives=archives)
+                self._has_replaced = True
+                self._has_changed |= archives != record.archives
 
-    def _retry_with_present_files(self, selection: dict[str, Any]) -> Any:
-        plan = json.loads(self._files.api.request(endpoints.retry_plan(selection)))
-        tasks_by_origin = defaultdict[Origin, list[str]](list)
-        for task_id, origin in self._origins(plan["with_files"]).items():
-            tasks_by_origin[origin].append(task_id)
-
-        replacements = []
-        present: dict[str, Origin] = {}  # by the id of the old task
-        for origin, task_ids in tasks_by_origin.items():
-            inputs = self._present_inputs(origin, task_ids[0])
-            if not inputs.fields:
-                continue  # The task had only a directory for its results, which is gone here.
-            replacements.append({"ids": task_ids, **inputs.fields})
-            self._changes |= dict.fromkeys(sent_files.changes_since(origin.snapshot, inputs))
-            present |= dict.fromkeys(task_ids, origin._replace(snapshot=self._files.sent.save_snapshot(inputs)))
-
-        request = {**selection, "files": replacements} if replacements else selection
+        request = {**selection, "files": list(replacements.values())} if replacements else selection
         answer = json.loads(self._files.request(endpoints.retry(request | self._options)))
+        known = records.recall(dict.fromkeys(answer["retry_of"])) | present
         pairs = zip(answer["ids"], answer["retry_of"], strict=True)
-        replaced = {new: present[old] for new, old in pairs if old in present}
-        sent_files.remember(replaced)
-        self._has_replaced |= bool(replaced)
-        self._with_old_files += answer["old_files"]
+        records.remember({new: known[old] for new, old in pairs if old in known})
+        self._directories.update(record.directory for record in known.values())
+        if not same_files:
+            self._with_old_files += answer["old_files"]
         return answer
 
-    def _origins(self, tasks: Mapping[str, str | None]) -> dict[str, Origin]:
-        """The origins of tasks, which are given with their `retry_of`. A retry that was made with the old files has
-        the origin of the task that it retries."""
-        found: dict[str, Origin] = {}
-        earlier = {task_id: task_id for task_id in tasks}  # the task in whose record to look next
-        retry_of = dict(tasks)
-        for _ in range(RETRIES_FOLLOWED_MAX):
-            known = sent_files.recall(set(earlier.values()))
-            found |= {task_id: known[other] for task_id, other in earlier.items() if other in known}
-            unknown = {task_id: other for task_id, other in earlier.items() if other not in known}
-            retry_of |= {other: self._retry_of(other) for other in unknown.values() if other not in retry_of}
-            earlier = {task_id: older for task_id, other in unknown.items() if (older := retry_of[other])}
-            if not earlier:
-                break
-        return found
-
-    def _retry_of(self, task_id: str) -> str | None:
+    def _present_fields(self, record: SubmissionRecord, task_id: str) -> dict[str, Any]:
+        """Find and name the files of a record again. Raises InvalidRequest, Forbidden."""
+        record = replace(record, submitted_ns=0, archives="")  # Many submissions have the same paths.
+        if record in self._fields:
+            return self._fields[record]
+        advice = f"To retry with the files that were sent before, add {self._same_files_option}"
+        record.check_owners(record.directory, advice)
         try:
-            return decode_detail(self._files.api.request(endpoints.task(task_id))).retry_of
-        except ApiError as error:
-            if error.status != 404:
-                raise
-            return None  # The task was purged.
-
-    def _present_inputs(self, origin: Origin, task_id: str) -> TaskInputs:
-        """Find and name the files of an origin again. Raises InvalidRequest."""
-        origin = origin._replace(snapshot="")
-        if origin in self._inputs:
-            return self._inputs[origin]
-        try:
-            if origin.project:
-                os.stat(origin.directory)  # Otherwise a project further up could be found.
-            options = {**origin.options, "entry_paths": self._present_entry_paths(origin)}
-            self._inputs[origin] = self._files.gather(options, origin.directory, origin.words)
+            if record.project:
+                os.stat(record.directory)  # Otherwise a project further up could be found.
+            options = {
+                "send": record.send,
+                "data": record.data,
+                "project": record.project,
+                "fetch": record.fetch,
+                "entry_paths": self._present_entry_paths(record),
+            }
+            self._fields[record] = self._files.gather(options, record.directory, record.words).fields
         except (OSError, InvalidRequest) as error:
             problem = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else error.message
             raise InvalidRequest(
-                f"the files of task {short_id(task_id)} cannot be sent again: {problem}. "
-                f"To retry with the files that were sent before, add {self._same_files_option}"
+                f"the files of task {short_id(task_id)} cannot be sent again: {problem}. {advice}"
             ) from None
-        return self._inputs[origin]
+        return self._fields[record]
 
-    def _present_entry_paths(self, origin: Origin) -> EntryPaths:
+    def _present_entry_paths(self, record: SubmissionRecord) -> EntryPaths:
         """Users delete the inputs of entries that have succeeded, so a missing path is an error only if all are."""
-        paths = sent_files.recall_entry_paths(origin)
-        gone = {path for path in paths if not os.path.exists(os.path.join(origin.directory, path))}
+        paths = record.entry_paths
+        gone = {path for path in paths if not os.path.exists(os.path.join(record.directory, path))}
         if len(gone) == len(paths):
             return EntryPaths(paths=paths)
         self._gone_paths += sorted(gone)

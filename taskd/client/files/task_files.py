@@ -14,23 +14,26 @@ import shlex
 import shutil
 import time
 from binascii import b2a_base64
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, BinaryIO
 
+from msgspec.structs import replace
+
 from taskd.client import endpoints
-from taskd.client.answers import decode_detail, decode_nodes, decode_result
+from taskd.client.answers import Result, decode_detail, decode_nodes, decode_result
+from taskd.client.arrays import is_array, short_id
 from taskd.client.errors import ApiError, ConnectionLost, NoDaemon
-from taskd.client.files import task_inputs
+from taskd.client.files import records, task_inputs
 from taskd.client.files.archives import Archives
 from taskd.client.files.fetched_files import NOT_OWN, FetchedFiles
-from taskd.client.files.sent_files import SentFiles, recall
+from taskd.client.files.placement import Destination
+from taskd.client.files.records import SubmissionRecord, archives_key
 from taskd.client.files.transfer import FilesChanged, OnBytes, TransferProgress, UploadBody, two_at_a_time
 from taskd.client.http1 import quote
-from taskd.client.request import HttpRequest
+from taskd.client.request import HttpRequest, words_of
 from taskd.client.transport import Transport
-from taskd.client.user_cache import Records
 from taskd.client.windows import worker_path
 from taskd.errors import (
     Conflict,
@@ -43,13 +46,13 @@ from taskd.errors import (
     Unavailable,
 )
 from taskd.files.archive import SIZE_CHECK_NAME, HashingWriter, Sink
-from taskd.files.patterns import split_parents
+from taskd.files.patterns import expand_braces
 from taskd.formats.limits import INPUT_BYTES_MAX
 from taskd.schema.tasks import TaskDetail
 from taskd.system.paths import files_socket
 
 ENTRY_INPUT_BYTES_MAX = 32 << 10  # The limit is lower for arrays, because each entry has a copy.
-RETRIES_FOLLOWED_MAX = 20
+PENDING_MAX = 10_000  # The most records that wait for the ids of their tasks.
 # The most rounds of uploads for one submission. Several are needed if the leader changes meanwhile.
 UPLOAD_ROUNDS_MAX = 6
 # The pause before files are uploaded again, multiplied by the number of earlier rounds. After a change of leaders,
@@ -59,10 +62,6 @@ RESEND_PAUSE_S = 0.5
 # copies of this machine and of the schedulers may each cost one try.
 DOWNLOADS_MAX = 3
 
-# The `fetch` patterns by task. A task's own patterns come from the daemon, and somebody else may have chosen them. Only
-# patterns that the user has typed let a later `taskd fetch` write among the user's files.
-_TYPED_PATTERNS = Records("fetch-patterns")
-_TYPED_DIRECTORIES = Records("fetch-directories")  # where the results were to go, for `taskd retry --wait`
 _PYTHON_LABEL = re.compile(r"python\.(3\.[0-9]+)")
 _NO_ROOM = (TooLarge.code, DiskFull.code)
 
@@ -78,13 +77,10 @@ class TaskFiles:
     def __init__(self, api: Transport, on_bytes: OnBytes = lambda moved, size: None) -> None:
         self.api = api
         self.is_sending = False  # whether files of a task that is not accepted yet are being uploaded
-        # When a command that waits for its results has read the user's files. Later edits are not overwritten. 0: none
-        self.submitted_ns = 0
-        self.results_to = ""  # the absolute path for the results of the submitted tasks, if it is known
         self._on_bytes = on_bytes
         self._archives = Archives(self._check_size)
         self.has_named_files = False  # False: no submission so far can have files to upload or to return.
-        self.sent = SentFiles()
+        self._pending: dict[tuple[str, ...], SubmissionRecord] = {}  # by `archives_key` and the command's words
 
     def named(
         self,
@@ -94,6 +90,7 @@ class TaskFiles:
         command: Sequence[object] | str = (),
         is_array: bool = False,
         on_inputs: Callable[[task_inputs.TaskInputs], object] = task_inputs.warn_of_notes,
+        to: str = "",
     ) -> dict[str, Any]:
         """Replace `send`, `data`, `project` and a large `input` by the names of archives. Nothing is uploaded yet.
 
@@ -104,6 +101,7 @@ class TaskFiles:
                 its own packages.
             is_array: The task is an array, which has a lower limit for an input inside the task.
             on_inputs: Called with the files that were found, before this method returns.
+            to: Where `taskd retry --wait` writes the results. The default is `directory`.
 
         Returns:
             The options as the API takes them.
@@ -123,11 +121,17 @@ class TaskFiles:
             words = words_of(command)
             inputs = self.gather(options, directory, words)
             on_inputs(inputs)
-            if inputs.fields:
-                self.sent.on_named(options, directory, words, inputs)
+            self._add_pending(SubmissionRecord.at(directory, to).sending(options, words, inputs), words)
             named |= inputs.fields
         self.has_named_files |= names_files(named)
         return named
+
+    def _add_pending(self, record: SubmissionRecord, words: Sequence[str]) -> None:
+        key = record.archives, *words
+        self._pending.pop(key, None)
+        self._pending[key] = record
+        if len(self._pending) > PENDING_MAX:
+            del self._pending[next(iter(self._pending))]
 
     def gather(self, options: Mapping[str, Any], directory: str, words: Sequence[str]) -> task_inputs.TaskInputs:
         """Find the files of `send`, `data` and `project`, and name their archives.
@@ -202,16 +206,16 @@ class TaskFiles:
     def _remember(self, body: bytes, answer: bytes) -> None:
         submitted = json.loads(body)
         ids = json.loads(answer)["ids"]
-        tasks = dict(zip(ids, submitted if isinstance(submitted, list) else [submitted], strict=True))
-        if patterns_by_id := {task_id: task["fetch"] for task_id, task in tasks.items() if task.get("fetch")}:
-            _TYPED_PATTERNS.remember(patterns_by_id)
-            if self.results_to:
-                _TYPED_DIRECTORIES.remember(dict.fromkeys(patterns_by_id, self.results_to))
-        for task in tasks.values():  # An input may be large, and is not needed any more.
-            self._archives.known.pop(task.get("input_file", ""), None)
-        self.sent.on_accepted(
-            (task_id, task, words_of(task.get("argv") or task.get("shell") or ())) for task_id, task in tasks.items()
-        )
+        accepted = {}
+        for task_id, task in zip(ids, submitted if isinstance(submitted, list) else [submitted], strict=True):
+            self._archives.known.pop(task.get("input_file", ""), None)  # An input may be large.
+            if any(task.get(name) for name in ("fetch", *task_inputs.FIELDS)):
+                archives = archives_key(task)
+                words = words_of(task.get("argv") or task.get("shell") or ())
+                # With --from-json, the files are named once for all commands.
+                record = self._pending.get((archives, *words)) or self._pending.get((archives,))
+                accepted[task_id] = replace(record or SubmissionRecord.at(), fetch=tuple(task.get("fetch", ())))
+        records.remember(accepted)
 
     def request(self, call: HttpRequest, tries_left: int = UPLOAD_ROUNDS_MAX) -> bytes:
         """Send a request that names archives, and upload those that the leader lacks.
@@ -324,7 +328,7 @@ class TaskFiles:
     def fetch(
         self, task: str, to: str | os.PathLike[str], patterns: Sequence[str] = (), *, force: bool = False
     ) -> list[str]:
-        """Write the returned files as `collect` does, and raise an error if a file was not written.
+        """Write the returned files as `collect` does, and raise an error if a file could not take its place.
 
         Args:
             task: See `collect`.
@@ -336,24 +340,31 @@ class TaskFiles:
             The paths of the files that were written.
 
         Raises:
-            Conflict: A file was not written. The errors of `collect` are raised too.
+            Conflict: A file could not take its place. The errors of `collect` are raised too.
         """
         returned = self.collect(task, to, patterns, force=force)
         if returned.problem:
             raise Conflict(returned.problem)
-        return list(returned.written)
+        return returned.written
 
     def collect(
-        self, task: str, to: str | os.PathLike[str], patterns: Sequence[str] = (), *, force: bool = False
+        self,
+        task: str,
+        to: str | os.PathLike[str],
+        patterns: Sequence[str] = (),
+        *,
+        force: bool = False,
+        attempt: int | None = None,
     ) -> FetchedFiles:
-        """Write the files of a task, or of all ended entries of an array. Of a retried task, the newest retry counts.
+        """Write the files of a task, or of all entries of an array. Of a retried task, the newest retry counts.
 
         Args:
             task: An id, or entries of an array: ID.17 or ID.1-20.
             to: The directory. "{#}" in it becomes the number of the entry, and "{name}" the value of its parameter.
-            patterns: Write only the files that match these patterns. The default is the task's option `fetch`.
+            patterns: Any files in the task's directory, also while it runs. The default is what it has returned.
             force: Write all files into `to` and replace those that are there, even if this user has not typed the
                 patterns on this machine, or the task has not succeeded.
+            attempt: With `patterns`, read the directory of this attempt of this very task, and not of its retry.
 
         Returns:
             The paths that were written, and what is missing.
@@ -365,71 +376,91 @@ class TaskFiles:
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
-        array, numbers, detail = self._find(task)
-        first, _, last = (numbers if array else str(detail.index or 0)).partition("-")
-        wanted = range(int(first), int(last or first) + 1) if array or detail.array else None
-        typed = [worker_path(pattern, "fetch") for pattern in patterns] or self._typed_for(detail, _TYPED_PATTERNS)
-        # Patterns that were typed earlier start at the directory in which the task was submitted.
-        start = "." if patterns else _directory_of(detail, typed or ())
-        while detail.retried_as:
-            detail = decode_detail(self.api.request(endpoints.task(detail.retried_as)))
+        expand_braces(patterns)  # Too many words would match nothing.
+        wanted = None  # the numbers of the entries
+        if entries := re.fullmatch(r"(.+)\.([0-9]+)-([0-9]+)", task):
+            task = entries[1]
+            wanted = range(int(entries[2]), int(entries[3]) + 1)
+        detail = self._detail(task)
+        if detail.array and detail.index is not None:
+            wanted = range(detail.index, detail.index + 1)
+        task_id = detail.array or detail.id
+        record = records.recall({task_id: detail.retry_of}).get(task_id)
+        if attempt is not None and (is_array(detail.id) or not patterns):
+            raise InvalidRequest("with an attempt, name one task and the patterns of its files")
+        while detail.retried_as and attempt is None:
+            detail = self._detail(detail.retried_as)
         if not detail.type:
             raise Forbidden(NOT_OWN)  # The setting [api] read hides whether the task has files.
-        returned = FetchedFiles(self, typed or detail.fetch, to, start=start, is_typed=bool(typed), force=force)
-        for result in map(decode_result, self.api.lines(endpoints.results(detail.array or detail.id))):
-            if wanted is None or result.index in wanted:
-                returned.warnings.update(result.warnings)
-                returned.take(result)
-        return returned
+        destination = _destination(detail, record)._replace(
+            to=os.fspath(to), force=force, selection=_selection(task_id, wanted, patterns, attempt)
+        )
+        if patterns:
+            destination = destination._replace(patterns=[worker_path(it, "fetch") for it in patterns], start=".")
+        is_single = not is_array(task_id) if wanted is None else len(wanted) == 1
+        if attempt is not None:
+            results: Iterable[Result] = [decode_result(self.api.request(endpoints.result(detail.id)))]
+        else:
+            results = (it for it in self._results(detail.array or detail.id) if wanted is None or it.index in wanted)
+        with FetchedFiles(self, destination, is_single=is_single, task_id=task_id) as fetched:
+            if patterns and detail.type == "command":
+                from taskd.client.files.kept_files import KeptFiles  # noqa: PLC0415  # Submissions do not need it.
 
-    def collect_retries(self, task_ids: Sequence[str]) -> list[FetchedFiles]:
+                KeptFiles(self.api, fetched, self._on_bytes, detail, attempt).take(results)
+            else:
+                for result in results:
+                    fetched.warnings.update(result.warnings)
+                    fetched.take(result)
+        return fetched
+
+    def collect_retries(self, task_ids: Sequence[str], *, since_ns: int = 0) -> list[FetchedFiles]:
         """Write the files of retries where their submissions asked for them, without the entries that they left out.
 
         Args:
             task_ids: The whole ids of retries that have ended.
+            since_ns: Files that the user has changed after this time are kept.
 
         Returns:
             For each directory what `collect` returns. Only warnings of entries are counted, and tasks that have failed
             without files are not counted as missing.
 
         Raises:
+            Forbidden: The directory has another owner than at the submission.
             OSError: A file cannot be written. The other errors of `collect` are raised too.
         """
-        details = [decode_detail(self.api.request(endpoints.task(task_id))) for task_id in task_ids]
-        passed_on = {text.rpartition(":")[2] for detail in details if detail.after_files for text in detail.after}
-        by_place: dict[tuple[str, bool], FetchedFiles] = {}  # One for each directory, so that equal names are noticed.
-        for detail in (detail for detail in details if detail.fetch):
-            typed = self._typed_for(detail, _TYPED_PATTERNS)
-            to = os.path.relpath(self._typed_for(detail, _TYPED_DIRECTORIES) or ".")
-            first = FetchedFiles(self, (), to, start=_directory_of(detail, typed or ()), is_typed=bool(typed))
-            returned = by_place.setdefault((to, bool(typed)), first)
-            returned.patterns += [pattern for pattern in typed or detail.fetch if pattern not in returned.patterns]
-            returned.passed_on = passed_on
-            for result in map(decode_result, self.api.lines(endpoints.results(detail.id))):
-                if result.array == detail.id:
-                    returned.warnings.update(result.warnings)
-                if detail.id in (result.id, result.array) and (result.files or result.is_success):
-                    returned.take(result)
-        return list(by_place.values())
+        details = [detail for detail in map(self._detail, task_ids) if detail.fetch]
+        known = records.recall({detail.id: detail.retry_of for detail in details})
+        # One writer for each directory, so that equal names are noticed.
+        by_place: dict[tuple[str, bool], dict[str, Destination]] = {}
+        for detail in details:
+            if record := known.get(detail.id):
+                record.check_owners(record.to, f"To get the files here: taskd fetch {short_id(detail.id)}")
+            destination = _destination(detail, record)._replace(waits_since_ns=since_ns)
+            if record:
+                destination = destination._replace(to=os.path.relpath(record.to))
+            by_place.setdefault((destination.to, destination.start is None), {})[detail.id] = destination
+        return [self._collect_together(retries) for retries in by_place.values()]
 
-    def _find(self, task: str) -> tuple[str, str, TaskDetail]:
-        """For a range such as `ID.1-20`: the array, the numbers, and the array's details. Otherwise only details."""
-        if entries := re.fullmatch(r"(.+)\.([0-9]+-[0-9]+)", task):
-            return entries[1], entries[2], decode_detail(self.api.request(endpoints.task(entries[1])))
-        return "", "", decode_detail(self.api.request(endpoints.task(task)))
+    def _collect_together(self, retries: Mapping[str, Destination]) -> FetchedFiles:
+        others = []
+        is_single = len(retries) == 1 and not any(map(is_array, retries))
+        with FetchedFiles(self, Destination.joined(list(retries.values())), is_single=is_single) as fetched:
+            for result in (result for task_id in retries for result in self._results(task_id)):
+                if result.array in retries:
+                    fetched.warnings.update(result.warnings)
+                if (result.id in retries or result.array in retries) and (result.files or result.is_success):
+                    fetched.take(result)
+                else:
+                    others.append(result)
+            for result in others:
+                fetched.compare(result)
+        return fetched
 
-    def _typed_for(self, detail: TaskDetail, records: Records) -> Any:
-        """What this user has typed for a task, or for the task that it retries. None if that is not known here."""
-        for _ in range(RETRIES_FOLLOWED_MAX):
-            typed = records.recall(detail.array or detail.id)
-            original = detail.retry_of
-            if typed is not None or not original:
-                return typed
-            try:
-                detail = decode_detail(self.api.request(endpoints.task(original)))
-            except ApiError:  # The original task was purged.
-                return records.recall(original)
-        return None
+    def _detail(self, task: str) -> TaskDetail:
+        return decode_detail(self.api.request(endpoints.task(task)))
+
+    def _results(self, task_id: str) -> Iterator[Result]:
+        return map(decode_result, self.api.lines(endpoints.results(task_id)))
 
     def resumes(self, task_id: str) -> bool:
         """Ask whether a task or an array has the option `resume`.
@@ -444,7 +475,7 @@ class TaskFiles:
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
-        return decode_detail(self.api.request(endpoints.task(task_id))).resume
+        return self._detail(task_id).resume
 
     def forget(self, name: str) -> None:
         """Release an archive, so that it is deleted when no unfinished task needs it. Does nothing over HTTPS.
@@ -504,12 +535,19 @@ def names_files(fields: Mapping[str, Any]) -> bool:
     return any(fields.get(name) for name in ("fetch", "input_file", *task_inputs.FIELDS))
 
 
-def _directory_of(detail: TaskDetail, patterns: Sequence[str]) -> str | None:
-    """Where this user has submitted a task, if that is known and matters for these patterns."""
-    if not any(split_parents(pattern)[0] for pattern in patterns):
-        return None
-    origins = recall([detail.array or detail.id, detail.retry_of or ""]).values()
-    return next((origin.directory for origin in origins), None)
+def _selection(task_id: str, numbers: range | None, patterns: Sequence[str], attempt: int | None) -> str:
+    """See `Destination.selection`."""
+    task = short_id(task_id)
+    if numbers:
+        task += f".{numbers[0]}" if len(numbers) == 1 else f".{numbers[0]}-{numbers[-1]}"
+    return shlex.join([task, *patterns]) + (f" --attempt {attempt}" if attempt else "")
+
+
+def _destination(detail: TaskDetail, record: SubmissionRecord | None) -> Destination:
+    if record is None or not record.fetch:
+        return Destination(detail.fetch, start=None, submitted_ns=round(detail.submitted * 1e9))
+    checkpoint = None if record.checkpoint is None else set(record.checkpoint)
+    return Destination(record.fetch, ".", record.directory, submitted_ns=record.submitted_ns, checkpoint=checkpoint)
 
 
 def _renamed(document: Any, old: str, new: str) -> Any:
@@ -519,23 +557,6 @@ def _renamed(document: Any, old: str, new: str) -> Any:
     if isinstance(document, list):
         return [_renamed(item, old, new) for item in document]
     return new if document == old else document
-
-
-def words_of(command: Sequence[object] | str) -> list[str]:
-    """Split a line for the shell into words, roughly as the shell does.
-
-    Args:
-        command: The line, or a program with its arguments.
-
-    Returns:
-        The words.
-    """
-    if not isinstance(command, str):
-        return [str(word) for word in command]
-    try:
-        return shlex.split(command)
-    except ValueError:  # A quote is not closed.
-        return command.split()
 
 
 class _Accepted(Exception):

@@ -7,6 +7,7 @@ import posixpath
 import warnings
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
+from itertools import accumulate
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -14,9 +15,10 @@ from taskd.client.files.archives import Archives
 from taskd.client.files.entry_files import EntryFiles, EntryPaths, find_paths
 from taskd.client.files.file_sets import FileSet, Source, collect, size_of
 from taskd.client.files.parts import divide
+from taskd.client.project.notes import ProjectNotes
 from taskd.errors import InvalidRequest, short_list
-from taskd.files.archive import write_contents
-from taskd.files.patterns import from_root, matches, split_parents
+from taskd.files.archive import Member, write_contents
+from taskd.files.patterns import expand_braces, from_root, matches, split_parents, with_plain_parents
 from taskd.files.tar import BLOCK_BYTES
 
 if TYPE_CHECKING:
@@ -24,7 +26,6 @@ if TYPE_CHECKING:
 
 OPTIONS = ("send", "data", "project")
 FIELDS = (*OPTIONS, "entry_archives")  # The fields of the API that name their archives.
-WHEELHOUSE = "wheelhouse"
 NAMED_MAX = 3
 
 
@@ -38,7 +39,43 @@ class TaskInputs(NamedTuple):
     start: str  # the task's working directory, relative to its files
     environment: ProjectEnvironment | None
     entries: EntryFiles  # the files that only some entries of an array get
-    notes: list[str]  # for the user: what the project has here, and will not have on a worker
+    notes: ProjectNotes  # for the user: what the project has here, and will not have on a worker
+    # With `resume`: the sent files that `fetch` matches, from which the task continues. Their names begin at `start`.
+    checkpoint: tuple[str, ...] | None = None
+    warning: str = ""  # for the user, at each submission
+
+    def as_typed(self, name: str) -> str:
+        """A name in the task's directory as the command would write it."""
+        return posixpath.relpath(f"/{name}", f"/{self.start}")
+
+    def has(self, path: str) -> bool:
+        """Whether the command finds something at this relative path."""
+        name = posixpath.normpath(posixpath.join(self.start, path))
+        if name == "." or name in self.sent.members:
+            return True
+        links = (member.name for member in self.sent.members.values() if member.target)
+        tops = {*self.data, *self.entries.reserved_names, *links}
+        return is_within(name, tops) or any(other.startswith(f"{name}/") for other in (*self.sent.members, *tops))
+
+    def returns(self, path: str, fetch: Iterable[str]) -> bool:
+        """Whether these patterns would return what the command writes to this relative path."""
+        name = posixpath.normpath(posixpath.join(self.start, path))
+        return not posixpath.isabs(name) and matches(name, [from_root(self.start, pattern) for pattern in fetch])
+
+    def arrival_of(self, path: str) -> str:
+        """The path at which the command finds a file of this machine; empty if the file is not sent."""
+        real = os.path.realpath(path)
+        for link, files in (("", self.sent), *self.data.items()):
+            for member in files.members.values():
+                if member.path == real:
+                    return self.as_typed(posixpath.join(posixpath.dirname(link), member.name))
+        return ""
+
+    @property
+    def ignored(self) -> list[str]:
+        """The paths that the sent directories have only on this machine, as the command would write them."""
+        has_git = self.root and ".git" not in self.sent.members and os.path.isdir(os.path.join(self.root, ".git"))
+        return [self.as_typed(name) for name in (*self.sent.left_out, *([".git"] if has_git else []))]
 
 
 def gather(
@@ -51,8 +88,8 @@ def gather(
     """Find the files of a task, and name their archives. Nothing is uploaded.
 
     Args:
-        options: The options of the task. Those in OPTIONS are read, `fetch`, `array`, `env` and `secrets`. A retry has
-            `entry_paths` instead of `array`.
+        options: The options of the task. Those in OPTIONS are read, `fetch`, `resume`, `array`, `env` and `secrets`. A
+            retry has `entry_paths` instead of `array`.
         directory: Where relative paths start. For a project, the task starts at the same place.
         words: The words of the task's command, among which a script with its own dependencies may be.
         archives: Gets the archives.
@@ -66,35 +103,33 @@ def gather(
     sources: list[Source] = []
     data = _paths(options, "data")
     environment = None
-    notes: list[str] = []
+    notes = ProjectNotes()
     if _wants_project(options):
         # Imported here, because other tasks do not have to wait for the libraries that read projects.
-        from taskd.client.project.discovery import find_project  # noqa: PLC0415
-        from taskd.client.project.environment import environment_of  # noqa: PLC0415
+        from taskd.client.project.sent_project import sent_project  # noqa: PLC0415
 
-        project = find_project(layout.directory, words)
-        layout = _Layout(layout.directory, project.root)
-        wheelhouse = os.path.join(project.root, WHEELHOUSE)
-        has_wheelhouse = os.path.isdir(wheelhouse)
-        variables = [*(options.get("env") or ()), *(options.get("secrets") or ())]
-        sends_git = any(os.path.basename(os.path.normpath(path)) == ".git" for path in _paths(options, "send"))
-        environment, notes = environment_of(
-            project, wheelhouse if has_wheelhouse else "", worker_pythons, variables, sends_git=sends_git
+        project = sent_project(
+            layout.directory,
+            words,
+            worker_pythons,
+            paths=[*_paths(options, "send"), *data],
+            fetch=[str(pattern) for pattern in options.get("fetch", ())],
+            variables=[*(options.get("env") or ()), *(options.get("secrets") or ())],
         )
-        sources.append(Source(project.root, ""))
-        data += [wheelhouse] if has_wheelhouse else []
-        if environment is not None:  # The packages that the project installs are sent even if git ignores them.
-            paths = filter(None, (package["path"] for package in environment.local_packages))
-            sources += [layout.source(os.path.join(project.root, path)) for path in paths]
+        layout = _Layout(layout.directory, project.root)
+        environment = project.environment
+        notes = project.notes
+        sources += [Source(project.root, ""), *map(layout.source, project.packages)]
+        data += project.data
 
     send = _paths(options, "send")
     entry_paths = find_paths(send, options["array"]) if options.get("array") else EntryPaths()
     entries = EntryFiles(options.get("entry_paths", entry_paths), layout.directory, layout.start)
     sources += [layout.source(path) for path in send if path not in entry_paths.templates]
-    shared = _shared_data(map(layout.source, data))
-    if doubled := shared.keys() & {source.name for source in sources}:
-        raise InvalidRequest(f"{min(doubled)} is in --data and in --send: give it only once")
-    sent = collect(dict.fromkeys(sources), without={*shared, *entries.reserved_names}, root=layout.root)
+    shared = _shared_data(map(layout.source, data), sources)
+    sent = collect(
+        dict.fromkeys(sources), without={*shared, *entries.reserved_names}, root=layout.root or layout.directory
+    )
     entries.leave_out(sent, shared)
     _add_result_directories(sent, layout, options.get("fetch", ()), shared)
     every_set = (sent, *shared.values())
@@ -116,18 +151,24 @@ def gather(
         fields["project"] = {"directory": layout.start}
     if environment is not None:
         name = archives.name("the list of packages", partial(write_contents, environment.contents))
-        fields["project"] |= environment.fields(name, WHEELHOUSE if WHEELHOUSE in shared else "")
-    return TaskInputs(fields, sent, shared, layout.root, layout.start, environment, entries, notes)
+        fields["project"] |= environment.fields(name, shared)
+    inputs = TaskInputs(fields, sent, shared, layout.root, layout.start, environment, entries, notes)
+    return _with_checkpoint(inputs, options) if options.get("resume") else inputs
+
+
+def is_within(name: str, tops: Collection[str]) -> bool:
+    """Whether a name in the task's directory is one of `tops`, or is below one."""
+    return any(step in tops for step in accumulate(name.split("/"), posixpath.join))
 
 
 def warn_of_notes(inputs: TaskInputs) -> None:
     """Show the notes to the user of a Python program, who sees no list of the files that were left out."""
-    notes = list(inputs.notes)
+    notes = inputs.notes.take_due()
     packages = {posixpath.dirname(name) for name in inputs.sent.members if name.endswith("/__init__.py")}
     if names := [name for name in inputs.sent.left_out if posixpath.dirname(name.rstrip("/")) in packages]:
         listed = short_list(names, NAMED_MAX)
         notes.append(f"ignored files in your packages are not sent: {listed}. If tasks need them, add them to `send`")
-    for note in notes:
+    for note in filter(None, [*notes, inputs.warning]):
         warnings.warn(f"taskd: {note}", stacklevel=1)
 
 
@@ -138,7 +179,7 @@ def _packed_bytes(files: FileSet) -> int:
 
 def _add_result_directories(sent: FileSet, layout: _Layout, fetch: Sequence[object], data: Collection[str]) -> None:
     """Add the directories that the patterns of `fetch` begin with, if they exist here. A program may expect them."""
-    for pattern in fetch:
+    for pattern in expand_braces(map(str, fetch)):
         parents, rest = split_parents(str(pattern).replace(os.sep, "/"))
         base = layout.start.split("/") if layout.start else []
         if parents > len(base) or str(pattern).startswith("/"):
@@ -156,23 +197,24 @@ def _add_result_directories(sent: FileSet, layout: _Layout, fetch: Sequence[obje
                 break
 
 
-def left_out_results(sent: FileSet, start: str, fetch: Sequence[object]) -> list[str]:
-    """The names in `sent.left_out` that a pattern of `fetch` matches, or begins with. Patterns start at `start`."""
-    patterns = [from_root(start, str(pattern)) for pattern in fetch]
-    beginnings = tuple(posixpath.normpath(f"{start}/{pattern}".lstrip("/")) + "/" for pattern in fetch)
+def _with_checkpoint(inputs: TaskInputs, options: Mapping[str, Any]) -> TaskInputs:
+    """The inputs of a task that resumes."""
 
-    def is_fetched(name: str) -> bool:
-        if name.endswith("/"):
-            return any(beginning.startswith(name) for beginning in beginnings)
-        return matches(name, patterns)
+    def matching(files: Iterable[Member], patterns: Iterable[str]) -> list[str]:
+        whole = [from_root(inputs.start, pattern) for pattern in with_plain_parents(patterns)]
+        return [inputs.as_typed(file.name) for file in files if matches(file.name, whole)]
 
-    return list(filter(is_fetched, sent.left_out))
-
-
-def sent_results(sent: FileSet, start: str, fetch: Sequence[object]) -> list[str]:
-    """The names of the sent files that a pattern of `fetch` matches. Patterns start at `start`."""
-    patterns = [from_root(start, str(pattern)) for pattern in fetch]
-    return [file.name for file in sent.files if matches(file.name, patterns)] if patterns else []
+    fetch = [str(pattern) for pattern in options.get("fetch", ())]
+    # A pattern for the whole directory also matches the code, so it does not show what the checkpoint is.
+    specific = [pattern for pattern in fetch if pattern.strip("./*")]
+    warning = ""
+    if options.get("array") and (common := matching(inputs.sent.files, specific)):
+        warning = (
+            f"all tasks of this sweep resume from one checkpoint, which is sent: {short_list(common, NAMED_MAX)}. "
+            "To start them from the beginning, move it away or list it in .taskdignore"
+        )
+    checkpoint = matching([*inputs.sent.files, *inputs.entries.files], fetch)
+    return inputs._replace(checkpoint=tuple(checkpoint), warning=warning)
 
 
 def _wants_project(options: Mapping[str, Any]) -> bool:
@@ -201,13 +243,11 @@ class _Layout(NamedTuple):
         return self._in_project(self.directory) or ""
 
     def source(self, path: str) -> Source:
-        """A path in the project keeps its place. Another one arrives in the working directory under its base name, and
-        `.` stands for the contents of a directory."""
+        """A path in the project keeps its place. Another one arrives in the task's working directory."""
         whole = os.path.join(self.directory, path)
         name = self._in_project(whole)
         if name is None:
-            is_contents = os.path.basename(path.rstrip("/" + os.sep)) in ("", ".", "..")
-            name = f"{self.start}/{'' if is_contents else PurePath(path).name}".strip("/")
+            name = f"{self.start}/{_arriving_name(path)}".strip("/")
         return Source(os.path.normpath(whole) if name and ".." not in path else whole, name)
 
     def _in_project(self, path: str) -> str | None:
@@ -217,7 +257,18 @@ class _Layout(NamedTuple):
         return None
 
 
-def _shared_data(sources: Iterable[Source]) -> dict[str, FileSet]:
+def _arriving_name(path: str) -> str:
+    """As in `rsync -R`, a relative path arrives under that path, or under its part after `/./`.
+
+    A path that leads elsewhere arrives under its last name. The name is empty for the contents of a directory.
+    """
+    rest = PurePath(os.path.normpath(f"{path}/".replace(os.sep, "/").rpartition("/./")[2]))
+    if rest.anchor or ".." in rest.parts:
+        return "" if rest.name == ".." else rest.name
+    return "/".join(rest.parts)
+
+
+def _shared_data(sources: Iterable[Source], sent: Iterable[Source]) -> dict[str, FileSet]:
     """The files of `data`, by the path of their link."""
     shared: dict[str, FileSet] = {}
     for source in dict.fromkeys(sources):
@@ -227,4 +278,6 @@ def _shared_data(sources: Iterable[Source]) -> dict[str, FileSet]:
             raise InvalidRequest(f"two paths in --data have the name {source.name!r}: rename one")
         shared[source.name] = FileSet(is_filtered=False)
         shared[source.name].add(Source(source.path, source.name.rpartition("/")[2]))
+    if doubled := [source.name for source in sent if is_within(source.name, shared)]:
+        raise InvalidRequest(f"{min(doubled)} is in --data and in --send: give it only once")
     return shared

@@ -49,7 +49,7 @@ class OpenStream(NamedTuple):
 
 
 def open_stream(transport: Transport, task_id: str, **request: Any) -> OpenStream:
-    """The arguments are the fields of `OpenRequest` in supervisor/sessions.py.
+    """The arguments are the fields of `OpenRequest` in supervisor/shim/sessions.py.
 
     Raises ApiError, NoDaemon, ConnectionLost, StreamBroken, StreamRefused.
     """

@@ -26,13 +26,28 @@ _SCRIPT_HEADER = re.compile(r"^# /// script\n((?:#(?: .*)?\n)+?)# ///$", re.MULT
 class Project(NamedTuple):
     """A project on this machine. Paths are absolute."""
 
-    root: str  # the directory that is sent
+    root: str  # the directory of the list of packages, or of its workspace
     # The file that lists the packages: a pyproject.toml, a requirements.txt or a script. None if there is none.
     # A project that has only a virtual environment counts as having an empty requirements.txt, which does not exist.
     manifest: Path | None = None
     lock: Path | None = None  # the lock file of the manifest, if it has one
     requires_python: str = ""  # such as ">=3.10"
     pinned_python: str = ""  # the version in the file .python-version, such as "3.12"
+    repository: str = ""  # the root of a git repository above `root`, if that is sent too: see repository.py
+
+    @property
+    def sent_root(self) -> str:
+        """The directory that is sent."""
+        return self.repository or self.root
+
+    @property
+    def settings_directory(self) -> Path:
+        """The nearest of the sent directories in which uv finds settings, or else the root. Raises InvalidRequest."""
+        root = Path(self.root)
+        for directory in (root, *(parent for parent in root.parents if parent.is_relative_to(self.sent_root))):
+            if (directory / UV_SETTINGS).is_file() or "uv" in read_metadata(directory / PYPROJECT).get("tool", {}):
+                return directory
+        return root
 
     @property
     def is_script(self) -> bool:

@@ -1,4 +1,4 @@
-"""Describes a project's Python environment, so that each worker can build it (supervisor/python_environment.py)."""
+"""Describes a project's Python environment, so that each worker can build it (shim/python_environment.py)."""
 
 from __future__ import annotations
 
@@ -13,11 +13,13 @@ from taskd.client.project import indexes, not_carried, uv_commands
 from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, UV_SETTINGS, Project, uv_settings
 from taskd.client.project.local_environment import LocalEnvironment
 from taskd.client.project.local_packages import LocalDirectory, local_directories
+from taskd.client.project.notes import ProjectNote
 from taskd.client.project.requirements import Pin, options_in, with_hashes_of
 from taskd.client.project.resolution import resolution_of, versions_in_other_lists
 from taskd.errors import InvalidRequest
 from taskd.files import environment_archive
 
+WHEELHOUSE = "wheelhouse"
 _OTHER_TARGETS = {"target", "prefix", "python-platform", "python-version"}  # settings of `uv pip`
 _BUILD_OPTIONS = ("--no-binary", "--only-binary")  # of a requirements.txt
 
@@ -31,16 +33,19 @@ class ProjectEnvironment(NamedTuple):
     pythons: list[str]
     may_download_python: bool
     local_packages: list[dict[str, Any]]  # as the API takes them
+    list_directory: str  # where uv runs, relative to the directory that is sent
 
-    def fields(self, archive: str, wheelhouse: str) -> dict[str, Any]:
-        """The fields of `project` in the API, given the name of the archive and the link to a wheelhouse."""
+    def fields(self, archive: str, data: Collection[str]) -> dict[str, Any]:
+        """The fields of `project` in the API, given the name of the archive and the links to the task's data."""
+        wheelhouse = f"{self.list_directory}/{WHEELHOUSE}".lstrip("/")
         return {
             "environment": archive,
             "packages": self.packages,
             "pythons": self.pythons,
             "may_download_python": self.may_download_python,
             "local_packages": self.local_packages,
-            "wheelhouse": wheelhouse,
+            "wheelhouse": wheelhouse if wheelhouse in data else "",
+            "list_directory": self.list_directory,
         }
 
 
@@ -51,7 +56,7 @@ def environment_of(
     variables: Collection[str] = (),
     *,
     sends_git: bool = False,
-) -> tuple[ProjectEnvironment | None, list[str]]:
+) -> tuple[ProjectEnvironment | None, list[ProjectNote]]:
     """The environment of a project, or None if it lists no packages; and notes on what does not reach the workers.
 
     Args:
@@ -74,7 +79,7 @@ def environment_of(
     try:
         resolution = resolution_of(project, wheelhouse, worker_pythons(), local)
     except uv_commands.UvFailed as error:
-        raise InvalidRequest("\n".join([error.message, *notes])) from None  # A note may have the cause.
+        raise with_notes(error, notes) from None
     python = resolution.pythons[0]
     all_pins = resolution.pins(project)
     pins = [pin for pin in all_pins if pin.path is None or not pin.path.is_dir()]
@@ -94,6 +99,7 @@ def environment_of(
         pythons=resolution.pythons,
         may_download_python=resolution.may_download_python,
         local_packages=[_local_package(project, directory, local) for directory in directories],
+        list_directory=_in_project(Path(project.root), Path(project.sent_root)),
     )
     downloads = [pin.line for pin in needed if pin.path is None]
     notes += not_carried.missing_variables("\n".join([*options, *downloads]), variables)
@@ -102,13 +108,26 @@ def environment_of(
         notes += not_carried.other_versions_than_locked(needed, versions_in_other_lists(project))
         notes += [] if wheelhouse else not_carried.missing_packages(all_pins, local, listed_in)
     if not sends_git and any(directory.needs_repository for directory in directories):
-        notes.append("the project's build asks git for its version or its data files. If they matter, add --send .git")
+        git = Path(os.path.relpath(Path(project.sent_root, ".git"))).as_posix() if project.repository else ".git"
+        text = f"the project's build asks git for its version or its data files. If they matter, add --send {git}"
+        notes.append(ProjectNote(text))
     return environment, notes
+
+
+def with_notes(error: InvalidRequest, notes: list[ProjectNote]) -> InvalidRequest:
+    """The error, followed by notes that may name its cause."""
+    return InvalidRequest("\n".join([error.message, *(note.text for note in notes)]))
+
+
+def check_settings(project: Project) -> None:
+    """Raise InvalidRequest if workers cannot follow uv's settings for a project that has a manifest."""
+    _refuse_other_targets(project)
+    indexes.own_indexes(project, ())
 
 
 def _refuse_other_targets(project: Project) -> None:
     """Workers run `uv pip`, which has settings that `uv run` ignores."""
-    for file in (Path(project.root, name) for name in (PYPROJECT, UV_SETTINGS)):
+    for file in (project.settings_directory / name for name in (PYPROJECT, UV_SETTINGS)):
         if names := sorted(_OTHER_TARGETS & set(uv_settings(file).get("pip", ()))):
             raise InvalidRequest(
                 f"with `pip.{names[0]}` in {file}, uv would not install for the task's own Python: "
@@ -135,10 +154,9 @@ def _own_indexes(project: Project, directories: list[LocalDirectory]) -> list[in
 def _contents(
     project: Project, options: list[str], pins: list[Pin], own_indexes: list[indexes.Index]
 ) -> dict[str, bytes | Path]:
-    root = Path(project.root)
     contents: dict[str, bytes | Path] = {}
     # Other settings can mean other builds of the same versions, so they have to give the archive another name.
-    settings = ascii([uv_settings(root / name) for name in (PYPROJECT, UV_SETTINGS)])
+    settings = ascii([uv_settings(project.settings_directory / name) for name in (PYPROJECT, UV_SETTINGS)])
     lines = [f"# uv's settings: {hashlib.sha256(settings.encode()).hexdigest()}", *options]
     for pin in pins:
         if pin.path is None:
@@ -158,7 +176,7 @@ def _contents(
 
 def _local_package(project: Project, directory: LocalDirectory, local: LocalEnvironment) -> dict[str, Any]:
     return {
-        "path": _in_project(directory.path, Path(project.root)),
+        "path": _in_project(directory.path, Path(project.sent_root)),
         "is_editable": directory.is_editable,
         "name": directory.name,
         "version": directory.version_from_git(project, local),

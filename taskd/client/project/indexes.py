@@ -48,7 +48,7 @@ def own_indexes(project: Project, directories: Iterable[Path]) -> list[Index]:
     Raises InvalidRequest if one is a directory of this machine.
     """
     assert project.manifest is not None
-    root = Path(project.root)
+    root = project.settings_directory
     files = [project.manifest, root / UV_SETTINGS, *(directory / PYPROJECT for directory in (root, *directories))]
     return [index for file in dict.fromkeys(files) for index in _indexes_in(uv_settings(file))]
 

@@ -49,11 +49,13 @@ class LocalEnvironment(NamedTuple):
         root = Path(project.root)
         for name in () if project.is_script else filter(None, names):
             if python := _python_of(root / name):
-                return cls._read(root, root / name, python)
+                return cls._read(project, root / name, python)
         return cls()
 
     @classmethod
-    def _read(cls, root: Path, path: Path, python: str) -> LocalEnvironment:
+    def _read(cls, project: Project, path: Path, python: str) -> LocalEnvironment:
+        is_own = path.is_relative_to(project.root) and (path / "pyvenv.cfg").is_file()
+        root = Path(project.sent_root if is_own else project.root)  # Another environment may serve many projects.
         sites = [site for pattern in ("lib/*/site-packages", "Lib/site-packages") for site in path.glob(pattern)]
         versions: dict[str, str] = {}
         directories: dict[Path, InstalledPackage] = {}
@@ -67,7 +69,6 @@ class LocalEnvironment(NamedTuple):
                 directories[root / source.relative_to(root.resolve())] = package
             else:
                 others[package.name] = not package.url
-        is_own = path.is_relative_to(root) and (path / "pyvenv.cfg").is_file()
         commits = {package.name: package.commit for package in packages if package.commit}
         return cls(path, python, versions, directories, commits, others if is_own else {})
 

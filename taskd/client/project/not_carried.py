@@ -8,6 +8,7 @@ from __future__ import annotations
 import configparser
 import contextlib
 import os
+import re
 import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
@@ -17,6 +18,7 @@ from packaging.utils import canonicalize_name
 from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, UV_SETTINGS, Project, read_metadata, uv_settings
 from taskd.client.project.indexes import INDEX_OPTIONS, plain_url
 from taskd.client.project.local_environment import LocalEnvironment
+from taskd.client.project.notes import ProjectNote
 from taskd.client.project.requirements import VARIABLE, Pin, options_in
 from taskd.errors import short_list
 
@@ -42,27 +44,40 @@ _IN_EACH_ENVIRONMENT = {"pip", "setuptools", "wheel"}
 _IGNORED_BY_UV = ("--pre", "--prefer-binary", "--trusted-host", "--use-feature")  # options of a requirements.txt
 # The settings of uv that change what is built, by the start of their names.
 _BUILD_SETTINGS = ("config-settings", "extra-build-", "no-binary", "no-build", "build-constraint")
+# The parts of an environment.yml: its list of packages, and the words in it that add nothing to a requirements.txt.
+_CONDA_PACKAGES = re.compile(r"^dependencies:(.*?)(?=^\w|\Z)", re.MULTILINE | re.DOTALL)
+_NO_CONDA_PACKAGE = re.compile(
+    r"#.*|(-r|--requirement)[ =]*(file:)?(\./)?requirements\.txt"
+    r"|([\w-]+::)?\b(python|pip|setuptools|wheel)\b( *[=<>~!0-9][\w.*=<>~!,]*)?"
+)
 
 
-def notes_on(project: Project, local: LocalEnvironment, variables: Collection[str], *, uses_index: bool) -> list[str]:
+def notes_on(
+    project: Project, local: LocalEnvironment, variables: Collection[str], *, uses_index: bool
+) -> list[ProjectNote]:
     """The notes that need no resolution. `variables` are the names of those that the task gets."""
     notes = [*_unread_lists(project), *_python_path(project, variables)]
-    notes += [f"{name} is not used: {advice}" for name, advice in _UNUSED_VARIABLES.items() if os.environ.get(name)]
+    notes += [
+        ProjectNote(f"{name} is not used: {advice}")
+        for name, advice in _UNUSED_VARIABLES.items()
+        if os.environ.get(name)
+    ]
     if project.manifest is not None:
-        notes += [*_requirement_options(project.manifest), *_build_settings(project)]
+        notes += map(ProjectNote, [*_requirement_options(project.manifest), *_build_settings(project)])
         if uses_index and project.lock is None and not project.is_script:
-            notes += _pip_indexes(project, local)
+            notes += map(ProjectNote, _pip_indexes(project, local))
     return notes
 
 
-def missing_variables(package_list: str, variables: Collection[str]) -> Iterator[str]:
+def missing_variables(package_list: str, variables: Collection[str]) -> Iterator[ProjectNote]:
     """Notes on variables in URLs, which uv expands on the worker."""
     for name in dict.fromkeys(VARIABLE.findall(package_list)):
         if name not in variables:
-            yield f"a URL in the project's requirements uses ${{{name}}}, which the task lacks: add --secret {name}"
+            text = f"a URL in the project's requirements uses ${{{name}}}, which the task lacks: add --secret {name}"
+            yield ProjectNote(text, is_repeated=True)
 
 
-def other_versions(pins: Iterable[Pin], local: LocalEnvironment, listed_in: str) -> Iterator[str]:
+def other_versions(pins: Iterable[Pin], local: LocalEnvironment, listed_in: str) -> Iterator[ProjectNote]:
     """A note if the task gets other versions or commits than the user has."""
     changes = []
     for pin in pins:
@@ -74,55 +89,67 @@ def other_versions(pins: Iterable[Pin], local: LocalEnvironment, listed_in: str)
         if wanted and own and wanted != own:
             changes.append(f"{pin.name} {wanted} instead of {own}")
     if changes:
-        yield (
+        yield ProjectNote(
             f"the task gets other versions than {local.path} has: {short_list(changes, NAMED_MAX)}. "
-            f"To get the same, update that environment, or name the versions and their index in {listed_in}"
+            f"To get the same, update that environment, or name the versions and their index in {listed_in}",
+            cause=ascii(changes).encode(),
         )
 
 
-def other_versions_than_locked(pins: Iterable[Pin], locked: Mapping[str, str]) -> Iterator[str]:
+def other_versions_than_locked(pins: Iterable[Pin], locked: Mapping[str, str]) -> Iterator[ProjectNote]:
     """A note if uv has not kept the versions in `locked`, which are by the name of the package."""
     chosen = [pin for pin in pins if pin.version and pin.name in locked]
     kept = {pin.name for pin in chosen if pin.version == locked[pin.name]}
     if changes := [f"{pin.name} {pin.version} instead of {locked[pin.name]}" for pin in chosen if pin.name not in kept]:
-        yield (
+        yield ProjectNote(
             f"the task gets other versions than your lock file or {REQUIREMENTS} has: "
-            f"{short_list(changes, NAMED_MAX)}. To insist on a version, write it into {PYPROJECT}"
+            f"{short_list(changes, NAMED_MAX)}. To insist on a version, write it into {PYPROJECT}",
+            cause=ascii(changes).encode(),
         )
 
 
-def missing_packages(pins: Iterable[Pin], local: LocalEnvironment, listed_in: str) -> Iterator[str]:
+def missing_packages(pins: Iterable[Pin], local: LocalEnvironment, listed_in: str) -> Iterator[ProjectNote]:
     """A note if the project's own virtual environment has packages that the task does not get."""
     known = {canonicalize_name(pin.name or (pin.path.name.partition("-")[0] if pin.path else "")) for pin in pins}
     if names := sorted(local.others.keys() - known - _IN_EACH_ENVIRONMENT):
-        yield (
+        yield ProjectNote(
             f"the task does not get {short_list(names, NAMED_MAX)} from {local.path}. "
-            f"If it needs one of these, list it in {listed_in}"
+            f"If it needs one of these, list it in {listed_in}",
+            cause=ascii(names).encode(),
         )
 
 
-def _unread_lists(project: Project) -> Iterator[str]:
+def _unread_lists(project: Project) -> Iterator[ProjectNote]:
     has_other_list = project.manifest is not None and project.manifest.exists()
     for name, advice in _UNREAD_LISTS.items():
         # A setup.py beside a list is often not meant to be installed. Users of uv.lock use neither conda nor pipenv.
         is_superseded = project.lock or project.is_script or (has_other_list and name == "setup.py")
         if Path(project.root, name).is_file() and not is_superseded:
-            yield f"{name} is not read: {advice}"
+            content = Path(project.root, name).read_bytes() if os.access(Path(project.root, name), os.R_OK) else b""
+            if not _adds_no_packages(content.decode(errors="replace")):
+                yield ProjectNote(f"{name} is not read: {advice}", is_repeated=project.manifest is None, cause=content)
     if project.manifest is not None and project.manifest.name == PYPROJECT and project.lock is None:
         tools = read_metadata(project.manifest).get("tool", {})
         for tool, names in _UNREAD_TABLES.items():
             if tables := [name for name in names if tools.get(tool, {}).get(name)]:
-                yield (
+                yield ProjectNote(
                     f"[tool.{tool}.{tables[0]}] is not read: list such packages in [dependency-groups] under `dev`, "
                     "and indexes in [[tool.uv.index]]"
                 )
 
 
-def _python_path(project: Project, variables: Collection[str]) -> Iterator[str]:
+def _adds_no_packages(text: str) -> bool:
+    """Whether this is an environment.yml with nothing but Python, pip and a pointer to requirements.txt."""
+    packages = _CONDA_PACKAGES.search(text)
+    return packages is not None and not re.search(r"\w", _NO_CONDA_PACKAGE.sub("", packages[1]))
+
+
+def _python_path(project: Project, variables: Collection[str]) -> Iterator[ProjectNote]:
     entries = [Path(entry).absolute() for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry]
-    own = [os.path.relpath(entry) for entry in entries if entry.is_relative_to(project.root)]
+    own = [os.path.relpath(entry) for entry in entries if entry.is_relative_to(project.sent_root)]
     if own and "PYTHONPATH" not in variables:
-        yield f"your PYTHONPATH does not reach the task: add --env PYTHONPATH={':'.join(own)}"
+        text = f"your PYTHONPATH does not reach the task: add --env PYTHONPATH={':'.join(own)}"
+        yield ProjectNote(text, is_repeated=True)
 
 
 def _requirement_options(manifest: Path) -> Iterator[str]:
@@ -132,16 +159,16 @@ def _requirement_options(manifest: Path) -> Iterator[str]:
 
 
 def _build_settings(project: Project) -> Iterator[str]:
-    """Workers read only the settings in the project's root."""
+    """Workers read only the settings that are sent."""
     assert project.manifest is not None
     header = [project.manifest] if project.is_script else []
     for file in (*header, *_uv_files_outside(project)):
         if names := [name for name in uv_settings(file) if name.startswith(_BUILD_SETTINGS)]:
-            yield f"workers do not read {names[0]} in {file}: move it to {Path(project.root, UV_SETTINGS)}"
+            yield f"workers do not read {names[0]} in {file}: move it to {project.settings_directory / UV_SETTINGS}"
 
 
 def _uv_files_outside(project: Project) -> list[Path]:
-    above = [directory / UV_SETTINGS for directory in Path(project.root).parents]
+    above = [directory / UV_SETTINGS for directory in project.settings_directory.parents]
     named = filter(None, [os.environ.get("UV_CONFIG_FILE")])
     return [*above, _user_settings() / "uv" / UV_SETTINGS, Path("/etc/uv", UV_SETTINGS), *map(Path, named)]
 
@@ -154,7 +181,7 @@ def _user_settings() -> Path:
 def _pip_indexes(project: Project, local: LocalEnvironment) -> list[str]:
     """Without pip's index, uv could take a stranger's package of the same name from PyPI."""
     assert project.manifest is not None
-    files = (project.manifest, Path(project.root, UV_SETTINGS), *_uv_files_outside(project))
+    files = (project.manifest, project.settings_directory / UV_SETTINGS, *_uv_files_outside(project))
     known = [PYPI, *(value for name, value in os.environ.items() if name.startswith("UV_"))]
     known += [str(uv_settings(file)) for file in files]
     known += [value for _, value in options_in(project.manifest)] if project.manifest.name == REQUIREMENTS else []

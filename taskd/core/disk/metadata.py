@@ -1,30 +1,31 @@
-"""The metadata: queues, schedules, and watermarks. These rows are stored and replicated like the rows of nodes.
+"""The metadata: queues, schedules, nodes and watermarks. All of it is stored and replicated by the same rules.
 
 A watermark (kind "mark") is a number that only grows, such as the progress of a schedule, the counter of Slurm jobs,
 or the seconds that leaders have run (ages.py).
 
-All metadata is in memory, because it is small: at most METADATA_BYTES_MAX for each row, and TOTAL_BYTES_MAX in total.
-Each owner has a share of the total. Deleted rows count until they are forgotten.
+A scheduler's metadata always is what the commits in its version vector have made of it: the rows arrive together with
+the version vector, never before it. So a removed row needs no tombstone. A scheduler that has the commit which created
+a row, and lacks the row, has removed it.
+
+All metadata is in memory, because it is small: at most METADATA_BYTES_MAX for each row, and TOTAL_BYTES_MAX for all
+queues and schedules. Each owner has a share of the total.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
-from math import inf
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
-from taskd.core.deadlines import Deadlines
 from taskd.core.disk.outbox import Outbox
+from taskd.core.disk.version_vector import VersionVector
 from taskd.core.shares import share
 from taskd.core.tasks.schedule import watermark_name
 from taskd.errors import DiskFull
-from taskd.protocol.messages import FORGOTTEN_S, CommitId, MetadataKind, MetadataRow
+from taskd.protocol.messages import CommitId, MetadataKey, MetadataKind, MetadataRow, NodeRow, decode_node
 
 TOTAL_BYTES_MAX = 8 << 20
 ROW_BYTES = 256  # The size charged for a row in addition to its owner, name and value.
 SCHEDULE_BYTES = 4 << 10  # The extra size charged for a schedule: for its watermarks, and for starting its runs.
-
-MetadataKey = tuple[str, str, str]  # kind, owner and name
 
 
 class MetadataTable:
@@ -34,33 +35,29 @@ class MetadataTable:
         self._outbox = outbox
         self._rows: dict[MetadataKey, MetadataRow] = {}
         self._bytes: Counter[str] = Counter()  # the size charged to each owner
-        self._deleted: Deadlines[MetadataKey] = Deadlines()  # when each deleted row was deleted, UTC
         self.version = 0  # incremented whenever a queue or a schedule changes
-        self._before: dict[MetadataKey, MetadataRow | None] = {}  # the rows that our next commit replaces
-        self._commit_id: CommitId | None = None  # the commit that `_before` belongs to
+        self.nodes: dict[int, NodeRow] = {}  # the values of the kind "node", by node id
+        self.schedulers: dict[int, VersionVector] = {}  # for those that are schedulers: the commits that they have
 
     def load(self, rows: Iterable[MetadataRow]) -> None:
         """Replace all rows with the rows that were read from disk."""
-        for key in list(self._rows):
-            self._remove(key)
-        for row in rows:
-            self._put(row)
-        self.version += 1
+        self._outbox.durable_metadata = {row.key: row for row in rows}
+        self._reset(self._outbox.durable_metadata.values())
 
-    def rows(self) -> tuple[MetadataRow, ...]:
-        """All rows, including recently deleted rows."""
-        return tuple(self._rows.values())
+    def take_back(self) -> None:
+        """Undo the changes that the outbox has dropped, because we have stopped leading."""
+        self._reset(self._outbox.written_metadata())
 
     def row(self, key: MetadataKey) -> MetadataRow | None:
-        """The row with this key, even if it was recently deleted."""
+        """The row with this key, even a watermark that has only a number."""
         return self._rows.get(key)
 
     def of(self, kind: MetadataKind) -> Iterator[MetadataRow]:
-        """The rows of one kind that are not deleted."""
+        """The rows of one kind that have a value."""
         return (row for row in self._rows.values() if row.kind == kind and row.value)
 
     def get(self, kind: MetadataKind, owner: str, name: str) -> MetadataRow | None:
-        """The row with this key; None if it is missing or deleted."""
+        """The row with this key; None if it is missing or has no value."""
         row = self._rows.get((kind, owner, name))
         return row if row is not None and row.value else None
 
@@ -69,125 +66,148 @@ class MetadataTable:
         row = self._rows.get(("mark", owner, name))
         return row.number if row is not None else 0.0
 
+    # -- Our own decisions ---------------------------------------------------------------------------------------------
+
     def change(
         self, kind: MetadataKind, owner: str, name: str, value: bytes, now_s: float, *, may_use_reserve: bool = False
     ) -> None:
-        """Write a row with our next commit. An empty value deletes the row, which always succeeds if the row exists.
+        """Write a row with our next commit. An empty value removes the row, which always succeeds.
 
         Raises:
             DiskFull: The row does not fit into its owner's share.
         """
-        self._forget_deleted(now_s)
         before = self._rows.get((kind, owner, name))
-        if value or before is None:
-            row = MetadataRow(kind, owner, name, value, 0.0, now_s, self._outbox.commit_id)
+        if value:
+            row = self._new_row((kind, owner, name), value, 0.0, now_s)
             self._check_share(row, before, may_use_reserve=may_use_reserve)
-        self._decide(kind, owner, name, value, 0.0, now_s)
-        if (
-            kind == "schedule"
-            and before is not None
-            and before.value
-            and before.commit_id != self._rows[before.key].commit_id
-        ):
-            for watermark in (watermark_name("dealt", before), watermark_name("ran", before)):
-                self.mark(owner, watermark, inf, now_s)
+            self._write(row)
+        elif before is not None:
+            self._write(before.removal())
+        if kind == "schedule" and before is not None:
+            self._remove_unused_watermarks()
+
+    def mark(self, owner: str, name: str, number: float, now_s: float, value: bytes = b"") -> None:
+        """Raise a watermark with our next commit. A lower number is ignored."""
+        if number > self.watermark(owner, name):
+            self._write(self._new_row(("mark", owner, name), value, number, now_s))
+
+    def _new_row(self, key: MetadataKey, value: bytes, number: float, now_s: float) -> MetadataRow:
+        commit_id = self._outbox.commit_id
+        before = self._rows.get(key)
+        return MetadataRow(*key, value, number, now_s, commit_id, before.created if before is not None else commit_id)
 
     def _check_share(self, row: MetadataRow, before: MetadataRow | None, *, may_use_reserve: bool) -> None:
         """Raise DiskFull if replacing `before` with `row` would exceed the owner's share."""
-        more = _counted_bytes(row)
-        if before is not None:
-            more -= _counted_bytes(before)
-            if before.kind == "schedule" and before.value:  # The old schedule's two watermarks stay as deleted rows.
-                more += 2 * (ROW_BYTES + len(row.owner) + len(watermark_name("dealt", before)))
+        more = _counted_bytes(row) - _counted_bytes(before)
         own = self._bytes[row.owner]
         most = share(TOTAL_BYTES_MAX, self._bytes.total() - own, may_use_reserve=may_use_reserve)
         if more > 0 and own + more > most:
             what = f"the schedules of {row.owner}" if row.kind == "schedule" else "the settings of queues"
             raise DiskFull(
-                f"{what} may take {most >> 10:,} KiB at the moment, and take {own >> 10:,} KiB: remove some. "
-                f"Each change and removal counts a little for {FORGOTTEN_S / 86_400:.0f} days"
+                f"{what} may take {most >> 10:,} KiB at the moment, and take {own >> 10:,} KiB: remove some",
+                details={"owner": row.owner},
             )
 
-    def mark(self, owner: str, name: str, number: float, now_s: float, value: bytes = b"") -> None:
-        """Raise a watermark with our next commit. A lower number is ignored. Infinity deletes the watermark."""
-        if number > self.watermark(owner, name):
-            self._decide("mark", owner, name, value, number, now_s)
+    def _remove_unused_watermarks(self) -> None:
+        """Remove the watermarks of schedules that have changed or are gone. All others have no owner."""
+        used = {(row.owner, watermark_name(kind, row)) for row in self.of("schedule") for kind in ("dealt", "ran")}
+        for row in [row for row in self._rows.values() if row.kind == "mark" and row.owner]:
+            if (row.owner, row.name) not in used:
+                self._write(row.removal())
 
-    def _decide(self, kind: MetadataKind, owner: str, name: str, value: bytes, number: float, now_s: float) -> None:
-        row = MetadataRow(kind, owner, name, value, number, now_s, self._outbox.commit_id)
-        if row.commit_id != self._commit_id:
-            self._commit_id = row.commit_id
-            self._before = {}
-        self._before.setdefault(row.key, self._rows.get(row.key))
-        self._write(row)
+    # -- Rows of other schedulers --------------------------------------------------------------------------------------
 
-    def take_back(self) -> None:
-        """Undo the changes of our next commit when we stop leading, because the outbox also drops that commit's
-        tasks."""
-        if self._commit_id != self._outbox.commit_id:
-            return
-        for key, row in self._before.items():
-            if key in self._rows and self._rows[key].commit_id == self._commit_id:
-                self._remove(key)
-                self._outbox.discard_metadata(key)
-                if row is not None:
-                    self._write(row)
+    def apply(self, changes: Iterable[MetadataRow]) -> None:
+        """Write the rows and removals of our leader's commit."""
+        for row in changes:
+            self._write(row)
 
-    def learn(self, rows: Iterable[MetadataRow]) -> list[MetadataRow]:
-        """Merge another scheduler's rows. Return our queues and schedules that these rows have replaced."""
-        lost = []
-        for row in rows:
-            before = self._rows.get(row.key)
-            if before is None or _wins(row, before):
+    def replace_all(self, rows: Mapping[MetadataKey, MetadataRow]) -> None:
+        """Have exactly these rows, which are those of our leader."""
+        for row in [row for key, row in self._rows.items() if key not in rows]:
+            self._write(row.removal())
+        for key, row in rows.items():
+            if self._rows.get(key) != row:
                 self._write(row)
-                if before is not None and row.kind != "mark":
-                    lost.append(before)
+
+    def merge(self, rows: Mapping[MetadataKey, MetadataRow], theirs: VersionVector) -> list[MetadataRow]:
+        """Merge all rows of another scheduler, which has the commits `theirs`. The caller adds these commits to our
+        version vector in the same commit.
+
+        Returns the queues and schedules that have lost against a change which did not know of them.
+        """
+        ours = self._outbox.covers
+        joined = {}
+        lost = []
+        for key in self._rows | dict(rows):
+            mine = self._rows.get(key)
+            other = rows.get(key)
+            winner = _join(mine, other, ours, theirs.covers)
+            if winner is not None:
+                joined[key] = winner
+            for row, is_known in ((mine, theirs.covers), (other, ours)):
+                if row is not None and row != winner and row.kind in _SETTINGS and not is_known(row.commit_id):
+                    lost.append(row)
+        self.replace_all(joined)
+        self._remove_unused_watermarks()
         return lost
+
+    # -- Memory --------------------------------------------------------------------------------------------------------
+
+    def _reset(self, rows: Iterable[MetadataRow]) -> None:
+        for row in list(self._rows.values()):
+            self._put(row.removal())
+        for row in rows:
+            self._put(row)
 
     def _write(self, row: MetadataRow) -> None:
         self._put(row)
         self._outbox.write_metadata(row)
-        if row.kind != "mark":
-            self.version += 1
-        if row.kind != "mark" or row.number == inf:
-            self._forget_deleted(row.changed_s)
 
     def _put(self, row: MetadataRow) -> None:
         before = self._rows.get(row.key)
-        self._rows[row.key] = row
-        self._bytes[row.owner] += _counted_bytes(row) - (0 if before is None else _counted_bytes(before))
-        if _is_deleted(row):
-            self._deleted.set(row.key, row.changed_s)
-        else:
-            self._deleted.clear(row.key)
-
-    def _remove(self, key: MetadataKey) -> None:
-        row = self._rows.pop(key)
-        self._deleted.clear(key)
-        self._bytes[row.owner] -= _counted_bytes(row)
+        self._bytes[row.owner] += _counted_bytes(row) - _counted_bytes(before)
         if not self._bytes[row.owner]:
             del self._bytes[row.owner]
+        row.apply_to(self._rows)
+        if row.kind in _SETTINGS:
+            self.version += 1
+        elif row.kind == "node":
+            self._put_node(row)
 
-    def _forget_deleted(self, now_s: float) -> None:
-        for key in self._deleted.pop_due(now_s - FORGOTTEN_S):
-            self._remove(key)
+    def _put_node(self, row: MetadataRow) -> None:
+        node_id = int(row.name)
+        self.schedulers.pop(node_id, None)
+        if row.is_removal:
+            self.nodes.pop(node_id, None)
+            return
+        node = self.nodes[node_id] = decode_node(row.value)
+        if "scheduler" in node.roles:
+            self.schedulers[node_id] = VersionVector(node.version_vector)
 
 
-def row_bytes(row: MetadataRow) -> int:
-    """The approximate size of a row in memory. A message needs less, unless the names are mostly non-ASCII."""
-    return ROW_BYTES + len(row.owner) + len(row.name) + len(row.value)
+_SETTINGS = ("queue", "schedule")  # the kinds that users write
+_Covers = Callable[[CommitId], bool]
 
 
-def _counted_bytes(row: MetadataRow) -> int:
-    """The size charged to a row's owner. Live watermarks cannot be refused, so their schedule is charged in advance."""
-    if _is_deleted(row) or row.kind == "queue":
-        return row_bytes(row)
-    return row_bytes(row) + SCHEDULE_BYTES if row.kind == "schedule" else 0
-
-
-def _is_deleted(row: MetadataRow) -> bool:
-    return row.number == inf if row.kind == "mark" else not row.value
+def _join(mine: MetadataRow | None, other: MetadataRow | None, ours: _Covers, theirs: _Covers) -> MetadataRow | None:
+    """Of two schedulers' rows with one key, the row that stays. A removal wins against any change of the same row."""
+    if mine is None:
+        return None if other is None or ours(other.created) else other
+    if other is None:
+        return None if theirs(mine.created) else mine
+    if mine.kind != "mark" and ours(other.created) != theirs(mine.created):
+        return mine if ours(other.created) else other  # One side has replaced the other's row with a new row.
+    return other if _wins(other, mine) else mine
 
 
 def _wins(row: MetadataRow, other: MetadataRow) -> bool:
     return (row.number, row.commit_id.rank()) > (other.number, other.commit_id.rank())  # Only watermarks have a number.
+
+
+def _counted_bytes(row: MetadataRow | None) -> int:
+    """The size charged to a row's owner. Watermarks cannot be refused, so their schedule is charged in advance."""
+    if row is None or row.is_removal or row.kind not in _SETTINGS:
+        return 0
+    size = ROW_BYTES + len(row.owner) + len(row.name) + len(row.value)
+    return size + SCHEDULE_BYTES if row.kind == "schedule" else size

@@ -1,32 +1,33 @@
-"""The nodes that the cluster knows, including disconnected nodes. Their rows are stored and replicated like tasks."""
+"""The nodes that the cluster knows, including disconnected nodes. Their rows are metadata, which only leaders write."""
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Container, Iterable, Iterator, Mapping
-from operator import itemgetter
 
+import msgspec
 from msgspec.structs import replace
 
 from taskd.core.disk.ages import Ages
+from taskd.core.disk.metadata import MetadataTable
 from taskd.core.disk.outbox import Outbox
-from taskd.protocol.messages import FORGOTTEN_MAX, FORGOTTEN_S, NodeInfo, NodeRow
+from taskd.core.disk.version_vector import VersionVector
+from taskd.protocol.messages import CommitId, NodeInfo, NodeRow
 
 AWAY_MAX_S = 7 * 86_400.0  # A scheduler that has been out of sync for this long is no longer waited for.
+# The name of a forgotten node is kept for this long, and for this many nodes.
+FORGOTTEN_S = 7 * 86_400.0
+FORGOTTEN_MAX = 1000
+TERMS_MAX = 1000  # The newest terms in the row of a scheduler. This keeps the row below METADATA_BYTES_MAX.
 
 
 class KnownNodes(Mapping[int, NodeRow]):
-    """The node rows that are on disk or are being written, by node id.
+    """The node rows that are on disk or are being written, by node id."""
 
-    The row of a forgotten node is kept for a while, so that a scheduler that was away does not bring the node back. The
-    store removes such rows by the same rule.
-    """
-
-    def __init__(self, outbox: Outbox, ages: Ages) -> None:
+    def __init__(self, outbox: Outbox, metadata: MetadataTable, ages: Ages) -> None:
         self._outbox = outbox
+        self._metadata = metadata
         self._ages = ages
-        self._rows: dict[int, NodeRow] = {}
-        self._forgotten: OrderedDict[int, float] = OrderedDict()  # when each node was forgotten, oldest first
+        self._rows = metadata.nodes
 
     def __getitem__(self, node_id: int) -> NodeRow:
         return self._rows[node_id]
@@ -37,83 +38,60 @@ class KnownNodes(Mapping[int, NodeRow]):
     def __len__(self) -> int:
         return len(self._rows)
 
-    def load(self, rows: list[NodeRow]) -> None:
-        """Replace all rows with the rows that were read from disk."""
-        self._rows = {row.node_id: row for row in rows}
-        self._forgotten.update(sorted(((row.node_id, row.seen_s) for row in rows if not row.roles), key=itemgetter(1)))
-
     def write(self, row: NodeRow) -> None:
         """Store a row, unless it is unchanged."""
         if self._rows.get(row.node_id) != row:
-            self._rows[row.node_id] = row
-            self._outbox.node(row)
-            self._forgotten.pop(row.node_id, None)
-            if not row.roles:
-                self._forgotten[row.node_id] = row.seen_s
-                self._remove_forgotten(row.seen_s)
+            self._metadata.change("node", "", str(row.node_id), msgspec.json.encode(row), row.seen_s)
 
-    def _remove_forgotten(self, now_s: float) -> None:
-        forgotten = self._forgotten
-        while len(forgotten) > FORGOTTEN_MAX or next(iter(forgotten.values())) < now_s - FORGOTTEN_S:
-            node_id, _ = forgotten.popitem(last=False)
-            del self._rows[node_id]
-
-    def forget(self, node_id: int, now_s: float) -> None:
-        """Keep only the node's name, which is still shown with the attempts of old tasks."""
-        old = self._rows.get(node_id)
-        self.write(NodeRow(node_id, old.name if old is not None else str(node_id), (), None, now_s))
+    def forget(self, node_ids: Iterable[int], now_s: float) -> None:
+        """Keep only the names of these nodes, which are still shown with the attempts of old tasks."""
+        for node_id in node_ids:
+            old = self._rows.get(node_id)
+            self.write(NodeRow(node_id, old.name if old is not None else str(node_id), (), None, now_s))
+        newest_first = sorted((row for row in self._rows.values() if not row.roles), key=lambda row: -row.seen_s)
+        for index, row in enumerate(newest_first):
+            if index >= FORGOTTEN_MAX or row.seen_s < now_s - FORGOTTEN_S:
+                self._metadata.change("node", "", str(row.node_id), b"", now_s)
 
     def write_worker(self, row: NodeRow, *, is_connected: bool) -> None:
         """Store a worker's row.
 
-        A disconnected worker keeps its stored roles. A worker that is also a scheduler keeps its `seen_s`, which is the
-        time when it was last in sync.
+        A disconnected worker keeps its stored roles. A worker that is also a scheduler keeps its version vector, and
+        its `seen_s`, which is the time when it was last in sync.
         """
         old = self._rows.get(row.node_id)
-        # A forgotten node is back. The leader that forgot the node may have had a clock that is ahead of ours.
-        if old is not None and not old.roles:
-            row = replace(row, seen_s=max(row.seen_s, old.seen_s + 1.0))
-        elif old is not None:
-            roles = row.roles if is_connected else old.roles
-            seen_s = old.seen_s if "scheduler" in roles and "scheduler" in old.roles else row.seen_s
-            row = replace(row, roles=roles, seen_s=seen_s)
+        if old is not None and old.roles:
+            if not is_connected:
+                row = replace(row, roles=old.roles)
+            if "scheduler" in row.roles and "scheduler" in old.roles:
+                row = replace(row, seen_s=old.seen_s, version_vector=old.version_vector)
         self.write(row)
 
-    def write_scheduler(self, node: NodeInfo, seen_s: float) -> None:
-        """Store a scheduler's row. `seen_s` is when the scheduler was last in sync, or 0 for never."""
-        old = self._rows.get(node.node_id)
-        drain_reason = old.drain_reason if old is not None else None
-        self.write(NodeRow(node.node_id, node.name, node.roles, drain_reason, seen_s))
-
-    def learn(self, row: NodeRow) -> bool:
-        """Store a row from another leader if it is newer than our row. Return whether the row was stored."""
-        old = self._rows.get(row.node_id)
-        if old is not None and old.seen_s >= row.seen_s:
-            return False
-        self.write(row)
-        return True
+    def write_scheduler(self, node: NodeInfo, seen_s: float, commit_ids: Iterable[CommitId] = ()) -> None:
+        """Store a scheduler's row. It was last in sync at `seen_s`, and has these commits beside those that we knew."""
+        old = self._rows.get(node.node_id) or NodeRow(node.node_id, node.name, node.roles, None, seen_s)
+        version_vector = VersionVector((*old.version_vector, *commit_ids)).commit_ids()[-TERMS_MAX:]
+        self.write(
+            NodeRow(node.node_id, node.name, node.roles, old.drain_reason, seen_s, version_vector=version_vector)
+        )
 
     def workers(self) -> Iterator[NodeRow]:
         return (row for row in self._rows.values() if "worker" in row.roles)
 
-    def schedulers(self, now_s: float) -> Iterator[NodeRow]:
-        """The schedulers that were in sync within the last AWAY_MAX_S, by the clock or by the count of ages.py."""
-        return (
-            row
-            for row in self._rows.values()
-            if "scheduler" in row.roles
-            and row.seen_s
-            and (row.seen_s > now_s - AWAY_MAX_S or self._ages.unseen_s(row) < AWAY_MAX_S)
-        )
+    def is_scheduler(self, node_id: int) -> bool:
+        """Whether the cluster has this scheduler. It has it until an operator forgets it."""
+        return node_id in self._metadata.schedulers
+
+    def lacking(self, commit_id: CommitId) -> Iterator[int]:
+        """The node ids of the schedulers whose rows do not say that they have this commit."""
+        return (node_id for node_id, theirs in self._metadata.schedulers.items() if not theirs.covers(commit_id))
 
     def away(self, now_s: float, present: Container[int]) -> list[NodeRow]:
-        """The schedulers not in `present`, which may have commits that we lack. Empty with a shared database."""
+        """The schedulers not in `present`, which may have commits that we lack. Empty with a shared database.
+
+        They were in sync within the last AWAY_MAX_S, by the clock or by the count of ages.py.
+        """
         if self._outbox.is_shared:
             return []
-        return [row for row in self.schedulers(now_s) if row.node_id not in present]
-
-
-def is_doubtful(ended_s: float, decided_by: int, away: Iterable[NodeRow]) -> bool:
-    """Whether a task's result may still be superseded: a scheduler in `away` was last in sync before the task ended,
-    and did not decide the result itself."""
-    return any(other.seen_s < ended_s and other.node_id != decided_by for other in away)
+        rows = [self._rows[node_id] for node_id in self._metadata.schedulers if node_id not in present]
+        return [row for row in rows if row.seen_s > now_s - AWAY_MAX_S or self._ages.unseen_s(row) < AWAY_MAX_S]

@@ -19,7 +19,7 @@ from taskd.core.effects import Announce, Change, Commit, Effect, Purge, Reply, S
 from taskd.core.tasks.spec import NO_ATTEMPT, deciding_attempt
 from taskd.core.tasks.task import Task
 from taskd.errors import Unavailable
-from taskd.protocol.messages import AT_ONCE, CommitId, Message, MetadataRow, NodeRow, TaskRow, Term
+from taskd.protocol.messages import AT_ONCE, CommitId, Message, MetadataKey, MetadataRow, TaskRow, Term
 
 NO_TERM = Term(0, 0, 0)
 NO_COPY = "no standby keeps a copy, and min_replicas asks for one: submit again when `taskd cluster status` shows one"
@@ -44,6 +44,7 @@ class Outbox:
         self.lsn = 0  # the number of the open commit, from 1; 0 while we do not lead
         self.version_vector = VersionVector()
         self.recent_changes = RecentChanges(self.version_vector)
+        self.durable_metadata: dict[MetadataKey, MetadataRow] = {}  # as of `version_vector`
         self.last_purge: CommitId | None = None
         # Unreplicated rows are those on disk, or being written, that `version_vector` does not cover.
         self.has_unreplicated = False
@@ -78,16 +79,13 @@ class Outbox:
         self._copied_lsn = 0
         self.needs_copy = False
         self._open.greatest = term
-        if self.is_shared:  # Our nodes and metadata may be older than those in the database.
-            self._open.nodes = {}
-            self._open.metadata = {}
 
     def note(self, term: Term) -> None:
         """Make the greatest term seen durable with the next commit."""
         self._open.greatest = term
 
     def resign(self) -> list[Effect]:
-        """Stop leading: drop the task rows of the open commit, and all effects that wait for our commits.
+        """Stop leading: drop the rows of the open commit, and all effects that wait for our commits.
 
         A commit in flight continues. Returns the dropped effects, so that their clients can be notified.
         """
@@ -100,8 +98,6 @@ class Outbox:
         before = self._open
         self._open = _Batch()
         self._open.greatest = before.greatest
-        self._open.nodes = before.nodes
-        self._open.metadata = before.metadata
         if (
             before.has_unreplicated is not None
         ):  # The changes that would have covered the unreplicated rows are dropped.
@@ -138,17 +134,9 @@ class Outbox:
         self._open.updated[task.id] = task
         self._open.amended.add(task.id)
 
-    def node(self, row: NodeRow) -> None:
-        """Write a node's row."""
-        self._open.nodes[row.node_id] = row
-
     def write_metadata(self, row: MetadataRow) -> None:
-        """Write a metadata row."""
+        """Write a metadata row, or its removal."""
         self._open.metadata[row.key] = row
-
-    def discard_metadata(self, key: tuple[str, str, str]) -> None:
-        """Remove a metadata row from the open commit."""
-        self._open.metadata.pop(key, None)
 
     def purge(self, ids: list[bytes]) -> None:
         self._open.purged += ids
@@ -208,6 +196,17 @@ class Outbox:
         """The id of the open commit, which is collecting changes."""
         return CommitId(self.term, self.lsn)
 
+    def covers(self, commit_id: CommitId) -> bool:
+        """Whether the version vector will cover this commit when everything written so far is durable."""
+        if self.version_vector.covers(commit_id) or (commit_id.term == self.term and commit_id.lsn <= self.lsn):
+            return True
+        return any(commit_id.lsn <= batch.version_vector.get(commit_id.term, 0) for batch in self._batches())
+
+    def written_metadata(self) -> list[MetadataRow]:
+        """The metadata that is durable, followed by the rows and removals of the commit in flight."""
+        in_flight = self._in_flight.metadata.values() if self._in_flight is not None else ()
+        return [*self.durable_metadata.values(), *in_flight]
+
     def __contains__(self, task_id: bytes) -> bool:
         """Whether a task's row is on its way to the disk."""
         in_flight = self._in_flight
@@ -256,6 +255,8 @@ class Outbox:
         self._in_flight = None
         for commit_id in batch.commit_ids():
             self.version_vector.advance(commit_id)
+        for row in batch.metadata.values():
+            row.apply_to(self.durable_metadata)
         # Free the rows: a batch that waits for a copy needs only its effects.
         batch.inserted = {}
         batch.updated = {}
@@ -334,7 +335,7 @@ class Outbox:
         assert self.lsn or not changed, "tasks are written by leaders alone"
         inserted = [task.row(commit_id) for task in batch.inserted.values()]
         updated = [task.row(commit_id) for task in batch.updated.values()]
-        changes = [change_of(task) for task in changed if task.id not in batch.amended]
+        changes = [change_of(task, commit_id) for task in changed if task.id not in batch.amended]
         self.recent_changes.note(commit_id, [*batch.inserted, *batch.updated])
         # A page's version vector may be older than the commits that have arrived since the page was read.
         batch.version_vector = {
@@ -358,7 +359,6 @@ class Outbox:
             term=batch.greatest,
             inserted=inserted,
             updated=updated,
-            nodes=list(batch.nodes.values()),
             taken=batch.taken,
             purged=batch.purged,
             purges=batch.purges,
@@ -385,7 +385,6 @@ class _Batch:
         "last_purge",
         "lsn",
         "metadata",
-        "nodes",
         "purged",
         "purges",
         "taken",
@@ -400,8 +399,7 @@ class _Batch:
         self.inserted: dict[bytes, Task] = {}
         self.updated: dict[bytes, Task] = {}
         self.amended: set[bytes] = set()  # the tasks in `updated` whose state has not changed
-        self.nodes: dict[int, NodeRow] = {}
-        self.metadata: dict[tuple[str, str, str], MetadataRow] = {}
+        self.metadata: dict[MetadataKey, MetadataRow] = {}
         self.taken: list[TaskRow] = []
         self.purged: list[bytes] = []
         self.purges: list[Purge] = []
@@ -418,7 +416,6 @@ class _Batch:
             self.inserted
             or self.updated
             or self.taken
-            or self.nodes
             or self.purged
             or self.purges
             or self.version_vector
@@ -431,7 +428,7 @@ class _Batch:
         return [CommitId(term, lsn) for term, lsn in self.version_vector.items()]
 
 
-def change_of(task: Task) -> Change:
+def change_of(task: Task, commit_id: CommitId) -> Change:
     """Build the state-change event for waiting clients and event streams."""
     record = task.record
     spec = task.spec
@@ -447,7 +444,7 @@ def change_of(task: Task) -> Change:
         attempt.worker,
         report,
         reason,
-        record.decided_by,
+        commit_id,
         spec.name,
         spec.owner,
         0,

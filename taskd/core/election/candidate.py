@@ -33,7 +33,7 @@ class Candidate:
         self._context = context
         self._outbox = context.outbox
         self._leader = Leader(context)
-        self.merger = Merger(context, self._leader.worker_expiry.learn)
+        self.merger = Merger(context, self._leader.worker_expiry.follow)
         self._won = won
         self._had_unreplicated = False
         # Schedulers that have not yet sent all their pages. Our own id is included until our term is durable.
@@ -81,7 +81,6 @@ class Candidate:
         common = self._context.common
         loaded = event.loaded
         self._outbox.reload(loaded.version_vector)
-        common.nodes.load(loaded.nodes)
         common.metadata.load(loaded.metadata)
         self._leader = Leader(self._context)
         self._load(b"")

@@ -45,6 +45,7 @@ class Election:
         self.followed: Term | None = None  # the term of the leader that we are connected to
         self.granted: Term | None = None  # the term of a candidate whose claim we answered, and that does not lead yet
         self.other_versions = OtherVersions()
+        self.is_dialling = False  # see DiallingChanged
         self._granted_until = 0.0
         self._peers: dict[int, _Peer] = {}
         self._joined_at: float | None = None  # until this time we only look for other nodes
@@ -161,7 +162,7 @@ class Election:
 
     def is_ready(self, now: float) -> bool:
         """Whether we have looked for other nodes long enough."""
-        return self._joined_at is not None and now >= self._joined_at
+        return self._joined_at is not None and now >= self._joined_at and not self.is_dialling
 
     def may_claim(self, now: float) -> bool:
         """Whether to claim now: no node leads or follows a leader, and no scheduler with a lower id would claim."""

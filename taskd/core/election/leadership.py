@@ -44,6 +44,8 @@ class Leadership:
         self._standby = standby
         # A claim that we answer once all our rows are durable, and its sender.
         self._unanswered_claim: tuple[int, msg.Claim] | None = None
+        # The leader that we have lost while we were in sync: when, UTC, and the commits that it had.
+        self._last_leader: tuple[msg.NodeInfo, float, list[msg.CommitId]] | None = None
         self._last_sent: tuple[msg.Term | None, bool] = (None, False)
         self._refused_peers: dict[int, None] = {}  # connected peers whose invalid term was already logged
 
@@ -88,14 +90,22 @@ class Leadership:
         if node is not None and not event.is_orderly:
             self._common.flaps.note(node_id, now)
         if was_followed is not None and self.election.followed is None:
-            if node is not None and was_followed.node_id == node_id and self._standby.stage is Stage.IN_SYNC:
-                self._nodes.write_scheduler(node, self._common.utc(now))
+            if was_followed.node_id == node_id:
+                self._note_leader(node, now)
             self._standby.leave()
         if self.claim is not None:
             self.claim.gone(node_id, now)
         if self.leader is not None and is_scheduler:
             self.leader.standbys.gone(node_id, now, is_orderly=event.is_orderly)
         self.ask_leader(lambda leader, now: leader.on_peer_down(event, now), now)
+
+    def on_dialling_changed(self, event: ev.DiallingChanged, now: float) -> None:
+        self.election.is_dialling = event.is_dialling
+
+    def _note_leader(self, node: msg.NodeInfo | None, now: float) -> None:
+        """Keep what we know about the leader that we stop following. Only the next leader can store it."""
+        if node is not None and self._standby.stage is Stage.IN_SYNC:
+            self._last_leader = (node, self._common.utc(now), self._standby.leader_commits())
 
     def on_collided(self, event: ev.Collided, now: float) -> None:
         """Another live node has our id. The newer node exits: the node that is still looking for other nodes."""
@@ -144,6 +154,7 @@ class Leadership:
             self._outbox.send(sender, msg.Denied(term, self.election.greatest, self.election.followed))
         if self.election.followed is not None and self.election.followed != followed:
             self._drop_claim()
+            self._last_leader = None
             self._standby.follow(self.election.followed, now)
         elif followed is not None and self.election.followed is None:
             self._standby.leave()
@@ -253,6 +264,9 @@ class Leadership:
         since = self._standby.in_sync_since
         is_behind = since is None or now < since + self._common.settings.restart_grace_s
         is_behind &= not self._common.is_shared
+        if self._last_leader is not None and self._nodes.is_scheduler(self._last_leader[0].node_id):
+            self._nodes.write_scheduler(*self._last_leader)
+        self._last_leader = None
         leader.begin(list(self.election.schedulers()), now, is_behind=is_behind)
 
     def _drop_claim(self) -> None:
@@ -264,8 +278,9 @@ class Leadership:
             self._last_sent = (None, not self._last_sent[1])
 
     def _resign(self) -> None:
+        dropped = self._outbox.resign()
         self._common.metadata.take_back()
-        for effect in self._outbox.resign():
+        for effect in dropped:
             if isinstance(effect, Reply):
                 self._outbox.at_once(Reply(effect.call, NoLeader()))
             elif isinstance(effect, Log | AnnounceNode):
@@ -375,6 +390,8 @@ class Leadership:
         def claim(now: float) -> None:
             has_all = self._common.is_shared or self._outbox.version_vector.lsn_of(term) >= message.lsn
             if self._standby.term == term and has_all:
+                self._standby.on_leader_idle()
+                self._note_leader(self._connected.get(sender), now)
                 self._start_claim(now)
 
         self._outbox.after_durable(Continue(claim))
@@ -410,6 +427,7 @@ ON_EVENT: dict[type[ev.Event], Callable[[Leadership, Any, float], None]] = {
     ev.PeerUp: Leadership.on_peer_up,
     ev.JournalLoaded: Leadership.on_journal_loaded,
     ev.PeerDown: Leadership.on_peer_down,
+    ev.DiallingChanged: Leadership.on_dialling_changed,
     ev.Collided: Leadership.on_collided,
     ev.VersionRefused: Leadership.on_version_refused,
     ev.Stalled: Leadership.on_stalled,

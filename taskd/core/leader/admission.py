@@ -12,6 +12,7 @@ from taskd.core.shares import share
 from taskd.core.tasks.counts import Counts
 from taskd.core.tasks.demand import Demand, demand_of
 from taskd.core.tasks.scheduling_class import CLASSES_MAX, SchedulingClassKey, limits_of, weight_of
+from taskd.errors import Overloaded
 
 LIMITS_MAX = 1000  # The most distinct limit names in use. One answer of the API lists them all.
 ARRAYS_MAX = 10_000  # Unfinished arrays. Each turn visits the arrays that wait to write entries.
@@ -36,13 +37,13 @@ class Admission:
         self._job_entries_total = 0
         self._day_ends = 0.0  # monotonic
 
-    def admit(self, event: Submitted, now: float) -> str | None:
+    def admit(self, event: Submitted, now: float) -> Overloaded | None:
         """Returns why a submission does not fit. If it fits, returns None and reserves capacity for the rest of its
         list."""
         if ("list", event.list_id) not in self.promised and (event.tasks or event.rest is not None):
             demand = _demand_with_rest(event)
             if why := self._why_refused(demand, event.may_use_reserve, now):
-                return why
+                return Overloaded(why, details={"owner": demand.owner})
             if demand.job_entries:
                 self._job_entries[demand.owner] += demand.job_entries
                 self._job_entries_total += demand.job_entries

@@ -48,7 +48,7 @@ class Arrays:
         lifecycle: TaskLifecycle,
         exclusions: Exclusions,
         room: Callable[[str], int | None],
-        cancel: Callable[[list[bytes], Callable[[list[bytes], float], None], float], None],
+        cancel: Callable[[list[bytes], str, Callable[[list[bytes], float], None], float], None],
     ) -> None:
         self._context = context
         self._lifecycle = lifecycle
@@ -259,7 +259,7 @@ class Arrays:
                 tally.is_reading = False
                 self._array_counts.dirty[tally] = None
 
-            self._cancel([entry_id(array.id, number) for number in part], cancelled, now)
+            self._cancel([entry_id(array.id, number) for number in part], array.record.cancelled_by, cancelled, now)
         elif not tally.open:
             self._finish(tally, array, now)
 

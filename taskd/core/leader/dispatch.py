@@ -104,7 +104,7 @@ class Dispatch:
                 runs[node_id] = batch
                 sizes[node_id] = 0
             task.run_number = worker.runs_sent + 1
-            batch.append(Assignment(key, _with_restart_count(task) if task.spec.job_number else task.spec_bytes))
+            batch.append(Assignment(key, _spec_of_attempt(task)))
             sizes[node_id] += len(task.spec_bytes)
             if sizes[node_id] > RUN_BYTES_MAX:
                 self._send_run(worker, runs.pop(node_id))
@@ -128,12 +128,10 @@ class Dispatch:
         self._context.outbox.send(worker.node_id, Recall(self._context.term, keys))
 
 
-def _with_restart_count(job: Task) -> bytes:
-    """The encoded spec for the newest attempt of a Slurm job.
-
-    The worker cannot count restarts, because the number of an attempt also counts attempts that never started.
-    """
-    restarts = job.record.restarts
-    if not restarts:
-        return job.spec_bytes
-    return encode(replace(job.spec, env={**job.spec.env, "SLURM_RESTART_COUNT": str(restarts)}))
+def _spec_of_attempt(task: Task) -> bytes:
+    """The encoded spec for the newest attempt: the stored spec, with what earlier attempts have changed."""
+    spec = task.spec
+    # The worker cannot count restarts, because the number of an attempt also counts attempts that never started.
+    if spec.job_number and (restarts := task.record.restarts):
+        return encode(replace(spec, env={**spec.env, "SLURM_RESTART_COUNT": str(restarts)}))
+    return encode(spec) if spec.runs_alone else task.spec_bytes

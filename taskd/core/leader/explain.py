@@ -12,19 +12,19 @@ from msgspec.structs import replace
 from taskd.core.leader.arrays import Arrays
 from taskd.core.leader.avoidance import AVOID_S, avoids_since_s
 from taskd.core.leader.placement_rules import PlacementRule, PlacementRules
+from taskd.core.leader.returns import NAMED_MAX
 from taskd.core.leader.stalls import deadlock_of
 from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.arrays import number_of
 from taskd.core.tasks.constraints import FILES_LABEL, PYTHON_LABEL, Constraint, matches
 from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
-from taskd.core.tasks.spec import Outcome, TaskState
+from taskd.core.tasks.spec import Outcome, TaskState, decode_report
 from taskd.core.tasks.task import Task
-from taskd.core.tasks.worker_refusals import WHY
+from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL, WHY
 from taskd.errors import short_list
 from taskd.protocol.messages import NOTHING_OFFERED, AttemptProgress
 
-NAMED_MAX = 3  # The most workers that one message lists by name.
 _HAS_FILES = Constraint(FILES_LABEL, "has")
 _ENDINGS = {
     Outcome.SIGNAL: "was ended by a signal",
@@ -52,6 +52,7 @@ class WorkerFit(Struct, frozen=True):
     ever: bool | None
     why: str
     is_connected: bool = True
+    runs_as_owner: bool | None = None
 
 
 class WaitReason(Struct, frozen=True):
@@ -82,9 +83,29 @@ def explain(scheduler: Scheduler, task: Task) -> WaitReason:
         how = "failed" if last.outcome is None else _ENDINGS.get(last.outcome, "failed")
         return WaitReason("Backoff", f"attempt {last.number} {how}; it will be tried again", until_s=task.record.due_s)
     if task.record.attempts and task.key is not None:
-        return _explain_open(scheduler, task)
-    assert task.scheduling_class is not None
-    return explain_ready(scheduler, task.scheduling_class, task)
+        why = _explain_open(scheduler, task)
+    else:
+        assert task.scheduling_class is not None
+        why = explain_ready(scheduler, task.scheduling_class, task)
+    why = _with_last_return(scheduler, task, why)
+    is_waiting = task.state in (TaskState.QUEUED, TaskState.ASSIGNED)
+    if is_waiting and scheduler.leader is not None and (awaited := scheduler.leader.rules.returns.awaited_text(task)):
+        return replace(why, text=f"{why.text}. {awaited}")
+    return why
+
+
+def _with_last_return(scheduler: Scheduler, task: Task, why: WaitReason) -> WaitReason:
+    """Name the worker's error, if the task waits for its next trial there or is in that trial."""
+    attempts = task.record.attempts
+    last = next((attempt for attempt in reversed(attempts) if attempt.outcome is not None), None)
+    if last is None or last.outcome is not Outcome.RETURNED or (error := decode_report(last.report).error) is None:
+        return why
+    text = f"{scheduler.registry.name_of(last.worker)} could not start it: {error.message}"
+    if why.reason == PlacementRule.RETURN.value:
+        return replace(why, text=f"{text}. It is tried again after a pause")
+    if why.reason == "Assigned" and attempts[-1].worker == last.worker:
+        return replace(why, text=f"{text}. It was sent there again")
+    return why
 
 
 def _explain_array(scheduler: Scheduler, arrays: Arrays, array: Task) -> WaitReason:
@@ -336,6 +357,13 @@ def _share(scheduler: Scheduler, scheduling_class: SchedulingClass, able: list[K
 
 
 def _fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) -> WorkerFit:
+    offer = worker.offer
+    runs_as_owner = offer.labels.get(SUBMITTERS_LABEL) == "yes" or offer.task_user == scheduling_class.owner
+    fit = _room(worker, scheduling_class, no_files)
+    return fit if offer == NOTHING_OFFERED else replace(fit, runs_as_owner=runs_as_owner)
+
+
+def _room(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) -> WorkerFit:
     offer = worker.offer
     lacks = _lacks(worker, scheduling_class, no_files)
     if not worker.is_connected:

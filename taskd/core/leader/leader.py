@@ -38,7 +38,7 @@ from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.bounds import bounded_end, check_spec_size
 from taskd.core.tasks.spec import CANCELLING, RUNNING, Outcome
 from taskd.core.tasks.task import Task
-from taskd.errors import Conflict, DiskFull, NoLeader, NotFound, Overloaded, TooLarge
+from taskd.errors import Conflict, DiskFull, NoLeader, NotFound, TooLarge
 from taskd.protocol import messages as msg
 
 AWAIT_WORKERS_S = 2.0  # A new leader waits this long for connected workers to report what they already run.
@@ -68,7 +68,7 @@ class Leader:
         # These parts exchange rows with other schedulers.
         self.worker_expiry = WorkerExpiry(context, self.registry)
         self._reconciler = Reconciler(context, self.lifecycle, self.registry)
-        self.merger = Merger(context, self.worker_expiry.learn, self._reconciler)
+        self.merger = Merger(context, self.worker_expiry.follow, self._reconciler)
         self.standbys = StandbyTracker(context, self.merger, self._merged)
         # These parts process results.
         self._retention = Retention(context)
@@ -129,7 +129,7 @@ class Leader:
         self._remember_schedulers(now)
         self.worker_expiry.drop_former_workers([self.context.common.node, *others])
         for node in others:
-            if self._nodes.get(node.node_id) is None:
+            if not self._nodes.is_scheduler(node.node_id):
                 self._nodes.write_scheduler(node, self.context.utc(now))
         if others:
             self.standbys.expect([node.node_id for node in others], now)
@@ -150,6 +150,7 @@ class Leader:
     def close(self) -> None:
         """Stop, because another scheduler leads. Reads that are in progress are ignored."""
         self.context.is_over = True
+        self.standbys.answer_waiting_calls(is_closing=True)
         for call in self._reading_calls:
             self.outbox.at_once(Reply(call, NoLeader()))
 
@@ -325,7 +326,7 @@ class Leader:
             return
         why = self.admission.admit(event, now)
         if why is not None:
-            self.outbox.after_durable(Reply(event.call, Overloaded(why)))
+            self.outbox.after_durable(Reply(event.call, why))
             return
         repeated = [new.spec.retry_of for new in event.tasks if new.spec.retry_of]
         if repeated:  # The repeated tasks record their retry in the same commit.
@@ -377,7 +378,7 @@ class Leader:
             self._repeat_cancels(tasks, now)
         for task in tasks:
             task.is_cancelled_by_user = True
-        self._cancel(event.ids, cancelled, now)
+        self._cancel(event.ids, event.user, cancelled, now)
 
     def was_cancelled_by_user(self, task: Task) -> bool:
         """Whether a client has asked this leader to cancel the task, or its array."""
@@ -400,11 +401,11 @@ class Leader:
             elif self._long_task_grace.get(node_id) is not None and self._grace.get(node_id) is None:
                 self._lose(self.registry.known(node_id), tasks.values(), "its worker is gone", "worker_lost", now)
 
-    def _cancel(self, ids: list[bytes], then: Callable[[list[bytes], float], None], now: float) -> None:
-        """Cancel the unfinished tasks among `ids`, then call `then` with their ids."""
-        self.ensure_loaded(ids, lambda rows, now: then(self._cancel_loaded(ids, now), now), now)
+    def _cancel(self, ids: list[bytes], user: str, then: Callable[[list[bytes], float], None], now: float) -> None:
+        """Cancel the unfinished tasks among `ids` for `user`, then call `then` with their ids."""
+        self.ensure_loaded(ids, lambda rows, now: then(self._cancel_loaded(ids, user, now), now), now)
 
-    def _cancel_loaded(self, ids: list[bytes], now: float) -> list[bytes]:
+    def _cancel_loaded(self, ids: list[bytes], user: str, now: float) -> list[bytes]:
         found: list[bytes] = []
         by_worker: dict[int, list[msg.AttemptKey]] = {}
         for task_id in ids:
@@ -413,7 +414,7 @@ class Leader:
                 continue
             found.append(task_id)
             is_new = not task.record.cancel_wanted
-            self.lifecycle.cancel(task, self.context.utc(now))
+            self.lifecycle.cancel(task, self.context.utc(now), user)
             if is_new and task.key is not None:
                 by_worker.setdefault(task.record.attempts[-1].worker, []).append(task.key)
         for node_id, keys in by_worker.items():
@@ -514,16 +515,15 @@ class Leader:
 
     def _merged(self, now: float) -> None:
         """A merge is complete: reconcile the attempts that the other scheduler gave to workers."""
+        self._remember_schedulers(now)  # The other scheduler may have forgotten some of us.
         for worker in self.registry:
             self._sort_out(worker, tuple(worker.foreign), now)
             if worker.assigned and not worker.is_connected and self._grace.get(worker.node_id) is None:
                 self._wait_for(worker, self.context.settings.restart_grace_s, now)
 
     def _remember_schedulers(self, now: float) -> None:
-        """Record which schedulers are in sync. A scheduler that is out of sync for days is no longer waited for."""
-        self._nodes.write_scheduler(self._node, self.context.utc(now))
-        for node_id in self.standbys.in_sync:
-            self._nodes.write_scheduler(self._connected[node_id], self.context.utc(now))
+        self._nodes.write_scheduler(self._node, self.context.utc(now), self.outbox.version_vector.commit_ids())
+        self.standbys.remember_all(now)
 
     # -- Placing -------------------------------------------------------------------------------------------------------
 

@@ -38,6 +38,7 @@ from taskd.core.tasks.spec import (
     Record,
     TaskState,
     decode_report,
+    is_lost_with_shared_process,
 )
 from taskd.core.tasks.task import Task
 from taskd.core.tasks.timers import Due
@@ -156,11 +157,13 @@ class TaskLifecycle:
         else:
             self._outbox.update(task)
 
-    def cancel(self, task: Task, now_s: float) -> None:
-        """Cancel a task: at once if no attempt is open, otherwise when the attempt has ended."""
+    def cancel(self, task: Task, now_s: float, user: str = "") -> None:
+        """Cancel a task: at once if no attempt is open, otherwise when the attempt has ended. `user` has asked for it;
+        it is empty if taskd has decided."""
         if task.record.cancel_wanted:
             return
         task.record.cancel_wanted = True
+        task.record.cancelled_by = "" if user == task.spec.owner else user
         if task.state is OPEN:
             # The array's entries are cancelled first.
             self.task_cache.array_counts.mark_dirty(array_prefix_of(task.id))
@@ -227,6 +230,8 @@ class TaskLifecycle:
         if outcome is _LOST:
             # The worker's journal shows that the attempt started, but not when. This is the earliest possible time.
             attempt.started_s = attempt.started_s or attempt.dispatched_s
+            if is_lost_with_shared_process(ended.report):
+                self.task_cache.isolate(task)
             self.lose(task, _why_lost(attempt), "worker_restarted", now_s)
             return
         self._close(task, attempt, outcome)
@@ -330,6 +335,9 @@ class TaskLifecycle:
 
     def finish(self, task: Task, state: TaskState, now_s: float, reason: str = "", code: ReasonCode = "") -> None:
         """End a task. It has no open attempt any more."""
+        if state is CANCELLED and task.record.cancelled_by:
+            reason = f"cancelled by {task.record.cancelled_by}" + (f"; {reason}" if reason else "")
+            code = code or "administrator"
         task.record.reason = reason
         task.record.reason_code = code
         self.task_cache.move(task, state, now_s)

@@ -53,7 +53,7 @@ class PlacementRules:
         return None
 
     def _rule_that_bars(self, task: Task, node_id: int) -> PlacementRule:
-        if node_id in self.returns.missed_by(task):
+        if node_id in self.returns.without_program(task):
             return PlacementRule.MISS
         if node_id in self.returns.paused_for(task):
             return PlacementRule.RETURN
@@ -64,8 +64,8 @@ class PlacementRules:
         return self.returns.paused_for(task) | self._unwanted(task)
 
     def _unwanted(self, task: Task) -> frozenset[int]:
-        """The workers that this task avoids, that are excluded, or that lack its program. They never include all
-        workers that could run it: they are dropped in this order, unless a healthy worker is expected back."""
+        """The workers that this task avoids, that are excluded, or that lack what it names. They never include
+        all workers that could run it: they are dropped in this order, unless a healthy worker is expected back."""
         missed = self.returns.missed_by(task)
         excluded = self._excluded(task)
         for node_ids in (missed | excluded | avoided_by(task, self.now_s), missed | excluded):

@@ -39,8 +39,7 @@ class Retention:
         self._count_s += now - self._counted_at
         self._counted_at = now
         stamps = Stamps(self._commit_stamps(), self._scheduler_stamps())
-        # The row has no time, because the stores remove deleted metadata by the newest time of any row.
-        self._context.common.metadata.mark("", COUNT, self._count_s, 0.0, encode(stamps))
+        self._context.common.metadata.mark("", COUNT, self._count_s, self._context.utc(now), encode(stamps))
 
     def old_commits(self) -> tuple[CommitId, ...]:
         """For each term, the last commit that is older than `finished_age_max`."""

@@ -198,7 +198,7 @@ def _idle(leader: Leader, now_s: float) -> Iterator[StalledTask]:
 
 def _returned(leader: Leader) -> Iterator[StalledTask]:
     for (node_id, owner), streak in leader.rules.returns.streaks.items():
-        if streak.last_at - streak.first_at >= RETURNING_S:
+        if streak.is_proven or streak.last_at - streak.first_at >= RETURNING_S:
             name = leader.registry.name_of(node_id)
             yield StalledTask(streak.task, owner, streak.since_s, node_id, name, "returned", streak.reason)
 

@@ -164,6 +164,12 @@ class TaskCache:
         if state in _WAITS:
             self._index(task)
 
+    def isolate(self, task: Task) -> None:
+        """Let a call run alone from now on. Its attempt is open, and its worker has released it."""
+        self.counts.add(task.state, task.spec, -1)
+        task.isolate()
+        self.counts.add(task.state, task.spec)
+
     # -- Only on disk --------------------------------------------------------------------------------------------------
 
     def end_turn(self, now: float) -> None:

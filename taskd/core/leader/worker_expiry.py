@@ -56,10 +56,10 @@ class WorkerExpiry:
     # -- Forgetting ----------------------------------------------------------------------------------------------------
 
     def on_forget_requested(self, event: ev.ForgetRequested, now: float) -> None:
-        """Forget a node that is away, a scheduler too: as if it had been away for a week."""
+        """Forget a node that is away, a scheduler too."""
         problem = self._why_kept(event.node_id)
         if problem is None:
-            self._forget(event.node_id, now)
+            self._forget([event.node_id], now)
         self._outbox.after_durable(Reply(event.call, problem))
 
     def _why_kept(self, node_id: int) -> TaskdError | None:
@@ -75,10 +75,11 @@ class WorkerExpiry:
             )
         return None
 
-    def _forget(self, node_id: int, now: float) -> None:
-        self._registry.remove(node_id)
-        self._nodes.forget(node_id, self._context.utc(now))
-        self._outbox.after_durable(AnnounceNode("node.forgotten", node_id, ""))
+    def _forget(self, node_ids: list[int], now: float) -> None:
+        self._nodes.forget(node_ids, self._context.utc(now))
+        for node_id in node_ids:
+            self._registry.remove(node_id)
+            self._outbox.after_durable(AnnounceNode("node.forgotten", node_id, ""))
 
     def drop_former_workers(self, present: Iterable[msg.NodeInfo]) -> None:
         """Stop waiting for the workers of nodes that have come back as schedulers only."""
@@ -99,24 +100,25 @@ class WorkerExpiry:
             elif self._why_kept(worker.node_id) is None:
                 away.append(worker)
         # A scheduler that is away may have the only copy of some tasks.
-        schedulers = {row.node_id for row in self._nodes.schedulers(now_s)}
-        away = [worker for worker in away if worker.node_id not in schedulers]
+        away = [worker for worker in away if not self._nodes.is_scheduler(worker.node_id)]
         # Drained workers are kept longest.
         away.sort(key=lambda worker: (worker.drain_reason is not None, worker.seen_s))
         surplus = len(away) - AWAY_KEPT_MAX
-        for index, worker in enumerate(away):
-            if index < surplus or (worker.drain_reason is None and worker.seen_s < now_s - AWAY_MAX_S):
-                self._forget(worker.node_id, now)
+        expired = [
+            worker.node_id
+            for index, worker in enumerate(away)
+            if index < surplus or (worker.drain_reason is None and worker.seen_s < now_s - AWAY_MAX_S)
+        ]
+        self._forget(expired, now)
 
-    def learn(self, row: msg.NodeRow) -> None:
-        """Apply the row of a node that another leader has stored or forgotten."""
-        if not self._nodes.learn(row):
-            return  # Our row is newer.
-        worker = self._registry.get(row.node_id)
-        if "worker" in row.roles:
+    def follow(self, node_id: int) -> None:
+        """A merge has changed or removed the row of this node."""
+        row = self._nodes.get(node_id)
+        worker = self._registry.get(node_id)
+        if row is not None and "worker" in row.roles:
             self._registry.load_row(row)
-        elif worker is not None and not row.roles:
-            if self._why_kept(row.node_id) is None:
-                self._registry.remove(row.node_id)
+        elif worker is not None and (row is None or not row.roles):
+            if self._why_kept(node_id) is None:
+                self._registry.remove(node_id)
             else:
                 self._write(worker)

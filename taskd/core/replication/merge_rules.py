@@ -60,6 +60,8 @@ def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
         record = Record(attempts, cancel_wanted, due_s, "", accepted, decided=None)
         state = int(_open_state(record, current, max(mine.state, theirs.state)))
         finished_s = 0.0
+    record.cancelled_by = max(one.cancelled_by, other.cancelled_by)
+    record.runs_alone = one.runs_alone or other.runs_alone
     changed_s = max(mine.changed_s, theirs.changed_s)
     retried_as = max(mine.retried_as, theirs.retried_as)
     base = _with_valid_number(mine, theirs)

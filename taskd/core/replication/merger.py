@@ -2,7 +2,8 @@
 
 A row that was written with knowledge of our row replaces our row. Concurrent rows are merged by merge_rules.py. If we
 lack a task although our version vector covers its acceptance, we have purged the task, and its row is ignored. Pages
-are processed one at a time, so that each page is compared with the result of all earlier pages.
+are processed one at a time, so that each page is compared with the result of all earlier pages. Metadata
+is merged as a whole, with the last page (disk/metadata.py).
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from taskd.core.events import IdsRead, RowsRead
 from taskd.core.leader.reconcile import Reconciler
 from taskd.core.replication.merge_rules import join
 from taskd.core.tasks.spec import TaskState, decode_record
-from taskd.protocol.messages import CommitId, NodeRow, Page, PageTaken, TaskRow, Term
+from taskd.protocol.messages import CommitId, MetadataKey, MetadataRow, Page, PageTaken, TaskRow, Term
 
 
 class _Source(Struct, eq=False):
@@ -30,17 +31,18 @@ class _Source(Struct, eq=False):
     term: Term
     on_done: Callable[[float], None]
     number: int = 1  # the number of the next expected page
+    metadata: dict[MetadataKey, MetadataRow] = {}  # of the pages so far
 
 
 class Merger:
     """Receives pages from other schedulers, until each sender's last page is durable."""
 
     def __init__(
-        self, context: LeaderContext, learn_node: Callable[[NodeRow], None], reconciler: Reconciler | None = None
+        self, context: LeaderContext, follow_node: Callable[[int], None], reconciler: Reconciler | None = None
     ) -> None:
         self._context = context
         self._outbox = context.outbox
-        self._learn_node = learn_node
+        self._follow_node = follow_node  # called with the id of each node whose row a merge has changed
         # Receives the rows while we lead. None during a claim, when the rows go directly to the disk.
         self._reconciler = reconciler
         self._sources: dict[int, _Source] = {}
@@ -90,13 +92,7 @@ class Merger:
         for row in page.rows:
             in_memory = reconciler.current(row.id) if reconciler is not None else None
             self._merge(row, in_memory or found.get(row.id), theirs, now)
-        for node in page.nodes:
-            self._learn_node(node)
-        for lost in self._context.common.metadata.learn(page.metadata):
-            what = f"{lost.kind} {lost.name}"
-            self._outbox.after_durable(
-                AnnounceNode("setting.replaced", lost.commit_id.term.node_id, what, owner=lost.owner)
-            )
+        source.metadata.update((row.key, row) for row in page.metadata)
         if reconciler is None and page.rows:
             if any(not theirs.covers(row.commit_id) for row in page.rows):
                 self.leaves_unreplicated = True  # These rows were already unreplicated at the sender.
@@ -167,12 +163,25 @@ class Merger:
     def _end(self, source: _Source, page: Page, now: float) -> None:
         """Acknowledge a page that has been merged, and continue with the next page."""
         if page.is_last:
+            self._merge_metadata(source.metadata, VersionVector(page.version_vector))
             self._outbox.see(page.version_vector)
         self._outbox.send(source.node_id, PageTaken(page.term, page.number))
         if page.is_last:
             self._context.after_commit(partial(self._done, source))
         self._is_busy = False
         self._next(now)
+
+    def _merge_metadata(self, rows: dict[MetadataKey, MetadataRow], theirs: VersionVector) -> None:
+        common = self._context.common
+        nodes_before = dict(common.nodes)
+        for lost in common.metadata.merge(rows, theirs):
+            what = f"{lost.kind} {lost.name}"
+            self._outbox.after_durable(
+                AnnounceNode("setting.replaced", lost.commit_id.term.node_id, what, owner=lost.owner)
+            )
+        for node_id in nodes_before | dict(common.nodes):
+            if nodes_before.get(node_id) != common.nodes.get(node_id):
+                self._follow_node(node_id)
 
     def _done(self, source: _Source, now: float) -> None:
         if self._sources.get(source.node_id) is source:

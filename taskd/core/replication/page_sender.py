@@ -7,14 +7,12 @@ is sent only when the previous page is durable at the receiver, so that pages do
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from msgspec import Struct
 
 from taskd.core.batches import batches
-from taskd.core.disk.metadata import MetadataKey, MetadataTable, row_bytes
 from taskd.core.disk.outbox import Outbox
 from taskd.core.disk.reads import ReadEffect, Reads
 from taskd.core.disk.version_vector import VersionVector
@@ -22,7 +20,7 @@ from taskd.core.effects import Log, ReadIds, ReadLacking, ReadRows
 from taskd.core.events import IdsRead, RowsRead
 from taskd.core.tasks.bounds import bounded_row
 from taskd.core.tasks.spec import encode
-from taskd.protocol.messages import CommitId, MetadataRow, NodeRow, Page, PageTaken, TaskRow, Term, id_text
+from taskd.protocol.messages import CommitId, MetadataRow, Page, PageTaken, TaskRow, Term, id_text
 
 PAGE_ROWS = 500
 # Bytes of rows of one kind in one message, unless a single row is larger. Far below the size limit of a frame.
@@ -32,11 +30,9 @@ PAGE_BYTES = 1 << 20
 class PageSender:
     """All outgoing streams of pages, one for each receiver."""
 
-    def __init__(self, outbox: Outbox, reads: Reads, nodes: Mapping[int, NodeRow], metadata: MetadataTable) -> None:
+    def __init__(self, outbox: Outbox, reads: Reads) -> None:
         self._outbox = outbox
         self._reads = reads
-        self._nodes = nodes
-        self._metadata = metadata
         self._streams: dict[int, _Stream] = {}
 
     def start(self, receiver: int, term: Term, theirs: VersionVector) -> None:
@@ -48,7 +44,8 @@ class PageSender:
         must_sweep = last_purge is not None and not theirs.covers(last_purge)
         ours = self._outbox.version_vector
         ids = None if self._outbox.has_unreplicated else self._outbox.recent_changes.beyond(theirs, ours)
-        stream = self._streams[receiver] = _Stream(receiver, term, theirs, ours.commit_ids(), must_sweep, ids=ids)
+        metadata = list(self._outbox.durable_metadata.values())
+        stream = self._streams[receiver] = _Stream(receiver, term, theirs, ours.commit_ids(), metadata, must_sweep, ids)
         self._go_on(stream)
 
     def stop(self, receiver: int) -> None:
@@ -89,34 +86,10 @@ class PageSender:
             after = stream.swept
             self._read(stream, lambda call: ReadIds(call, after), self._on_ids)
         else:
-            metadata = self._take_metadata(stream)
-            nodes = self._take_nodes(stream)
-            is_last = not (stream.metadata or stream.nodes)
-            self._send(stream, (), nodes=nodes, metadata=metadata, is_last=is_last)
-            if is_last:
+            metadata = stream.take_metadata()
+            self._send(stream, (), metadata=metadata, is_last=not stream.metadata)
+            if not stream.metadata:
                 self._streams.pop(stream.receiver, None)
-
-    def _take_nodes(self, stream: _Stream) -> tuple[NodeRow, ...]:
-        """The next page of node rows, with their current values."""
-        if stream.nodes is None:
-            stream.nodes = list(self._nodes)
-        rows = [self._nodes[node_id] for node_id in stream.nodes if node_id in self._nodes]
-        page = next(batches(rows, encoded_bytes, PAGE_BYTES, PAGE_ROWS), ())
-        stream.nodes = [row.node_id for row in rows[len(page) :]]
-        return page
-
-    def _take_metadata(self, stream: _Stream) -> tuple[MetadataRow, ...]:
-        """The next page of metadata rows, with their current values. Metadata is sent after all tasks."""
-        if stream.metadata is None:
-            stream.metadata = deque(row.key for row in self._metadata.rows())
-        rows: list[MetadataRow] = []
-        size = 0
-        while stream.metadata and len(rows) < PAGE_ROWS and size < PAGE_BYTES:
-            row = self._metadata.row(stream.metadata.popleft())
-            if row is not None:
-                rows.append(row)
-                size += row_bytes(row)
-        return tuple(rows)
 
     def _read(self, stream: _Stream, make: ReadEffect, then: Callable[[_Stream, Any], None]) -> None:
         def answered(event: Any, now: float) -> None:
@@ -142,7 +115,6 @@ class PageSender:
         stream: _Stream,
         rows: tuple[TaskRow, ...],
         *,
-        nodes: tuple[NodeRow, ...] = (),
         metadata: tuple[MetadataRow, ...] = (),
         is_last: bool = False,
         present: tuple[bytes, ...] | None = None,
@@ -156,7 +128,6 @@ class PageSender:
             stream.term,
             stream.number,
             rows,
-            nodes,
             stream.ours,
             is_last=is_last,
             present=present,
@@ -174,6 +145,7 @@ class _Stream(Struct, eq=False):
     term: Term
     theirs: VersionVector
     ours: tuple[CommitId, ...]
+    metadata: list[MetadataRow]  # as of `ours`; the rows that are still to be sent, after all tasks
     must_sweep: bool
     ids: list[bytes] | None  # tasks still to be read; None: scan the table
     number: int = 0
@@ -182,14 +154,17 @@ class _Stream(Struct, eq=False):
     rows: list[TaskRow] = []  # rows that were read but not sent yet
     after: bytes | None = b""  # where the table scan continues; None at the end
     swept: bytes = b""  # the ids up to this id were sent
-    # The keys of the metadata rows still to be sent; None until all tasks are sent.
-    metadata: deque[MetadataKey] | None = None
-    nodes: list[int] | None = None  # the same for the ids of nodes
 
     def take_rows(self) -> tuple[TaskRow, ...]:
         """The rows of the next page."""
         taken = next(batches(self.rows, task_bytes, PAGE_BYTES, PAGE_ROWS))
         self.rows = self.rows[len(taken) :]
+        return taken
+
+    def take_metadata(self) -> tuple[MetadataRow, ...]:
+        """The metadata of the next page."""
+        taken = next(batches(self.metadata, encoded_bytes, PAGE_BYTES, PAGE_ROWS), ())
+        self.metadata = self.metadata[len(taken) :]
         return taken
 
 
@@ -210,5 +185,5 @@ def task_bytes(row: TaskRow) -> int:
     return len(row.spec) + len(row.record)
 
 
-def encoded_bytes(row: NodeRow | MetadataRow) -> int:
+def encoded_bytes(row: MetadataRow) -> int:
     return len(encode(row))

@@ -12,22 +12,30 @@ import msgspec
 from taskd.core.tasks.constraints import parse
 from taskd.core.tasks.spec import Record, TaskSpec, TaskState, decode_record, decode_spec
 from taskd.formats.limits import PRIORITY_MAX
-from taskd.protocol.messages import NodeRow, TaskRow
+from taskd.protocol.messages import MetadataRow, TaskRow, decode_node
 
 _STATES = frozenset(TaskState)
 _WITH_ATTEMPT = frozenset({TaskState.ASSIGNED, TaskState.RUNNING, TaskState.CANCELLING})
 
 
-def first_problem(rows: Iterable[TaskRow], nodes: Iterable[NodeRow]) -> str:
+def first_problem(rows: Iterable[TaskRow], metadata: Iterable[MetadataRow]) -> str:
     """Describe the problem of the first invalid row. Return an empty string if all rows are valid."""
-    for node in nodes:
-        if not isfinite(node.seen_s):
-            return f"node {node.node_id}: the time it was seen is no number"
+    for node in metadata:
+        if node.kind == "node" and not _is_valid_node(node):
+            return f"the row of node {node.name!a} cannot be read"
     for row in rows:
         problem = _problem(row)
         if problem:
             return f"task {row.id.hex()}: {problem}"
     return ""
+
+
+def _is_valid_node(row: MetadataRow) -> bool:
+    try:
+        node_id = int(row.name) if row.is_removal else decode_node(row.value).node_id
+    except (msgspec.DecodeError, ValueError):
+        return False
+    return (row.owner, row.name) == ("", str(node_id))
 
 
 def _problem(row: TaskRow) -> str:

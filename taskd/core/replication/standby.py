@@ -5,6 +5,7 @@
 Rows arrive in any order, in pages (missed changes) and in commits (current changes). Of two versions of a task, the
 version with the newer commit id wins. The standby's version vector advances only after the last page, because commits
 are missing until then. Rows that arrive earlier are unreplicated rows, which the next leader requests first.
+Metadata is never written earlier than the version vector that covers it: see disk/metadata.py.
 """
 
 from __future__ import annotations
@@ -12,7 +13,6 @@ from __future__ import annotations
 from enum import Enum
 
 from taskd.core.disk.metadata import MetadataTable
-from taskd.core.disk.nodes import KnownNodes
 from taskd.core.disk.outbox import Continue, Outbox
 from taskd.core.disk.version_vector import VersionVector
 from taskd.core.effects import AnnounceRows, Log, Purge, Send
@@ -32,13 +32,12 @@ class Stage(Enum):
 class Standby:
     """Our copy of a leader's tasks."""
 
-    def __init__(self, outbox: Outbox, sender: PageSender, nodes: KnownNodes, metadata: MetadataTable) -> None:
+    def __init__(self, outbox: Outbox, sender: PageSender, metadata: MetadataTable) -> None:
         self.stage = Stage.IDLE
         self.term: msg.Term | None = None  # the term of the leader that we follow
         self.in_sync_since: float | None = None  # since when we are in sync with the last leader that we followed
         self._outbox = outbox
         self._sender = sender
-        self._nodes = nodes
         self._metadata = metadata
         self._page_number = 1  # the number of the next expected page
         self._streamed_lsn = 0  # the last commit of the leader's term that arrived completely
@@ -46,6 +45,11 @@ class Standby:
         # Changes that arrive while we catch up. Pages that were read earlier do not include them.
         self._covered_meanwhile: list[msg.CommitId] = []
         self._purged_meanwhile: set[bytes] = set()
+        self._metadata_meanwhile: dict[msg.MetadataKey, tuple[int, msg.MetadataRow]] = {}  # each with its lsn
+        self._metadata_of_pages: dict[msg.MetadataKey, msg.MetadataRow] = {}
+        self._metadata_of_parts: list[msg.MetadataRow] = []  # of the commit that has not arrived completely
+        # The commits that came last. The leader streams them while it writes them, so its own disk may lack them.
+        self._unconfirmed: tuple[msg.CommitId, ...] = ()
 
     def follow(self, term: msg.Term, now: float) -> None:
         """Replicate the leader of `term` from now on. The caller has already added the term to the outbox."""
@@ -63,6 +67,10 @@ class Standby:
         self._is_in_parts = False
         self._covered_meanwhile = []
         self._purged_meanwhile = set()
+        self._metadata_meanwhile = {}
+        self._metadata_of_pages = {}
+        self._metadata_of_parts = []
+        self._unconfirmed = ()
         term = self.term
         assert term is not None
 
@@ -85,6 +93,27 @@ class Standby:
     def _is_of_leader(self, sender: int, term: msg.Term) -> bool:
         return term == self.term and sender == term.node_id
 
+    def leader_commits(self) -> list[msg.CommitId]:
+        """The commits that the leader is known to have on its disk; none unless we are in sync."""
+        if self.stage is not Stage.IN_SYNC or self.term is None:
+            return []
+        unconfirmed = {commit_id.term: commit_id.lsn for commit_id in self._unconfirmed}
+        commit_ids = [it for it in self._outbox.version_vector.commit_ids() if it.term not in unconfirmed]
+        if self.term in unconfirmed:
+            commit_ids.append(msg.CommitId(self.term, unconfirmed[self.term] - 1))
+        return commit_ids
+
+    def leader_has(self, commit_id: msg.CommitId) -> bool:
+        """Whether `leader_commits` covers a commit."""
+        for last in self._unconfirmed:
+            if last.term == commit_id.term:
+                return self.stage is Stage.IN_SYNC and last.term == self.term and commit_id.lsn < last.lsn
+        return self.stage is Stage.IN_SYNC and self._outbox.version_vector.covers(commit_id)
+
+    def on_leader_idle(self) -> None:
+        """The leader has said that all its commits are durable."""
+        self._unconfirmed = ()
+
     # -- What we have and the leader lacks -----------------------------------------------------------------------------
 
     def wanted(self, sender: int, message: msg.Wanted) -> None:
@@ -105,9 +134,7 @@ class Standby:
         outbox = self._outbox
         purged = self._purged_meanwhile
         outbox.take(row for row in page.rows if row.id not in purged)
-        for node in page.nodes:
-            self._nodes.write(node)
-        self._metadata.learn(page.metadata)
+        self._metadata_of_pages.update((row.key, row) for row in page.metadata)
         given_lsn = VersionVector(page.version_vector).lsn_of(page.term)
         if page.present is not None:
             outbox.follow_purge(Purge(page.after, page.until, page.present, page.version_vector))
@@ -118,6 +145,7 @@ class Standby:
                 outbox.expect_unreplicated(has_unreplicated=True)
             self._answer(msg.PageTaken(page.term, page.number))
             return
+        self._write_metadata(given_lsn)
         outbox.see(page.version_vector)
         self._streamed_lsn = max(self._streamed_lsn, given_lsn)
         outbox.see([*self._covered_meanwhile, msg.CommitId(page.term, self._streamed_lsn)])
@@ -128,6 +156,16 @@ class Standby:
         self.in_sync_since = now
         self._answer(msg.Replicated(page.term, self._streamed_lsn))
         outbox.after_durable(Log("info", "caught up with the leader", {"leader": sender, "lsn": self._streamed_lsn}))
+
+    def _write_metadata(self, given_lsn: int) -> None:
+        """Replace our metadata, which the leader has merged, with that of the pages and of all later commits."""
+        rows = self._metadata_of_pages
+        for lsn, row in self._metadata_meanwhile.values():
+            if lsn > given_lsn:
+                row.apply_to(rows)
+        self._metadata.replace_all(rows)
+        self._metadata_of_pages = {}
+        self._metadata_meanwhile = {}
 
     def replicate(self, sender: int, message: msg.Replicate, now: float) -> None:
         """Store a commit of the leader, or a part of a commit."""
@@ -143,9 +181,7 @@ class Standby:
         if message.rows:
             outbox.take(message.rows)
             outbox.after_durable(AnnounceRows(list(message.rows)))
-        for node in message.nodes:
-            self._nodes.write(node)
-        self._metadata.learn(message.metadata)
+        self._metadata_of_parts += message.metadata
         commit_id = msg.CommitId(message.term, message.lsn)
         if message.purged:
             outbox.purge(list(message.purged))
@@ -158,12 +194,17 @@ class Standby:
         if not message.is_last:
             return
         self._streamed_lsn = message.lsn
+        self._unconfirmed = (*message.version_vector, commit_id)
+        metadata = self._metadata_of_parts
+        self._metadata_of_parts = []
         if self.stage is Stage.IN_SYNC:
-            outbox.see([*message.version_vector, commit_id])
+            self._metadata.apply(metadata)
+            outbox.see(self._unconfirmed)
             outbox.expect_unreplicated(has_unreplicated=False)
             self._answer(msg.Replicated(message.term, message.lsn))
         else:
             self._covered_meanwhile += message.version_vector
+            self._metadata_meanwhile.update((row.key, (message.lsn, row)) for row in metadata)
 
     def _answer(self, message: msg.PageTaken | msg.Replicated) -> None:
         """Send `message` when everything so far is durable, unless we follow another leader by then."""

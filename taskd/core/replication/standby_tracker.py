@@ -8,11 +8,12 @@ a moment for it to return. After that they no longer wait, and each reply report
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
 from enum import Enum
 from math import inf
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from taskd.core.batches import batches
@@ -20,7 +21,7 @@ from taskd.core.context import LeaderContext
 from taskd.core.deadlines import earliest
 from taskd.core.disk.outbox import Outbox
 from taskd.core.disk.version_vector import VersionVector
-from taskd.core.effects import AnnounceNode, Commit, Log
+from taskd.core.effects import AnnounceNode, Commit, Log, Reply
 from taskd.core.replication.merger import Merger
 from taskd.core.replication.page_sender import PAGE_BYTES, encoded_bytes, sendable, task_bytes
 from taskd.protocol import messages as msg
@@ -59,6 +60,9 @@ class _Attached(Struct, eq=False):
     acknowledged: int = 0
     behind_since: float | None = None
     may_lead_at: float = 0.0  # no hand-over before this time, even if the standby has been in sync long enough
+    confirmed: VersionVector = field(default_factory=VersionVector)  # the commits that it has acknowledged
+    # Commits of other terms, each list with the lsn whose acknowledgement confirms it.
+    unconfirmed: deque[tuple[int, Sequence[msg.CommitId]]] = field(default_factory=deque)
 
 
 class StandbyTracker:
@@ -79,6 +83,7 @@ class StandbyTracker:
         self._progress_at = 0.0  # when a standby last acknowledged a commit, or had nothing to acknowledge
         self._alone_at: float | None = None  # From this time on, replies no longer wait for a standby.
         self._is_replicated = False  # "durability.replicated" was announced, and still applies
+        self._awaiting: deque[tuple[int, int]] = deque()  # calls that wait for all standbys, each with an lsn
 
     def expect(self, node_ids: Iterable[int], now: float) -> None:
         """Let replies wait a moment for these connected schedulers, which are about to follow us.
@@ -123,8 +128,10 @@ class StandbyTracker:
         standby = self._standbys[node_id]
         standby.stage = StandbyStage.CATCHING_UP
         standby.since = now
+        standby.unconfirmed.append((0, self._outbox.version_vector.commit_ids()))
         # Pages do not contain the commit in flight, and that commit was streamed before this standby attached.
         if self._in_flight is not None:
+            standby.unconfirmed.append((self.last_lsn, self._in_flight.version_vector))
             for part in _parts(self._term, self._in_flight, self.last_lsn, self._outbox):
                 self._outbox.send(node_id, part)
         self._sender.start(node_id, self._term, standby.version_vector)
@@ -140,9 +147,22 @@ class StandbyTracker:
         self._merger.forget(node_id)
         if standby.stage in (StandbyStage.IN_SYNC, StandbyStage.STALLED):
             held_until = now if standby.behind_since is None else standby.behind_since
-            self._nodes.write_scheduler(standby.info, self._context.utc(held_until))
+            self._remember(standby, held_until)
             self._outbox.at_once(AnnounceNode("standby.gone", node_id, standby.info.name))
         self._check_copies(now, 0.0 if is_orderly else self._context.settings.lost_standby_wait_s)
+
+    def remember_all(self, now: float) -> None:
+        """Record which standbys are in sync. A scheduler that is out of sync for days is no longer waited for."""
+        for node_id in self.in_sync:
+            self._remember(self._standbys[node_id], now)
+
+    def _remember(self, standby: _Attached, in_sync_at: float) -> None:
+        self._nodes.write_scheduler(standby.info, self._context.utc(in_sync_at), standby.confirmed.commit_ids())
+
+    def has(self, node_id: int, commit_id: msg.CommitId) -> bool:
+        """Whether an attached standby has acknowledged a commit, of any term."""
+        standby = self._standbys.get(node_id)
+        return standby is not None and standby.confirmed.covers(commit_id)
 
     @property
     def is_promising(self) -> bool:
@@ -200,6 +220,8 @@ class StandbyTracker:
         for node_id, standby in receivers:
             for part in parts:
                 self._outbox.send(node_id, part)
+            if len(commit.version_vector) > 1:
+                standby.unconfirmed.append((lsn, commit.version_vector))
             if standby.behind_since is None:
                 standby.behind_since = now
 
@@ -213,6 +235,10 @@ class StandbyTracker:
         if standby is None or message.term != self._term or standby.stage is StandbyStage.MERGING:
             return
         standby.acknowledged = max(standby.acknowledged, message.lsn)
+        standby.confirmed.advance(msg.CommitId(self._term, message.lsn))
+        while standby.unconfirmed and standby.unconfirmed[0][0] <= message.lsn:
+            for commit_id in standby.unconfirmed.popleft()[1]:
+                standby.confirmed.advance(commit_id)
         is_level = standby.acknowledged >= self.last_lsn
         standby.behind_since = None if is_level else now
         if standby.stage is StandbyStage.CATCHING_UP or (standby.stage is StandbyStage.STALLED and is_level):
@@ -220,7 +246,7 @@ class StandbyTracker:
             standby.stage = StandbyStage.IN_SYNC
             standby.since = now
             self._log("info", "standby in sync", node=standby.info.name, lsn=message.lsn)
-            self._nodes.write_scheduler(standby.info, self._context.utc(now))
+            self._remember(standby, now)
             if is_new:
                 self._outbox.at_once(AnnounceNode("standby.in_sync", sender, standby.info.name))
             self._check_copies(now)
@@ -228,6 +254,20 @@ class StandbyTracker:
             return
         self._progress_at = now
         self._outbox.at_once(*self._outbox.copied(message.lsn))
+
+    @property
+    def lsn_everywhere(self) -> int:
+        """The last commit that each standby which is in sync has acknowledged."""
+        lsns = (standby.acknowledged for standby in self._standbys.values() if standby.stage is StandbyStage.IN_SYNC)
+        return min(lsns, default=EVERYTHING)
+
+    def await_copies(self, call: int) -> None:
+        """Answer this call when each standby that is in sync has all commits that were streamed so far."""
+        self._awaiting.append((call, self.last_lsn))
+
+    def answer_waiting_calls(self, *, is_closing: bool = False) -> None:
+        while self._awaiting and (is_closing or self._awaiting[0][1] <= self.lsn_everywhere):
+            self._outbox.at_once(Reply(self._awaiting.popleft()[0], None))
 
     # -- Durability ----------------------------------------------------------------------------------------------------
 
@@ -312,22 +352,17 @@ class StandbyTracker:
 
 
 def _parts(term: msg.Term, commit: Commit, lsn: int, outbox: Outbox) -> list[msg.Replicate]:
-    """Split a commit into messages that fit into frames. Most commits are one message.
-
-    Tasks go first, so that a standby never has the watermark of a schedule without the tasks of its run.
-    """
+    """Split a commit into messages that fit into frames. Most commits are one message."""
     rows = sendable((*commit.inserted, *commit.updated), outbox)
     tasks = list(batches(rows, task_bytes, PAGE_BYTES, PART_ROWS))
-    nodes = list(batches(commit.nodes, encoded_bytes, PAGE_BYTES, PART_ROWS))
     purged = list(batches(commit.purged, len, PAGE_BYTES, PAGE_BYTES))
     metadata = list(batches(commit.metadata, encoded_bytes, PAGE_BYTES, PART_ROWS))
     others = tuple(commit_id for commit_id in commit.version_vector if commit_id.term != term)
-    if max(len(tasks), len(nodes), len(purged), len(metadata)) <= 1 and sum(map(task_bytes, rows)) <= PAGE_BYTES:
-        whole = tuple(rows), tuple(commit.nodes), tuple(commit.purged)
+    if max(len(tasks), len(purged), len(metadata)) <= 1 and sum(map(task_bytes, rows)) <= PAGE_BYTES:
+        whole = tuple(rows), tuple(commit.purged)
         return [msg.Replicate(term, lsn, *whole, others, is_last=True, metadata=tuple(commit.metadata))]
-    empty = msg.Replicate(term, lsn, (), (), (), (), is_last=False)
+    empty = msg.Replicate(term, lsn, (), (), (), is_last=False)
     parts = [replace(empty, rows=part) for part in tasks]
-    parts += [replace(empty, nodes=part) for part in nodes]
     parts += [replace(empty, purged=part) for part in purged]
     parts += [replace(empty, metadata=part) for part in metadata]
     parts[-1] = replace(parts[-1], version_vector=others, is_last=True)

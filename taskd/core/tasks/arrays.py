@@ -10,7 +10,6 @@ entry.
 
 from __future__ import annotations
 
-import re
 import zlib
 from bisect import bisect_right
 from collections.abc import Iterator
@@ -22,7 +21,7 @@ from msgspec.structs import replace
 
 from taskd.core.tasks.job_numbers import later_number
 from taskd.core.tasks.spec import ArraySpec, Entry, TaskSpec
-from taskd.formats.placeholders import ITEM_BRACES, Placeholders, fill_item, parameters_text
+from taskd.formats.placeholders import ITEM_BRACES, Placeholders, as_pattern, fill_item, parameters_text
 
 NUMBER_MAX = (1 << 24) - 1
 NAME_CHARS_MAX = 255
@@ -35,7 +34,6 @@ _ARRAY = 0x80
 _ENTRY = 0x88
 _VARIANT = 0b10 << 62
 
-_WILDCARD = re.compile(r"[*?[]")
 _NO_TIME_S = TaskSpec("").not_before_s  # The encoder omits a default only if it is the same object.
 _read_block = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _read_text = msgspec.json.Decoder(str).decode
@@ -172,7 +170,7 @@ class Entries:
             argv = tuple([fill_item(argument, number, item) for argument in argv])
             shell = shell.replace("{{}}", "{}").replace("{{#}}", "{#}")  # An item never becomes code.
             if common.files is not None:
-                fetch = tuple([fill_item(pattern, number, _as_pattern(item)) for pattern in common.files.fetch])
+                fetch = tuple([fill_item(pattern, number, as_pattern(item)) for pattern in common.files.fetch])
                 common = replace(common, files=replace(common.files, fetch=fetch))
         entry = Entry(self._array, number, item, common.job_number)
         spec = replace(common, name=name, argv=argv, shell=shell, params=params, entry=entry)
@@ -193,7 +191,7 @@ class Entries:
             name = f"{name} {parameters_text(values)}".lstrip()
         files = common.files
         if files is not None:
-            files = replace(files, fetch=tuple([fill(pattern, convert=_as_pattern) for pattern in files.fetch]))
+            files = replace(files, fetch=tuple([fill(pattern, convert=as_pattern) for pattern in files.fetch]))
         return replace(
             common,
             name=name[:NAME_CHARS_MAX],
@@ -221,11 +219,6 @@ class Entries:
         if self._block[0] != index:
             self._block = (index, unpacked(self._blocks[index]))
         return self._block[1][place]
-
-
-def _as_pattern(value: str) -> str:
-    """A pattern of `fetch` that matches only this value."""
-    return _WILDCARD.sub(r"[\g<0>]", value)
 
 
 def placeholders(text: str) -> list[str]:

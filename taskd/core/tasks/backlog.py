@@ -136,7 +136,7 @@ class BacklogLoader:
         if state not in _IN_BRIEF or is_array(task_id):
             return False
         known = decode_record(record)
-        if known.cancel_wanted:
+        if known.cancel_wanted or known.runs_alone:
             return False
         scheduling_class = _decode_class(spec)
         if scheduling_class.deadline_s and not known.may_have_begun:

@@ -10,7 +10,7 @@ SLOT_PARTS = 1 << 20  # So many that no further call fits into what the division
 
 def needs_own_process(spec: TaskSpec) -> bool:
     """Whether a call asks for something that applies to a whole process, so that it cannot be a concurrent call."""
-    return bool(spec.resources or spec.env or spec.cwd or spec.many)
+    return bool(spec.resources or spec.env or spec.cwd or spec.many or spec.runs_alone)
 
 
 def parts_by_type(offer: Offer) -> dict[str, int]:

@@ -9,12 +9,12 @@ from __future__ import annotations
 import builtins
 import re
 from enum import IntEnum
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 from msgspec import Meta, Struct
 
-from taskd.protocol.messages import AttemptKey, CommitId, Role, Term
+from taskd.protocol.messages import AttemptKey, CommitId, Role, Term, id_text
 
 PARAMS_BYTES_MAX = 1 << 20
 RESULT_BYTES_MAX = 1 << 20
@@ -23,6 +23,10 @@ OUTPUT_TAIL_BYTES = 64 << 10
 ERROR_TEXT_CHARS_MAX = 16 << 10
 # Prefixes of the variables in which a worker records an attempt's devices and inputs. It reads them after a restart.
 WORKER_VARIABLES = ("TASKD_RESOURCE_", "TASKD_INPUTS")
+# All variables that a submission cannot set, because the worker does.
+SET_BY_WORKER = re.compile(
+    r"TASKD_(TASK_ID|ATTEMPT|FENCE|TASK_DIR|ERROR_FILE|RESULT_FILE|PROGRESS_FILE|WORKER)$|" + "|".join(WORKER_VARIABLES)
+)
 NOTIFY = "notify"  # The type, and the queue, of the tasks that send messages.
 NOTIFYING_MAX = 2  # The most `notify` tasks on one worker. They take no slots.
 # The most attempts whose report stays in the record; fewer if the reports are large (see bounds.py). Earlier attempts
@@ -171,6 +175,10 @@ class Entry(Struct, frozen=True, omit_defaults=True, gc=False):
     array_job_number: int = 0  # the `job_number` of the array
     parameters: dict[str, str] = {}  # the entry's values, if its array has `names`
 
+    def variables(self) -> dict[str, str]:
+        """The environment variables by which a task knows which entry it is."""
+        return {"TASKD_ARRAY_ID": id_text(self.array), "TASKD_INDEX": str(self.number), "TASKD_ITEM": self.item}
+
 
 class LocalPackage(Struct, frozen=True, omit_defaults=True, gc=False):
     """A directory of the project that is installed into its environment for each attempt."""
@@ -193,6 +201,7 @@ class ProjectSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     may_download_python: bool = False  # False: only workers that have one of `pythons` get the task.
     local_packages: tuple[LocalPackage, ...] = ()
     wheelhouse: str = ""  # the key in `FilesSpec.data` of the only source of packages. Empty: the worker's index
+    list_directory: str = ""  # where uv runs and looks for its settings, relative to the root
 
 
 class FilesSpec(Struct, frozen=True, omit_defaults=True, gc=False):
@@ -237,12 +246,39 @@ class ReturnedFiles(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     data: builtins.bytes | None = None  # the gzip data of a small archive, which is not put into the file store
 
 
+class LeftFiles(Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """The new and changed files that a command has left in its directory. Only its worker has their names."""
+
+    count: Annotated[int, Meta(ge=0, le=1 << 53)]
+    bytes: Annotated[int, Meta(ge=0, le=1 << 53)]
+    largest_bytes: Annotated[int, Meta(ge=0, le=1 << 53)]
+    # False if the user probably has what they wanted: each pattern has matched, and no more has stayed than came back.
+    is_notable: bool
+    is_lost: bool = False  # The worker had no room to keep the directory.
+
+
+class ExecTarget(Struct, frozen=True, array_like=True, gc=False):
+    """The ended task for which `taskd exec` has made a new one."""
+
+    task: bytes
+    fence: str  # the fencing token of the attempt whose directory the new task uses. Empty: none was kept.
+
+
 class Notification(Struct, frozen=True, omit_defaults=True, gc=False):
     """A message that is sent when a task has ended."""
 
     address: str  # an Apprise URL. It may contain a password, so no answer of the API shows it.
     only_failures: bool = False
     task: bytes = b""  # the id of the `notify` task that sends the message; empty in that task's own spec
+
+
+class SubmitDir(NamedTuple):
+    """The submitter's working directory, and what a worker recognizes it by."""
+
+    path: str
+    inode: int
+    uid: int | None = None  # the owner of the directory, if the client has named it
+    is_required: bool = False  # A worker that runs the task as its submitter must not start it elsewhere.
 
 
 class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
@@ -284,8 +320,7 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     files: FilesSpec | None = None
     input: bytes = b""  # the standard input of a command; a larger input is sent as a file
     software: str = ""  # a name from [worker.software]; the worker puts the words configured there before the command
-    # The submitter's working directory: its path and its inode number.
-    submit_dir: tuple[str, int] | None = None
+    submit_dir: SubmitDir | None = None
     umask: int | None = None  # the submitter's umask
     limits: dict[str, int] = {}  # by name: the most tasks with this limit that run at the same time
     many: bool = False  # if True, a handler's `params` are a list, and the handler is called with each item
@@ -295,6 +330,9 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     exclusive: bool = False  # The task takes all CPUs and GPUs of its worker. `resources` are the least that it needs.
     terminal: bool = False  # The command starts when a client attaches, and has that client's terminal.
     port: bool = False  # The command gets a free port of its worker's loopback, which a client forwards.
+    exec_of: ExecTarget | None = None
+    # The call shares no process with others. Never submitted or stored: it follows from `Record.runs_alone`.
+    runs_alone: bool = False
     # The role of the node that received the submission, from its certificate. A node with only the worker key may lie
     # about the owner.
     origin: Role = "scheduler"
@@ -308,8 +346,20 @@ class ErrorInfo(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=T
     traceback: str = ""
 
 
-# The error type of an attempt whose shim has not found its program in the PATH. Another worker may have it.
+# The error types of an attempt whose worker lacks something that the task names. Another worker may have it.
 PROGRAM_NOT_FOUND = "ProgramNotFound"
+DIRECTORY_NOT_FOUND = "DirectoryNotFound"
+SECRET_REFUSED = "SecretRefused"  # noqa: S105  # not a password
+NO_SUCH_USER = "NoSuchUser"
+MISSES = frozenset({PROGRAM_NOT_FOUND, DIRECTORY_NOT_FOUND, SECRET_REFUSED, NO_SUCH_USER})
+# The error type of an attempt whose worker lacks a directory that cannot be a typing error. It is always returned.
+NOT_MOUNTED = "NotMounted"
+# The error type of a process that needs the directory of an earlier attempt, which was removed.
+DIRECTORY_GONE = "DirectoryGone"
+# The error type of an HTTP call that should have stopped, and that its service has finished with success all the same.
+LATE_SUCCESS = "LateSuccess"
+# The error type of a call that was lost because the process that it shared with other calls has died or was blocked.
+SHARED_PROCESS_FAILED = "SharedProcessFailed"
 
 
 def error_info(type: str, message: str, traceback: str = "") -> ErrorInfo:
@@ -344,6 +394,8 @@ class Report(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True
     memory_peak_bytes: int = 0
     cpu_s: Annotated[float, Meta(ge=0, le=1e12)] = 0.0
     files: ReturnedFiles | None = None
+    # None if there was nothing to keep. Also if the attempt has lost its shim: then only its worker knows.
+    left: LeftFiles | None = None
     # The task started in its private directory, because the worker lacks the spec's submit_dir or runs the task as
     # another user.
     missed_submit_dir: bool = False
@@ -389,7 +441,8 @@ class Attempt(Struct, array_like=True, gc=False):
 
 # Why a task has ended, for programs. dependency: a task that it waited for has ended otherwise than it had to.
 # broken_workers: all failed entries of an array ran on workers where none succeeded.
-ReasonCode = Literal["", "dependency", "broken_workers"]
+# administrator: it was cancelled, but not by its owner.
+ReasonCode = Literal["", "dependency", "broken_workers", "administrator"]
 
 
 class Record(Struct, array_like=True, gc=False):
@@ -403,11 +456,8 @@ class Record(Struct, array_like=True, gc=False):
     accepted: CommitId | None = None
     decided: CommitId | None = None  # the commit that ended the task
     reason_code: ReasonCode = ""
-
-    @property
-    def decided_by(self) -> int:
-        """The node id of the leader that ended the task; 0 for none."""
-        return self.decided.term.node_id if self.decided is not None else 0
+    cancelled_by: str = ""  # the user who has asked to cancel the task, if that was not its owner
+    runs_alone: bool = False  # An attempt was lost with a shared process. It may have been the cause.
 
     @property
     def open_attempt(self) -> Attempt | None:
@@ -450,6 +500,12 @@ def decode_report(data: bytes) -> Report:
         return _decode_report(data) if data else NO_REPORT
     except (msgspec.DecodeError, UnicodeDecodeError):
         return UNREADABLE_REPORT
+
+
+def is_lost_with_shared_process(report: bytes) -> bool:
+    """Whether this is the report of a call that was lost with the process that it shared."""
+    error = decode_report(report).error
+    return error is not None and error.type == SHARED_PROCESS_FAILED
 
 
 def units(amount: float) -> int:

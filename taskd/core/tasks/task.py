@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from taskd.core.tasks.bounds import encode_record
 from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.spec import (
@@ -43,7 +45,7 @@ class Task:
 
     def __init__(self, id: bytes, spec: TaskSpec, spec_bytes: bytes, state: TaskState, record: Record) -> None:
         self.id = id
-        self.spec = spec
+        self.spec = replace(spec, runs_alone=True) if record.runs_alone else spec
         self.spec_bytes = spec_bytes
         self.state = state
         self.record = record
@@ -71,6 +73,8 @@ class Task:
 
     def update_from(self, merged: Task) -> None:
         """Take all stored fields from the result of a merge. TRANSITIONS does not apply to this change of state."""
+        if merged.spec.runs_alone != self.spec.runs_alone:
+            self.scheduling_class = None
         self.spec = merged.spec
         self.spec_bytes = merged.spec_bytes
         self.state = merged.state
@@ -79,6 +83,12 @@ class Task:
         self.changed_s = merged.changed_s
         self.finished_s = merged.finished_s
         self.retried_as = merged.retried_as
+
+    def isolate(self) -> None:
+        """Let all further attempts run alone in a process. That is another scheduling class."""
+        self.record.runs_alone = True
+        self.spec = replace(self.spec, runs_alone=True)
+        self.scheduling_class = None
 
     def attempt(self, key: AttemptKey) -> Attempt | None:
         """The attempt with this key, open or closed."""

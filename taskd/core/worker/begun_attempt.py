@@ -7,7 +7,16 @@ import math
 from msgspec import Struct
 from msgspec.structs import replace
 
-from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskSpec, encode
+from taskd.core.tasks.spec import (
+    LATE_SUCCESS,
+    ErrorInfo,
+    Outcome,
+    Report,
+    TaskSpec,
+    decode_report,
+    encode,
+    is_lost_with_shared_process,
+)
 from taskd.core.worker.run_queue import Allocation
 from taskd.protocol.messages import AttemptEnded, AttemptProgress, Phase
 
@@ -64,7 +73,15 @@ class BegunAttempt(Struct, eq=False):
         """The end that the leader gets for the end that the runner has reported. They differ if we have caused it."""
         if ended.outcome == Outcome.OK or (ended.outcome == Outcome.TIMEOUT and not self.is_requeued):
             return ended
+        if self.ends_as is Outcome.TIMEOUT and not self.is_requeued and is_lost_with_shared_process(ended.report):
+            return ended  # Another call may have used up its time.
         if self.ends_as is not None:
+            # After a timeout or a stop of the worker, another attempt would repeat the work. After a cancel, `ends_as`
+            # is None: the user does not want a success, which would start the tasks that wait for it.
+            told = decode_report(ended.report)
+            if told.error is not None and told.error.type == LATE_SUCCESS:
+                success = replace(told, error=None, warnings=(*told.warnings, told.error.message))
+                return replace(ended, outcome=Outcome.OK, report=encode(success))
             return replace(ended, outcome=self.ends_as)
         if self.stalled_in is None or ended.outcome == Outcome.LOST:
             return ended

@@ -18,7 +18,7 @@ from taskd.errors import Conflict, DatabaseDamaged, DiskFull, StoreError
 from taskd.formats.backup_file import FORMAT, READ_BYTES, Manifest, head, tail
 from taskd.formats.values import format_instant
 from taskd.protocol.messages import NodeInfo
-from taskd.store.sqlite.online_backup import DAMAGED_STATUS, Snapshot
+from taskd.store.sqlite.online_backup import DAMAGED_STATUS, Snapshot, describe
 from taskd.store.sqlite.store import SQLiteStore
 from taskd.system import subprograms
 
@@ -52,7 +52,7 @@ class Backups:
         self._is_busy = True
         started_s = time.time()
         try:
-            made = await self._snapshot()
+            made = await (self._snapshot_of_open_files() if self._store.is_removed() else self._snapshot())
             with self._target.open("rb") as file:
                 _remove(self._target)
                 node = self._node
@@ -76,6 +76,13 @@ class Backups:
         finally:
             _remove(self._target)
             self._is_busy = False
+
+    async def _snapshot_of_open_files(self) -> Snapshot:
+        """A new process would find no database at the path, or another one."""
+        _remove(self._target)
+        self._target.touch(0o600, exist_ok=False)
+        await self._store.copy_into(self._target)
+        return await asyncio.to_thread(describe, self._target)
 
     async def _snapshot(self) -> Snapshot:
         """Let a process make the copy. Cancelling also ends the process."""

@@ -57,7 +57,8 @@ def restore(backup: Path, state_dir: Path, *, is_forced: bool, is_new_node: bool
             )
         copy = _copy(source, directory)
         try:
-            moved_to = move_aside(database) if is_there else None
+            # SQLite would apply the write-ahead log of a removed database to the new one.
+            moved_to = move_aside(database) if _has_files(database) else None
             copy.replace(database)
             expect_other_database(directory)
         except OSError as error:
@@ -113,13 +114,16 @@ def move_aside(database: Path) -> Path:
     """Rename a database, so that it is not opened by mistake. Its write-ahead log belongs to it and is renamed too."""
     checkpoint(database)
     number = 1
-    while (aside := database.with_name(f"{database.name}.before-restore-{number}")).exists():
+    while _has_files(aside := database.with_name(f"{database.name}.before-restore-{number}")):
         number += 1
-    for part in _PARTS[1:]:
+    for part in reversed(_PARTS):
         with contextlib.suppress(FileNotFoundError):
             os.rename(f"{database}{part}", f"{aside}{part}")
-    os.rename(database, aside)
     return aside
+
+
+def _has_files(database: Path) -> bool:
+    return any(os.path.exists(f"{database}{part}") for part in _PARTS)
 
 
 def make_durable(directory: Path, state_dir: Path) -> None:

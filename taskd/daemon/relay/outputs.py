@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable
 import msgspec
 
 from taskd.api.bodies import read_error
+from taskd.api.failed_requests import FailedRequests
 from taskd.api.service import ApiRequest, ApiResponse, Caller
 from taskd.api.streams import close_stream
 from taskd.errors import InvalidRequest, NotFound, TaskdError, Unavailable
@@ -17,6 +18,7 @@ PREFIX = "/internal/output/"
 ReadOutput = Callable[[bytes, int, str, int, bool], AsyncIterator[tuple[int, bytes]]]
 STEP_BYTES = 8 << 10  # Bytes parsed at a time, because a hostile worker can fill an answer with tiny frames.
 _OFFSET_BYTES = 8  # Each frame of an answer has an offset, big-endian, and the output from there on.
+_KIND = "output of tasks"  # for FailedRequests
 _NOBODY = Caller("", False)
 
 
@@ -26,7 +28,7 @@ def output_request(task_id: bytes, attempt: int, stream: str, offset: int, follo
     return ApiRequest("GET", f"{PREFIX}{task_id.hex()}/{attempt}/{stream}", query, _NOBODY)
 
 
-def answer_output(request: ApiRequest, read_output: ReadOutput | None) -> ApiResponse:
+def answer_output(request: ApiRequest, read_output: ReadOutput | None, failures: FailedRequests) -> ApiResponse:
     """The answer of the worker. Raises NotFound, InvalidRequest."""
     if read_output is None:
         raise NotFound("this node is no worker")
@@ -40,13 +42,18 @@ def answer_output(request: ApiRequest, read_output: ReadOutput | None) -> ApiRes
     if len(task_id) != 16 or stream not in ("stdout", "stderr") or number < 1:
         raise InvalidRequest("not a request for output")
     chunks = read_output(task_id, number, stream, offset, request.query.get("follow") == "1")
-    return ApiResponse(content_type="application/octet-stream", stream=_encode(chunks))
+    return ApiResponse(content_type="application/octet-stream", stream=_encode(chunks, failures))
 
 
-async def _encode(chunks: AsyncIterator[tuple[int, bytes]]) -> AsyncIterator[bytes]:
+async def _encode(chunks: AsyncIterator[tuple[int, bytes]], failures: FailedRequests) -> AsyncIterator[bytes]:
     try:
         async for offset, data in chunks:
             yield framed(offset.to_bytes(_OFFSET_BYTES) + data)
+    except OSError as error:
+        failures.failed(_KIND, Unavailable(f"the output of a task cannot be read: {error}"))
+        raise
+    else:
+        failures.succeeded(_KIND)
     finally:
         await close_stream(chunks)
 

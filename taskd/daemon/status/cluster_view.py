@@ -113,6 +113,7 @@ class ClusterViews:
                         handler.type, handler.summary, handler.version, schema, [], handler.retries, handler.timeout_s
                     )
                 view.nodes.append(worker.node_id)
+                found[key] = msgspec.structs.replace(view, concurrency=max(view.concurrency, handler.concurrency))
         return [found[key] for key in sorted(found)]
 
     # -- Schedulers ----------------------------------------------------------------------------------------------------
@@ -146,8 +147,12 @@ class ClusterViews:
                     del noticed[row.node_id]  # The scheduler was forgotten after we last saw it.
                 elif "scheduler" in row.roles and row.seen_s > noticed.get(row.node_id, ("", -1.0))[1]:
                     noticed[row.node_id] = (row.name, row.seen_s)
+        # A scheduler that the cluster has stored stays until it is forgotten. Workers do not hear of that.
+        scheduler = self._node.scheduler
         self._noticed = {
-            node_id: (name, seen_s) for node_id, (name, seen_s) in noticed.items() if seen_s > now_s - AWAY_MAX_S
+            node_id: (name, seen_s)
+            for node_id, (name, seen_s) in noticed.items()
+            if seen_s > now_s - AWAY_MAX_S or (scheduler is not None and scheduler.nodes.is_scheduler(node_id))
         }
 
     def _scheduler_view(
@@ -430,11 +435,13 @@ class ClusterViews:
         return sorted(peer.node.name for peer in self._peers() if "scheduler" in peer.node.roles)
 
     def ready(self) -> Ready:
-        """Whether this node has a leader, which can be itself."""
+        """Whether this node has a leader, which can be itself, and has not lost its database."""
         if self._shell.is_stopping or self._shell.exited.done():
             return Ready(False, "this daemon is stopping")
         if self._shell.leader is None:
             return Ready(False, self.why_nobody_leads())
+        if self._shell.is_store_removed:
+            return Ready(False, "the database of this scheduler was removed")
         return Ready(True, "")
 
 

@@ -20,7 +20,7 @@ from time import monotonic
 
 from msgspec.structs import replace
 
-from taskd.core.tasks.spec import Outcome, decode_report
+from taskd.core.tasks.spec import NOT_MOUNTED, Outcome, decode_report
 from taskd.daemon.logs import log
 from taskd.protocol.messages import AttemptEnded, Problem
 from taskd.runner.supervisor_client import SupervisorClient
@@ -81,9 +81,11 @@ class WorkerHealth:
         """Keep the attempts that the machine could not start until the next check, and return the others."""
         others = []
         for attempt in ended:
-            if not _is_machine_error(attempt):
+            error_type = _why_not_started(attempt)
+            if error_type not in (MACHINE_ERROR, NOT_MOUNTED):
                 others.append(attempt)
-            elif self._problems or self._is_stopping:
+            # Other tasks can run without that directory, so they need the slot. The leader makes the pauses.
+            elif error_type == NOT_MOUNTED or self._problems or self._is_stopping:
                 others.append(_returned(attempt))
             else:
                 self._held.append(attempt)
@@ -229,11 +231,10 @@ def _hanging_disk(directory: str) -> Problem:
     return Problem("disk", f"the disk of {directory} does not answer", advice, directory)
 
 
-def _is_machine_error(attempt: AttemptEnded) -> bool:
-    if attempt.outcome != Outcome.SPAWN_FAILED:
-        return False
-    error = decode_report(attempt.report).error
-    return error is not None and error.type == MACHINE_ERROR
+def _why_not_started(attempt: AttemptEnded) -> str:
+    """The type of the error; empty if the attempt has started."""
+    error = decode_report(attempt.report).error if attempt.outcome == Outcome.SPAWN_FAILED else None
+    return "" if error is None else error.type
 
 
 def _returned(attempt: AttemptEnded) -> AttemptEnded:

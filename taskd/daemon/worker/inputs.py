@@ -2,7 +2,8 @@
 TASKD_INPUTS with the results of the task's dependencies.
 
 The results are streamed to the disk, so that no process holds them in memory. Attempts with the same owner and the
-same dependencies share a file, so a worker fetches only one for all entries of an array.
+same dependencies share a file, so a worker fetches only one for all entries of an array. Only the worker can enter the
+directory of these files. Shims and handler processes get them as descriptors, because `ps` shows paths to all users.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from msgspec.structs import replace
 from taskd.api.service import ApiRequest, ApiResponse, Caller
 from taskd.api.streams import close_stream
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import NOTIFY, Condition, Outcome, Report, error_info
+from taskd.core.tasks.spec import NOTIFY, SECRET_REFUSED, Condition, Outcome, Report, error_info
 from taskd.core.worker.idle_time import NO_PROCESS
 from taskd.daemon.files import Files
 from taskd.daemon.relay.calls import Answer
@@ -36,7 +37,7 @@ from taskd.protocol.messages import AttemptKey, AttemptProgress, AttemptStarted,
 from taskd.runner.base import EndBuffer, OnProgress, ended, not_started
 from taskd.runner.secrets import SecretRefused, Secrets
 from taskd.supervisor.machine_check import MACHINE_ERROR
-from taskd.supervisor.task_files import INPUTS_VARIABLE
+from taskd.supervisor.shim.task_files import INPUTS_VARIABLE
 
 BYTES_MAX = 1 << 30  # Size limit of one inputs file.
 REPORT_EVERY_S = 1.0  # An attempt that has its files sooner reports no phase.
@@ -53,7 +54,8 @@ class Inputs:
         secrets: Secrets,
         start_now: Callable[[Begin, list[int]], None],
     ) -> None:
-        """`start_now` starts an attempt whose files are complete. It gets the descriptors of the archives."""
+        """`start_now` starts an attempt whose files are complete. It gets the descriptors of the archives, and last
+        that of the results, if the spec has the variable TASKD_INPUTS."""
         self._start_now = start_now
         self._secrets = secrets
         self._api: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
@@ -72,15 +74,19 @@ class Inputs:
 
     async def open(self) -> None:
         """Create the directory. Raises OSError."""
-        self._directory.mkdir(parents=True, exist_ok=True)
-        self._directory.chmod(0o711)  # Tasks may run as another user, who can open files here but not list them.
+        self._directory.mkdir(0o700, parents=True, exist_ok=True)
 
     def connect(self, api: Answer) -> None:
         """Fetch the results of earlier tasks from this API. Attempts that need results wait for this call."""
         self._api.set_result(api)
 
     def keep_only(self, paths: Collection[str]) -> None:
-        """Remove the files of an earlier daemon, except those that running tasks still read."""
+        """Remove the files of an earlier daemon, except those that running commands still read by their path.
+
+        Only commands that version 0.9.0 has started do that.
+        """
+        with contextlib.suppress(OSError):  # The worker's check of its disk reports this.
+            self._directory.chmod(0o711 if paths else 0o700)
         for name in os.listdir(self._directory):
             if (path := f"{self._directory}/{name}") not in paths:
                 _unlink(path)
@@ -147,10 +153,12 @@ class Inputs:
                     fetch.what = "the files of its earlier attempts"
                     ask = await asyncio.shield(self._api)
                     stored.append(await open_checkpoint(key.task_id, spec.owner, ask, self._archives, fetch.add))
+            if file is not None:
+                stored.append(os.open(spec.env[INPUTS_VARIABLE], os.O_RDONLY | os.O_CLOEXEC))
             fetch.what = "its secrets"
             spec = await self._secrets.into(spec)
         except SecretRefused as error:
-            self._ends.add(not_started(key, error_info("SecretRefused", str(error))))
+            self._ends.add(not_started(key, error_info(SECRET_REFUSED, str(error))))
         except OSError as error:
             self._ends.lacks_files(key, error)
         except TaskdError as error:
@@ -177,7 +185,7 @@ class Inputs:
                     target = f"/v1/tasks/{id_text(condition.id)}/results"
                     query = {"with_array": "true"} if with_arrays else {}
                     await _copy(await ask(ApiRequest("GET", target, query, caller)), file)
-            os.chmod(path, 0o444)
+            os.chmod(path, 0o444)  # A handler opens its descriptor again, through /proc.
         except BaseException:
             _unlink(path)
             raise

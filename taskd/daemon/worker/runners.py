@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import importlib.metadata
 import os
-import pwd
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import cache
 from pathlib import Path
 
@@ -24,6 +23,7 @@ from taskd.daemon.logs import log
 from taskd.daemon.worker.availability import Availability
 from taskd.daemon.worker.capacity import offer
 from taskd.daemon.worker.devices import Devices
+from taskd.daemon.worker.directories import DirectoryAnswers
 from taskd.daemon.worker.gpus import GpuMonitor
 from taskd.daemon.worker.health import WorkerHealth
 from taskd.daemon.worker.inputs import Inputs
@@ -50,13 +50,16 @@ from taskd.store.journal.journal import Journal
 from taskd.supervisor.cgroups import delegated
 from taskd.supervisor.main import SUBMITTER, SupervisorSettings
 from taskd.supervisor.messages import Configure, Connect
-from taskd.supervisor.task_files import INPUTS_VARIABLE
+from taskd.supervisor.shim.task_files import INPUTS_VARIABLE
 from taskd.system import paths, user_pool
+from taskd.system.user_directory import UserDirectory
 from taskd.version import VERSION
 
 SELF = "self"  # A value of task_user: all tasks run as the daemon's own user.
 USUAL_TASK_USER = "taskd-task"
 SWEEP_S = 600.0  # Interval between deletions of old output. Output is kept for days, so minutes do not matter.
+SWEEP_AGAIN_S = 30.0  # after an error
+DISK_CHECK_S = 5.0  # Other files can make the disk short, too.
 
 
 class WorkerRunners:
@@ -74,6 +77,7 @@ class WorkerRunners:
         name: str,
         holds_scheduler_key: bool,
     ) -> None:
+        """`settings.task_user` is the result of the function `task_user`."""
         self._name = name
         self.journal = journal
         self.files = files
@@ -81,10 +85,12 @@ class WorkerRunners:
         self.availability = Availability(directory / "pause.json")
         self._current_settings = settings  # The offer is made from these. A reload replaces them.
         self.holds_scheduler_key = holds_scheduler_key
-        settings = self._settings = replace(settings, task_user=task_user(settings))
+        self._settings = settings
         is_for_submitters = settings.task_user == SUBMITTER
         context = WorkerContext(directory, socket, store_id.hex(), is_for_submitters)
         self.supervisor = _supervisor_client(context, settings, files.bytes_max)
+        self.directories = DirectoryAnswers(context, self.supervisor, (files.socket_for_tasks, files.secret))
+        files.on_lack_of_space = self.supervisor.make_room
         self._devices = Devices(settings)
         self.software = Software(settings, name)
         self.gpus = GpuMonitor(self._devices, self.supervisor.query_gpus, self._check_gpus)
@@ -111,7 +117,6 @@ class WorkerRunners:
         )
         self.python.path_disk.on_recovered = self.report_offer
         self._secrets = Secrets(Path(settings.secrets_dir or paths.secrets_directory()))
-        # The task user cannot reach the state directory of a service, but can reach its cache directory.
         directory = Path(os.environ.get("CACHE_DIRECTORY", directory))
         self.inputs = Inputs(
             directory / f"inputs-{context.worker}", self._progressed, files, self._secrets, self._start_with_inputs
@@ -219,6 +224,7 @@ class WorkerRunners:
         handlers = tuple(handler for handler in self.pool.handlers if handler.type not in self.services)
         found = offer(self._current_settings, self.services.handlers + handlers)
         found = replace(found, types=found.types + tuple(service.type for service in self.services.handlers))
+        found = replace(found, task_user=self.supervisor.user)
         found = self.availability.applied(found, self._current_settings.hours)
         pythons = {PYTHON_LABEL + version: "yes" for version in self.python.pythons}
         found = replace(found, labels={"node": self._name} | found.labels | pythons | self.software.labels)
@@ -283,28 +289,31 @@ class WorkerRunners:
                 yield part
 
     async def keep_pruning(self) -> None:
-        """Delete old output from time to time, until cancelled."""
+        """Delete old output from time to time, and at once when there is too much. Runs until cancelled."""
+        archive = self.output.archive
+        age_max_s = self._settings.output_age_max
+        bytes_max = self._settings.output_bytes_max
+        has_grown = asyncio.Event()
+        archive.on_kept = has_grown.set
+        sweep_at = 0.0
         while True:
-            settings = self._settings
+            has_grown.clear()
             try:
-                await asyncio.to_thread(
-                    self.output.archive.sweep, time.monotonic(), settings.output_age_max, settings.output_bytes_max
-                )
+                if time.monotonic() >= sweep_at or await asyncio.to_thread(archive.is_too_large, bytes_max):
+                    sweep_at = time.monotonic() + SWEEP_S
+                    await asyncio.to_thread(archive.sweep, time.monotonic(), age_max_s, bytes_max)
             except OSError as error:
                 log("error", "old output cannot be deleted", reason=str(error))
-            await asyncio.sleep(SWEEP_S)
+                await asyncio.sleep(SWEEP_AGAIN_S)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(has_grown.wait(), DISK_CHECK_S)
 
 
-def task_user(settings: WorkerSection) -> str:
+async def task_user(settings: WorkerSection, users: UserDirectory) -> str:
     """The user that runs tasks. A daemon of root without this setting uses the packages' user, if it exists."""
     if settings.task_user or os.geteuid() != 0:
         return settings.task_user
-    try:
-        pwd.getpwnam(USUAL_TASK_USER)
-    except KeyError:
-        return ""
-    log("info", "tasks do not run as root; [worker] task_user sets their user", user=USUAL_TASK_USER)
-    return USUAL_TASK_USER
+    return USUAL_TASK_USER if await users.has_user(USUAL_TASK_USER) else ""
 
 
 @cache
@@ -333,6 +342,7 @@ def _supervisor_client(context: WorkerContext, settings: WorkerSection, files_ma
         nice=settings.nice,
         output_bytes_max=settings.output_stream_bytes_max,
         data_bytes_max=files_max,
+        kept_age_max_s=settings.output_age_max,
     )
     own = SupervisorSettings(str(context.directory.absolute()), user, processes_max=settings.task_processes_max)
     supervisor = SupervisorClient(context.directory, connect, configure, own)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec.structs import replace
 
-from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, encode, error_info
+from taskd.core.tasks.spec import DIRECTORY_NOT_FOUND, ErrorInfo, Outcome, Report, encode, error_info
 from taskd.formats.json_form import to_json
 from taskd.handler.declaration import Handler, LoadProblem, enter, enter_secrets
 from taskd.runner.handlers.forks import ForkGuard
@@ -209,7 +209,8 @@ class CallRunner:
             environment.enter(call.env, call.cwd, call.secrets)
         except (OSError, ValueError) as error:
             problem = f"cannot start in {call.cwd or '.'!r}: {error}"
-            ending = self._failed(type(error).__name__, problem, outcome=Outcome.SPAWN_FAILED)
+            kind = DIRECTORY_NOT_FOUND if call.cwd and isinstance(error, OSError) else type(error).__name__
+            ending = self._failed(kind, problem, outcome=Outcome.SPAWN_FAILED)
         else:
             ending = self._make(handler, call)
         self.must_leave |= not environment.leave()

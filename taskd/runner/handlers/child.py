@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import os
 import signal
 import time
 from collections.abc import Callable, Mapping
@@ -15,10 +16,10 @@ from taskd.core.effects import Begin
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskSpec, decode_report
 from taskd.runner.base import say
 from taskd.runner.handlers.messages import (
+    FRAME_FILES_MAX,
     Call,
     Done,
     Logged,
-    Printed,
     ProgressReported,
     Ready,
     RecycleRequested,
@@ -33,7 +34,7 @@ from taskd.runner.handlers.messages import (
     encode,
 )
 from taskd.runner.handlers.shared_memory import SharedPage
-from taskd.runner.handlers.worker_log import HandlerLog
+from taskd.runner.handlers.worker_log import HandlerLog, LoggedOutput
 from taskd.runner.output.capture import read_kept
 from taskd.runner.output.memory_capture import WrittenOutput, read_written
 from taskd.runner.output.output import CHUNK_BYTES
@@ -41,6 +42,7 @@ from taskd.runner.output.retention import Stream
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.runner.task_process import TaskProcess
 from taskd.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, StartProcess
+from taskd.supervisor.shim.task_files import INPUTS_VARIABLE
 from taskd.system import subprograms
 from taskd.system.hangs import HangDetector
 
@@ -78,9 +80,6 @@ class ChildOwner(Protocol):
 
     def on_progress_reported(self, child: Child, message: ProgressReported) -> None:
         """A call reports progress."""
-
-    def on_printed(self, child: Child, message: Printed) -> None:
-        """A concurrent call has written to a stream."""
 
     def on_exit(self, child: Child) -> None:
         """The process and its descendants have ended. `child.outstanding` has the unfinished calls."""
@@ -134,6 +133,7 @@ class Child:
             process.at_close(self.page.close)
             process.start(_start_message(mark, environment, supervisor), self, shares_output=True)
         self._process = process
+        self._shared_output = LoggedOutput(log, process.stdout, process.stderr) if setup.is_concurrent else None
         self._stream.send(encode(setup))
         self._hang_detector = HangDetector(self._awaited_start, self._on_hung)
 
@@ -157,7 +157,10 @@ class Child:
 
     def send(self, begins: list[Begin]) -> None:
         """Queue calls in the process."""
+        if self._shared_output is not None:
+            self._shared_output.expect_output()
         calls: list[Call] = []
+        inputs: dict[str, int] = {}  # the open files of this frame, by path
         size = 0
         for begin in begins:
             self._last += 1
@@ -178,15 +181,17 @@ class Child:
                 spec.many,
                 memory_bytes,
                 spec.labels,
+                INPUTS_VARIABLE in spec.env and _open_once(spec.env[INPUTS_VARIABLE], inputs),
             )
             calls.append(call)
             size += len(spec.params)
-            if size > FRAME_CALLS_BYTES:
-                self._stream.send(encode(calls))
+            if size > FRAME_CALLS_BYTES or len(inputs) == FRAME_FILES_MAX:
+                self._stream.send(encode(calls), tuple(inputs.values()))
                 calls = []
+                inputs = {}
                 size = 0
         if calls:
-            self._stream.send(encode(calls))
+            self._stream.send(encode(calls), tuple(inputs.values()))
 
     def take_back(self) -> None:
         """Ask the process to return all calls that it has not started."""
@@ -287,8 +292,6 @@ class Child:
             self._owner.on_recycle_requested(self, message.is_urgent)
         elif isinstance(message, Logged):
             self._log.write(message)
-        elif isinstance(message, Printed):
-            self._owner.on_printed(self, message)
         else:
             self._owner.on_progress_reported(self, message)
 
@@ -320,6 +323,8 @@ class Child:
         self.outcome = outcome
         self.report = report
         self._process.read_rest()
+        if self._shared_output is not None:
+            self._shared_output.close()
         if results := self.page.results():  # Results that the process did not send before it died.
             self._owner.on_done(self, results)
         self.step = self.page.step
@@ -329,6 +334,18 @@ class Child:
         if self._leave_timer is not None:
             self._leave_timer.cancel()
         self._process.close()
+
+
+def _open_once(path: str, opened: dict[str, int]) -> bool:
+    """Open a file of inputs unless it is in `opened`. Returns whether it was added."""
+    if path in opened:
+        return False
+    try:
+        opened[path] = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    except OSError as error:  # The handler gets an error too, if it reads its inputs.
+        say(logging.ERROR, "the inputs of a call cannot be opened", reason=error.strerror)
+        return False
+    return True
 
 
 def _start_message(name: str, environment: Mapping[str, str], supervisor: SupervisorClient) -> StartProcess:

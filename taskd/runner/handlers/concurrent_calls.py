@@ -1,13 +1,12 @@
 """The pool's side of concurrent calls: gives them to processes that each hold one slot (concurrent_process.py).
 
-A process starts a call as soon as it has it. If a process dies, nobody knows which of its calls was the cause, so all
-of them are lost.
+A process starts a call as soon as it has it. If a process dies or has to be killed, nobody knows which of its calls was
+the cause. So all of them are lost, and the leader has each of them run alone from then on.
 """
 
 from __future__ import annotations
 
 import asyncio
-import signal
 import time
 from collections import deque
 from collections.abc import Callable, Collection
@@ -17,15 +16,13 @@ from msgspec.structs import replace
 
 from taskd.core.effects import Begin
 from taskd.core.tasks.slots import SLOT_PARTS, needs_own_process, slots_for
-from taskd.core.tasks.spec import Outcome, Report, TaskSpec, error_info
+from taskd.core.tasks.spec import SHARED_PROCESS_FAILED, Outcome, Report, TaskSpec, error_info
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted
 from taskd.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, ended
 from taskd.runner.handlers.child import Child, ChildOwner, OutputReader
-from taskd.runner.handlers.messages import Done, Printed, ProgressReported, Ready, Setup
+from taskd.runner.handlers.messages import Done, ProgressReported, Ready, Setup
 from taskd.runner.handlers.process_manager import ProcessManager, status_words
-from taskd.runner.output.retention import STREAMS, Stream
-from taskd.runner.output.tail import StreamTail
-from taskd.supervisor.task_files import INPUTS_VARIABLE
+from taskd.supervisor.shim.task_files import INPUTS_VARIABLE
 
 # A process is not killed sooner after the cancellation of a call, or `grace=0` would end the calls of other users.
 GRACE_S_MIN = 2.0
@@ -33,7 +30,7 @@ IDLE_S = 60.0  # The interval at which further processes end if they have no cal
 
 
 class SentCall:
-    """A call that a process has, with the output that the process has reported."""
+    """A call that a process has."""
 
     def __init__(self, child: Child, number: int, parts: int) -> None:
         self.child = child
@@ -41,7 +38,6 @@ class SentCall:
         self.parts = parts
         self.started_s = time.time()
         self.cancelled_at: float | None = None  # monotonic
-        self.output = {stream: StreamTail() for stream in STREAMS}
 
 
 class ConcurrentCalls:
@@ -125,15 +121,15 @@ class ConcurrentCalls:
         if (sent := self._sent.get(key)) is not None:
             sent.child.kill(sent.number)
 
-    def find_output(self, task_id: bytes, attempt: int, stream: Stream) -> OutputReader | None:
-        """The reader for the output of an attempt, if that is a running concurrent call."""
-        for key, sent in self._sent.items():
+    def find_output(self, task_id: bytes, attempt: int) -> OutputReader | None:
+        """If this attempt is a running concurrent call, a reader that finds no output until the call has ended."""
+        for key in self._sent:
             if (key.task_id, key.number) == (task_id, attempt):
-                return partial(self._read_output, key, sent.output[stream])
+                return partial(self._read_nothing, key)
         return None
 
-    def _read_output(self, key: AttemptKey, tail: StreamTail, offset: int) -> tuple[int, bytes] | None:
-        return tail.read(offset) if key in self._sent else None
+    def _read_nothing(self, key: AttemptKey, offset: int) -> tuple[int, bytes] | None:
+        return (offset, b"") if key in self._sent else None
 
     def _send_waiting(self) -> None:
         """Fill the oldest process first, so that few calls keep few processes busy."""
@@ -190,6 +186,9 @@ class ConcurrentCalls:
             if (begin := child.outstanding.pop(call.number, None)) is not None:
                 self._parts_taken[child] -= self._sent.pop(begin.key).parts
                 self._ends.add(AttemptEnded(begin.key, call.outcome, call.started_s, call.ended_s, call.report))
+        if not child.is_leaving and any(call.must_leave for call in done):
+            child.leave()
+            self.processes.on_recycle_requested(child, is_urgent=False)  # There are no calls to take back.
         if child.is_leaving and not child.outstanding:
             child.leave()
         self._send_waiting()
@@ -211,10 +210,6 @@ class ConcurrentCalls:
                 )
                 return
 
-    def on_printed(self, child: Child, message: Printed) -> None:
-        if (begin := child.outstanding.get(message.number)) is not None:
-            self._sent[begin.key].output[message.stream].add(message.data, message.size)
-
     def on_exit(self, child: Child) -> None:
         child.is_proved |= bool(child.outstanding)
         for begin in child.outstanding.values():
@@ -230,17 +225,7 @@ def _ended_with_process(key: AttemptKey, sent: SentCall) -> AttemptEnded:
     child = sent.child
     if child.has_hung and sent.number > child.page.begun:
         return ended(key, Outcome.PREEMPTED, Report())  # The call has not started.
-    stdout = sent.output["stdout"]
-    stderr = sent.output["stderr"]
-    report = Report(
-        stdout_bytes=stdout.size,
-        stderr_bytes=stderr.size,
-        stdout_tail=bytes(stdout.data),
-        stderr_tail=bytes(stderr.data),
-    )
-    if child.killed_for == sent.number:
-        error = error_info("ProcessKilled", "the call did not end when it was cancelled, so its process was killed")
-        return ended(key, Outcome.SIGNAL, replace(report, signal=signal.SIGKILL, error=error), sent.started_s)
-    why = "was killed, because another call did not end" if child.killed_for else f"died: {status_words(child.status)}"
-    error = error_info("ProcessEnded", f"the process that it shared with other calls {why}", child.stderr_tail)
-    return ended(key, Outcome.LOST, replace(report, error=error), sent.started_s)
+    # Not the end of its stderr, which may be the output of another user's call.
+    why = "was killed, because a call did not end" if child.killed_for else f"died: {status_words(child.status)}"
+    error = error_info(SHARED_PROCESS_FAILED, f"the process that it shared with other calls {why}")
+    return ended(key, Outcome.LOST, Report(error=error), sent.started_s)

@@ -12,17 +12,17 @@ The calls of a process are numbered from 1, and start in that order.
 
 from __future__ import annotations
 
-from typing import Literal
-
 import msgspec
 from msgspec import Struct
 
 from taskd.core.tasks.spec import Entry
 from taskd.handler.declaration import Current, LoadProblem
 from taskd.protocol.messages import AttemptKey, AttemptProgress, HandlerInfo
-from taskd.supervisor.task_files import INPUTS_VARIABLE
+from taskd.supervisor.shim.task_files import INPUTS_VARIABLE
 
+FRAME_FILES_MAX = 32  # How many open files come with one list of calls.
 PACKET_BYTES_MAX = 4096  # Size limit of one message on the control socket.
+TEXT_CHARS_MAX = 2000  # of one record or line in the worker's log
 
 
 class Setup(Struct, array_like=True, frozen=True):
@@ -60,6 +60,7 @@ class Call(Struct, array_like=True, frozen=True, gc=False):
     many: bool = False  # True: `params` is a list with the params of several calls.
     memory_bytes: int = 0  # The memory limit of the call. 0: no limit
     labels: dict[str, str] = {}
+    brings_inputs: bool = False  # True: the next open file of this frame is the one that TASKD_INPUTS names in `env`.
 
     def current(self) -> Current:
         """The information about this call that the handler can read."""
@@ -78,6 +79,8 @@ class Done(Struct, array_like=True, frozen=True, gc=False):
     started_s: float
     ended_s: float
     report: bytes
+    # A shared process wants no more calls. A notice could arrive after the next call has taken the place of this one.
+    must_leave: bool = False
 
 
 class Control(Struct, array_like=True, frozen=True, tag=str.lower):
@@ -138,17 +141,8 @@ class Logged(Control, frozen=True):
     handler: str
 
 
-class Printed(Control, frozen=True):
-    """A concurrent call has written to a stream. `size` counts all its bytes so far, and `data` are the last ones."""
-
-    number: int
-    stream: Literal["stdout", "stderr"]
-    size: int
-    data: bytes
-
-
 ToProcess = TakeBack | Terminate
-ToPool = Taken | RecycleRequested | ProgressReported | Logged | Printed
+ToPool = Taken | RecycleRequested | ProgressReported | Logged
 
 encode = msgspec.msgpack.Encoder().encode
 decode_setup = msgspec.msgpack.Decoder(Setup).decode

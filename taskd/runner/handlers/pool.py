@@ -45,14 +45,14 @@ from taskd.runner.base import (
 )
 from taskd.runner.handlers.child import Child, ChildOwner, OutputReader, memory_limit
 from taskd.runner.handlers.concurrent_calls import ConcurrentCalls
-from taskd.runner.handlers.messages import Done, Printed, ProgressReported, Ready, Setup
+from taskd.runner.handlers.messages import Done, ProgressReported, Ready, Setup
 from taskd.runner.handlers.process_manager import ProcessManager, end_of, status_words
 from taskd.runner.handlers.worker_log import HandlerLog
 from taskd.runner.output.output import POLL_S_MAX
 from taskd.runner.output.retention import Stream
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.machine_check import MACHINE_ERROR
-from taskd.supervisor.shim import out_of_memory
+from taskd.supervisor.shim_messages import out_of_memory
 
 CHECK_S = STARTED_AFTER_S  # Interval between checks of busy processes.
 STUCK_S = 0.05  # Queued calls should not wait behind a call that has run for this long.
@@ -140,15 +140,18 @@ class HandlerPool:
 
     async def _load(self) -> None:
         is_complete = False
+        known = self.problems
         for step_s in (LOAD_S_FIRST, LOAD_S_MAX):
-            known = self.problems
             try:
                 is_complete = await self._process_manager.load(step_s)
             except OSError as error:
                 self._process_manager.problems.append(LoadProblem("handler processes cannot be started", str(error)))
-            for problem in self.problems:
-                if problem not in known:
-                    say(logging.ERROR, "handlers are missing", reason=str(problem))
+            # Without modules in the settings, the usual cause of a first try that is cut short is a slow machine.
+            if is_complete or step_s == LOAD_S_MAX or self._process_manager.setup.modules:
+                for problem in self.problems:
+                    if problem not in known:
+                        say(logging.ERROR, "handlers are missing", reason=str(problem))
+                known = self.problems
             if self._process_manager.handlers != self._offered:
                 self._use_loaded()
             if is_complete:
@@ -267,7 +270,7 @@ class HandlerPool:
         self, task_id: bytes, attempt: int, stream: Stream, offset: int, *, follow: bool
     ) -> AsyncGenerator[tuple[int, bytes], None]:
         """The output of a running call, in the form of `Output.stream`. There are no pairs for any other attempt."""
-        read = self._find_output(task_id, attempt, stream) or self._concurrent.find_output(task_id, attempt, stream)
+        read = self._find_output(task_id, attempt, stream) or self._concurrent.find_output(task_id, attempt)
         if read is None:
             return
         if offset < 0:
@@ -372,9 +375,6 @@ class HandlerPool:
         begin = child.outstanding.get(child.page.begun)
         if begin is not None and begin.key.fence == message.fence:
             self._on_progress([AttemptStarted(begin.key, child.page.started_s, message.own_progress)], [])
-
-    def on_printed(self, child: Child, message: Printed) -> None:
-        """Only concurrent processes send this."""
 
     def on_exit(self, child: Child) -> None:
         """A process is gone. Its current call ends, and its queued calls go to other processes."""

@@ -19,13 +19,13 @@ import signal
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator
 from types import FrameType
 from typing import NoReturn
 
 from taskd.handler.declaration import LoadProblem, progress_reports, take_progress
 from taskd.ipc.frames import READ_BYTES, framed, take_frames
 from taskd.protocol.messages import AttemptProgress
+from taskd.runner.handlers.call_reader import CallReader
 from taskd.runner.handlers.calls import CallRunner
 from taskd.runner.handlers.forks import ForkGuard
 from taskd.runner.handlers.loading import described, load_application
@@ -41,7 +41,6 @@ from taskd.runner.handlers.messages import (
     Setup,
     TakeBack,
     Taken,
-    decode_calls,
     decode_setup,
     decode_to_process,
     encode,
@@ -94,8 +93,8 @@ class HandlerProcess:
         self._prepare(setup)
         threading.Thread(target=self._watch, name="taskd-watcher", daemon=True).start()
         signal.signal(signal.SIGTERM, self._on_term)
-        for body in self._read_frames():
-            self._take_in(decode_calls(body))
+        for calls in filter(None, iter(CallReader(self._pool.stream).read, None)):
+            self._take_in(calls)
             self._is_busy = True
             if self._watcher_sleeps:
                 self._watcher_sleeps = False
@@ -136,12 +135,6 @@ class HandlerProcess:
         self._pool.send_results(framed(encode(ready)))
 
     # -- Calls ---------------------------------------------------------------------------------------------------------
-
-    def _read_frames(self) -> Iterator[bytes]:
-        received = bytearray()
-        while data := self._pool.stream.recv(READ_BYTES):
-            received += data
-            yield from take_frames(received)
 
     def _take_in(self, calls: list[Call]) -> None:
         with self._taking:

@@ -7,11 +7,10 @@ import sys
 from collections.abc import Callable
 
 from taskd.core.tasks.spec import Report, encodable
-from taskd.runner.handlers.messages import Logged
+from taskd.runner.handlers.messages import TEXT_CHARS_MAX, Logged
 from taskd.system.running_task import handler_call
 
 LINE_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
-TEXT_CHARS_MAX = 2000  # of one record in the worker's log. The task's output has the whole record.
 
 
 def lower_root_level() -> None:
@@ -20,16 +19,20 @@ def lower_root_level() -> None:
 
 
 class TaskLog(logging.Handler):
-    """A handler for the root logger. Add it after the application is loaded, or `logging.basicConfig` does nothing."""
+    """A handler for the root logger. Add it after the application is loaded, or `logging.basicConfig` does nothing.
 
-    def __init__(self, send: Callable[[Logged], None]) -> None:
+    In a shared process, stderr goes to the worker's log too. So records are not also printed there.
+    """
+
+    def __init__(self, send: Callable[[Logged], None], *, is_shared: bool = False) -> None:
         super().__init__()
         self.setFormatter(logging.Formatter(LINE_FORMAT))
         self._send = send
+        self._is_shared = is_shared
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            if not _is_printed_elsewhere(record):
+            if not (self._is_shared or _is_printed_elsewhere(record)):
                 sys.stderr.write(f"{self.format(record)}\n")
             error = record.exc_info[1] if record.exc_info else None
             text = record.getMessage() if error is None else f"{record.getMessage()} ({type(error).__name__}: {error})"

@@ -1,6 +1,6 @@
 """The output files of one attempt, from its start until its end is in the journal.
 
-The worker makes two new files for each attempt, and the shim appends to them (supervisor/output.py). So the output
+The worker makes two new files for each attempt, and the shim appends to them (supervisor/shim/output.py). So the output
 continues while the worker is restarted.
 """
 

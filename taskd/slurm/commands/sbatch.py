@@ -10,7 +10,7 @@ from taskd.client.request import Json
 from taskd.client.result_stream import wait_for_result
 from taskd.client.transport import Transport
 from taskd.errors import InvalidRequest
-from taskd.slurm import environment, submission
+from taskd.slurm import environment, job_submission
 from taskd.slurm import options as opt
 from taskd.slurm.connection import connect
 from taskd.slurm.header import read_header
@@ -37,12 +37,12 @@ def run(arguments: Sequence[str]) -> int:
     options = all_options(script.text, given, os.environ)
     task, job = job_of(script, options, os.environ)
     with connect() as transport:
-        task = submission.after_earlier_jobs(transport, task, options)
-        submission.check_machines(transport, task, COMMAND.name)
+        task = job_submission.after_earlier_jobs(transport, task, options)
+        job_submission.check_machines(transport, task, COMMAND.name)
         if options.get(opt.TEST_ONLY):
             print("sbatch: the job would be accepted")
             return 0
-        task_id, number = submission.submit(transport, task | notification_fields(options, COMMAND.name), job)
+        task_id, number = job_submission.submit(transport, task | notification_fields(options, COMMAND.name), job)
         if options.get(opt.PARSABLE):
             print(number, flush=True)
         elif not options.get(opt.QUIET):
@@ -54,7 +54,7 @@ def run(arguments: Sequence[str]) -> int:
 
 def _wait(transport: Transport, task_id: str, number: int, *, is_array: bool) -> int:
     """The exit code of the job, or the highest one of an array."""
-    code = submission.exit_code(wait_for_result(transport, task_id))
+    code = job_submission.exit_code(wait_for_result(transport, task_id))
     if not (code and is_array):
         return code
     from taskd.slurm.jobs import JobFilter, find_jobs
@@ -83,7 +83,7 @@ def all_options(script: str, given: GivenOptions, environ: Mapping[str, str]) ->
         advice = "write them as #SBATCH lines, or add --ignore-pbs"
         if "\n#SBATCH" not in script:
             raise InvalidRequest(f"the script's {foreign} lines are not supported: {advice}")
-        submission.warn(COMMAND.name, f"the script's {foreign} lines have no effect: {advice}")
+        job_submission.warn(COMMAND.name, f"the script's {foreign} lines have no effect: {advice}")
     return options
 
 
@@ -91,12 +91,12 @@ def job_of(script: JobScript, options: GivenOptions, environ: Mapping[str, str])
     """The task for the API, and its input. Raises InvalidRequest."""
     name = options.text(opt.JOB_NAME) or os.path.basename(script.path)
     program = script.path if os.path.isabs(script.path) else name
-    task = submission.task_of(options, name, [program, *script.arguments])
+    task = job_submission.task_of(options, name, [program, *script.arguments])
     if directory := options.get(opt.CHDIR):
         task["cwd"] = os.path.abspath(directory)
         if not os.path.isdir(directory):
-            submission.warn(
-                COMMAND.name, f"--chdir: {directory} does not exist here. If the worker lacks it, the job fails"
+            job_submission.warn(
+                COMMAND.name, f"--chdir: {directory} does not exist here. If no worker has it, the job fails"
             )
     output = options.text(opt.OUTPUT) or ("slurm-%A_%a.out" if opt.ARRAY in options else "slurm-%j.out")
     task["env"][OUTPUT_VARIABLE] = output
@@ -105,5 +105,5 @@ def job_of(script: JobScript, options: GivenOptions, environ: Mapping[str, str])
     task["env"][INPUT_VARIABLE] = os.devnull if source.lower() in ("", "none") else source
     export = environment.export_of(options.text(opt.EXPORT), environ)
     variables = environment.of_submitter(environ) if export.is_all else {}
-    job = submission.input_of(options, script.text, script.arguments, variables | export.variables)
+    job = job_submission.input_of(options, script.text, script.arguments, variables | export.variables)
     return task, job._replace(needs_login=not export.is_all or opt.GET_USER_ENV in options)

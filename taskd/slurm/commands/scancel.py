@@ -41,7 +41,8 @@ FILTERS = (USER, jobs.ME, ACCOUNT, QOS, STATE, NAME, PARTITION, NODELIST)
 COMMAND = Command(
     "scancel",
     "[JOB...]",
-    "Cancel the jobs that are named and that fit all options. They get TERM, and KILL 30 s later.",
+    "Cancel the jobs that are named and that fit all options. They get TERM, and KILL 30 s later. "
+    "Without JOB or --user, only your own jobs are cancelled.",
     [
         *FILTERS,
         *(SIGNAL, BATCH, FULL),
@@ -71,9 +72,10 @@ def run(arguments: Sequence[str]) -> int:
     ids = jobs.ids_in(words) if words else None
     if any(job_id.step not in ("", "batch") for job_id in ids or ()):
         raise InvalidRequest("a single step cannot be named: kill its srun in the script, or name the whole job")
+    owners = jobs.owners_of(options, USER)
     wanted = JobFilter(
         ids=ids,
-        owners=jobs.owners_of(options, USER),
+        owners=["me"] if owners is None and ids is None else owners,
         names=options.get(NAME),
         accounts=options.get(ACCOUNT),
         qualities=options.get(QOS),

@@ -16,14 +16,13 @@ from msgspec.structs import astuple
 from taskd.core.events import Loaded
 from taskd.errors import Conflict, StoreError
 from taskd.protocol.messages import CommitId, Term
-from taskd.store.base import metadata_values, node_values
+from taskd.store.base import metadata_values
 from taskd.store.postgres.queries import (
     COMMIT_ID_COLUMNS,
     EARLIER_TERMS,
     IN_USE,
     LOCK_LAST_COMMIT,
     METADATA_COLUMNS,
-    NODE_COLUMNS,
     SET_LAST_COMMIT,
     TASK_COLUMNS,
     commit_id_values,
@@ -126,7 +125,6 @@ async def _copy_state(ours: Loaded, target: Any, *, is_running: bool) -> None:
     await target.execute(SET_LAST_COMMIT, *commit_id_values(last))
     for table, columns, records in (
         ("version_vector", COMMIT_ID_COLUMNS, [commit_id_values(CommitId(term, lsn)) for term, lsn in lsns.items()]),
-        ("nodes", NODE_COLUMNS, [node_values(row) for row in ours.nodes]),
         ("metadata", METADATA_COLUMNS, [metadata_values(row) for row in ours.metadata]),
     ):
         await target.execute(f"DELETE FROM taskd.{table}")
@@ -155,14 +153,11 @@ async def move_back(copy: Path, url: str, replace: Callable[[], None]) -> int:
                 async for row in source.cursor(f"SELECT {COLUMNS} FROM taskd.tasks ORDER BY id", prefetch=5000):
                     target.execute(INSERT, tuple(row))
                     count += 1
-            nodes = list(map(node_values, loaded.nodes))
             metadata = list(map(metadata_values, loaded.metadata))
             version_vector = list(map(commit_id_values, loaded.version_vector))
             apply(
                 target,
-                Write(
-                    queries.encode_json(loaded.term), [], [], nodes, version_vector=version_vector, metadata=metadata
-                ),
+                Write(queries.encode_json(loaded.term), [], [], version_vector=version_vector, metadata=metadata),
             )
             target.execute("COMMIT")
             target.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)

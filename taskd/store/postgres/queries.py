@@ -12,8 +12,8 @@ from msgspec.structs import astuple
 
 from taskd.core.effects import Commit
 from taskd.core.tasks.spec import TaskState
-from taskd.protocol.messages import FORGOTTEN_MAX, FORGOTTEN_S, CommitId, MetadataRow, NodeRow, TaskRow, Term
-from taskd.store.base import Query, metadata_values, node_values
+from taskd.protocol.messages import CommitId, TaskRow, Term
+from taskd.store.base import Query, metadata_values
 from taskd.store.searches import COLUMNS, UNWELL
 
 # See core/tasks/arrays.py.
@@ -22,7 +22,7 @@ IS_ARRAY = "get_byte(id, 6) BETWEEN 128 AND 135"
 
 SEARCH_PARAMETERS = 3  # Every search has these: $1 and $2 are the range of ids, and $3 is a number of rows.
 
-# The columns that a commit writes, with their types. The order is that of TaskRow, `node_values` and `metadata_values`.
+# The columns that a commit writes, with their types. The order is that of TaskRow and `metadata_values`.
 COMMIT_ID_COLUMNS = {"epoch": "int8", "node_id": "int8", "boot": "int8", "lsn": "int8"}
 TASK_COLUMNS = {
     "id": "bytea",
@@ -41,23 +41,14 @@ TASK_COLUMNS = {
     "retried_as": "bytea",
     "job_number": "int8",
 }
-NODE_COLUMNS = {
-    "node_id": "int8",
-    "name": "text",
-    "roles": "text",
-    "drain_reason": "text",
-    "seen_s": "float8",
-    "has_stopped": "bool",
-    "excused_until_s": "float8",
-}
+METADATA_KEY = {"kind": "text", "owner": "text", "name": "text"}
 METADATA_COLUMNS = {
-    "kind": "text",
-    "owner": "text",
-    "name": "text",
+    **METADATA_KEY,
     "value": "bytea",
     "number": "float8",
     "changed_s": "float8",
     **COMMIT_ID_COLUMNS,
+    **{f"created_{column}": type for column, type in COMMIT_ID_COLUMNS.items()},
 }
 assert tuple(TASK_COLUMNS) == TaskRow.__struct_fields__
 
@@ -70,7 +61,7 @@ _COMMIT_PARAMETERS = (
     *COMMIT_ID_COLUMNS,
     "purged",
     *(f"tasks.{column}" for column in TASK_COLUMNS),
-    *(f"nodes.{column}" for column in NODE_COLUMNS),
+    *(f"removed.{column}" for column in METADATA_KEY),
     *(f"metadata.{column}" for column in METADATA_COLUMNS),
 )
 
@@ -81,8 +72,8 @@ def commit_values(commit: Commit, commit_id: CommitId) -> tuple[object, ...]:
         *commit_id_values(commit_id),
         commit.purged,
         *_by_column([astuple(row) for row in (*commit.inserted, *commit.updated)], TASK_COLUMNS),
-        *_by_column([node_values(row) for row in commit.nodes], NODE_COLUMNS),
-        *_by_column([metadata_values(row) for row in commit.metadata], METADATA_COLUMNS),
+        *_by_column([row.key for row in commit.metadata if row.is_removal], METADATA_KEY),
+        *_by_column([metadata_values(row) for row in commit.metadata if not row.is_removal], METADATA_COLUMNS),
     )
 
 
@@ -95,12 +86,16 @@ def _parameter(name: str) -> str:
     return f"${_COMMIT_PARAMETERS.index(name) + 1}"
 
 
+def _arrays(table: str, columns: Mapping[str, str]) -> str:
+    """The parameters of COMMIT that have the columns of some rows."""
+    return ", ".join(f"{_parameter(f'{table}.{column}')}::{type}[]" for column, type in columns.items())
+
+
 def _upsert(table: str, columns: Mapping[str, str], *, key: Sequence[str], changing: Sequence[str]) -> str:
     """The part of COMMIT that writes one table. In a row that exists, only the columns in `changing` are replaced."""
-    arrays = ", ".join(f"{_parameter(f'{table}.{column}')}::{type}[]" for column, type in columns.items())
     changes = ", ".join(f"{column} = excluded.{column}" for column in changing)
     return f"""INSERT INTO taskd.{table} ({", ".join(columns)})
-        SELECT new.* FROM fence CROSS JOIN unnest({arrays}) AS new
+        SELECT new.* FROM fence CROSS JOIN unnest({_arrays(table, columns)}) AS new
         ON CONFLICT ({", ".join(key)}) DO UPDATE SET {changes}"""
 
 
@@ -110,18 +105,14 @@ _WRITE_TASKS = _upsert(
     key=["id"],
     changing=["state", "changed_s", "finished_s", *COMMIT_ID_COLUMNS, "record", "retried_as"],
 )
-_WRITE_NODES = _upsert(
-    "nodes",
-    NODE_COLUMNS,
-    key=["node_id"],
-    changing=["name", "roles", "drain_reason", "seen_s", "has_stopped", "excused_until_s"],
-)
 _WRITE_METADATA = _upsert(
     "metadata",
     METADATA_COLUMNS,
-    key=["kind", "owner", "name"],
-    changing=["value", "number", "changed_s", *COMMIT_ID_COLUMNS],
+    key=list(METADATA_KEY),
+    changing=[column for column in METADATA_COLUMNS if column not in METADATA_KEY],
 )
+_REMOVE_METADATA = f"""DELETE FROM taskd.metadata WHERE (kind, owner, name) IN (
+    SELECT old.* FROM fence CROSS JOIN unnest({_arrays("removed", METADATA_KEY)}) AS old)"""
 
 # Nothing is written unless `fence` finds our previous commit. It waits for a scheduler that is claiming a new term.
 COMMIT = f"""WITH fence AS (
@@ -129,7 +120,7 @@ COMMIT = f"""WITH fence AS (
     WHERE epoch = {_parameter("epoch")} AND node_id = {_parameter("node_id")} AND boot = {_parameter("boot")}
         AND lsn = {_parameter("lsn")} - 1
     RETURNING 1
-), tasks AS ({_WRITE_TASKS}), nodes AS ({_WRITE_NODES}), metadata AS ({_WRITE_METADATA}), purged AS (
+), tasks AS ({_WRITE_TASKS}), metadata AS ({_WRITE_METADATA}), removed AS ({_REMOVE_METADATA}), purged AS (
     DELETE FROM taskd.tasks WHERE id = ANY ({_parameter("purged")}::bytea[]) AND EXISTS (SELECT FROM fence)
 ) SELECT EXISTS (SELECT FROM fence)"""
 
@@ -149,6 +140,8 @@ READ_HEARTBEAT = """SELECT epoch, node_id, boot, lsn, heartbeats, current_settin
 WRITE_HEARTBEAT = """WITH quick AS (SELECT set_config('synchronous_commit', 'off', true))
     UPDATE taskd.leadership SET heartbeats = heartbeats + 1 FROM quick
     WHERE epoch = $1 AND node_id = $2 AND boot = $3"""
+# Changes nothing, and fails if the database is read-only. A scheduler that starts then waits for the database.
+CHECK_WRITABLE = "DELETE FROM taskd.metadata WHERE false"
 # Like every write, this statement waits until all earlier writes are replicated.
 WAIT_FOR_REPLICAS = "UPDATE taskd.leadership SET heartbeats = heartbeats + 1"
 
@@ -167,44 +160,9 @@ def read_commit_id(row: Mapping[str, Any]) -> CommitId:
     return CommitId(Term(row["epoch"], row["node_id"], row["boot"]), row["lsn"])
 
 
-# -- Nodes and metadata ------------------------------------------------------------------------------------------------
+# -- Metadata ----------------------------------------------------------------------------------------------------------
 
-NODES = f"SELECT {', '.join(NODE_COLUMNS)} FROM taskd.nodes ORDER BY node_id"
 METADATA = f"SELECT {', '.join(METADATA_COLUMNS)} FROM taskd.metadata"
-# Removes old tombstones: see NodeRow and MetadataRow.
-PRUNE = f"""DELETE FROM taskd.nodes WHERE roles = '' AND node_id NOT IN (
-        SELECT node_id FROM taskd.nodes WHERE roles = ''
-        AND seen_s >= (SELECT max(seen_s) FROM taskd.nodes) - {FORGOTTEN_S}
-        ORDER BY seen_s DESC LIMIT {FORGOTTEN_MAX});
-    DELETE FROM taskd.metadata WHERE value = '' AND (kind <> 'mark' OR number = 'infinity')
-        AND changed_s < (SELECT max(changed_s) FROM taskd.metadata) - {FORGOTTEN_S}"""
-
-
-def read_node(row: Mapping[str, Any]) -> NodeRow:
-    """Convert a row of NODES."""
-    return NodeRow(
-        node_id=row["node_id"],
-        name=row["name"],
-        roles=tuple(row["roles"].split(",")) if row["roles"] else (),
-        drain_reason=row["drain_reason"],
-        seen_s=row["seen_s"],
-        has_stopped=row["has_stopped"],
-        excused_until_s=row["excused_until_s"],
-    )
-
-
-def read_metadata(row: Mapping[str, Any]) -> MetadataRow:
-    """Convert a row of METADATA."""
-    return MetadataRow(
-        kind=row["kind"],
-        owner=row["owner"],
-        name=row["name"],
-        value=row["value"],
-        number=row["number"],
-        changed_s=row["changed_s"],
-        commit_id=read_commit_id(row),
-    )
-
 
 # -- Tasks -------------------------------------------------------------------------------------------------------------
 

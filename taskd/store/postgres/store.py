@@ -26,7 +26,7 @@ from taskd.core.tasks.arrays import number_of
 from taskd.core.tasks.backlog import Backlog, BacklogLoader
 from taskd.errors import StoreError
 from taskd.protocol.messages import CommitId, TaskRow, Term
-from taskd.store.base import Deposed, LeaderHeartbeat, Query, StoreUnavailable
+from taskd.store.base import Deposed, LeaderHeartbeat, Query, StoreUnavailable, read_metadata
 from taskd.store.postgres import queries
 from taskd.store.postgres.connection_watch import ConnectionWatch
 from taskd.store.postgres.queries import commit_id_values, read_commit_id
@@ -173,17 +173,16 @@ class PostgresStore:
 
     async def load(self) -> Loaded:
         async with self._reading() as connection, connection.transaction():
-            await connection.execute(queries.PRUNE)
+            await connection.execute(queries.CHECK_WRITABLE)
             last = read_commit_id(await connection.fetchrow(queries.LAST_COMMIT))
             version_vector = [read_commit_id(row) for row in await connection.fetch(queries.EARLIER_TERMS)]
-            nodes = [queries.read_node(row) for row in await connection.fetch(queries.NODES)]
-            metadata = [queries.read_metadata(row) for row in await connection.fetch(queries.METADATA)]
+            metadata = [read_metadata(tuple(row)) for row in await connection.fetch(queries.METADATA)]
             newest = await connection.fetchval("SELECT id FROM taskd.tasks ORDER BY id DESC LIMIT 1")
         term = last.term if last.term.epoch else None
         if term is not None:
             version_vector.append(last)
         return Loaded(
-            term, version_vector, nodes, is_empty=not version_vector, metadata=metadata, newest_id=newest or bytes(16)
+            term, version_vector, is_empty=not version_vector, metadata=metadata, newest_id=newest or bytes(16)
         )
 
     # -- Writing -------------------------------------------------------------------------------------------------------

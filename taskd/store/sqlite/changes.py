@@ -8,7 +8,7 @@ import apsw
 
 from taskd.core.effects import Purge
 from taskd.errors import StoreError
-from taskd.protocol.messages import FORGOTTEN_MAX, FORGOTTEN_S, TaskRow
+from taskd.protocol.messages import TaskRow
 from taskd.store.searches import TOP
 from taskd.store.sqlite import wire
 from taskd.store.sqlite.queries import IS_COVERED, WITH_COVER, cover
@@ -24,14 +24,8 @@ UPDATE = f"UPDATE tasks SET {', '.join(f'{name} = ?{n}' for n, name in enumerate
 _TAKE = f"""{INSERT} ON CONFLICT (id) DO UPDATE
     SET {", ".join(f"{name} = excluded.{name}" for name in TaskRow.__struct_fields__ if name != "id")}
     WHERE (excluded.epoch, -excluded.node_id, excluded.boot, excluded.lsn) > (epoch, -node_id, boot, lsn)"""
-_NODE = "INSERT OR REPLACE INTO nodes VALUES (?, ?, ?, ?, ?, ?, ?)"
-# See NodeRow.
-_REMOVE_FORGOTTEN = f"""DELETE FROM nodes WHERE roles = '' AND node_id NOT IN (
-    SELECT node_id FROM nodes WHERE roles = '' AND seen_s >= (SELECT max(seen_s) FROM nodes) - {FORGOTTEN_S}
-    ORDER BY seen_s DESC LIMIT {FORGOTTEN_MAX})"""
-_METADATA = "INSERT OR REPLACE INTO metadata VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
-_REMOVE_DELETED = f"""DELETE FROM metadata WHERE value = x'' AND (kind != 'mark' OR number = 9e999)
-    AND changed_s < (SELECT max(changed_s) FROM metadata) - {FORGOTTEN_S}"""
+_METADATA = f"INSERT OR REPLACE INTO metadata VALUES ({', '.join('?' * 14)})"
+_REMOVE_METADATA = "DELETE FROM metadata WHERE (kind, owner, name) = (?, ?, ?)"
 _META = "INSERT OR REPLACE INTO meta VALUES (?, ?)"
 _VERSION_VECTOR = """INSERT INTO version_vector VALUES (?, ?, ?, ?)
     ON CONFLICT DO UPDATE SET lsn = excluded.lsn WHERE excluded.lsn > lsn"""
@@ -53,12 +47,10 @@ def apply(connection: apsw.Connection, write: wire.Write) -> None:
     if write.term is not None:
         execute(_META, ("term", write.term))
         execute(_NOT_RESTORED)  # This scheduler now knows a leader, or is the leader.
-    if write.nodes:
-        execute_many(_NODE, write.nodes)
-        execute(_REMOVE_FORGOTTEN)
     if write.metadata:
         execute_many(_METADATA, write.metadata)
-        execute(_REMOVE_DELETED)
+    if write.removed_metadata:
+        execute_many(_REMOVE_METADATA, write.removed_metadata)
     if write.inserted:
         execute_many(INSERT, write.inserted)
     if write.taken:

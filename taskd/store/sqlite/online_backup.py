@@ -28,7 +28,8 @@ NICE = 10  # The backup process runs at a lower priority than the daemon.
 # job numbers: a random amount, because the same backup can be restored twice.
 SKIPPED_COUNTS = range(1_000_000, 10_000_000)
 _SKIP_COUNTS = """INSERT INTO metadata
-    SELECT 'mark', '', :name, x'', :counts, 0, epoch, node_id, boot, lsn FROM version_vector WHERE true LIMIT 1
+    SELECT 'mark', '', :name, x'', :counts, 0, epoch, node_id, boot, lsn, epoch, node_id, boot, lsn
+    FROM version_vector WHERE true LIMIT 1
     ON CONFLICT DO UPDATE SET number = number + :counts"""
 READ_BYTES = 1 << 20
 DAMAGED_STATUS = 3  # The exit code if the database is damaged.
@@ -49,11 +50,19 @@ def snapshot(database: Path, target: Path) -> Snapshot:
         with contextlib.closing(open_reader(database)) as connection:
             connection.pragma("synchronous", "off")  # The caller makes the copy durable.
             connection.execute("VACUUM INTO ?", (os.fspath(target),))
+    except apsw.Error as error:
+        raise explain(error, database) from error
+    return describe(target)
+
+
+def describe(target: Path) -> Snapshot:
+    """Read a finished copy. Raises StoreError."""
+    try:
         with contextlib.closing(open_reader(target)) as connection:
             schema = connection.pragma("user_version")
             store_id = connection.execute("SELECT value FROM meta WHERE key = 'store_id'").get
     except apsw.Error as error:
-        raise explain(error, database) from error
+        raise explain(error, target) from error
     assert isinstance(schema, int), schema
     assert isinstance(store_id, bytes), store_id
     digest = hashlib.sha256()
@@ -88,7 +97,7 @@ def checkpoint(database: Path) -> None:
 
 
 def adopt(path: Path) -> None:
-    """Check the copy at `path` and give it its own identity, so that a scheduler can start from it.
+    """Check the copy at `path`, upgrade it and give it its own identity, so that a scheduler can start from it.
 
     It gets a new store id, because the original may still be in use. It contains only what existed when the copy was
     made, so its scheduler looks for others before it leads, like one with an empty disk. Raises StoreError if it is
@@ -99,13 +108,16 @@ def adopt(path: Path) -> None:
             version = connection.pragma("user_version")
             if connection.pragma("application_id") != APPLICATION_ID:
                 raise StoreError(f"{path} is a database of another program")
-            MIGRATIONS.after(version, "the database in it")
+            migrations = MIGRATIONS.after(version, "the database in it")
             problem = connection.execute("PRAGMA integrity_check(1)").get
             if problem != "ok":
                 raise StoreError(f"the database in it is damaged: {problem}")
             connection.pragma("journal_mode", "delete")  # Without a write-ahead log, the whole database is in one file.
             connection.pragma("synchronous", "full")
             with connection:
+                for migration in migrations:
+                    connection.execute(migration)
+                connection.pragma("user_version", MIGRATIONS.newest)
                 connection.execute("DELETE FROM meta WHERE key = 'writer'")
                 connection.execute("UPDATE meta SET value = ? WHERE key = 'store_id'", (secrets.token_bytes(16),))
                 connection.execute("INSERT OR REPLACE INTO meta VALUES ('restored', x'01')")

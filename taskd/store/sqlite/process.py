@@ -139,6 +139,8 @@ def serve_reads(stream: socket.socket, path: Path) -> None:
         connection = open_reader(path)
     except apsw.Error as error:
         return refuse(stream, explain(error, path))
+    with contextlib.suppress(apsw.Error):  # The next request reports the error.
+        connection.pragma("user_version")  # The first read opens the write-ahead log, which may be removed later.
 
     def answer(body: bytes) -> wire.Answer:
         try:
@@ -165,6 +167,9 @@ def serve_reads(stream: socket.socket, path: Path) -> None:
                     return wire.Ids(*queries.ended(connection, before_s, old_commits, after, limit))
                 case wire.AddUpUsage(usage_query, after):
                     return wire.Sums(queries.usage(connection, usage_query, after))
+                case wire.CopyInto(target):
+                    connection.execute("VACUUM INTO ?", (os.fsdecode(target),))
+                    return wire.Written()
         except apsw.Error as error:
             failure = explain(error, path)
             return wire.Failed(failure.message, is_damaged=isinstance(failure, DatabaseDamaged))

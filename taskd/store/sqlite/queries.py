@@ -21,8 +21,8 @@ from taskd.core.events import Loaded
 from taskd.core.tasks.arrays import ARRAY_PREFIX_BYTES, NUMBER_MAX, array_prefix, entry_id, is_array, is_entry
 from taskd.core.tasks.backlog import Backlog, BacklogLoader
 from taskd.core.tasks.spec import TaskState
-from taskd.protocol.messages import CommitId, MetadataRow, NodeRow, TaskRow, Term
-from taskd.store.base import Query
+from taskd.protocol.messages import CommitId, TaskRow, Term
+from taskd.store.base import Query, read_metadata
 from taskd.store.searches import COLUMNS, TOP, UNWELL, has_labels, in_front_of_entries, last_id_of, range_of
 from taskd.store.usage import UsageQuery, UsageSlice, add_up
 
@@ -98,19 +98,7 @@ def load(connection: apsw.Connection) -> Loaded:
             for epoch, node_id, boot, lsn in connection.execute("SELECT epoch, node_id, boot, lsn FROM version_vector")
         ]
         newest_id = connection.execute("SELECT max(id) FROM tasks").get
-        nodes = [
-            NodeRow(node_id, name, tuple(roles.split(",")) if roles else (), reason, seen_s, bool(stopped), until_s)
-            for node_id, name, roles, reason, seen_s, stopped, until_s in connection.execute(
-                "SELECT node_id, name, roles, drain_reason, seen_s, has_stopped, excused_until_s "
-                "FROM nodes ORDER BY node_id"
-            )
-        ]
-        metadata = [
-            MetadataRow(kind, owner, name, value, number, changed_s, CommitId(Term(*term), lsn))
-            for kind, owner, name, value, number, changed_s, *term, lsn in connection.execute(
-                "SELECT kind, owner, name, value, number, changed_s, epoch, node_id, boot, lsn FROM metadata"
-            )
-        ]
+        metadata = [read_metadata(values) for values in connection.execute("SELECT * FROM metadata")]
     term = _decode_term(meta["term"]) if "term" in meta else None
     purged = _decode_commit_id(meta["purged"]) if "purged" in meta else None
     has_unreplicated = meta.get("strays") == b"\x01"
@@ -119,7 +107,6 @@ def load(connection: apsw.Connection) -> Loaded:
     return Loaded(
         term,
         version_vector,
-        nodes,
         purged,
         is_empty,
         has_unreplicated=has_unreplicated,

@@ -29,7 +29,7 @@ from taskd.core.tasks.arrays import number_of
 from taskd.core.tasks.backlog import Backlog
 from taskd.errors import DatabaseDamaged, StoreError
 from taskd.protocol.messages import CommitId, Problem, TaskRow, Term
-from taskd.store.base import LeaderHeartbeat, Query, metadata_values, node_values
+from taskd.store.base import LeaderHeartbeat, Query, metadata_values
 from taskd.store.searches import newest_of, page_of
 from taskd.store.sqlite import queries, wire
 from taskd.store.sqlite.changes import CHANGING
@@ -88,6 +88,7 @@ class SQLiteStore:
         their_searches.close()
         self.store_id = identity.store_id
         self.path = path
+        self._file_ids = _file_ids(path)
         self._on_lost: Callable[[str], None] | None = None
         self._reader = reader
         self._process = process
@@ -138,7 +139,6 @@ class SQLiteStore:
             term=None if commit.term is None else _encode_json(commit.term),
             inserted=commit.inserted,
             updated=[_changing(row) for row in commit.updated],
-            nodes=[node_values(row) for row in commit.nodes],
             taken=commit.taken,
             purged=commit.purged,
             purges=commit.purges,
@@ -148,7 +148,8 @@ class SQLiteStore:
             ],
             last_purge=None if commit.last_purge is None else _encode_json(commit.last_purge),
             has_unreplicated=commit.has_unreplicated,
-            metadata=[metadata_values(row) for row in commit.metadata],
+            metadata=[metadata_values(row) for row in commit.metadata if not row.is_removal],
+            removed_metadata=[row.key for row in commit.metadata if row.is_removal],
         )
         await self._commits.ask(write)
 
@@ -349,6 +350,16 @@ class SQLiteStore:
 
     # -- Files ---------------------------------------------------------------------------------------------------------
 
+    def is_removed(self) -> bool:
+        """Whether a file of the open database was deleted, moved or replaced. Commits then still succeed, but the next
+        start would not find them. Blocks while the disk hangs. Raises OSError."""
+        return _file_ids(self.path) != self._file_ids
+
+    async def copy_into(self, target: Path) -> None:
+        """Copy the open database into an empty file, even if it was removed. Searches wait meanwhile. Raises
+        StoreError, Overloaded."""
+        await self._searches.ask(wire.CopyInto(os.fsencode(target)))
+
     def size_bytes(self) -> int:
         """Bytes on disk, including the write-ahead log. Raises StoreError."""
         total = 0
@@ -360,7 +371,7 @@ class SQLiteStore:
     def free_bytes(self) -> int:
         """Free bytes on the database's disk that we can use. Raises StoreError."""
         try:
-            found = os.statvfs(self.path)
+            found = os.statvfs(self.path.parent)
         except OSError as error:
             raise StoreError(f"{self.path}: {error.strerror}") from error
         return found.f_bavail * found.f_frsize
@@ -393,6 +404,16 @@ class SQLiteStore:
     def _report_lost(self, reason: str) -> None:
         if self._on_lost is not None and not self._is_closed:
             self._on_lost(reason)
+
+
+def _file_ids(path: Path) -> list[tuple[int, int]]:
+    """The device and the inode of the database and of its write-ahead log, as far as they exist. Raises OSError."""
+    found = []
+    for suffix in ("", "-wal"):
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+            status = os.stat(f"{path}{suffix}")
+            found.append((status.st_dev, status.st_ino))
+    return found
 
 
 def _socket_pair(undo: contextlib.ExitStack) -> tuple[socket.socket, socket.socket]:

@@ -32,7 +32,6 @@ class Write(_Value, frozen=True):
     term: bytes | None
     inserted: list[Any]
     updated: list[Any]
-    nodes: list[Any]
     taken: list[Any] = []
     purged: list[bytes] = []
     purges: list[Purge] = []
@@ -40,6 +39,7 @@ class Write(_Value, frozen=True):
     last_purge: bytes | None = None
     has_unreplicated: bool | None = None
     metadata: list[Any] = []
+    removed_metadata: list[tuple[str, str, str]] = []  # kind, owner, name
 
 
 class Scan(_Value, frozen=True):
@@ -119,6 +119,12 @@ class AddUpUsage(_Value, frozen=True):
     after: bytes
 
 
+class CopyInto(_Value, frozen=True):
+    """Copy the open database into an empty file. The answer is Written, but the copy is not durable."""
+
+    path: bytes
+
+
 class Written(_Value, frozen=True):
     """Everything is durable."""
 
@@ -183,7 +189,20 @@ class Alive(_Value, frozen=True):
 
 PING_BODY = _encoder.encode(Ping())
 
-Read = Scan | ScanIds | Count | SubmittedLast | Unfinished | Lacking | Fetch | ReadStates | AllIds | Ended | AddUpUsage
+Read = (
+    Scan
+    | ScanIds
+    | Count
+    | SubmittedLast
+    | Unfinished
+    | Lacking
+    | Fetch
+    | ReadStates
+    | AllIds
+    | Ended
+    | AddUpUsage
+    | CopyInto
+)
 Answer = Written | Rows | Waiting | Ids | Counts | States | Sums | Alive | Failed
 
 decode_write = msgspec.msgpack.Decoder(Write).decode

@@ -28,6 +28,7 @@ function draw() {
 function drawNow() {
   isDrawn = true;
   render(frame(), document.body);
+  if (!isDrawn) render(frame(), document.body); // A new panel has its width now.
   const health = live.state === "live" ? live.digest.health : "degraded";
   const trouble = health === "ok" ? "" : `⚠ ${live.state === "live" ? health : live.state}`;
   document.title = [trouble, page.title?.() ?? page.name, "taskd"].filter(Boolean).join(" · ");

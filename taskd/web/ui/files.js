@@ -1,4 +1,5 @@
-// The files that a task has returned. A file is only ever saved, or drawn by an <img>, which runs no script.
+// The files that a task has returned, or has left on its worker.
+// A file is only ever saved, or drawn by an <img>, which runs no script.
 
 import { html } from "./lib/lit.js";
 import { ask, changed, open } from "./api.js";
@@ -88,5 +89,50 @@ export class ReturnedFiles {
       <span class="calm">${size(bytes)}</span>
       <button aria-label="download ${visible(name)}" ?disabled=${isSaving} @click=${() => this.save(place, name)}>
         ${isSaving ? "getting…" : "download"}</button></li>`;
+  }
+}
+
+/** The files in the directory of a command. Only its worker knows them, so they are asked for once, and on request. */
+export class LeftFiles {
+  listing = null;
+  trouble = "";
+
+  constructor({ id, array, index, state, finished, attempts }) {
+    Object.assign(this, { id, state, finished, left: attempts.at(-1).left, shortName: shortId(array ? `${array}.${index}` : id) });
+    if (this.left || state !== "succeeded") this.list();
+  }
+
+  async list() {
+    try {
+      const [place] = (await ask("POST", "/v1/tasks/directories", { ids: [this.id] })).directories;
+      const isThere = ["kept", "in_use"].includes(place?.state);
+      this.listing = isThere ? await ask("GET", `/v1/tasks/${this.id}/directory`) : null;
+      this.trouble = isThere || !this.left?.count ? "" : this.whyMissing(place);
+    } catch (error) {
+      this.trouble = error.message;
+    }
+    changed();
+  }
+
+  whyMissing({ state, worker_name: worker }) {
+    const files = `It has left ${many(this.left.count, "file")} (${size(this.left.bytes)})`;
+    if (this.left.lost) return `${files}, which ${worker} had no room to keep.`;
+    if (state === "gone") return `${files}, which ${worker} no longer has.`;
+    return state === "forbidden" ? `${files}, which you may not list here.` : `${files} on ${worker}, which does not answer.`;
+  }
+
+  view() {
+    const { listing } = this;
+    if (this.trouble) return html`<p class="calm">${this.trouble}</p>`;
+    const again = this.finished ? "" : html`<button class="quiet" @click=${() => this.list()}>look for new files</button>`;
+    if (!listing?.count) return again && html`<p>${again}</p>`;
+    const others = listing.count - listing.files.length;
+    return html`<section class="files" aria-label="Left on the worker">
+      <div class="tools"><h2>${many(listing.count, "file")} on ${listing.worker_name}</h2> ${again}
+        <small class="right">All of them: ${command(["fetch", this.shortName, "."])}</small></div>
+      <ul tabindex="0">${listing.files.map(({ name, bytes }) => html`
+        <li><span>${visible(name)}</span><span class="calm">${size(bytes)}</span></li>`)}</ul>
+      ${others ? html`<p>and ${number(others)} more</p>` : ""}
+      </section>`;
   }
 }

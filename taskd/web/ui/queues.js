@@ -64,10 +64,7 @@ function setPaused({ name, waiting }, paused) {
   const title = `${paused ? "Pause" : "Resume"} ${name}?`;
   const text = paused ? "No more of its tasks start. Running tasks continue." : `${many(waiting, "task")} may start.`;
   return change({ title, text, action: paused ? "pause the queue" : "resume the queue" }, async () => {
-    // PUT replaces all settings, and they may have changed while the question was open.
-    const path = `/v1/queues/${encodeURIComponent(name)}`;
-    const { at_once, rate, priority } = await ask("GET", path);
-    await ask("PUT", path, { at_once, rate, priority, paused });
+    await ask("PUT", `/v1/queues/${encodeURIComponent(name)}`, { paused });
     queues.ask();
     return paused ? `${name} is paused` : `${name} starts tasks again`;
   });

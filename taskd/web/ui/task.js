@@ -2,7 +2,6 @@
 
 import { html } from "./lib/lit.js";
 import { Question, changed, glance } from "./api.js";
-import { ReturnedFiles } from "./files.js";
 import { Output } from "./output.js";
 import {
   FAILED, FINAL, PENDING, amount, bar, changeTasks, doneOf, facts, many, mayChange, notify, number, ranFor, saveFile,
@@ -19,6 +18,8 @@ let query = new URLSearchParams();
 let questions = {};
 let output = null;
 let files = null;
+let leftFiles = null;
+let fileViews = null; // files.js, which is loaded when the first command is shown
 let sweep = null; // the page of an array, which is loaded when the first array is shown
 let isOpen = false; // An answer can arrive after the user has left the page.
 
@@ -36,6 +37,7 @@ export const page = {
     if (path !== id) {
       id = path;
       questions = { task: about("?with_retries=1"), attempts: about("/attempts"), why: about("/explain"), details: about("/result") };
+      questions.handlers = new Question("/v1/handlers");
       questions.output = questions.attempts;
     }
     questions.task.ask();
@@ -69,12 +71,13 @@ function arrange() {
   const needed = questions[tab()];
   if (!isOpen || !task?.type) return;
   if (tab() === "results" && task.count) openSweep(task);
-  if (FINAL.includes(task.state) && task.fetch?.length && !task.count) openFiles(task);
+  if (task.type === "command" && task.attempts?.length) openFiles(task);
   if (!needed) return;
   if (tab() !== "output" && output) closeOutput();
   if (needed.state !== task.state) {
     needed.state = task.state;
     needed.ask(true);
+    if (task.type !== "command") questions.handlers.ask();
   } else if (tab() === "output" && !output && needed.value) openOutput();
 }
 
@@ -88,16 +91,27 @@ function openSweep(task) {
 }
 
 function openFiles(task) {
+  if (!fileViews) {
+    import("./files.js").then((loaded) => {
+      fileViews = loaded;
+      arrange();
+      changed();
+    }, notify);
+    return;
+  }
+  if (leftFiles?.id !== task.id || leftFiles.state !== task.state) leftFiles = new fileViews.LeftFiles(task);
+  if (!FINAL.includes(task.state) || !task.fetch?.length) return;
   const result = questions.details;
   if (result.state !== task.state) {
     result.state = task.state;
     result.ask(true);
-  } else if (!files && result.value?.files) files = new ReturnedFiles(task, result.value.files);
+  } else if (!files && result.value?.files) files = new fileViews.ReturnedFiles(task, result.value.files);
 }
 
 function closeFiles() {
   if (files) files.isClosed = true;
   files = null;
+  leftFiles = null;
 }
 
 function openOutput() {
@@ -128,7 +142,7 @@ function view() {
       <q ?hidden=${!task.reason || (task.count && task.state !== "cancelled")}>${short(task.reason, 160)}</q>
       <span class="right">${mayChange(task.owner) ? buttons(task, isFinal) : ""}</span></div>
     <p class="facts">${summary(task).filter(Boolean).map((fact) => html`<span>${fact}</span>`)}</p>
-    ${parameters(task)} ${trouble(questions.task)} ${files?.view()}
+    ${parameters(task)} ${trouble(questions.task)} ${files?.view()} ${leftFiles?.view()}
     ${task.type && html`<nav class="tabs" aria-label="Parts">${tabs.map((name) => html`
         <a href="#/task/${id}?tab=${name}" aria-current=${String(name === tab())}>${name}</a>`)}</nav>
       ${trouble(questions[tab()])} ${parts[tab()]?.(task)}`}`;
@@ -181,7 +195,9 @@ function outputView(task) {
     ${all.map(([it, text]) => html`<option value=${it} ?selected=${it === output[key]}>${text}</option>`)}</select>`;
   const numbers = questions.attempts.value.attempts.map((it) => [String(it.number), `attempt ${it.number}`]);
   const wrap = () => void (localStorage.wrap = output.element.classList.toggle("wrap") ? "yes" : "no");
-  const nothing = output.isEnded ? "It wrote nothing." : task.attempt ? "Nothing yet." : "It has not begun.";
+  let nothing = output.isEnded ? "It wrote nothing." : task.attempt ? "Nothing yet." : "It has not begun.";
+  if (questions.handlers.value?.handlers.some(({ type, concurrency }) => type === task.type && concurrency > 1))
+    nothing = "What calls print in a shared process is in the log of their worker.";
   return html`<div class="tools">${numbers.length > 1 ? choose("attempt", [["", "newest attempt"], ...numbers]) : ""}
       ${choose("stream", [["both", "both streams"], ["stdout", "stdout"], ["stderr", "stderr"]])}
       <button @click=${wrap}>wrap</button>

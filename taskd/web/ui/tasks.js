@@ -134,7 +134,8 @@ function selection() {
   const all = (word) => statesFor(word) && html`<button @click=${() => actOnAll(word)}>${word} all</button>`;
   return html`<div class="selection" role="region" aria-label="Selected tasks">${selected.size} selected
     ${button("retry", FINAL) || ""} ${button("cancel", UNFINISHED) || ""}
-    ${Object.keys(filter).length ? html`or all that match: ${all("retry")} ${all("cancel")}` : ""}
+    ${Object.keys(filter).length ? html`or all ${ownerToChange() === "me" ? "of yours " : ""}that match:
+      ${all("retry")} ${all("cancel")}` : ""}
     <button class="quiet" @click=${() => changed(selected.clear())}>clear</button></div>`;
 }
 
@@ -152,8 +153,10 @@ function statesFor(word) {
   return wanted.filter((state) => possible.includes(state)).join();
 }
 
+const ownerToChange = () => (live.me.is_admin && filter.owner) || "me";
+
 async function actOnAll(word) {
-  const wanted = { ...filter, state: statesFor(word), ...(!live.me.is_admin && { owner: "me" }) };
+  const wanted = { ...filter, state: statesFor(word), owner: ownerToChange() };
   const path = `/v1/tasks?${new URLSearchParams({ ...wanted, limit: COUNTED })}`;
   const found = await ask("GET", path).catch((error) => error);
   if (!found.tasks?.length) return notify(found.message ?? "There are none");

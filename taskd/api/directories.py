@@ -1,0 +1,129 @@
+"""Finds the private directories of commands on their workers, and decides who may use them.
+
+A row only says what was left when its attempt ended. Whether a directory is still there is known only to its worker.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Mapping
+from typing import Literal, NamedTuple, TypeVar
+
+import msgspec
+
+from taskd.api.service import ApiRequest, Service
+from taskd.core.tasks.arrays import is_array
+from taskd.core.tasks.spec import Attempt, LeftFiles, Outcome, TaskSpec, decode_record, decode_report, decode_spec
+from taskd.errors import Conflict, DirectoryGone, Forbidden, NotFound, Unavailable, WorkerUnreachable
+from taskd.files.directory_query import DirectoryId, DirectoryState, FileQuery, StateQuery
+from taskd.protocol.messages import TaskRow, id_text
+
+STATES_AT_ONCE = 1000
+
+Kind = TypeVar("Kind")
+KnownState = DirectoryState | Literal["unreachable"]
+
+
+class AttemptPlace(NamedTuple):
+    """An attempt of a command, and the directory that its worker may have."""
+
+    spec: TaskSpec
+    attempt: Attempt
+    directory: DirectoryId
+
+    @property
+    def left(self) -> LeftFiles | None:
+        return decode_report(self.attempt.report).left
+
+    @property
+    def shared_directory(self) -> str:
+        """Where the command has started, unless that was its private directory."""
+        spec = self.spec
+        if spec.submit_dir is not None and not decode_report(self.attempt.report).missed_submit_dir:
+            return spec.submit_dir.path
+        return spec.cwd if spec.cwd.startswith("/") else ""
+
+
+def why_forbidden(row: TaskRow, request: ApiRequest) -> str:
+    """Why the caller may not act as the user of this task; empty if they may. Administrators have no such right."""
+    if row.owner != request.caller.user:
+        return f"the task belongs to {row.owner}, and only its owner may enter it or use its directory"
+    if request.origin == "worker" and decode_spec(row.spec).origin != "worker":
+        return "the task was submitted on a machine with a scheduler: use it from such a machine"
+    return ""
+
+
+def check_own_command(row: TaskRow, request: ApiRequest) -> None:
+    """Raises Forbidden, and Conflict unless this is a single command."""
+    if why := why_forbidden(row, request):
+        raise Forbidden(why)
+    if row.type != "command":
+        raise Conflict("only a command has a directory and can be entered, because other tasks share their processes")
+    if is_array(row.id):
+        raise Conflict(f"this is an array: name one of its tasks, such as {id_text(row.id)[-8:]}.1")
+
+
+def places_of(row: TaskRow) -> list[AttemptPlace]:
+    """The attempts of a command that may have started. The one that counts is the last."""
+    if row.type != "command":
+        return []
+    spec = decode_spec(row.spec)
+    borrowed = spec.exec_of.fence if spec.exec_of is not None else ""
+    return [
+        AttemptPlace(spec, attempt, DirectoryId(spec.owner, spec.origin, borrowed or attempt.key(row.id).fence))
+        for attempt in decode_record(row.record).attempts
+        if attempt.may_have_begun
+    ]
+
+
+def gone_error(place: AttemptPlace, service: Service) -> DirectoryGone:
+    """Why a worker does not have this directory, as far as that is known."""
+    worker = service.cluster.node_name(place.attempt.worker)
+    left = place.left
+    if left is not None and left.is_lost:
+        return DirectoryGone(f"{worker} had no room to keep the directory of the task")
+    if left is not None:
+        return DirectoryGone(f"the directory of the task is no longer on {worker}")
+    if place.attempt.outcome is Outcome.SPAWN_FAILED:
+        return DirectoryGone(f"the command of the task could not be started on {worker}, so it has left no files")
+    if place.shared_directory and place.attempt.outcome is not Outcome.LOST:
+        return DirectoryGone(
+            f"the task has no private directory: its files are in {place.shared_directory} on {worker}"
+        )
+    if place.attempt.outcome is None:
+        return DirectoryGone(f"the command of the task has not started yet on {worker}")
+    if place.attempt.outcome is Outcome.OK:
+        return DirectoryGone(f"the task has left no files on {worker}")
+    return DirectoryGone(f"{worker} has no directory of the task")
+
+
+async def states_of(
+    directories: Mapping[DirectoryId, int], service: Service, *, removes: bool = False
+) -> dict[DirectoryId, KnownState]:
+    """Ask all workers at once. `directories` maps to their node ids. See StateQuery for `removes`."""
+    states: dict[DirectoryId, KnownState] = dict.fromkeys(directories, "unreachable")
+    by_worker = defaultdict[int, list[DirectoryId]](list)
+    for directory, worker in directories.items():
+        by_worker[worker].append(directory)
+
+    async def ask(worker: int, wanted: list[DirectoryId]) -> None:
+        for start in range(0, len(wanted), STATES_AT_ONCE):
+            part = wanted[start : start + STATES_AT_ONCE]
+            try:
+                found = await ask_worker(worker, StateQuery(part, removes), list[DirectoryState], service)
+            except (WorkerUnreachable, NotFound):
+                return
+            states.update(zip(part, found, strict=False))
+
+    await asyncio.gather(*(ask(worker, wanted) for worker, wanted in by_worker.items()))
+    return states
+
+
+async def ask_worker(worker: int, query: StateQuery | FileQuery, kind: type[Kind], service: Service) -> Kind:
+    """The answer of a worker. Raises NotFound if it lacks the directory of a FileQuery, and WorkerUnreachable."""
+    try:
+        return msgspec.msgpack.decode(await service.tasks.ask_directories(worker, query), type=kind)
+    except (Unavailable, ValueError, RecursionError) as error:
+        name = service.cluster.node_name(worker)
+        raise WorkerUnreachable(f"the directory of the task is on {name}, and cannot be read: {error}") from None

@@ -1,0 +1,111 @@
+"""Deletes the kept directories and the returned files of a user's finished tasks. The tasks themselves stay."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+
+import msgspec
+from msgspec.structs import replace
+
+from taskd.api.array_results import Chains
+from taskd.api.bodies import answer, decode
+from taskd.api.directories import places_of, states_of, why_forbidden
+from taskd.api.selection import ROWS_AT_ONCE, find_states, scan_pages, selected
+from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.core.tasks.arrays import is_array
+from taskd.core.tasks.spec import FINAL, Outcome, TaskState, decode_report, decode_spec
+from taskd.errors import Conflict, Forbidden
+from taskd.files.directory_query import DirectoryId
+from taskd.protocol.messages import TaskRow, id_text
+from taskd.schema.directories import Cleaned
+from taskd.schema.tasks import Selection
+from taskd.store.base import Query
+
+_selection = msgspec.json.Decoder(Selection)
+
+
+async def clean(request: ApiRequest, service: Service) -> ApiResponse:
+    """Clean the selected tasks. A sweep stands for all its entries and retries."""
+    selection = decode(_selection, request.body)
+    needed, entered = await _needs_of_unfinished(request.caller.user, service)
+    directories: dict[DirectoryId, int] = {}  # the worker of each
+    archives: dict[str, float] = {}  # when the task of each has ended
+    given_up: set[bytes] = set()
+    async for row in _finished_tasks(selection, request, service):
+        for place in places_of(row):
+            report = decode_report(place.attempt.report)
+            is_own = place.directory.fence == place.attempt.key(row.id).fence
+            if is_own and (report.left is not None or place.attempt.outcome is not Outcome.OK):
+                directories[place.directory] = place.attempt.worker
+            if report.files is not None and report.files.data is None:
+                archives[report.files.name] = max(row.finished_s, archives.get(report.files.name, 0.0))
+                is_array_needed = place.spec.entry is not None and place.spec.entry.array in needed
+                if row.id not in needed and not is_array_needed:
+                    given_up.add(row.id)
+    unneeded = {directory: worker for directory, worker in directories.items() if directory.fence not in entered}
+    states = dict.fromkeys(directories, "in_use") | await states_of(unneeded, service, removes=True)
+    freed_bytes, staying = await service.node.delete_results(request.caller.user, archives, given_up)
+    counts = Counter(states.values())
+    silent = {directories[directory] for directory, state in states.items() if state == "unreachable"}
+    names = sorted(map(service.cluster.node_name, silent))
+    did = f"deleted {counts['kept']} directories, and {freed_bytes} bytes of returned files"
+    return answer(Cleaned(counts["kept"], freed_bytes, counts["in_use"] + staying, names), did=did)
+
+
+async def _finished_tasks(selection: Selection, request: ApiRequest, service: Service) -> AsyncIterator[TaskRow]:
+    """Raises Forbidden, and Conflict for a task that is named and has not ended."""
+    chains = Chains(service)
+    arrays: dict[bytes, None] = {}
+    async with aclosing(selected(selection, TaskState if selection.ids else FINAL, request, service)) as batches:
+        async for rows in batches:
+            for row in rows:
+                if why := why_forbidden(row, request):
+                    raise Forbidden(why)
+                if is_array(row.id):
+                    arrays |= dict.fromkeys(link.id for link in await chains.of(row.id))
+                elif row.state in FINAL:
+                    yield row
+                else:
+                    raise Conflict(f"task {id_text(row.id)} has not ended")
+    # A sweep has failed if one entry has. So `--state failed` must not take the results of the others.
+    states = FINAL.intersection(find_states(selection.states, "states") or FINAL)
+    if not states:
+        return
+    for array in arrays:
+        async for row in _scan(Query(states=tuple(states), array=array), service):
+            if not why_forbidden(row, request):
+                yield row
+
+
+async def _needs_of_unfinished(owner: str, service: Service) -> tuple[set[bytes], set[str]]:
+    """What the unfinished tasks of an owner will read.
+
+    Returns:
+        The tasks and arrays whose returned files they get, by `after_files` or `resume`. And the fencing tokens of the
+        directories in which they start, by `taskd exec`.
+    """
+    entered: set[str] = set()
+    pending: set[bytes] = set()
+    async for row in _scan(Query(states=tuple(set(TaskState) - FINAL), owners=(owner,), types=("command",)), service):
+        spec = decode_spec(row.spec)
+        if spec.exec_of is not None:
+            entered.add(spec.exec_of.fence)
+        if spec.files is not None and spec.files.after_files:
+            pending.update(condition.id for condition in spec.after)
+        if spec.files is not None and spec.files.resume:
+            pending.add(spec.retry_of)
+    sources = {b""}
+    while pending := pending - sources:
+        part = [pending.pop() for _ in range(min(len(pending), ROWS_AT_ONCE))]
+        sources.update(part)
+        for row in await service.tasks.rows(part):
+            pending.update((decode_spec(row.spec).retry_of, row.retried_as or b""))
+    return sources, entered
+
+
+async def _scan(query: Query, service: Service) -> AsyncIterator[TaskRow]:
+    async for rows in scan_pages(replace(query, limit=ROWS_AT_ONCE), service):
+        for row in rows:
+            yield row

@@ -1,0 +1,98 @@
+"""Lists and packs the files in the private directory of a command, while it runs and after its end."""
+
+from __future__ import annotations
+
+import secrets
+
+import msgspec
+
+from taskd.api.bodies import answer, decode
+from taskd.api.directories import ask_worker, check_own_command, gone_error, places_of, states_of, why_forbidden
+from taskd.api.endpoints.output import ATTEMPT
+from taskd.api.selection import find_ids, find_row
+from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.core.tasks.spec import FilesSpec
+from taskd.errors import DirectoryGone, InvalidRequest, NotFound, TooLarge
+from taskd.files.directory_query import FileQuery, FoundFiles
+from taskd.files.patterns import expand_braces
+from taskd.protocol.messages import id_text
+from taskd.schema.directories import (
+    LOCATED_MAX,
+    Directories,
+    DirectoriesRequest,
+    DirectoryListing,
+    DirectoryView,
+    ListedFile,
+    PackedFiles,
+    PackRequest,
+)
+
+_pack_request = msgspec.json.Decoder(PackRequest)
+_directories_request = msgspec.json.Decoder(DirectoriesRequest)
+
+
+async def list_files(request: ApiRequest, service: Service) -> ApiResponse:
+    """The files that a command has left so far."""
+    worker, found = await _find_files(request, service)
+    files = [ListedFile(name, size_bytes) for name, size_bytes in found.largest]
+    return answer(DirectoryListing(worker, found.count, found.size_bytes, files))
+
+
+async def pack_files(request: ApiRequest, service: Service) -> ApiResponse:
+    """Let the worker pack the files that match. Only a small archive passes through the leader's daemon."""
+    patterns = decode(_pack_request, request.body).patterns
+    for pattern in expand_braces(patterns):
+        if pattern.startswith("/"):
+            raise InvalidRequest(f"{pattern!r} is not below the directory of the task", field="patterns")
+    stream = secrets.token_hex(16)
+    _, found = await _find_files(request, service, patterns, stream)
+    named_stream = stream if found.is_streamed else None
+    return answer(
+        PackedFiles(
+            found.count, found.size_bytes, found.unmatched, found.warnings, found.data, named_stream, found.sent
+        )
+    )
+
+
+async def read_stream(request: ApiRequest, service: Service) -> ApiResponse:
+    """The archive that `pack_files` has announced. The name of the stream is the permission."""
+    return await service.node.read_stream(request.caller, request.argument)
+
+
+async def locate(request: ApiRequest, service: Service) -> ApiResponse:
+    """Which of these tasks still have their directory."""
+    ids = await find_ids(decode(_directories_request, request.body).ids, request, service)
+    if len(ids) > LOCATED_MAX:
+        raise TooLarge(f"one request takes at most {LOCATED_MAX} tasks", field="ids")
+    rows = await service.tasks.rows(ids)
+    places = {row.id: found[-1] for row in rows if (found := places_of(row))}
+    allowed = [places[row.id] for row in rows if row.id in places and not why_forbidden(row, request)]
+    states = await states_of({place.directory: place.attempt.worker for place in allowed}, service)
+    views = [
+        DirectoryView(
+            id_text(task), service.cluster.node_name(it.attempt.worker), states.get(it.directory, "forbidden")
+        )
+        for task, it in places.items()
+    ]
+    return answer(Directories(views))
+
+
+async def _find_files(
+    request: ApiRequest, service: Service, patterns: tuple[str, ...] = (), stream: str = ""
+) -> tuple[str, FoundFiles]:
+    """The name of the task's worker, and its answer. Raises TaskdError."""
+    number = ATTEMPT.read(request.query)
+    row = await find_row(request, service)
+    check_own_command(row, request)
+    places = [place for place in places_of(row) if not number or place.attempt.number == number]
+    if not places:
+        raise DirectoryGone(f"attempt {number} of the task has not started" if number else "the task has not started")
+    place = places[-1]
+    files = place.spec.files or FilesSpec()
+    start = files.project.directory if files.project is not None else ""
+    query = FileQuery(place.directory, start, tuple(files.data), patterns, stream)
+    try:
+        found = await ask_worker(place.attempt.worker, query, FoundFiles, service)
+    except NotFound:
+        raise gone_error(place, service) from None
+    return service.cluster.node_name(place.attempt.worker), found

@@ -1,0 +1,111 @@
+"""`taskd exec` for a command that has ended: a new task on the same worker, among the files that it has left."""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import asdict, replace
+
+from taskd.api import bodies
+from taskd.api.directories import AttemptPlace, ask_worker, check_own_command, gone_error, places_of
+from taskd.api.endpoints.streams import check_allows_exec
+from taskd.api.ids import RequestIds
+from taskd.api.selection import find_row
+from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.api.submit.files import constraints_of
+from taskd.api.submit.idempotency import count_known
+from taskd.api.submit.validate import new_tasks
+from taskd.core.events import NewTask
+from taskd.core.tasks.bounds import check_spec_size
+from taskd.core.tasks.job_numbers import SLURM_JOB
+from taskd.core.tasks.spec import FINAL, Condition, ExecTarget, FilesSpec, TaskSpec, TaskState, encode
+from taskd.errors import Conflict, WorkerUnreachable
+from taskd.files.directory_query import DirectoryState, StateQuery
+from taskd.protocol.messages import id_text
+from taskd.schema.directories import ExecAccepted, ExecRequest
+
+ANY_SHELL = ("sh", "-c", "command -v bash >/dev/null && exec bash || exec sh")
+
+_exec_request = msgspec.json.Decoder(ExecRequest)
+
+
+async def exec_after_end(request: ApiRequest, service: Service) -> ApiResponse:
+    """Submit the new task. It is not a retry, so nothing changes for the old task or for those that wait for it."""
+    plain = await _as_plain_task(request, service)
+    row = await find_row(request, service)
+    check_own_command(row, request)
+    if row.state not in FINAL:
+        raise Conflict(f"the task has not ended: it is {TaskState(row.state).word}")
+    if not (places := places_of(row)):
+        raise Conflict("the task has ended before it got to a worker")
+    place = places[-1]
+    fence = await _kept_directory(place, service)
+    worker = next((node for node in service.cluster.nodes() if node.node_id == place.attempt.worker), None)
+    if worker is None:
+        raise WorkerUnreachable("the worker of the task is not connected")
+    check_allows_exec(worker)
+    original = place.spec.exec_of.task if place.spec.exec_of is not None else row.id
+    spec = _like(place, plain.spec, ExecTarget(original, fence), worker.labels.get("node", worker.name))
+    spec = replace(spec, after=await _conditions_for_inputs(place.spec, service))
+    task = NewTask(plain.id, spec, encode(spec))
+    check_spec_size(spec, task.spec_bytes)
+    receipt = await service.tasks.submit([task])
+    existing = await count_known([task], service) if receipt.known else 0
+    has_new_directory = not (fence or place.shared_directory)
+    accepted = ExecAccepted([id_text(task.id)], receipt.durability, existing, worker.name, has_new_directory)
+    return bodies.answer(accepted, did=f"submitted {id_text(task.id)} in the directory of {id_text(row.id)}")
+
+
+async def _as_plain_task(request: ApiRequest, service: Service) -> NewTask:
+    """The request, checked like any submission."""
+    wanted = bodies.decode(_exec_request, request.body)
+    fields = {"argv": ANY_SHELL, "on_lost": "fail"} | {name: value for name, value in asdict(wanted).items() if value}
+    ids = RequestIds(request.first_id, service.node.now_s())
+    (task,) = await new_tasks(replace(request, body=bodies.encode(fields)), service, ids.id)
+    return task
+
+
+async def _kept_directory(place: AttemptPlace, service: Service) -> str:
+    """The value for `ExecTarget.fence`. Raises DirectoryGone if files have gone with the directory."""
+    states = await ask_worker(place.attempt.worker, StateQuery([place.directory]), list[DirectoryState], service)
+    if states != ["gone"]:
+        return place.directory.fence
+    is_borrowed = place.spec.exec_of is not None and place.spec.exec_of.fence
+    if is_borrowed or (place.left is not None and place.left.count):
+        raise gone_error(place, service)
+    return ""
+
+
+def _like(place: AttemptPlace, plain: TaskSpec, target: ExecTarget, node: str) -> TaskSpec:
+    """The command of `plain`, with the variables, resources, packages and data of the old attempt."""
+    old = place.spec
+    files = plain.files
+    if old.files is not None:
+        files = replace(old.files, fetch=(), resume=False, input=(plain.files or FilesSpec()).input)
+        if target.fence:
+            files = replace(files, send=(), own=(), after_files=False)
+    constraints = (f"node={node}", *plain.constraints, *(constraints_of(files) if files is not None else ()))
+    return replace(
+        plain,
+        exec_of=target,
+        name=old.name if old.exec_of is not None else f"exec {old.name[:200] or id_text(target.task)[-8:]}",
+        origin=old.origin,  # The directory belongs to the system user for this origin.
+        queue=old.queue,
+        priority=old.priority,
+        limits=old.limits,
+        resources=old.resources,
+        exclusive=old.exclusive,
+        constraints=tuple(dict.fromkeys(constraints)),
+        env=old.env | (old.entry.variables() if old.entry is not None else {}),
+        secrets=old.secrets,
+        software=old.software if old.software != SLURM_JOB else "",
+        umask=old.umask,
+        cwd=old.cwd,
+        submit_dir=old.submit_dir if place.shared_directory else None,
+        files=files,
+    )
+
+
+async def _conditions_for_inputs(old: TaskSpec, service: Service) -> tuple[Condition, ...]:
+    """Conditions that already hold, and give the new task the same TASKD_INPUTS. Purged tasks are left out."""
+    states = await service.tasks.states([condition.id for condition in old.after]) if old.after else {}
+    return tuple(replace(it, allows_failure=True, allows_success=True) for it in old.after if it.id in states)

@@ -1,0 +1,65 @@
+"""Notices that a process keeps failing requests, whatever the reason is.
+
+See docs/decisions/0110-failed-requests-are-a-problem.md.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from time import monotonic
+from typing import NamedTuple
+
+from taskd.errors import NoLeader, Overloaded, Stopping, TaskdError
+from taskd.protocol.messages import Problem
+
+IN_A_ROW = 3
+LISTED_S = 45.0  # After the last failure. Without more requests, nothing else would show that the cause is gone.
+CONNECTIONS = "new connections"  # the kind of request for a connection that cannot be accepted
+
+
+class _Failure(NamedTuple):
+    reason: str
+    at: float  # monotonic
+
+
+class FailedRequests:
+    """Counts the failures in a row for each kind of request. The kinds are fixed texts, never a client's words.
+
+    Args:
+        process: The process that answers, for people.
+    """
+
+    def __init__(self, process: str = "the daemon") -> None:
+        self._process = process
+        self._counts: Counter[str] = Counter()
+        self._last: dict[str, _Failure] = {}
+
+    def succeeded(self, kind: str) -> None:
+        self._counts.pop(kind, None)
+
+    def failed(self, kind: str, error: TaskdError) -> None:
+        """Count this error if this process has caused it. Any other error shows nothing about this process."""
+        if is_own_fault(error):
+            self._counts[kind] += 1
+            self._last[kind] = _Failure(error.message, monotonic())
+
+    def problems(self) -> list[Problem]:
+        """One problem for all kinds that fail. The reason may name a user's task or file, so it is private."""
+        since = monotonic() - LISTED_S
+        kinds = sorted(
+            kind for kind, count in self._counts.items() if count >= IN_A_ROW and self._last[kind].at > since
+        )
+        if not kinds:
+            return []
+        text = f"{self._process} has failed {IN_A_ROW} or more requests in a row ({', '.join(kinds)})"
+        advice = "remove the cause. Administrators see the last error here; for more, there: journalctl -u 'taskd*'"
+        reason = max((self._last[kind] for kind in kinds), key=lambda failure: failure.at).reason
+        return [Problem("failed_requests", text, advice, subject=self._process, detail=reason)]
+
+
+def is_own_fault(error: TaskdError) -> bool:
+    """Whether the process that raises this error is its cause. That is so unless the error says otherwise: by its
+    status for a wrong request, or by the details `owner` for a full share and `node` for a fault of another node."""
+    if isinstance(error, NoLeader | Stopping) or "owner" in error.details or "node" in error.details:
+        return False
+    return error.status >= 500 or isinstance(error, Overloaded)

@@ -1,0 +1,45 @@
+"""taskd clean: delete the kept directories and the returned files of finished tasks."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from taskd.cli.output import clean, print_json, size_text, warn
+from taskd.cli.selection import filters, ids_argument, selection
+from taskd.cli.session import Session, pass_session
+from taskd.client import endpoints
+from taskd.schema.directories import Cleaned
+
+
+@click.command(
+    "clean",
+    epilog="""\b
+Examples:
+  taskd clean last
+  taskd clean grid.1-20
+  taskd clean --owner me
+
+\b
+A sweep stands for its finished tasks, with all retries. The tasks stay in the
+list, with their results, their output, and returned files of a few KiB.
+The exit code is 1 if a worker does not answer.""",
+)
+@ids_argument()
+@filters
+@click.option("--json", "as_json", is_flag=True, help="Print what was deleted as JSON.")
+@pass_session
+def clean_tasks(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], as_json: bool) -> int:
+    """Delete the files of your finished tasks: their directories on the workers, and the files of --fetch."""
+    cleaned = session.read(endpoints.clean(selection(ids, filters)), Cleaned)
+    if as_json:
+        print_json(cleaned)
+    else:
+        directories = "1 directory" if cleaned.directories == 1 else f"{cleaned.directories:,} directories"
+        in_use = f"; kept {cleaned.in_use:,} that other tasks still use" if cleaned.in_use else ""
+        returned = f", and {size_text(cleaned.returned_bytes)} of returned files" if cleaned.returned_bytes else ""
+        click.echo(f"deleted {directories}{returned}{in_use}")
+    if cleaned.unreachable:
+        warn(clean(f"no answer from {', '.join(cleaned.unreachable)}, so the directories there are not deleted"))
+    return int(bool(cleaned.unreachable))

@@ -1,0 +1,420 @@
+"""The way from the options of submit and run to the JSON of tasks."""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+import re
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import click
+
+from taskd.cli.files import FILE_OPTIONS, MissingFile, check_command, hint_at_missing, open_input
+from taskd.cli.grouped_help import TaskOption
+from taskd.cli.output import clean, note, warn
+from taskd.cli.parameters import (
+    AMOUNT,
+    BACKOFF,
+    DURATION,
+    INSTANT,
+    PAIR,
+    QUANTITY,
+    SECRET,
+    SIZE,
+    VARIABLE,
+    count,
+    without_conflicts,
+)
+from taskd.cli.session import Session
+from taskd.client import endpoints
+from taskd.client.directory import current_directory, current_umask
+from taskd.client.errors import ApiError
+from taskd.client.ids import new_id
+from taskd.client.request import HttpRequest, Json
+from taskd.client.windows import IS_WINDOWS, worker_path
+from taskd.errors import ConfigError
+from taskd.formats.limits import RETRIES_MAX
+from taskd.formats.urls import without_password
+from taskd.system.running_task import parent_field
+
+if TYPE_CHECKING:
+    from taskd.client.files.fetched_files import FetchedFiles
+    from taskd.client.files.placement import Destination
+    from taskd.client.files.task_files import TaskFiles
+    from taskd.client.project.notes import ProjectNotes
+
+Function = Callable[..., Any]
+
+
+class PreparedWork(NamedTuple):
+    """One submission, ready to be sent."""
+
+    tasks: Iterable[Json]  # as the API takes them. Those of --from-json can be read only once.
+    files: TaskFiles | None = None  # uploads the archives that the tasks name
+    destination: Destination | None = None  # for the files of --fetch
+    missing: Sequence[MissingFile] = ()
+    notes: Sequence[ProjectNotes] = ()
+    is_list: bool = False  # The tasks come from a file.
+    names: Sequence[str] = ()  # of the tasks of a TOML file
+    run: str = ""  # the label of the tasks of a TOML file
+
+    @property
+    def task(self) -> Json:
+        """The task of the command line."""
+        (task,) = self.tasks
+        return task
+
+    def submit(self, session: Session, call: HttpRequest) -> Any:
+        """Like `Session.ask`, for a request with these tasks. Sends the files that the leader lacks."""
+        return session.ask(call) if self.files is None else json.loads(self.files.submit(call))
+
+    def explain_failure(self, reason: str) -> None:
+        """Print what the tasks lack on their workers, as far as that may be the cause of this failure."""
+        hint_at_missing(self.missing, reason)
+        if self.notes:
+            from taskd.cli.sending import repeat_notes
+
+            repeat_notes(self.notes, reason)
+
+    def start_fetching(self, *, is_single: bool) -> FetchedFiles | None:
+        """A writer for the files of --fetch; None without that option."""
+        if self.files is None or self.destination is None:
+            return None
+        from taskd.client.files.fetched_files import FetchedFiles
+
+        return FetchedFiles(self.files, self.destination, is_single=is_single)
+
+
+def _option(*names: str, **settings: Any) -> Callable[[str], Callable[[Function], Function]]:
+    """Like `click.option`, for an option that gets its group later."""
+    return lambda group: click.option(*names, cls=TaskOption, group=group, **settings)
+
+
+# The options of a task, by their groups in the help. Each sets the field of the API that has its name. None has a
+# default, because the daemon knows the defaults.
+_OPTIONS = {
+    "Files and variables": (
+        _option("--project", is_flag=True, default=None, help="Send this project, and install its Python packages."),
+        _option(
+            "--send",
+            multiple=True,
+            metavar="PATH",
+            help="Send a file or directory, under the same path; {NAME}: one for each task.",
+        ),
+        _option("--data", multiple=True, metavar="PATH", help="Send large input that is only read, once per machine."),
+        _option(
+            "--fetch",
+            multiple=True,
+            metavar="PATTERN",
+            help="Get files back, such as 'out/*.csv'. Links become copies.",
+        ),
+        _option("--input", metavar="FILE", help="Standard input of the command; - for that of this command."),
+        _option("--cwd", metavar="DIR", help="Working directory on the worker. Default: yours or a new one."),
+        _option(
+            "-e",
+            "--env",
+            multiple=True,
+            type=VARIABLE,
+            help="Set an environment variable; KEY alone copies yours. For passwords use --secret.",
+        ),
+        _option(
+            "--secret",
+            "secrets",
+            multiple=True,
+            type=SECRET,
+            help="Pass a secret that the worker has: VARIABLE=NAME, or NAME.",
+        ),
+    ),
+    "Where": (
+        _option("--cpus", type=QUANTITY, metavar="N", help="CPUs to reserve."),
+        _option("--memory", type=SIZE, metavar="SIZE", help="Memory to reserve, such as 2GiB."),
+        _option("--gpus", type=QUANTITY, metavar="N", help="GPUs to reserve: 1, 2, or a part of one."),
+        _option("--resource", "resources", multiple=True, type=AMOUNT, help="Another resource to reserve."),
+        _option("--exclusive", is_flag=True, default=None, help="Run alone on a worker, with all its CPUs and GPUs."),
+        _option("--software", metavar="NAME", help="Run the command with software that the worker has: conda, …"),
+        _option(
+            "--constraint",
+            "constraints",
+            multiple=True,
+            metavar="TEXT",
+            help="Labels that the worker must have: distro=debian, arch!=arm64.",
+        ),
+    ),
+    "When": (
+        _option(
+            "--after",
+            multiple=True,
+            metavar="ID",
+            help="Wait until this task has succeeded; any:ID: has ended; failed:ID: has not succeeded.",
+        ),
+        _option(
+            "--after-files",
+            is_flag=True,
+            default=None,
+            help="Put the files that those tasks have returned into inputs/.",
+        ),
+        _option("--queue", metavar="NAME", help="The queue that the task belongs to."),
+        _option(
+            "--limit",
+            "limits",
+            multiple=True,
+            metavar="NAME:N",
+            help="Start only while fewer than N tasks that name NAME run. With own/NAME, only your tasks count.",
+        ),
+        _option("--priority", type=int, metavar="N", help="Of your tasks, higher ones start first; default 0."),
+        _option("--delay", type=DURATION, metavar="TIME", help="Start after this time at the earliest."),
+        _option("--at", type=INSTANT, metavar="WHEN", help='Start at this time: 03:00, "tomorrow 09:00", ISO 8601.'),
+        _option("--deadline", type=DURATION, metavar="TIME", help="Give up if it has not started in this time."),
+    ),
+    "When it fails": (
+        _option("--timeout", type=DURATION, metavar="TIME", help="Stop the task if it runs longer, such as 90m."),
+        _option(
+            "--grace",
+            type=DURATION,
+            metavar="TIME",
+            help="Time between TERM and KILL when it is stopped: 5s, at most 1h.",
+        ),
+        _option("--retries", type=count(RETRIES_MAX), metavar="N", help="Try again up to N times if it fails."),
+        _option(
+            "--resume", is_flag=True, default=None, help="Start each retry with the files that --fetch got back last."
+        ),
+        _option(
+            "--backoff", type=BACKOFF, metavar="TIME", help="Time before a retry: 5s, or initial=1s,factor=2,max=5m."
+        ),
+        _option(
+            "--on-lost", type=click.Choice(["retry", "fail"]), help="If its worker is lost: run it again, or fail."
+        ),
+    ),
+    "To find it again": (
+        _option("--name", help="A name for the task, shown in lists."),
+        _option(
+            "-l",
+            "--label",
+            "labels",
+            multiple=True,
+            type=PAIR,
+            callback=without_conflicts,
+            help="A label to find the task by.",
+        ),
+        _option(
+            "--notify", is_flag=True, default=None, help="Send a message at the end; for a schedule, if a run fails."
+        ),
+    ),
+}
+PAST_S_MIN = 60.0
+SECRET_NAME_ENDS = ("PASSWORD", "PASSWD", "SECRET", "TOKEN", "API_KEY", "ACCESS_KEY", "SECRET_KEY")
+# Fields whose option has another name. Only some commands have these options.
+_FLAGS = {
+    "argv": "CMD",
+    "type": "--type",
+    "http": "--http",
+    "http.method": "--http-method",
+    "http.headers": "--http-header",
+    "array.numbers": "--array",
+    "array.names": "--each",
+    "array.packed": "--each or --each-line",
+    "array.at_once": "--at-once",
+    "array.max_failures": "--max-failures",
+    "input_file": "--input",
+    "send_each": "--send",
+    "entry_archives": "--send",
+}
+
+
+def task_options(function: Function) -> Function:
+    """Add all options of a task. The command gets them as `options`, with the names of the API."""
+
+    @functools.wraps(function)
+    def command(*args: Any, **given: Any) -> Any:
+        return function(*args, options=_fields(given), **given)
+
+    wrapped: Function = command
+    for group, options in reversed(_OPTIONS.items()):
+        for option in reversed(options):
+            wrapped = option(group)(wrapped)
+    return wrapped
+
+
+def _fields(given: Json) -> Json:
+    """Remove the options of a task from `given`, and return them as fields of the API."""
+    options = [param for param in click.get_current_context().command.params if isinstance(param, TaskOption)]
+    fields = {option.name: given.pop(option.name) for option in options if option.name}
+    fields["fetch"] = tuple(worker_path(pattern, "--fetch") for pattern in fields["fetch"])
+    if any("*" in path and not os.path.exists(path) for path in fields["send"]):
+        raise click.UsageError("--send takes one file or directory, not a pattern: repeat it, or send the directory")
+    if fields["cwd"] and IS_WINDOWS:
+        fields["cwd"] = worker_path(fields["cwd"], "--cwd")
+    elif fields["cwd"] and not any(fields[name] for name in FILE_OPTIONS):  # With files, it is relative to them.
+        fields["cwd"] = os.path.abspath(fields["cwd"])
+    fields = with_address(fields)
+    _suggest_secrets(dict(fields["env"]))
+    _warn_of_no_effect(fields, is_command=not given.get("task_type"))
+    fields["submit_dir"] = current_directory()
+    fields["umask"] = current_umask()
+    fields.update(parent_field())
+    pairs = ("env", "resources", "secrets", "labels")
+    return {name: dict(value) if name in pairs else value for name, value in fields.items() if value not in (None, ())}
+
+
+def _warn_of_no_effect(fields: Json, *, is_command: bool) -> None:
+    if fields["backoff"] is not None and is_command and not fields["retries"]:
+        warn("--backoff has no effect without --retries")
+    if fields["name"] == "last":
+        warn("other commands take `last` for your newest task, so they will find this task only by its id")
+    if fields["at"] and fields["at"] < time.time() - PAST_S_MIN:
+        warn("the time of --at has passed, so the task may start at once")
+
+
+def _suggest_secrets(variables: dict[str, str]) -> None:
+    for name, value in variables.items():
+        if name.upper().endswith(SECRET_NAME_ENDS) or without_password(value) != value:
+            note(clean(f"--env {name} is stored with the task, and administrators see it. For passwords use --secret"))
+
+
+def with_address(task: Json) -> Json:
+    """The task with the user's address in place of `notify = true`. Raises UsageError."""
+    if task.get("notify") is None:
+        return task
+    from taskd.client.user_settings import notify_address
+
+    try:
+        return {**task, "notify": notify_address(task["notify"])}
+    except ConfigError as error:
+        raise click.UsageError(f"--notify: {error.message}") from None
+
+
+def conditions(session: Session, options: Json) -> Json:
+    """The options, with whole ids in `after`.
+
+    Whole ids are needed because `last` would mean another task when a request is sent again.
+    """
+    found = []
+    wanted = ",".join(options.get("after", ()))
+    texts = wanted.split(",") if wanted else []
+    for text in texts:
+        kind, colon, task = text.rpartition(":")
+        if kind not in ("", "any", "failed"):
+            raise click.UsageError(f"--after {text}: write --after {task}, --after any:{task} or --after failed:{task}")
+        found += [kind + colon + task_id for task_id in session.whole_ids([task])]
+    return {**options, "after": found} if found else options
+
+
+def prepare(
+    session: Session, tasks: Sequence[Json], *, to: str = "", directory: str = "", input_path: str | None = None
+) -> PreparedWork:
+    """Check the commands of tasks, and replace their paths by archives. Raises UsageError, TaskdError, OSError.
+
+    Args:
+        session: The connection to the daemon.
+        tasks: The tasks, with all their options.
+        to: The value of --to.
+        directory: Where the paths of the tasks start.
+        input_path: The file for the standard input of all tasks, instead of their own.
+    """
+    if to and not any(task.get("fetch") for task in tasks):
+        raise click.UsageError("--to is for the files of --fetch: name them, as in --fetch '*.csv'")
+    stdin = open_input(input_path) if input_path else None
+    if stdin is None and all(task.keys().isdisjoint((*FILE_OPTIONS, "input")) for task in tasks):
+        return PreparedWork(tasks, missing=[file for task in tasks for file in check_command(session, task)])
+    from taskd.cli.sending import with_files
+
+    return PreparedWork(*with_files(session, tasks, to, directory, stdin))
+
+
+def to_option(function: Function) -> Function:
+    """Add --to. The command passes its value to `prepare`."""
+    text = "Write the files of --fetch to this directory; {#} and {NAME} are filled for each task."
+    return click.option("--to", default="", metavar="DIR", help=text)(function)
+
+
+def encode(task: Json) -> bytes:
+    """A task as JSON, with a new id if it has none."""
+    return json_of({"id": new_id(), **task})
+
+
+def json_of(document: Any, name: str = "") -> bytes:
+    """Tasks or params as JSON. Raises UsageError for NaN and infinity, with their place in the document `name`."""
+    try:
+        text = json.dumps(document, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+    except (TypeError, ValueError):  # NaN, or a date from TOML. Only these are worth the time to import msgspec.
+        from taskd.formats.json_form import to_json
+
+        try:
+            return to_json(document, name)
+        except ValueError as error:
+            raise click.UsageError(str(error)) from None
+    return text.encode()
+
+
+def objects_in(source: str, example: str) -> Iterator[Json]:
+    """The objects of a file: a JSON list, or one on each line. Raises UsageError."""
+    place = "the list"
+    try:
+        with click.open_file(source, encoding="utf-8-sig") as file:
+            first = next((line for line in file if line.strip()), "")
+            if is_list := first.lstrip().startswith("["):
+                items = json.loads(first + file.read())
+            for number, item in enumerate(items if is_list else chain([first], file), 1):
+                place = f"{'task' if is_list else 'line'} {number}"
+                found = item if is_list or not item.strip() else json.loads(item)
+                if isinstance(found, dict):
+                    yield found
+                elif is_list or item.strip():
+                    raise click.UsageError(f"{source}: {place} is not an object such as {example}")
+    except UnicodeDecodeError as error:
+        raise click.UsageError(f"{source} is not UTF-8 text: {error}") from None
+    except ValueError as error:
+        raise click.UsageError(f"{source}: {place} is not JSON: {error}") from None
+
+
+def lists_of(tasks: Iterable[Json]) -> Iterator[bytes]:
+    """Many tasks as JSON lists of a bounded size. Raises UsageError for a task that is too large."""
+    is_linked = False
+
+    def encoded() -> Iterator[bytes]:
+        nonlocal is_linked
+        for task in tasks:
+            is_linked = is_linked or _waits_within_list(task)
+            yield encode(task)
+
+    try:
+        for _, body in endpoints.lists_of(encoded(), lambda: is_linked):
+            yield body
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+
+
+def _waits_within_list(task: Json) -> bool:
+    after = task.get("after")
+    return isinstance(after, list | tuple) and any(str(text).startswith(("@", "any:@", "failed:@")) for text in after)
+
+
+def refusal(error: ApiError, first: int = 0, names: Sequence[str] = ()) -> Exception:
+    """The error for a rejected task, which names the option instead of the field of the API.
+
+    `first` is the number of tasks that were accepted before this list. `names` are the task names in a TOML file.
+    """
+    if error.status != 400 or not error.field:
+        return error
+    place = ""
+    field = error.field
+    if field.startswith("["):
+        index, _, field = field[1:].partition("]")
+        place = f"task {first + int(index) + 1}: " if index.isdigit() else ""
+        field = field.lstrip(".")
+        if names and index.isdigit():
+            return click.UsageError(f"[task.{names[int(index)]}] {field}: {error.message}")
+    where = f"{_flag(field)}: " if field else ""
+    return click.UsageError(f"{place}{where}{error.message}")
+
+
+def _flag(field: str) -> str:
+    """The option for a field of the API, or the field itself if it has no option."""
+    names = re.split(r"[.\[]", field)
+    options = {param.name: max(param.opts, key=len) for param in click.get_current_context().command.params}
+    known = {**options, **_FLAGS}
+    return known.get(".".join(names[:2])) or known.get(names[0], field)

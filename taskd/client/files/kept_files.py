@@ -1,0 +1,157 @@
+"""Gets files from the directories that workers keep for commands. This module blocks."""
+
+from __future__ import annotations
+
+import io
+import os
+import shlex
+import tempfile
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import islice
+from typing import BinaryIO
+
+import msgspec
+from msgspec.structs import replace
+
+from taskd.client import endpoints
+from taskd.client.answers import Result
+from taskd.client.arrays import is_array
+from taskd.client.errors import ApiError, ConnectionLost
+from taskd.client.files.fetch_directory import directory_for, valid_names
+from taskd.client.files.fetched_files import FetchedFiles
+from taskd.client.files.transfer import OnBytes, TransferProgress
+from taskd.client.left_files import locate
+from taskd.client.transport import Transport
+from taskd.errors import DirectoryGone, Forbidden, WorkerUnreachable
+from taskd.files.archive import decompress, read_headers
+from taskd.files.patterns import is_literal, matches
+from taskd.formats.placeholders import Placeholders, as_pattern, fill_item
+from taskd.schema.directories import LOCATED_MAX, DirectoryView, PackedFiles
+from taskd.schema.tasks import TaskDetail
+
+TRIES_MAX = 3  # A transfer breaks off if the leader fails, or if the command shortens a file meanwhile.
+_WITHOUT_DIRECTORY = (DirectoryGone.code, WorkerUnreachable.code, Forbidden.code)
+
+_decode_packed = msgspec.json.Decoder(PackedFiles).decode
+
+
+class KeptFiles:
+    """Writes the files that match the patterns of `fetched`, whether their tasks have returned them or not.
+
+    A directory also has the returned files. Their copy in the file store is used only without it.
+    Methods raise TaskdError and OSError.
+
+    Args:
+        task: The task, or the array of the tasks.
+        attempt: Read only the directory of this attempt.
+    """
+
+    def __init__(
+        self, api: Transport, fetched: FetchedFiles, on_bytes: OnBytes, task: TaskDetail, attempt: int | None = None
+    ) -> None:
+        self._api = api
+        self._fetched = fetched
+        self._on_bytes = on_bytes
+        self._attempt = attempt
+        self._is_sweep = is_array(task.id)
+        self._patterns = fetched.destination.patterns
+        self._wants_only_results = all(_is_within(pattern, task.fetch) for pattern in self._patterns)
+
+    def take(self, results: Iterable[Result]) -> None:
+        """Write the files of these tasks, and note in `fetched` why some cannot be had."""
+        remaining = iter(results)
+        while group := list(islice(remaining, LOCATED_MAX)):
+            wanted = [result.id for result in group if self._needs_directory(result)]
+            # Ask for all at once, so that a machine that is off is waited for only once.
+            places = locate(self._api, wanted) if len(wanted) > 1 and self._attempt is None else {}
+            for result in group:
+                if result.id in wanted:
+                    self._take_from_worker(result, places.get(result.id))
+                elif result.is_success and result.files is None:
+                    self._note_no_match(result)
+                else:
+                    self._fetched.take(result)
+
+    def _needs_directory(self, result: Result) -> bool:
+        if result.is_success and result.left is None and self._attempt is None:
+            return result.files is None and not self._is_sweep  # The error says where its files are.
+        return result.attempts > 0
+
+    def _note_no_match(self, result: Result) -> None:
+        self._fetched.compare(replace(result, files=None))
+        self._fetched.note_no_match()
+
+    def _take_from_worker(self, result: Result, place: DirectoryView | None) -> None:
+        if place is not None and place.state == "unreachable":
+            self._do_without(result, f"the directory of the task is on {place.worker_name}, which does not answer")
+            return
+        patterns = [_filled(pattern, result) for pattern in self._patterns]
+        for tries_left in reversed(range(TRIES_MAX)):
+            try:
+                call = endpoints.pack_directory(result.id, patterns, self._attempt)
+                packed = _decode_packed(self._api.request(call))
+            except ApiError as error:
+                if error.code not in _WITHOUT_DIRECTORY or (error.code == Forbidden.code and result.files is None):
+                    raise
+                self._do_without(result, error.message)
+                return
+            try:
+                self._write(result, packed)
+                return
+            except (ApiError, ConnectionLost) as error:
+                if not tries_left:
+                    self._do_without(result, f"the files have not arrived in {TRIES_MAX} tries: {error.message}")
+
+    def _do_without(self, result: Result, why: str) -> None:
+        has_copy = result.files is not None and self._attempt is None
+        is_copy_enough = self._wants_only_results or (result.left is not None and not result.left.count)
+        if not (has_copy and is_copy_enough):
+            self._fetched.unavailable[why] += 1
+        if has_copy:
+            self._fetched.take(result)
+        else:
+            self._fetched.compare(replace(result, files=None))
+
+    def _write(self, result: Result, packed: PackedFiles) -> None:
+        if self._attempt not in (None, result.attempts):  # The files of an earlier attempt may be incomplete.
+            result = replace(result, state="failed")
+        if packed.data is None and packed.stream is None:
+            self._note_no_match(result)
+        else:
+            with self._open(packed, directory_for(self._fetched.destination.to, result)) as file:
+                if sum(header.is_file for header in read_headers(file)) < packed.count:
+                    self._fetched.unavailable["some files were removed on the worker before their turn"] += 1
+                self._fetched.write(result, file, set(packed.sent))
+            if packed.unmatched:
+                self._fetched.warnings[f"no file matches {shlex.join(packed.unmatched)}"] += 1
+        self._fetched.warnings.update(packed.warnings)
+
+    @contextmanager
+    def _open(self, packed: PackedFiles, directory: str) -> Iterator[BinaryIO]:
+        if packed.stream is None:
+            yield io.BytesIO(decompress(packed.data or b""))
+            return
+        os.makedirs(directory, exist_ok=True)
+        with tempfile.TemporaryFile(dir=directory) as file:
+            call = endpoints.packed_stream(packed.stream)
+            with self._api.open(call) as stream, TransferProgress(packed.bytes, self._on_bytes) as progress:
+                while part := stream.read():
+                    file.write(part)
+                    progress.update(packed.stream, file.tell())
+            file.seek(0)
+            yield file
+
+
+def _filled(pattern: str, result: Result) -> str:
+    """The pattern for one entry of a sweep, as the leader fills those of `fetch`."""
+    if result.index is None:
+        return pattern
+    if result.parameters.keys() <= {"item"} and "{item" not in pattern:
+        return fill_item(pattern, result.index, as_pattern(result.parameters.get("item", str(result.index))))
+    return Placeholders(valid_names(result.parameters)).fill(pattern, result.parameters, result.index, as_pattern)
+
+
+def _is_within(pattern: str, returned: Sequence[str]) -> bool:
+    """Whether the task's own patterns have surely returned all that this pattern matches."""
+    return pattern in returned or (is_literal(pattern) and matches(pattern, returned))

@@ -1,0 +1,323 @@
+"""Writes returned files among the user's own. A file that cannot take its place goes into a new directory task-ID."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import posixpath
+import re
+import shutil
+import stat
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from enum import Enum
+from functools import cached_property
+from typing import BinaryIO, NamedTuple
+
+from taskd.client.answers import Result
+from taskd.client.arrays import short_id
+from taskd.client.files import records
+from taskd.client.files.fetch_directory import directory_for, valid_names
+from taskd.client.windows import IS_WINDOWS, folded, why_invalid
+from taskd.files.archive import READ_BYTES, read_headers, read_members
+from taskd.files.patterns import ANY_DIRECTORIES, for_any_entry, matches, split_parents
+from taskd.files.results import State, result_name, state_of
+from taskd.files.tar import PERMISSIONS, Header
+from taskd.files.writing import replace_file
+from taskd.formats.placeholders import Placeholders
+from taskd.schema.tasks import UNFINISHED
+
+
+class Destination(NamedTuple):
+    """Which returned files the user wants, and where."""
+
+    patterns: Sequence[str]
+    to: str = "."  # `{#}` and `{NAME}` are filled for each entry.
+    # The directory at which the user has typed the patterns. Only if `to` is this directory, a file such as `../a.csv`
+    # is written above it. None: the patterns come from the daemon, and somebody else may have chosen them.
+    start: str | None = "."
+    force: bool = False
+    waits_since_ns: int = 0  # when a command that waits has begun. Files that are edited later are kept.
+    submitted_ns: int = 0
+    checkpoint: Collection[str] | None = None  # see TaskInputs
+    selection: str = ""  # the arguments of `taskd fetch` for these files, unless they are all that were returned
+
+    @staticmethod
+    def joined(several: Sequence[Destination]) -> Destination:
+        """One destination for tasks whose files go to the same directory."""
+        checkpoints = [one.checkpoint for one in several if one.checkpoint is not None]
+        return several[0]._replace(
+            patterns=list(dict.fromkeys(pattern for one in several for pattern in one.patterns)),
+            checkpoint=set[str]().union(*checkpoints) if checkpoints else None,
+        )
+
+
+class WhyAside(Enum):
+    """Why a file is in the directory of its task. Each value follows the word "because"."""
+
+    SAME_NAME = "several tasks have returned the same name"
+    UNDECIDED = "other tasks of the sweep may still return the same name"
+    NOT_TYPED = "you have not typed the patterns of this task here"
+    NOT_SUCCEEDED = "a task that has not succeeded replaces none of your files"
+    NOT_RESUMED = "your own checkpoint was not sent, so the task has not continued from it"
+    EDITED = "yours was changed after the task was submitted"
+    OCCUPIED = "another file or directory is in the way"
+    HIDDEN = "a placeholder does not stand for a hidden name"
+
+
+class IncomingArchive:
+    """The names in the archive of one task, and their places here. Raises ProtocolError if it is damaged anywhere."""
+
+    def __init__(self, result: Result, file: BinaryIO, destination: Destination, sent: Collection[str] = ()) -> None:
+        self.result = result
+        self.sent = sent  # the names that were also sent with the task, as far as that is known
+        self.directory = directory_for(destination.to, result)
+        start = destination.start
+        self.is_at_start = start is not None and os.path.abspath(destination.to) == os.path.abspath(start)
+        general = [_with_items_for_names(pattern, result) for pattern in destination.patterns]
+        self.allowed = [*destination.patterns, *(wider for pattern in general for wider in for_any_entry(pattern))]
+        self._has_items = any("{}" in pattern for pattern in general)
+        self.directory_modes: dict[str, int] = {}  # by name
+        self.files: dict[str, Header] = {}  # those that can be written, by the path of their place
+        self.identical: set[str] = set()  # the places that already hold their file, from an earlier fetch
+        for member in read_headers(file):
+            member.name = result_name(member.name)
+            if member.is_directory:
+                self.directory_modes[member.name] = member.mode
+            elif self.is_wanted(member) and not self.why_unsafe(member):
+                path = self.path_of(member.name)
+                self.files[path] = member
+                if _is_copy(path, member, file):
+                    self.identical.add(path)
+
+    @cached_property
+    def early_copies(self) -> set[State]:
+        """The files here that were fetched from this task while it ran."""
+        return set(records.early_copies(self.result.id))
+
+    def is_wanted(self, member: Header) -> bool:
+        """Whether a member matches the patterns, or may match them with an entry's item that begins with a dot."""
+        is_hidden_item = self._has_items and member.is_file and "/." in f"/{member.name}"
+        return bool(member.name) and (is_hidden_item or matches(member.name, self.allowed))
+
+    def why_unsafe(self, member: Header, aside: str = "") -> str:
+        """Why a member must not be written. Ask first: Windows connects to another computer to look at some names."""
+        if member.is_link:  # A worker sends the content instead. A link could redirect the files of the next task.
+            return "it is a link"
+        return why_invalid(*self._split(member.name, aside)) if IS_WINDOWS else ""
+
+    def path_of(self, name: str, aside: str = "") -> str:
+        """The place for a name, or its path in the directory `aside`."""
+        rest, top = self._split(name, aside)
+        return os.path.join(top, *rest.split("/"))
+
+    def make_directories(self, name: str, aside: str) -> None:
+        """Make the archive's directories on the way to a name. Those that exist keep their permissions."""
+        for step in itertools.accumulate(name.split("/"), posixpath.join):
+            if step in self.directory_modes:
+                permissions = self.directory_modes[step] & PERMISSIONS | stat.S_IRWXU
+                os.makedirs(self.path_of(step, aside), permissions, exist_ok=True)
+
+    def _split(self, name: str, aside: str) -> tuple[str, str]:
+        """A name without its `..`, and the directory at which it starts."""
+        parents, rest = split_parents(name)
+        return rest, aside or (os.path.join(self.directory, *[".."] * parents) if self.is_at_start else self.directory)
+
+
+class WrittenFile(NamedTuple):
+    """Where a file on this machine has come from."""
+
+    task_id: str
+    name: str  # in the archive
+    why_aside: WhyAside | None
+    task: str  # the short id that the user can type
+
+
+class Placement:
+    """Writes archives to one destination. Methods raise OSError and TaskdError.
+
+    Args:
+        destination: Where the files go.
+        resumes: Asks whether a task or an array has the option `resume`.
+        task_id: The id after which the new directory is named. By default each task or array has its own.
+    """
+
+    def __init__(self, destination: Destination, resumes: Callable[[str], bool], task_id: str = "") -> None:
+        self.written: dict[str, WrittenFile] = {}  # by path, in order
+        self.replaced: list[str] = []  # the paths of the user's files that were replaced
+        self.refusal = ""  # about the last file that was not written anywhere
+        self._destination = destination
+        self._resumes = resumes
+        self._task_id = task_id
+        self._new_directories: dict[tuple[str, str], str] = {}  # by their parent and their task
+        self._written_states: set[State] = set()
+        self._spellings: dict[str, str] = {}  # each written path, by its `folded` form
+
+    def write(self, archive: IncomingArchive, file: BinaryIO, apart: Mapping[str, WhyAside]) -> None:
+        """Write the wanted members. `apart` has the places that this task must leave alone because of other tasks."""
+        directories: set[str] = set()  # These names are directories in the archive, and not the user's links.
+        why_all = next(iter(apart.values()), None) if len(apart) == len(archive.files) else None
+        for member, content in read_members(file):
+            member.name = result_name(member.name)
+            if member.is_directory:
+                directories.add(member.name)
+            if not archive.is_wanted(member) or self._refuses(member, archive.why_unsafe(member)):
+                continue
+            obstacle = _obstacle_to(member, archive, directories)
+            why = why_all or apart.get(archive.path_of(member.name)) or self._why_aside(member, archive, obstacle)
+            if obstacle and why is None:
+                os.unlink(archive.path_of(obstacle))
+                self.replaced.append(archive.path_of(obstacle))
+            self._write_member(member, content, archive, why)
+        if archive.result.state in UNFINISHED:
+            placed = (path for path in archive.files if path in self.written and path not in apart)
+            records.add_early_copies(archive.result.id, [state_of(os.stat(path)) for path in placed])
+
+    def take_back(self, archive: IncomingArchive, paths: Collection[str]) -> None:
+        """Move files of a task from their places into its directory, because a later task has the same name."""
+        for path in paths:
+            written = self.written.get(path)
+            if written is None or written.task_id != archive.result.id or not os.path.isfile(path):
+                continue
+            aside = self._directory_of(archive)
+            new = archive.path_of(written.name, aside)
+            if not os.path.lexists(new):
+                archive.make_directories(written.name, aside)
+                os.makedirs(os.path.dirname(new), exist_ok=True)
+                shutil.move(path, new)
+                self.written[new] = self.written.pop(path)._replace(why_aside=WhyAside.SAME_NAME)
+
+    def _why_aside(self, member: Header, archive: IncomingArchive, obstacle: str) -> WhyAside | None:
+        """Why a member cannot take its place; None if it can."""
+        if self._destination.start is None and not self._destination.force:
+            return WhyAside.NOT_TYPED
+        if not matches(member.name, archive.allowed):
+            return WhyAside.HIDDEN
+        name = obstacle or member.name
+        path = archive.path_of(name)
+        if not obstacle and (member.is_directory or not os.path.lexists(path)):
+            return None
+        is_fixed = not matches(obstacle, archive.allowed) if obstacle else os.path.isdir(path)
+        if is_fixed or self._has_other_file(path, member, archive):
+            return WhyAside.OCCUPIED
+        return None if self._destination.force else self._why_kept(name, member, archive)
+
+    def _why_kept(self, name: str, member: Header, archive: IncomingArchive) -> WhyAside | None:
+        """Why the user's file or link of this name is not replaced; None if it is."""
+        destination = self._destination
+        result = archive.result
+        task_id = result.array or result.id
+        path = archive.path_of(name)
+        status = os.stat(path) if os.path.isfile(path) else os.lstat(path)
+        if state_of(status) in self._written_states:
+            return None  # We have written this very file a moment ago, perhaps under a name that a link gives it.
+        if not result.is_success and result.state not in UNFINISHED and not self._resumes(task_id):
+            return WhyAside.NOT_SUCCEEDED
+        since_ns = destination.submitted_ns if name in archive.sent else destination.waits_since_ns
+        is_edited = 0 < since_ns < status.st_mtime_ns <= time.time_ns() and path not in archive.identical
+        if is_edited or result.state in UNFINISHED:
+            if state_of(status) in archive.early_copies:
+                return None
+            return WhyAside.EDITED if is_edited else WhyAside.NOT_SUCCEEDED
+        is_unsent = archive.is_at_start and destination.checkpoint is not None and name not in destination.checkpoint
+        is_older = max(status.st_mtime_ns, status.st_ctime_ns) < destination.submitted_ns
+        return WhyAside.NOT_RESUMED if is_unsent and is_older and self._resumes(task_id) else None
+
+    def _has_other_file(self, path: str, member: Header, archive: IncomingArchive) -> bool:
+        """Whether another returned file is at this path. The file system may take two spellings for the same."""
+        spelling = self._spellings.get(folded(path), path)
+        other = self.written.get(spelling)
+        is_other = other is not None and (other.task_id, other.name) != (archive.result.id, member.name)
+        return is_other and _is_same_file(spelling, path)
+
+    def _write_member(
+        self, member: Header, content: Iterator[bytes], archive: IncomingArchive, why: WhyAside | None
+    ) -> None:
+        aside = self._directory_of(archive) if why else ""
+        path = archive.path_of(member.name, aside)
+        if aside:
+            clash = "another file has its name: fetch it alone" if self._has_other_file(path, member, archive) else ""
+            if self._refuses(member, clash or archive.why_unsafe(member, aside)):
+                return
+        archive.make_directories(member.name, aside)
+        if member.is_file:
+            if os.path.lexists(path) and path not in self.written:
+                self.replaced.append(path)
+            replace_file(path, member, content)
+            self.written[path] = WrittenFile(archive.result.id, member.name, why, self._name_of(archive.result))
+            self._written_states.add(state_of(os.stat(path)))
+            self._spellings[folded(path)] = path
+
+    def _refuses(self, member: Header, why: str) -> bool:
+        if why:
+            self.refusal = f"{member.name} was not written, because {why}"
+        return bool(why)
+
+    def _name_of(self, result: Result) -> str:
+        return short_id(self._task_id or result.array or result.id)
+
+    def _directory_of(self, archive: IncomingArchive) -> str:
+        """task-ID, or task-ID/NUMBER for an entry. It is new: one that was there could hold anything, also links."""
+        task = re.sub(r"[^0-9a-z]", "", self._name_of(archive.result))  # The id comes from the daemon.
+        key = archive.directory, task
+        if key not in self._new_directories:
+            first = os.path.join(archive.directory, f"task-{task}")
+            for path in itertools.chain([first], (f"{first}-{number}" for number in itertools.count(2))):
+                with suppress(FileExistsError):
+                    os.mkdir(path)
+                    break
+            self._new_directories[key] = path
+        top = self._new_directories[key]
+        return top if archive.result.index is None else os.path.join(top, str(archive.result.index))
+
+
+def _is_copy(path: str, member: Header, content: BinaryIO) -> bool:
+    """Whether a file has the time and the bytes of a member. Two files that are written at once have the same time."""
+    try:
+        status = os.stat(path)
+        if not stat.S_ISREG(status.st_mode) or (status.st_size, status.st_mtime_ns) != (
+            member.size,
+            member.modified_ns,
+        ):
+            return False
+        with open(path, "rb") as file:
+            return all(part == content.read(len(part)) for part in iter(lambda: file.read(READ_BYTES), b""))
+    except OSError:
+        return False
+
+
+def _obstacle_to(member: Header, archive: IncomingArchive, directories: Collection[str]) -> str:
+    """The name of what is here in the place of a directory that a member needs; empty if there is nothing.
+
+    A link is followed, unless the task has something else there: its `latest` may lead to a newer directory.
+    """
+    steps = member.name.split("/")
+    for count in range(split_parents(member.name)[0] + 1, len(steps) + member.is_directory):
+        name = "/".join(steps[:count])
+        path = archive.path_of(name)
+        if not os.path.isdir(path):
+            return name if os.path.lexists(path) else ""
+        if name in directories and count < len(steps) and os.path.islink(path):
+            return name
+    return ""
+
+
+def _with_items_for_names(pattern: str, result: Result) -> str:
+    """The pattern with `{}` for each named placeholder.
+
+    The values come from the daemon, so they must not choose which files are overwritten.
+    """
+    names = valid_names(result.parameters)
+    whole_directories = {f"{{{name}.dir}}" for name in names}  # Such a step may also be ".".
+    pattern = "/".join(ANY_DIRECTORIES if step in whole_directories else step for step in pattern.split("/"))
+    for directory in whole_directories:
+        pattern = pattern.replace(directory, "{}")
+    return Placeholders(names).fill(pattern.replace("{#}", "{}"), dict.fromkeys(names, "{}"), 0) if names else pattern
+
+
+def _is_same_file(first: str, second: str) -> bool:
+    try:
+        return os.path.samestat(os.lstat(first), os.lstat(second))
+    except OSError:
+        return False

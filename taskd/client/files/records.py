@@ -1,0 +1,114 @@
+"""One record for each submission with files: where it was made, and what the user has typed.
+
+A retry sends these paths again, and only these patterns let `taskd fetch` write among the user's files. The records are
+in the user's own cache. They never come from the daemon, which could then read or replace any file of the user.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import sys
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from taskd.client.files.task_inputs import FIELDS, TaskInputs
+from taskd.client.user_cache import Records
+from taskd.errors import Forbidden
+from taskd.files.results import State
+
+_RECORDS = Records("submissions")  # by the id of a task or an array
+_EARLY_COPIES = Records("early-copies")  # apart, so that a loop of fetches pushes no submission out of the cache
+EARLY_COPIES_MAX = 5000  # for one task
+
+
+class SubmissionRecord(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The options of a submission that name files on this machine."""
+
+    directory: str  # the absolute path at which relative paths start
+    to: str  # the absolute path for the results
+    owners: frozenset[int]  # the users who owned these two directories, and those above them
+    submitted_ns: int
+    fetch: tuple[str, ...] = ()
+    send: tuple[str, ...] = ()
+    entry_paths: tuple[str, ...] = ()  # what the paths with placeholders have become
+    data: tuple[str, ...] = ()
+    project: bool = False
+    words: tuple[str, ...] = ()  # the command, if the task has a project: it may name a script with its own packages
+    checkpoint: tuple[str, ...] | None = None  # see TaskInputs
+    archives: str = ""  # the `archives_key` of the files that were sent
+
+    @classmethod
+    def at(cls, directory: str = "", to: str = "") -> SubmissionRecord:
+        """The record of a submission that is made now, and sends nothing."""
+        directory = os.path.abspath(directory)
+        to = os.path.abspath(to or directory)
+        return cls(directory, to, frozenset(owner for _, owner in _owners(directory, to)), time.time_ns())
+
+    def sending(self, options: Mapping[str, Any], words: Sequence[str], inputs: TaskInputs) -> SubmissionRecord:
+        """This record, with the options from which `inputs` were gathered."""
+        entries = inputs.entries.wanted
+        return msgspec.structs.replace(
+            self,
+            send=tuple(path for path in map(str, options.get("send", ())) if path not in entries.templates),
+            entry_paths=tuple(entries.paths),
+            data=tuple(map(str, options.get("data", ()))),
+            project=bool(inputs.root),
+            words=tuple(words) if inputs.root else (),
+            checkpoint=inputs.checkpoint,
+            archives=archives_key(inputs.fields),
+        )
+
+    def check_owners(self, directory: str, advice: str) -> None:
+        """Raise Forbidden if another user has taken over a recorded directory, for example after /tmp was cleaned."""
+        for path, owner in _owners(directory):
+            if sys.platform != "win32" and owner not in self.owners and owner != os.geteuid():
+                raise Forbidden(f"{path} has another owner than when the task was submitted. {advice}")
+
+
+def remember(records: Mapping[str, SubmissionRecord]) -> None:
+    """Remember records by the ids of their tasks."""
+    if records:
+        _RECORDS.remember(msgspec.to_builtins(records))
+
+
+def recall(tasks: Mapping[str, str | None]) -> dict[str, SubmissionRecord]:
+    """The records of those tasks that this user has submitted or retried on this machine.
+
+    Each id comes with its `retry_of`, whose record serves for a retry that was made elsewhere, as in the dashboard.
+    """
+    known = _RECORDS.recall_many({*tasks, *filter(None, tasks.values())})
+    found = {task_id: known.get(task_id) or known.get(original or "") for task_id, original in tasks.items()}
+    return {task_id: msgspec.convert(record, SubmissionRecord) for task_id, record in found.items() if record}
+
+
+def early_copies(task_id: str) -> list[State]:
+    """The states of the files that were fetched from a task while it ran."""
+    return msgspec.convert(_EARLY_COPIES.recall(task_id) or [], list[State])
+
+
+def add_early_copies(task_id: str, states: Collection[State]) -> None:
+    """Remember that these files are not the user's own work, so that newer files of the task may replace them."""
+    by_inode = {state[1]: state for state in (*early_copies(task_id), *states)}
+    _EARLY_COPIES.remember({task_id: list(by_inode.values())[-EARLY_COPIES_MAX:]})
+
+
+def archives_key(fields: Mapping[str, Any]) -> str:
+    """A short text that is equal for tasks with the same files. `fields` are those of the API."""
+    archives = json.dumps([fields.get(name) for name in FIELDS], sort_keys=True)
+    return hashlib.sha256(archives.encode()).hexdigest()[:16]
+
+
+def _owners(*directories: str) -> Iterator[tuple[Path, int]]:
+    """Each step on the way to these directories, with its owner. A link also has the owner of its target."""
+    for directory in map(Path, directories):
+        for path in (*reversed(directory.parents), directory):
+            with suppress(OSError):
+                yield path, path.lstat().st_uid
+                yield path, path.stat().st_uid

@@ -1,0 +1,106 @@
+"""The one line about the files that commands have left on their workers.
+
+A result says what was left at the end. The workers are asked whether they still have it, and for the largest name.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import suppress
+
+import msgspec
+
+from taskd.client import endpoints
+from taskd.client.answers import Result, decode_listing
+from taskd.client.arrays import short_id
+from taskd.client.request import ENDLESS, Deadline
+from taskd.client.transport import Transport
+from taskd.errors import TaskdError, short_list
+from taskd.formats.placeholders import as_pattern
+from taskd.formats.values import format_size
+from taskd.schema.directories import LOCATED_MAX, Directories, DirectoryView
+
+NAMED_MAX = 3
+ASKING_S_MAX = 10.0
+# By the state of the directories. The verb is for one file, and for several.
+_PHRASES = {
+    "lost": ("is", "are", "lost, because {workers} had no room"),
+    "gone": ("is", "are", "no longer on {workers}"),
+    "unreachable": ("was", "were", "left on {workers}, which cannot be reached now"),
+    "unknown": ("was", "were", "left on {workers}"),
+    "kept": ("is", "are", "still on {workers}"),
+}
+
+_decode_directories = msgspec.json.Decoder(Directories).decode
+
+
+def has_left_files(result: Result) -> bool:
+    return result.left is not None and result.left.count > 0
+
+
+def locate(api: Transport, task_ids: Sequence[str], deadline: Deadline = ENDLESS) -> dict[str, DirectoryView]:
+    """The directories of up to LOCATED_MAX tasks, by id. Raises ApiError, NoDaemon, TimeoutError."""
+    found = _decode_directories(api.request(endpoints.directories(task_ids), deadline))
+    return {place.id: place for place in found.directories}
+
+
+def left_files_line(api: Transport, results: Sequence[Result]) -> str:
+    """A line such as "3 files (412MiB) are still on lab2, the largest is model.pt: taskd fetch 5b3f2a1c model.pt".
+
+    It is empty unless the files of at least one task are notable.
+    """
+    left = {result.id: result.left for result in results if result.left is not None and result.left.count}
+    if not any(files.notable for files in left.values()):
+        return ""
+    ids = sorted(left, key=lambda task_id: -left[task_id].largest_bytes)
+    places: dict[str, DirectoryView] = {}
+    deadline = Deadline(ASKING_S_MAX)
+    with suppress(TaskdError, TimeoutError):
+        for start in range(0, len(ids), LOCATED_MAX):
+            places |= locate(api, ids[start : start + LOCATED_MAX], deadline)
+    by_state = defaultdict[str, list[str]](list)
+    for task_id in ids:
+        by_state["lost" if left[task_id].lost else _state_of(places.get(task_id))].append(task_id)
+
+    parts = []
+    for state, (singular, plural, phrase) in _PHRASES.items():
+        if group := by_state[state]:
+            count = sum(left[task_id].count for task_id in group)
+            size = format_size(sum(left[task_id].bytes for task_id in group))
+            workers = sorted({places[task_id].worker_name for task_id in group if task_id in places}) or ["the workers"]
+            subject = f"1 file ({size}) {singular}" if count == 1 else f"{count:,} files ({size}) {plural}"
+            parts.append(f"{subject} {phrase.format(workers=short_list(workers, NAMED_MAX))}")
+    if kept := by_state["kept"]:
+        largest = next(result for result in results if result.id == kept[0])
+        parts[-1] += _how_to_fetch(api, largest, is_only_task=len(kept) == 1)
+    return "; ".join(parts)
+
+
+def _state_of(place: DirectoryView | None) -> str:
+    if place is None:
+        return "unknown"
+    if place.state == "in_use":
+        return "kept"
+    return place.state if place.state in _PHRASES else "unknown"
+
+
+def _how_to_fetch(api: Transport, result: Result, *, is_only_task: bool) -> str:
+    task = short_id(result.array or result.id)
+    if result.array and is_only_task:
+        task += f".{result.index}"
+    with suppress(TaskdError, TimeoutError, IndexError):
+        listing = decode_listing(api.request(endpoints.directory(result.id), Deadline(ASKING_S_MAX)))
+        name = listing.files[0].name
+        command = f"taskd fetch {task} {shlex.quote(_as_argument(name))}"
+        if any(step.startswith(".") and step != ".." for step in name.split("/")):
+            command += f" --to task-{task}"  # The worker has chosen the name, and it could be `.bashrc`.
+        return f": {command}" if is_only_task and listing.count == 1 else f", the largest is {name}: {command}"
+    return f": taskd fetch {task} PATTERN"
+
+
+def _as_argument(name: str) -> str:
+    """A pattern for this name that can be copied from a terminal, and does not look like an option."""
+    visible = "".join(as_pattern(letter) if letter.isprintable() and letter != "?" else "?" for letter in name)
+    return f"./{visible}" if visible.startswith("-") else visible

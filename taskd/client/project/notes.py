@@ -1,0 +1,49 @@
+"""Decides which notes about a project the user sees. A line that comes at each run teaches people to skip all lines."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from taskd.client.user_cache import Records
+
+# How programs and uv report that a package or a file is missing.
+_SOMETHING_MISSING = re.compile(
+    "ImportError|NotFoundError|No module named|No such file|not found|does not exist|cannot be (installed|built)"
+)
+_SHOWN = Records("project-notes")  # by project: the digests of the notes of its last submission
+
+
+class ProjectNote(NamedTuple):
+    """One line about something that a project has here, and will not have on a worker."""
+
+    text: str
+    is_repeated: bool = False  # True: the task is likely to fail until the user follows the advice.
+    cause: bytes = b""  # what the note depends on, if the text does not show it
+
+
+class ProjectNotes(NamedTuple):
+    """The notes of one submission."""
+
+    project: str = ""  # the path of the list of packages, or of the project; empty without a project
+    notes: Sequence[ProjectNote] = ()
+
+    def take_due(self) -> list[str]:
+        """The lines to show now. They count as shown from now on."""
+        if not self.project:
+            return []
+        key = _digest(self.project)
+        shown = _SHOWN.recall(key) or []
+        if (present := [_digest(note) for note in self.notes]) != shown:
+            _SHOWN.remember({key: present})
+        return [note.text for note in self.notes if note.is_repeated or _digest(note) not in shown]
+
+    def explaining(self, last_output: str) -> list[str]:
+        """The lines to show again after a task has failed with this output."""
+        return [note.text for note in self.notes] if _SOMETHING_MISSING.search(last_output) else []
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(ascii(value).encode()).hexdigest()[:16]

@@ -1,0 +1,105 @@
+"""Decides whether the git repository around a project is sent with it, so that `../data` means what it means here.
+
+Nothing in the rest of the repository is a reason to refuse a task. The project is then sent alone, with a note.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Collection, Iterable, Iterator
+from pathlib import Path
+
+from taskd.client.files.file_sets import is_never_sent
+from taskd.client.files.ignore_rules import IgnoreRules
+from taskd.client.project.discovery import Project, directories_upwards
+from taskd.client.project.environment import check_settings
+from taskd.client.project.notes import ProjectNote
+from taskd.errors import InvalidRequest
+from taskd.files.archive import DEPTH_MAX, leads_out
+
+REST_BYTES_MAX = 100 * 10**6
+REST_NAMES_MAX = 50_000  # Each submission looks at up to this many, which takes about a second.
+
+
+def with_repository(project: Project, named: Iterable[str], words: Iterable[str]) -> tuple[Project, list[ProjectNote]]:
+    """The project with its `repository`; or as it is, with a note on the reason. Raises OSError.
+
+    Args:
+        project: The project.
+        named: The absolute paths of `send` and `data`. They travel in any case, so they do not count.
+        words: The words of the command, and the paths and patterns of its options.
+    """
+    root = Path(project.root)
+    top = directories_upwards(root)[-1]
+    if top.parent == Path.home() and not (top / ".git").exists():
+        top = top.parent
+    if top == root or not (top / ".git").exists():
+        return project, []
+    whole = project._replace(repository=str(top))
+    try:
+        _check_rest(top, root, {Path(os.path.normpath(path)) for path in named})
+        if whole.settings_directory != root:
+            check_settings(whole)
+    except InvalidRequest as error:
+        reason = error.message
+    except OSError as error:
+        reason = f"{error.filename} cannot be read. Leave it out in .taskdignore"
+    else:
+        return whole, []
+    text = f"only {root} is sent, not the git repository around it: {reason}"
+    return project, [ProjectNote(text, is_repeated=any("../" in word for word in words))]
+
+
+def _check_rest(top: Path, root: Path, named: Collection[Path]) -> None:
+    """Raise InvalidRequest or OSError if the repository at `top` should not be sent with the project at `root`."""
+    if top == Path.home():
+        raise InvalidRequest("that is your home directory")
+    rules = IgnoreRules.above(str(top), is_named=False, lists_untracked=False)
+    if not _is_reached(root, top, rules):
+        raise InvalidRequest("the repository ignores this directory")
+    advice = "Name large directories with --data, or leave them out in .taskdignore"
+    total_bytes = 0
+    for count, size_bytes in enumerate(_sizes_in(top, top, rules, {root, *named}), 1):
+        total_bytes += size_bytes
+        if total_bytes > REST_BYTES_MAX:
+            raise InvalidRequest(f"the rest has more than {REST_BYTES_MAX // 10**6} MB. {advice}")
+        if count > REST_NAMES_MAX:
+            raise InvalidRequest(f"the rest has more than {REST_NAMES_MAX:,} files. {advice}")
+
+
+def _is_reached(root: Path, directory: Path, rules: IgnoreRules) -> bool:
+    """Whether the files of `root` are among those of this directory above it."""
+    for name in root.relative_to(directory).parts:
+        directory /= name
+        if directory.is_symlink() or is_never_sent(str(directory)) or rules.exclude(name, is_directory=True):
+            return False
+        rules = rules.inside(str(directory))
+    return not rules.is_ignored
+
+
+def _sizes_in(directory: Path, top: Path, rules: IgnoreRules, skipped: Collection[Path]) -> Iterator[int]:
+    """The bytes that each name adds. Raises InvalidRequest or OSError for a file that could not be sent."""
+    if len(directory.parts) - len(top.parts) + 2 >= DEPTH_MAX:
+        raise InvalidRequest(f"it has more than {DEPTH_MAX} levels of directories")
+    for path in sorted(directory.iterdir()):
+        try:
+            status = path.lstat()
+        except FileNotFoundError:
+            continue  # The file was removed in the meantime.
+        is_file = stat.S_ISREG(status.st_mode)
+        is_directory = stat.S_ISDIR(status.st_mode)
+        is_sent = not (
+            path in skipped
+            or is_never_sent(str(path), may_be_directory=not is_file)
+            or rules.exclude(path.name, is_directory=is_directory)
+        )
+        yield status.st_size if is_sent and is_file else 0
+        if not is_sent:
+            continue
+        if is_directory:
+            yield from _sizes_in(path, top, rules.inside(str(path)), skipped)
+        elif is_file:
+            os.close(os.open(path, os.O_RDONLY))
+        elif stat.S_ISLNK(status.st_mode) and leads_out(path.relative_to(top).as_posix(), path.readlink().as_posix()):
+            raise InvalidRequest(f"the link {path} leads out. Name it with --data, or leave it out in .taskdignore")

@@ -1,0 +1,66 @@
+"""All that the option `project` adds to a task."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection, Sequence
+from typing import NamedTuple
+
+from taskd.client.project.discovery import find_project
+from taskd.client.project.environment import WHEELHOUSE, ProjectEnvironment, environment_of, with_notes
+from taskd.client.project.notes import ProjectNotes
+from taskd.client.project.repository import with_repository
+from taskd.errors import InvalidRequest
+
+
+class SentProject(NamedTuple):
+    """A project as it travels. Paths are absolute."""
+
+    root: str  # the directory that is sent
+    packages: list[str]  # The directories that the project installs. They are sent even if git ignores them.
+    data: list[str]  # the wheelhouse, if there is one
+    environment: ProjectEnvironment | None
+    notes: ProjectNotes
+
+
+def sent_project(
+    directory: str,
+    words: Sequence[str],
+    worker_pythons: Callable[[], set[str]],
+    *,
+    paths: Sequence[str],
+    fetch: Sequence[str],
+    variables: Collection[str],
+) -> SentProject:
+    """Find the project of a directory, and resolve its packages. Raises InvalidRequest, OSError.
+
+    Args:
+        directory: The absolute path at which the task starts.
+        words: The words of the task's command.
+        worker_pythons: Returns the minor versions of Python that the workers have.
+        paths: The values of `send` and `data`.
+        fetch: The patterns of `fetch`.
+        variables: The names of the task's environment variables, including its secrets.
+    """
+    named = [os.path.join(directory, path) for path in paths]
+    project, root_notes = with_repository(find_project(directory, words), named, [*words, *paths, *fetch])
+    wheelhouse = os.path.join(project.root, WHEELHOUSE)
+    has_wheelhouse = os.path.isdir(wheelhouse)
+    sends_git = any(os.path.basename(os.path.normpath(path)) == ".git" for path in paths)
+    try:
+        environment, notes = environment_of(
+            project, wheelhouse if has_wheelhouse else "", worker_pythons, variables, sends_git=sends_git
+        )
+    except InvalidRequest as error:
+        raise with_notes(error, root_notes) from None
+    packages = []
+    if environment is not None:
+        inner = (package["path"] for package in environment.local_packages)
+        packages = [path for path in inner if path not in ("", environment.list_directory)]
+    return SentProject(
+        root=project.sent_root,
+        packages=[os.path.join(project.sent_root, path) for path in packages],
+        data=[wheelhouse] if has_wheelhouse else [],
+        environment=environment,
+        notes=ProjectNotes(str(project.manifest or project.root), [*root_notes, *notes]),
+    )

@@ -1,0 +1,58 @@
+"""Carries the leader's queries about the directories of commands to their workers, as internal requests."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import msgspec
+
+from taskd.api.service import ApiRequest, ApiResponse, Caller
+from taskd.api.streams import close_stream
+from taskd.daemon.relay.calls import Calls, PeerLost
+from taskd.daemon.relay.outputs import error_of
+from taskd.daemon.worker.directories import DirectoryAnswers
+from taskd.errors import Forbidden, NotFound, Unavailable
+from taskd.files.directory_query import ANSWER_BYTES_MAX, FileQuery, StateQuery
+
+PATH = "/internal/directories"
+RECONNECT_S = 3.0  # A worker needs this long to find a scheduler that has just started.
+PAUSE_S = 0.1
+
+_decode_query = msgspec.msgpack.Decoder(StateQuery | FileQuery).decode
+
+
+async def ask(calls: Calls, worker: int, query: StateQuery | FileQuery) -> bytes:
+    """The answer of another node, as msgpack. Raises NotFound, Unavailable."""
+    request = ApiRequest("POST", PATH, {}, Caller("", is_admin=False), msgspec.msgpack.encode(query))
+    response = await _when_connected(calls, worker, request)
+    body = bytearray(response.body)
+    if response.stream is not None:
+        try:
+            async for part in response.stream:
+                body += part
+                if len(body) > ANSWER_BYTES_MAX:
+                    raise Unavailable("its answer is too long")
+        finally:
+            await close_stream(response.stream)
+    if response.status != 200:
+        raise error_of(response)
+    return bytes(body)
+
+
+async def _when_connected(calls: Calls, worker: int, request: ApiRequest) -> ApiResponse:
+    for _ in range(round(RECONNECT_S / PAUSE_S)):
+        with suppress(PeerLost):
+            return await calls.ask(worker, request)
+        await asyncio.sleep(PAUSE_S)
+    raise Unavailable("that machine is off or not connected")
+
+
+async def answer(request: ApiRequest, directories: DirectoryAnswers | None) -> ApiResponse:
+    """The answer of this node. Raises Forbidden, NotFound, Unavailable."""
+    if request.origin != "scheduler":  # The leader has checked the owner. A worker key could name any owner.
+        raise Forbidden("only a scheduler may ask for the directories of tasks")
+    if directories is None:
+        raise NotFound("this node is not a worker")
+    body = await directories.answer(_decode_query(request.body))
+    return ApiResponse(content_type="application/octet-stream", body=body)

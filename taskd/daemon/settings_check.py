@@ -1,0 +1,101 @@
+"""Compares the settings that a daemon uses with those that it would read now."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from taskd.config.settings import Config, changes
+from taskd.errors import DiskHangs, TaskdError
+from taskd.protocol.messages import Problem, Role
+from taskd.system.named_path import NamedPath
+
+CHECK_S = 8.0
+INVALID = "the configuration is not valid; the old one stays in use"
+# The sections and keys that only one role uses. The daemons of one machine share a file, and restart separately.
+_USED_BY: dict[str, Role] = {
+    "worker.": "worker",
+    "scheduler.": "scheduler",
+    "store.": "scheduler",
+    "network.listen": "scheduler",
+}
+
+
+def settings_disk() -> NamedPath:
+    """For a reader of the settings."""
+    return NamedPath("the settings or of [worker] handler_path", "the settings cannot be read")
+
+
+def invalid_file_problem(text: str, error: Exception) -> Problem:
+    """The problem of a file with which the daemon would not start again."""
+    return Problem("configuration", text, "correct it there, then: taskd reload", subject=text, detail=str(error))
+
+
+class SettingsCheck:
+    """The differences between a daemon and its file.
+
+    Args:
+        started_with: The settings at the start of the process.
+        read: Reads the settings. It may block, and raises TaskdError or OSError.
+    """
+
+    def __init__(self, roles: tuple[Role, ...], started_with: Config, read: Callable[[], Config]) -> None:
+        self._roles = roles
+        self._started_with = started_with
+        self._applied = started_with  # the settings of the last reload
+        self._read = read
+        self._disk = settings_disk()
+        self._found: list[Problem] = []  # at the last check
+        self._listed: list[Problem] = []
+
+    @property
+    def needs_restart(self) -> list[str]:
+        """The keys that the last reload could not change."""
+        return self._used(changes(self._started_with, self._applied)[1])
+
+    def problems(self) -> list[Problem]:
+        return [*self._listed, *self._disk.problems()]
+
+    def errors(self) -> list[Problem]:
+        """The problem of settings that cannot be read, if there is one."""
+        return [problem for problem in self._listed if problem.subject == INVALID]
+
+    def reloaded(self, config: Config) -> None:
+        """A reload has applied what it can of these settings."""
+        self._applied = config
+        self._listed = self._found = self._differences(config)
+
+    def reload_failed(self, error: Exception) -> None:
+        """A reload could not read the settings."""
+        self._listed = self._found = [invalid_file_problem(INVALID, error)]
+
+    async def run(self) -> None:
+        """Read the settings again and again, until cancelled."""
+        while True:
+            await asyncio.sleep(CHECK_S)
+            try:
+                found = self._differences(await self._disk.run(self._read))
+            except DiskHangs:
+                continue
+            except (TaskdError, OSError) as error:
+                found = [invalid_file_problem(INVALID, error)]
+            # A difference is listed when it is found twice, because a reload or a restart usually follows a change.
+            earlier = {problem.subject for problem in self._found}
+            self._listed = [problem for problem in found if problem.subject in earlier]
+            self._found = found
+
+    def _differences(self, config: Config) -> list[Problem]:
+        found = []
+        if keys := self._used(changes(self._started_with, config)[1]):
+            text = f"changed settings need a restart: {', '.join(keys)}"
+            advice = "restart taskd there. For the system's service: sudo systemctl restart 'taskd@*'"
+            found.append(Problem("configuration", text, advice, subject="restart"))
+        if keys := self._used(changes(self._applied, config)[0]):
+            text = f"changed settings need a reload: {', '.join(keys)}"
+            found.append(Problem("configuration", text, "on that machine: taskd reload", subject="reload"))
+        return found
+
+    def _used(self, keys: list[str]) -> list[str]:
+        """The keys that matter to the roles of this daemon."""
+        unused = tuple(start for start, role in _USED_BY.items() if role not in self._roles)
+        return [key for key in keys if not key.startswith(unused)]

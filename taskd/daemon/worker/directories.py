@@ -1,0 +1,54 @@
+"""Answers the leader's queries about the directories of this worker's commands."""
+
+from __future__ import annotations
+
+import asyncio
+
+from taskd.api.time_slicing import FairShare
+from taskd.errors import Unavailable
+from taskd.files.directory_query import FileQuery, StateQuery
+from taskd.runner.base import WorkerContext
+from taskd.runner.directory_reader import DirectoryReader
+from taskd.runner.supervisor_client import SupervisorClient
+from taskd.supervisor.messages import encode
+
+READERS_MAX = 64
+OWNER_READERS_MAX = 8
+STATES_S_MAX = 5.0
+FILES_S_MAX = 100.0  # A million files take about 20 s.
+
+
+class DirectoryAnswers:
+    """The queries take no slot, and are also answered while the worker is paused or drained.
+
+    Args:
+        files: See DirectoryReader.
+    """
+
+    def __init__(self, context: WorkerContext, supervisor: SupervisorClient, files: tuple[str, str]) -> None:
+        self._context = context
+        self._supervisor = supervisor
+        self._files = files
+        self._readers = FairShare(READERS_MAX, OWNER_READERS_MAX)
+
+    async def answer(self, query: StateQuery | FileQuery) -> bytes:
+        """The answer as msgpack. Raises NotFound, Unavailable."""
+        if problem := self._supervisor.problem():
+            raise Unavailable(problem.text)
+        timeout_s = STATES_S_MAX if isinstance(query, StateQuery) else FILES_S_MAX
+        try:
+            async with asyncio.timeout(timeout_s):
+                if isinstance(query, StateQuery):
+                    return encode(await self._supervisor.directory_states(query))
+                return await self._read(query)
+        except TimeoutError:
+            raise Unavailable(f"its supervisor or its disk has not answered within {timeout_s:g} s") from None
+
+    async def _read(self, query: FileQuery) -> bytes:
+        # Root of another worker can ask in any owner's name, but only with that origin.
+        owner = f"{query.directory.origin}:{query.directory.owner}"
+        await self._readers.take(owner, 1)
+        reader = DirectoryReader(
+            self._context, self._supervisor, self._files, lambda: self._readers.give_back(owner, 1)
+        )
+        return await reader.ask(query)

@@ -1,0 +1,52 @@
+"""What a leader asks a worker about the directories of attempts, and what the worker answers."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from msgspec import Meta, Struct
+
+LISTED_MAX = 1000
+WARNINGS_MAX = 10
+ANSWER_BYTES_MAX = 8 << 20
+
+DirectoryState = Literal["kept", "in_use", "gone"]
+Count = Annotated[int, Meta(ge=0, le=1 << 53)]
+
+
+class DirectoryId(Struct, array_like=True, frozen=True):
+    """Names the directory of one attempt. With another owner or origin, the same token names no directory."""
+
+    owner: str
+    origin: str
+    fence: str  # the fencing token of the attempt
+
+
+class StateQuery(Struct, array_like=True, frozen=True, tag=True):
+    """Asks for the DirectoryState of each directory. With `removes`, those that were "kept" are then removed."""
+
+    directories: list[DirectoryId]
+    removes: bool = False
+
+
+class FileQuery(Struct, array_like=True, frozen=True, tag=True):
+    """Asks for the FoundFiles of one directory."""
+
+    directory: DirectoryId
+    start: str  # where the command has started, relative to its private directory
+    data_links: tuple[str, ...]
+    patterns: tuple[str, ...] = ()  # of the files to pack. Without patterns, the left files are only listed.
+    stream: str = ""  # the name of the stream for an archive that is too large for the answer
+
+
+class FoundFiles(Struct, frozen=True):
+    """The files that were left, or that match the patterns. Names start where the command has started."""
+
+    count: Count
+    size_bytes: Count
+    largest: Annotated[list[tuple[str, Count]], Meta(max_length=LISTED_MAX)] = []  # names and sizes; only in a list
+    unmatched: list[str] = []  # the patterns that match nothing
+    warnings: Annotated[list[str], Meta(max_length=WARNINGS_MAX)] = []
+    data: bytes | None = None  # the gzip data of a small archive
+    is_streamed: bool = False
+    sent: Annotated[list[str], Meta(max_length=LISTED_MAX)] = []  # names in the archive that were also sent

@@ -1,0 +1,69 @@
+"""The brace expansion of bash, for patterns of files: `{a,b}`, `{1..3}`, `{01..10..2}` and `{a..c}`.
+
+`[{]`, `[,]` and `[}]` become these characters themselves. The library bracex would do, but it does not install on the
+Python of Debian 12.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from itertools import chain, pairwise, product
+
+WORDS_MAX = 1000
+CHARACTERS_MAX = 200_000
+_NUMBER = "[-+]?[0-9]{1,18}"
+_TOKEN = re.compile(
+    r"\[(?P<quoted>[{,}])\]"
+    rf"|\{{(?P<ends>{_NUMBER}\.\.{_NUMBER}|[A-Za-z]\.\.[A-Za-z])(?:\.\.(?P<step>{_NUMBER}))?\}}"
+    r"|[^{,}[]+|."
+)
+
+
+class ExpansionBudget:
+    """Bounds the work for several texts. Empty words count too, and so do those of inner braces."""
+
+    def __init__(self) -> None:
+        self._characters = 0
+
+    def spend(self, words: int, length: int) -> None:
+        """Count this many words of up to `length` characters. Raises ValueError if that is too much."""
+        if words > 1:
+            self._characters += words * (length + 1)
+        if words > WORDS_MAX or self._characters > CHARACTERS_MAX:
+            raise ValueError(f"braces make more than {WORDS_MAX:,} words or {CHARACTERS_MAX:,} characters")
+
+
+def expand(text: str, budget: ExpansionBudget | None = None) -> list[str]:
+    """The words of a text, including empty ones. Raises ValueError above WORDS_MAX words, or above the budget."""
+    budget = budget or ExpansionBudget()
+    parts: list[list[str]] = []  # A word has one choice from each part. Braces are text until their list is complete.
+    open_lists: list[list[int]] = []  # for each, the places in `parts` of its brace and of its commas
+    for token in _TOKEN.finditer(text):
+        place = len(parts)
+        parts.append([token["quoted"] or token[0]])
+        if token["ends"]:
+            parts[place] = _range(token["ends"], abs(int(token["step"] or 1)) or 1, budget)
+        elif token[0] == "{":
+            open_lists.append([place])
+        elif token[0] == "," and open_lists:
+            open_lists[-1].append(place)
+        elif token[0] == "}" and open_lists and len(marks := open_lists.pop()) > 1:
+            items = (_words(parts[start + 1 : end], budget) for start, end in pairwise([*marks, place]))
+            parts[marks[0] :] = [list(chain.from_iterable(items))]
+    return _words(parts, budget)
+
+
+def _range(ends: str, step: int, budget: ExpansionBudget) -> list[str]:
+    texts = ends.split("..")
+    has_letters = texts[0].isalpha()
+    first, last = (ord(text) if has_letters else int(text) for text in texts)
+    numbers = range(first, last + 1, step) if first <= last else range(first, last - 1, -step)
+    budget.spend(len(numbers), max(map(len, texts)))
+    width = max(map(len, texts)) if any(re.match("-?0[0-9]", text) for text in texts) else 0
+    return [chr(number) if has_letters else str(number).zfill(width) for number in numbers]
+
+
+def _words(parts: list[list[str]], budget: ExpansionBudget) -> list[str]:
+    budget.spend(math.prod(map(len, parts)), sum(max(1, *map(len, choices)) for choices in parts))
+    return list(map("".join, product(*parts)))

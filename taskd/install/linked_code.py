@@ -1,0 +1,60 @@
+"""Finds code outside a Python environment that the environment imports, as after `pip install -e`.
+
+Whoever can write there runs code in each process of that environment: Python looks for some modules that do not exist.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import site
+import stat
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+from taskd.errors import ConfigError
+from taskd.install.unit_files import untrusted_part
+
+
+def check_linked_code(program: str) -> None:
+    """Raise ConfigError if the environment of this Python or script imports code that others than root can change."""
+    for packages in _package_directories(Path(program)):
+        for source, linked in _links(packages):
+            for path in (linked, Path(os.path.realpath(linked))):
+                if (part := untrusted_part(path) or _open_to_all(path)) is not None:
+                    raise ConfigError(
+                        f"{source} makes taskd import from {linked}, and {part} can be changed by others than root. "
+                        "They could run code as the service and as root",
+                        advice="install that package again, without -e",
+                    )
+
+
+def _open_to_all(path: Path) -> Path | None:
+    """The directory in which everybody can add a module to this path, or create the path, such as /tmp."""
+    nearest = next(part for part in (path, *path.parents) if os.path.exists(part))
+    return nearest if nearest.stat().st_mode & stat.S_IWOTH else None
+
+
+def _package_directories(program: Path) -> list[Path]:
+    for path in (program, Path(os.path.realpath(program))):  # The script may be a link in /usr/local/bin.
+        if (path.parent.parent / "pyvenv.cfg").exists():
+            return sorted(path.parent.parent.glob("lib/python*/site-packages"))
+    return [Path(directory) for directory in site.getsitepackages()] if str(program) == sys.executable else []
+
+
+def _links(packages: Path) -> Iterator[tuple[Path, Path]]:
+    """Each file that names another directory of code, with that directory. The files are read, and never run."""
+    for file in sorted(packages.glob("*.pth")):
+        with contextlib.suppress(OSError):
+            for line in file.read_text(errors="replace").splitlines():
+                if line.strip() and not line.startswith(("#", "import ", "import\t")):
+                    yield file, packages / line.rstrip()
+    # Some editable installations use an import hook instead of a path.
+    for file in sorted(packages.glob("*.dist-info/direct_url.json")):
+        with contextlib.suppress(OSError, ValueError, KeyError):
+            origin = json.loads(file.read_bytes())
+            if origin["dir_info"]["editable"]:
+                yield file.parent, Path(unquote(urlsplit(origin["url"]).path))

@@ -1,0 +1,77 @@
+"""Names the largest home of the pool users when their disk is short. Only root can measure or empty these homes."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import shlex
+import shutil
+import time
+
+import msgspec
+
+from taskd.formats.values import format_size
+from taskd.protocol.messages import Problem
+from taskd.supervisor.children import ChildProcesses
+from taskd.supervisor.disk_guard import file_sizes
+from taskd.system.user_pool import Leases
+
+SHORT_BYTES = 256 << 20  # By default, a scheduler on the same disk refuses tasks below this.
+NOTABLE_BYTES = 16 << 20  # A smaller home is not worth emptying.
+MEASURE_S_MAX = 20.0  # for all homes together
+AGAIN_S = 30.0
+
+_decode = msgspec.msgpack.Decoder(list[Problem]).decode
+
+
+class LargestHome:
+    """A helper process measures the homes, because they may have millions of files."""
+
+    def __init__(self, children: ChildProcesses, leases: Leases) -> None:
+        self._children = children
+        self._leases = leases
+        self._found: list[Problem] = []
+        self._measure_at = 0.0  # monotonic
+
+    def problems(self) -> list[Problem]:
+        """The last result while the disk is short. Starts the next measurement when it is due."""
+        with contextlib.suppress(OSError):  # No user is lent, or no process can be started.
+            if shutil.disk_usage(self._leases.directory).free >= SHORT_BYTES:
+                self._found = []
+            elif time.monotonic() >= self._measure_at:
+                self._start_helper()
+        return self._found
+
+    def _start_helper(self) -> None:
+        """Raises OSError."""
+
+        def on_answer(answer: bytes) -> None:
+            self._found = _decode(answer) if answer else []
+            self._measure_at = time.monotonic() + AGAIN_S
+
+        self._children.ask_helper(lambda: msgspec.msgpack.encode(_measure(self._leases)), 2 * MEASURE_S_MAX, on_answer)
+        self._measure_at = math.inf
+
+
+def _measure(leases: Leases) -> list[Problem]:
+    """The problem, if a home has more than is free. Raises OSError."""
+    lent = leases.all()
+    end = time.monotonic() + MEASURE_S_MAX
+    sizes = {}
+    is_complete = True
+    for index, user in enumerate(lent):
+        until = time.monotonic() + (end - time.monotonic()) / (len(lent) - index)
+        sizes[user] = 0
+        for size_bytes in file_sizes(leases.home_of(user)):
+            sizes[user] += size_bytes
+            if time.monotonic() > until:
+                is_complete = False
+                break
+    largest = max(sizes, key=sizes.__getitem__, default=None)
+    if largest is None or sizes[largest] < max(NOTABLE_BYTES, shutil.disk_usage(leases.directory).free):
+        return []
+    owner = lent[largest].owner
+    size = format_size(sizes[largest]) if is_complete else f"at least {format_size(sizes[largest])}"
+    text = f"the disk of the tasks is nearly full, and the largest home found there is that of {owner}: {size}"
+    advice = f"to empty it, on that machine: sudo find {shlex.quote(leases.home_of(largest))} -xdev -mindepth 1 -delete"
+    return [Problem("large_home", text, advice, owner=owner).bounded()]

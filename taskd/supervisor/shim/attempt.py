@@ -1,0 +1,684 @@
+"""A shim: the process that manages one attempt at a time, from creating its directory to sending its report.
+
+The supervisor forks it, and it becomes the user of the task. It is a child sub-reaper, so all processes of the attempt
+stay its descendants, and it has no others. It may block: if a file system hangs, only this attempt waits.
+
+A shim imports nothing after the fork, because its user may not be allowed to read our files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import signal
+import stat
+import time
+import traceback
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from msgspec.structs import replace
+
+from taskd.core.tasks.spec import ErrorInfo, LeftFiles, Outcome, Report, ReturnedFiles, encodable, error_info
+from taskd.errors import TaskdError
+from taskd.files.left_files import DirectorySurvey, KnownFiles, survey
+from taskd.files.staging import FileTransfer, Staging, StoredFiles
+from taskd.files.upload import DeliveryProgress, ResultUpload
+from taskd.ipc.frames import close_all
+from taskd.supervisor import messages as msg
+from taskd.supervisor import shim_messages as shim_msg
+from taskd.supervisor.children import KILL_POLL_S, KILL_S_MAX
+from taskd.supervisor.machine_check import MACHINE_ERROR, check_space, error_type
+from taskd.supervisor.shim import command, directories
+from taskd.supervisor.shim.descendants import Descendants
+from taskd.supervisor.shim.installer import TOOL_S_MAX, ToolEnd, not_built
+from taskd.supervisor.shim.output import OutputCopier, OutputLost
+from taskd.supervisor.shim.process import SupervisorConnection
+from taskd.supervisor.shim.reader import read_directory
+from taskd.supervisor.shim.sessions import Sessions
+from taskd.supervisor.shim.task_files import INPUTS_VARIABLE, AttemptDirectory
+from taskd.supervisor.shim.task_setup import TaskSetup
+from taskd.supervisor.shim_messages import ProcessEnvironment, out_of_memory
+from taskd.supervisor.workdirs import remove_contents
+from taskd.system import job_processes
+
+CHECK_S = 1.0  # Interval between checks of progress and memory.
+ALIVE_S = 3.0  # Interval between two ShimAlive.
+RETRY_S = 1.0  # Retry interval while files cannot be transferred, or output cannot be written.
+SETUP_POLL_S = 0.1  # Interval between tries to get the lock of an entry of the cache.
+LEFTOVERS_S = 2.0  # Time to wait for processes that a command leaves behind, such as `tee` after `exec > >(tee log)`.
+ATTACH_S_MAX = 60.0
+RECORD_AFTER_S = 0.05  # A shorter command needs a record of its known files only if its directory is kept.
+LAST_OUTPUT_S = 10.0  # Time for clients to read the last output of their sessions.
+USER_SIGNALS_MAX = 100
+WARNINGS_MAX = 10
+WARNING_CHARS_MAX = 1000
+STANDARD_STREAMS = (0, 1)  # The positions of stdout and stderr among the open files of StartProcess.
+CALL_OUTPUT_BYTES_MAX = 1 << 20  # For each stream of a process that is not a command. The worker reads only the end.
+NO_FILES = FileTransfer(socket="", key="")
+
+
+def serve(supervisor: SupervisorConnection, directory: str, common: ProcessEnvironment) -> None:
+    """Run assignments in turn, until the connection closes or an assignment leaves something behind."""
+    while (received := supervisor.next_assignment()) is not None:
+        assignment, files = received
+        if assignment.start.is_reader:
+            supervisor.send(read_directory(supervisor, assignment, files))
+        else:
+            paths = AttemptDirectory(directory, assignment.private_top)
+            attempt = ShimAttempt(supervisor, paths, common, assignment, files)
+            supervisor.send(attempt.run())
+            if not remove_contents(directory) or attempt.processes.are_alive:
+                return
+        supervisor.send(shim_msg.ShimIdle())
+
+
+class Interrupted(Exception):
+    """The attempt has to end before its command has started, or its supervisor is gone."""
+
+
+class ShimAttempt:
+    """One attempt of a command, or one process for handlers or functions. `run` lists the steps."""
+
+    def __init__(
+        self,
+        supervisor: SupervisorConnection,
+        directory: AttemptDirectory,
+        common: ProcessEnvironment,
+        assignment: shim_msg.Assign,
+        files: list[int],
+    ) -> None:
+        self.processes = Descendants()
+        self._supervisor = supervisor
+        self._directory = directory
+        self._common = common
+        self._start = assignment.start
+        self._line = msg.decode_command_line(assignment.start.command)
+        self._memory_bytes_max = assignment.memory_bytes
+        self._assignment = assignment
+        self._cgroup = files[-1] if assignment.has_cgroup else None
+        self._open_files = files
+        self._outputs: list[OutputCopier] = []
+        self._transfer = self._line.files or NO_FILES
+        given = files[: assignment.start.descriptors]  # see StartProcess
+        inherited = 2 if self._start.is_command else len(given) - self._start.stored
+        self._given = given[:inherited]
+        self._piped = STANDARD_STREAMS if self._start.is_command else self._start.piped
+        self._inputs = given.pop() if self._line.has_inputs else None
+        self._stored = StoredFiles.of(self._transfer, given[inherited:])
+        self._staging = Staging(self._transfer, directory.work, self._stored.names, self._on_unpacked)
+        self._needs_autogroup = common.settings.nice != 0
+        self._sessions = Sessions(has_terminal=self._line.has_terminal)
+        self.processes.on_child_ended = self._sessions.on_child_ended
+
+        # Monotonic times at which something is due.
+        self._timeout_at = time.monotonic() + (self._start.timeout_s or math.inf)
+        self._kill_at = math.inf
+        self._check_at = time.monotonic() + CHECK_S
+        self._alive_at = time.monotonic() + ALIVE_S
+
+        self._signal = 0  # the last signal that was sent to end the running command
+        # Signals of `scancel` wait until the script runs, because they would kill the process that starts it.
+        self._user_signals: deque[msg.SignalProcess] = deque(maxlen=USER_SIGNALS_MAX)
+        self._must_hurry = False  # True: the grace period is over, or the supervisor is gone.
+        self._ends_as: Outcome | None = None  # overrides the outcome that follows from the exit code
+        self._error: ErrorInfo | None = None
+        self._warnings: list[str] = []
+        self._notices: set[str] = set()  # notices that were already written to stderr
+        self._returned: ReturnedFiles | None = None
+        self._missed_submit_dir = False
+        self._may_keep_directory = False  # True: the command has started in a private directory that can be kept.
+        self._known = KnownFiles()
+        self._results_bytes = 0
+        self._is_in_setup = False  # True: the time limit is suspended.
+        self._tools_end_at = math.inf
+        self._unpacked_bytes = 0  # by the current step of the setup
+        self._activation: dict[str, str] = {}  # the variables that activate the project's environment
+
+    def run(self) -> shim_msg.AssignmentEnded:
+        """Run the attempt to its end. An exception in any step ends the attempt, and is in its report."""
+        try:
+            stdin = self._prepare()
+            self._start_command(stdin)
+            self._wait_for_command()
+            self._end_sessions()
+            self._wait_for_leftovers()
+            self._kill_leftovers()
+            self._explain_failure()
+            self._send_results()
+            self._warn_of_private_directory()
+            status = self.processes.status
+        except Interrupted:
+            status = -self._signal  # As if the signal had reached the command at its first instruction.
+        except command.NotStarted as problem:
+            status = problem.status
+            self._ends_as = Outcome.SPAWN_FAILED
+            self._error = problem.error
+        except Exception as error:
+            status = None
+            self._ends_as = Outcome.EXCEPTION
+            self._error = error_info("ShimFailed", f"taskd failed while it ran this: {error!r}", traceback.format_exc())
+            self._kill_leftovers()
+        self._close()
+        return self._with_left_files(self._report(status))
+
+    # -- The steps -----------------------------------------------------------------------------------------------------
+
+    def _prepare(self) -> int:
+        """Make the directories and pipes, and put the files in place. Returns the descriptor of the standard input."""
+        try:
+            os.umask(0o077)
+            self._make_directories()
+            if self._line.needs_home:
+                directories.require_home(self._common.variables["HOME"])
+            if self._start.is_command:
+                self._require_space()
+            for position in self._piped:
+                self._outputs.append(self._copier_for(position))
+            if self._stored.send or self._stored.after_files or self._stored.checkpoint or self._stored.input:
+                self.report_step(shim_msg.SetupStep("unpacking", "unpacks its files"))
+            stdin = self._make_input()
+            if self._inputs is not None:
+                with open(self._directory.inputs, "xb", opener=partial(os.open, mode=0o400)) as file:
+                    self._staging.copy_input(self._inputs, file)
+            os.umask(self._line.umask)
+            if self._line.files is not None:
+                self._staging.unpack(self._stored.send)
+            if self._stored.after_files is not None:
+                self._staging.unpack_after_files(self._stored.after_files)
+            if self._stored.checkpoint is not None:
+                self._staging.restore(self._stored.checkpoint)
+            if self._start.cached:
+                self._set_up()
+            self._known = self._staging.known_files()
+            if self._start.reuses_directory:
+                earlier = KnownFiles.load(self._directory.top)
+                self._known = replace(earlier, sent=earlier.sent | self._known.sent)
+        except (OSError, TaskdError) as error:
+            message = f"its files cannot be put in place: {_describe(error)}"
+            raise command.NotStarted(error_type(error), message, command.SETUP_FAILED_STATUS) from None
+        if self._is_in_setup:
+            self._timeout_at = time.monotonic() + (self._start.timeout_s or math.inf)
+            self._supervisor.send(shim_msg.SetupEnded())
+        return stdin
+
+    def _make_directories(self) -> None:
+        """Raises NotStarted. No task can cause an error here, because the supervisor has chosen all these paths."""
+        try:
+            self._directory.make()
+            for path in self._assignment.cached.values():
+                os.stat(path)
+        except OSError as error:
+            message = f"its user cannot use the worker's directories: {_describe(error)}"
+            raise command.NotStarted(MACHINE_ERROR, message, command.SETUP_FAILED_STATUS) from None
+
+    def _on_unpacked(self, size_bytes: int) -> None:
+        """Report the amount from time to time. Raises Interrupted."""
+        self._unpacked_bytes += size_bytes
+        if time.monotonic() >= self._check_at:
+            self._supervisor.send(shim_msg.SetupAdvanced(self._unpacked_bytes))
+            self._raise_if_ending()
+
+    def _copier_for(self, position: int) -> OutputCopier:
+        bytes_max: int | None = None  # for answers to the worker
+        if position in STANDARD_STREAMS:
+            bytes_max = self._common.settings.output_bytes_max if self._start.is_command else CALL_OUTPUT_BYTES_MAX
+        return OutputCopier(self._given[position], bytes_max, self._wait_a_moment)
+
+    def _set_up(self) -> None:
+        setup = TaskSetup(
+            self,
+            self._assignment,
+            self._transfer,
+            self._staging,
+            directory=self._directory,
+            worker_variables={**self._common.variables, "TMPDIR": self._directory.tmp},
+            task_variables=self._line.environment,
+        )
+        self._activation = setup.run(self._stored)
+
+    def _require_space(self) -> None:
+        """Raises NotStarted on a full disk. Empty files can often still be made there, so the command would start and
+        then fail."""
+        if why := self._why_no_space():
+            raise command.NotStarted(MACHINE_ERROR, why, command.SETUP_FAILED_STATUS)
+
+    def _why_no_space(self) -> str:
+        """Which disk of this command is full. Empty if none is."""
+        for place, name in ((self._directory.work, "its private directory"), (self._given[0], "its output")):
+            with contextlib.suppress(OSError):  # The command may have removed its directory.
+                if problem := check_space(place, name):
+                    return problem.text
+        return ""
+
+    def _make_input(self) -> int:
+        if not self._line.input and self._stored.input is None:
+            if not stat.S_ISCHR(os.fstat(0).st_mode):  # Our own standard input is /dev/null.
+                message = "/dev/null is not a device on this machine, so its standard input would not be empty"
+                raise command.NotStarted(MACHINE_ERROR, message, command.SETUP_FAILED_STATUS)
+            return 0
+        with open(self._directory.input, "xb") as file:
+            if self._stored.input is not None:
+                self._staging.copy_input(self._stored.input, file)
+            else:
+                file.write(self._line.input)
+        self._open_files.append(os.open(self._directory.input, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC))
+        return self._open_files[-1]
+
+    def _start_command(self, stdin: int) -> None:
+        line = self._line
+        command.require_software(line)
+        working_directory = self._enter_working_directory()
+        environment = {
+            **self._common.variables,
+            "PWD": working_directory,
+            "TMPDIR": self._directory.tmp,
+            **line.environment,
+            **self._activation,
+        }
+        if line.has_inputs:
+            environment[INPUTS_VARIABLE] = self._directory.inputs
+        if self._start.is_command:
+            environment |= self._directory.variables()
+        pipes = {position: output.write_end for position, output in zip(self._piped, self._outputs, strict=True)}
+        files = [stdin, *(pipes.get(position, file) for position, file in enumerate(self._given))]
+        if line.has_port:
+            line = self._with_port(line)
+            environment["TASKD_PORT"] = str(self._sessions.port)
+        if self._start.is_command:
+            directories.require_mounts(line.argv)
+        command.require_program(line, environment)
+        is_private = not os.path.isabs(line.cwd) and (line.submit_dir is None or self._missed_submit_dir)
+        self._may_keep_directory = is_private and bool(self._start.directory)
+        self._supervisor.send(shim_msg.CommandStarting(self._may_keep_directory))
+        if line.has_terminal:
+            terminal, environment["TERM"] = self._wait_for_terminal()
+            files = [stdin or terminal, terminal, terminal]
+        self._raise_if_ending()
+        self.processes.add_first(command.start_process(line, environment, files, self._cgroup))
+        os.chdir("/")  # A file system cannot be unmounted while it has our working directory.
+        self._sessions.on_task_started(self.processes.first_pid)
+        self._sessions.start_command = partial(self._start_further, working_directory, environment)
+
+    def _enter_working_directory(self) -> str:
+        """Returns its path. Raises NotStarted."""
+        line = self._line
+        if line.submit_dir is not None:
+            # Another user might not be able to write in the submitter's directory.
+            if line.runs_as_submitter and directories.enter_submit_dir(line.submit_dir):
+                return line.submit_dir.path
+            self._missed_submit_dir = True
+        if os.path.isabs(line.cwd):
+            return directories.enter_cwd(line.cwd)
+        return directories.enter_directory(os.path.join(self._directory.work, self._transfer.directory, line.cwd))
+
+    def _with_port(self, line: msg.CommandLine) -> msg.CommandLine:
+        self._sessions.choose_port()
+        return replace(line, argv=tuple(word.replace("{port}", str(self._sessions.port)) for word in line.argv))
+
+    def _wait_for_terminal(self) -> tuple[int, str]:
+        """The command's end of its terminal, and TERM. The command waits for its client, so that no output is lost."""
+        self._wait_while(
+            lambda: self._sessions.task_terminal is None and not self._signal, time.monotonic() + ATTACH_S_MAX
+        )
+        if self._signal:
+            raise Interrupted
+        if self._sessions.task_terminal is None:
+            message = f"no client has attached to its terminal within {ATTACH_S_MAX:g} s: use `taskd run -t`"
+            raise command.NotStarted("NoTerminal", message, command.SETUP_FAILED_STATUS)
+        return self._sessions.task_terminal
+
+    def _start_further(
+        self,
+        directory: str,
+        environment: dict[str, str],
+        argv: Sequence[str],
+        more: dict[str, str],
+        files: Sequence[int],
+    ) -> int:
+        """Start a process for `taskd exec`, as the command was started. Raises NotStarted."""
+        directories.enter_directory(directory)
+        try:
+            return command.start_process(replace(self._line, argv=tuple(argv)), environment | more, files, self._cgroup)
+        finally:
+            os.chdir("/")
+
+    def _end_sessions(self) -> None:
+        if self._sessions:
+            self._sessions.on_task_ended()
+            until = time.monotonic() + LAST_OUTPUT_S
+            self._wait_while(lambda: self._sessions.are_open and not self._must_hurry, until)
+        self._sessions.start_command = None
+
+    def _wait_for_command(self) -> None:
+        self._wait_while(lambda: self.processes.status is None, time.monotonic() + RECORD_AFTER_S)
+        if self.processes.status is None:
+            self._record_known_files()
+        self._wait_while(lambda: self.processes.status is None)
+        # The supervisor expects the delivery to begin by then, whatever sessions and leftovers do.
+        self._kill_at = min(self._kill_at, self._timeout_at + self._start.grace_s + LEFTOVERS_S)
+        self._timeout_at = math.inf
+
+    def _record_known_files(self) -> None:
+        """Save which files are not new, so that readers of the directory can tell even after a power cut."""
+        if self._may_keep_directory and (self._known.sent or self._known.returned):
+            with contextlib.suppress(OSError):  # All files count as new then.
+                self._known.save(self._directory.top)
+
+    def _wait_for_leftovers(self) -> None:
+        """Wait for remaining processes.
+
+        After TERM they get the whole grace period, because a shell dies at once while its program saves a checkpoint.
+        """
+        wait_s = max(LEFTOVERS_S, self._start.grace_s) if self._signal == signal.SIGTERM else LEFTOVERS_S
+        if self._signal != signal.SIGKILL:
+            until = min(time.monotonic() + wait_s, self._kill_at)
+            self._wait_while(lambda: self.processes.are_alive and not self._must_hurry, until)
+        if self.processes.are_alive and not self._signal and (names := self.processes.names()):
+            self.warn(
+                f"the command left processes behind, which were killed after {LEFTOVERS_S:g} s: {', '.join(names)}. "
+                "If they have work to do, end the script with `wait`"
+            )
+
+    def _kill_leftovers(self) -> None:
+        self._kill_all(self.processes)
+        if self.processes.are_alive:
+            self._fail(
+                error_info("Unkillable", f"it left processes that do not end: {', '.join(self.processes.names())}")
+            )
+        for output in self._outputs:
+            self._write_output(output.copy_rest)
+
+    def _explain_failure(self) -> None:
+        """Report a full disk as the cause, because many programs exit without a message when they cannot write."""
+        has_failed_by_itself = self._start.is_command and self.processes.status and not self._signal
+        if has_failed_by_itself and (why := self._why_no_space()):
+            self._fail(error_info("DiskFull", f"the command failed, and {why}"))
+
+    def _send_results(self) -> None:
+        """Deliver the files to return. No signal for the command ends this step: see delivery.py."""
+        if not self._transfer.fetch:
+            return
+        self._supervisor.send(shim_msg.DeliveryBegan(self._report(self.processes.status)))
+        try:
+            if found := self._staging.find_results(self.warn, status=self.processes.status):
+                upload = ResultUpload(self._transfer, found, self._report_delivery, self._wait_for_files)
+                self._returned = upload.run(self.warn)
+                self._known = self._staging.known_files(with_results=True)
+                self._results_bytes = sum(member.size for member in found)
+        except (OSError, TaskdError, Interrupted) as error:
+            message = f"its results cannot be returned: {_describe(error)}"
+            if self.processes.status == 0:
+                self._fail(error_info(error_type(error), message))
+            else:
+                self.warn(message)  # The command's own failure is the error.
+
+    def _report_delivery(self, progress: DeliveryProgress) -> None:
+        if self._supervisor.is_writable:  # The files must not wait for a supervisor that does not read.
+            self._supervisor.send(shim_msg.DeliveryAdvanced(progress))
+
+    def _warn_of_private_directory(self) -> None:
+        """Warn only if the command runs as its submitter. Other commands always start in a private directory."""
+        wanted = self._line.submit_dir
+        if wanted is not None and self._missed_submit_dir and self._start.is_command and self._line.runs_as_submitter:
+            self.warn(f"the command ran in a private directory, because its worker does not have your {wanted.path}")
+
+    def _with_left_files(self, ended: shim_msg.AssignmentEnded) -> shim_msg.AssignmentEnded:
+        """Decide whether the private directory is worth keeping, and add its content to the report if so."""
+        top = self._directory.top
+        if self._may_keep_directory and self.processes.first_pid:
+            # A million files take longer than the supervisor waits after a kill, unless it knows why.
+            announce = partial(self._supervisor.send, shim_msg.DeliveryBegan(ended))
+            found = survey(top, self._known, self._transfer.data, on_many=announce, has_ended=True)
+            if found.left or ended.outcome is not Outcome.OK or self._start.reuses_directory:
+                announce()
+                return replace(ended, report=replace(ended.report, left=self._keep(found)), kept=found.usage)
+        if self._start.directory and not self._start.reuses_directory:
+            self._directory.give_up_top()
+        return replace(ended, free_bytes_needed=self._staging.free_bytes_needed)
+
+    def _keep(self, found: DirectorySurvey) -> LeftFiles:
+        remove_contents(self._directory.path)  # TMPDIR must not take the room that the private directory needs.
+        self._record_known_files()
+        may_be_missed = not self._staging.has_matched_all or found.left_bytes > self._results_bytes
+        is_notable = bool(found.left) and may_be_missed and not self._start.reuses_directory
+        largest_bytes = min(max(found.left.values(), default=0), found.left_bytes)
+        return LeftFiles(len(found.left), found.left_bytes, largest_bytes, is_notable)
+
+    def _close(self) -> None:
+        os.chdir("/")
+        self._sessions.close()
+        close_all(self._open_files)
+        for output in self._outputs:
+            output.close()
+
+    def _report(self, status: int | None) -> shim_msg.AssignmentEnded:
+        result = b""
+        error = self._error
+        if self._start.is_command and self.processes.status is not None:
+            result, own_error = self._directory.read_result(has_failed=status != 0)
+            error = error or own_error
+        report = Report(
+            exit_code=status if status is not None and status >= 0 else None,
+            signal=-status if status is not None and status < 0 else None,
+            result=result,
+            error=error,
+            memory_peak_bytes=self.processes.memory_peak_bytes,
+            cpu_s=self.processes.cpu_s,
+            files=self._returned,
+            missed_submit_dir=self._missed_submit_dir,
+            warnings=tuple(self._warnings),
+        )
+        return shim_msg.AssignmentEnded(self._outcome(report), self.processes.ended_s or time.time(), report)
+
+    def _outcome(self, report: Report) -> Outcome:
+        if self._ends_as is not None:
+            return self._ends_as
+        if report.signal:
+            return Outcome.SIGNAL
+        if report.exit_code:
+            return Outcome.EXIT_NONZERO
+        if report.error is not None:
+            return Outcome.LOST if report.error.type == MACHINE_ERROR else Outcome.EXCEPTION
+        # A command that saves its state on TERM and exits with 0 has not done its work.
+        return Outcome.PREEMPTED if self._signal else Outcome.OK
+
+    # -- For the setup: see SetupHost ----------------------------------------------------------------------------------
+
+    def report_step(self, step: shim_msg.SetupStep) -> None:
+        self._unpacked_bytes = 0
+        self._is_in_setup = True
+        self._timeout_at = math.inf
+        self._supervisor.send(step)
+
+    def pause(self) -> None:
+        self._raise_if_ending(SETUP_POLL_S)
+
+    def close_at_end(self, descriptor: int) -> None:
+        self._open_files.append(descriptor)
+
+    def run_tool(
+        self, argv: Sequence[str], variables: dict[str, str], files: Sequence[int], *, has_limits: bool
+    ) -> ToolEnd:
+        tool = Descendants()
+        cgroup = self._cgroup if has_limits else None
+        tool.add_first(command.start_process(msg.CommandLine(tuple(argv), {}), variables, files, cgroup))
+        memory_bytes_max = self._memory_bytes_max if has_limits else None
+        self._tools_end_at = min(self._tools_end_at, time.monotonic() + TOOL_S_MAX)
+        try:
+            while tool.status is None:
+                if time.monotonic() > self._tools_end_at:
+                    raise not_built(f"the project's packages were not installed after {TOOL_S_MAX / 3600:g} hours")
+                if memory_bytes_max is not None and tool.exceed(memory_bytes_max):
+                    self._ends_as = Outcome.OOM
+                    self._fail(out_of_memory(memory_bytes_max))
+                self.pause()
+                tool.reap()
+            self._raise_if_ending()  # The supervisor may have killed the tool together with the control group.
+        finally:
+            self._kill_all(tool)
+        return ToolEnd(tool.status, tool.cpu_s)
+
+    # -- Waiting -------------------------------------------------------------------------------------------------------
+
+    def _wait_while(self, condition: Callable[[], bool], until: float = math.inf) -> None:
+        while condition() and (now := time.monotonic()) < until:
+            self._handle_events(max(0.0, min(until, self._timeout_at, self._kill_at, self._check_at) - now))
+
+    def _raise_if_ending(self, wait_s: float = 0.0) -> None:
+        """Before the command starts: handle events, and raise Interrupted if the attempt has to end."""
+        self._handle_events(wait_s)
+        if self._signal:
+            raise Interrupted
+
+    def _handle_events(self, timeout_s: float) -> None:
+        """Wait for an event, and do everything that is due."""
+        readable = self._supervisor.wait(timeout_s, self._outputs, *self._sessions.descriptors())
+        self.processes.reap()
+        self._handle_messages()
+        if self._sessions:
+            self._sessions.advance()
+        for output in readable:
+            if output in self._outputs[len(STANDARD_STREAMS) :]:  # An answer must not pass what the call has printed.
+                for printed in self._outputs[: len(STANDARD_STREAMS)]:
+                    self._write_output(printed.copy_rest)
+            self._write_output(output.copy)
+        now = time.monotonic()
+        if now >= self._timeout_at:
+            self._timeout_at = math.inf
+            self._on_timeout(now)
+        if now >= self._kill_at:
+            self._kill_at = math.inf
+            self._must_hurry = True
+            self._send_signal(signal.SIGKILL)
+        if now >= self._check_at:
+            self._report_alive(now)
+            self._check()
+            self._check_at = time.monotonic() + CHECK_S
+
+    def _handle_messages(self) -> None:
+        while self._supervisor.received:
+            message = self._supervisor.received.popleft()
+            if isinstance(message, msg.KillProcess):
+                self._must_hurry = True
+            elif isinstance(message, msg.CheckMemory):
+                self._check_memory(message.limit_bytes)
+            elif isinstance(message, msg.SignalProcess):
+                self._user_signals.append(message)
+            elif isinstance(message, msg.EnterProcess):
+                self._sessions.connect(message)
+            else:
+                self._send_signal(signal.SIGTERM)
+        while self._user_signals and job_processes.has_started(self._directory.work):
+            self._pass_signal(self._user_signals.popleft())
+        if self._supervisor.is_closed:
+            self._must_hurry = True  # The worker reports this attempt as lost, so it will run elsewhere.
+        if self._must_hurry:
+            self._send_signal(signal.SIGKILL)
+
+    def _pass_signal(self, message: msg.SignalProcess) -> None:
+        if message.target == "all":
+            self.processes.send_signal(message.number)
+        else:
+            job_processes.send_signal(self._directory.work, message.target, message.number)
+
+    def _wait_a_moment(self) -> bool:
+        """Pause before a retry. Returns False if the attempt has to end at once."""
+        if not self._must_hurry:
+            self._supervisor.wait(RETRY_S)
+            self.processes.reap()
+            self._handle_messages()
+        return not self._must_hurry
+
+    def _wait_for_files(self, reason: str) -> None:
+        """Pause because the results cannot be stored at the moment. Raises Interrupted."""
+        if reason not in self._notices:
+            self._notices.add(reason)
+            self._record_known_files()
+            self._write_output(lambda: self._outputs[1].write(f"taskd: files have to wait: {reason}\n".encode()))
+        self._handle_events(RETRY_S)
+        if self._supervisor.is_closed:
+            raise Interrupted(f"the task was ended while its files had to wait: {reason}")
+
+    # -- Limits --------------------------------------------------------------------------------------------------------
+
+    def _on_timeout(self, now: float) -> None:
+        if self.processes.status is None:
+            self._ends_as = self._ends_as or Outcome.TIMEOUT
+            self._kill_at = now + self._start.grace_s
+            self._send_signal(signal.SIGTERM)
+
+    def _report_alive(self, now: float) -> None:
+        if now >= self._alive_at and self._supervisor.is_writable:
+            self._alive_at = now + ALIVE_S
+            self._supervisor.send(shim_msg.ShimAlive())
+
+    def _check(self) -> None:
+        """Once a second: forward the progress, and enforce the memory limit."""
+        if not self.processes.are_alive:
+            return
+        # The command must not wait for a supervisor that does not read.
+        if self._start.is_command and self._supervisor.is_writable and (found := self._directory.read_progress()):
+            self._supervisor.send(shim_msg.ProgressRead(found.fraction, found.text))
+        if self._memory_bytes_max is not None:
+            self._check_memory(self._memory_bytes_max)
+        if self._needs_autogroup:
+            self._set_autogroup()
+
+    def _check_memory(self, limit_bytes: int) -> None:
+        if self.processes.exceed(limit_bytes):
+            self._ends_as = self._ends_as or Outcome.OOM
+            self._fail(out_of_memory(limit_bytes))
+
+    def _set_autogroup(self) -> None:
+        """Without control groups the kernel shares processors between sessions, and `nice` only counts within each."""
+        with contextlib.suppress(OSError):  # The kernel allows ten such changes a second. The next check tries again.
+            with open(f"/proc/{self.processes.first_pid}/autogroup", "w") as file:
+                file.write(str(self._common.settings.nice))
+            self._needs_autogroup = False
+
+    # -- Ending --------------------------------------------------------------------------------------------------------
+
+    def _send_signal(self, number: int) -> None:
+        """End the command with TERM or KILL, each at most once. Nothing changes for a command that has exited."""
+        if self.processes.status is not None or self._signal in (number, signal.SIGKILL):
+            return
+        self._signal = number
+        if number == signal.SIGTERM:
+            self.processes.terminate()
+            if self._line.has_terminal:
+                self.processes.send_signal(signal.SIGHUP)  # An interactive shell ignores TERM.
+        else:
+            self.processes.kill()
+
+    def _kill_all(self, processes: Descendants) -> None:
+        """Kill processes, and wait up to KILL_S_MAX until they are gone."""
+        give_up_at = time.monotonic() + KILL_S_MAX
+        while processes.are_alive and time.monotonic() < give_up_at:
+            processes.kill()
+            self._supervisor.wait(KILL_POLL_S)
+            processes.reap()
+
+    def _write_output(self, write: Callable[[], object]) -> None:
+        try:
+            write()
+        except OutputLost as problem:
+            self._fail(error_info("OutputLost", str(problem)))
+
+    def _fail(self, error: ErrorInfo) -> None:
+        """End the attempt with this error, unless the attempt already has an error."""
+        self._error = self._error or error
+        self._send_signal(signal.SIGKILL)
+
+    def warn(self, text: str) -> None:
+        # Make room for the newest warning, because the last warnings are summaries.
+        self._warnings[WARNINGS_MAX - 1 :] = []
+        self._warnings.append(encodable(text[:WARNING_CHARS_MAX]))
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, OSError) and error.strerror:
+        return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
+    return error.message if isinstance(error, TaskdError) else str(error)

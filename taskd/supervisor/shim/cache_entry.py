@@ -1,0 +1,67 @@
+"""One directory of the worker's cache (cache.py), as a shim fills it.
+
+An entry is filled in its final place, because virtual environments cannot be moved. The shim holds a lock meanwhile,
+and writes a marker last. So an entry without a marker was interrupted, and the next shim fills it again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+from collections.abc import Callable, Iterator
+
+from taskd.supervisor.shim.task_files import read_if_possible
+from taskd.system import linux
+
+MARKER = "complete"  # This file has the size of the entry in bytes; 0 for data.
+_MARKER_BYTES_MAX = 20
+
+
+def recorded_bytes(path: str) -> int | None:
+    """The size of a complete entry; None if it is not complete."""
+    text = read_if_possible(f"{path}/{MARKER}", _MARKER_BYTES_MAX)
+    return int(text) if text.isdigit() else None
+
+
+@contextlib.contextmanager
+def locked(path: str, wait: Callable[[], None]) -> Iterator[None]:
+    """Hold the lock of an entry. `wait` is called while another shim has the lock. Raises OSError."""
+    while (descriptor := try_lock(path)) is None:
+        wait()
+    try:
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def try_lock(directory: str) -> int | None:
+    """The descriptor that holds the lock of a directory; None if another shim has the lock. Raises OSError."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        os.close(descriptor)
+        return None
+    return descriptor
+
+
+def used_bytes(path: str) -> int:
+    """The size of an entry's content. Raises OSError."""
+    return sum(_share_of(os.path.join(parent, name)) for parent, _, names in os.walk(path) for name in names)
+
+
+def mark_complete(path: str, size_bytes: int) -> None:
+    """Write the marker, after the content has reached the disk. Raises OSError."""
+    with open(f"{path}/{MARKER}", "w", encoding="ascii") as marker:
+        linux.sync_file_system(marker.fileno())
+        marker.write(str(size_bytes))
+
+
+def _share_of(path: str) -> int:
+    """The size of a file, divided among its hard links. Environments share their files with uv's downloads."""
+    try:
+        status = os.lstat(path)
+    except FileNotFoundError:  # Another build uses the same downloads.
+        return 0
+    return status.st_size // max(1, status.st_nlink)

@@ -1,0 +1,113 @@
+"""Describes the files that the packages of a virtual environment have installed, so that a change is noticed.
+
+Each package lists its files in RECORD: see "Recording installed projects" in the Python Packaging User Guide. Further
+files inside a package do not count, because programs write caches there.
+"""
+
+from __future__ import annotations
+
+import base64
+import csv
+import glob
+import hashlib
+import os
+import stat
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from taskd.supervisor.shim.checked_copy import Description, checksum_of
+from taskd.supervisor.shim.task_files import read_if_possible
+
+_TOPS = ("pyvenv.cfg", "bin/*", "lib/*/site-packages/*")  # patterns of the names that decide what a program finds
+_ORIGIN_BYTES_MAX = 1 << 16
+
+
+class _ListedFile(NamedTuple):
+    info: str  # the path of its package's .dist-info directory
+    path: str
+    digest: str  # as listed, such as "sha256=…"; may be empty
+    size: str  # as listed; may be empty
+    status: os.stat_result | None  # None: the file is missing.
+
+
+def describe(environment: str, *, without_local: bool) -> Description:
+    """Also notices a new program, module or .pth file. Raises OSError, also if the environment's Python is gone.
+
+    `without_local` leaves out the packages that were installed from a directory.
+    """
+    os.stat(f"{environment}/bin/python")
+    files = list(_listed_files(environment))
+    left_out = set(_local_infos(environment)) if without_local else set()
+    checksums = [checksum_of(file.path, file.status) for file in files if file.status and file.info not in left_out]
+    listed = {_top_of(file) for file in files}
+    tops = [path for pattern in _TOPS for path in glob.glob(f"{glob.escape(environment)}/{pattern}")]
+    others = [
+        checksum_of(path, os.lstat(path)) for path in tops if path not in listed and not path.endswith("/__pycache__")
+    ]
+    return Description(len(checksums), sum(checksums), sum(others))
+
+
+def _top_of(file: _ListedFile) -> str:
+    """The file, or its directory in site-packages."""
+    site_packages = os.path.dirname(file.info)
+    top = file.path[len(site_packages) + 1 :].partition("/")[0]
+    return os.path.normpath(file.path) if top == ".." else f"{site_packages}/{top}"
+
+
+def local_packages(environment: str) -> list[str]:
+    """The names of the packages that were installed from a directory. Raises OSError."""
+    return sorted(map(_name_of, _local_infos(environment)))
+
+
+def _local_infos(environment: str) -> Iterator[str]:
+    for path in glob.glob(f"{glob.escape(environment)}/lib/*/site-packages/*.dist-info/direct_url.json"):
+        if b'"dir_info"' in read_if_possible(path, _ORIGIN_BYTES_MAX):
+            yield os.path.dirname(path)
+
+
+def _name_of(info: str) -> str:
+    return os.path.basename(info).partition("-")[0]
+
+
+def damaged_packages(environment: str) -> list[str]:
+    """The packages that lack a file, or have another one than they list. Raises OSError."""
+    files = list(_listed_files(environment))
+    unpacked_ns = {info: _modified_ns(f"{info}/METADATA") for info in {file.info for file in files}}
+    # Two packages may install the same file, and then one of them lists another content.
+    intact = {file.path for file in files if _is_intact(file, unpacked_ns[file.info])}
+    return sorted({_name_of(file.info) for file in files if file.path not in intact})
+
+
+def _modified_ns(path: str) -> int:
+    return os.stat(path).st_mtime_ns if os.path.exists(path) else 0
+
+
+def _is_intact(file: _ListedFile, unpacked_ns: int) -> bool:
+    """An environment has hard links to uv's cache, so a task that writes into a file changes the cache too. Such a file
+    is newer than the rest of its package, and only then is its content read."""
+    if file.status is None or file.size not in ("", str(file.status.st_size)) or not file.status.st_mode & stat.S_IRUSR:
+        return False
+    algorithm, _, listed = file.digest.partition("=")
+    if algorithm != "sha256" or file.status.st_mtime_ns <= unpacked_ns:
+        return True
+    with open(file.path, "rb") as content:
+        digest = hashlib.file_digest(content, "sha256").digest()
+    return listed.rstrip("=") in (base64.urlsafe_b64encode(digest).decode().rstrip("="), digest.hex())
+
+
+def _listed_files(environment: str) -> Iterator[_ListedFile]:
+    for record in glob.glob(f"{glob.escape(environment)}/lib/*/site-packages/*.dist-info/RECORD"):
+        info = os.path.dirname(record)
+        site_packages = os.path.dirname(info)
+        with open(record, encoding="utf-8", errors="surrogateescape", newline="") as file:
+            try:
+                rows = [row for row in csv.reader(file) if len(row) == 3 and not row[0].endswith(".pyc")]
+            except csv.Error:
+                continue
+        for name, digest, size in rows:
+            path = f"{site_packages}/{name}"
+            try:
+                status = os.stat(path)
+            except (FileNotFoundError, NotADirectoryError, ValueError):
+                status = None
+            yield _ListedFile(info, path, digest, size, status)

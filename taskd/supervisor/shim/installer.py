@@ -1,0 +1,298 @@
+"""Runs uv for one attempt, in its shim, and turns uv's failures into errors of the attempt.
+
+uv first tries with what it has downloaded before. Only an attempt that holds the lock of the environments' entry lets
+uv use the network, so attempts that start together download each package once.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import glob
+import os
+import re
+import shutil
+import signal
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from taskd.files import environment_archive
+from taskd.supervisor.machine_check import MACHINE_ERROR, check_disk
+from taskd.supervisor.shim import cache_entry
+from taskd.supervisor.shim.command import SETUP_FAILED_STATUS, NotStarted
+from taskd.supervisor.shim.task_files import AttemptDirectory, read_if_possible
+from taskd.supervisor.shim_messages import SetupStep
+from taskd.system.uv_program import uv_variables
+
+TOOL_S_MAX = 2 * 3600.0  # Time limit for all runs of uv in an attempt. The task's own limit does not apply to that.
+FAILURE_KEPT_S = 60.0  # For this time after a failed build, other entries of the same array fail without a new build.
+MESSAGE_BYTES_MAX = 3000  # of uv's output, in an error
+BUILD_BYTES_MAX = 10 << 30  # A build of the project is not expected to fill more of the disk.
+# uv searches upwards for settings and for a workspace. It stops at a project that has settings, even empty ones.
+_END_OF_SEARCH = '[project]\nname = "taskd-attempt"\nversion = "0"\n[tool.uv]\n'
+
+
+class ToolEnd(NamedTuple):
+    """How a program has ended."""
+
+    status: int  # its exit code, or its negative signal number
+    cpu_s: float
+
+
+class SetupHost(Protocol):
+    """What the setup needs from its shim. `pause` and `run_tool` raise if the attempt has to end."""
+
+    def report_step(self, step: SetupStep) -> None:
+        """Tell the user what the worker does now."""
+
+    def warn(self, text: str) -> None:
+        """Add a warning to the report of the attempt."""
+
+    def pause(self) -> None:
+        """Wait for a moment."""
+
+    def close_at_end(self, descriptor: int) -> None:
+        """Keep a descriptor open until the attempt has ended."""
+
+    def run_tool(
+        self, argv: Sequence[str], variables: dict[str, str], files: Sequence[int], *, has_limits: bool
+    ) -> ToolEnd:
+        """Run a program with these descriptors, from 0 on; within the task's limits or outside of them."""
+
+
+class UvPlaces(NamedTuple):
+    """The paths with which uv works."""
+
+    program: str
+    entry: str  # the entry of the cache with the environments
+    downloads: str  # the entry with uv's own cache
+    attempt: AttemptDirectory
+    list_directory: str  # see ProjectSpec
+
+
+class _Run(NamedTuple):
+    step: SetupStep
+    arguments: Sequence[str]
+    directory: str
+    variables: Mapping[str, str]
+    is_own_code: bool = False  # True: the task's limits hold, and a failure says nothing about other tasks.
+
+
+class _BuildFailure(Struct, frozen=True):
+    message: str
+    failed_s: float  # UTC
+    array: str  # the id of the array whose entry has failed; empty for other tasks
+
+
+class Installer:
+    """uv for one attempt. Methods raise OSError, NotStarted, and what the host raises.
+
+    Args:
+        variables: The variables of the task, including the worker's. uv and its builds get them, as by hand.
+        is_offline: uv must never use the network.
+    """
+
+    def __init__(self, host: SetupHost, places: UvPlaces, variables: Mapping[str, str], *, is_offline: bool) -> None:
+        self.entry = places.entry
+        self.root = places.attempt.work
+        self.scratch = places.attempt.path  # for files of ours, which the task does not see
+        self._list_directory = os.path.join(self.root, places.list_directory)
+        self._host = host
+        self._places = places
+        self._cache = f"{places.downloads}/uv"
+        self._variables = {
+            **uv_variables(),
+            "UV_LOCK_TIMEOUT": f"{TOOL_S_MAX:.0f}",  # Another attempt may build the same package for a long time.
+            "UV_LINK_MODE": "hardlink",  # Symbolic links would break when the cache is cleaned.
+            **variables,
+            "UV_CACHE_DIR": self._cache,
+            "UV_PYTHON_INSTALL_DIR": f"{places.entry}/python",
+        }
+        self._is_offline = is_offline
+        self._log = f"{self.scratch}/uv.log"
+        self._inherited: list[int] = []
+        self._has_downloaded = False
+        self._started_s = time.time()
+
+    @contextlib.contextmanager
+    def session(self, lock: int) -> Iterator[None]:
+        """The time in which uv may be run. It then reads no settings above the attempt's directory.
+
+        uv inherits `lock`. So if the shim is killed, nobody gets its environment until uv has stopped too.
+        """
+        self._inherited = [lock]
+        end_of_search = Path(self._places.attempt.top, "pyproject.toml")
+        end_of_search.write_text(_END_OF_SEARCH, "ascii")
+        try:
+            yield
+        finally:
+            end_of_search.unlink(missing_ok=True)  # pytest and other tools of the task would find it too.
+
+    def make_venv(self, step: SetupStep, arguments: Sequence[str]) -> None:
+        """Run uv without the project's settings. Those about the choice of a Python are for the user's machine."""
+        self._run_until_success(_Run(step, arguments, self._places.attempt.top, {}))
+
+    def install(self, step: SetupStep, arguments: Sequence[str]) -> None:
+        """Run uv in the project's copy, for the listed packages."""
+        self._run_until_success(_Run(step, arguments, self._list_directory, {}))
+        if self._has_downloaded:
+            self._tidy_cache(step)
+
+    def forget(self, step: SetupStep, packages: Sequence[str]) -> None:
+        """Remove damaged packages from uv's cache, even while another uv uses it."""
+        self._run(_Run(step, ["cache", "clean", "--force", *packages], self._places.attempt.top, {}))
+        self._unlink_shared_files()
+
+    def build(self, step: SetupStep, arguments: Sequence[str], variables: Mapping[str, str]) -> float:
+        """Run uv for the project's own packages, within the task's limits. Returns the CPU seconds of the build."""
+        cpu_s = self._run_until_success(_Run(step, arguments, self._list_directory, variables, is_own_code=True))
+        self._tidy_cache(step)
+        return cpu_s
+
+    def record_sizes(self, step: SetupStep, new_place: str) -> None:
+        """Tell the supervisor how large the entries are, after a new environment was made in this directory."""
+        sizes = {self.entry: cache_entry.used_bytes(new_place) * len(glob.glob("[0-9]*", root_dir=self.entry))}
+        if self._has_downloaded or cache_entry.recorded_bytes(self._places.downloads) is None:
+            sizes[self._places.downloads] = cache_entry.used_bytes(self._places.downloads)
+        self._host.report_step(replace(step, text=f"{step.text}: writes to the disk", activity="disk"))
+        for entry, size_bytes in sizes.items():
+            cache_entry.mark_complete(entry, size_bytes)
+
+    def _run_until_success(self, run: _Run) -> float:
+        """Try without the network, and then with it. Returns the CPU seconds of the run that succeeded."""
+        end = self._run(run, "--offline")
+        if end.status and self._is_offline:
+            raise self._failure(run, end)
+        if end.status == 0:
+            return end.cpu_s
+        with self._lock_of_entry(run.step) as has_waited:
+            if not has_waited:
+                return self._run_online(run)
+        # Another attempt has downloaded something meanwhile. Builds that use it need not wait for each other.
+        if (end := self._run(run, "--offline")).status == 0:
+            return end.cpu_s
+        with self._lock_of_entry(run.step):
+            return self._run_online(run)
+
+    def _run_online(self, run: _Run) -> float:
+        self._has_downloaded = True
+        end = self._run(run)
+        if end.status:
+            raise self._failure(run, end)
+        return end.cpu_s
+
+    @contextlib.contextmanager
+    def _lock_of_entry(self, step: SetupStep) -> Iterator[bool]:
+        """Yields whether another attempt had the lock. Waiting for it does not count as progress."""
+        has_waited = False
+
+        def wait() -> None:
+            nonlocal has_waited
+            if not has_waited:
+                self._host.report_step(replace(step, text=f"{step.text} for another task first", activity="none"))
+            has_waited = True
+            self._host.pause()
+
+        with cache_entry.locked(self.entry, wait):
+            self._raise_recent_failure()
+            yield has_waited
+
+    def _run(self, run: _Run, *options: str) -> ToolEnd:
+        self._host.report_step(replace(run.step, activity="tool"))
+        os.chdir(run.directory)
+        with open(self._log, "wb") as log:
+            end = self._host.run_tool(
+                [self._places.program, "--quiet", *options, *run.arguments],
+                {**self._variables, **run.variables},
+                [0, log.fileno(), log.fileno(), *self._inherited],
+                has_limits=run.is_own_code,
+            )
+        self._host.report_step(run.step)
+        if -end.status in (signal.SIGKILL, signal.SIGTERM):  # This says nothing about the project.
+            raise _machine_error(f"uv was killed by the signal {-end.status}")
+        return end
+
+    def _tidy_cache(self, step: SetupStep) -> None:
+        """Remove what killed runs have left, and the builds from the directories of attempts.
+
+        uv has no command for these builds. While another uv uses the cache, all this is left to a later attempt.
+        """
+        with contextlib.suppress(OSError), open(f"{self._cache}/.lock", "rb") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            for kind in ("editable", "path"):
+                for name in glob.glob(f"sdists-v*/{kind}", root_dir=self._cache):
+                    shutil.rmtree(f"{self._cache}/{name}")
+            self._unlink_shared_files()
+            lock.close()
+            self._run(_Run(step, ["cache", "prune"], self._places.attempt.top, {"UV_LOCK_TIMEOUT": "0"}))
+
+    def _unlink_shared_files(self) -> None:
+        """Since 0.14, uv keeps a hard link to each unpacked file, named by its hash, and uses it in place of a newly
+        downloaded file without a check. A task may have changed that file. Packages keep their own links."""
+        for path in Path(self._cache).glob("files-v*/*/*"):
+            with contextlib.suppress(OSError):
+                path.unlink()
+
+    def _failure(self, run: _Run, end: ToolEnd) -> NotStarted:
+        """The error for a failed run. If the list is at fault, it is recorded for the other entries of the array."""
+        output = self._without_logins(self._output()) or f"uv ended with the status {end.status}"
+        problem = check_disk(self.entry, "Python environments", margin=1)
+        # A build of the project can print anything. That must not take a worker with a good disk away from others.
+        is_credible = not run.is_own_code or shutil.disk_usage(self.entry).free < BUILD_BYTES_MAX
+        if cause := (is_credible and _lack_of_space_in(output)) or (problem and problem.text):
+            return _machine_error(cause)
+        if run.is_own_code:
+            return not_built(f"the project cannot be built:\n{output}")
+        message = f"the project's packages cannot be installed:\n{output}"
+        failure = _BuildFailure(message, time.time(), self._variables.get("TASKD_ARRAY_ID", ""))
+        Path(self.entry, "failure").write_bytes(msgspec.json.encode(failure))
+        return not_built(message)
+
+    def _output(self) -> str:
+        """Of a long output, the beginning names the package, and the end the cause."""
+        if os.path.getsize(self._log) <= MESSAGE_BYTES_MAX:
+            return read_if_possible(self._log, MESSAGE_BYTES_MAX).decode(errors="replace")
+        beginning = read_if_possible(self._log, MESSAGE_BYTES_MAX // 3)
+        end = read_if_possible(self._log, MESSAGE_BYTES_MAX * 2 // 3, is_end=True)
+        whole_lines = beginning.rpartition(b"\n")[0], end.partition(b"\n")[2]  # A cut login would not be hidden.
+        return "\n…\n".join(part.decode(errors="replace") for part in whole_lines)
+
+    def _without_logins(self, output: str) -> str:
+        """Show variables that are part of a URL by their name. uv hides only a well-formed password."""
+        package_list = Path(self._variables[environment_archive.TOP_VARIABLE], environment_archive.PACKAGES)
+        in_urls = set(re.findall(r"\$\{(\w+)\}", package_list.read_text("utf-8", "replace")))
+        for name, value in self._variables.items():
+            if name in in_urls or re.fullmatch(r"UV_\w*(INDEX|URL|LINKS|PASSWORD)", name):
+                for word in value.split():
+                    output = output.replace(re.sub(r"^[\w-]+=(?=http)", "", word).rstrip("/") or word, f"${{{name}}}")
+        return output
+
+    def _raise_recent_failure(self) -> None:
+        """Raise the error that another entry of the array has met. Other tasks may have other variables."""
+        with contextlib.suppress(msgspec.DecodeError):
+            text = read_if_possible(f"{self.entry}/failure", 10 * MESSAGE_BYTES_MAX)
+            failure = msgspec.json.decode(text, type=_BuildFailure)
+            kept_s = FAILURE_KEPT_S if self._variables.get("TASKD_ATTEMPT") == "1" else 0.0
+            if failure.array == self._variables.get("TASKD_ARRAY_ID") and self._started_s < failure.failed_s + kept_s:
+                raise not_built(failure.message)
+
+
+def not_built(message: str) -> NotStarted:
+    """The error of an attempt whose environment cannot be made, through no fault of the machine."""
+    return NotStarted("EnvironmentFailed", message, SETUP_FAILED_STATUS)
+
+
+def _machine_error(cause: str) -> NotStarted:
+    return NotStarted(MACHINE_ERROR, f"its packages cannot be installed: {cause}", SETUP_FAILED_STATUS)
+
+
+def _lack_of_space_in(output: str) -> str:
+    """The error for a full disk in the output of uv; empty if there is none. uv frees its space again when it fails."""
+    return next((text for text in map(os.strerror, (errno.ENOSPC, errno.EDQUOT)) if text in output), "")

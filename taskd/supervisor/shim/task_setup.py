@@ -1,0 +1,140 @@
+"""Sets up what a task takes from the worker's cache: unpacked data, and the Python environment of its project.
+
+This runs in the shim, as the user of the task, before the command starts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterable, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from taskd.core.tasks.spec import ProjectSpec
+from taskd.errors import FilesDamaged, InvalidRequest
+from taskd.files import environment_archive
+from taskd.files.staging import FileTransfer, Staging, StoredFiles
+from taskd.supervisor.messages import CacheKey
+from taskd.supervisor.shim import cache_entry, checked_copy, data_copy
+from taskd.supervisor.shim.installer import Installer, SetupHost, UvPlaces, not_built
+from taskd.supervisor.shim.python_environment import PythonEnvironment
+from taskd.supervisor.shim.task_files import AttemptDirectory
+from taskd.supervisor.shim_messages import Assign, SetupStep
+from taskd.system.programs import find_pythons
+
+DOWNLOADS = CacheKey("downloads")  # uv's own cache. With it, a new environment downloads only the changed packages.
+
+
+def cache_keys(transfer: FileTransfer, stored: Sequence[int]) -> dict[CacheKey, dict[str, int]]:
+    """The value of `StartProcess.cached` for a task. `stored` are its open files. Raises OSError."""
+    files = StoredFiles.of(transfer, stored)
+    data = list(files.data.values())
+    wanted: dict[CacheKey, dict[str, int]] = {}
+    if transfer.project is not None and files.environment is not None:
+        data.append({transfer.project.environment: files.environment})
+        wanted = {_environment_key(transfer, transfer.project): {}, DOWNLOADS: {}}
+    return wanted | {_data_key(parts): _sizes_of(parts) for parts in data}
+
+
+def _sizes_of(parts: Mapping[str, int]) -> dict[str, int]:
+    return {name: os.fstat(descriptor).st_size for name, descriptor in parts.items()}
+
+
+def _data_key(parts: Iterable[str]) -> CacheKey:
+    return CacheKey("data", " ".join(parts))
+
+
+def _environment_key(transfer: FileTransfer, project: ProjectSpec) -> CacheKey:
+    """The version of a local package is no part of the key, because it can change with each commit."""
+    wheelhouse = transfer.data.get(project.wheelhouse, ())
+    paths = [package.path for package in project.local_packages]
+    return CacheKey("environment", ascii((project.environment, wheelhouse, project.pythons, paths)))
+
+
+class TaskSetup:
+    """The setup of one attempt. Methods raise OSError, TaskdError, NotStarted, and what the host raises.
+
+    Args:
+        directory: The attempt's directory, which already has the task's files.
+        worker_variables: The variables that the worker gives to every task.
+        task_variables: The variables of this task.
+    """
+
+    def __init__(
+        self,
+        host: SetupHost,
+        assignment: Assign,
+        transfer: FileTransfer,
+        staging: Staging,
+        *,
+        directory: AttemptDirectory,
+        worker_variables: Mapping[str, str],
+        task_variables: Mapping[str, str],
+    ) -> None:
+        self._host = host
+        self._assignment = assignment
+        self._transfer = transfer
+        self._staging = staging
+        self._directory = directory
+        self._worker_path = worker_variables.get("PATH", os.defpath)
+        self._variables = {**worker_variables, **task_variables}
+
+    def run(self, stored: StoredFiles) -> dict[str, str]:
+        """Link the data and provide the environment. Returns the variables that activate the environment."""
+        for link, parts in stored.data.items():
+            name = os.path.basename(link)
+            path = f"{self._unpacked(link, parts)}/{name}"
+            if not os.path.lexists(path):
+                raise InvalidRequest(f"the archive of the data {link!r} does not contain {name!r}")
+            self._staging.link_data(link, path, is_again=self._assignment.start.reuses_directory)
+        project = self._transfer.project
+        if project is None or stored.environment is None:
+            return {}
+        with self._staging.changes_as_sent() if project.local_packages else contextlib.nullcontext():
+            environment = self._environment(project, stored.environment)
+        return {"VIRTUAL_ENV": environment, "PATH": f"{environment}/bin:{self._variables.get('PATH', os.defpath)}"}
+
+    def _unpacked(self, what: str, parts: dict[str, int]) -> str:
+        """The directory in which these archives are unpacked. It stays until the attempt has ended."""
+        entry = self._assignment.cached[_data_key(parts)]
+        try:
+            copy = checked_copy.open_if_recent(entry) or self._check_or_unpack(entry, what, parts)
+        except FileNotFoundError:
+            raise FilesDamaged(f"the data {what!r} was removed from the cache while it was unpacked") from None
+        self._host.close_at_end(copy.lock)
+        return copy.path
+
+    def _check_or_unpack(self, entry: str, what: str, parts: dict[str, int]) -> checked_copy.Copy:
+        """Only one task does this at a time. Waiting for the lock does not count as progress."""
+        step = SetupStep("unpacking", f"unpacks {what}")
+        others = {part: other for part, other in self._assignment.unpacked_parts.items() if part in parts}
+
+        def make(path: str) -> checked_copy.Description:
+            self._host.report_step(step)
+            description = data_copy.CopyMaker(entry, parts, self._staging).make(path, others)
+            self._host.report_step(replace(step, text=f"{step.text}: writes to the disk", activity="disk"))
+            return description
+
+        self._host.report_step(replace(step, text=f"{step.text} for another task first", activity="none"))
+        with cache_entry.locked(entry, self._host.pause):
+            self._host.report_step(replace(step, text="checks its files in the cache"))
+            return checked_copy.open_or_make(entry, make)
+
+    def _environment(self, project: ProjectSpec, archive: int) -> str:
+        """The path of the virtual environment."""
+        unpacked = self._unpacked("its list of packages", {project.environment: archive})
+        package_list = f"{unpacked}/{environment_archive.TOP}"
+        if not os.path.exists(f"{package_list}/{environment_archive.PACKAGES}"):
+            raise not_built(
+                "an older taskd has described the packages of this project in a form that is no longer read: "
+                "submit the task, or add the schedule, again"
+            )
+        cached = self._assignment.cached
+        entry = cached[_environment_key(self._transfer, project)]
+        places = UvPlaces(self._assignment.uv, entry, cached[DOWNLOADS], self._directory, project.list_directory)
+        variables = {**self._variables, environment_archive.TOP_VARIABLE: package_list}
+        installer = Installer(self._host, places, variables, is_offline=bool(project.wheelhouse))
+        found = find_pythons(self._worker_path)
+        python = next((found[version] for version in project.pythons if version in found), project.pythons[0])
+        return PythonEnvironment(self._host, installer, project, python, package_list).provide()

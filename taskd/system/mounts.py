@@ -1,0 +1,69 @@
+"""The file systems of this machine: which are mounted, and which should be. No function here asks a file server."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from functools import cache
+
+MOUNTED = "/proc/self/mountinfo"
+CONFIGURED = "/etc/fstab"
+# The network file systems that show the same inode numbers on all machines. sshfs, for example, does not.
+_NETWORK_TYPES = ("nfs", "cifs", "smb", "ceph", "lustre", "gpfs", "beegfs", "afs", "fuse.ceph", "fuse.glusterfs")
+_AUTOMOUNTER = "autofs"
+
+
+def type_of(device: int) -> str:
+    """The type of the file system with this `st_dev`, such as "nfs4". Empty if it is unknown."""
+    if not os.path.exists(MOUNTED):  # This is not Linux.
+        return ""
+    number = f"{os.major(device)}:{os.minor(device)}"
+    return next((kind for its_number, _, kind in _mounted() if its_number == number), "")
+
+
+@cache  # A client asks for each task that it submits.
+def is_on_network(device: int) -> bool:
+    """Whether other machines can mount the file system with this `st_dev`, and recognize its directories."""
+    return type_of(device).startswith(_NETWORK_TYPES)
+
+
+def missing_mount(path: str) -> str:
+    """The mount point at or above a path that /etc/fstab names, and that is not mounted. Empty if there is none.
+
+    Args:
+        path: An absolute path without symbolic links.
+    """
+    return min((point for point in missing_mounts() if f"{path}/".startswith(f"{point}/")), key=len, default="")
+
+
+def missing_mounts() -> set[str]:
+    """The mount points that /etc/fstab wants mounted, at boot or on their first use, and that are not mounted now."""
+    wanted = {point for point, options in _configured() if "noauto" not in options or "x-systemd.automount" in options}
+    mounted = {point for _, point, kind in _mounted() if kind != _AUTOMOUNTER} if wanted else set()
+    return wanted - mounted if mounted else set()
+
+
+def _mounted() -> Iterator[tuple[str, str, str]]:
+    """The device number, the mount point and the type of each mount."""
+    for fields in _table(MOUNTED):
+        yield fields[2], _unescaped(fields[4]), fields[fields.index("-") + 1]
+
+
+def _configured() -> Iterator[tuple[str, list[str]]]:
+    """The mount point and the options of each line of /etc/fstab."""
+    for fields in _table(CONFIGURED):
+        if len(fields) > 1 and not fields[0].startswith("#") and fields[1].startswith("/"):
+            yield os.path.normpath(_unescaped(fields[1])), "".join(fields[3:4]).split(",")
+
+
+def _table(path: str) -> list[list[str]]:
+    try:
+        with open(path, "rb") as file:
+            return [[os.fsdecode(field) for field in line.split()] for line in file]
+    except OSError:
+        return []
+
+
+def _unescaped(field: str) -> str:
+    return re.sub(r"\\([0-7]{3})", lambda found: chr(int(found[1], 8)), field)

@@ -1,0 +1,19 @@
+"""One user's chatty sweep must not fill the disk of a worker."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+from tests.support.cluster import cluster, eventually
+
+
+def test_the_limit_of_all_output_holds_while_a_sweep_runs(tmp_path: Path) -> None:
+    with cluster(tmp_path, env={"TASKD_WORKER_OUTPUT_BYTES_MAX": "4MiB"}) as made:
+        made.head.wait(made.head.submit(*[{"shell": "yes | head -c 1000000"}] * 20))
+
+        def stored_kib() -> int:
+            command = ["du", "-sk", tmp_path / "worker1/worker/output"]
+            return int(subprocess.run(command, capture_output=True, check=False).stdout.split()[0])
+
+        eventually(lambda: 1024 < stored_kib() <= 4096)

@@ -1,0 +1,34 @@
+"""A standby whose database is removed ends only when the leader has all that it has."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from taskd.daemon import removed_database
+from taskd.daemon.removed_database import RemovalCheck
+
+
+async def test_a_standby_waits_until_the_leader_has_merged_its_commits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(removed_database, "CHECK_S", 0.0)
+    scheduler = SimpleNamespace(is_in_sync=False)
+    checks = 0
+
+    def is_removed() -> bool:
+        nonlocal checks
+        checks += 1
+        scheduler.is_in_sync = checks >= 10
+        return True
+
+    ended_at = asyncio.Queue[int]()
+    store: Any = SimpleNamespace(path="taskd.db", is_removed=is_removed)
+    shell: Any = SimpleNamespace(node=SimpleNamespace(scheduler=scheduler), leads=False, leader=7)
+    shell.store_lost = lambda reason: ended_at.put_nowait(checks)
+    checking = asyncio.create_task(RemovalCheck(store, shell).run())
+    try:
+        assert await ended_at.get() == 10
+    finally:
+        checking.cancel()

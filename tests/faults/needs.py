@@ -1,0 +1,67 @@
+"""Faults of what tasks name and expect on a worker: a shared directory, and a secret."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass, field, replace
+
+from tests.faults.fault import Around, OnMachine
+from tests.faults.lab import HEALTHY_WORKER, WORKER, Lab, run
+from tests.faults.sweeps import Work
+from tests.support.package_index import fill
+
+
+def on_both_workers(work: Work) -> Work:
+    """The sweep for a name that would be a typing error if no worker had it. It is long enough to reach both."""
+    return replace(work, entries=12, entry_s=1.0, is_for_one_worker=False)
+
+
+@dataclass
+class NotMounted(OnMachine):
+    """The machine has an empty mount point where the others have the directory of `--cwd`.
+
+    If its /etc/fstab names that mount point, the sweep waits for this machine.
+    """
+
+    is_in_fstab: bool = False
+
+    def prepare(self, lab: Lab) -> None:
+        lab.with_own_mounts.add(self.machine)
+        (lab.directory / "nas/project").mkdir(parents=True)
+        work = Work(shared_directory=lab.directory / "nas/project")
+        self.work = work if self.is_in_fstab else on_both_workers(work)
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        pid = lab.pid(self.machine)
+        assert os.readlink(f"/proc/{pid}/ns/mnt") != os.readlink("/proc/self/ns/mnt")
+        there = ("nsenter", "--mount", f"--target={pid}")
+        project = str(self.work.shared_directory)
+        nas = os.path.dirname(project)
+        if self.is_in_fstab:
+            fill(lab.directory, {"fstab": f"server:/project {project} nfs defaults 0 0\n"})
+            run(*there, "mount", "--bind", str(lab.directory / "fstab"), "/etc/fstab")
+        run(*there, "mount", "--types", "tmpfs", "empty", nas)
+        yield
+        run(*there, "umount", nas)
+        run(*there, "mount", "--bind", project, project)
+
+
+@dataclass
+class WithSecret(Around):
+    """Another fault, while the sweep needs the secret `token` that both workers have."""
+
+    work: Work = field(default=Work(options=(*Work().options, "--secret", "TOKEN=token")), kw_only=True)
+
+    def prepare(self, lab: Lab) -> None:
+        self.fault.prepare(lab)
+        for machine in (WORKER, HEALTHY_WORKER):
+            directory = fill(lab.directory / machine / "secrets", {"token": "x", "token.access": 'users = ["*"]'})
+            for path in (directory, *directory.iterdir()):
+                path.chmod(0o700)
+            lab.settings[machine]["TASKD_WORKER_SECRETS_DIR"] = str(directory)
+
+    def active(self, lab: Lab) -> AbstractContextManager[None]:
+        return self.fault.active(lab)

@@ -1,0 +1,52 @@
+"""Faults of the directory of users."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+
+from tests.faults.fault import OnMachine
+from tests.faults.lab import Lab, repeating, run, run_or_skip
+
+STRANGER = "54321"  # a user id that no daemon has looked up
+KNOCK_S = 1.0
+
+
+@dataclass
+class SilentDirectory(OnMachine):
+    """Look-ups of users and groups wait for ever, as with a silent LDAP server, while a new user keeps connecting.
+
+    Named pipes take the place of /etc/passwd and /etc/group, in the mount namespace of the machine's daemon alone.
+    """
+
+    def prepare(self, lab: Lab) -> None:
+        lab.settings[self.machine]["TASKD_API_SOCKET_MODE"] = "0666"
+        lab.with_own_mounts.add(self.machine)
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        pid = lab.pid(self.machine)
+        assert os.readlink(f"/proc/{pid}/ns/mnt") != os.readlink("/proc/self/ns/mnt")
+        inside = ("nsenter", "--mount", "--target", str(pid))
+        home = lab.daemon(self.machine).home
+        home.chmod(0o755)
+        pipe = lab.directory / "silent"
+        os.mkfifo(pipe)
+
+        def knock() -> None:
+            become = ("setpriv", "--reuid", STRANGER, "--regid", STRANGER, "--clear-groups")
+            for name in ("taskd.sock", "files.sock"):
+                ask = ("curl", "--max-time", "1", "--unix-socket", home / name, "http://taskd/v1/files/")
+                subprocess.run([*become, *ask], capture_output=True, check=False)
+
+        run_or_skip("curl", "--version")
+        for path in ("/etc/group", "/etc/passwd"):
+            run_or_skip(*inside, "mount", "--no-mtab", "--bind", pipe, path)
+        with repeating(knock, KNOCK_S):
+            yield
+        run(*inside, "umount", "--no-mtab", "--lazy", "/etc/passwd", "/etc/group")
+        with suppress(OSError):  # No look-up waits.
+            os.close(os.open(pipe, os.O_WRONLY | os.O_NONBLOCK))

@@ -1,0 +1,230 @@
+"""Files change or vanish while a daemon runs: its settings, its certificate, its database, its store of files."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+import signal
+import ssl
+import subprocess
+import sys
+from datetime import datetime, timedelta
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from taskd.api.server import https
+from taskd.client import Client
+from taskd.daemon.admin.restore import restore
+from taskd.errors import TaskdError
+from tests.support.cluster import Cluster, Daemon, eventually, free_port
+from tests.support.problems import assert_all_well, assert_in_status, problems_of
+from tests.support.replicas import replicas
+
+NO_MDNS = {"TASKD_NETWORK_MDNS": "false"}
+
+
+def command(daemon: Daemon, *arguments: str) -> tuple[int, str]:
+    """The exit code and the message of a command of taskd."""
+    env = {**os.environ, "TASKD_SOCKET": str(daemon.socket)}
+    done = subprocess.run(
+        [sys.executable, "-m", "taskd", *arguments], env=env, capture_output=True, text=True, check=False
+    )
+    return done.returncode, done.stderr.strip()
+
+
+def reload(daemon: Daemon) -> tuple[int, str]:
+    return command(daemon, "reload")
+
+
+def https_settings(directory: Path, port: int) -> dict[str, str]:
+    return NO_MDNS | {
+        "TASKD_API_LISTEN": f"127.0.0.1:{port}",
+        "TASKD_API_CERTIFICATE": str(directory / https.CERTIFICATE_NAME),
+        "TASKD_API_CERTIFICATE_KEY": str(directory / https.KEY_NAME),
+    }
+
+
+def served(port: int) -> str:
+    """The fingerprint of the certificate that a client gets."""
+    return hashlib.sha256(ssl.PEM_cert_to_DER_cert(ssl.get_server_certificate(("127.0.0.1", port)))).hexdigest()
+
+
+def test_settings_that_differ_from_the_file(fresh: Cluster, tmp_path: Path) -> None:
+    config = tmp_path / "taskd.toml"
+    config.write_text("")
+    head = fresh.add("head", "scheduler,worker", "--config", str(config), env=NO_MDNS).start()
+    config.write_text('[worker]\nlabels = { room = "b" }\n[api]\nread = "own"')
+    assert_in_status(head, "head: changed settings need a reload: worker.labels")
+    assert reload(head) == (0, "taskd: these changed settings need a restart: api.read")
+    assert [it["text"] for it in problems_of(head, "configuration")] == ["changed settings need a restart: api.read"]
+    head.stop()
+    head.start()
+    assert_all_well(head)
+
+
+def test_a_scheduler_ignores_the_settings_of_the_worker_beside_it(fresh: Cluster, tmp_path: Path) -> None:
+    config = tmp_path / "taskd.toml"
+    config.write_text("")
+    head = fresh.add("head", "scheduler", "--config", str(config), env=NO_MDNS).start()
+    config.write_text('[worker]\ntask_user = "render"')
+    assert reload(head) == (0, "")
+    assert problems_of(head, "configuration") == []
+
+
+def test_sighup_while_the_daemon_imports_its_modules(fresh: Cluster) -> None:
+    head = fresh.add("head", "scheduler", env=NO_MDNS)
+    head.is_forked = False
+    head.start(wait=False)
+    assert head.process is not None
+    maps = Path(f"/proc/{head.process.pid}/maps")
+    eventually(lambda: "msgspec" in maps.read_text())
+    head.signal(signal.SIGHUP)
+    head.wait_ready()
+    eventually(lambda: "configuration reloaded" in head.log.read_text())
+
+
+def test_sighup_before_the_command_line_is_imported() -> None:
+    code = """
+import os, runpy, signal, sys
+sys.addaudithook(lambda event, args: event == "import" and args[0] == "click" and os.kill(os.getpid(), signal.SIGHUP))
+runpy.run_module("taskd", run_name="__main__")
+"""
+    done = subprocess.run([sys.executable, "-c", code, "start", "--help"], capture_output=True, check=False)
+    assert done.returncode == 0
+
+
+def test_a_certificate_that_expires_soon(fresh: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def issue(days: int) -> str:
+        monkeypatch.setattr(https, "_VALID", timedelta(days=days))
+        (tmp_path / https.CERTIFICATE_NAME).unlink(missing_ok=True)
+        return https.fingerprint_of(https.own_certificate(tmp_path)[0])
+
+    port = free_port()
+    issue(13)
+    head = fresh.add("head", "scheduler,worker", env=https_settings(tmp_path, port)).start()
+    assert_in_status(head, "head: the certificate for HTTPS expires on")
+    renewed = issue(15)
+    assert reload(head) == (0, "")
+    assert served(port) == renewed
+    assert_all_well(head)
+    (tmp_path / https.CERTIFICATE_NAME).write_text("half written")
+    code, message = reload(head)
+    assert (code, "the new certificate cannot be used" in message, served(port)) == (1, True, renewed)
+
+
+def test_a_certificate_that_is_not_valid_now(fresh: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def issue(in_days: int) -> str:
+        monkeypatch.setattr(https, "_VALID", timedelta(days=30))
+        monkeypatch.setattr(
+            https, "datetime", SimpleNamespace(now=lambda zone: datetime.now(zone) + timedelta(in_days))
+        )
+        (tmp_path / https.CERTIFICATE_NAME).unlink(missing_ok=True)
+        return https.fingerprint_of(https.own_certificate(tmp_path)[0])
+
+    port = free_port()
+    valid = issue(0)
+    head = fresh.add("head", "scheduler,worker", env=https_settings(tmp_path, port)).start()
+    for in_days, reason in ((-40, "has expired on"), (10, "is not valid before")):
+        issue(in_days)
+        code, message = reload(head)
+        assert (code, reason in message, served(port)) == (1, True, valid)
+    head.stop()
+    head.start()
+    assert_in_status(head, "head: the certificate for HTTPS is not valid before")
+    assert reload(head) == (0, ""), "a certificate that is already served does not stop a deployment"
+
+
+@pytest.mark.parametrize("number", [0, 1], ids=["leader", "standby"])
+def test_a_scheduler_without_its_database_is_no_copy(tmp_path: Path, number: int) -> None:
+    with replicas(tmp_path, 2, 1) as made:
+        victim, other = made.schedulers[number], made.schedulers[1 - number]
+        (task,) = other.submit({"argv": ["true"]})
+        for path in victim.home.glob("scheduler/taskd.db*"):
+            path.unlink()
+        assert victim.wait_exit() == 1
+        assert "was removed or replaced" in victim.log.read_text()
+        assert other.ok("POST", "/v1/tasks", {"argv": ["true"]})["durability"] == "local"
+        victim.start()
+        assert_all_well(other)
+        other.kill()
+        assert victim.wait([task])[task]["state"] == "succeeded"
+
+
+def test_the_only_scheduler_keeps_its_tasks_until_its_database_is_back(fresh: Cluster) -> None:
+    head = fresh.add("head", "scheduler,worker", env=NO_MDNS).start()
+    (task,) = head.submit({"argv": ["true"]})
+    head.wait([task])
+    database = head.home / "scheduler/taskd.db"
+    away = database.rename(head.home / "away")
+    assert_in_status(head, "was removed or replaced, so nothing can be changed")
+    assert head.ask("POST", "/v1/tasks", {"argv": ["true"]})[0] == 503
+    assert head.ask("PUT", "/v1/queues/night", {})[0] == 503
+    assert head.ask("GET", "/readyz")[0] == 503
+    assert head.wait([task])[task]["state"] == "succeeded"
+    away.rename(database)
+    assert_all_well(head)
+    head.submit({"argv": ["true"]})
+
+
+def test_a_backup_saves_a_removed_database_and_the_worker_keeps_its_results(tmp_path: Path) -> None:
+    with replicas(tmp_path, 1, 1) as made:
+        (head,) = made.schedulers
+        runs, gate, backup = tmp_path / "runs", tmp_path / "gate", str(tmp_path / "backup.tar")
+        script = f"echo run >> {runs}; until [ -e {gate} ]; do sleep 0.05; done; rm {gate}"
+        (running,) = head.submit({"argv": ["sh", "-c", script]})
+        eventually(lambda: head.ok("GET", f"/v1/tasks/{running}")["state"] == "running")
+        copies = tmp_path / "copies"
+        copies.mkdir()
+        files = [head.home / f"scheduler/taskd.db{suffix}" for suffix in ("", "-wal")]
+        for path in files:
+            shutil.copy(path, copies)
+        (waiting,) = head.submit({"argv": ["true"], "delay": "1h"})
+        for path in head.home.glob("scheduler/taskd.db*"):
+            path.unlink()
+        assert_in_status(head, "was removed or replaced")
+        assert len(head.ok("GET", "/v1/tasks")["tasks"]) == 2
+        assert head.ask("POST", f"/v1/tasks/{waiting}/cancel")[0] == 503
+        assert command(head, "backup", backup)[0] == 0
+        for path in files:  # Older files at the same paths must not get into a backup.
+            shutil.copy(copies / path.name, path)
+        assert command(head, "backup", backup, "--force")[0] == 0
+        gate.touch()
+        eventually(lambda: "commits wait" in head.log.read_text() and not gate.exists())
+        head.signal(signal.SIGTERM)
+        head.wait_exit()
+        files[0].unlink()  # A write-ahead log without its database must not be applied to the backup.
+        restore(Path(backup), head.home, is_forced=True, is_new_node=False)
+        head.start()
+        assert head.wait([running])[running]["state"] == "succeeded"
+        assert runs.read_text() == "run\n"
+        assert head.ok("GET", f"/v1/tasks/{waiting}")["id"] == waiting
+
+
+def test_a_new_scheduler_copies_a_removed_database(tmp_path: Path) -> None:
+    with replicas(tmp_path, 2, 0) as made:
+        head, other = made.schedulers
+        other.stop()
+        (task,) = head.submit({"argv": ["true"]})
+        for path in head.home.glob("scheduler/taskd.db*"):
+            path.unlink()
+        assert_in_status(head, "was removed or replaced")
+        other.start()
+        assert head.wait_exit() == 1
+        assert other.ok("GET", f"/v1/tasks/{task}")["state"] == "queued"
+
+
+def test_a_file_process_that_fails_for_a_reason_that_no_check_knows(fresh: Cluster) -> None:
+    head = fresh.add("head", "scheduler,worker", env=NO_MDNS).start()
+    in_the_way = head.home / "scheduler/files"
+    in_the_way.symlink_to("nowhere")
+    with Client(head.socket) as client:
+        for number in range(3):
+            with pytest.raises(TaskdError):
+                client.files.store(b"%d" % number)
+        assert_in_status(head, "head: the process that moves files has failed 3 or more requests in a row (uploads)")
+        in_the_way.unlink()
+        client.files.store(b"now it works")
+    assert_all_well(head)

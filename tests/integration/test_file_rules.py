@@ -1,0 +1,121 @@
+"""Where sent files arrive, what is said about missing ones, and what protects the user's own."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from taskd.cli.main import run
+from tests.support.cluster import Cluster
+from tests.support.notes import without_wait_notes
+from tests.support.stage import needs_root
+
+Taskd = Callable[[str], tuple[int, str]]
+FILES = {
+    "a.sh": 'cat "${1#*=}"',
+    "in.csv": "7",
+    "pkg/sub/m.txt": "m",
+    ".taskdignore": "outputs/\n*.log",
+    "outputs/last": "900",
+    "train.log": "old",
+}
+
+
+@pytest.fixture
+def taskd(shared: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Taskd:
+    """Runs a command among FILES, and returns its exit code and its messages."""
+    monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
+    for name, text in FILES.items():
+        path = tmp_path / "work" / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+    monkeypatch.chdir(tmp_path / "work")
+    return lambda line: (run(shlex.split(line)), without_wait_notes(capfd.readouterr().err))
+
+
+@pytest.mark.skipif(not shutil.which("rsync"), reason="rsync is not installed")
+@pytest.mark.parametrize("option", ["--send", "--data"])
+@pytest.mark.parametrize("path", ["pkg/sub/m.txt", "./pkg/sub/", "pkg//sub", "pkg/./sub/m.txt"])
+def test_a_path_arrives_as_with_rsync(taskd: Taskd, tmp_path: Path, option: str, path: str) -> None:
+    subprocess.run(["rsync", "-aR", path, f"{tmp_path}/copy/"], check=True)
+    compare = f"diff -r . {tmp_path}/copy"
+    (tmp_path / "steps.toml").write_text(f"[task.a]\nshell = '{compare}'")
+    assert taskd(f"run -n {option} {path} -- {compare}")[0] == 0
+    assert taskd(f"submit --wait {option} {path} --from-toml ../steps.toml")[0] == 0
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "text"),
+    [
+        ("run -n --send a.sh -- sh a.sh in.csv", 1, "add --send in.csv"),
+        ("run -n --send a.sh -- sh a.sh --file=in.csv", 1, "add --send in.csv"),
+        ("submit --wait --send a.sh --shell 'sh a.sh in.csv'", 1, "add --send in.csv"),
+        ("submit --send a.sh -- sh a.sh in.csv", 0, "add --send in.csv"),
+        ("run -n --send pkg -- sh a.sh in.csv", 2, "add --send a.sh --send in.csv"),
+        ("run -n --fetch . -- sh a.sh", 2, "add --send a.sh"),
+        ("run -n --data HERE/in.csv -- cat HERE/in.csv", 0, "arrives as in.csv"),
+        ("run -n --send /bin/true -- /bin/true", 0, "arrives as true"),
+        ("run -n --send ../work/in.csv -- cat ../work/pkg/../in.csv", 1, "arrives as in.csv"),
+    ],
+)
+def test_a_file_that_the_task_does_not_have_gets_one_hint(taskd: Taskd, line: str, code: int, text: str) -> None:
+    found, said = taskd(line.replace("HERE", os.getcwd()))
+    assert (found, said.count(text)) == (code, 1), said
+
+
+@pytest.mark.parametrize("command", ["run -n", "submit"])
+def test_outputs_among_the_arguments_get_no_hint(taskd: Taskd, command: str) -> None:
+    _, said = taskd(f"{command} --send . --fetch outputs/ --fetch . --shell 'touch outputs/new; true outputs'")
+    said += taskd(f"{command} --send . -- true --out=outputs train.log")[1]
+    assert [line.split()[1] for line in said.splitlines()] == ["sending", "sending"]
+    assert "not sent" not in taskd(f"{command} --fetch in.csv -- false in.csv")[1]
+
+
+@pytest.mark.parametrize("size", [10, 100_000], ids=["in the record", "in the file store"])
+def test_no_entry_replaces_the_file_of_the_user(taskd: Taskd, size: int) -> None:
+    sweep = f"submit --wait --array 1-3 --fetch in.csv --shell 'head -c {size} /dev/urandom >in.csv'"
+    for line, count in ((sweep, 3), ("retry last.2 --wait", 4), ("fetch last", 7)):
+        code, said = taskd(line)
+        assert (code, "/2/in.csv" in said, Path("in.csv").read_text()) == (0, True, "7"), said
+        assert len(list(Path().glob("task-*/?/in.csv"))) == count
+
+
+def test_a_half_finished_sweep_leaves_no_checkpoint_behind(taskd: Taskd) -> None:
+    taskd("submit --each s=0,600,601 --at-once 1 --fetch model --shell 'sleep $s; touch model'")
+    taskd("wait last.1")
+    _, said = taskd("fetch last")
+    taskd("cancel last")
+    assert ("/1/model" in said, os.path.exists("model")) == (True, False), said
+
+
+def test_a_sweep_that_resumes_from_a_sent_checkpoint_says_so(taskd: Taskd) -> None:
+    _, said = taskd("submit --dry-run --array 1-2 --send . --fetch pkg --resume -- true {}")
+    assert "all tasks of this sweep resume from one checkpoint, which is sent: pkg/sub/m.txt" in said
+
+
+def test_a_task_that_resumes_replaces_its_own_checkpoint_but_none_that_it_has_not_seen(taskd: Taskd) -> None:
+    line = "printf x | tee -a outputs/last outputs/own; false"
+    for command in (f"run -n --send . --resume --fetch outputs/ --shell '{line}'", "retry last --wait", "fetch last"):
+        assert "your own checkpoint was not sent" in taskd(command)[1]
+    assert (Path("outputs/last").read_text(), Path("outputs/own").read_text()) == ("900", "xx")
+
+
+@needs_root
+@pytest.mark.parametrize("is_link", [False, True])
+@pytest.mark.parametrize("options", ["", "--same-files --wait"])
+def test_a_retry_refuses_a_directory_with_another_owner(taskd: Taskd, options: str, is_link: bool) -> None:
+    assert taskd("run -n --send in.csv --fetch out -- cp in.csv out")[0] == 0
+    os.remove("out")
+    os.chdir("..")
+    if is_link:
+        os.rename("work", "home")
+        os.symlink("home", "work")
+    os.lchown("work", 4242, 4242)
+    code, said = taskd(f"retry last {options}")
+    assert (code != 0, "/work has another owner" in said, os.path.exists("work/out")) == (True, True, False), said

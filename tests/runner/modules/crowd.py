@@ -1,0 +1,20 @@
+"""A handler whose calls all have a file open at the same time, as they would have a connection."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+
+from taskd import task
+
+CALLS = 600
+_arrived = asyncio.Barrier(CALLS)
+
+
+@task(concurrency=CALLS)
+async def gather() -> None:
+    try:
+        descriptor = os.open(os.devnull, os.O_RDONLY)
+    finally:
+        await _arrived.wait()
+    os.close(descriptor)

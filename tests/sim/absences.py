@@ -1,0 +1,116 @@
+"""Schedulers that stay away for months while things are changed and removed, and the promise that nothing returns.
+
+They have a chance of their own, so that worlds without them stay as they are.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from random import Random
+from typing import TYPE_CHECKING
+
+from taskd.core import effects as fx
+from taskd.protocol.messages import CommitId, MetadataKey, Term
+from tests.sim.disk import covers
+from tests.sim.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.sim.host import Host
+    from tests.sim.world import World
+
+ABSENCE = "long_absence"
+MONTH_S = 30 * 86_400.0
+NAMES = ("nightly", "weekly")  # of schedules, and of queues that no task uses
+GUESTS = (21, 22)  # workers without slots that are there only for a while
+
+
+class Absences:
+    """Those of one world."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.random = Random(world.seed ^ 0xAB5E7)
+        # By row: each commit that has removed it, with the commits that its leader had.
+        self._removals: defaultdict[MetadataKey, list[tuple[CommitId, dict[Term, int]]]] = defaultdict(list)
+
+    # -- People --------------------------------------------------------------------------------------------------------
+
+    def draw(self, length_s: float) -> None:
+        """Let a scheduler be off for a part of this world, in which the clocks of all machines advance by months."""
+        random, at = self.random, self.world.engine.at
+        leaves_s = random.uniform(3.0, length_s / 2)
+        returns_s = random.uniform(leaves_s + 4.0, length_s)
+        leaps_s = random.uniform(leaves_s + 1.0, returns_s - 1.0)
+        for name in NAMES:
+            at(random.uniform(0.5, leaves_s), self._change, name, True)
+            at(random.uniform(leaves_s, leaps_s), self._change, name, random.random() < 0.3)
+            for _ in range(random.choice((0, 1, 2))):
+                at(random.uniform(leaps_s, length_s), self._change, name, random.random() < 0.5)
+        for node_id, forgotten_s in zip(GUESTS, (leaps_s - 1.0, leaps_s + 0.5), strict=True):
+            guest = self.world.add(node_id, "worker", slots=0)
+            guest.is_retired = True
+            at(0.0, guest.start)
+            at(leaves_s - 0.5, guest.kill)
+            at(forgotten_s, self.world.clients.forget, node_id)
+        at(leaves_s, self._leave, leaps_s, returns_s)
+
+    def _change(self, name: str, is_wanted: bool) -> None:
+        clients, number = self.world.clients, self.random.randint(1, 99)
+        clients.want_schedule(name, {"every_s": number, "paused": True} if is_wanted else None)
+        clients.set_queue(name, b'{"at_once":%d}' % number if is_wanted else b"")
+
+    def _leave(self, leaps_s: float, returns_s: float) -> None:
+        world = self.world
+        host = self.random.choice(world.schedulers)
+        world.count_fault(ABSENCE)
+        host.kill()
+        host.is_absent = True
+        world.engine.at(leaps_s, self.let_months_pass, self.random.randint(7, 11))
+        world.engine.at(returns_s, self._return, host)
+
+    def let_months_pass(self, months: int) -> None:
+        for host in self.world.members:
+            self.world.clocks.leap(host, months * MONTH_S)
+
+    def _return(self, host: Host) -> None:
+        host.is_absent = False
+        host.start()
+
+    # -- The judge -----------------------------------------------------------------------------------------------------
+
+    def before_write(self, host: Host, commit: fx.Commit, commit_id: CommitId | None) -> None:
+        """A commit is about to be written. `commit_id` is None at a standby."""
+        database = host.database
+        for row in commit.metadata:
+            old = database.metadata.get(row.key)
+            if old is None:
+                continue
+            if row.is_removal and commit_id is not None:
+                self._check_wanted(host, row.key)
+                self._removals[row.key].append((commit_id, dict(database.version_vector)))
+            elif row.number < old.number:
+                raise Violation("22", f"{host.name} lowers the watermark {row.name}")
+            elif row.kind != "mark" and row.created == old.created and row.commit_id.rank() < old.commit_id.rank():
+                invariant = "8" if row.kind == "node" else "22"
+                raise Violation(invariant, f"{host.name} replaces the {row.kind} {row.name} with an older version")
+
+    def _check_wanted(self, host: Host, key: MetadataKey) -> None:
+        kind, _, name = key
+        wishes = self.world.clients.wishes
+        is_wanted = {
+            "queue": any(wish.queue == name and not wish.settings for wish in wishes),
+            "schedule": any(wish.schedule == (name, None) for wish in wishes),
+            "node": any(wish.kind == "forget" and str(wish.node_id) == name for wish in wishes),
+            "mark": bool(key[1]),  # Only schedules have watermarks that end.
+        }
+        if not is_wanted[kind]:
+            raise Violation("22", f"{host.name} removes the {kind} {name}, which nobody wanted")
+
+    def after_write(self, host: Host) -> None:
+        """A scheduler that has the commit of a removal has no row that the removing leader knew, however it changed."""
+        database = host.database
+        for key, removals in self._removals.items():
+            row = database.metadata.get(key)
+            for commit_id, known in removals if row is not None else ():
+                if row is not None and covers(known, row.created) and covers(database.version_vector, commit_id):
+                    raise Violation("34", f"the {row.kind} {row.name} was removed, and {host.name} has it")

@@ -1,0 +1,72 @@
+"""The promise that a result which was not called provisional never changes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from taskd.protocol.messages import CommitId, TaskRow
+from tests.sim.rows import is_final, record_of
+from tests.sim.trace_format import short
+from tests.sim.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.sim.host import Host
+    from tests.sim.world import World
+
+POLL_S = 0.2
+
+
+class Results:
+    """Clients that ask all schedulers for results, and remember those that were not provisional."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self._unsettled: dict[bytes, None] = {}  # tasks that have ended somewhere
+        # The commit that decided, who said so, and the node ids of the schedulers that it knew.
+        self._settled: dict[bytes, tuple[CommitId | None, str, set[int]]] = {}
+        self._lost_disks: set[int] = set()  # by node id
+        self._is_polling = False
+
+    def on_database_lost(self, host: Host) -> None:
+        self._lost_disks.add(host.node_id)
+
+    def on_row_written(self, host: Host, row: TaskRow) -> None:
+        # A shared database has one history, so invariant 5 says it all.
+        if not is_final(row) or self.world.shared is not None or row.id in self.world.checker.purged:
+            return
+        if row.id in self._settled:
+            self._check(host, row)
+            return
+        self._unsettled[row.id] = None
+        if not self._is_polling:
+            self._is_polling = True
+            self.world.engine.after(POLL_S, self._poll)
+
+    def _check(self, host: Host, row: TaskRow) -> None:
+        told, teller, known = self._settled[row.id]
+        decided = record_of(row.record).decided
+        if decided is None or decided == told:
+            return
+        # No promise is made about a scheduler that has lost its disk, or of which the cluster had not heard.
+        decider = decided.term.node_id
+        if decider in known and decider not in self._lost_disks and not self.world.is_id_shared(decider):
+            raise Violation("35", f"{teller} has reported a result of {short(row.id)}, and {host.name} has another")
+
+    def _poll(self) -> None:
+        for host in self.world.schedulers:
+            self.ask(host, list(self._unsettled))
+        self._is_polling = bool(self._unsettled) and not self.world.is_calm
+        if self._is_polling:
+            self.world.engine.after(POLL_S, self._poll)
+
+    def ask(self, host: Host, ids: list[bytes]) -> None:
+        """Ask a scheduler for these results. It answers by itself if it is in sync, or has no leader."""
+        scheduler = host.node.scheduler if host.is_up and host.paused_since is None else None
+        if scheduler is None or not (scheduler.is_in_sync or host.leader is None):
+            return
+        for task_id in ids:
+            row = host.database.rows.get(task_id)
+            if task_id in self._unsettled and row and is_final(row) and not scheduler.is_provisional(row.commit_id):
+                known = {node.node_id for node in host.database.nodes.values() if "scheduler" in node.roles}
+                self._settled[task_id] = (record_of(row.record).decided, host.name, known)
+                del self._unsettled[task_id]
