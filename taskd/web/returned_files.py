@@ -18,7 +18,6 @@ from taskd.client.files.task_files import TaskFiles
 from taskd.errors import Forbidden, NotFound, TaskdError
 from taskd.files.archive import decompress, read_headers
 from taskd.files.results import result_name
-from taskd.files.tar import padding
 from taskd.schema.tasks import FilesView
 from taskd.system.own_thread import in_own_thread
 
@@ -51,8 +50,7 @@ class ReturnedArchive:
             if header.is_file and (name := result_name(header.name)):
                 self.count += 1
                 if self.count <= LISTED_MAX:
-                    offset = self.file.tell() - len(padding(header.size)) - header.size
-                    self.files.append(ReturnedFile(name, header.size, offset))
+                    self.files.append(ReturnedFile(name, header.size, self.file.tell()))
 
     async def content(self, file: ReturnedFile) -> AsyncIterator[bytes]:
         """The bytes of one of `files`."""
