@@ -17,7 +17,7 @@ from tests.support.modules import MODULES, PACKAGE, ROOT, name_of
 COMMON = ("taskd.errors", "taskd.version", "taskd.formats", "taskd.system")
 # The data types of the core, for the packages that the daemon connects with it.
 CORE_DATA = ("taskd.core.tasks", "taskd.core.events", "taskd.core.effects", "taskd.protocol.messages")
-PURE_FORMATS = ("taskd.formats.limits", "taskd.formats.placeholders")
+PURE_FORMATS = ("taskd.formats.limits", "taskd.formats.natural_order", "taskd.formats.placeholders")
 ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.formats": ("taskd.errors",),
     "taskd.system": ("taskd.errors", "taskd.protocol.messages"),

@@ -28,6 +28,8 @@ FOREIGN_WORDS = {
     "futures/outcomes.py": "recognises an error of NumPy, to add advice",
     "runner/python_program.py": "recognises errors of Python and pickle, to add advice",
     "api/endpoints/live.py": "groups failures by the last line that users' programs have printed",
+    "formats/causes.py": "groups failures by the last line that users' programs have printed",
+    "client/result_table.py": "does the same, for one sweep",
     "cli/files.py": "looks for the name of a file in the last line that a user's program has printed",
 }
 

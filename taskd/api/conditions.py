@@ -31,21 +31,14 @@ def condition_texts(condition: Condition) -> list[str]:
     return texts or [ANY + upstream]
 
 
-def conditions(upstreams: Iterable[tuple[list[bytes], Condition]]) -> tuple[Condition, ...]:
-    """The conditions of a task, one for each upstream task.
-
-    Each item has a list from `Chains.upstreams`, and a condition with the ends that are allowed for that list.
-    """
+def conditions(wanted: Iterable[Condition]) -> tuple[Condition, ...]:
+    """One condition for each upstream task, which allows the ends that all wanted conditions allow."""
     after: dict[bytes, Condition] = {}
-    for ids, wanted in upstreams:
-        for place, task_id in enumerate(ids):
-            # If an older part of an array has failures, the array fails however its newest retry ends.
-            is_decided_by_parts = place == 0 and len(ids) > 1
-            old = after.get(task_id, Condition(task_id, allows_failure=True, is_part=True))
-            after[task_id] = Condition(
-                task_id,
-                allows_failure=old.allows_failure and wanted.allows_failure,
-                is_part=old.is_part and place > 0,
-                allows_success=old.allows_success and (wanted.allows_success or is_decided_by_parts),
-            )
+    for new in wanted:
+        old = after.get(new.id, new)
+        after[new.id] = Condition(
+            new.id,
+            allows_failure=old.allows_failure and new.allows_failure,
+            allows_success=old.allows_success and new.allows_success,
+        )
     return tuple(after.values())

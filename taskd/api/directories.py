@@ -61,7 +61,7 @@ def check_own_command(row: TaskRow, request: ApiRequest) -> None:
     if row.type != "command":
         raise Conflict("only a command has a directory and can be entered, because other tasks share their processes")
     if is_array(row.id):
-        raise Conflict(f"this is an array: name one of its tasks, such as {id_text(row.id)[-8:]}.1")
+        raise Conflict(f"this is a sweep: name one of its tasks, such as {id_text(row.id)[-8:]}.1")
 
 
 def places_of(row: TaskRow) -> list[AttemptPlace]:

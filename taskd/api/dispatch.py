@@ -19,6 +19,7 @@ from taskd.api.selection import ROWS_AT_ONCE
 from taskd.api.service import ApiRequest, ApiResponse, OwnReads, Service
 from taskd.api.streams import begin
 from taskd.api.visibility import seen_by
+from taskd.core.tasks.arrays import is_array
 from taskd.errors import Forbidden, InvalidRequest, NoLeader, NotFound, Stopping, TaskdError, TooLarge
 
 TARGET_CHARS_MAX = 8192  # Length of path and query together. A relayed request cannot carry more.
@@ -101,7 +102,7 @@ async def _is_known_here(route: Route, request: ApiRequest, service: Service) ->
     if allowed is not OwnReads.SETTLED:
         return allowed is OwnReads.ALL
     ids = route.reads(request)
-    if not ids or len(ids) > ROWS_AT_ONCE:
+    if not ids or len(ids) > ROWS_AT_ONCE or any(map(is_array, ids)):  # A retry can reopen a sweep at any time.
         return False
     rows = await service.tasks.rows(ids)
     # Only the leader knows whether the other standbys have the latest results.

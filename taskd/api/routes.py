@@ -9,7 +9,7 @@ from functools import cache
 from typing import Any
 from urllib.parse import unquote
 
-from taskd.api import array_results, selection
+from taskd.api import selection
 from taskd.api.bodies import LINES
 from taskd.api.endpoints import (
     checkpoint,
@@ -20,6 +20,7 @@ from taskd.api.endpoints import (
     live,
     output,
     queues,
+    results,
     retry,
     schedules,
     streams,
@@ -97,7 +98,7 @@ ROUTES: tuple[Route, ...] = (
     ),
     Route(
         "GET", "/v1/tasks/{id}", tasks.show, "Show a task in full", {JSON: (t.TaskDetail,)}, (tasks.WITH_RETRIES,),
-        errors=_TASK_ERRORS, reads=tasks.shown_ids,
+        errors=_TASK_ERRORS, reads=selection.named_ids,
     ),
     Route(
         "GET", "/v1/tasks/{id}/attempts", tasks.attempts, "All attempts of a task", {JSON: (t.Attempts,)},
@@ -114,8 +115,8 @@ ROUTES: tuple[Route, ...] = (
         (wait.WAIT,), errors=_TASK_ERRORS, reads=selection.named_ids,
     ),
     Route(
-        "GET", "/v1/tasks/{id}/results", array_results.results, "The results of an array, a line for each of its tasks",
-        {LINES: (t.TaskResult,)}, (array_results.WITH_ARRAY, array_results.NUMBERS), errors=_TASK_ERRORS,
+        "GET", "/v1/tasks/{id}/results", results.results, "The results of an array, a line for each of its tasks",
+        {LINES: (t.TaskResult,)}, (results.WITH_ARRAY, results.NUMBERS, results.PREFER), errors=_TASK_ERRORS,
         reads=selection.named_ids,
     ),
     Route(

@@ -5,7 +5,8 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
 from typing import cast
 
 from msgspec.structs import replace
@@ -13,24 +14,30 @@ from msgspec.structs import replace
 from taskd.api.ids import parse_id
 from taskd.api.service import ApiRequest, Service
 from taskd.api.submit.arrays import read_range
+from taskd.api.sweeps import Sweeps
+from taskd.api.task_views import parameters_by_number
 from taskd.api.unwritten_entries import rows_of
-from taskd.core.tasks.arrays import entry_id, has_number, is_array, is_entry, number_of
+from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.spec import TaskState, decode_spec
-from taskd.errors import Ambiguous, Forbidden, InvalidRequest, NotFound, TooLarge
+from taskd.core.tasks.sweeps import Sweep
+from taskd.errors import Ambiguous, Forbidden, InvalidRequest, NotFound, TooLarge, short_list
 from taskd.formats.limits import IDS_MAX
+from taskd.formats.placeholders import NAMES_MAX
+from taskd.formats.value_lists import NEXT_CHOICE, ListedValue, as_listed, read_choices
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.tasks import Selection
 from taskd.store.base import Query
 
 ENDINGS_MAX = 100  # Shortened ids (only the last digits) in one request. Few, because each needs a search.
-ENTRIES_NAMED_MAX = 10_000  # Array entries that one range such as `ID.1-20` can name.
+CHOICES_CHARS_MAX = 1000  # in a text such as `lr=0.1,0.2 seed=3`, with which each entry is compared
+EXAMPLE_CHARS_MAX = 100
 ROWS_AT_ONCE = 200  # Rows in memory at once. One row can have several MiB of params and output.
 CHOICES_SHOWN = 10  # Tasks that an error lists if several have the same job number, or the same end of their ids.
 
 _JOB_NUMBER = re.compile(r"[0-9]{9,10}")
 _ENDING = re.compile(r"[0-9a-f-]{4,36}")
 _SHOWN_ID = re.compile(r"(?=.*[0-9])(?=.*[a-f])[0-9a-f]{8,}")
-_ENTRIES = re.compile(r"(?P<array>.+)\.(?P<numbers>[0-9]+(-[0-9]+)?)", re.DOTALL)
+_NUMBERS = re.compile(r"(?<=.)\.[0-9]+(-[0-9]+)?\Z")
 _FORMS = "give a name, an id, at least the last 4 characters of an id, or `last` for your newest task"
 _STATE_WORDS = {
     state.word: tuple(int(same) for same in TaskState if same.word == state.word) for state in TaskState
@@ -80,30 +87,79 @@ def check_owner(row: TaskRow, request: ApiRequest) -> None:
 
 
 async def _find_each(text: str, request: ApiRequest, service: Service, field: str) -> list[bytes]:
-    """The ids for a text: of a task, of an entry of an array (`ID.17`), or of several (`ID.1-20`)."""
-    entries = _ENTRIES.fullmatch(text)
-    if entries is None:
+    """The id of the task that a text names, or the ids of the current entries that it names."""
+    chosen = await find_entries(text, request, service, field)
+    if chosen is None:
         return [await _find_task(text, request, service, field, only_arrays=False)]
-    may_be_name = entries["array"] != "last" and not _is_surely_id(entries["array"])
-    if may_be_name and (named := await _find_by_name(text, request, service, only_arrays=False)):
-        return [named]  # A name such as "release-1.2".
-    task_id = await _find_task(entries["array"], request, service, field, only_arrays=True)
-    first, last = read_range(entries["numbers"], field)
-    if last - first >= ENTRIES_NAMED_MAX:
-        raise TooLarge(f"at most {ENTRIES_NAMED_MAX} tasks can be named by their numbers", field=field)
-    return await _entry_ids(task_id, range(first, last + 1), service)
+    sweep, numbers = chosen
+    ids = await service.time_slicer.each(sweep.current_entry, list(islice(numbers, IDS_MAX + 1)))
+    if len(ids) > IDS_MAX:
+        raise TooLarge(f"at most {IDS_MAX:,} tasks of a sweep can be named at once", field=field)
+    return ids
 
 
-async def _entry_ids(array: bytes, numbers: range, service: Service) -> list[bytes]:
-    """The ids of entries. A retry has only some numbers, so the others are looked up in the arrays that it retries."""
-    found: dict[int, bytes] = {}
-    older = array
-    while len(found) < len(numbers) and older and is_array(older) and (rows := await service.tasks.rows([older])):
-        spec = decode_spec(rows[0].spec)
-        assert spec.array is not None
-        found = {number: entry_id(older, number) for number in numbers if has_number(spec.array, number)} | found
-        older = spec.retry_of
-    return [found.get(number) or entry_id(array, number) for number in numbers]
+async def find_entries(
+    text: str, request: ApiRequest, service: Service, field: str
+) -> tuple[Sweep, Iterator[int]] | None:
+    """The sweep and the numbers for `ID.17`, `ID.1-20` or `ID lr=0.1 seed=1-3`. None if the text names a whole task.
+
+    Raises the same as find_row, also if the sweep has no such entry.
+    """
+    ends = [found.start() for found in islice(NEXT_CHOICE.finditer(text), NAMES_MAX)]
+    ends += [found.start() for found in _NUMBERS.finditer(text)]
+    if not ends:
+        return None
+    name = text[: ends[0]]
+    if name != "last" and not _is_surely_id(name):
+        # A name can look like a choice, as "release-1.2" and "train lr=0.1" do. The longest name that exists counts.
+        names = tuple(filter(str.isprintable, (text, *(text[:end] for end in ends[1:]))))
+        rows = await service.tasks.list(Query(owners=(request.caller.user,), names=names, limit=10)) if names else []
+        name = max((row.name for row in rows if row.name == text or is_array(row.id)), key=len, default=name)
+    if name == text:
+        return None
+    sweep = await Sweeps(service).of(await find_array(name or " ", request, service, field))
+    choice = text[len(name) + 1 :]
+    if text[len(name)] == ".":
+        bounds = read_range(choice, field)
+        if next(sweep.numbers(*bounds), None) is None:
+            raise NotFound(f"there is no task {choice} in this sweep", field=field)
+        return sweep, sweep.numbers(*bounds)
+    if len(choice) > CHOICES_CHARS_MAX:
+        raise TooLarge(f"at most {CHOICES_CHARS_MAX} characters can choose the tasks of a sweep", field=field)
+    return sweep, iter(await _numbers_with(read_choices(choice), sweep, service, field))
+
+
+async def _numbers_with(
+    choices: Mapping[str, list[ListedValue]], sweep: Sweep, service: Service, field: str
+) -> list[int]:
+    """The numbers of the entries with these values. Raises NotFound if any value is that of no entry."""
+    parameters_of = parameters_by_number(sweep)
+    unmatched = {(name, value): None for name, values in choices.items() for value in values}
+    examples: dict[str, dict[str, None]] = {name: {} for name in choices}
+    found = []
+
+    def matches(name: str, text: str) -> bool:
+        if len(examples[name]) < CHOICES_SHOWN:
+            examples[name][text[:EXAMPLE_CHARS_MAX]] = None
+        matching = [value for value in choices[name] if value.matches(text)]
+        for value in matching:
+            unmatched.pop((name, value), None)
+        return bool(matching)
+
+    def compare(number: int) -> None:
+        if sum(matches(name, text) for name, text in parameters_of(number).items() if name in choices) == len(choices):
+            found.append(number)
+
+    await service.time_slicer.each(compare, list(sweep.numbers()))
+    for name, value in unmatched:
+        if not examples[name]:
+            names = short_list(list(parameters_of(next(sweep.numbers()))), CHOICES_SHOWN) or "none"
+            raise NotFound(f"this sweep has no parameter {name}: it has {names}", field=field)
+        values = ", ".join(map(as_listed, examples[name])) + (", …" if len(examples[name]) == CHOICES_SHOWN else "")
+        raise NotFound(f"no task of this sweep has {name}={value.text}: the values are {values}", field=field)
+    if not found:
+        raise NotFound("no task of this sweep has all these values", field=field)
+    return found
 
 
 async def _find_task(text: str, request: ApiRequest, service: Service, field: str, *, only_arrays: bool) -> bytes:
@@ -112,7 +168,7 @@ async def _find_task(text: str, request: ApiRequest, service: Service, field: st
     if text == "last":
         newest = await service.tasks.newest(request.caller.user, only_arrays=only_arrays)
         if newest is None:
-            raise NotFound(f"you have no {'arrays' if only_arrays else 'tasks'} yet", field=field)
+            raise NotFound(f"you have no {'sweeps' if only_arrays else 'tasks'} yet", field=field)
         return newest
     task_id = parse_id(text.lower())
     if task_id is not None:
@@ -128,7 +184,9 @@ async def _find_task(text: str, request: ApiRequest, service: Service, field: st
         return found
     found = await _find_by_name(text, request, service, only_arrays=only_arrays) or found
     if found is None:
-        raise missing or NotFound(f"you have no task with the name {text[:255]!r}: {_FORMS}", field=field)
+        raise missing or NotFound(
+            f"you have no {'sweep' if only_arrays else 'task'} with the name {text[:255]!r}: {_FORMS}", field=field
+        )
     return found
 
 
@@ -193,7 +251,7 @@ async def find_ids(texts: Sequence[str], request: ApiRequest, service: Service) 
     for place in reversed(endings):
         ids[place : place + 1] = await _find_each(texts[place], request, service, f"ids[{place}]")
         if len(ids) > IDS_MAX:
-            raise TooLarge(f"one request takes at most {IDS_MAX} ids, and a range counts for each entry", field="ids")
+            raise TooLarge(f"one request takes at most {IDS_MAX} ids, and a range counts for each task", field="ids")
         await asyncio.sleep(0)
     return cast(list[bytes], list(dict.fromkeys(ids)))
 
@@ -228,11 +286,11 @@ def find_owners(names: Collection[str], request: ApiRequest) -> tuple[str, ...]:
     return () if "all" in names else owners
 
 
-async def find_array(text: str, request: ApiRequest, service: Service) -> bytes:
-    """The array whose entries are wanted; empty if no array is named. Raises the same as find_row."""
-    array = await _find_task(text, request, service, "in", only_arrays=True) if text else b""
+async def find_array(text: str, request: ApiRequest, service: Service, field: str = "in") -> bytes:
+    """An array of the sweep that a text names; empty without a text. Raises the same as find_row."""
+    array = await _find_task(text, request, service, field, only_arrays=True) if text else b""
     if array and not is_array(array):
-        raise InvalidRequest(f"{text} is not an array", field="in")
+        raise InvalidRequest(f"{text} is not a sweep", field=field)
     return array
 
 
@@ -280,8 +338,12 @@ async def selected(
         skips_retried=skips_retried(selection.states),
         array=array,
     )
-    async for rows in pages(query, service):
-        yield rows
+    sweeps = Sweeps(service)
+    before: bytes | None = query.before
+    while before is not None:
+        rows, before = await sweeps.scan(replace(query, before=before))
+        if rows:
+            yield rows
 
 
 async def _check_own_array(array: bytes, request: ApiRequest, service: Service) -> None:
@@ -289,18 +351,7 @@ async def _check_own_array(array: bytes, request: ApiRequest, service: Service) 
     for row in await service.tasks.rows([array]):
         check_owner(row, request)
         if row.owner != request.caller.user:
-            raise InvalidRequest(f"the array belongs to {row.owner}: add --owner {row.owner}", field="in")
-
-
-async def pages(query: Query, service: Service) -> AsyncGenerator[list[TaskRow], None]:
-    """All pages of a query that are not empty."""
-    while True:
-        rows = await service.tasks.list(query)
-        if rows:
-            yield rows
-        if len(rows) < query.limit:
-            return
-        query = replace(query, before=rows[-1].id)
+            raise InvalidRequest(f"the sweep belongs to {row.owner}: add --owner {row.owner}", field="in")
 
 
 async def _by_ids(
@@ -316,15 +367,16 @@ async def _by_ids(
         _check_all(batch, await rows_of(batch, service), request)
         await asyncio.sleep(0)
     for batch in batches:
-        yield [row for row in await rows_of(batch, service) if row.state in states and _fits(row, selection)]
+        sweeps = Sweeps(service)
+        rows = [await sweeps.whole(row) for row in await rows_of(batch, service)]
+        yield [row for row in rows if row.state in states and _fits(row, selection)]
 
 
 def _check_all(ids: list[bytes], rows: list[TaskRow], request: ApiRequest) -> None:
     if len(rows) < len(ids):
         found = {row.id for row in rows}
         missing = next(task_id for task_id in ids if task_id not in found)
-        what = f"entry {number_of(missing)} in this array" if is_entry(missing) else f"task {id_text(missing)}"
-        raise NotFound(f"there is no {what}", field="ids")
+        raise NotFound(f"there is no task {id_text(missing)}", field="ids")
     for row in rows:
         check_owner(row, request)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Callable
 from typing import Any, cast
 
 import msgspec
@@ -13,7 +14,7 @@ from taskd.api.conditions import condition_texts
 from taskd.api.service import Caller, Service
 from taskd.core.effects import Change
 from taskd.core.events import NewTask
-from taskd.core.tasks.arrays import is_entry, number_of
+from taskd.core.tasks.arrays import Entries, is_entry, number_of
 from taskd.core.tasks.checkpoints import newest_files
 from taskd.core.tasks.spec import (
     NO_ATTEMPT,
@@ -40,6 +41,7 @@ from taskd.core.tasks.spec import (
     decode_report,
     decode_spec,
 )
+from taskd.core.tasks.sweeps import Sweep
 from taskd.errors import NotFound
 from taskd.formats.urls import without_password
 from taskd.protocol.messages import TaskRow, id_text
@@ -447,6 +449,22 @@ def parameters_of(spec: TaskSpec) -> dict[str, str]:
         return {name: _as_text(value) for name, value in _decode_object(params).items()}
     except (msgspec.DecodeError, UnicodeDecodeError):
         return {}
+
+
+def parameters_by_number(sweep: Sweep) -> Callable[[int], dict[str, str]]:
+    """A function that returns `parameters_of` an entry without its row. It is fast for ascending numbers."""
+    array = sweep.first.array
+    entries = Entries(sweep.id, sweep.first.spec)
+
+    def parameters(number: int) -> dict[str, str]:
+        try:
+            if array.names:
+                return entries.parameters(number)
+            return parameters_of(entries.spec(number)) if array.items or sweep.first.spec.params else {}
+        except (ValueError, IndexError, msgspec.DecodeError):  # The leader cancels the array at such an item.
+            return {}
+
+    return parameters
 
 
 def _as_text(value: msgspec.Raw) -> str:

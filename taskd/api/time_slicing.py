@@ -71,7 +71,7 @@ class TimeSlicer:
             self._sharers[work] -= 1
             if not self._sharers[work]:
                 del self._sharers[work]
-                if work.cancel():
+                if work.cancel() or work.cancelled() or work.exception() is not None:
                     self._shared = {key: kept for key, kept in self._shared.items() if kept[1] is not work}
 
 

@@ -3,30 +3,30 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from contextlib import suppress
 
 from msgspec.structs import replace
 
 from taskd.api.service import Service, Watch
+from taskd.api.sweeps import Sweeps, state_without_row
 from taskd.core.effects import Change
-from taskd.core.tasks.arrays import Entries, array_prefix, entry_id, has_number, is_entry, number_of, numbers_from
+from taskd.core.tasks.arrays import Entries, array_prefix, has_number, is_entry, number_of
 from taskd.core.tasks.spec import (
     CANCELLED,
     OPEN,
-    QUEUED,
-    SUCCEEDED,
     Record,
     TaskSpec,
     TaskState,
-    decode_record,
     decode_spec,
     encode,
 )
-from taskd.errors import Conflict
+from taskd.core.tasks.sweeps import SweepPart
+from taskd.errors import Conflict, NotFound
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.tasks import Explanation
 from taskd.store.base import Query
 
-TOO_LATE = "its array ended before its turn"
+TOO_LATE = "its sweep ended before its turn"
 
 
 async def rows_of(ids: list[bytes], service: Service) -> list[TaskRow]:
@@ -35,38 +35,20 @@ async def rows_of(ids: list[bytes], service: Service) -> list[TaskRow]:
     if len(rows) < len(ids):
         known = {row.id for row in rows}
         missing = [task_id for task_id in ids if task_id not in known]
+        sweeps = Sweeps(service)
         for array, spec, absent in await _arrays_of(missing, service):
-            if await is_being_deleted(array, service):
-                continue
-            entries = Entries(array.id, spec)
-            rows += [_row_to_come(task_id, array, entries.spec(number_of(task_id))) for task_id in absent]
+            with suppress(NotFound):  # These entries were purged.
+                await sweeps.of(array.id)
+                entries = Entries(array.id, spec)
+                part = SweepPart(array)
+                rows += [_row_to_come(task_id, part, entries.spec(number_of(task_id))) for task_id in absent]
     return rows
 
 
-async def is_being_deleted(array: TaskRow, service: Service) -> bool:
-    """Whether the entries that this array lacks were deleted for their age. Otherwise they were never written.
-
-    An old array is deleted after its entries. Entries are written and deleted from the lowest number on, and only a
-    cancel ends an array between the first and the last of them.
-    """
-    age_max_s = service.cluster.finished_age_max_s()
-    if not (age_max_s and 0 < array.finished_s < service.node.now_s() - age_max_s):
-        return False
-    numbers = decode_spec(array.spec).array
-    assert numbers is not None
-    first = entry_id(array.id, next(numbers_from(numbers, 0)))
-    return not (decode_record(array.record).cancel_wanted and await service.tasks.states([first]))
-
-
-def _row_to_come(entry: bytes, array: TaskRow, spec: TaskSpec) -> TaskRow:
-    is_over = array.state >= SUCCEEDED
-    if is_over:
-        state: int = CANCELLED
-    elif array.state == OPEN:
-        state = QUEUED
-    else:
-        state = array.state
-    record = encode(Record([], reason=TOO_LATE if is_over else ""))
+def _row_to_come(entry: bytes, part: SweepPart, spec: TaskSpec) -> TaskRow:
+    array = part.row
+    state = state_without_row(part) if part.has_ended or array.state == OPEN else array.state
+    record = encode(Record([], reason=TOO_LATE if part.has_ended else ""))
     return replace(array, id=entry, state=int(state), name=spec.name, spec=encode(spec), record=record, retried_as=b"")
 
 
@@ -90,18 +72,8 @@ async def check_cancellable(rows: list[TaskRow], service: Service) -> None:
     for array, _, _ in await _arrays_of(waiting, service):
         if array.state in (TaskState.SCHEDULED, TaskState.WAITING):
             raise Conflict(
-                "single tasks of an array can be cancelled only after it has begun. Cancel the whole array, and "
+                "single tasks of a sweep can be cancelled only after it has begun. Cancel the whole sweep, and "
                 f"submit the others again: taskd cancel {id_text(array.id)[-8:]}"
-            )
-
-
-async def check_all_written(array: bytes, service: Service) -> None:
-    """Raise Conflict if a search for the waiting entries of this array would miss some, which would then run."""
-    for row in await service.tasks.rows([array]):
-        if row.state < SUCCEEDED and (to_come := (await service.tasks.count(row))["to_come"]):
-            raise Conflict(
-                f"{to_come:,} tasks of this array are not queued yet, and would still run. "
-                f"Cancel the whole array: taskd cancel {id_text(array)[-8:]}"
             )
 
 
@@ -115,14 +87,14 @@ async def explain_to_come(entry: bytes, service: Service) -> Explanation | None:
             return why
         before = sum(min(last, number - 1) - first + 1 for first, last in spec.array.numbers if first < number)
         ahead = max(0, before - count["succeeded"] - count["failed"] - count["cancelled"])
-        text = f"{ahead:,} tasks of its array are ahead of it"
+        text = f"{ahead:,} tasks of its sweep are ahead of it"
         if spec.array.at_once:
             text += f"; at most {spec.array.at_once:,} run at the same time"
         return Explanation(id_text(entry), "queued", "Entries", text, ahead, None, [])
     return None
 
 
-async def watch_all(ids: list[bytes], service: Service) -> Watch:
+async def watch_entries(ids: list[bytes], service: Service) -> Watch:
     """Watch for the end of these tasks. Entries that have no row yet end with their array at the latest."""
     entries = [task_id for task_id in ids if is_entry(task_id)]
     absent = set(entries).difference(await service.tasks.states(entries)) if entries else set()

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import codecs
 import re
-import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import click
 
-from taskd.cli.output import note, warn
+from taskd.cli.output import clean, note, warn
 from taskd.cli.work import json_of, objects_in
 from taskd.client.arrays import packed
 from taskd.client.request import Json
+
+_NOTED = "taskd.noted_sweep"  # A key in click's `Context.meta`.
 
 
 def grid_array(task: Json, each: Sequence[str], directory: str = "") -> Json:
@@ -24,7 +25,7 @@ def grid_array(task: Json, each: Sequence[str], directory: str = "") -> Json:
         raise click.UsageError("--each is for one command. For a handler, give its params with --each-line")
     try:
         grid = Grid(each, directory)
-        check_use(grid.names, task)
+        _note_once(check_use(grid.names, task) or grid.note)
         return {"names": grid.names, "packed": packed(grid.rows(), json_of)}
     except ValueError as error:
         raise click.UsageError(f"--each: {error}") from None
@@ -51,8 +52,6 @@ def array_of(
     if numbers is None and each_line is None:
         if limits:
             raise click.UsageError("--at-once and --max-failures go with --each, --array or --each-line")
-        if "{}" in task.get("argv", ()):
-            note("the command gets {} as it is: only --array and --each-line replace it")
         return {}
     if not task:
         raise click.UsageError("--array and --each-line are for one command; a task in a file has a field `array`")
@@ -60,21 +59,7 @@ def array_of(
         raise click.UsageError("--array and --each-line do not go together: {#} is the number of a line")
     if numbers and "%" in numbers:
         raise click.UsageError(f"--array {numbers}: write --array {numbers.replace('%', ' --at-once ')}")
-    if numbers and numbers.isdecimal():
-        note(f"this is one task, number {numbers}; for {numbers} tasks: --array 1-{numbers}")
-    command = task.get("argv", ["{}"])
-    if any(re.search(r'":\s*\{\}', word) for word in command):
-        note("{} is replaced in JSON too. For an empty object, write {{}}")
-    if any(re.search(r"\{#?\}", text) for text in (*options.get("env", {}).values(), options.get("cwd", ""))):
-        warn("{} and {#} are not replaced in --env and --cwd. The task has $TASKD_ITEM and $TASKD_INDEX")
-    uses = [*command, *options.get("send", ())]
-    if not any(re.search(r"\{#?\}|TASKD_ITEM", word.replace("{{}}", "")) for word in uses):
-        if each_line:
-            raise click.UsageError(
-                f"the command does not say where each line belongs. Write: -- {shlex.join(command)} {{}}\n"
-                f"If the program reads $TASKD_ITEM itself: --shell {shlex.quote(shlex.join(command))}"
-            )
-        note("each task gets the same arguments. For its number, write {}, or let the program read $TASKD_INDEX")
+    _note_once(_note_on_items(task, options, numbers))
     if each_line is None:
         return {"array": {"numbers": numbers, **limits}}
     items: Iterator[Any] = objects_in(each_line, '{"seed": 1}') if "type" in task else _items(each_line, null)
@@ -84,6 +69,30 @@ def array_of(
         raise click.UsageError(f"--each-line {each_line}: this is not UTF-8 text; iconv can convert it") from None
     except ValueError as error:
         raise click.UsageError(f"--each-line {each_line}: {error}") from None
+
+
+def _note_on_items(task: Json, options: Json, numbers: str | None) -> str:
+    """What looks most like a mistake in a command with --array or --each-line. Empty if nothing does."""
+    command = task.get("argv", ["{}"])
+    uses = [*command, *options.get("send", ())]
+    is_used = any(re.search(r"\{#?\}|TASKD_(ITEM|INDEX)", word.replace("{{}}", "")) for word in uses)
+    if any(re.search(r"\{#?\}", text) for text in (*options.get("env", {}).values(), options.get("cwd", ""))):
+        return "{} and {#} are not replaced in --env and --cwd. The task has $TASKD_ITEM and $TASKD_INDEX"
+    if not (is_used or numbers):
+        return "each task gets the same arguments. For its line, write {}, or let the program read $TASKD_ITEM"
+    if any(re.search(r'":\s*\{\}|-exec.* \{\}', word) for word in (*command, task.get("shell", ""))):
+        return "taskd replaces each {}, also in JSON and for find. For the braces themselves, write {{}}"
+    if numbers and numbers.isdecimal():
+        return f"this is one task, number {numbers}; for {numbers} tasks: --array 1-{numbers}"
+    return ""
+
+
+def _note_once(text: str) -> None:
+    """What only looks like a mistake runs. A submission gets one such note at most, and none with --quiet."""
+    context = click.get_current_context()
+    if text and not context.params.get("quiet") and not context.meta.get(_NOTED):
+        context.meta[_NOTED] = True
+        warn(clean(text))
 
 
 def _block_json(items: list[Any]) -> bytes:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from taskd.cli.output import clean, short, warn
+from taskd.client.arrays import is_array
 from taskd.client.request import Json
 from taskd.errors import NO_ANSWER_TYPE
 
@@ -63,7 +64,8 @@ def text_of(result: Json) -> str:
 def sentence(result: Json) -> str:
     """The text of `text_of`, with the id and name of the task."""
     name = f" ({clean(result['name'])})" if result.get("name") else ""
-    return f"task {short(result['id'], result['array'], result['index'])}{name}: {text_of(result)}"
+    kind = "sweep" if is_array(result["id"]) else "task"
+    return f"{kind} {short(result['id'], result['array'], result['index'])}{name}: {text_of(result)}"
 
 
 def print_warnings(counts: Counter[str]) -> None:

@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 
 GAP_CHARS = 2  # Spaces between two columns of a table.
 FLEXIBLE_CHARS_MIN = 16  # The least width of a table's flexible column. A narrower column would be useless.
-WRAPPED_CHARS_MIN = 16
+WRAPPED_CHARS_MIN = 24
+NARROW_CHARS = 12  # No column is cut to less, so ids, states and times stay whole.
+LINES_AT_ONCE = 1000
 BAR_CHARS = 20
 
 
@@ -92,7 +94,9 @@ short = short_id
 
 def name_of(task: TaskView) -> str:
     """A short id that all commands accept."""
-    return short(task.id, task.array, task.index)
+    if task.array and task.retried_as:
+        return task.id  # Its number names its retry.
+    return short(task.id, task.sweep or task.array, task.index)
 
 
 def duration_text(seconds: float | None) -> str:
@@ -133,7 +137,7 @@ def amounts_text(amounts: dict[str, float]) -> str:
 
 def amount_text(name: str, amount: float) -> str:
     """The amount of one resource, for people."""
-    return size_text(amount) if name == "memory" else f"{amount:g}"
+    return size_text(amount) if name == "memory" else f"{amount:.12g}"
 
 
 def pairs_text(pairs: dict[str, Any]) -> str:
@@ -171,18 +175,28 @@ def wrapped(text: str, indent: str) -> str:
 
 
 def print_table(
-    columns: Sequence[str], rows: Iterable[Sequence[str]], *, flexible: str = "", optional: Sequence[str] = ()
-) -> None:
-    """Print a table. If the terminal is too narrow, the `optional` columns are left out, then the `flexible` column is
-    cut, then the last column is wrapped. Pipes and files get everything."""
+    columns: Sequence[str],
+    rows: Iterable[Sequence[str]],
+    *,
+    flexible: list[str] | None = None,
+    optional: Sequence[str] = (),
+) -> list[str]:
+    """Print a table, and return the `optional` columns for which there was no room. Pipes and files get everything.
+
+    If the terminal is too narrow, the `flexible` columns are cut and the last column is wrapped. If that is not enough,
+    the `optional` columns are left out, in their order.
+    """
+    table = [columns, *rows]
+    widths = {place: max(cells(_plain(row[place])) for row in table) for place in range(len(columns))}
+    shown = widths
     if sys.stdout.isatty():
-        _print_rich(columns, rows, flexible, optional)
-        return
-    plain = [list(columns), *([click.unstyle(cell) for cell in row] for row in rows)]
-    widths = [max(cells(row[place]) for row in plain) for place in range(len(columns))]
-    for row in plain:
-        padded = [cell + " " * (width - cells(cell)) for cell, width in zip(row, widths, strict=True)]
-        click.echo((" " * GAP_CHARS).join(padded).rstrip())
+        widths = {place: width for place, width in widths.items() if any(row[place] for row in table[1:])} or widths
+        places = {column: place for place, column in enumerate(columns)}
+        shown = _fitted(widths, {places[it] for it in flexible or ()}, [places[it] for it in optional if it in places])
+    click.secho(_table_line(columns, shown), dim=True)
+    for start in range(1, len(table), LINES_AT_ONCE):
+        click.echo("\n".join(_table_line(row, shown) for row in table[start : start + LINES_AT_ONCE]))
+    return [columns[place] for place in widths if place not in shown]
 
 
 def cells(text: str) -> int:
@@ -194,35 +208,60 @@ def cells(text: str) -> int:
     return cell_len(text)
 
 
-def _print_rich(columns: Sequence[str], rows: Iterable[Sequence[str]], flexible: str, optional: Sequence[str]) -> None:
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
+def cut(text: str, width: int) -> str:
+    """Text without colours on at most so many columns."""
+    if cells(text) <= width:
+        return text
+    from rich.cells import set_cell_size
 
-    console = Console(highlight=False)
-    found = [[Text.from_ansi(cell) for cell in row] for row in rows]
-    widths = {
-        column: max([cells(column), *(cells(row[place].plain) for row in found)])
-        for place, column in enumerate(columns)
-    }
-    places = {column: place for place, column in enumerate(columns)}
-    for column, place in places.items():
-        if not any(row[place].plain for row in found):
-            del widths[column]
+    return set_cell_size(text, width - 1) + "…" if width > 0 else ""
 
-    def over() -> int:
-        return sum(widths.values()) + GAP_CHARS * (len(widths) - 1) - console.width
 
-    for column in optional:
-        if over() > 0:
-            widths.pop(column, None)
-    last = list(widths)[-1]
-    for column, least in ((flexible, FLEXIBLE_CHARS_MIN), (last, WRAPPED_CHARS_MIN)):
-        if column in widths:
-            widths[column] = max(min(least, widths[column]), widths[column] - max(0, over()))
-    table = Table(box=None, header_style="dim", pad_edge=False, padding=(0, GAP_CHARS, 0, 0))
-    for column, width in widths.items():
-        table.add_column(column, no_wrap=column != last, overflow="fold" if column == last else "ellipsis", width=width)
-    for row in found:
-        table.add_row(*(row[places[column]] for column in widths))
-    console.print(table)
+def _fitted(widths: dict[int, int], flexible: set[int], optional: list[int]) -> dict[int, int]:
+    """The widths of the columns that a terminal shows, by their places."""
+    import shutil
+
+    def free(widths: dict[int, int]) -> int:
+        return terminal_chars - sum(widths.values()) - GAP_CHARS * (len(widths) - 1)
+
+    terminal_chars = shutil.get_terminal_size().columns
+    fitted = {place: min(width, FLEXIBLE_CHARS_MIN) if place in flexible else width for place, width in widths.items()}
+    last = max(widths)
+    fitted[last] = min(widths[last], WRAPPED_CHARS_MIN)
+    for place in optional:
+        if free(fitted) < 0:
+            fitted.pop(place, None)
+    while free(fitted) < 0 and fitted[widest := max(fitted, key=fitted.__getitem__)] > NARROW_CHARS:
+        fitted[widest] -= 1
+    while free(fitted) > 0 and (short_ones := [place for place in fitted if fitted[place] < widths[place]]):
+        for place in short_ones[::-1][: free(fitted)]:
+            fitted[place] += 1
+    return fitted
+
+
+def _table_line(row: Sequence[str], widths: dict[int, int]) -> str:
+    """One row. A cell that is too wide is cut; in the table's last column, it continues on further lines."""
+    line = ""
+    indent = 0
+    for place, width in widths.items():
+        text = row[place]
+        plain = _plain(text)
+        if cells(plain) > width and place == len(row) - 1:
+            import textwrap
+
+            chars = max(1, width * len(plain) // cells(plain))
+            return line + ("\n" + " " * indent).join(textwrap.wrap(plain, chars, break_on_hyphens=False))
+        line += _without_middle(plain, width) if cells(plain) > width else text + " " * (width - cells(plain))
+        line += " " * GAP_CHARS
+        indent += width + GAP_CHARS
+    return line.rstrip()
+
+
+def _without_middle(text: str, width: int) -> str:
+    """Names often differ only at their end."""
+    end = text[len(text) - width // 3 :]
+    return cut(text, width - cells(end)) + end
+
+
+def _plain(text: str) -> str:
+    return click.unstyle(text) if "\x1b" in text else text

@@ -8,6 +8,7 @@ from typing import NamedTuple
 import click
 
 from taskd.cli.output import clean, duration_text, wrapped
+from taskd.formats.natural_order import natural_key
 from taskd.schema.problems import ProblemView
 
 NODES_NAMED_MAX = 3
@@ -40,7 +41,7 @@ def print_problems(problems: Iterable[ProblemView], now_s: float) -> None:
 
 def _text_of(group: list[ProblemView], now_s: float) -> ProblemText:
     first = group[0]
-    names = sorted({problem.node for problem in group if problem.node})
+    names = sorted({problem.node for problem in group if problem.node}, key=natural_key)
     text = ": ".join(filter(None, (_names_text(names), first.text, first.detail)))
     age_s = now_s - min(problem.since for problem in group)
     if age_s >= AGE_S_MIN:

@@ -50,7 +50,7 @@ class ProgressLine:
         self.is_shown = not is_quiet and (any(map(is_array, ids)) or (len(ids) > 1 and self._is_terminal))
         self._counts: dict[str, Mapping[str, int]] = {}  # the entries of each array by state, keyed by the array's id
         self._sum = Counter(total=len(ids))
-        self._before = 0  # the number of tasks that had ended when the first count arrived
+        self._before = 0  # the number of tasks that had run before the first count of their sweep
         self._begun_s = time.monotonic()
         self._shown_s = -inf if self._is_terminal else self._begun_s
 
@@ -64,8 +64,8 @@ class ProgressLine:
 
     def on_count(self, array_id: str, count: Mapping[str, int]) -> None:
         """An array has this many entries in each state."""
-        if not self._counts and is_array(array_id):
-            self._before = _ended(count)
+        if array_id not in self._counts and is_array(array_id):
+            self._before += _ended(count) - count.get("cancelled", 0)
         self._sum.subtract(self._counts.get(array_id, {"total": 1}))
         self._sum.update(count)
         self._counts[array_id] = count
@@ -101,8 +101,8 @@ class ProgressLine:
 
     def _text(self) -> str:
         waited_s = time.monotonic() - self._begun_s
-        rate = (_ended(self._sum) - self._before) / waited_s
-        return count_text(self._sum) + (f"  {rate:,.1f}/s" if waited_s > 1 else "")
+        rate = (_ended(self._sum) - self._sum["cancelled"] - self._before) / waited_s
+        return count_text(self._sum) + (f"  {rate:,.1f}/s" if waited_s > 1 and rate >= 0.1 else "")
 
 
 def _ended(count: Mapping[str, int]) -> int:

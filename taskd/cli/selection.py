@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any
 
@@ -13,7 +13,8 @@ import click
 from taskd.cli.output import short
 from taskd.cli.parameters import PAIR, without_conflicts
 from taskd.cli.session import Session, completion
-from taskd.client.arrays import spread
+from taskd.client.arrays import may_name_several
+from taskd.formats.value_lists import CHOICE
 
 STATES = (
     "unfinished",
@@ -68,7 +69,7 @@ def filters(function: Function) -> Function:
 
     wrapped: Function = command
     for option in (
-        click.option("--in", "array", type=_filter_value, metavar="ID", help="Tasks of this array."),
+        click.option("--in", "array", type=_filter_value, metavar="ID", help="Tasks of this sweep."),
         click.option("--owner", type=_filter_value, metavar="USER", help="Tasks of this user, of `me`, or of `all`."),
         click.option("--name", type=_filter_value, metavar="TEXT", help="Tasks of this name."),
         click.option(
@@ -103,32 +104,54 @@ def _task_id(text: str) -> str:
     return text.replace("_", ".") if re.fullmatch(r"\d{9,10}_\d+", text) else text
 
 
-def ids_argument(required: bool = False) -> Callable[[Function], Function]:
+def references(words: Iterable[str]) -> tuple[str, ...]:
+    """The arguments that name tasks, as the API takes them. Each NAME=VALUES belongs to the sweep before it."""
+    found: list[str] = []
+    for word in words:
+        if found and CHOICE.match(word):
+            found[-1] += f" {word}"
+        else:
+            found.append(_task_id(word))
+    return tuple(found)
+
+
+def ids_argument(function: Function) -> Function:
     """Add ID... The command gets `ids`."""
     return click.argument(
-        "ids", nargs=-1, required=required, metavar="ID...", type=_task_id, shell_complete=complete_id
-    )
+        "ids",
+        nargs=-1,
+        metavar="[ID [NAME=VALUES]...]...",
+        shell_complete=complete_id,
+        callback=lambda ctx, _, words: references(words),
+    )(function)
 
 
 def id_argument(function: Function) -> Function:
     """Add ID. The command gets `task_id`."""
     return click.argument(
-        "task_id",
-        metavar="ID",
-        required=False,
-        type=_task_id,
-        shell_complete=complete_id,
-        callback=lambda ctx, _, given: given or ctx.fail(f"name the task. For your newest: {ctx.command_path} last"),
+        "task_id", nargs=-1, metavar="ID [NAME=VALUES]...", shell_complete=complete_id, callback=_one_reference
     )(function)
 
 
+def _one_reference(ctx: click.Context, _: click.Parameter, words: tuple[str, ...]) -> str:
+    found = references(words)
+    if len(found) > 1:
+        ctx.fail(f"name one task or sweep: {found[1]} is another one")
+    return given_id(ctx, _, found[0] if found else "")
+
+
+def given_id(ctx: click.Context, _: click.Parameter, text: str | None) -> str:
+    """The callback of an argument ID."""
+    return _task_id(text) if text else ctx.fail(f"name the task. For your newest: {ctx.command_path} last")
+
+
 def for_each(function: Function) -> Function:
-    """Run the command for each task of a range such as `last.1-20`."""
+    """Run a command, which gets a session, for each task of a choice such as `last.1-20`."""
 
     @functools.wraps(function)
-    def command(*args: Any, task_id: str, **options: Any) -> None:
-        for one in spread(task_id):
-            function(*args, task_id=one, **options)
+    def command(session: Session, task_id: str, **options: Any) -> None:
+        for one in session.whole_ids([task_id]) if may_name_several(task_id) else [task_id]:
+            function(session, one, **options)
 
     return command
 

@@ -15,7 +15,7 @@ import click
 
 from taskd.cli.output import warn
 from taskd.client import endpoints
-from taskd.client.arrays import spread
+from taskd.client.arrays import is_array, may_name_several
 from taskd.client.errors import ApiError
 from taskd.client.request import ENDLESS, Deadline, HttpRequest
 from taskd.client.transport import Transport
@@ -80,12 +80,20 @@ class Session:
             return None
 
     def whole_ids(self, texts: Iterable[str], deadline: Deadline = ENDLESS) -> list[str]:
-        """Whole ids for ends of ids, `last`, and tasks of arrays such as `last.1-20`, without duplicates."""
-        names = [name for text in texts for name in spread(text)]
-        found = [
-            name if _WHOLE_ID.fullmatch(name) else self.ask(endpoints.task(name), deadline)["id"] for name in names
-        ]
-        return list(dict.fromkeys(found))
+        """Whole ids for names, ends of ids, `last`, and tasks of sweeps such as `last.1-20`, without duplicates."""
+        return list(dict.fromkeys(task_id for text in texts for task_id in self._ids_of(text, deadline)))
+
+    def _ids_of(self, text: str, deadline: Deadline) -> list[str]:
+        if may_name_several(text):
+            ids = [
+                json.loads(line)["id"]
+                for line in self.transport.lines(endpoints.results(text, with_array=True), deadline)
+            ]
+            return ids[:1] if is_array(ids[0]) else ids
+        if _WHOLE_ID.fullmatch(text) and not is_array(text):
+            return [text]
+        task = self.ask(endpoints.task(text), deadline)
+        return [task["sweep" if is_array(task["id"]) else "id"]]
 
     def tasks(
         self, filters: dict[str, Any], page_size: int = PAGE_TASKS_MAX, deadline: Deadline = ENDLESS

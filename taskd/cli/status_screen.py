@@ -11,8 +11,9 @@ from typing import NamedTuple
 import click
 
 from taskd.cli.commands.node import outside_text
-from taskd.cli.output import cells, clean, duration_text, plural
+from taskd.cli.output import cells, clean, cut, duration_text, plural
 from taskd.cli.problems import problem_texts
+from taskd.formats.natural_order import natural_key
 from taskd.schema.live import Failure, Live, LiveNode, LiveWait
 
 BAR_CHARS = 10
@@ -40,7 +41,7 @@ def frame(live: Live, failures: list[Failure], width: int, height: int | None) -
 
     Without a height, only the machines are limited to one screen.
     """
-    listed = LISTED if height is None else height // 6
+    listed = LISTED if height is None else height // 8
     machines = _machines(live)
     lines = _head(live, len(machines), width) + _problems(live, width, max(listed, 1))
     if live.health == "down":
@@ -73,7 +74,7 @@ def _machines(live: Live) -> list[_Machine]:
     ]
     for name in live.schedulers.keys() - {node.name for node in live.nodes}:
         machines.append(_Machine(LiveNode(0, name, "up" if live.schedulers[name] else "lost", 0, 0, ""), "scheduler"))
-    return sorted(machines, key=lambda machine: machine.node.name)
+    return sorted(machines, key=lambda machine: natural_key(machine.node.name))
 
 
 def _problems(live: Live, width: int, count_max: int) -> list[str]:
@@ -138,9 +139,8 @@ def _bar(taken: float, has: float, chars: int, signs: str) -> Iterable[Part]:
 def _waits(waits: list[LiveWait], width: int) -> list[str]:
     rows = []
     for wait in waits:
-        left = "" if wait.left_s is None else f"; all start within about {duration_text(wait.left_s)}"
         word: Part = ("stuck", "red") if wait.never else ("waiting", "yellow")
-        rows.append((word, f"{wait.count:,}", _subject(wait), wait.text + left))
+        rows.append((word, f"{wait.count:,}", _subject(wait), wait.text))
     return _listed(rows, width)
 
 
@@ -159,7 +159,7 @@ def _failures(failures: list[Failure], now_s: float, width: int) -> list[str]:
         machines = nodes[0] if len(nodes) == 1 else f"{len(nodes)} machines"
         where = f" on {machines}" if nodes else ""
         reason = failure.reason or failure.state.replace("_", " ")
-        text = f"{duration_text(now_s - failure.newest)} ago{where}: {reason}"
+        text = f"{duration_text(now_s - failure.newest)} ago{cut(where, width // 4)}: {reason}"
         name = failure.name or failure.command or failure.type
         name += f" and {failure.count - 1:,} more" if failure.count > 1 else ""
         rows.append((("failed", "red"), f"{failure.count:,}", name, text))
@@ -167,13 +167,20 @@ def _failures(failures: list[Failure], now_s: float, width: int) -> list[str]:
 
 
 def _listed(rows: Sequence[tuple[Part, str, str, str]], width: int) -> list[str]:
-    """A line for each row: a word, a number, what it is about, and the reason."""
+    """For each row a word, a number, what it is about, and the reason. A long reason gets lines of its own."""
     counts = max((len(count) for _, count, _, _ in rows), default=0)
     names = _widest((name for _, _, name, _ in rows), width * 3 // 2)
-    return [
-        _line([(f"{word:<7} ", colour), (f"{count:>{counts}} {_cell(name, names)}  {clean(text)}", None)], width)
-        for (word, colour), count, name, text in rows
-    ]
+    lines = []
+    for (word, colour), count, name, text in rows:
+        head = f"{word:<7} "
+        rest = f"{count:>{counts}} {_cell(name, names)}  {clean(text)}"
+        below = []
+        if cells(head + rest) > width:
+            rest = f"{count:>{counts}} {clean(name)}"
+            first, *others = _wrapped(clean(text), max(width, 3), "  ") or [""]
+            below = [first, "  " + " ".join(map(str.strip, others))] if others else [first]
+        lines += [_line([(head, colour), (rest, None)], width), *(cut(line, width) for line in below)]
+    return lines
 
 
 def _machine_lines(machines: list[_Machine], width: int, rows: int) -> list[str]:
@@ -200,13 +207,17 @@ def _machine_lines(machines: list[_Machine], width: int, rows: int) -> list[str]
 
 def _machine_table(machines: list[_Machine], names: int, width: int) -> list[str]:
     """A header, and a line for each machine with its roles, its tasks, its measured load, its notes and its users."""
-    roles = max(len(machine.roles) for machine in machines)
+    roles = max(len(machine.roles) for machine in machines) + 2
+    notes = max(sum(cells(text) + 2 for text, _ in _notes(node)) for node, _ in machines)
+    numbers = "RUNNING   CPU  MEMORY"
+    if names + 2 + roles + len(numbers) + notes > width:
+        roles = 0  # A note matters more.
     has_users = len({owner for node, _ in machines for owner in node.owners}) > 1
-    lines = [_line([(f"{'MACHINE':<{names}}  {'ROLES':<{roles}}  RUNNING   CPU  MEMORY", "bright_black")], width)]
+    lines = [_line([(f"{'MACHINE':<{names}}  {_cell('ROLES', roles)}{numbers}", "bright_black")], width)]
     for node, its_roles in machines:
         running = "-" if its_roles == "scheduler" else f"{node.running:,}"
         load = f"{_percent(node.used.get('cpus')):>4}  {_percent(node.used.get('memory')):>6}"
-        parts: list[Part] = [(f"{_cell(node.name, names)}  {its_roles:<{roles}}  {running:>7}  {load}", None)]
+        parts: list[Part] = [(f"{_cell(node.name, names)}  {_cell(its_roles, roles)}{running:>7}  {load}", None)]
         for text, colour in _notes(node):
             parts += [("  ", None), (text, colour)]
         if has_users and node.owners:
@@ -244,23 +255,15 @@ def _widest(texts: Iterable[str], width: int) -> int:
 
 
 def _cell(text: str, width: int) -> str:
-    text = _cut(clean(text), width)
+    text = cut(clean(text), width)
     return text + " " * (width - cells(text))
-
-
-def _cut(text: str, width: int) -> str:
-    if 2 * len(text) <= width or cells(text) <= width:  # No character takes more than two cells.
-        return text
-    from rich.cells import set_cell_size
-
-    return set_cell_size(text, width - 1) + "…" if width > 0 else ""
 
 
 def _line(parts: Iterable[Part], width: int, is_padded: bool = False) -> str:
     """Coloured parts as one text. What does not fit is cut off."""
     line = ""
     for text, colour in parts:
-        shown = _cut(text, width)
+        shown = cut(text, width)
         width -= cells(shown)
         line += click.style(shown, fg=colour) if colour and shown else shown
     return line + " " * width if is_padded else line.rstrip()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Iterator, Sequence
 from contextlib import closing, nullcontext
 from functools import cached_property
 from itertools import chain
@@ -16,30 +16,32 @@ from msgspec.structs import replace
 from taskd.cli.commands.cancel import RETRIED_STATES
 from taskd.cli.exit_codes import OUTPUT_MISSING, TIMED_OUT, exit_code_of, print_warnings, sentence, text_of
 from taskd.cli.files import report_fetched, report_left
-from taskd.cli.output import clean, note, plural, print_json, print_lines, short, warn
+from taskd.cli.output import clean, note, plural, print_json, print_lines, short, warn, wrapped
 from taskd.cli.progress import ProgressLine
 from taskd.cli.session import Session
-from taskd.cli.sweeps import means_whole_sweep, read_sweeps, warn_of_rest
 from taskd.client import endpoints
 from taskd.client.answers import Result, decode_result
-from taskd.client.arrays import entry_ids, is_array
+from taskd.client.arrays import entry_id, entry_ids, is_array
 from taskd.client.left_files import has_left_files
 from taskd.client.request import ENDLESS, Deadline
 from taskd.client.result_table import failure_lines, memory_advice
 from taskd.client.results import MapWindow
 from taskd.client.streams import ResultMultiplexer
 from taskd.client.submission import groups_of
+from taskd.errors import short_list
 from taskd.schema.tasks import TaskDetail
 
 if TYPE_CHECKING:
     from taskd.client.files.fetched_files import FetchedFiles
 
 FAILURES_SHOWN_MAX = 10
+CANCELLED_NAMED_MAX = 3
 BUILD_ERROR = "EnvironmentFailed"  # The type of the error of a task whose packages could not be installed.
+MEMORY_ERROR = "OutOfMemory"
 
 
 class Waiting:
-    """Waits for the end of tasks, given by whole ids."""
+    """Waits for the end of tasks and sweeps, given by whole ids."""
 
     def __init__(
         self,
@@ -48,19 +50,16 @@ class Waiting:
         *,
         is_quiet: bool = False,
         run: str = "",
-        typed: Collection[str] | None = None,
         returned: FetchedFiles | None = None,
     ) -> None:
         """`run` is the label of tasks that belong together. If it is given, each task is reported when it ends.
 
-        `typed` are the arguments of `taskd wait`, which also waits for the retries of sweeps: see sweeps.py.
         `returned` writes the files of the tasks.
         """
         session.retry_for()
         self._session = session
         self._ids = ids
         self._run = run
-        self._typed = typed
         self._is_quiet = is_quiet
         self._is_timed_out = False
         self._warnings = Counter[str]()
@@ -69,6 +68,9 @@ class Waiting:
         self._progress = ProgressLine(ids, is_quiet)
         session.before_warning = self._progress.clear
         self.results: dict[str, Result] = {}
+        self._sweeps: dict[str, TaskDetail] = {}  # those that have ended, by their ids in `ids`
+        self._causes: dict[str, list[str]] = {}  # the lines about the failures of each sweep
+        self._advice: list[str] = []
         self._returned = returned
 
     def run(self, deadline: Deadline = ENDLESS) -> None:
@@ -78,28 +80,17 @@ class Waiting:
         details = (self._session.ask(endpoints.task(array_id)) for array_id in array_ids)
         entries = chain.from_iterable(map(entry_ids, details))
         window = MapWindow(groups_of(chain(self._ids, entries), self._progress.on_news), is_ordered=False)
+        wanted = set(self._ids)
         try:
             with (
                 self._returned or nullcontext(),
                 closing(ResultMultiplexer(self._session.transport, window, deadline).results()) as results,
             ):
                 for result in results:
-                    self._warnings.update(result.warnings)
-                    if has_left_files(result):
-                        self._with_left_files[result.id] = result
-                    if self._returned and (result.files or (result.is_success and not is_array(result.id))):
-                        self._returned.take(result)
-                    elif self._returned:
-                        self._returned.compare(result)
-                    if self._returned and result.array is not None:
-                        continue
-                    self.results[result.id] = result
-                    self._progress.on_end(result.id, result.state)
-                    if self._run and not self._is_quiet:
-                        self._progress.clear()
-                        self._report_result(self.results[result.id])
-            if self._typed is not None:
-                self._wait_for_retries(self._typed, deadline)
+                    self._take_files(result)
+                    if result.id in wanted:
+                        self._on_end(result)
+                self._take_files_of_retries()
         except TimeoutError:
             self._is_timed_out = True
         finally:
@@ -111,48 +102,8 @@ class Waiting:
                 self._returned.gaps.clear()  # Not all tasks of a TOML file have `fetch`.
             report_fetched(self._returned)
         if not self._is_quiet:
-            self._summarise()
             report_left(self._session, list(self._with_left_files.values()))
-
-    def _wait_for_retries(self, typed: Collection[str], deadline: Deadline) -> None:
-        """Replace the result of each array that stands for its whole sweep by the end of that sweep."""
-        whole = []
-        for sweep in read_sweeps(self._session, self._ids, deadline):
-            if not means_whole_sweep(sweep, typed):
-                self._warn_of_rest(sweep)
-            elif sweep.retry_of or sweep.retried_as:
-                whole.append((sweep, self.results.pop(sweep.id)))  # If the time runs out, the sweep has not ended.
-        whole.sort(key=lambda pair: bool(pair[0].unfinished_arrays))
-        for sweep, result in whole:
-            state = self._final_state(sweep, deadline)
-            self.results[sweep.id] = (
-                result if state == result.state else replace(result, state=state, reason="", reason_code="")
-            )
-
-    def _warn_of_rest(self, retry: TaskDetail) -> None:
-        if not self._is_quiet:
-            self._progress.clear()
-            warn_of_rest(retry, "wait", self._ids)
-
-    def _final_state(self, sweep: TaskDetail, deadline: Deadline) -> str:
-        """Wait until no array of this sweep runs, and return how the sweep has ended. Raises TimeoutError."""
-
-        def show_count(array_id: str, _: object) -> None:
-            for whole in read_sweeps(self._session, [array_id], deadline):
-                self._progress.on_count(sweep.id, whole.count or {})
-
-        last_ended = sweep.id  # Any array leads to the whole sweep, and this one is the last to be purged.
-        unfinished = sweep.unfinished_arrays
-        while unfinished:
-            window = MapWindow(groups_of(unfinished, show_count), is_ordered=False)
-            with closing(ResultMultiplexer(self._session.transport, window, deadline).results()) as results:
-                last_ended = list(results)[-1].id
-            unfinished = self._session.read(endpoints.task_with_retries(last_ended), TaskDetail).unfinished_arrays
-        # Not the state from `task_with_retries`, which leaves out very large retries.
-        states = {entry.state for entry in self._entries(last_ended)}
-        if not states.isdisjoint(RETRIED_STATES):
-            return "failed"
-        return "succeeded" if states == {"succeeded"} else "cancelled"
+            self._summarise()
 
     @property
     def exit_code(self) -> int:
@@ -179,6 +130,80 @@ class Waiting:
             if result.state == "succeeded":
                 print_json(result.result)
 
+    # -- When a task ends ----------------------------------------------------------------------------------------------
+
+    def _take_files(self, result: Result) -> None:
+        self._warnings.update(result.warnings)
+        if has_left_files(result):
+            self._with_left_files[result.id] = result
+        if self._returned and (result.files or (result.is_success and not is_array(result.id))):
+            self._returned.take(result)
+        elif self._returned:
+            self._returned.compare(result)
+
+    def _take_files_of_retries(self) -> None:
+        """A task that was retried during the wait takes the place of the first one, so their names do not collide."""
+        for sweep in self._sweeps.values():
+            for entry in self._entries(sweep.id) if self._returned and sweep.newest_retry else ():
+                if entry.array != sweep.id and entry.index is not None:
+                    first_id = entry_id(sweep.id, entry.index)
+                    self._take_files(replace(entry, id=first_id, array=sweep.id))
+                    self._with_left_files.pop(first_id, None)
+                    if has_left_files(entry):
+                        self._with_left_files[entry.id] = entry
+
+    def _on_end(self, result: Result) -> None:
+        self.results[result.id] = result
+        self._progress.on_end(result.id, result.state)
+        # A sweep is read at once, because it may be purged before the other tasks end.
+        if is_array(result.id) and (sweep := self._session.find(endpoints.task(result.id), TaskDetail)):
+            self._sweeps[result.id] = sweep
+            self._progress.on_count(result.id, sweep.count or {})
+            if not self._is_quiet and result.reason_code != "dependency":
+                self._study(sweep)
+        if self._run and not self._is_quiet and result.reason_code != "dependency":
+            self._progress.clear()
+            click.echo(sentence(to_builtins(result)).partition("\n")[0], err=True)
+
+    def _study(self, sweep: TaskDetail) -> None:
+        """Note what the summary says about the tasks of a sweep."""
+        reserved_bytes = sweep.resources.get("memory")
+        may_have_left_files = sweep.type == "command" and self._returned is None  # Otherwise we have seen each task.
+        is_needed = sweep.state != "succeeded" or reserved_bytes or may_have_left_files
+        entries = [replace(entry, result=None, files=None) for entry in self._entries(sweep.id)] if is_needed else []
+        name = short(sweep.sweep or sweep.id)
+        if may_have_left_files:
+            self._with_left_files |= {entry.id: entry for entry in entries if has_left_files(entry)}
+        self._causes[sweep.id] = self._cause_lines(entries)
+        if reserved_bytes and (advice := memory_advice(entries, reserved_bytes)):
+            self._warnings[advice] = 1
+        if failed := [entry for entry in entries if entry.state in RETRIED_STATES]:
+            self._advice.append(f"see the output: taskd logs {name}.{failed[0].index}")
+            if not self._run:
+                which = f"--in {name}" if any(entry.state == "cancelled" for entry in entries) else name
+                self._advice.append(f"run the failed tasks again: taskd retry {which}{_retry_options(failed)} --wait")
+        if "names" in (sweep.array_spec or ()) and not self._run:
+            self._advice.append(f"the table of results: taskd results {name}")
+
+    def _entries(self, array_id: str) -> Iterator[Result]:
+        return map(decode_result, self._session.transport.lines(endpoints.results(array_id)))
+
+    def _cause_lines(self, entries: Sequence[Result]) -> list[str]:
+        lines = [f"  {wrapped(clean(line), '    ')}" for line in failure_lines(entries, FAILURES_SHOWN_MAX)]
+        for entry in entries:
+            if entry.error is not None and entry.error.type == BUILD_ERROR:
+                lines += self._if_new(clean(entry.error.message, "\n").partition("\n")[2])
+        return lines
+
+    def _if_new(self, details: str) -> list[str]:
+        """The lines of an error that follow its first one. All tasks of a project have the same message of uv."""
+        if details in self._printed_details:
+            return []
+        self._printed_details.add(details)
+        return details.splitlines()
+
+    # -- The summary ---------------------------------------------------------------------------------------------------
+
     @cached_property
     def _failures(self) -> list[Result]:
         """The tasks that count as failed, once the wait is over. Finding them may need requests."""
@@ -190,92 +215,58 @@ class Waiting:
         """Whether a task that a dependency has cancelled waited only for tasks of this run, of which none has failed.
         Then it was for the case of a failure."""
         after = self._session.read(endpoints.task(result.id), TaskDetail).after
-        return all(text.rpartition(":")[2] in self.results for text in after)
+        known = {*self.results, *(sweep.newest_retry for sweep in self._sweeps.values())}
+        return all(text.rpartition(":")[2] in known for text in after)
 
     def _summarise(self) -> None:
+        """Print the count, the advice and the effects. The causes come last, where the user looks first."""
         if self._is_timed_out:
             left = len(self._ids) - len(self.results)
             warn(f"{plural(left, 'task')} of {len(self._ids):,} had not ended in time")
         if any(result.provisional for result in self.results.values()):
             note("provisional: a scheduler that is away may have another result")
-        arrays = {sweep.id: sweep for sweep in read_sweeps(self._session, self._ids)}
-        for array_id, array in arrays.items():
-            if count := array.count:
-                if array_id in self.results:
-                    count["cancelled"] += count.pop("to_come")  # The entries still to come will never start.
-                self._progress.on_count(array_id, count)
-        for array_id in filter(is_array, self.results):
-            if array_id not in arrays:
-                self._progress.on_count(array_id, {})
-                self._progress.clear()
-                note(f"{short(array_id)} ended so long ago that it was deleted, so its tasks are not counted")
-        failures = self._failures
+        if len(self._ids) == 1 and not self._progress.is_shown:
+            for result in self.results.values():
+                if self._failures:
+                    warn(sentence(to_builtins(result)))
+                else:
+                    note(text_of(to_builtins(result)))
+            return
         if self._progress.is_shown:
             self._progress.end()
-        elif len(self._ids) == 1 and self.results:
-            (result,) = self.results.values()
-            if failures:
-                warn(sentence(to_builtins(result)))
-            else:
-                note(text_of(to_builtins(result)))
-        if failures and self._run:
+        for advice in self._advice[:FAILURES_SHOWN_MAX]:
+            note(advice)
+        if self._failures and self._run:
             click.echo(f"run again what did not succeed: taskd retry --label run={self._run}", err=True)
-        else:
-            self._report_failures(failures)
-        for array_id in filter(self.results.__contains__, arrays):
-            self._report_array(arrays[array_id])
+        causes = [result for result in self._failures if result.reason_code != "dependency"] or self._failures[:1]
+        ended = (self.results[task_id] for task_id in self._ids if task_id in self.results)
+        effects = [it for it in ended if it.reason_code == "dependency" and it not in causes[:1]]
+        if effects:
+            names = short_list([clean(it.name) or short(it.id) for it in effects], CANCELLED_NAMED_MAX)
+            click.echo(f"{'cancelled because of an earlier task' if causes else 'not needed'}: {names}", err=True)
+        for line in self._failure_lines(causes):
+            click.echo(line, err=True)
 
-    def _report_failures(self, failures: list[Result]) -> None:
-        for result in failures[:FAILURES_SHOWN_MAX]:
-            self._report_result(result)
-        if len(failures) > FAILURES_SHOWN_MAX:
-            warn(f"and {len(failures) - FAILURES_SHOWN_MAX:,} more: taskd list --state failed")
-
-    def _report_result(self, result: Result) -> None:
-        """Print how one of several tasks ended, and which entries of an array failed, grouped by reason."""
-        if len(self._ids) > 1:
+    def _failure_lines(self, failures: list[Result]) -> Iterator[str]:
+        others = [result for result in failures if result.index is None]
+        if len(others) > FAILURES_SHOWN_MAX:
+            yield f"taskd: {len(others):,} tasks have not succeeded. For all of them: taskd list --state failed"
+        for result in others[:FAILURES_SHOWN_MAX]:
             first_line, _, details = sentence(to_builtins(result)).partition("\n")
-            click.echo(f"{'' if self._run else 'taskd: '}{first_line}", err=True)
-            self._print_once(details)
-        if not is_array(result.id) or result.state == "succeeded":
-            return
-        if self._session.find(endpoints.task(result.id), TaskDetail) is None:
-            return  # It was purged while other tasks still ran.
-        name = short(result.id)
-        entries = self._entries(result.id)
-        lines = failure_lines(entries, FAILURES_SHOWN_MAX)
-        for line in lines:
-            click.echo(f"  {clean(line)}", err=True)
-        failed = [entry for entry in entries if entry.state in RETRIED_STATES]
-        for entry in failed:
-            if entry.error is not None and entry.error.type == BUILD_ERROR:
-                self._print_once("\n".join(clean(entry.error.message, "\n").splitlines()[1:]))
-        if failed:
-            first = short(failed[0].id, failed[0].array, failed[0].index)
-            more_time = " --timeout 0" if any(entry.state == "timed_out" for entry in failed) else ""
-            again = "runs them again, without a time limit" if more_time else "runs them again"
-            note(f"taskd logs {first} shows the output; taskd retry {name}{more_time} --wait {again}")
-        if result.reason_code == "broken_workers":
-            warn(clean(result.reason))
+            if len(self._ids) > 1 or result.reason_code in ("dependency", "administrator"):
+                yield first_line if self._run else f"taskd: {first_line}"
+            yield from self._if_new(details)
+            yield from self._causes.get(result.id, ())
+            if len(self._ids) == 1 and result.reason_code == "broken_workers":
+                yield f"taskd: {clean(result.reason)}"
+        entries = sorted((it for it in self.results.values() if it.index is not None), key=lambda it: it.index or 0)
+        if cancelled := sum(entry.state == "cancelled" for entry in entries):
+            yield f"  {cancelled:,} cancelled"
+        yield from self._cause_lines(entries)
 
-    def _report_array(self, array: TaskDetail) -> None:
-        """Print what else there is to know about an array that has ended, and how to see its results."""
-        if array.type == "command" and self._returned is None:  # Otherwise `run` has seen each entry.
-            entries = map(decode_result, self._session.transport.lines(endpoints.results(array.id)))
-            self._with_left_files |= {entry.id: entry for entry in entries if has_left_files(entry)}
-        reserved_bytes = array.resources.get("memory")
-        if reserved_bytes and (advice := memory_advice(self._entries(array.id), reserved_bytes)):
-            warn(advice)
-        if array.retry_of and self.results[array.id].is_success and array.count and (left := array.count["failed"]):
-            warn(f"this retry left out {plural(left, 'failed task')}: taskd retry {short(array.id)}")
-        if "names" in (array.array_spec or ()):
-            note(f"the table of results: taskd results {short(array.id)}")
 
-    def _entries(self, array_id: str) -> list[Result]:
-        return list(map(decode_result, self._session.transport.lines(endpoints.results(array_id))))
-
-    def _print_once(self, details: str) -> None:
-        """Print the lines of an error that follow its first one. All tasks of a project have the same message of uv."""
-        if details and details not in self._printed_details:
-            self._printed_details.add(details)
-            click.echo(details, err=True)
+def _retry_options(failed: Sequence[Result]) -> str:
+    """The options without which these tasks would fail in the same way again."""
+    lacks_memory = any(entry.error is not None and entry.error.type == MEMORY_ERROR for entry in failed)
+    lacks_time = any(entry.state == "timed_out" for entry in failed)
+    return (" --memory SIZE" if lacks_memory else "") + (" --timeout 0" if lacks_time else "")

@@ -293,13 +293,14 @@ def conditions(session: Session, options: Json) -> Json:
     Whole ids are needed because `last` would mean another task when a request is sent again.
     """
     found = []
-    wanted = ",".join(options.get("after", ()))
-    texts = wanted.split(",") if wanted else []
-    for text in texts:
-        kind, colon, task = text.rpartition(":")
-        if kind not in ("", "any", "failed"):
-            raise click.UsageError(f"--after {text}: write --after {task}, --after any:{task} or --after failed:{task}")
-        found += [kind + colon + task_id for task_id in session.whole_ids([task])]
+    for given in options.get("after", ()):
+        for text in [given] if "=" in given else given.split(","):  # The commas in `grid lr=1,2` separate values.
+            task = re.sub(r"^\w+:", "", text)
+            kind = text.removesuffix(task)
+            if kind not in ("", "any:", "failed:"):
+                ways = f"--after {task}, --after any:{task} or --after failed:{task}"
+                raise click.UsageError(f"--after {text}: write {ways}")
+            found += [kind + task_id for task_id in session.whole_ids([task])]
     return {**options, "after": found} if found else options
 
 

@@ -22,33 +22,37 @@ def is_array(task_id: str) -> bool:
     return task_id[14] == "8" and task_id[15] < "8"
 
 
+def is_entry(task_id: str) -> bool:
+    """Whether a whole id is that of an entry of an array."""
+    return "88" <= task_id[14:16] <= "8f"
+
+
 def short_id(task_id: str, array: str | None = None, index: int | None = None) -> str:
     """The end of an id, which is enough to find a task.
 
     An entry of an array is written as the short id of the array and its number: 5b3f2a1b.17. If `array` is not given,
-    an entry keeps its whole id. The retry of an entry is an ordinary task.
+    an entry keeps its whole id.
     """
-    if not "88" <= task_id[14:16] <= "8f":
+    if not is_entry(task_id):
         return task_id[-SHORT_ID_CHARS:]
     return f"{array[-SHORT_ID_CHARS:]}.{index}" if array else task_id
 
 
+def entry_id(array_id: str, number: int) -> str:
+    """The id of an entry of an array."""
+    return f"{array_id[:15]}{int(array_id[15], 16) | 8:x}{array_id[16:-6]}{number:06x}"
+
+
 def entry_ids(array: dict[str, Any]) -> Iterator[str]:
     """The ids of the tasks of an array, from its details."""
-    array_id: str = array["id"]
-    prefix = f"{array_id[:15]}{int(array_id[15], 16) | 8:x}{array_id[16:-6]}"
     for part in array["array_spec"]["numbers"].split(","):
         first, _, last = part.partition("-")
-        yield from (f"{prefix}{number:06x}" for number in range(int(first), int(last or first) + 1))
+        yield from (entry_id(array["id"], number) for number in range(int(first), int(last or first) + 1))
 
 
-def spread(text: str) -> list[str]:
-    """Expand a range such as `last.1-20` into its tasks. Any other text is returned as the only item."""
-    found = re.fullmatch(r"(.+)\.(\d+)-(\d+)", text)
-    if found is None:
-        return [text]
-    numbers = range(int(found[2]), int(found[3]) + 1)
-    return [f"{found[1]}.{number}" for number in numbers] or [text]
+def may_name_several(text: str) -> bool:
+    """Whether a text has the form of `last.1-20` or `grid lr=0.1`. It can still be the name of a task."""
+    return re.search(r"\.[0-9]+-[0-9]+\Z| \w+=", text) is not None
 
 
 def packed(items: Iterable[Item], encode: Callable[[list[Item]], bytes]) -> list[str]:
@@ -61,7 +65,7 @@ def packed(items: Iterable[Item], encode: Callable[[list[Item]], bytes]) -> list
         data = zlib.compress(encode(block))
         size += len(data)
         if len(blocks) * BLOCK_ITEMS + len(block) > ENTRIES_MAX or size > ITEMS_BYTES_MAX:
-            raise ValueError(f"one array takes at most {ENTRIES_MAX:,} items, and 8 MiB when compressed: make several")
+            raise ValueError(f"one sweep takes at most {ENTRIES_MAX:,} items, and 8 MiB when compressed: make several")
         blocks.append(binascii.b2a_base64(data, newline=False).decode())
     if not blocks:
         raise ValueError("there are no items")

@@ -23,7 +23,7 @@ from taskd.client.files.task_files import names_files
 from taskd.client.ids import whole_id
 from taskd.client.request import ANSWER_S, Deadline, HttpRequest
 from taskd.client.result_table import row_of
-from taskd.client.results import DoneAndPending, MapWindow, TaskReference
+from taskd.client.results import DoneAndPending, MapWindow, TaskReference, final_result
 from taskd.client.schedules import Scheduled, Times
 from taskd.client.submission import ArrayOptions, HttpOptions, Options, groups_of
 from taskd.formats.values import rate_per_s
@@ -70,7 +70,7 @@ class AsyncHandle(TaskReference["AsyncClient"]):
 
     async def wait(self, timeout: float | None = None) -> bool:
         """See `Handle.wait`."""
-        if self.known_result is None:
+        if final_result(self) is None:
             try:
                 async for _ in self._client.as_completed([self], timeout):
                     pass
@@ -80,11 +80,12 @@ class AsyncHandle(TaskReference["AsyncClient"]):
 
     async def done(self) -> bool:
         """See `Handle.done`."""
-        return self.known_result is not None or (await self.info()).is_finished
+        return final_result(self) is not None or (await self.info()).is_finished
 
     async def state(self) -> str:
         """See `Handle.state`."""
-        return self.known_result.state if self.known_result is not None else (await self.info()).state
+        known = final_result(self)
+        return known.state if known is not None else (await self.info()).state
 
     async def info(self) -> TaskDetail:
         """See `Handle.info`."""
@@ -405,7 +406,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
         """
         by_id: dict[str, list[AsyncHandle]] = {}
         for handle in handles:
-            if handle.known_result is not None:
+            if final_result(handle) is not None:
                 yield handle
             else:
                 by_id.setdefault(handle.id, []).append(handle)

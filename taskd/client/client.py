@@ -20,7 +20,7 @@ from taskd.client.files.task_files import TaskFiles
 from taskd.client.ids import whole_id
 from taskd.client.request import ANSWER_S, RETRY_TIMEOUT_S, Deadline, HttpRequest
 from taskd.client.result_table import row_of
-from taskd.client.results import DoneAndPending, MapWindow, TaskReference
+from taskd.client.results import DoneAndPending, MapWindow, TaskReference, final_result
 from taskd.client.schedules import Scheduled, Times
 from taskd.client.streams import ResultMultiplexer
 from taskd.client.submission import ArrayOptions, HttpOptions, Options, groups_of
@@ -121,7 +121,7 @@ class Handle(TaskReference["Client"]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
-        if self.known_result is None:
+        if final_result(self) is None:
             try:
                 for _ in self._client.as_completed([self], timeout):
                     pass
@@ -139,7 +139,7 @@ class Handle(TaskReference["Client"]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
-        return self.known_result is not None or self.info().is_finished
+        return final_result(self) is not None or self.info().is_finished
 
     @property
     def state(self) -> str:
@@ -152,7 +152,8 @@ class Handle(TaskReference["Client"]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
-        return self.known_result.state if self.known_result is not None else self.info().state
+        known = final_result(self)
+        return known.state if known is not None else self.info().state
 
     def info(self) -> TaskDetail:
         """Get all details of the task.
@@ -186,7 +187,7 @@ class Handle(TaskReference["Client"]):
         timeout: float | str | None = None,
         constraints: Sequence[str] | None = None,
     ) -> Handle:
-        """Submit an ended task again, as a new task. Of an array, the entries that did not succeed run again.
+        """Submit an ended task again, as a new task. Of a sweep, those that have ended without success run again.
 
         The paths in `send`, `data` and `project` are sent as they are now, if this user has submitted the task on this
         machine. Otherwise the retry has the old files, and a warning is logged.
@@ -198,7 +199,7 @@ class Handle(TaskReference["Client"]):
             constraints: They replace the old constraints about the same labels.
 
         Returns:
-            The handle of the new task.
+            The handle of the new task. For a sweep, both handles stand for the whole sweep with all its retries.
 
         Raises:
             ValueError: The task has not ended.
@@ -687,7 +688,7 @@ class Client(AnyClient[Transport]):
         by_id: dict[str, list[Handle]] = {}
         ended = []
         for handle in handles:
-            if handle.known_result is not None:
+            if final_result(handle) is not None:
                 ended.append(handle)
             else:
                 by_id.setdefault(handle.id, []).append(handle)

@@ -162,19 +162,17 @@ def task(task_id: str) -> HttpRequest:
     return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}")
 
 
-def task_with_retries(task_id: str) -> HttpRequest:
-    """Like `task`. An array has the count and the state that its retries have led to."""
-    return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}?with_retries=1")
-
-
 def result(task_id: str) -> HttpRequest:
     """The result of this very task, or its state so far. Unlike `results`, this does not lead to a retry."""
     return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}/result")
 
 
-def results(task_id: str) -> HttpRequest:
-    """A line for each entry of an array, in the order of their numbers: its result, or its state so far."""
-    return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}/results")
+def results(task_id: str, *, with_array: bool = False) -> HttpRequest:
+    """A line for each task of a sweep, or for each that a text names: its result, or its state so far.
+
+    `with_array` begins with a line for the sweep itself, if the text names a whole sweep.
+    """
+    return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}/results" + ("?with_array=1" if with_array else ""))
 
 
 def open_stream(task_id: str) -> HttpRequest:

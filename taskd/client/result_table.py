@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from taskd.client.answers import Result
+from taskd.formats.causes import causes_of, own_values
 from taskd.formats.placeholders import parameters_text
 from taskd.formats.values import format_size
 from taskd.schema.tasks import UNFINISHED
@@ -109,21 +110,29 @@ def reason_of(result: Result) -> str:
 
 
 def failure_lines(results: Sequence[Result], reasons_max: int) -> list[str]:
-    """One line for each of the most frequent reasons of failures, given all entries of an array.
+    """One line for each of the most frequent causes of failures, given all entries of an array.
 
     For example "all 4 with lr=0.1 failed: FloatingPointError", or "lr=0.1 seed=2 failed: exit code 1".
     """
     groups = defaultdict[str, list[Result]](list)
-    for result in results:
-        if result.state not in (*UNFINISHED, "succeeded", "cancelled"):
-            reason = reason_of(result) or result.state
-            has_own_code = result.reason and result.exit_code not in (None, 0, 1)
-            groups[f"{reason} (exit code {result.exit_code})" if has_own_code else reason].append(result)
+    failures = [result for result in results if result.state not in (*UNFINISHED, "succeeded", "cancelled")]
+    causes = [reason_of(result) or result.state for result in failures]
+    if len(set(causes)) > 1:
+        causes = causes_of([(text, _own_values(result, text)) for text, result in zip(causes, failures, strict=True)])
+    for result, cause in zip(failures, causes, strict=True):
+        has_own_code = result.reason and result.exit_code not in (None, 0, 1)
+        groups[f"{cause} (exit code {result.exit_code})" if has_own_code else cause].append(result)
     ordered = sorted(groups.items(), key=lambda pair: -len(pair[1]))
     lines = [f"{_name_entries(failed, results)} failed: {reason}" for reason, failed in ordered[:reasons_max]]
     if rest := sum(len(failed) for _, failed in ordered[reasons_max:]):
-        lines.append(f"{rest:,} more failed for other reasons")
+        lines.append(f"{rest:,} more failed with other messages")
     return lines
+
+
+def _own_values(result: Result, message: str) -> dict[str, str]:
+    """Only the words of a program can name its values. Those of taskd, such as "exit code 3", do so by chance."""
+    values = own_values(result.parameters, result.index) if result.reason or result.error else {}
+    return {placeholder: value for placeholder, value in values.items() if value in message}
 
 
 def _name_entries(failed: Sequence[Result], results: Sequence[Result]) -> str:

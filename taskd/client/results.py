@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from taskd.client.answers import Result
+from taskd.client.arrays import is_array
 from taskd.client.endpoints import Chunk
 
 _Client = TypeVar("_Client")
@@ -40,6 +41,13 @@ class TaskReference(Generic[_Client]):
     def __repr__(self) -> str:
         state = f" {self.known_result.state}" if self.known_result is not None else ""
         return f"<{type(self).__name__} {self.id}{state}>"
+
+
+def final_result(handle: TaskReference[Any]) -> Result | None:
+    """The known result of a handle. That of a sweep is forgotten, because a retry may have reopened the sweep."""
+    if handle.known_result is not None and is_array(handle.id):
+        handle.known_result = None
+    return handle.known_result
 
 
 class DoneAndPending(NamedTuple, Generic[AnyHandle]):

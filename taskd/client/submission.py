@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -222,7 +223,8 @@ def _command_items(
     for number, item in enumerate(each, 1):
         if number == 1 and isinstance(item, Mapping):
             array["names"] = list(item)
-            check_use(list(item), {**fields, "argv": argv})
+            if note := check_use(list(item), {**fields, "argv": argv}):
+                logging.getLogger("taskd").warning("%s", note)
         if "names" not in array:
             yield str(item)
         elif isinstance(item, Mapping) and item.keys() == set(array["names"]):

@@ -219,10 +219,10 @@ class Transport(AnyTransport):
         """The answer as a stream, as soon as its head has arrived. Raises the same errors as `request`."""
         return self._with_retries(call, deadline, self._open)
 
-    def lines(self, call: HttpRequest) -> Iterator[bytes]:
+    def lines(self, call: HttpRequest, deadline: Deadline = ENDLESS) -> Iterator[bytes]:
         """The lines of an answer as they arrive. Raises the same errors as `open`."""
         lines = LineSplitter()
-        with self.open(call) as stream:
+        with self.open(call, deadline) as stream:
             while data := stream.read(call.timeout_s):
                 yield from lines.feed(data)
 

@@ -13,7 +13,7 @@ NAME_PATTERN = "[A-Za-z_][A-Za-z0-9_]{0,63}"  # A name can also be that of a var
 NAMES_MAX = 64
 NUMBER = "#"
 PARTS = ("stem", "name", "dir")
-ITEM_BRACES = re.compile(r"\{\{#?\}\}|\{#?\}")  # The placeholders of an array without names.
+ITEM_BRACES = re.compile(r"\{\{#?\}\}|\{\}|(?<!\$)\{#\}")  # The placeholders of an array without names.
 _SPECIAL_IN_PATTERN = re.compile(r"[*?[{,}]")
 
 
@@ -42,7 +42,7 @@ class Placeholders:
             if found["key"] == NUMBER:
                 return str(number)
             name, _, part = found["key"].partition(".")
-            value = _part_of(values[name], part)
+            value = part_of(values[name], part)
             # The name of a file, such as "-rf" from "./-rf.png", must not become an option.
             is_option = not found.start() and value.startswith("-") and not values[name].startswith("-")
             return convert(f"./{value}" if is_option else value)
@@ -50,7 +50,7 @@ class Placeholders:
         return self._pattern.sub(replacement, text) if "{" in text else text
 
 
-def _part_of(path: str, part: str) -> str:
+def part_of(path: str, part: str) -> str:
     """The whole path, its directory, its last name, or that name without its last extension."""
     if not part:
         return path

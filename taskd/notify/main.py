@@ -73,7 +73,8 @@ def _results(path: str) -> Iterator[Result]:
                 yield replace(result, result=None)
             else:
                 error = replace(result.error, traceback="") if result.error is not None else None
-                yield replace(result, id="", array=None, name="", result=None, files=None, error=error)
+                array = sys.intern(result.array or "")
+                yield replace(result, id="", array=array, name="", result=None, files=None, error=error)
 
 
 def send(message: NotifyMessage, address: str) -> None:

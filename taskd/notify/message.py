@@ -40,15 +40,23 @@ def message_of(subject: MessageSubject, results: Iterable[Result], *, only_failu
             tasks.append(result)
         else:
             entries[tasks[-1].id].append(result)
-    # A retry of some entries can succeed while other entries of its array have still failed.
     units = [unit for task in tasks for unit in entries.get(task.id, [task])]
     is_success = all(result.state == "succeeded" for result in (*tasks, *units))
-    if _is_cancelled_by_owner(tasks) or (only_failures and not any(map(_has_failed, tasks))):
+    # A sweep stays cancelled after a retry of only some of its tasks, but the end of that retry is news.
+    news = [end for task in tasks for end in _uncancelled_retry(task, entries.get(task.id, ())) or [task]]
+    if _is_cancelled_by_owner(news) or (only_failures and not any(map(_has_failed, news))):
         return None
     counts = _counts(units) if len(units) > 1 else _state(units[0])
     lines = [counts, *_reasons(tasks, entries), "", *_next_commands(subject, tasks, bool(entries), is_success)]
     body = "\n".join(_shortened(line) for line in lines)
     return NotifyMessage(_shortened(f"taskd: {subject.title}: {counts}"), body, is_success)
+
+
+def _uncancelled_retry(array: Result, entries: Sequence[Result]) -> list[Result]:
+    """The entries of the newest retry of a sweep, if `array` is that retry and none of them was cancelled."""
+    own = [entry for entry in entries if entry.array == array.id]
+    is_whole = array.retried_as or len(own) == len(entries) or any(entry.state == "cancelled" for entry in own)
+    return [] if is_whole else own
 
 
 def _is_cancelled_by_owner(tasks: Sequence[Result]) -> bool:
@@ -74,7 +82,8 @@ def _reasons(tasks: Sequence[Result], entries: dict[str, list[Result]]) -> list[
     by_task = []
     for task in sorted(tasks, key=lambda task: task.state == "cancelled"):  # Causes come before their effects.
         reasons = failure_lines(entries.get(task.id, ()), REASONS_MAX)
-        if not reasons and task.state != "succeeded":
+        is_in_counts = len(tasks) == 1 and task.id in entries and not task.reason_code
+        if not reasons and task.state != "succeeded" and not is_in_counts:
             reasons = [reason_of(task) or _state(task)]
         prefix = f"{task.name or _short(task)}: " if len(tasks) > 1 else ""
         if reasons:

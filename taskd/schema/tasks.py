@@ -221,7 +221,7 @@ class Selection(RequestBody, frozen=True):
     owners: Choices = ()
     names: Choices = ()
     labels: Annotated[dict[Name, Name], Meta(min_length=1, max_length=64)] = {}
-    # The id of an array: selects its entries, which are left out otherwise.
+    # A sweep: selects its current entries, which are left out otherwise.
     within: Annotated[Name, Meta(min_length=1)] = msgspec.field(default="", name="in")
     cursor: Annotated[str, Meta(max_length=36)] = ""  # where an earlier call stopped
 
@@ -372,7 +372,7 @@ class ProgressView(Answer, frozen=True):
 
 
 class TaskView(Answer, frozen=True):
-    """A task in a list."""
+    """A task in a list. An array has the `state`, `finished`, `reason` and `count` of its whole sweep."""
 
     id: str
     type: str  # empty if the caller may only see the state of this task
@@ -396,7 +396,7 @@ class TaskView(Answer, frozen=True):
     # The newest task that is a retry of this one; searches for a state leave out retried tasks.
     retried_as: str | None = None
     retry_of: str | None = None  # the task that this one is a retry of
-    # For an array: the counts of its entries (total, to_come, queued, running, succeeded, failed, cancelled).
+    # For an array: the current entries of its sweep (total, to_come, queued, running, succeeded, failed, cancelled).
     count: dict[str, int] | None = None
     array: str | None = None  # for an entry of an array: the array's id
     index: int | None = None  # for an entry of an array: the entry's number
@@ -404,6 +404,7 @@ class TaskView(Answer, frozen=True):
     job_number: int | None = None  # the number of a Slurm job, which can be used in place of the id
     array_job_number: int | None = None  # for an entry of an array: the array's `job_number`
     cancelled_by: str | None = None  # who has cancelled the task, if that was not its owner
+    sweep: str | None = None  # for an array or an entry: the id of the first array, of which the others are retries
 
     @property
     def is_finished(self) -> bool:
@@ -454,7 +455,9 @@ class TaskDetail(TaskView, frozen=True):
     input_file: str = ""  # shown only to the owner and administrators
     software: str = ""
     limits: list[str] = []
-    unfinished_arrays: list[str] = []  # with `with_retries`: those of this array and its retries that have not ended
+    unfinished_arrays: list[str] = []  # for an array: those of its sweep that have not ended
+    time_left: float | None = None  # for a running sweep: estimated seconds, if enough of its tasks have succeeded
+    newest_retry: str | None = None  # the task to which `retried_as` leads in the end
     notify_task: str | None = None  # the id of the task that sends the message about this task's end
     exec_of: str | None = None  # the ended task for which `taskd exec` has started this one
 
@@ -466,6 +469,13 @@ class TaskPage(Answer, frozen=True):
     cursor: str | None
 
 
+class PlannedExample(Answer, frozen=True):
+    """How many tasks one item of a submission stands for, and what the first of them runs."""
+
+    count: int
+    command: str
+
+
 class Plan(Answer, frozen=True):
     """What a submission would become, with each value as taskd understood it. Nothing was submitted, so there are no
     ids."""
@@ -474,6 +484,7 @@ class Plan(Answer, frozen=True):
     count: int = 0  # how many tasks would run. An array counts with its entries.
     commands: list[str] = []  # for one array of commands: the first 20 as lines for a shell
     explanation: Explanation | None = None  # for a single task: why it would wait if it were ready now
+    examples: list[PlannedExample] = []  # one for each of `tasks`
 
 
 class Attempts(Answer, frozen=True):
@@ -531,7 +542,7 @@ class RetriedTasks(AffectedTasks, frozen=True):
 
 
 class RetryPlan(Answer, frozen=True):
-    """The tasks and arrays whose files the caller can replace in a retry, each with its own `retry_of`."""
+    """The tasks and arrays whose files the caller can replace in a retry, each with its `sweep` or its `retry_of`."""
 
     with_files: dict[str, str | None]
 

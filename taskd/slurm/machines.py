@@ -9,6 +9,7 @@ from typing import NamedTuple
 from taskd.client import endpoints
 from taskd.client.request import Json
 from taskd.client.transport import Transport
+from taskd.formats.natural_order import natural_key
 
 DEFAULT_PARTITION = "default"
 # Jobs use these labels through other options than --constraint, or not at all.
@@ -54,7 +55,8 @@ class Partition(NamedTuple):
 
 def machines(transport: Transport) -> list[Machine]:
     nodes = json.loads(transport.request(endpoints.nodes()))["nodes"]
-    return sorted(_machine(node) for node in nodes if "worker" in node["roles"])
+    workers = [_machine(node) for node in nodes if "worker" in node["roles"]]
+    return sorted(workers, key=lambda machine: natural_key(machine.name))
 
 
 def partitions(transport: Transport) -> list[Partition]:

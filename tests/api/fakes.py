@@ -8,7 +8,7 @@ from typing import Any, Literal
 from uuid import UUID
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from taskd.api.dispatch import dispatch
 from taskd.api.failed_requests import FailedRequests
@@ -26,6 +26,7 @@ from taskd.api.service import (
 from taskd.api.time_slicing import TimeSlicer
 from taskd.core.effects import Change
 from taskd.core.events import NewTask
+from taskd.core.leader.arrays import progress_of
 from taskd.core.signing import Signer
 from taskd.core.tasks.arrays import Entries, array_prefix_of, entry_id, is_array, is_entry
 from taskd.core.tasks.schedule import Access, ScheduledRun, watermark_name
@@ -73,6 +74,7 @@ from taskd.schema.cluster import (
 from taskd.schema.tasks import Explanation, NodeFit, ProgressView
 from taskd.store.base import Query
 from taskd.store.usage import UsageColumns, UsageQuery, UsageSlice, WorkerSize, add_up
+from tests.sim.disk import count_entries
 
 NOW_S = 1_800_000_000.0
 TERM = Term(3, 7, 99)
@@ -278,6 +280,8 @@ class FakeService:
             last = record.attempts[-1]
             last.outcome, last.ended_s, last.reason = outcome, self.now, reason
             last.report = report if isinstance(report, bytes) else encode(report)
+            if is_array(row.id):
+                record.reason = reason
             return state
 
         self._change(task_id, change)
@@ -423,7 +427,9 @@ class FakeService:
         return None if is_hidden else self.reports.get(id)
 
     async def count(self, array: TaskRow) -> dict[str, int]:
-        return self.counts.get(array.id, {})
+        states, _ = count_entries(self.stored, array.id)
+        counts = [states.get(state, 0) for state in range(max(TaskState) + 1)]
+        return self.counts.get(array.id) or asdict(progress_of(decode_spec(array.spec), counts))
 
     def digests(self, text: str) -> list[bytes]:
         return self.signer.digests(text)
@@ -598,7 +604,7 @@ def _matches(row: TaskRow, query: Query) -> bool:
     labels = decode_spec(row.spec).labels
     return (
         (not query.states or row.state in query.states)
-        and not (query.skips_retried and row.retried_as)
+        and not (query.skips_retried and row.retried_as and not is_array(row.id))
         and not 0 < row.finished_s < query.ended_after_s
         and (not query.queues or row.queue in query.queues)
         and (not query.types or row.type in query.types)

@@ -7,6 +7,7 @@ import json
 import zlib
 from base64 import b64encode
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 from msgspec.structs import replace
@@ -60,8 +61,8 @@ async def test_doubled_braces_stand_for_themselves(service: FakeService) -> None
     argv = ["run", '{"options":{{}}}', "{{#}}", "{}{#}"]
     (entry,) = await entries_of(service, 1, argv=argv, array={"items": ["{#}"]})
     assert entry.argv == ("run", '{"options":{}}', "{#}", "{#}1")
-    (entry,) = await entries_of(service, 1, shell="find . -exec wc {{}} +", array={"numbers": "1"})
-    assert entry.shell == "find . -exec wc {} +"
+    (entry,) = await entries_of(service, 1, shell="find {} -exec wc {{}} + ${#}", array={"numbers": "1"})
+    assert entry.shell == "find 1 -exec wc {} + ${#}"
 
 
 async def test_items_of_a_command_and_of_a_handler(service: FakeService) -> None:
@@ -123,9 +124,9 @@ BOMB = b64encode(zlib.compress(b"[" + b"0," * (8 << 20) + b"0]")).decode()
         ({"array": {"packed": [BOMB]}}, "array.packed[0]", "more than 1048576 bytes"),
         ({"array": {"packed": [block("a"), block("b")]}}, "array.packed", "only the last one fewer"),
         ({"array": {"packed": [block()]}}, "array.packed", "only the last one fewer"),
-        ({"array": {"packed": [block(*"a" * 1000)] * 1001}}, "array.packed", "several arrays"),
+        ({"array": {"packed": [block(*"a" * 1000)] * 1001}}, "array.packed", "several sweeps"),
         ({"array": {"numbers": "1"}, "deadline": "1h"}, "deadline", "no deadline"),
-        ({"array": {"numbers": "1"}, "argv": [], "shell": "rm {}"}, "shell", '"$TASKD_ITEM"'),
+        ({"array": {"items": ["a"]}, "argv": [], "shell": "rm {}"}, "shell", '"$TASKD_ITEM"'),
         ({"array": {"numbers": "1"}, "env": {"A": "a" * 70_000}}, None, "into a file"),
         ({"type": "sim", "argv": [], "params": [1], "array": {"items": [{}]}}, "params", "cannot be merged"),
         ({"type": "sim", "argv": [], "array": {"items": ["a"]}}, "array.items", "item 1 must be an object"),
@@ -180,8 +181,7 @@ async def test_tasks_of_a_list_name_earlier_ones(service: FakeService) -> None:
         (["any:"], 404, "no task with the name"),
         ([""], 404, "no task with the name"),
         (["last"], 404, "you have no tasks yet"),
-        ([NOWHERE + ".5"], 404, "there is no task"),
-        ([NOWHERE + ".1-5"], 400, "one is expected here"),
+        ([NOWHERE + ".5"], 400, "is not a sweep"),
         ([NOWHERE + ".x"], 404, "no task with the name"),
         ([NOWHERE] * 1001, 400, "at most 1,000 items"),
     ],
@@ -231,9 +231,9 @@ async def test_an_entry_can_be_seen_before_it_is_written(service: FakeService) -
     assert (await service.ask("GET", f"/v1/tasks/{array}.3"))[0] == 404
     plain = await service.add()
     assert (await service.ask("GET", "/v1/tasks/last.2"))[1]["id"] == answer["id"], "of the newest array"
-    assert (await service.ask("GET", f"/v1/tasks?in={plain}"))[1]["error"]["message"] == f"{plain} is not an array"
+    assert (await service.ask("GET", f"/v1/tasks?in={plain}"))[1]["error"]["message"] == f"{plain} is not a sweep"
     missing = (await service.ask("POST", "/v1/tasks/cancel", {"ids": ["last.3"]}))[1]
-    assert missing["error"]["message"] == "there is no entry 3 in this array"
+    assert missing["error"]["message"] == "there is no task 3 in this sweep"
     service.end(array, state=TaskState.CANCELLED)
     assert (await service.ask("GET", f"/v1/tasks/{array}.2"))[1]["state"] == "cancelled"
 
@@ -244,21 +244,22 @@ async def test_a_deleted_entry_of_an_old_array_is_not_called_cancelled(service: 
     first, second = service.write(array, 1, 2)
     for task_id in (first, second):
         service.end(task_id)
-    service.end(array, state=state)
+    service.end(array, state=state, reason="2 succeeded")
     service.now += service.finished_age_max_s() + 60.0
     assert (await service.ask("GET", f"/v1/tasks/{array}/results"))[0] == 200
     del service.stored[raw_id(first)]
     status, answer = await service.ask("GET", f"/v1/tasks/{array}/results")
     assert (status, answer["error"]["message"].endswith("is being deleted")) == (404, True)
     assert (await service.ask("GET", f"/v1/tasks/{array}.1"))[0] == 404
-    assert (await service.ask("GET", f"/v1/tasks/{array}.2"))[1]["state"] == "succeeded"
+    assert (await service.ask("GET", f"/v1/tasks/{array}.2"))[0] == 404, "a sweep goes as a whole"
+    assert (await service.ask("GET", "/v1/tasks"))[1]["tasks"] == []
 
 
 async def test_why_an_entry_waits_that_is_not_written(service: FakeService) -> None:
     array = await service.add({"argv": ["a"], "array": {"numbers": "5-9,20-30", "at_once": 2}})
     service.counts[raw_id(array)] = COUNT
     status, answer = await service.ask("GET", f"/v1/tasks/{array}.21/explain")
-    text = "3 tasks of its array are ahead of it; at most 2 run at the same time"
+    text = "3 tasks of its sweep are ahead of it; at most 2 run at the same time"
     assert (status, answer["state"], answer["text"]) == (200, "queued", text)
 
 
@@ -273,11 +274,67 @@ async def test_entries_are_selected_by_array_and_number(service: FakeService) ->
     ]
     assert (await service.ask("POST", "/v1/tasks/cancel", {"ids": [f"{array}.2-3"]}))[1]["ids"] == [ids[2], ids[1]]
     service.counts[raw_id(array)] = COUNT
-    assert (await service.ask("POST", "/v1/tasks/cancel", {"in": array}))[0] == 409, "the entries to come would run"
+    queued = {"in": array, "states": ["queued"]}
+    assert (await service.ask("POST", "/v1/tasks/cancel", queued))[0] == 409, "the entries to come would run"
     service.counts[raw_id(array)] = {**COUNT, "to_come": 0}
     assert (await service.ask("POST", "/v1/tasks/cancel", {"in": array}))[1]["ids"] == [ids[0]]
-    for wrong, status in ((f"{array}.4-6", 404), (f"{array}.1-20000", 413), (f"{array}.2-1", 400)):
+    for wrong, status in ((f"{array}.6-9", 404), (f"{array}.2-1", 400)):
         assert (await service.ask("POST", "/v1/tasks/cancel", {"ids": [wrong]}))[0] == status
+    service.counts[raw_id(array)] = COUNT
+    assert (await service.ask("POST", "/v1/tasks/cancel", {"in": array}))[1]["ids"] == [array]
+
+
+@pytest.mark.parametrize(
+    ("choice", "found"),
+    [
+        ("lr=0.1", [1, 2]),
+        ("seed=2-9 lr=0.1,a b", [2, 3]),
+        ("lr=0.10", "no task of this sweep has lr=0.10: the values are 0.1, a b"),
+        ("lr=0.1,0.2", "no task of this sweep has lr=0.2: the values are 0.1, a b"),
+        ("rate=0.1", "this sweep has no parameter rate: it has lr, seed"),
+        ("lr=a b seed=1", "no task of this sweep has all these values"),
+    ],
+)
+async def test_entries_are_selected_by_their_values(service: FakeService, choice: str, found: object) -> None:
+    items = [["0.1", "1"], ["0.1", "2"], ["a b", "2"]]
+    await service.add({"argv": ["a"], "name": "my grid", "array": {"names": ["lr", "seed"], "items": items}})
+    status, answer = await service.ask("GET", f"/v1/tasks/{quote(f'my grid {choice}')}/results")
+    assert ([line["index"] for line in answer] if status == 200 else answer["error"]["message"]) == found
+
+
+async def test_a_name_may_look_like_a_choice(service: FakeService) -> None:
+    sweep = {"argv": ["a"], "array": {"names": ["model", "seed"], "items": [["a", "1"], ["a", "2"]]}}
+    array = await service.add({**sweep, "name": "train model=a"})
+    await service.add({**sweep, "name": "train"})
+    for text in ("train model=a.2", "train model=a seed=2"):
+        _, task = await service.ask("GET", f"/v1/tasks/{quote(text)}")
+        assert (task["array"], task["index"]) == (array, 2)
+
+
+async def test_a_wait_includes_a_retry_that_is_made_meanwhile(service: FakeService) -> None:
+    array = await service.add({"argv": ["a"], "array": {"numbers": "1-2"}})
+    first, second = service.write(array, 1, 2)
+    waiting = asyncio.create_task(service.ask("POST", "/v1/tasks/wait", {"ids": [array]}))
+    await service.looked.wait()
+    service.end(first, state=TaskState.FAILED)
+    retry = await retried(service, array)
+    service.end(second)
+    service.looked.clear()
+    service.end(array, state=TaskState.FAILED)
+    await service.looked.wait()
+    service.end(service.write(retry, 1)[0])
+    service.end(retry)
+    assert [(result["id"], result["state"]) for result in (await waiting)[1]["results"]] == [(array, "succeeded")]
+
+
+async def test_a_task_that_was_released_before_a_retry_gets_all_results(service: FakeService) -> None:
+    array = await service.add({"argv": ["a"], "array": {"numbers": "1-2"}})
+    entries = service.write(array, 1, 2)
+    for task_id in (*entries, array):
+        service.end(task_id)
+    await retried(service, f"{array}.2")
+    _, lines = await service.ask("GET", f"/v1/tasks/{array}/results?prefer=succeeded")
+    assert [line["id"] for line in lines] == entries
 
 
 async def test_waiting_for_entries_before_they_are_written(service: FakeService) -> None:
@@ -314,9 +371,8 @@ async def test_a_retried_array_has_the_tasks_that_did_not_succeed(service: FakeS
     entries = service.write(array, *range(1, 2999))
     for place, entry in enumerate(entries):
         service.end(entry, state=TaskState.FAILED if place in (4, 5, 8) else TaskState.SUCCEEDED)
-    service.end(array, state=TaskState.FAILED)
+    service.end(array, state=TaskState.CANCELLED)
     one = await retried(service, f"{array}.9")
-    assert "would exceed --at-once 7" in await why_not(service, array)
     service.end(service.write(one, 9)[0])
     service.end(one)
     rest = await retried(service, array)
@@ -352,10 +408,10 @@ async def test_each_number_of_a_retried_array_has_one_newest_result(service: Fak
         service.end(entry, state=TaskState.FAILED if number < 4 else TaskState.SUCCEEDED)
     service.end(array, state=TaskState.FAILED)
     one, rest = await retried(service, f"{array}.1"), await retried(service, array)
-    assert await after_of(service, array) == (Condition(raw_id(rest)), Condition(raw_id(one), is_part=True))
+    assert await after_of(service, array) == (Condition(raw_id(rest)),)
     # What runs again is not started a second time, however it is asked for.
-    assert await why_not(service, f"{array}.1-3") == f"it is being retried as {rest[-8:]}"
-    assert await why_not(service, f"{array}.1") == f"it is being retried as {one[-8:]}"
+    assert "has not ended yet" in await why_not(service, array)
+    assert (await service.ask("POST", "/v1/tasks/retry", {"ids": [f"{array}.1-3"]}))[1]["ids"] == []
     failed = {"states": ["failed"], "in": array}
     assert (await service.ask("POST", "/v1/tasks/retry", failed))[1]["ids"] == []
     for repeated, *numbers in ((one, 1), (rest, 2, 3)):
@@ -389,7 +445,7 @@ async def test_retried_tasks_wait_for_retried_tasks(service: FakeService) -> Non
     ]
     fetch, scan, report = (await service.ask("POST", "/v1/tasks", tasks))[1]["ids"]
     service.end(fetch)
-    service.end(scan, state=TaskState.FAILED)
+    service.end(scan, state=TaskState.CANCELLED)
     service.end(report, state=TaskState.CANCELLED)
     # What is left of the array runs first, although one entry has succeeded by itself.
     one = await retried(service, f"{scan}.1")
@@ -400,7 +456,7 @@ async def test_retried_tasks_wait_for_retried_tasks(service: FakeService) -> Non
         response = await dispatch(request, service, is_relayed=True)
         new_scan, new_report = sorted(map(raw_id, json.loads(response.body)["ids"]), key=is_array, reverse=True)
         spec = decode_spec(service.stored[new_scan].spec)
-        assert (spec.array, spec.after) == (ArraySpec(((2, 4),)), (Condition(raw_id(fetch)),))
+        assert (spec.array, spec.after) == (ArraySpec(((2, 4),), sweep=raw_id(scan)), (Condition(raw_id(fetch)),))
         after = (Condition(new_scan), Condition(raw_id(fetch), allows_failure=True))
         assert decode_spec(service.stored[new_report].spec).after == after
         assert len(service.stored) == 7

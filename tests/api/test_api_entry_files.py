@@ -39,7 +39,7 @@ async def test_an_entry_has_only_its_own_archives_and_the_array_names_all(servic
     ("change", "text"),
     [
         ({"entry_archives": {LARGE: {"x.avi": 0, "x.srt": 1}}}, "entry 2 needs 'y.avi'"),
-        ({"array": None}, "only an array"),
+        ({"array": None}, "only a sweep"),
         ({"send_each": []}, "which paths"),
         ({"send": [f"{number:064}" for number in range(55)]}, "at most 56 archives"),
     ],
@@ -57,7 +57,7 @@ async def test_incomplete_files_of_entries_are_refused(service: FakeService, cha
         ([{"argv": ["true"]}], "return no files"),
         ([RETURNS | {"name": "a/b"}, RETURNS | {"name": "a_b"}], "inputs/a_b/"),
         ([RETURNS | {"name": "2"}, RETURNS | {"array": {"numbers": "1-3"}}], "inputs/2/"),
-        ([RETURNS | {"array": {"numbers": "1-3"}}] * 2, "several arrays"),
+        ([RETURNS | {"array": {"numbers": "1-3"}}] * 2, "several sweeps"),
     ],
 )
 async def test_files_of_earlier_tasks_must_exist_and_not_clash(

@@ -49,7 +49,7 @@ async def test_a_list_is_newest_first_and_shows_what_matters(service: FakeServic
         "owner": "alice", "submitted": NOW_S, "changed": NOW_S, "finished": NOW_S, "attempt": 1, "worker": 8,
         "worker_name": "worker-a", "started": NOW_S, "exit_code": 3, "reason": "it broke", "labels": {"team": "x"},
         "command": "echo 'a b'", "provisional": False, "retried_as": None, "count": None, "array": None, "index": None,
-        "retry_of": None, "cancelled_by": None,
+        "retry_of": None, "cancelled_by": None, "sweep": None,
         "progress": None, "job_number": None, "array_job_number": None,
     }  # fmt: skip
     waiting = answer["tasks"][0]
@@ -383,7 +383,7 @@ async def test_the_array_of_another_user_is_not_passed_over_in_silence(service: 
     array = await service.add({"argv": ["a"], "array": {"numbers": "1-2"}}, ALICE)
     assert (await service.ask("POST", "/v1/tasks/retry", {"in": array}, BOB))[0] == 403
     _, answer = await service.ask("POST", "/v1/tasks/retry", {"in": array}, ROOT)
-    assert answer["error"]["message"] == "the array belongs to alice: add --owner alice"
+    assert answer["error"]["message"] == "the sweep belongs to alice: add --owner alice"
     assert (await service.ask("POST", "/v1/tasks/retry", {"in": array, "owners": ["alice"]}, ROOT))[0] == 200
 
 
@@ -433,7 +433,8 @@ async def test_bounds_of_ids(service: FakeService, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(selection, "IDS_MAX", 3)
     ids = [await service.add() for _ in range(4)]
     assert (await service.ask("POST", "/v1/tasks/cancel", {"ids": ids}))[0] == 413
-    assert (await service.ask("POST", "/v1/tasks/cancel", {"ids": [f"{ids[0]}.1-4"]}))[0] == 413
+    array = await service.add({"argv": ["a"], "array": {"numbers": "1-4"}})
+    assert (await service.ask("POST", "/v1/tasks/cancel", {"ids": [f"{array}.1-4"]}))[0] == 413
     monkeypatch.setattr(selection, "ENDINGS_MAX", 1)
     status, answer = await service.ask("POST", "/v1/tasks/cancel", {"ids": [ids[0][-6:], ids[1][-6:]]})
     assert (status, error(answer)) == (413, ("too_large", "ids[1]"))

@@ -80,7 +80,6 @@ def test_lines_are_packed_in_blocks(taskd: Taskd, daemon: FakeDaemon, tmp_path: 
         (("--array=1-300%50", "--", "x", "{}"), b"", "write --array 1-300 --at-once 50"),
         (("--array", "1-3", "--each-line", "-", "--", "x", "{}"), b"a", "do not go together"),
         (("--at-once", "3", "--", "x"), b"", "go with --each, --array or --each-line"),
-        (("--each-line", "-", "--", "python3", "a b.py"), b"a", "Write: -- python3 'a b.py' {}"),
         (("--each-line", "-", "--", "x", "{}"), b"", "there are no items"),
         (
             ("--each-line", "-", "--", "x", "{}"),
@@ -133,7 +132,8 @@ def test_a_wait_ends_with_the_failures_and_what_to_type(taskd: Taskd, daemon: Fa
     lines.write_text("7\n")
     shown = at_terminal("submit", "--each-line", str(lines), "--wait", "--", "exit", "{}")
     array = next(iter(reversed([task_id for task_id in daemon.tasks if not daemon.tasks[task_id].get("array")])))[-8:]
-    assert f"taskd logs {array}.1 shows the output; taskd retry {array} --wait runs them" in shown
+    assert f"see the output: taskd logs {array}.1" in shown
+    assert f"run the failed tasks again: taskd retry {array} --wait" in shown
 
 
 def test_ctrl_c_leaves_an_array_running(start: Start, daemon: FakeDaemon) -> None:

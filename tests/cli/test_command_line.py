@@ -365,7 +365,6 @@ def test_a_terminal_gets_hints(
     assert "follow it: taskd logs -f" in at_terminal("submit", "--", "true")
     assert "follow it" not in at_terminal("submit", "-q", "--", "true")
     assert "these are the newest" not in at_terminal("list")
-    assert "write {}, or let the program read $TASKD_INDEX" in at_terminal("submit", "--array", "1-2", "--", "true")
     ended = "it has ended: failed (there is no program 'fit' on this worker)"
     daemon.explanations = [{"reason": "Ended", "text": ended, "position": None, "until": None, "nodes": []}]
     silent, loud = (taskd("submit", "--", *words).out.strip() for words in (("true",), ("print", "hi")))

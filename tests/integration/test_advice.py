@@ -76,13 +76,7 @@ CASES = {
         "taskd submit ADVICE --wait -- echo {} 2>&1 | grep '3 succeeded'",
     ),
     "a parameter that is not used": Case(
-        "taskd submit --each n=1,2 -- true", "(--name '.*')", "taskd submit --each n=1,2 ADVICE --wait -- true"
-    ),
-    "an empty value": Case(
-        "taskd submit --each flag=--amp, --shell 'echo $flag'",
-        "(--each runs.csv)",
-        "printf 'flag\\n--amp\\n\"\"\\n' >runs.csv; "
-        "taskd submit ADVICE --wait --shell 'echo $flag' 2>&1 | grep '2 of 2'",
+        "taskd submit --each n=1,2 -- true", "write (.*)", "taskd submit --each n=1,2 --wait -- test ADVICE -gt 0"
     ),
     "a condition of another system": Case(
         "taskd run true; taskd submit --after ok:last true", r"write (--after last),", "taskd submit ADVICE --wait true"
@@ -113,11 +107,11 @@ CASES = {
     ),
     "failed tasks of a sweep": Case(
         "echo 'exit $1' >job.sh; taskd submit --each n=0,1 --send job.sh --wait -- sh job.sh {n}",
-        "; (taskd retry .*) runs them again",
+        "tasks again: (.*)",
         "echo true >job.sh; ADVICE 2>&1 | grep '2 of 2  2 succeeded'",
     ),
     "tasks of a sweep that have timed out": Case(
-        "taskd submit --array 1-2 --timeout 0.1s --wait -- sleep 0.5{}", "; (taskd retry .*) runs them again", "ADVICE"
+        "taskd submit --array 1-2 --timeout 0.1s --wait -- sleep 0.5{}", "tasks again: (.*)", "ADVICE"
     ),
     "the table of a sweep": Case(TWO_MODELS, "table of results: (.*)", "test $(ADVICE | grep -c succeeded) = 2"),
     "a retry of what has succeeded": Case(
@@ -162,8 +156,8 @@ CASES = {
         "ADVICE && taskd show last.2 | grep cancelled",
     ),
     "the tasks of an array that are not queued yet": Case(
-        "taskd submit --at-once 1 --array 1-3 -- sleep 60{}; taskd cancel --in last",
-        "whole array: (.*)",
+        "taskd submit --at-once 1 --array 1-3 -- sleep 60{}; taskd cancel --in last --state queued",
+        "whole sweep: (.*)",
         "ADVICE && ! taskd wait last",
     ),
     "a retry of a task that waits for a failed one": Case(

@@ -95,7 +95,7 @@ def test_a_retry_of_one_entry_keeps_the_others_in_sight(taskd: Taskd, tmp_path: 
     assert "is not a JSON object" in taskd("show", "partly.1").stdout
     Path("mended").touch()
     taskd("retry", "partly.2")
-    assert "this retry left out 1 failed task" in taskd("wait", "last").stderr
+    assert "3 of 3  2 succeeded  1 failed" in taskd("wait", "last").stderr
     assert taskd("wait", "partly").returncode == 1
     assert taskd("logs", "partly.3").stdout == "{'n': 3}\n"
     assert taskd("retry", "partly.3").returncode == 0
@@ -112,32 +112,28 @@ def _overlapping(taskd: Taskd, name: str, *options: str) -> str:
 
 def test_a_wait_for_a_sweep_includes_its_retries(taskd: Taskd) -> None:
     sweep = _overlapping(taskd, "awaited")
+    merge = taskd("submit", "--after", "awaited", "--", "true").stdout.strip()
     assert taskd("retry", "awaited.1").returncode == 0
-    for condition in ("awaited", f"failed:{sweep}"):
-        assert "overlap" in taskd("submit", "--after", condition, "--", "true").stderr
-    assert taskd("submit", "--after", "any:awaited", "--", "true").returncode == 0
+    rescue = taskd("submit", "--after", f"failed:{sweep}", "--", "true").stdout.strip()
     Path("go").touch()
     for text in (sweep, "awaited"):
         waited = taskd("wait", text, "--json")
         assert (waited.returncode, json.loads(waited.stdout)["state"]) == (0, "succeeded")
-    assert taskd("run", "--after", "awaited", "--", "true").returncode == 0
+    assert [taskd("wait", task).returncode for task in (merge, rescue)] == [0, 1]
 
     Path("go").unlink()
     taskd("retry", "awaited.2")
     assert taskd("wait", sweep, "--timeout", "0.2s").returncode == 124
-    assert f"a retry of {sweep} still runs" in taskd("cancel", f"{sweep}.2").stderr
-    assert f"a retry of {sweep} still runs" in taskd("wait", "--in", sweep).stderr
-    assert taskd("cancel", sweep).returncode == 0
+    assert taskd("cancel", f"{sweep}.2").returncode == 0
     assert taskd("wait", sweep).returncode == 1
 
 
-def test_the_id_of_a_retry_spares_the_rest_of_its_sweep(taskd: Taskd) -> None:
-    sweep = _overlapping(taskd, "spared")
-    taskd("retry", "spared.1")
-    assert f"the rest of its sweep still runs: taskd cancel {sweep[-8:]}" in taskd("cancel", "last").stderr
-    assert f"the rest of its sweep still runs: taskd wait {sweep[-8:]}" in taskd("wait", "last").stderr
-    assert json.loads(taskd("cancel", "spared", "--json").stdout) == {"ids": [sweep]}
-    assert taskd("wait", "spared").returncode == 1
+def test_the_id_of_a_retry_means_its_sweep(taskd: Taskd) -> None:
+    sweep = _overlapping(taskd, "whole")
+    retried = taskd("retry", "whole", "n=1,2")
+    assert "1 task of 2 has not ended" in retried.stderr
+    assert taskd("cancel", retried.stdout.strip()).stdout == f"cancelled the whole sweep whole ({sweep[-8:]})\n"
+    assert "2 of 2  2 cancelled" in taskd("wait", "whole").stderr
 
 
 def test_a_wait_sees_the_whole_of_a_very_large_retry(taskd: Taskd) -> None:
@@ -150,10 +146,10 @@ def test_a_wait_sees_the_whole_of_a_very_large_retry(taskd: Taskd) -> None:
 
 def test_a_retry_never_exceeds_at_once(taskd: Taskd) -> None:
     sweep = _overlapping(taskd, "limited", "--at-once", "1")
-    assert "would exceed --at-once 1" in taskd("retry", "limited.1").stderr
+    assert taskd("retry", "limited.1").returncode == 0
+    assert "1 to come" in taskd("list", "--in", "limited").stdout
     Path("go").touch()
-    assert taskd("wait", sweep).returncode == 1
-    assert taskd("retry", "limited.1", "--wait").returncode == 0
+    assert taskd("wait", sweep).returncode == 0
     assert not taskd("results", "limited").stderr
 
 
@@ -172,18 +168,16 @@ def test_a_sweep_with_its_retries_is_one_row_and_its_files_go_where_they_went(ta
     taskd("submit", *grid, "--wait", "--", "sh", "job.sh", "{n}")
     Path("job.sh").write_text('echo done > "$1.txt"')
 
-    partly = taskd("retry", "mended.2", "--wait")
-    assert "3 of 3  2 succeeded  1 failed\n" in partly.stderr
-    assert "this retry left out 1 failed task" in partly.stderr
+    assert taskd("retry", "mended.2", "--wait").returncode == 0
     (row,) = taskd("list", "--name", "mended").stdout.splitlines()[1:]
-    assert (row.split()[1], row.endswith("2 of 3 succeeded, 1 failed")) == ("failed", True)
+    assert (row.split()[1], row.endswith("2 succeeded, 1 failed")) == ("failed", True)
 
     wholly = taskd("retry", "mended", "--wait")
     assert (wholly.returncode, wholly.stderr.splitlines()[-1].startswith("3 of 3  3 succeeded")) == (0, True)
     assert sorted(os.listdir("out")) == ["1.txt", "2.txt", "3.txt"]
     (row,) = taskd("list", "--name", "mended").stdout.splitlines()[1:]
-    assert (row.split()[1], row.endswith("3 of 3 succeeded")) == ("succeeded", True)
-    assert len(taskd("list", "--name", "mended", "--json").stdout.splitlines()) == 3
+    assert (row.split()[1], row.endswith("3 succeeded")) == ("succeeded", True)
+    assert len(taskd("list", "--name", "mended", "--json").stdout.splitlines()) == 1
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -248,5 +242,18 @@ def test_a_sweep_that_still_runs_keeps_the_row_by_which_it_is_cancelled(taskd: T
     taskd("wait", f"{sweep}.1")
     taskd("retry", f"{sweep}.1", "--wait")
     rows = [row.split()[:2] for row in taskd("list", "--name", "open").stdout.splitlines()[1:]]
-    assert ([row[1] for row in rows], rows[1][0]) == (["failed", "running"], sweep[-8:])
     taskd("cancel", sweep)
+    assert rows == [[sweep[-8:], "running"]]
+
+
+def test_the_cause_of_a_failed_pipeline_is_its_last_line(taskd: Taskd) -> None:
+    steps = [
+        "[task.trim]\neach = ['n=1-12']\nshell = 'echo S$n.fq is damaged >&2; false'",
+        "[task.count]\nafter = ['trim']\neach = ['n=1-12']\nfetch = ['out']\nargv = ['echo', '{n}']",
+        "[task.merge]\nafter = ['count']\nargv = ['true']",
+    ]
+    Path("flow.toml").write_text("\n".join(steps))
+    *_, count, _, effects, _, cause = taskd("submit", "--from-toml", "flow.toml", "--wait").stderr.splitlines()
+    assert count.startswith("25 of 25  12 failed  13 cancelled")
+    assert effects == "cancelled because of an earlier task: count, merge"
+    assert cause == "  all 12 failed: S{n}.fq is damaged"

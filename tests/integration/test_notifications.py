@@ -72,6 +72,15 @@ def test_a_sweep_ends_with_a_mail_and_so_does_its_retry(head: Daemon, inbox: Inb
     assert inbox.next()[0] == "taskd: train: 4 succeeded"
 
 
+def test_the_retry_of_one_task_of_a_cancelled_sweep_has_a_message(head: Daemon, inbox: Inbox) -> None:
+    with Client(socket=str(head.socket), name="stopped", delay="1h", notify=inbox.webhook) as client:
+        sweep = client.array(["true"], each=range(3))
+        sweep.cancel()
+        head.wait([notify_task(head, sweep.id)])
+        client.find("stopped.2").retry()
+    assert inbox.next()[0] == "taskd: stopped: 2 cancelled, 1 succeeded"
+
+
 def test_a_message_comes_while_all_slots_are_busy(head: Daemon, inbox: Inbox, tmp_path: Path) -> None:
     (busy,) = head.submit({"shell": long_command(tmp_path / "pids", tmp_path / "release")})
     eventually((tmp_path / "pids").exists)

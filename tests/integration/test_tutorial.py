@@ -155,7 +155,7 @@ SMALLER_SWEEP = {
     "94 of 300  94 succeeded  9 running  5.7/s\n": "",  # The final count overwrites this line.
     "300 of 300  200 succeeded  100 failed": "6 of 6  4 succeeded  2 failed",
     "all 100 with": "all 2 with",
-    ".201 shows": ".5 shows",
+    ".201\n": ".5\n",
     "300 of 300  300 succeeded": "6 of 6  6 succeeded",
     "262  1e4      62    succeeded  512ms  337MiB   3.14159  1.85359e-06": "… succeeded 1s …",
     "217  1e4      17    succeeded  498ms  337MiB   3.1416   7.74641e-06": "… succeeded 1s …",

@@ -108,7 +108,7 @@ def test_the_message_about_a_large_array_is_short() -> None:
     assert message is not None
     assert len(message.body) < 1200
     assert "\x1b" not in message.body
-    assert "997 more failed for other reasons" in message.body
+    assert "all 1,000 failed: error {n} x" in message.body
 
 
 def test_the_query_of_a_webhook_is_sent_or_refused() -> None:

@@ -275,7 +275,7 @@ class Clients:
         """Submit so many tasks of one kind, each with a plan of its own."""
         world = self.world
         spec = self.draw_spec()
-        if len(self.wishes) % 6 == 5 and (row := self.find_ended(is_array=False)) is not None:
+        if len(self.wishes) % 6 == 5 and (row := self.find_ended()) is not None:
             ended = spec_of(row.spec)
             spec = replace(spec, retry_of=row.id, after=ended.after, entry=ended.entry)
         spec_bytes = encode(spec)
@@ -287,12 +287,12 @@ class Clients:
             tasks.append(ev.NewTask(task_id, spec, spec_bytes))
         return self._want(Wish(len(self.wishes), "submit", world.engine.now + patience_s, tasks=tasks), host)
 
-    def find_ended(self, *, is_array: bool) -> TaskRow | None:
-        """A task that has ended, or any array, to be retried; None if there is none among the last ones."""
+    def find_ended(self) -> TaskRow | None:
+        """A task that has ended, to be retried; None if there is none among the last ones."""
         for host in self.world.schedulers:
             for task_id in self.ids[-20:]:
                 row = host.database.rows.get(task_id)
-                if row is not None and (row.finished_s or is_array) and arrays.is_array(task_id) == is_array:
+                if row is not None and row.finished_s and not arrays.is_array(task_id):
                     return row
         return None
 

@@ -9,10 +9,12 @@ from collections import defaultdict
 from random import Random
 from typing import TYPE_CHECKING
 
+from taskd.core.tasks.arrays import array_prefix_of, is_array
 from taskd.protocol.messages import CommitId, TaskRow
 from tests.sim.disk import old_ids
 from tests.sim.host import UTC_S
 from tests.sim.rows import is_final, record_of
+from tests.sim.sweep_rules import arrays_of_sweep
 from tests.sim.trace_format import short
 from tests.sim.violation import Violation
 
@@ -107,7 +109,10 @@ class Clocks:
         before_s = leader.utc()
         all_commits = sorted((row.commit_id for row in rows.values()), key=CommitId.rank)
         count, deleted_at = len(rows), engine.now
-        while left := old_ids(rows, before_s, all_commits, b""):
+        # An array that has ended while the clock was ahead is young, and keeps its sweep.
+        young = [row.id for row in rows.values() if is_array(row.id) and row.finished_s >= before_s]
+        kept = {array_prefix_of(row.id) for array in young for row in arrays_of_sweep(array, rows.get)}
+        while left := [it for it in old_ids(rows, before_s, all_commits, b"") if array_prefix_of(it) not in kept]:
             if len(rows) < count:
                 count, deleted_at = len(rows), engine.now
             if engine.now > deleted_at + age_max_s + 10.0:

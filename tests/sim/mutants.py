@@ -34,6 +34,7 @@ from taskd.core.leader import leader as leader_module
 from taskd.core.leader import lifecycle as lifecycle_module
 from taskd.core.leader import placement as placement_module
 from taskd.core.leader import placement_rules as rules_module
+from taskd.core.leader import purge as purge_module
 from taskd.core.leader import retention as retention_module
 from taskd.core.leader import worker_registry as registry_module
 from taskd.core.leader.array_counts import ArrayCount, ArrayCounts
@@ -426,7 +427,7 @@ def trusts_the_clock(patch: Patch) -> None:
 @mutant
 def trusts_the_count(patch: Patch) -> None:
     """A task is deleted when the count alone says that it is old."""
-    patch.set(leader_module, "ReadOld", lambda call, before_s, *rest: fx.ReadOld(call, float("inf"), *rest))
+    patch.set(purge_module, "ReadOld", lambda call, before_s, *rest: fx.ReadOld(call, float("inf"), *rest))
 
 
 @mutant
@@ -1066,6 +1067,7 @@ def purges_entries_of_open_arrays(patch: Patch) -> None:
         return sorted(id for row in rows.values() for id in old_ids({row.id: row}, before_s, old_commits, after))
 
     patch.set(disk_module, "old_ids", by_age)
+    purges_a_part_of_a_sweep(patch)  # The leader checks the same again.
 
 
 @mutant
@@ -1092,6 +1094,28 @@ def fills_the_window_after_cancel(patch: Patch) -> None:
             arrays._write(tally, array, number, now)
 
     patch.set(Arrays, "_end_early", busy)
+
+
+@mutant
+def takes_an_array_for_its_sweep(patch: Patch) -> None:
+    """A task starts after a retry has succeeded, while the rest of the sweep still runs."""
+
+    def hasty(dependencies: Dependencies, upstream: bytes, state: int, spec: object, now: float) -> None:
+        dependencies._ended.append((upstream, b"", state, None))
+
+    patch.set(Dependencies, "_on_upstream_ended", hasty)
+
+
+@mutant
+def purges_a_part_of_a_sweep(patch: Patch) -> None:
+    """The first array of a sweep is purged while a task needs its retry."""
+    patch.set(purge_module.Purger, "_kept_prefixes", lambda purger, arrays, before_s: set())
+
+
+@mutant
+def limits_each_array_alone(patch: Patch) -> None:
+    """A retry runs beside as many entries as `at_once` allows."""
+    patch.set(ArrayCounts, "sharing_limit", lambda counts, tally: [tally])
 
 
 @mutant

@@ -14,8 +14,9 @@ from msgspec.structs import replace
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.leader.returns import PAUSE_S_MAX
+from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.job_numbers import SLURM_JOB
-from taskd.core.tasks.spec import RETURNS_KEPT, Condition, Outcome, TaskSpec, TaskState, encode
+from taskd.core.tasks.spec import RETURNS_KEPT, ArraySpec, Condition, Outcome, TaskSpec, TaskState, encode
 from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL
 from taskd.core.worker.idle_time import IDLE_CHECK_S, IDLE_S_MAX
 from taskd.protocol import messages as msg
@@ -42,6 +43,7 @@ from tests.sim.script import (
     wait_for_lead,
     wait_for_state,
 )
+from tests.sim.sweeps import new_array
 from tests.sim.violation import Violation
 from tests.sim.work import Plan, Supervisor
 from tests.sim.world import World
@@ -1317,6 +1319,50 @@ def overlooks_conditions_of_queued_tasks(world: World) -> None:
     s1.kill()
     s1.start()
     wait(world, 10.0)
+
+
+# -- Sweeps ------------------------------------------------------------------------------------------------------------
+
+
+def _retry_beside(world: World, other_s: float, *, at_once: int = 0) -> tuple[Host, bytes]:
+    """Retry the first entry of a sweep whose second entry takes `other_s`. Returns the leader and the retry."""
+    s1 = world.add(1, "scheduler", settings=settings(finished_age_max_s=3.0))
+    lead_and_follow(world, s1)
+    for node_id in (11, 12, 13):
+        world.add(node_id, "worker").start()
+    array, first, _ = submit_array(world, [s1], [Plan(), Plan((other_s,))], at_once)
+    wait_for_state(world, s1, [first], TaskState.SUCCEEDED)
+    spec = TaskSpec("command", submitted_s=world.utc_s, retry_of=array)
+    retry = new_array(world, spec, ArraySpec(((1, 1),), at_once, sweep=array))
+    world.plans[entry_id(retry.id, 1)] = Plan()
+    world.clients.submit_as([retry], s1)
+    wait_for_state(world, s1, [retry.id], TaskState.SUCCEEDED)
+    return s1, retry.id
+
+
+@scripted_case("13")
+def takes_an_array_for_its_sweep(world: World) -> None:
+    """A task names the retry of a sweep that still runs. The leader restarts meanwhile."""
+    s1, retry = _retry_beside(world, 20.0)
+    merge = submit(world, [s1], [Plan()], after=[retry])
+    s1.kill()
+    s1.start()
+    wait_for_state(world, s1, merge, TaskState.SUCCEEDED)
+
+
+@scripted_case("8")
+def purges_a_part_of_a_sweep(world: World) -> None:
+    """A task names the retry of a sweep, and starts when the sweep is old."""
+    s1, retry = _retry_beside(world, 0.1)
+    merge = submit(world, [s1], [Plan()], after=[retry, *submit(world, [s1], [Plan((15.0,))])])
+    wait_for_state(world, s1, merge, TaskState.SUCCEEDED)
+    until(world, lambda: not s1.database.rows, "everything is purged")
+
+
+@scripted_case("16")
+def limits_each_array_alone(world: World) -> None:
+    """An entry is retried while the only one that may run is running."""
+    _retry_beside(world, 10.0, at_once=1)
 
 
 # -- Sizes -------------------------------------------------------------------------------------------------------------

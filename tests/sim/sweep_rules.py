@@ -44,10 +44,48 @@ def conditions_of(row: TaskRow) -> tuple[Condition, ...]:
 
 def holds(condition: Condition, find: Find) -> bool | None:
     """Whether a condition holds; None where that is still open, or the task is not there."""
-    row = find(condition.id)
-    if row is None or not is_final(row):
+    is_success = has_succeeded(condition.id, find)
+    if is_success is None:
         return None
-    return condition.allows_success if row.state == TaskState.SUCCEEDED else condition.allows_failure
+    return condition.allows_success if is_success else condition.allows_failure
+
+
+def arrays_of_sweep(array_id: bytes, find: Find) -> list[TaskRow]:
+    """The arrays of a sweep that are there, newest first."""
+    row = find(array_id)
+    while row is not None and (later := find(row.retried_as)) is not None:
+        row = later
+    arrays = []
+    while row is not None:
+        arrays.append(row)
+        row = find(spec_of(row.spec).retry_of)
+    return arrays
+
+
+def current_entries(arrays: list[TaskRow]) -> list[tuple[TaskRow, bytes]]:
+    """For each number of a sweep, the newest array that has it, and the id of that entry."""
+    newest = {number: row for row in reversed(arrays) for number in numbers_from(array_of(row), 0)}
+    return [(row, entry_id(row.id, number)) for number, row in newest.items()]
+
+
+def lacks_a_part(array_id: bytes, find: Find) -> bool:
+    """Whether an array of this sweep is missing, or an entry that has had a row."""
+    arrays = arrays_of_sweep(array_id, find)
+    if not arrays or arrays[0].retried_as or spec_of(arrays[-1].spec).retry_of:
+        return True
+    return any(is_final(row) and not was_cancelled(row) and not find(entry) for row, entry in current_entries(arrays))
+
+
+def has_succeeded(task_id: bytes, find: Find) -> bool | None:
+    """How a task or a whole sweep has ended; None if it has not, or if anything of it is missing."""
+    if not is_array(task_id):
+        row = find(task_id)
+        return row.state == TaskState.SUCCEEDED if row is not None and is_final(row) else None
+    arrays = arrays_of_sweep(task_id, find)
+    if not all(map(is_final, arrays)) or lacks_a_part(task_id, find):
+        return None
+    entries = [entry for row, entry in current_entries(arrays) if row.state != TaskState.SUCCEEDED]
+    return arrays[0].state == TaskState.SUCCEEDED and all(has_succeeded(entry, find) for entry in entries)
 
 
 class SweepRules:
@@ -57,6 +95,8 @@ class SweepRules:
         self._checker = checker
         self._released: dict[bytes, None] = {}  # tasks whose conditions held when some leader let them go on
         self._missed: dict[tuple[bytes, bytes], None] = {}  # tasks, and what was gone already when they named it
+        # How sweeps have ended before a retry has reopened them. A leader may have read that end just in time.
+        self._earlier_ends: set[tuple[bytes, bool | None]] = set()
 
     def judge(self, host: Host, commit: fx.Commit, commit_id: CommitId) -> None:
         """A leader wants this written."""
@@ -66,6 +106,10 @@ class SweepRules:
         def find(task_id: bytes) -> TaskRow | None:
             return written.get(task_id) or rows.get(task_id)
 
+        for row in (*written.values(), *commit.taken):
+            if is_array(row.id) and row.id in rows:
+                end = has_succeeded(row.id, rows.get)
+                self._earlier_ends.update((array.id, end) for array in arrays_of_sweep(row.id, rows.get))
         for row in written.values():
             if conditions_of(row):
                 self._check_conditions(host, row, find, commit_id)
@@ -99,11 +143,17 @@ class SweepRules:
             self._released[row.id] = None
         elif row.state == TaskState.CANCELLED and not (record.cancel_wanted or gone):
             upstreams = ", ".join(short(it.id) for it in conditions)
-            if not any(holds(it, find) is False for it in conditions):
+            if not any(False in self._verdicts(it, find) for it in conditions):
                 raise Violation("13", f"{host.name} cancels {short(row.id)}, and it may still wait for {upstreams}")
 
+    def _verdicts(self, condition: Condition, find: Find) -> set[bool | None]:
+        allowed = {True: condition.allows_success, False: condition.allows_failure}
+        return {holds(condition, find), *(allowed[end] for end in allowed if (condition.id, end) in self._earlier_ends)}
+
     def _has_come_true(self, condition: Condition, find: Find, is_gone: bool) -> bool:
-        if holds(condition, find) or (condition.allows_failure and condition.allows_success and is_gone):
+        if True in self._verdicts(condition, find) or (
+            condition.allows_failure and condition.allows_success and is_gone
+        ):
             return True
         told = self._checker.told.get(condition.id)  # It may have been purged by another leader since.
         if find(condition.id) is not None or told is None:
@@ -114,7 +164,7 @@ class SweepRules:
         """Whether a task was purged, or will never come."""
         upstream = condition.id
         if find(upstream) is not None:
-            return False
+            return is_array(upstream) and lacks_a_part(upstream, find)
         if is_entry(upstream):
             array = find_array(host.database.rows.values(), upstream)
             if array is not None:
@@ -157,8 +207,10 @@ class SweepRules:
                 raise Violation("14", f"{host.name} writes {short(row.id)}, which its array does not have")
         most = spec.at_once or arrays_module.WINDOW
         count = len(new)
+        sharing = [row for row in arrays_of_sweep(array_id, find) if spec.at_once and row.state == TaskState.OPEN]
+        families = {family, *(array_prefix_of(row.id) for row in sharing)}
         for task_id in host.database.rows:
-            if is_entry(task_id) and array_prefix_of(task_id) == family:
+            if is_entry(task_id) and array_prefix_of(task_id) in families:
                 entry = find(task_id)
                 count += entry is not None and not is_final(entry)
         if count > most:
@@ -186,17 +238,24 @@ class SweepRules:
     # -- Purges ------------------------------------------------------------------------------------------------------
 
     def _check_purged(self, host: Host, rows: Mapping[bytes, TaskRow], purged: Iterable[bytes]) -> None:
-        """What an unfinished task names stays, and so do the entries of an array."""
-        open_arrays = {array_prefix_of(row.id) for row in rows.values() if is_array(row.id) and not is_final(row)}
+        """What an unfinished task names stays, and so does an unfinished sweep. Of a sweep, all rows stay."""
         needed = {it.id for row in rows.values() if not is_final(row) for it in conditions_of(row)}
-        needed |= {array_prefix_of(task_id) for task_id in needed if is_array(task_id)}
+
+        def families(arrays: Iterable[bytes]) -> set[bytes]:
+            return {array_prefix_of(row.id) for array in arrays for row in arrays_of_sweep(array, rows.get)}
+
+        def is_linked(row: TaskRow) -> bool:
+            """False for a retry that has lost against that of another leader. It keeps no older array."""
+            return row in arrays_of_sweep(arrays_of_sweep(row.id, rows.get)[-1].id, rows.get)
+
+        kept = [row for row in rows.values() if is_array(row.id) and (row.id in needed or not is_final(row))]
+        kept_families = families(row.id for row in kept if is_linked(row)) | {array_prefix_of(row.id) for row in kept}
         for task_id in purged:
             if task_id in self._checker.purged:
                 continue  # It follows another leader.
-            family = array_prefix_of(task_id) if is_entry(task_id) else b""
-            if family in open_arrays:
-                raise Violation("8", f"{host.name} purges {short(task_id)}, and its array is open")
-            if task_id in needed or family in needed:
+            if (is_entry(task_id) or is_array(task_id)) and array_prefix_of(task_id) in kept_families:
+                raise Violation("8", f"{host.name} purges {short(task_id)}, and its sweep is unfinished or needed")
+            if task_id in needed:
                 raise Violation("8", f"{host.name} purges {short(task_id)}, and an unfinished task names it")
 
 

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from taskd.core import events as ev
-from taskd.core.tasks.arrays import array_id, array_prefix_of, entry_id, is_array, is_entry, numbers_from
+from taskd.core.tasks.arrays import array_id, array_prefix_of, entry_id, is_array, is_entry, number_of, numbers_from
 from taskd.core.tasks.spec import ArraySpec, Condition, TaskSpec, encode
+from tests.sim.sweep_rules import array_of, arrays_of_sweep, current_entries, has_succeeded
 
 if TYPE_CHECKING:
     from tests.sim.world import World
@@ -37,9 +38,9 @@ def submit_linked(world: World, patience_s: float) -> None:
             world.plans[new.id] = clients.draw_plan()
             metadata.append(new.id)
         else:
-            array = _draw_array(world)
-            ended = clients.find_ended(is_array=True) if random.random() < 0.2 else None
-            spec = replace(spec, deadline_s=0.0, retry_of=b"" if ended is None else ended.id)
+            retried, array = (_draw_retry(world) if random.random() < 0.4 else None) or (b"", _draw_array(world))
+            # A retry that waited for its own sweep would wait for ever. The API gives it the first array's conditions.
+            spec = replace(spec, deadline_s=0.0, retry_of=retried, after=() if retried else spec.after)
             new = new_array(world, spec, array)
             numbers = list(numbers_from(array, 0))
             scale = 4 / (4 + len(numbers))  # A long array of long tasks would only take time.
@@ -55,6 +56,24 @@ def new_array(world: World, spec: TaskSpec, array: ArraySpec) -> ev.NewTask:
     """An array to be submitted."""
     spec = replace(spec, argv=("true", "{}"), array=array)
     return ev.NewTask(new_array_id(world), spec, encode(spec))
+
+
+def _draw_retry(world: World) -> tuple[bytes, ArraySpec] | None:
+    """The newest array of a sweep, which may still run, and a retry of some of its entries that have ended."""
+    random = world.engine.random
+    leaders = [host for host in world.schedulers if host.is_up and host.leader == host.node_id]
+    rows = random.choice(leaders).database.rows if leaders else {}
+    newest = [row for row in rows.values() if is_array(row.id) and not row.retried_as]
+    if not newest:
+        return None
+    arrays = arrays_of_sweep(random.choice(newest).id, rows.get)
+    ends = {number_of(entry): has_succeeded(entry, rows.get) for _, entry in current_entries(arrays)}
+    numbers = [
+        number for number, end in sorted(ends.items()) if random.random() < {None: 0, True: 0.2, False: 0.9}[end]
+    ]
+    old = array_of(arrays[0])
+    retry = replace(old, numbers=tuple((number, number) for number in numbers), sweep=old.sweep or arrays[0].id)
+    return (arrays[0].id, retry) if numbers else None
 
 
 def _draw_array(world: World) -> ArraySpec:

@@ -21,6 +21,7 @@ import asyncio
 import base64
 import json
 import os
+import re
 import resource
 import socket
 import threading
@@ -538,13 +539,19 @@ class FakeDaemon:
         if task_id is None:
             return error(404, "not_found", f"there is no task {request.match_info['id']}", "id")
         count = self.count(task_id) if is_array(task_id) else None
-        return web.json_response({**detail(self.tasks[task_id]), "count": count})
+        sweep = task_id if is_array(task_id) else self.tasks[task_id].get("array")
+        return web.json_response({**detail(self.tasks[task_id]), "count": count, "sweep": sweep})
 
     async def _results(self, request: web.Request) -> web.StreamResponse:
-        task_id = self._find(request.match_info["id"])
+        chosen = re.fullmatch(r"(.+)\.(\d+)-(\d+)", request.match_info["id"])
+        task_id = self._find(chosen[1], only_arrays=True) if chosen else self._find(request.match_info["id"])
         if task_id is None:
             return error(404, "not_found", f"there is no task {request.match_info['id']}", "id")
         found = self._entries_of(task_id) or [self.tasks[task_id]]
+        if chosen:
+            found = [task for task in found if int(chosen[2]) <= task["index"] <= int(chosen[3])]
+        elif is_array(task_id) and "with_array" in request.query:
+            found.insert(0, self.tasks[task_id])
 
         async def nothing() -> AsyncIterator[Json]:
             for _ in ():

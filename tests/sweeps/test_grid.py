@@ -108,14 +108,6 @@ def test_rows_of_a_file_multiply_with_other_values(tmp_path: Path) -> None:
         (["0.1,0.2"], "has no name: write NAME=VALUES"),
         (["learning-rate=1"], "cannot be a name"),
         (["a=1", "a=2"], "the name a is there twice"),
-        (["a=1,,2"], "has an empty value"),
-        (["a=2024-01"], "is not a range"),
-        (["a=0.1-0.5:0.1"], "is not a range of whole numbers"),
-        (["a=1..5"], "is not a range of whole numbers"),
-        (["a=(224,224)"], "each comma ends a value"),
-        (['a={"x":1,"y":2}'], "each comma ends a value"),
-        (["a=1, 2"], "begins or ends with a space"),
-        (["a=*.none"], r"no file matches '\*.none'"),
         (["a=1-1001", "b=1-1000"], "1,001 x 1,000 = 1,001,000 tasks"),
         (["a=1-99999999999999"], "has more than the 1,000,000 tasks"),
         (["short.csv"], "line 3 has 1 values, and the first line has 2 names"),
@@ -128,24 +120,46 @@ def test_values_that_cannot_be_meant_are_refused(tmp_path: Path, each: list[str]
 
 
 @pytest.mark.parametrize(
+    ("listed", "values", "note"),
+    [
+        ("2024-01,why?,train[:10%],http://a/?b=1", ["2024-01", "why?", "train[:10%]", "http://a/?b=1"], ""),
+        ("'a,b',c,it's,\"1-5\",'','*'", ["a,b", "c", "it's", "1-5", "", "*"], ""),
+        ('(2,4),[6,[4,1]],{"x":1,"y":2},n="a,b"', ["(2,4)", "[6,[4,1]]", '{"x":1,"y":2}', 'n="a,b"'], ""),
+        (":(,[4,8]", [":(", "[4,8]"], ""),
+        ("1,,2", ["1", "", "2"], "a gets the value ''"),
+        ("1, 2", ["1", " 2"], "a gets the value ' 2'"),
+        ("0.1-0.5:0.1", ["0.1-0.5:0.1"], "is one value of a"),
+        ("1..5", ["1..5"], "is one value of a"),
+        ("*.none", ["*.none"], "no file matches *.none"),
+        ("1-2,2-3", ["1", "2", "2", "3"], "the ranges of a overlap"),
+    ],
+)
+def test_what_only_looks_like_a_mistake_runs(tmp_path: Path, listed: str, values: list[str], note: str) -> None:
+    (tmp_path / "4").touch()
+    grid = Grid([f"a={listed}"], str(tmp_path))
+    assert [value for (value,) in grid.rows()] == values
+    assert (note in grid.note, bool(grid.note)) == (True, bool(note))
+
+
+def test_a_placeholder_that_would_be_ignored_is_refused() -> None:
+    with pytest.raises(ValueError, match="is not replaced in --cwd"):
+        check_use(["seed"], {"argv": ["run", "{seed}"], "cwd": "/runs/{seed}"})
+
+
+@pytest.mark.parametrize(
     ("task", "message"),
     [
-        ({"argv": ["run"]}, "seed is not used: write {seed} in the command"),
-        ({"shell": "run $seeds"}, 'seed is not used: write "$seed" in the line, in single quotes'),
-        ({"argv": ["run", "{seed}", "{Seed}"]}, "{Seed} would not be replaced: write {seed}"),
-        ({"argv": ["run", "{seed}", "{seed:03d}"]}, "{seed:03d} is not known"),
-        ({"argv": ["run", "{seed.stm}"]}, "{seed.stm} is not known"),
-        ({"argv": ["run", "{seed}"], "cwd": "/runs/{seed}"}, "{seed} is not replaced in --cwd"),
+        ({"argv": ["run", "{Seed}"]}, "the command does not get the value of seed"),
+        ({"shell": "run --seed $seeds"}, "the line has no $seed"),
+        ({"argv": ["run", "{seed}", "{seeds}-{loss:.2f}"]}, ""),
+        ({"argv": ["run", "{seed}", "{seed:03d}"]}, "the command gets {seed:03d} as it is"),
+        ({"argv": ["run", "{seed.stm}"]}, "the command gets {seed.stm} as it is"),
         ({"argv": ["awk", "{print}"], "env": {"SEED": "{seed}"}}, ""),
         ({"argv": ["bash", "-ec", "run ${seed}0"]}, ""),
     ],
 )
-def test_a_name_has_to_be_used_and_spelt_right(task: dict[str, Any], message: str) -> None:
-    problem = ""
-    try:
-        check_use(["seed"], task)
-    except ValueError as error:
-        problem = str(error)
+def test_a_value_that_does_not_reach_the_program_gets_a_note(task: dict[str, Any], message: str) -> None:
+    problem = check_use(["seed"], task)
     assert (problem[: len(message)], bool(problem)) == (message, bool(message))
 
 

@@ -59,7 +59,9 @@ class Sweep:
         states = Counter(entry["state"] for entry in self.entries)
         count = {state: states[state] for state in ("queued", "running", "succeeded", "failed", "cancelled")}
         state = "running" if self.running else "failed"
-        return {"id": self.id, "name": self.name, "state": state, "count": {"total": self.total, "to_come": 0, **count}}
+        sweep = {"sweep": self.id, "newest_retry": None, "time_left": 1030 if self.running else None}
+        count = {"total": self.total, "to_come": 0, **count}
+        return {"id": self.id, "name": self.name, "state": state, "count": count, **sweep}
 
     def selected(self, numbers: str) -> Iterator[dict[str, Any]]:
         """The entries in ranges such as "1-5,9-9"; all entries if the text is empty."""

@@ -122,7 +122,7 @@ def test_only_unfinished_entries_are_read_again(visit: Visit, lab: Replicas, tmp
     page.get_by_role("button", name="retry 1 failed").click()
     page.get_by_role("button", name="retry 1 task").click()
     page.get_by_role("cell", name="1.125").wait_for()
-    page.get_by_text("3 succeeded", exact=True).wait_for()
+    page.get_by_role("link", name="3 succeeded").wait_for()
     page.get_by_role("button", name="retry 1 failed").wait_for(state="detached")
 
 
@@ -182,8 +182,7 @@ def test_failures_are_named_as_by_the_command(open_sweep: Visit) -> None:
         assert page.locator(".reasons li").all_inner_texts() == failure_lines(results, 3)
 
 
-def test_fast_failures_do_not_shorten_the_time_left(open_sweep: Visit) -> None:
-    # 54 wait and 16 run, and a success takes 267 s. With the fast failures, the mean would give 15 min.
+def test_the_time_left_is_that_of_the_daemon(open_sweep: Visit) -> None:
     open_sweep("300").page.get_by_text("about 17 min left").wait_for()
 
 

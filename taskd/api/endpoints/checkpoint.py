@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from itertools import islice
+
 from taskd.api.bodies import answer
 from taskd.api.selection import find_own_row
 from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.api.sweeps import Sweeps
 from taskd.api.task_views import files_view
-from taskd.core.tasks.arrays import entry_id
+from taskd.core.tasks.arrays import is_entry, number_of
 from taskd.core.tasks.checkpoints import newest_files
 from taskd.core.tasks.spec import ReturnedFiles, decode_record, decode_spec
+from taskd.errors import NotFound
 from taskd.protocol.messages import TaskRow
 from taskd.schema.tasks import Checkpoint
 
@@ -22,17 +27,16 @@ async def checkpoint(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def _newest_in_chain(row: TaskRow, service: Service) -> ReturnedFiles | None:
-    entry = decode_spec(row.spec).entry
-    # An entry is not a retry itself: its array is. An array in between may lack the entry's number.
-    link = row.id if entry is None else entry.array
-    for _ in range(RETRIES_FOLLOWED_MAX):
-        task_id = link if entry is None else entry_id(link, entry.number)
-        rows = {
-            found.id: found for found in await service.tasks.rows(list({link, task_id})) if found.owner == row.owner
-        }
-        if task_id in rows and (files := newest_files(decode_record(rows[task_id].record).attempts)):
-            return files
-        link = decode_spec(rows[link].spec).retry_of if link in rows else b""
-        if not link:
-            break
+    runs = [row.id]
+    if is_entry(row.id):
+        with suppress(NotFound):  # An entry can exist without its array.
+            history = (await Sweeps(service).of_row(row)).history(number_of(row.id))
+            runs = history[history.index(row.id) :]
+    for task_id in islice(runs, RETRIES_FOLLOWED_MAX):  # For a single task, the list grows.
+        for run in await service.tasks.rows([task_id]):
+            if run.owner != row.owner:
+                return None
+            if files := newest_files(decode_record(run.record).attempts):
+                return files
+            runs += filter(None, [decode_spec(run.spec).retry_of])
     return None

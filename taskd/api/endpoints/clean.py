@@ -9,15 +9,16 @@ from contextlib import aclosing
 import msgspec
 from msgspec.structs import replace
 
-from taskd.api.array_results import Chains
 from taskd.api.bodies import answer, decode
 from taskd.api.directories import places_of, states_of, why_forbidden
 from taskd.api.selection import ROWS_AT_ONCE, find_states, scan_pages, selected
 from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.api.sweeps import Sweeps
 from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.spec import FINAL, Outcome, TaskState, decode_report, decode_spec
 from taskd.errors import Conflict, Forbidden
 from taskd.files.directory_query import DirectoryId
+from taskd.formats.natural_order import natural_key
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.directories import Cleaned
 from taskd.schema.tasks import Selection
@@ -49,14 +50,14 @@ async def clean(request: ApiRequest, service: Service) -> ApiResponse:
     freed_bytes, staying = await service.node.delete_results(request.caller.user, archives, given_up)
     counts = Counter(states.values())
     silent = {directories[directory] for directory, state in states.items() if state == "unreachable"}
-    names = sorted(map(service.cluster.node_name, silent))
+    names = sorted(map(service.cluster.node_name, silent), key=natural_key)
     did = f"deleted {counts['kept']} directories, and {freed_bytes} bytes of returned files"
     return answer(Cleaned(counts["kept"], freed_bytes, counts["in_use"] + staying, names), did=did)
 
 
 async def _finished_tasks(selection: Selection, request: ApiRequest, service: Service) -> AsyncIterator[TaskRow]:
     """Raises Forbidden, and Conflict for a task that is named and has not ended."""
-    chains = Chains(service)
+    sweeps = Sweeps(service)
     arrays: dict[bytes, None] = {}
     async with aclosing(selected(selection, TaskState if selection.ids else FINAL, request, service)) as batches:
         async for rows in batches:
@@ -64,7 +65,7 @@ async def _finished_tasks(selection: Selection, request: ApiRequest, service: Se
                 if why := why_forbidden(row, request):
                     raise Forbidden(why)
                 if is_array(row.id):
-                    arrays |= dict.fromkeys(link.id for link in await chains.of(row.id))
+                    arrays |= dict.fromkeys(part.id for part in (await sweeps.of(row.id)).parts)
                 elif row.state in FINAL:
                     yield row
                 else:

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
-from itertools import takewhile
 
 from msgspec.structs import replace
 
-from taskd.api.array_results import Chains
 from taskd.api.bodies import answer
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.streams import EVENTS_TYPE, server_sent
-from taskd.api.task_views import task_view
+from taskd.api.sweeps import Sweeps
+from taskd.api.task_views import parameters_of, task_view
 from taskd.api.visibility import viewer
-from taskd.core.tasks.arrays import has_number, is_array, is_entry
+from taskd.core.tasks.arrays import is_array, is_entry
 from taskd.core.tasks.spec import TaskState, decode_spec
-from taskd.errors import NotFound
-from taskd.protocol.messages import TaskRow
+from taskd.formats.causes import causes_of, own_values
+from taskd.formats.natural_order import natural_key
 from taskd.schema.live import Failure, Failures, Me
 from taskd.schema.tasks import TaskView
 from taskd.store.base import DOCTOR_ID_START, Query
@@ -28,7 +28,7 @@ SHARED_S = 3.0  # Requests for failures that arrive within this time share one a
 FAILED_STATES = (int(TaskState.FAILED), int(TaskState.TIMED_OUT), int(TaskState.EXPIRED))
 
 
-_NUMBER = re.compile(r"0x[0-9a-f]+|[0-9]+")
+_NUMBER = re.compile(r"0x[0-9a-f]+|[0-9]+|…|\{[#\w.]+\}")  # or what `causes_of` has put in its place
 
 
 async def me(request: ApiRequest, service: Service) -> ApiResponse:
@@ -57,7 +57,9 @@ async def _failures(service: Service) -> ApiResponse:
     since_s = service.node.now_s() - FAILURES_AGE_S
     seen = 0
     query = Query(states=FAILED_STATES, skips_retried=True, with_entries=True, limit=FAILURES_AT_ONCE)
-    chains = Chains(service)
+    sweeps = Sweeps(service)
+    views: list[TaskView] = []
+    entries: dict[str, tuple[str, dict[str, str]]] = {}  # the message and the values of each, by its id
     before: bytes | None = b""
     while before is not None and seen < FAILURES_MAX:
         rows, before = await service.tasks.scan(replace(query, before=before))
@@ -65,26 +67,19 @@ async def _failures(service: Service) -> ApiResponse:
         # Skip arrays: an array fails only because its entries fail, and the entries are listed.
         lately = [row for row in rows if row.finished_s > since_s and not is_array(row.id)]
         lately = [row for row in lately if not row.id.startswith(DOCTOR_ID_START)]
-        left = [row for row in lately if not await _is_retried_entry(row, chains)]
-        for view in await service.time_slicer.each(lambda row: task_view(row, service), left):
-            groups.setdefault(_cause(view), []).append(view)
+        for row in lately:
+            if await sweeps.current(row) == row.id:
+                views.append(view := task_view(row, service))
+                if is_entry(row.id):
+                    entries[view.id] = view.reason, own_values(parameters_of(decode_spec(row.spec)), view.index)
+                await asyncio.sleep(0)
+    causes = dict(zip(entries, await asyncio.to_thread(causes_of, list(entries.values())), strict=True))
+    for view in views:
+        shown = replace(view, reason=causes.get(view.id, view.reason))
+        groups.setdefault(_cause(shown), []).append(shown)
     found = [_failure(views) for views in groups.values()]
     found.sort(key=lambda failure: failure.newest, reverse=True)
     return answer(Failures(found, before is not None))
-
-
-async def _is_retried_entry(row: TaskRow, chains: Chains) -> bool:
-    """Whether this row is an array entry that was retried. The store cannot filter such entries, because a retry marks
-    only their array."""
-    entry = decode_spec(row.spec).entry if is_entry(row.id) else None
-    if entry is None:
-        return False
-    try:
-        chain = await chains.of(entry.array)
-    except NotFound:
-        return False  # The array was purged a moment ago.
-    newer = takewhile(lambda link: link.id != entry.array, chain)
-    return any(has_number(link.array, entry.number) for link in newer)
 
 
 def _cause(view: TaskView) -> tuple[str, ...]:
@@ -104,7 +99,7 @@ def _failure(views: list[TaskView]) -> Failure:
         command=newest.command,
         reason=": ".join(filter(None, (exit, newest.reason))),
         state=newest.state,
-        nodes=sorted({view.worker_name for view in views if view.worker_name}),
+        nodes=sorted({view.worker_name for view in views if view.worker_name}, key=natural_key),
         owner=newest.owner,
         newest=newest.finished or 0.0,
         ids=[view.id for view in views],

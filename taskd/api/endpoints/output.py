@@ -21,7 +21,7 @@ from taskd.api.parameters import Choice, Flag, WholeNumber
 from taskd.api.selection import find_row
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.streams import close_stream
-from taskd.api.unwritten_entries import watch_all
+from taskd.api.unwritten_entries import watch_entries
 from taskd.api.visibility import check_visible
 from taskd.core.tasks.spec import (
     UNREADABLE_REPORT,
@@ -193,7 +193,7 @@ async def _followed(wanted: _WantedOutput, service: Service) -> _Parts:
     offset = wanted.offset
     is_whole = False  # everything that the attempt wrote was passed on
     pause_s = POLL_S_MIN
-    with closing(await watch_all([wanted.task_id], service)) as watch:
+    with closing(await watch_entries([wanted.task_id], service)) as watch:
         yield OutputPart(wanted.stream, b"", 0)
         while True:
             was_open = watch.open > 0  # Read before the row, so that the row shows every end that the watch has seen.

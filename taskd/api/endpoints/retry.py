@@ -9,54 +9,59 @@ from graphlib import TopologicalSorter
 import msgspec
 from msgspec.structs import replace
 
-from taskd.api.array_results import Chains, Link, numbers_of
 from taskd.api.bodies import answer, decode
 from taskd.api.conditions import conditions
 from taskd.api.endpoints.tasks import SELECTED_MAX, some_tasks
 from taskd.api.ids import RequestIds
-from taskd.api.selection import ENTRIES_NAMED_MAX, ROWS_AT_ONCE, find_own_row, selected
+from taskd.api.selection import ROWS_AT_ONCE, find_own_row, selected
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.submit.arrays import RANGES_MAX, array_ids
 from taskd.api.submit.notifications import notifications_for
 from taskd.api.submit.replaced_files import by_task, has_sent_files, with_replaced_files
 from taskd.api.submit.validate import NO_TIME_S, with_retry_options
+from taskd.api.sweeps import Sweeps
 from taskd.api.time_slicing import USER_LISTS_BYTES_MAX
 from taskd.api.unwritten_entries import rows_of
 from taskd.core.events import NewTask
-from taskd.core.tasks.arrays import BLOCK_ITEMS, count_of, is_array
+from taskd.core.tasks.arrays import BLOCK_ITEMS, count_of, entry_id, has_number, is_array, is_entry, number_of
 from taskd.core.tasks.spec import (
     CANCELLED,
     FINAL,
     NOTIFY,
-    OPEN,
     SUCCEEDED,
-    ArraySpec,
-    Condition,
+    WAITING,
     TaskSpec,
     TaskState,
     decode_spec,
     encode,
 )
+from taskd.core.tasks.sweeps import Sweep, SweepPart
 from taskd.errors import Conflict, TooLarge
+from taskd.formats.limits import IDS_MAX
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.tasks import RetriedTasks, RetryPlan, RetryRequest, Selection
 
 SELECTED_BYTES_MAX = 64 << 20  # Total size of the task specs that one call of `retry_selected` retries.
+# Each request about a sweep reads all its arrays, with their ranges of numbers.
+SWEEP_RETRIES_MAX = 1000
+SWEEP_RANGES_MAX = 100_000
+
+Ranges = list[tuple[int, int]]
 
 _selection = msgspec.json.Decoder(Selection)
 _retry_request = msgspec.json.Decoder(RetryRequest)
 
 
 async def retry(request: ApiRequest, service: Service) -> ApiResponse:
-    """Run a finished task again, or those tasks of an array that did not succeed."""
+    """Run a finished task again, or those tasks of a sweep that have ended without success."""
     row = await find_own_row(request, service)
-    if row.state not in FINAL:
+    if row.state not in FINAL and not is_array(row.id):
         raise Conflict(f"the task has not ended: it is {TaskState(row.state).word}")
     return await _repeat([row], request, service, RetryRequest(ids=(id_text(row.id),)))
 
 
 async def retry_selected(request: ApiRequest, service: Service) -> ApiResponse:
-    """Retry the finished tasks of a selection. Each becomes a new task, but entries of one array become one array."""
+    """Retry the finished tasks of a selection. Each becomes a new task, but entries of one sweep become one array."""
     wanted = decode(_retry_request, request.body)
     rows, cursor = await _find(wanted, request, service)
     return await _repeat(rows, request, service, wanted, cursor)
@@ -76,8 +81,9 @@ async def _find(selection: Selection, request: ApiRequest, service: Service) -> 
     found: list[TaskRow] = []
     size = 0
     cursor = None
-    async with aclosing(selected(selection, FINAL, request, service)) as batches:
-        async for rows in batches:
+    async with aclosing(selected(selection, TaskState if selection.ids else FINAL, request, service)) as batches:
+        async for batch in batches:
+            rows = [row for row in batch if row.state in FINAL or is_array(row.id)]  # A sweep need not have ended.
             # Results and output are not needed, and may be large.
             found += [replace(row, record=b"") for row in rows]
             size += sum(len(row.spec) for row in rows)
@@ -107,7 +113,7 @@ async def _repeat(
         new = await repeats.link()
         if new:
             tasks = await each(lambda pair: NewTask(*pair, encode(pair[1])), new)
-            tasks += notifications_for(tasks)
+            tasks += notifications_for(tasks, but=await repeats.with_coming_message())
             await service.tasks.submit(tasks, may_use_reserve=request.may_use_reserve)
     retries = earlier + new
     with_old_files = [
@@ -140,11 +146,11 @@ class _Repeats:
         self._origin = request.origin
         self._now_s = service.node.now_s()
         self._ids = RequestIds(request.first_id, self._now_s)
-        self._chains = Chains(service)
+        self._sweeps = Sweeps(service)
 
     async def collect(self, rows: list[TaskRow], *, are_named: bool) -> str:
         """Add the tasks to run again. If an array has nothing left to retry, returns the reason."""
-        # Entry numbers to retry (None: all), by the id of the newest array in their chain.
+        # Entry numbers to retry (None: all), by the id of the newest array of their sweep.
         wanted: dict[bytes, set[int] | None] = {}
         upstreams: set[bytes] = set()
         notifications: dict[bytes, TaskSpec] = {}
@@ -159,73 +165,78 @@ class _Repeats:
                 entered = id_text(spec.exec_of.task)
                 why = f"`taskd exec` has started this task. To run the entered task again: taskd retry {entered}"
             elif spec.entry is not None:
-                numbers = wanted.setdefault((await self._chains.of(spec.entry.array))[0].id, set())
+                numbers = wanted.setdefault((await self._sweeps.of(spec.entry.array)).newest.id, set())
                 if numbers is not None:
                     numbers.add(spec.entry.number)
             elif spec.array is not None:
-                wanted[(await self._chains.of(row.id))[0].id] = None
+                wanted[await self._sweeps.current(row)] = None
             elif row.retried_as and spec.files is not None and spec.files.resume:
                 # The newest retry is repeated instead, because it has the newest checkpoint.
                 later = await self._service.tasks.rows([row.retried_as]) if row.id not in self._made else []
                 rows += [one for one in later if one.state in FINAL and one.id not in self._made.values()]
                 why = f"it is being retried as {id_text(row.retried_as)[-8:]}"
             elif row.id not in self._made:
-                self._add(row.id, spec)
+                self._add(row.id, self._changed(row.id, spec))
             arrays = {after.id for after in spec.after if is_array(after.id) and not after.allows_failure} - upstreams
             upstreams |= arrays
-            found = (
-                [one for one in await self._service.tasks.rows(list(arrays)) if one.owner == row.owner]
-                if arrays
-                else []
-            )
-            rows += [one for one in found if one.retried_as or one.state in FINAL - {SUCCEEDED}]
+            for upstream in await self._service.tasks.rows(list(arrays)) if arrays else []:
+                if upstream.owner == row.owner and (await self._sweeps.whole(upstream)).state != SUCCEEDED:
+                    rows.append(upstream)
         earlier = set(self._made.values())
         for array, numbers in wanted.items():
-            chain = await self._chains.of(array)
-            if earlier.isdisjoint(link.id for link in chain):
-                why = await self._add_array(chain, numbers, are_named=are_named) or why
+            sweep = await self._sweeps.of(array)
+            if earlier.isdisjoint(part.id for part in sweep.parts):
+                why = await self._add_array(sweep, numbers, are_named=are_named) or why
         for old, spec in notifications.items():
             # The retry of a task brings a new message, which replaces the old message.
             if old not in self._made and not any(after.id in self._made for after in spec.after):
                 self._add(old, spec)
         return why
 
-    async def _add_array(self, chain: list[Link], picked: set[int] | None, *, are_named: bool) -> str:
-        why = _all_succeeded(chain[-1])
-        ranges: list[tuple[int, int]] = []
-        numbers = numbers_of(chain) if picked is None else sorted(picked)
-        async for number, link, state in self._chains.states(chain, numbers):
+    async def _add_array(self, sweep: Sweep, picked: set[int] | None, *, are_named: bool) -> str:
+        wait = f"taskd wait {id_text(sweep.id)[-8:]}"
+        if picked is None and any(part.was_cancelled for part in sweep.unfinished):
+            return f"the sweep is still stopping its tasks, and a retry would leave those out. First: {wait}"
+        if not sweep.has_all_arrays:
+            return "a part of this sweep was deleted, or is on a scheduler that is away: submit it again"
+        why = _all_succeeded(sweep)
+        # Each task keeps the options and the files of its own last run. So one retry may need several arrays.
+        groups: list[tuple[TaskSpec, Ranges]] = []
+        by_part: dict[SweepPart, Ranges] = {}
+        async for number, state in self._sweeps.states(sweep, sweep.numbers() if picked is None else sorted(picked)):
             if state not in FINAL:
-                why = f"it is being retried as {id_text(link.id)[-8:]}"
+                why = f"what has not succeeded has not ended yet; to wait for the end: {wait}"
             elif state != SUCCEEDED or (picked and are_named):
+                part = sweep.part_with(number)
+                if part not in by_part:
+                    by_part[part] = _group_of(self._changed(sweep.newest.id, _own_options(part, sweep)), groups)
+                ranges = by_part[part]
                 first = ranges.pop()[0] if ranges and ranges[-1][1] == number - 1 else number
                 ranges.append((first, number))
-        if not ranges:
+        if not groups:
             return why
-        _check_at_once(chain)
-        if len(ranges) > RANGES_MAX:
-            text = f"the tasks that did not succeed are in {len(ranges):,} places, more than {RANGES_MAX:,}"
-            raise TooLarge(f"{text}: retry some by their numbers first, such as ID.1-10000")
-        wanted = set().union(*(range((first - 1) // BLOCK_ITEMS, -(-last // BLOCK_ITEMS)) for first, last in ranges))
-        # Each array stores only the item blocks of its own entries, so collect the blocks from the whole chain.
-        blocks = enumerate(zip(*(link.array.items for link in chain), strict=True))
-        items = tuple(max(same) if place in wanted else b"" for place, same in blocks)
-        array = replace(chain[0].array, numbers=tuple(ranges), items=items)
-        spec = chain[0].spec
-        chain.insert(0, Link(self._add(chain[0].id, spec, array), OPEN, spec, array))
+        _check_size(sweep, [ranges for _, ranges in groups])
+        old = sweep.newest.id
+        for spec, ranges in groups:
+            new = self._add(old, _with_entries(spec, ranges, sweep))
+            if old in self.replacements:
+                self.replacements[new] = self.replacements[old]
+            old = new
         return ""
 
-    def _add(self, old: bytes, spec: TaskSpec, array: ArraySpec | None = None) -> bytes:
-        task_id = self._ids.id(len(self._made))
-        new = task_id if array is None else array_ids(task_id, self._service)[0]
-        self._made[old] = new
-        spec = replace(spec, array=array)
+    def _changed(self, old: bytes, spec: TaskSpec) -> TaskSpec:
+        """A task with the files and the options of this request. Raises Forbidden, InvalidRequest."""
         if has_sent_files(spec) and spec.owner == self._user:
-            self.replaceable[id_text(old)] = id_text(spec.retry_of) if spec.retry_of else None
+            original = spec.array.sweep if spec.array is not None and spec.retry_of else spec.retry_of
+            self.replaceable[id_text(old)] = id_text(original) if original else None
         if old in self.replacements:
             spec = with_replaced_files(spec, self.replacements[old], self._user)
-        if spec.type != NOTIFY:
-            spec = with_retry_options(spec, self._wanted)
+        return with_retry_options(spec, self._wanted)
+
+    def _add(self, old: bytes, spec: TaskSpec) -> bytes:
+        task_id = self._ids.id(len(self._made))
+        new = task_id if spec.array is None else array_ids(task_id, self._service)[0]
+        self._made[old] = new
         self.new[new] = replace(
             spec,
             submitted_s=self._now_s,
@@ -238,38 +249,88 @@ class _Repeats:
         )
         return new
 
+    async def with_coming_message(self) -> set[bytes]:
+        """The new arrays that need no message of their own, because another one will report the end of their sweep."""
+        messages = {new: spec.notify.task for new, spec in self.new.items() if spec.array and spec.notify}
+        states = await self._service.tasks.states(list(filter(None, messages.values()))) if messages else {}
+        return {new for new, message in messages.items() if new in self._made or states.get(message) == WAITING}
+
     async def link(self) -> list[tuple[bytes, TaskSpec]]:
         """The new tasks in the order of submission. They wait for new tasks instead of old ones."""
         if not any(spec.after for spec in self.new.values()):
             return list(self.new.items())
-        found: dict[Condition, list[bytes]] = {}
+        named = {after.id for spec in self.new.values() for after in spec.after}
+        newest = {old: await self._newest(old) for old in named}
         for task_id, spec in self.new.items():
-            for wanted in set(spec.after) - found.keys():
-                rows = await rows_of([wanted.id], self._service)
-                newest = await self._chains.upstreams(rows[0], wanted) if rows else [wanted.id]
-                found[wanted] = [old if is_array(old) else self._made.get(old, old) for old in newest]
-            self.new[task_id] = replace(spec, after=conditions((found[after], after) for after in spec.after))
+            self.new[task_id] = replace(spec, after=conditions(replace(it, id=newest[it.id]) for it in spec.after))
         upstreams = {task_id: [condition.id for condition in spec.after] for task_id, spec in self.new.items()}
         order = TopologicalSorter(upstreams).static_order()
         return [(task_id, self.new[task_id]) for task_id in order if task_id in self.new]
 
+    async def _newest(self, old: bytes) -> bytes:
+        """The newest retry of a task, also among those of this request."""
+        rows = await rows_of([old], self._service)
+        if not rows:
+            return old
+        current = await self._sweeps.current(rows[0])
+        retry = (await self._sweeps.of_row(rows[0])).newest.id if is_entry(old) else current
+        while retry := self._made.get(retry, b""):
+            if not is_entry(old):
+                current = retry
+            elif retry in self.new and (array := self.new[retry].array) and has_number(array, number_of(old)):
+                current = entry_id(retry, number_of(old))
+        return current
 
-def _check_at_once(chain: list[Link]) -> None:
-    """Raise Conflict if an array of this chain still runs with a limit. Each array counts only its own entries."""
-    for link in chain:
-        if link.array.at_once and link.is_open:
-            raise Conflict(
-                f"this sweep is still running, so a retry now would exceed --at-once {link.array.at_once}",
-                advice=f"retry after its end: taskd wait {id_text(chain[-1].id)[-8:]}",
-            )
+
+def _own_options(part: SweepPart, sweep: Sweep) -> TaskSpec:
+    """The newest array of a sweep without its entries, and with all that a retry can change taken from `part`."""
+    own = part.spec
+    return replace(
+        sweep.newest.spec,
+        array=replace(part.array, numbers=(), items=(), sweep=sweep.first.id),
+        files=own.files,
+        resources=own.resources,
+        timeout_s=own.timeout_s,
+        constraints=own.constraints,
+        origin=own.origin,
+    )
 
 
-def _all_succeeded(original: Link) -> str:
-    """The reason why an array is not retried, with a command that runs its first range of entries again."""
-    first, last = original.array.numbers[0]
-    last = min(last, first + ENTRIES_NAMED_MAX - 1)
-    example = f"taskd retry {id_text(original.id)[-8:]}.{first}-{last}"
-    return f"all {count_of(original.array):,} have succeeded. To run tasks again, name their numbers, as in: {example}"
+def _group_of(spec: TaskSpec, groups: list[tuple[TaskSpec, Ranges]]) -> Ranges:
+    """The numbers so far that get this spec. Adds a group if there is none."""
+    for other, ranges in groups:
+        if other == spec:
+            return ranges
+    groups.append((spec, []))
+    return groups[-1][1]
+
+
+def _check_size(sweep: Sweep, retries: list[Ranges]) -> None:
+    count = sum(map(len, retries))
+    if count > RANGES_MAX:
+        text = f"the tasks that did not succeed are in {count:,} places, more than {RANGES_MAX:,}"
+        raise TooLarge(f"{text}: retry some by their numbers first, such as ID.1-10000")
+    if len(sweep.parts) + len(retries) > 1 + SWEEP_RETRIES_MAX or sweep.range_count + count > SWEEP_RANGES_MAX:
+        text = f"a sweep can be retried {SWEEP_RETRIES_MAX:,} times, with {SWEEP_RANGES_MAX:,} ranges of numbers in all"
+        raise TooLarge(f"{text}: submit these tasks as a new sweep")
+
+
+def _with_entries(spec: TaskSpec, ranges: Ranges, sweep: Sweep) -> TaskSpec:
+    """A retry stores only the blocks with the items of its own entries."""
+    assert spec.array is not None
+    wanted = set().union(*(range((first - 1) // BLOCK_ITEMS, -(-last // BLOCK_ITEMS)) for first, last in ranges))
+    items = tuple(block if place in wanted else b"" for place, block in enumerate(sweep.first.array.items))
+    return replace(spec, array=replace(spec.array, numbers=tuple(ranges), items=items))
+
+
+def _all_succeeded(sweep: Sweep) -> str:
+    """The reason why a sweep is not retried, with a command that runs its first range of entries again."""
+    first, last = sweep.first.array.numbers[0]
+    last = min(last, first + IDS_MAX - 1)
+    example = f"taskd retry {id_text(sweep.id)[-8:]}.{first}-{last}"
+    return (
+        f"all {count_of(sweep.first.array):,} have succeeded. To run tasks again, name their numbers, as in: {example}"
+    )
 
 
 async def _already_made(request: ApiRequest, service: Service) -> list[tuple[bytes, TaskSpec]]:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import shlex
-from contextlib import aclosing, nullcontext
+from contextlib import aclosing, nullcontext, suppress
 from itertools import islice
 from time import perf_counter
 
 import msgspec
 from msgspec.structs import replace
 
-from taskd.api.array_results import with_retries
 from taskd.api.bodies import LINES, answer, decode, encode, has_list, split_list
 from taskd.api.endpoints.wait import lines, now_or_later, waited
 from taskd.api.ids import RequestIds
@@ -22,7 +21,6 @@ from taskd.api.selection import (
     find_owners,
     find_row,
     find_states,
-    named_ids,
     selected,
     skips_retried,
 )
@@ -31,17 +29,31 @@ from taskd.api.submit.arrays import array_ids
 from taskd.api.submit.idempotency import count_known, ids_of_key
 from taskd.api.submit.notifications import notifications_for
 from taskd.api.submit.validate import new_tasks
-from taskd.api.task_views import attempt_views, cause_of, planned, result_of_row, task_detail, task_view
-from taskd.api.unwritten_entries import check_all_written, check_cancellable, explain_to_come
-from taskd.api.visibility import viewer
+from taskd.api.sweeps import Sweeps
+from taskd.api.task_views import attempt_views, cause_of, command_text, planned, result_of_row, task_detail, task_view
+from taskd.api.time_left import time_left_s
+from taskd.api.unwritten_entries import check_cancellable, explain_to_come
+from taskd.api.visibility import check_visible, viewer
 from taskd.core.events import NewTask
-from taskd.core.tasks.arrays import Entries, count_of, is_array, is_entry, numbers_from
+from taskd.core.tasks.arrays import Entries, count_of, is_array, is_entry, number_of, numbers_from
 from taskd.core.tasks.spec import FINAL, NOTIFY, TaskSpec, TaskState, decode_record
-from taskd.errors import Conflict, InvalidRequest, TaskdError, TooLarge
+from taskd.core.tasks.sweeps import running_text
+from taskd.errors import Conflict, InvalidRequest, NotFound, TaskdError, TooLarge
 from taskd.formats.limits import PAGE_TASKS_MAX, WAIT_S_MAX
-from taskd.protocol.messages import id_text
+from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.problems import visible_problems
-from taskd.schema.tasks import Accepted, AffectedTasks, Attempts, Explanation, Plan, Selection, TaskPage, TaskView
+from taskd.schema.tasks import (
+    Accepted,
+    AffectedTasks,
+    Attempts,
+    Explanation,
+    Plan,
+    PlannedExample,
+    Selection,
+    TaskDetail,
+    TaskPage,
+    TaskView,
+)
 from taskd.store.base import Query
 
 PLAN_MAX = 1000  # Tasks in one dry run. Few, because the answer is many times as large as the request.
@@ -64,9 +76,9 @@ TYPE = Words("type", "Types of tasks")
 LABEL = Words("label", "Labels that all must match, each as key=value")
 OWNER = Words("owner", "Users; `me` stands for the caller, and `all` for everybody")
 NAME = Words("name", "Names of tasks")
-IN = TextLine("in", "An array: lists its entries, which are left out otherwise", 255)
+IN = TextLine("in", "A sweep: lists its current entries, which are left out otherwise", 255)
 ARRAYS = Flag("arrays", "List only arrays")
-WITH_RETRIES = Flag("with_retries", "For an array: `count`, `state` and `finished` are those with all its retries")
+WITH_RETRIES = Flag("with_retries", "Not needed any more: an array always has the state of its whole sweep")
 ENDED_WITHIN = Span("ended_within", "Leave out tasks that ended longer ago than this", 1e9)
 CURSOR = TextLine("cursor", "The `cursor` of the previous page", 36)
 LIMIT = WholeNumber("limit", "Tasks on a page", 1, PAGE_TASKS_MAX, 100)
@@ -141,8 +153,9 @@ async def plan(request: ApiRequest, service: Service) -> ApiResponse:
     tasks = await new_tasks(request, service, lambda place: bytes(16))
     count = sum(count_of(task.spec.array) if task.spec.array is not None else 1 for task in tasks)
     commands = _first_commands(tasks[0]) if len(tasks) == 1 else []
+    examples = await service.time_slicer.each(_example, tasks)
     explanation = service.tasks.explain_spec(tasks[0].spec) if len(tasks) == 1 else None
-    return answer(Plan([planned(task, service) for task in tasks], count, commands, explanation))
+    return answer(Plan([planned(task, service) for task in tasks], count, commands, explanation, examples))
 
 
 def _first_commands(task: NewTask) -> list[str]:
@@ -152,6 +165,14 @@ def _first_commands(task: NewTask) -> list[str]:
     entries = Entries(task.id, task.spec)
     specs = map(entries.spec, islice(numbers_from(task.spec.array, 0), PLANNED_COMMANDS_MAX))
     return [_shell_line(spec, task.spec) for spec in specs]
+
+
+def _example(task: NewTask) -> PlannedExample:
+    spec = task.spec
+    if spec.array is not None:
+        spec = Entries(task.id, spec).spec(spec.array.numbers[0][0])
+    command = _shell_line(spec, task.spec) if spec.type == "command" else command_text(spec)
+    return PlannedExample(1 if task.spec.array is None else count_of(task.spec.array), command)
 
 
 def _shell_line(entry: TaskSpec, array: TaskSpec) -> str:
@@ -190,17 +211,31 @@ async def list_tasks(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def _page(query: Query, limit: int, search_s: float | None, service: Service) -> ApiResponse:
     begun_s = perf_counter()
+    sweeps = Sweeps(service)
     views = list[TaskView]()
+    cursor = ""
     while True:
-        rows, before = await service.tasks.scan(query)
-        views += [task_view(row, service) for row in rows]
-        if len(views) > limit:
-            return answer(TaskPage(views[:limit], views[limit - 1].id))
+        rows, before = await sweeps.scan(query)
+        for row in rows:
+            if len(views) == limit:
+                return answer(TaskPage(views, cursor))
+            views.append(await _listed(row, sweeps, service))
+            cursor = id_text(row.id)
         if before is None:
             return answer(TaskPage(views, None))
         if search_s is not None and perf_counter() > begun_s + search_s:
             return answer(TaskPage(views, id_text(before)))
         query = replace(query, before=before)
+
+
+async def _listed(row: TaskRow, sweeps: Sweeps, service: Service) -> TaskView:
+    if not (is_array(row.id) or is_entry(row.id)):
+        return task_view(row, service)
+    sweep = await sweeps.of_row(row)
+    if is_entry(row.id) or len(sweep.parts) == 1:
+        return replace(task_view(row, service), sweep=id_text(sweep.id))
+    view = task_view(await sweeps.whole(sweep.root.row), service)
+    return replace(view, sweep=view.id, count=await sweeps.count(sweep))
 
 
 def _label(text: str) -> tuple[str, str]:
@@ -213,18 +248,26 @@ def _label(text: str) -> tuple[str, str]:
 async def show(request: ApiRequest, service: Service) -> ApiResponse:
     """One task with all its fields."""
     row = await find_row(request, service)
-    detail = task_detail(row, service, request.caller)
-    if is_array(row.id):
-        detail = replace(detail, count=await service.tasks.count(row))
-        if WITH_RETRIES.read(request.query):
-            detail = await with_retries(detail, row, service)
+    sweeps = Sweeps(service)
+    detail = task_detail(await sweeps.whole(row), service, request.caller)
+    if (current := await sweeps.current(row)) != row.id:
+        detail = replace(detail, newest_retry=id_text(current))
+    if is_array(row.id) or is_entry(row.id):
+        with suppress(NotFound):  # An entry can exist without its array.
+            detail = await _with_sweep(detail, row, sweeps, service)
     return answer(detail)
 
 
-def shown_ids(request: ApiRequest) -> list[bytes] | None:
-    """The `Route.reads` of `show`. An array that has ended can have retries that still run."""
-    ids = named_ids(request)
-    return None if ids and is_array(ids[0]) and WITH_RETRIES.name in request.query else ids
+async def _with_sweep(detail: TaskDetail, row: TaskRow, sweeps: Sweeps, service: Service) -> TaskDetail:
+    sweep = await sweeps.of_row(row)
+    detail = replace(detail, sweep=id_text(sweep.id))
+    if is_array(row.id):
+        unfinished = [id_text(part.id) for part in reversed(sweep.unfinished)]
+        time_left = await time_left_s(sweep, sweeps, service)
+        return replace(detail, count=await sweeps.count(sweep), unfinished_arrays=unfinished, time_left=time_left)
+    history = [None, *map(id_text, sweep.history(number_of(row.id))), None]
+    place = history.index(detail.id)
+    return replace(detail, retried_as=history[place - 1], retry_of=history[place + 1])
 
 
 async def attempts(request: ApiRequest, service: Service) -> ApiResponse:
@@ -236,12 +279,15 @@ async def attempts(request: ApiRequest, service: Service) -> ApiResponse:
 async def explain(request: ApiRequest, service: Service) -> ApiResponse:
     """Why a task is waiting."""
     row = await find_row(request, service)
-    why = await service.tasks.explain(row.id)
+    check_visible(row)
+    if is_array(row.id):
+        row = (await Sweeps(service).of(row.id)).root.row
+    why = await (_explain_sweep(row.id, service) if is_array(row.id) else service.tasks.explain(row.id))
     if why is None and is_entry(row.id) and row.state not in FINAL:
         why = await explain_to_come(row.id, service)
     if why is None:
         # The task has ended, perhaps just now, so read its row again.
-        row = (await service.tasks.rows([row.id]) or [row])[0]
+        row = await Sweeps(service).whole((await service.tasks.rows([row.id]) or [row])[0])
         result = result_of_row(row, service, request.caller)
         cause = cause_of(result)
         text = f"it has ended: {result.state.replace('_', ' ')}" + (f" ({cause})" if cause else "")
@@ -254,6 +300,19 @@ async def explain(request: ApiRequest, service: Service) -> ApiResponse:
     return answer(why)
 
 
+async def _explain_sweep(array_id: bytes, service: Service) -> Explanation | None:
+    sweeps = Sweeps(service)
+    sweep = await sweeps.of(array_id)
+    found = [why for part in sweep.unfinished if (why := await service.tasks.explain(part.id))]
+    if not found:
+        return None
+    why = min(found, key=lambda why: why.reason == "Entries")  # A reason to wait says more than a count.
+    if len(found) > 1 and why.reason == "Entries":
+        count = await sweeps.count(sweep)
+        why = replace(why, text=running_text(count["running"], count["queued"] + count["to_come"]))
+    return replace(why, id=id_text(sweep.id))
+
+
 # -- Cancelling --------------------------------------------------------------------------------------------------------
 
 
@@ -261,9 +320,10 @@ async def cancel(request: ApiRequest, service: Service) -> ApiResponse:
     """Cancel one task: at once if it is waiting, with TERM, a grace period and KILL if it is running."""
     row = await find_own_row(request, service)
     await check_cancellable([row], service)
-    cancelled = await service.tasks.cancel([row.id], request.caller.user, is_by_id=True)
+    cancelled = await _cancel_rows([row], request, service, is_by_id=True)
     if not cancelled:
-        state = TaskState((await service.tasks.rows([row.id]) or [row])[0].state)
+        row = (await service.tasks.rows([row.id]) or [row])[0]
+        state = TaskState((await Sweeps(service).whole(row)).state)
         if state is not TaskState.CANCELLED:
             raise Conflict(f"the task has ended already: {state.word.replace('_', ' ')}")
     return await _answer_cancelled(service, cancelled)
@@ -279,15 +339,15 @@ async def cancel_selected(request: ApiRequest, service: Service) -> ApiResponse:
     is_notify_meant = bool(selection.ids or selection.types or selection.queues)
     is_by_id = selection == Selection(ids=selection.ids, cursor=selection.cursor)
     if selection.within and TaskState.QUEUED in find_states(selection.states or ["unfinished"], "states"):
-        await check_all_written(await find_array(selection.within, request, service), service)
+        selection = await _with_unwritten(selection, request, service)
     async with aclosing(selected(selection, CANCELLABLE, request, service)) as batches:
         async for rows in batches:
             if not rows:
                 continue
             await check_cancellable(rows, service)
             try:
-                ids = [row.id for row in rows if row.type != NOTIFY or is_notify_meant]
-                done += await service.tasks.cancel(ids, request.caller.user, is_by_id=is_by_id)
+                meant = [row for row in rows if row.type != NOTIFY or is_notify_meant]
+                done += await _cancel_rows(meant, request, service, is_by_id=is_by_id)
             except TaskdError:
                 if not done:
                     raise
@@ -299,6 +359,36 @@ async def cancel_selected(request: ApiRequest, service: Service) -> ApiResponse:
         else:
             cursor = None
     return await _answer_cancelled(service, done, cursor)
+
+
+async def _with_unwritten(selection: Selection, request: ApiRequest, service: Service) -> Selection:
+    """A search in a sweep finds only entries with a row. Raises Conflict if the others would run unexpectedly."""
+    sweeps = Sweeps(service)
+    sweep = await sweeps.of(await find_array(selection.within, request, service))
+    to_come = (await sweeps.count(sweep))["to_come"]
+    if not to_come:
+        return selection
+    is_all = selection.states in ((), ("unfinished",)) and not (selection.names or selection.ids)
+    if is_all and (selection.owners or sweep.first.row.owner == request.caller.user):
+        return replace(selection, ids=(id_text(sweep.newest.id),), within="", cursor="")
+    raise Conflict(
+        f"{to_come:,} tasks of this sweep are not queued yet, and would still run. "
+        f"Name them by numbers or values, or cancel the whole sweep: taskd cancel {id_text(sweep.id)[-8:]}"
+    )
+
+
+async def _cancel_rows(rows: list[TaskRow], request: ApiRequest, service: Service, *, is_by_id: bool) -> list[bytes]:
+    """Cancel tasks and whole sweeps. Returns the ids of those that had not ended."""
+    sweeps = Sweeps(service)
+    meant: dict[bytes, bytes] = {}  # the id for the answer, by the id to cancel
+    for row in rows:
+        if is_array(row.id):
+            sweep = await sweeps.of(row.id)
+            meant |= {part.id: sweep.id for part in sweep.unfinished}
+        else:
+            meant[row.id] = row.id
+    cancelled = await service.tasks.cancel(list(meant), request.caller.user, is_by_id=is_by_id)
+    return list(dict.fromkeys(meant[task_id] for task_id in cancelled))
 
 
 async def _answer_cancelled(service: Service, done: list[bytes], cursor: bytes | None = None) -> ApiResponse:

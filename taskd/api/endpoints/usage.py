@@ -11,6 +11,7 @@ from taskd.api.parameters import Choice, TextLine, parsed
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.visibility import viewer
 from taskd.errors import InvalidRequest
+from taskd.formats.natural_order import natural_key
 from taskd.formats.values import format_duration, format_instant, past_instant_s
 from taskd.schema.usage import UsageReport, UsageRow
 from taskd.store.usage import GroupBy, UsageQuery, UsageSlice, UsageSums
@@ -72,7 +73,9 @@ class _UsageTotals:
 
     async def report(self, query: UsageQuery, now_s: float) -> UsageReport:
         groups = self._groups
-        rows = await self._service.time_slicer.each(lambda name: _row(name, groups[name]), sorted(groups))
+        rows = await self._service.time_slicer.each(
+            lambda name: _row(name, groups[name]), sorted(groups, key=natural_key)
+        )
         rows.sort(key=lambda row: row.cpu_hours_reserved, reverse=True)
         complete_since_s, why_incomplete = self._complete_since(query.since_s, now_s)
         warnings = [why_incomplete] if why_incomplete else []

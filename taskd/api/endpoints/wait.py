@@ -17,8 +17,10 @@ from taskd.api.ids import parse_id
 from taskd.api.parameters import Span
 from taskd.api.selection import ROWS_AT_ONCE, find_ids, find_row
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service, Watch
+from taskd.api.sweep_watch import watch_all
+from taskd.api.sweeps import Sweeps
 from taskd.api.task_views import result_of_row, results_of
-from taskd.api.unwritten_entries import watch_all
+from taskd.api.unwritten_entries import rows_of
 from taskd.core.batches import batches
 from taskd.core.effects import Change
 from taskd.core.tasks.arrays import is_array
@@ -48,7 +50,7 @@ _wait_request = msgspec.json.Decoder(WaitRequest)
 async def result(request: ApiRequest, service: Service) -> ApiResponse:
     """How a task ended. With `wait`, the answer comes when it has ended; otherwise its state shows whether it has."""
     wait_s = WAIT.read(request.query) or 0.0
-    row = await find_row(request, service)
+    row = await Sweeps(service).whole(await find_row(request, service))
     if TaskState(row.state).is_final or not wait_s:
         return ApiResponse(body=encode(result_of_row(row, service, request.caller)))
     return await now_or_later(_later_result(row.id, wait_s, service, request.caller), wait_s)
@@ -60,10 +62,10 @@ async def _later_result(task_id: bytes, wait_s: float, service: Service, caller:
         async for changes in _ended(watch, wait_s):
             yield encode((await results_of(changes[-1:], service, caller))[0])
             return
-    rows = await service.tasks.rows([task_id])
+    rows = await rows_of([task_id], service)
     if not rows:
         raise NotFound(f"the task {id_text(task_id)} is no longer there")
-    yield encode(result_of_row(rows[0], service, caller))
+    yield encode(result_of_row(await Sweeps(service).whole(rows[0]), service, caller))
 
 
 async def wait(request: ApiRequest, service: Service) -> ApiResponse:
@@ -158,14 +160,15 @@ async def lines(
         yield head
         async for changes in _ended(watch, wait_s, first, COUNT_S if watched else WAIT_S_MAX):
             missing -= len(changes)
+            if watched:
+                ended = {change.id for change in changes}
+                watched = [task_id for task_id in watched if task_id not in ended]
             for part in batches(changes, attrgetter("report_bytes"), PART_BYTES_MAX, RESULTS_AT_ONCE):
                 yield encode_lines(await results_of(list(part), service, caller))
                 await asyncio.sleep(0)
             if watched and clock() >= next_s:
-                known = {
-                    task_id: service.tasks.progress(task_id) if is_array(task_id) else service.tasks.reported(task_id)
-                    for task_id in watched
-                }
+                sweeps = Sweeps(service)
+                known = {task_id: await _progress(task_id, sweeps, service) for task_id in watched}
                 changed = [task_id for task_id, progress in known.items() if progress not in (None, sent.get(task_id))]
                 for task_id in changed:
                     field = "count" if is_array(task_id) else "progress"
@@ -176,13 +179,19 @@ async def lines(
             yield error_line(Stopping(advice="ask again for the tasks that are missing here"))
 
 
+async def _progress(task_id: bytes, sweeps: Sweeps, service: Service) -> dict[str, int] | ProgressView | None:
+    if not is_array(task_id):
+        return service.tasks.reported(task_id)
+    return await sweeps.count(await sweeps.of(task_id))
+
+
 async def _first(watch: Watch, ids: list[bytes], service: Service) -> list[Change]:
     """The results of tasks that have already ended. Raises NotFound if one of `ids` is unknown."""
     ended = await watch.next(0)
     if watch.open + len(ended) < len(ids):
         known = {change.id for change in ended}
         for start in range(0, len(ids), ROWS_AT_ONCE):
-            known.update(row.id for row in await service.tasks.rows(ids[start : start + ROWS_AT_ONCE]))
+            known.update(row.id for row in await rows_of(ids[start : start + ROWS_AT_ONCE], service))
             await asyncio.sleep(0)
         for place, task_id in enumerate(ids):
             if task_id not in known:
@@ -209,6 +218,7 @@ async def _ended(
             end = clock() + WAIT_S_MAX
             left_s = WAIT_S_MAX
         changes = await watch.next(0 if is_last else max(0.0, min(left_s, pause_s)))
+        is_last = is_last and not watch.open  # A retry may have prolonged a sweep.
         if changes or (left_s > pause_s and not is_last):
             yield changes
         elif is_last or left_s <= 0:

@@ -23,8 +23,8 @@ def check_sources(owner: str, earlier: Mapping[bytes, TaskSpec]) -> None:
         raise InvalidRequest("the earlier tasks return no files: submit them with --fetch PATTERN", field=FIELD)
     arrays = [spec.array for spec in sources.values() if spec.array is not None]
     if len(arrays) > 1:
-        text = "the entries of several arrays cannot share inputs/NUMBER/"
-        raise InvalidRequest(f"{text}: collect the files of each array with a task of its own", field=FIELD)
+        text = "the tasks of several sweeps cannot share inputs/NUMBER/"
+        raise InvalidRequest(f"{text}: collect the files of each sweep with a task of its own", field=FIELD)
     taken = set[str]()
     for task_id, spec in sources.items():
         if spec.array is not None:

@@ -60,13 +60,13 @@ async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | 
     if bool(asked.numbers) + bool(bytes(asked.items)) + bool(asked.packed) != 1:
         raise InvalidRequest("give one of `numbers`, `items` and `packed`", field="array")
     if spec.deadline_s:
-        raise InvalidRequest("an array has no deadline; `timeout` limits each of its tasks", field="deadline")
+        raise InvalidRequest("a sweep has no deadline; `timeout` limits each of its tasks", field="deadline")
     if asked.names:
         spec = _with_parameters(spec, asked)
     else:
         _check_items_are_not_code(spec, asked)
     if len(task.spec_bytes) > ENTRY_BYTES_MAX:
-        raise TooLarge(f"one task of an array takes at most {ENTRY_BYTES_MAX} bytes: put the rest into a file")
+        raise TooLarge(f"one task of a sweep takes at most {ENTRY_BYTES_MAX} bytes: put the rest into a file")
     copies = _count_placeholders(spec, submission)
     array = await (_read_numbers(asked.numbers, service) if asked.numbers else _read_items(asked, spec, copies))
     array = replace(array, at_once=asked.at_once, max_failures=asked.max_failures, names=asked.names)
@@ -93,12 +93,9 @@ async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | 
 
 
 def _check_items_are_not_code(spec: TaskSpec, asked: ArrayRequest) -> None:
-    if arrays.placeholders(spec.shell):
-        text = "`{}` is not filled into shell lines, where a file name could become code"
-        raise InvalidRequest(f'{text}: write "$TASKD_ITEM", or $TASKD_INDEX for the number. {LITERAL}', field="shell")
-    if not asked.numbers and any("{}" in arrays.placeholders(code) for code in shell_code(spec.argv)):
-        text = "`{}` is not filled into the text after -c of a shell, where a line could run as code"
-        raise InvalidRequest(f'{text}: write "$TASKD_ITEM". {LITERAL}', field="argv")
+    if not asked.numbers and any("{}" in arrays.placeholders(code) for code in (spec.shell, *shell_code(spec.argv))):
+        text = "`{}` is not filled into the code of a shell, where a line could run as code"
+        raise InvalidRequest(f'{text}: write "$TASKD_ITEM". {LITERAL}', field="shell" if spec.shell else "argv")
 
 
 def _with_parameters(spec: TaskSpec, asked: ArrayRequest) -> TaskSpec:
@@ -112,7 +109,8 @@ def _with_parameters(spec: TaskSpec, asked: ArrayRequest) -> TaskSpec:
         return spec
     for name in Placeholders(asked.names).names_in("\n".join(codes)):
         text = f"{{{name}}} is not filled into the code of a shell, where a value could run as a command"
-        raise InvalidRequest(f'{text}: write "${name}"', field="shell" if spec.shell else "argv")
+        literal = f"For the braces themselves, write {{{{{name}}}}}"
+        raise InvalidRequest(f'{text}: write "${name}". {literal}', field="shell" if spec.shell else "argv")
     for name in filter(_SHELL_VARIABLE.fullmatch, asked.names):
         raise InvalidRequest(f"the shell needs its own variable {name}: choose another name", field="array.names")
     variables = {name: f"{{{name}}}" for name in asked.names}
@@ -166,7 +164,7 @@ async def _read_numbers(text: str, service: Service) -> ArraySpec:
     if any(last >= first for (_, last), (first, _) in pairwise(ranges)):
         raise InvalidRequest("a number is there twice", field="array.numbers")
     if sum(last - first + 1 for first, last in ranges) > ENTRIES_MAX:
-        raise TooLarge(f"an array has at most {ENTRIES_MAX} tasks", field="array.numbers")
+        raise TooLarge(f"a sweep has at most {ENTRIES_MAX} tasks", field="array.numbers")
     return ArraySpec(tuple(ranges))
 
 
@@ -208,8 +206,8 @@ async def _read_items(asked: ArrayRequest, spec: TaskSpec, copies: int) -> Array
         if count % BLOCK_ITEMS or not 0 < len(items) <= BLOCK_ITEMS:
             raise InvalidRequest(f"each block has {BLOCK_ITEMS} items, only the last one fewer", field=field)
         if count == ENTRIES_MAX or size > ITEMS_BYTES_MAX:
-            text = f"an array has at most {ENTRIES_MAX} items, which take {ITEMS_BYTES_MAX} bytes when packed"
-            raise TooLarge(f"{text}: make several arrays", field=field)
+            text = f"a sweep has at most {ENTRIES_MAX} items, which take {ITEMS_BYTES_MAX} bytes when packed"
+            raise TooLarge(f"{text}: make several sweeps", field=field)
         for item in map(bytes, items):
             count += 1
             if not is_valid(item) or len(item) > item_bytes_max or b"\\u0000" in item:
@@ -256,7 +254,7 @@ def _count_placeholders(spec: TaskSpec, submission: Submission) -> int:
         copies = found.count("{}")
     if count > PLACEHOLDERS_MAX:
         raise TooLarge(
-            f"a task of an array can have {PLACEHOLDERS_MAX} placeholders, and this has {count}", field="argv"
+            f"a task of a sweep can have {PLACEHOLDERS_MAX} placeholders, and this has {count}", field="argv"
         )
     return copies
 

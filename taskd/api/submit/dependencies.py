@@ -7,7 +7,6 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from taskd.api.array_results import Chains
 from taskd.api.bodies import has_list, locate
 from taskd.api.conditions import conditions, read_condition
 from taskd.api.ids import parse_id
@@ -15,9 +14,10 @@ from taskd.api.selection import find_row
 from taskd.api.service import ApiRequest, ParamsCheck, Service
 from taskd.api.submit.after_files import check_sources
 from taskd.api.submit.arrays import new_array
+from taskd.api.sweeps import Sweeps
 from taskd.api.unwritten_entries import rows_of
 from taskd.core.events import NewTask
-from taskd.core.tasks.spec import Condition, TaskSpec, decode_spec, encode
+from taskd.core.tasks.spec import TaskSpec, decode_spec, encode
 from taskd.errors import InvalidRequest, TaskdError, TooLarge
 from taskd.schema.tasks import Submission
 
@@ -37,21 +37,20 @@ async def complete(
     the tasks whose ids the client chose.
     """
     names: dict[str, int] = {}  # the index of the last task so far with each name
-    # The ids to wait for, by the text that names a task outside this submission, and by the condition.
-    found: dict[tuple[str, Condition], list[bytes]] = {}
-    chains = Chains(service)
+    found: dict[str, bytes] = {}  # by the text that names a task outside this submission
+    sweeps = Sweeps(service)
 
-    async def find(name: str, wanted: Condition, place: int, field: str) -> list[bytes]:
+    async def find(name: str, place: int, field: str) -> bytes:
         earlier = names.get(name[1:]) if name.startswith("@") else own_ids.get(parse_id(name.lower()) or b"")
         if earlier is not None and earlier < place:
             if len(tasks) > WHOLE_TASKS:
                 raise TooLarge(f"at most {WHOLE_TASKS} tasks can name each other", field=field)
-            return [tasks[earlier].id]
+            return tasks[earlier].id
         if name.startswith("@"):
             raise InvalidRequest(f"no earlier task of this list has the name {name[1:]!r}", field=field)
-        if (name, wanted) not in found:
-            found[name, wanted] = await chains.upstreams(await find_row(request, service, name or " ", field), wanted)
-        return found[name, wanted]
+        if name not in found:
+            found[name] = await sweeps.current(await find_row(request, service, name or " ", field))
+        return found[name]
 
     seen = 0
     for place, (submission, check) in linked.items():
@@ -62,7 +61,7 @@ async def complete(
             if submission.array is not None:
                 tasks[place] = await new_array(tasks[place], submission, check, service)
             upstreams = [
-                (await find(name, condition, place, f"after[{number}]"), condition)
+                replace(condition, id=await find(name, place, f"after[{number}]"))
                 for number, (name, condition) in enumerate(map(read_condition, submission.after))
             ]
             if upstreams:
@@ -77,8 +76,8 @@ async def complete(
 
 
 async def _earlier_specs(spec: TaskSpec, submitted: list[NewTask], service: Service) -> dict[bytes, TaskSpec]:
-    """The tasks that a task waits for, by id. A retried array counts once."""
-    ids = {condition.id for condition in spec.after if not condition.is_part}
+    """The tasks that a task waits for, by id."""
+    ids = {condition.id for condition in spec.after}
     found = {task.id: task.spec for task in submitted[:WHOLE_TASKS] if task.id in ids}
     rows = await rows_of(list(ids - found.keys()), service)
     return found | dict(await service.time_slicer.each(lambda row: (row.id, decode_spec(row.spec)), rows))

@@ -20,17 +20,17 @@ def check_use(task: Submission) -> None:
     if task.entry_archives and not task.send_each:
         raise InvalidRequest("say in `send_each` which paths an entry gets", field="entry_archives")
     if task.send_each and (task.type != "command" or task.array is None):
-        raise InvalidRequest("only an array of commands has files for its entries", field="send_each")
+        raise InvalidRequest("only a sweep of commands has files for its single tasks", field="send_each")
 
 
 def with_archives(array: ArraySpec, archives: EntryArchives) -> ArraySpec:
     """The array with these archives. Raises TooLarge."""
     if len(archives) > ENTRY_ARCHIVES_MAX or len(encode(archives)) > BYTES_MAX:
-        text = f"the files of an array's entries can have {ENTRY_ARCHIVES_MAX} archives, and {BYTES_MAX} bytes of paths"
-        raise TooLarge(f"{text}: make several arrays", field="entry_archives")
+        text = f"the files of a sweep's tasks can have {ENTRY_ARCHIVES_MAX} archives, and {BYTES_MAX} bytes of paths"
+        raise TooLarge(f"{text}: make several sweeps", field="entry_archives")
     if sum(map(len, archives.values())) > ENTRY_PATHS_MAX:
         raise TooLarge(
-            f"the entries of an array can have {ENTRY_PATHS_MAX} paths: make several arrays", field="entry_archives"
+            f"the tasks of a sweep can have {ENTRY_PATHS_MAX} paths: make several sweeps", field="entry_archives"
         )
     return replace(array, archives=archives)
 
@@ -39,7 +39,7 @@ def with_newer_archives(array: ArraySpec, newer: EntryArchives) -> ArraySpec:
     """The array with other archives for some paths. Raises InvalidRequest, TooLarge."""
     replaced = {path for offsets in newer.values() for path in offsets}
     if unknown := replaced.difference(*array.archives.values()):
-        raise InvalidRequest(f"no entry of this array has the path {min(unknown)!r}", field="files")
+        raise InvalidRequest(f"no task of this sweep has the path {min(unknown)!r}", field="files")
     archives = dict(newer)
     for name, offsets in array.archives.items():
         if kept := {path: offset for path, offset in offsets.items() if path not in replaced}:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Container
 from hashlib import blake2s
 
 import msgspec
@@ -21,15 +22,18 @@ BACKOFF = Backoff(initial_s=2.0, factor=5.0)  # The last attempt starts about a 
 TITLE_CHARS_MAX = 80
 
 
-def notifications_for(tasks: list[NewTask], *, only_failures: bool = False) -> list[NewTask]:
+def notifications_for(
+    tasks: list[NewTask], *, only_failures: bool = False, but: Container[bytes] = ()
+) -> list[NewTask]:
     """The `notify` tasks for the tasks of one request: one for each owner and address.
 
     Tasks in the list are replaced by tasks that name their `notify` task. `only_failures` is for runs of schedules.
+    The tasks in `but` keep the `notify` task that they name.
     """
     groups = defaultdict[tuple[str, str, str, bool], list[int]](list)
     for place, task in enumerate(tasks):
         spec = task.spec
-        if spec.notify is not None and spec.type != NOTIFY:
+        if spec.notify is not None and spec.type != NOTIFY and task.id not in but:
             is_quiet = only_failures or spec.notify.only_failures
             groups[spec.owner, spec.origin, spec.notify.address, is_quiet].append(place)
     added = []
@@ -48,7 +52,7 @@ def check_whole(tasks: list[NewTask]) -> None:
     """Raise TooLarge if these tasks and their `notify` tasks are too many to be accepted in one commit."""
     addresses = {task.spec.notify.address for task in tasks if task.spec.notify is not None}
     if addresses and len(tasks) + len(addresses) > WHOLE_TASKS:
-        raise TooLarge(f"a list with `notify` must have fewer than {WHOLE_TASKS} tasks: use an array", field="notify")
+        raise TooLarge(f"a list with `notify` must have fewer than {WHOLE_TASKS} tasks: use a sweep", field="notify")
 
 
 def _notify_task(tasks: list[NewTask], notification: Notification) -> NewTask:

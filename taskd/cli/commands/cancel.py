@@ -9,9 +9,8 @@ import click
 from taskd.cli.output import clean, name_of, plural, print_json
 from taskd.cli.selection import filters, ids_argument, of_yours, selection
 from taskd.cli.session import Session, pass_session
-from taskd.cli.sweeps import means_whole_sweep, read_sweeps, warn_of_rest, warn_of_retried_entries
 from taskd.client import endpoints
-from taskd.client.arrays import spread
+from taskd.client.arrays import is_array, may_name_several
 from taskd.schema.tasks import TaskView
 
 # The default for `taskd retry`. Tasks that a user has cancelled are not retried.
@@ -25,9 +24,10 @@ ENDED_STATES = [*RETRIED_STATES, "succeeded", "cancelled"]
 Examples:
   taskd cancel last
   taskd cancel 5b3f2a1c 77d0e9f4
+  taskd cancel grid lr=0.001 seed=1-3
   taskd cancel --queue bulk --state queued""",
 )
-@ids_argument()
+@ids_argument
 @filters
 @click.option("--json", "as_json", is_flag=True, help="Print the ids of the tasks that were cancelled.")
 @click.option("-q", "--quiet", is_flag=True, help="Print nothing.")
@@ -42,28 +42,22 @@ def cancel(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], a
     The files of --fetch are still returned, however long that takes. If you cancel the task again by its id while
     they are on their way, they are given up.
 
-    The name of a sweep, or its first id, also cancels its retries. The id of a retry cancels only that retry."""
+    A sweep is cancelled with all its retries, by its name or by any of its ids. To cancel only some of its tasks, add
+    their numbers or values."""
     chosen = selection(ids, filters)
-    # The daemon reads a range such as `last.1-20` in one request.
-    wanted = {text: session.whole_ids([text])[0] for text in ids if spread(text) == [text]}
-    sweeps = read_sweeps(session, wanted.values())
-    whole = [sweep for sweep in sweeps if means_whole_sweep(sweep, ids)]
-    parts = [array_id for sweep in whole for array_id in sweep.unfinished_arrays]
-    if ids:
-        chosen["ids"] = [*(wanted.get(text, text) for text in ids), *parts]
+    if "last" in ids:  # If the request is sent again, `last` may mean another task.
+        chosen["ids"][ids.index("last")] = session.whole_ids(["last"])[0]
     acted = _cancel(session, chosen)
     if as_json:
         print_json({"ids": acted})
     elif not quiet:
-        ended = len(set(ids)) - len(acted) if ids else 0
+        ended = len(set(ids)) - len(acted) if not any(map(may_name_several, ids)) else 0
         what = plural(len(acted), "task") + ("" if acted else of_yours(chosen))
         if len(acted) == 1:
             task = session.read(endpoints.task(acted[0]), TaskView)
-            what = f"{clean(task.name or task.command)} ({name_of(task)})"
+            what = "the whole sweep " if is_array(task.id) else ""
+            what += f"{clean(task.name or task.command)} ({name_of(task)})"
         click.echo(f"cancelled {what}" + (f", {ended:,} had already ended" if ended > 0 else ""))
-    for sweep in sweeps:
-        warn_of_rest(sweep, "cancel", [*wanted.values(), *parts])
-    warn_of_retried_entries(session, "cancel", ids, filters)
 
 
 def _cancel(session: Session, chosen: dict[str, Any]) -> list[str]:

@@ -26,7 +26,7 @@ A sweep stands for its finished tasks, with all retries. The tasks stay in the
 list, with their results, their output, and returned files of a few KiB.
 The exit code is 1 if a worker does not answer.""",
 )
-@ids_argument()
+@ids_argument
 @filters
 @click.option("--json", "as_json", is_flag=True, help="Print what was deleted as JSON.")
 @pass_session

@@ -83,7 +83,7 @@ def files(session: Session, owner: str | None, finished: bool, as_json: bool) ->
             [clean(usage.owner) or "(unknown)", size_text(usage.bytes), size_text(usage.bytes_max)]
             for usage in found.owners
         ]
-        print_table(["OWNER", "SIZE", "LIMIT"], rows, flexible="OWNER")
+        print_table(["OWNER", "SIZE", "LIMIT"], rows, flexible=["OWNER"])
     if owner is not None:
         click.echo(_freed_text(clean(owner), _bytes_of(owner, before), _bytes_of(owner, found), finished))
 
@@ -147,7 +147,7 @@ def _print_status(found: ClusterView) -> None:
         if not any(row[-1] for row in rows):
             columns = columns[:-1]
             rows = [row[:-1] for row in rows]
-        print_table(columns, rows, flexible=columns[-1])
+        print_table(columns, rows, flexible=[columns[-1]])
 
 
 def _durability_text(found: ClusterView) -> str:

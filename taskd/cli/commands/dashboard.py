@@ -46,6 +46,7 @@ def dashboard(session: Session, port: int | None, no_open: bool) -> None:
 async def _serve(session: Session, port: int, may_open: bool) -> None:
     from taskd.client.files.task_files import TaskFiles
     from taskd.web.gateway import Gateway
+    from taskd.web.session import CODE_S
 
     loop = asyncio.get_running_loop()
     end = asyncio.Event()
@@ -61,6 +62,7 @@ async def _serve(session: Session, port: int, may_open: bool) -> None:
         if may_open and not (_has_screen() and await _open_browser(address, files)):
             command = _ssh_command(gateway.port)
             click.echo(f"To see it on another computer, run this there, then open the address:\n  {command}", err=True)
+        click.echo(f"The address works for {CODE_S:.0f} s. If you open it later, a new one appears here.", err=True)
         click.echo("Ctrl-C ends the dashboard.", err=True)
         while not end.is_set() and not _is_unread():
             with suppress(TimeoutError):

@@ -20,6 +20,7 @@ from taskd.cli.session import Session, daemon_beside, pass_session
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
 from taskd.errors import TaskdError
+from taskd.formats.natural_order import natural_key
 from taskd.schema.cluster import ClusterView, Nodes, NodeView, SupervisorView
 from taskd.system import paths
 from taskd.version import VERSION
@@ -142,8 +143,8 @@ def _supervisor(worker: ClusterView, supervisor: SupervisorView) -> Iterator[Fin
         )
         yield Finding(WARN, "task user", text, advice)
     if supervisor.no_limits_because:
-        text = f"a task can take more memory and CPU time than it reserved: {supervisor.no_limits_because}"
-        advice = "to prevent that, taskd must run as the system's service, on a kernel with cgroup v2"
+        text = f"a task can exceed its CPUs, and briefly its memory before it is killed: {supervisor.no_limits_because}"
+        advice = "exact limits need both a kernel with cgroup v2, and the system's service"
         yield Finding(NOTE, "limits", text, advice)
     else:
         yield Finding(OK, "limits", "tasks cannot take more memory and CPU time than they reserve")
@@ -182,7 +183,9 @@ def _keys(nodes: list[NodeView]) -> Finding:
     for node in nodes:
         if node.fingerprint:
             names_by_key.setdefault(node.fingerprint, set()).add(node.name)
-    text = "; ".join(f"{key}: {', '.join(sorted(names))}" for key, names in sorted(names_by_key.items()))
+    text = "; ".join(
+        f"{key}: {', '.join(sorted(names, key=natural_key))}" for key, names in sorted(names_by_key.items())
+    )
     if len(names_by_key) > 1:
         return Finding(
             WARN, "keys", text, "the key is being replaced: give all nodes the new one before the old one ends"

@@ -24,6 +24,7 @@ from taskd.client.files.task_files import TaskFiles
 from taskd.client.ids import new_id
 from taskd.client.request import Deadline, Json
 from taskd.errors import TaskdError
+from taskd.formats.natural_order import natural_key
 from taskd.schema.cluster import Nodes, NodeView
 from taskd.schema.tasks import Explanation
 
@@ -110,7 +111,7 @@ class _Trial:
         """One finding for each reason."""
         found = []
         for (level, reason), names in sorted(self._verdicts.items()):
-            names.sort()
+            names.sort(key=natural_key)
             if level == OK:
                 found.append(Finding(OK, WHAT, f"a task with a file ran on {plural(len(names), 'worker')}"))
             elif level == NOTE:

@@ -7,6 +7,7 @@ import secrets
 import shlex
 import signal
 import sys
+from itertools import takewhile
 
 import click
 
@@ -15,6 +16,7 @@ from taskd.cli.output import clean, note, warn
 from taskd.cli.session import Session, check_local, pass_session
 from taskd.client import endpoints
 from taskd.client.request import Json
+from taskd.formats.value_lists import CHOICE
 
 
 @click.command(
@@ -33,11 +35,14 @@ It gets a terminal if you type it at one, but not in the background or under
 `timeout` in a script.
 Exit code: that of the command; 125 if the connection fails.""",
 )
-@click.argument("task_id", metavar="ID")
+@click.argument("task_id", metavar="ID [NAME=VALUE]...")
 @click.argument("command", nargs=-1, metavar="[-- CMD...]")
 @pass_session
 def exec_in_task(session: Session, task_id: str, command: tuple[str, ...]) -> int:
     """Start a shell or a command in the directory of one of your commands, running or ended."""
+    choices = list(takewhile(CHOICE.match, command))
+    task_id = " ".join([task_id, *choices])
+    command = command[len(choices) :]
     whole_id, *others = session.whole_ids([task_id])
     if others:
         raise click.UsageError(f"{task_id} are several tasks: name one")
@@ -53,12 +58,18 @@ def exec_in_task(session: Session, task_id: str, command: tuple[str, ...]) -> in
     return _after_end(session, task, command) if task["finished"] else _while_running(session, whole_id, command)
 
 
+def _uses_terminal(command: tuple[str, ...]) -> bool:
+    """A terminal mixes both streams, so a command whose errors are redirected gets pipes."""
+    from taskd.client.interactive.terminal import has_terminal
+
+    return has_terminal() and (os.isatty(2) or not command)
+
+
 def _after_end(session: Session, old: Json, command: tuple[str, ...]) -> int:
     from taskd.cli.commands.run import Run
     from taskd.cli.files import is_input
     from taskd.cli.work import encode, prepare
     from taskd.client.ids import new_id
-    from taskd.client.interactive.terminal import has_terminal
 
     def on_accepted(answer: Json) -> None:
         if answer["has_new_directory"]:
@@ -67,7 +78,7 @@ def _after_end(session: Session, old: Json, command: tuple[str, ...]) -> int:
             note(clean(f"the task ran on {answer['worker_name']}: {old['shell'] or shlex.join(old['argv'])}"))
 
     # The command is added afterwards, because its words name files on the worker, and not here.
-    fields = {"id": new_id(), "terminal": has_terminal()}
+    fields = {"id": new_id(), "terminal": _uses_terminal(command)}
     work = prepare(session, [fields], input_path="-" if is_input(sys.stdin) else None)
     session.retry_for()
     call = endpoints.exec_after_end(old["id"], encode({**work.task, "argv": command}))
@@ -77,14 +88,14 @@ def _after_end(session: Session, old: Json, command: tuple[str, ...]) -> int:
 def _while_running(session: Session, whole_id: str, command: tuple[str, ...]) -> int:
     from taskd.client.interactive.copying import copy_process
     from taskd.client.interactive.opening import STREAM_FAILED, StreamBroken, StreamRefused, open_stream
-    from taskd.client.interactive.terminal import has_terminal, is_in_background, use_terminal
+    from taskd.client.interactive.terminal import is_in_background, use_terminal
     from taskd.ipc.stream_frames import FrameKind
 
     for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):  # An exception lets the terminal be restored.
         signal.signal(number, lambda number, frame: sys.exit(128 + number))
     printer = Printer(is_kept=False)
     try:
-        if has_terminal():
+        if _uses_terminal(command):
             return use_terminal(session.transport, whole_id, secrets.token_hex(8), command, warn)
         stream = open_stream(session.transport, whole_id, kind="process", argv=command)
         exit_code = copy_process(

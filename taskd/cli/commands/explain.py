@@ -12,6 +12,7 @@ from taskd.cli.selection import for_each, id_argument
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.arrays import is_array
+from taskd.formats.natural_order import natural_key
 from taskd.schema.tasks import Explanation, NodeFit
 
 WITH_OWN_POSITION = ("Entries", "Priority", "Resources")  # The text of these reasons says how many tasks come first.
@@ -20,8 +21,8 @@ WITH_OWN_POSITION = ("Entries", "Priority", "Resources")  # The text of these re
 @click.command("explain", epilog="\b\nExample:\n  taskd explain last")
 @id_argument
 @click.option("--json", "as_json", is_flag=True, help="Print it as JSON; `reason` is one of a fixed set of words.")
-@for_each
 @pass_session
+@for_each
 def explain(session: Session, task_id: str, as_json: bool) -> None:
     """Explain why a task is waiting, and what each node lacks for it."""
     why = session.read(endpoints.explain(task_id), Explanation)
@@ -32,12 +33,13 @@ def explain(session: Session, task_id: str, as_json: bool) -> None:
     is_held_by_array = why.reason == "Entries"
     text = clean(why.text)
     name = task_id if "." in task_id else short(why.id)
+    kind = "sweep" if is_array(why.id) else "task"
     if why.reason == "Ended":
-        click.echo(f"task {name}: {text}")
+        click.echo(f"{kind} {name}: {text}")
     else:
         state = "" if is_open_array else f" is {state_text(why.state)}"
         reason = "" if is_held_by_array else f" ({why.reason})"
-        click.echo(f"task {name}{state}: {text}{reason}")
+        click.echo(f"{kind} {name}{state}: {text}{reason}")
     if is_open_array:
         click.echo(f"taskd explain {name}.N says why task N of them waits")
     if why.position and why.reason not in WITH_OWN_POSITION:
@@ -46,7 +48,8 @@ def explain(session: Session, task_id: str, as_json: bool) -> None:
         click.echo(f"until {instant_text(why.until)}")
     if why.nodes:
         rows = [[fit.name, _fit_text(fit, why.reason), fit.why] for fit in why.nodes]
-        print_table(["MACHINE", "COULD RUN IT", "NOW"], rows, flexible="NOW")
+        rows.sort(key=lambda row: natural_key(row[0]))
+        print_table(["MACHINE", "COULD RUN IT", "NOW"], rows, flexible=["MACHINE"])
         if why.reason == "NoHandler":
             click.echo("It starts when a worker has a handler of this type, or a service of this type that works.")
         elif all(fit.ever is False for fit in why.nodes):

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import os
 import shlex
+from itertools import takewhile
 
 import click
 
 from taskd.cli.exit_codes import print_warnings
 from taskd.cli.files import report_fetched, report_left, show_bytes
 from taskd.cli.output import clean, print_json
-from taskd.cli.selection import id_argument
+from taskd.cli.selection import complete_id, given_id
 from taskd.cli.session import Session, pass_session
+from taskd.client import endpoints
+from taskd.client.arrays import may_name_several
 from taskd.errors import NotFound
+from taskd.formats.value_lists import CHOICE
 
 
 @click.command(
@@ -22,6 +26,7 @@ Examples:
   taskd fetch last
   taskd fetch 5b3f2a1c.17 --to 'runs/{#}'
   taskd fetch last --to 'runs/lr-{lr}/{seed}'
+  taskd fetch grid lr=0.1 seed=2 model.pt
   taskd fetch 5b3f2a1c model.pt 'plots/*.{png,pdf}'
 
 \b
@@ -35,7 +40,7 @@ pattern: in this command, or when you submitted the task on this machine.
 A file also goes there if it cannot take its place: for example if several
 tasks return its name, or if a task that has failed would replace yours.""",
 )
-@id_argument
+@click.argument("task_id", metavar="ID [NAME=VALUES]...", required=False, shell_complete=complete_id, callback=given_id)
 @click.argument("patterns", nargs=-1, metavar="[PATTERN]...")
 @click.option(
     "--to", default=".", metavar="DIR", help="Write to this directory; {#} is each task's number, {NAME} its value."
@@ -57,6 +62,7 @@ def fetch(
     """Write the files of a task or a sweep, and print their names."""
     from taskd.client.files.task_files import TaskFiles
 
+    task_id, patterns = _with_choices(session, task_id, patterns)
     returned = TaskFiles(session.transport, show_bytes).collect(task_id, to, patterns, force=force, attempt=attempt)
     paths = [os.path.normpath(path) for path in returned.written]
     if as_json:
@@ -73,3 +79,13 @@ def fetch(
             f"no file of {task_id} matches {shlex.join(patterns)}" if patterns else f"there is no task {task_id}"
         )
     return 0 if returned.written and not returned.problem else 1
+
+
+def _with_choices(session: Session, task: str, words: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
+    """The tasks and the patterns. A word such as epoch=3.ckpt is a pattern, unless the sweep has that parameter."""
+    if not (words and CHOICE.match(words[0])) or may_name_several(task):
+        return task, words
+    array = session.ask(endpoints.task(task))["array_spec"]
+    names = array.get("names", "item").split(",") if array else ()
+    choices = list(takewhile(lambda word: "=" in word and word.partition("=")[0] in names, words))
+    return " ".join([task, *choices]), words[len(choices) :]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections import Counter
 from contextlib import suppress
@@ -9,6 +10,7 @@ from itertools import islice
 from typing import Any
 
 import click
+from msgspec.structs import replace
 
 from taskd.cli.output import clean, duration_text, name_of, note, print_lines, print_table, short, state_text, warn
 from taskd.cli.progress import progress_text
@@ -19,7 +21,7 @@ from taskd.client.arrays import is_array
 from taskd.client.request import Deadline
 from taskd.errors import TaskdError
 from taskd.formats.limits import PAGE_TASKS_MAX
-from taskd.schema.tasks import Explanation, TaskDetail, TaskView
+from taskd.schema.tasks import Explanation, TaskView
 
 COUNT = 30
 EXPLAINED_MAX = 10
@@ -56,15 +58,15 @@ def list_tasks(session: Session, *, filters: dict[str, Any], count: int, is_all:
             warn(f"these are the newest {wanted}; add --all for all tasks")
         return
     tasks = list(islice((task for task in found if _is_listed(task, filters)), None if is_all else count + 1))
-    if not tasks:
+    unlisted = _without_rows(session, filters, tasks, is_all=wanted is None or len(tasks) <= wanted)
+    if not (tasks or unlisted):
         note("no tasks match" if filters else "there are no tasks yet; submit one: taskd submit -- hostname")
         return
-    shown = [_with_retries(session, task) for task in tasks[:wanted]]
-    _print(shown, _why_stuck(session, shown))
-    if "array" in filters:
-        array = session.read(endpoints.task(tasks[0].array or ""), TaskView)
-        if array.count and (to_come := array.count["to_come"]):
-            click.echo(f"{to_come:,} {'never started' if array.finished else 'to come'}")
+    shown = tasks[:wanted]
+    if shown:
+        _print(_without_common_words(shown) if "array" in filters else shown, _why_stuck(session, shown))
+    if unlisted:
+        click.echo(unlisted)
     if len(shown) < len(tasks):
         note(f"these are the newest {len(shown)}; see more with --count N or --all")
     elif len(shown) > 1:
@@ -73,17 +75,31 @@ def list_tasks(session: Session, *, filters: dict[str, Any], count: int, is_all:
 
 
 def _is_listed(task: TaskView, filters: dict[str, Any]) -> bool:
-    if task.retried_as and task.is_finished and is_array(task.id):
-        return "states" in filters  # Otherwise its newest retry is listed.
     return not (task.name in PROBE_NAMES and task.is_finished) or "name" in filters
 
 
-def _with_retries(session: Session, task: TaskView) -> TaskView:
-    if not (task.retry_of and is_array(task.id)):
-        return task
-    whole = session.find(endpoints.task_with_retries(task.id), TaskDetail)
-    # An earlier part of the sweep that still runs has a row of its own.
-    return whole if whole is not None and set(whole.unfinished_arrays) <= {task.id} else task
+def _without_rows(session: Session, filters: dict[str, Any], tasks: list[TaskView], *, is_all: bool) -> str:
+    """A line about the wanted tasks of a sweep that were never queued, so that no search finds them."""
+    if filters.keys() - {"states"} != {"array"}:
+        return ""
+    sweep = session.read(endpoints.task(tasks[0].array or "" if tasks else filters["array"]), TaskView)
+    count = Counter(sweep.count)
+    states = set(filters.get("states", ("queued", "cancelled")))
+    never = count["cancelled"] - sum(task.state == "cancelled" for task in tasks)
+    parts = [
+        f"{count['to_come']:,} to come" if count["to_come"] and states & {"queued", "unfinished"} else "",
+        f"{never:,} never started" if never > 0 and is_all and states & {"cancelled", "finished"} else "",
+    ]
+    return ", ".join(filter(None, parts))
+
+
+def _without_common_words(tasks: list[TaskView]) -> list[TaskView]:
+    """The tasks of a sweep, named by what tells them apart. A narrow terminal would show only what they share."""
+    if not sys.stdout.isatty():
+        return tasks
+    common = set.intersection(*(set(task.name.split()) for task in tasks))
+    names = (" ".join(word for word in task.name.split() if word not in common) for task in tasks)
+    return [replace(task, name=name or task.name) for task, name in zip(tasks, names, strict=True)]
 
 
 def _why_stuck(session: Session, tasks: list[TaskView]) -> dict[str, str]:
@@ -103,7 +119,8 @@ def _print(tasks: list[TaskView], stuck: dict[str, str]) -> None:
     rows = [_row(task, now_s, stuck.get(task.id, "")) for task in tasks]
     has_owners = len({task.owner for task in tasks}) > 1
     columns = [column for column in rows[0] if column != "OWNER" or has_owners]
-    print_table(columns, ([row[column] for column in columns] for row in rows), flexible="TASK")
+    cells = ([row[column] for column in columns] for row in rows)
+    print_table(columns, cells, flexible=[] if tasks[0].array else ["TASK"], optional=["TOOK", "MACHINE", "OWNER"])
 
 
 def _row(task: TaskView, now_s: float, stuck: str) -> dict[str, str]:
@@ -138,6 +155,8 @@ def reason_text(task: TaskView) -> str:
 
 
 def _note(task: TaskView) -> str:
+    if is_array(task.id):
+        return reason_text(task) or _how_far(task)
     retried = task.retried_as
     parts = [
         f"attempt {task.attempt}" if task.attempt > 1 else "",

@@ -17,7 +17,7 @@ from taskd.cli.selection import id_argument
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.answers import Result, decode_result
-from taskd.client.arrays import is_array, spread
+from taskd.client.arrays import is_array, may_name_several
 from taskd.client.errors import ApiError
 from taskd.client.files.fetch_directory import directory_for
 from taskd.errors import Forbidden
@@ -33,10 +33,11 @@ Examples:
   taskd logs 5b3f2a1c --stderr
   taskd logs 5b3f2a1c --attempt 1 > first-try.log
   taskd logs 5b3f2a1c.17
+  taskd logs grid lr=0.1 seed=2
   taskd logs 5b3f2a1c --to results
 
 \b
-Each line of an array's output begins with the parameters or the number of
+Each line of a sweep's output begins with the parameters or the number of
 its task. -f follows the first 32 tasks that have not ended; the output of
 later ones comes when it is their turn.
 
@@ -73,16 +74,23 @@ def logs(
     printer = Printer(is_raw=is_raw)
     if is_following:
         session.retry_for()
-        (whole_id,) = session.whole_ids([task_id])  # `last` may mean another task later.
-        if is_array(whole_id):
-            is_complete = follow_entries(session, _entries(session, whole_id), streams, attempt, is_raw=is_raw)
+        whole_id, *others = session.whole_ids([task_id])  # `last` may mean another task later.
+        if others or is_array(whole_id):
+            is_complete = True
+            seen: set[str] = set()
+            # Tasks that are retried meanwhile follow at the end.
+            while new := [it for it in _entries(session, task_id if others else whole_id) if it.id not in seen]:
+                seen.update(entry.id for entry in new)
+                is_complete &= follow_entries(session, new, streams, attempt, is_raw=is_raw)
+                if others:
+                    break
             return 0 if is_complete else OUTPUT_MISSING
         follow(session, whole_id, printer, streams, attempt)
         _explain_silence(session, whole_id, printer)
         return printer.exit_code()
     entries = _entries(session, task_id)
     started = [entry for entry in entries if entry.attempts]
-    is_one = re.search(r"\.\d+$", task_id) is not None
+    is_one = len(entries) == 1 and (task_id == entries[0].id or re.search(r"\.\d+$|=", task_id) is not None)
     unfinished = sum(entry.index is not None and entry.state not in ENDED_STATES for entry in entries)
     if unfinished and not is_one:
         warn(f"{plural(unfinished, 'task')} had not ended, so output is missing")
@@ -99,14 +107,13 @@ def logs(
                 raise
             warn(f"{_number(entry)}: {error.message}")
             printer.is_incomplete = True
-    _explain_silence(session, spread(task_id)[0], printer)
+    _explain_silence(session, entries[0].id if may_name_several(task_id) else task_id, printer)
     return printer.exit_code()
 
 
 def _entries(session: Session, task_id: str) -> list[Result]:
-    """The entries of an array or of a range such as `last.1-20`, or the task itself."""
-    lines = (line for name in spread(task_id) for line in session.transport.lines(endpoints.results(name)))
-    return list(map(decode_result, lines))
+    """The entries of a sweep or of a choice such as `last.1-20`, or the task itself."""
+    return list(map(decode_result, session.transport.lines(endpoints.results(task_id))))
 
 
 def _number(entry: Result) -> int | str:

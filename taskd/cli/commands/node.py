@@ -27,6 +27,7 @@ from taskd.cli.output import (
 from taskd.cli.session import Session, completion, pass_session
 from taskd.client import endpoints
 from taskd.client.arrays import short_id
+from taskd.formats.natural_order import natural_key
 from taskd.schema.cluster import GpuView, Nodes, NodeView
 
 CLOCK_OFFSET_S_MAX = 1.0  # Larger differences between clocks are shown.
@@ -64,7 +65,7 @@ def list_nodes(session: Session, as_json: bool) -> None:
     now_s = time.time()
     rows = [_row(machine, now_s) for machine in _machines(present(nodes))]
     columns = ["MACHINE", "STATE", "ROLES", "RUNNING", "CPU", "MEMORY", "HAS", "NOTE"]
-    print_table(columns, rows, flexible="HAS", optional=["ROLES"])
+    print_table(columns, rows, flexible=["MACHINE"], optional=["ROLES", "HAS", "MEMORY", "CPU"])
 
 
 def _machines(nodes: list[NodeView]) -> list[list[NodeView]]:
@@ -76,7 +77,7 @@ def _machines(nodes: list[NodeView]) -> list[list[NodeView]]:
             without_scheduler.pop(scheduler.name).append(scheduler)
         else:
             machines.append([scheduler])
-    return sorted(machines, key=lambda machine: machine[0].name)
+    return sorted(machines, key=lambda machine: natural_key(machine[0].name))
 
 
 def _row(machine: list[NodeView], now_s: float) -> list[str]:

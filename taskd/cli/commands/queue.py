@@ -42,11 +42,11 @@ def list_queues(session: Session, as_json: bool) -> None:
         note("no queue has settings or unfinished tasks")
     else:
         columns = ["QUEUE", "RUNNING", "WAITING", "AT ONCE", "RATE", "PRIORITY", "NOTE"]
-        print_table(columns, [_row(found) for found in queues], flexible="QUEUE")
+        print_table(columns, [_row(found) for found in queues], flexible=["QUEUE"])
     if limits:
         click.echo()
         rows = [[clean(limit.name), str(limit.running), clean(", ".join(limit.owners))] for limit in limits]
-        print_table(["LIMIT", "RUNNING", "USERS"], rows, flexible="USERS")
+        print_table(["LIMIT", "RUNNING", "USERS"], rows, flexible=["USERS"])
 
 
 def _row(found: QueueView) -> list[str]:
@@ -112,7 +112,8 @@ def remove(session: Session, name: str, as_json: bool) -> None:
 
 def _change(session: Session, name: str, changes: Json, as_json: bool) -> None:
     now = session.find(endpoints.queue(name), QueueView)
-    names = [queue.name for queue in session.read(endpoints.queues(), Queues).queues] if now is None else []
+    is_pause_of_new = now is None and "paused" in changes  # Other settings are often made before the first task.
+    names = [queue.name for queue in session.read(endpoints.queues(), Queues).queues] if is_pause_of_new else []
     found = session.read(endpoints.set_queue(name, changes), QueueView)
     if as_json:
         print_json(found)

@@ -12,17 +12,19 @@ from typing import Any
 
 import click
 
+from taskd.cli.commands.list import REASON_CHARS_MAX
 from taskd.cli.csv_output import print_csv
 from taskd.cli.exit_codes import print_warnings
 from taskd.cli.files import report_left
 from taskd.cli.output import (
-    GAP_CHARS,
-    cells,
+    LINES_AT_ONCE,
     clean,
+    cut,
     duration_text,
     json_text,
     note,
     plural,
+    print_table,
     size_text,
     state_text,
     warn,
@@ -32,11 +34,10 @@ from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.answers import decode_result
 from taskd.client.left_files import has_left_files
-from taskd.client.result_table import Row, columns_of, row_of, sorted_by
+from taskd.client.result_table import OWN_COLUMNS, Row, columns_of, row_of, sorted_by
 
 CELL_CHARS_MAX = 60
 HEADINGS = {"index": "#", "seconds": "time", "memory_peak": "memory"}  # for people
-LINES_AT_ONCE = 1000
 
 
 @click.command(
@@ -45,6 +46,7 @@ LINES_AT_ONCE = 1000
 Examples:
   taskd results last
   taskd results last --sort loss
+  taskd results grid lr=0.1,0.01
   taskd results last --sort -accuracy | head -4
   taskd results last --csv > results.csv
 
@@ -63,7 +65,7 @@ gets a leading '. --json prints all text as it is.""",
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 @pass_session
 def results(session: Session, task_id: str, *, sort: str | None, as_csv: bool, as_json: bool) -> None:
-    """Show the parameters, state and result of each task of an array."""
+    """Show the parameters, state and result of each task of a sweep."""
     if as_csv and as_json:
         raise click.UsageError("--csv and --json do not go together: give one of them")
     rows = []
@@ -88,7 +90,7 @@ def results(session: Session, task_id: str, *, sort: str | None, as_csv: bool, a
         print_csv([columns])
         print_csv([_exact(row.get(column)) for column in columns] for row in rows)
     else:
-        _print_table(rows, columns)
+        _print_table(rows, columns, (sort or "").removeprefix("-"))
         counts = Counter(row["state"].replace("_", " ") for row in rows)
         if len(counts) > 1:
             note(", ".join(f"{count:,} {state}" for state, count in counts.most_common()))
@@ -114,24 +116,24 @@ def _exact(value: object) -> object:
     return json.dumps(value, ensure_ascii=False) if isinstance(value, dict | list | bool) else value
 
 
-def _print_table(rows: Sequence[Row], columns: Sequence[str]) -> None:
-    """Print aligned columns. `print_table` fits a table to the terminal, which takes too long for 100,000 rows."""
-    formats: dict[str, Callable[[Any], str]] = {"seconds": cache(duration_text), "memory_peak": cache(size_text)}
-    padded_columns = []
-    for column in columns:
-        values = [row.get(column) for row in rows]
-        if all(value is None for value in values):
-            continue
-        show = formats.get(column, _cell)
-        texts = [clean(_heading(column, columns)), *("" if value is None else show(value) for value in values)]
-        width = max(map(cells, texts)) + GAP_CHARS
-        style = cache(state_text) if column == "state" and sys.stdout.isatty() else str
-        padded = []
-        for text in texts:
-            padding = " " * (width - cells(text))
-            padded.append(style(text) + padding)
-        padded_columns.append(padded)
-    _print_lines(["".join(line).rstrip() for line in zip(*padded_columns, strict=True)])
+def _print_table(rows: Sequence[Row], columns: Sequence[str], sort: str) -> None:
+    """A narrow terminal keeps the number, the state, the reason, two parameters, and the column of --sort."""
+    formats: dict[str, Callable[[Any], str]] = {
+        "state": cache(state_text) if sys.stdout.isatty() else str,
+        "seconds": cache(duration_text),
+        "memory_peak": cache(size_text),
+        "reason": lambda reason: cut(clean(reason), REASON_CHARS_MAX),
+    }
+    headings = {it: clean(_heading(it, columns)) for it in columns if any(row.get(it) is not None for row in rows)}
+    table = [["" if row.get(it) is None else formats.get(it, _cell)(row[it]) for it in headings] for row in rows]
+    parameters = columns[1 : columns.index("state")]
+    values = [column for column in columns if column not in (*OWN_COLUMNS, *parameters)]
+    varying = [column for column in parameters if any(row.get(column) != rows[0].get(column) for row in rows)]
+    by_need = dict.fromkeys([*values[:1], *varying, *values[:2], "seconds", *values, "memory_peak", *parameters])
+    kept = {*varying[:2], *(it for it in headings if sort in (it, headings[it]))}
+    optional = [headings[it] for it in reversed(by_need) if it in headings and it not in kept]
+    if left_out := print_table(list(headings.values()), table, flexible=list(headings.values()), optional=optional):
+        note(f"no room for {plural(len(left_out), 'column')}: to see all, add | less -S")
 
 
 def _heading(column: str, columns: Sequence[str]) -> str:

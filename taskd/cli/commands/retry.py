@@ -16,6 +16,7 @@ from taskd.cli.parameters import DURATION, SIZE
 from taskd.cli.selection import filters, ids_argument, of_yours, selection
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
+from taskd.client.arrays import entry_ids, is_array, is_entry
 from taskd.client.errors import ApiError
 from taskd.schema.tasks import TaskDetail, TaskView
 
@@ -29,13 +30,14 @@ Examples:
   taskd retry last --wait
   taskd retry last --memory 16GiB --timeout 2h --constraint node=lab2
   taskd retry last.1-20     # these tasks of a sweep, even if they succeeded
+  taskd retry grid lr=0.1   # the same, by their values
   taskd retry --state failed --label project=x
 
 \b
 Filters select your own tasks that failed, timed out or expired, unless they
 name an owner or a state. --label run=... also selects cancelled tasks.""",
 )
-@ids_argument()
+@ids_argument
 @filters
 @click.option("--wait", is_flag=True, help="Wait for the end, and get the files of --fetch.")
 @click.option("--memory", type=SIZE, metavar="SIZE", help="Reserve this much memory instead, such as 8GiB.")
@@ -65,7 +67,8 @@ def retry(
     """Run ended tasks again, each as a new task, and print the new ids.
 
     The paths of --send, --data and --project are sent as they are now, if you have submitted the task on this machine.
-    --wait writes the files where `submit --wait` would write them. A directory that has another owner now is refused.
+    --wait waits only for the new tasks, also while the rest of their sweep runs.
+    It writes the files where `submit --wait` would write them. A directory that has another owner now is refused.
 
     The exit code is 1 if ids are given and there is nothing to run again. With --wait it is that of `taskd wait`, or
     125 if a returned file cannot take its place."""
@@ -77,15 +80,16 @@ def retry(
             states.append("cancelled")  # Tasks of a run are cancelled when an earlier task fails.
         chosen.setdefault("states", states)
     options["constraints"] = options["constraints"] or None
+    named = session.whole_ids(ids)
     acted = _retry(session, chosen, options, same_files=same_files, quiet=quiet)
     if as_json and not wait:
         print_json({"ids": acted})
-    elif not wait:
+    elif not as_json:
         for task_id in acted:
             click.echo(task_id)
-    left = len({text.partition(".")[0] for text in ids}) - len(acted)  # Entries of an array become one array.
+    left = len(named) - _count_named(session, acted, named)
     if left > 0:
-        which = "it" if len(set(ids)) == 1 else f"{plural(left, 'task')} of {len(set(ids)):,}"
+        which = "it" if len(named) == 1 else f"{plural(left, 'task')} of {len(named):,}"
         advice = "" if acted else f"; to wait for the end: taskd wait {shlex.join(ids)}"
         warn(f"{which} has not ended{advice}")
     elif not acted and not (as_json or quiet):
@@ -93,8 +97,19 @@ def retry(
     if ids and len(acted) == 1 and _waits_in_vain(session, acted[0]):
         return 1
     if wait and acted:
-        return _wait(session, acted, begun_ns, as_json=as_json, quiet=quiet)
+        is_partial = "array" in filters or any(map(is_entry, named))
+        return _wait(session, acted, begun_ns, is_partial=is_partial, as_json=as_json, quiet=quiet)
     return 1 if ids and not acted else 0
+
+
+def _count_named(session: Session, new_ids: list[str], named: list[str]) -> int:
+    """How many of the named tasks the new ones stand for. The named tasks of a sweep share a new id."""
+    return len(_new_tasks(session, new_ids) if any(map(is_entry, named)) else new_ids)
+
+
+def _new_tasks(session: Session, new_ids: list[str]) -> list[str]:
+    """These ids, with each array replaced by its entries."""
+    return [one for new in new_ids for one in (entry_ids(session.ask(endpoints.task(new))) if is_array(new) else [new])]
 
 
 def _waits_in_vain(session: Session, task_id: str) -> bool:
@@ -113,18 +128,23 @@ def _waits_in_vain(session: Session, task_id: str) -> bool:
     return bool(failed)
 
 
-def _wait(session: Session, ids: list[str], begun_ns: int, *, as_json: bool, quiet: bool) -> int:
+def _wait(session: Session, ids: list[str], begun_ns: int, *, is_partial: bool, as_json: bool, quiet: bool) -> int:
     """Wait for the retries, and write their files. Files that the user has changed since `begun_ns` are kept."""
     from taskd.cli.commands.submit import wait_and_print
     from taskd.cli.files import report_fetched, show_bytes
     from taskd.cli.work import PreparedWork
     from taskd.client.files.task_files import TaskFiles
 
-    has_result = len(ids) == 1 and session.read(endpoints.task(ids[0]), TaskView).type != "command"
-    code = wait_and_print(session, ids, PreparedWork(()), as_json=as_json, quiet=quiet, has_result=has_result)
+    sweeps = [session.read(endpoints.task(new), TaskDetail) for new in filter(is_array, ids)]
+    is_partial |= any(set(sweep.unfinished_arrays).difference(ids) for sweep in sweeps)
+    awaited = _new_tasks(session, ids) if is_partial else session.whole_ids(ids)
+    has_result = len(awaited) == 1 and session.read(endpoints.task(ids[0]), TaskView).type != "command"
+    work = PreparedWork(())
+    code = wait_and_print(session, awaited, work, as_json=as_json, quiet=quiet, has_result=has_result)
     files = TaskFiles(session.transport, show_bytes)
     for returned in files.collect_retries(ids, since_ns=begun_ns):
-        print_warnings(returned.warnings)
+        if not is_partial:  # Otherwise the wait has printed them.
+            print_warnings(returned.warnings)
         report_fetched(returned)
         code = code or (OUTPUT_MISSING if returned.problem else 0)
     return code

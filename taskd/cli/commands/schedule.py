@@ -164,7 +164,7 @@ def list_schedules(session: Session, *, as_json: bool) -> None:
     if not rows:
         note(f"there are none yet. Example: {EXAMPLE}")
     shown = 5 if len({schedule.owner for schedule in found}) > 1 else 4
-    print_table(["NAME", "WHEN", "NEXT", "LAST", "OWNER"][:shown], [row[:shown] for row in rows], flexible="WHEN")
+    print_table(["NAME", "WHEN", "NEXT", "LAST", "OWNER"][:shown], [row[:shown] for row in rows], flexible=["WHEN"])
     for schedule in found:
         _warn(schedule)
 

@@ -241,7 +241,7 @@ def users(*, as_json: bool) -> None:
         print_json([{"user": user, **lease._asdict()} for user, lease in leases.items()])
     elif leases:
         rows = [[user, clean(lease.owner), clean(lease.origin)] for user, lease in leases.items()]
-        print_table(["USER", "OWNER", "SUBMITTED ON A"], rows, flexible="OWNER")
+        print_table(["USER", "OWNER", "SUBMITTED ON A"], rows, flexible=["OWNER"])
     else:
         note("no system user is lent on this machine")
 

@@ -9,6 +9,7 @@ from contextlib import suppress
 from itertools import pairwise
 
 import click
+from msgspec.structs import replace
 
 from taskd.cli.commands.list import took_s
 from taskd.cli.exit_codes import signal_text
@@ -53,14 +54,16 @@ UNCOUNTED = (None, "lost", "preempted", "returned")  # Attempts with these outco
 @click.command("show", epilog="\b\nExamples:\n  taskd show last\n  taskd show 5b3f2a1c --json | jq .attempts")
 @id_argument
 @click.option("--json", "as_json", is_flag=True, help="Print everything as JSON.")
-@for_each
 @pass_session
+@for_each
 def show(session: Session, task_id: str, as_json: bool) -> None:
     """Show a task: what it is, how it stands, its attempts, its error, the end of its output."""
-    task = session.read((endpoints.task if as_json else endpoints.task_with_retries)(task_id), TaskDetail)
+    task = session.read(endpoints.task(task_id), TaskDetail)
     if as_json:
         print_json(task)
         return
+    if is_array(task.id) and (task.retry_of or task.retried_as):
+        task = replace(session.read(endpoints.task(task.sweep or task.id), TaskDetail), retried_as=None)
     now_s = time.time()
     click.echo(f"{click.style(task.id, bold=True)}  {state_text(task.state)}")
     fields = (*_what(task), *_when(task, now_s), ("message", _message_text(session, task.notify_task)))
@@ -108,9 +111,10 @@ def _what(task: TaskDetail) -> list[tuple[str, str]]:
     return [
         ("name", task.name),
         (what, doing),
-        ("array", pairs_text({name: value for name, value in (task.array_spec or {}).items() if value})),
+        ("sweep", pairs_text({name: value for name, value in (task.array_spec or {}).items() if value})),
         ("progress", progress_text(task)),
-        ("number", f"{task.index} of {task.array}" if task.array else ""),
+        ("time left", f"about {duration_text(task.time_left)}" if task.time_left else ""),
+        ("number", f"{task.index} of {task.sweep or task.array}" if task.array else ""),
         ("Slurm job", str(task.job_number or "")),
         ("parameters", _cut(pairs_text(task.parameters))),
         ("item", _cut(task.item or "")),

@@ -66,7 +66,7 @@ _WORK = (
     click.option("--each-line", metavar="FILE", help="Submit a task for each line, which replaces {}; - for a pipe."),
     click.option("-0", "--null", is_flag=True, help="These lines end with NUL characters, as after find -print0."),
     click.option(
-        "--at-once", type=count(AT_ONCE_MAX, 1), metavar="N", help="Run at most N tasks of the array at the same time."
+        "--at-once", type=count(AT_ONCE_MAX, 1), metavar="N", help="Run at most N tasks of the sweep at the same time."
     ),
     click.option(
         "--max-failures", type=count(ENTRIES_MAX), metavar="N", help="Cancel the others if more than N tasks fail."
@@ -153,8 +153,10 @@ gets the files of --fetch, and `taskd fetch` does so later.
 
 \b
 For the value in/a.avi, {NAME.name} is a.avi, {NAME.stem} is a, and {NAME.dir}
-is in. Tasks that return the same name each get a directory task-ID/NUMBER.
-With --wait, the exit code is 125 if another file cannot take its place.""",
+is in. {{NAME}} is the text {NAME}. A value in quotes is taken as it is, as
+in --each "size='64-128','a,b'". Tasks that return the same name each get a
+directory task-ID/NUMBER. With --wait, the exit code is 125 if another file
+cannot take its place.""",
 )
 @work_options
 @click.option(
@@ -194,6 +196,8 @@ def submit(
         session.retry_for(0.0)  # The task is accepted; the hints below are not worth a delay.
         _warn_of_cluster(session, accepted)
     if wait:
+        if not as_json:
+            click.echo("\n".join(accepted["ids"]))
         has_result = not found.is_list and "type" in found.task
         return wait_and_print(session, accepted["ids"], found, as_json=as_json, quiet=quiet, has_result=has_result)
     if as_json:
@@ -321,6 +325,13 @@ def _show_plan(session: Session, tasks: list[Json], *, as_json: bool) -> int:
             click.echo(clean(command))
         shown = f"; these are the first {len(commands)}" if plan["count"] > len(commands) else ""
         warn(f"{plural(plan['count'], 'task')} would be submitted{shown}")
+    elif len(tasks) > 1 and not as_json:
+        for task, example in zip(plan["tasks"], plan["examples"], strict=True):
+            first = f"the first of {example['count']:,} tasks" if example["count"] > 1 else ""
+            if comment := ", ".join(filter(None, (task["name"], first))):
+                click.echo(f"# {clean(comment)}")
+            click.echo(clean(example["command"]))
+        warn(f"{plural(plan['count'], 'task')} would be submitted; --json shows all their options")
     else:
         print_json(plan["tasks"] if len(tasks) > 1 else plan["tasks"][0])
     return 0
@@ -347,10 +358,6 @@ def wait_and_print(
     """Wait for all tasks. For a single task, print its result (`has_result`) or its output."""
     from taskd.cli.waiting import Waiting
 
-    if not as_json:
-        for task_id in ids:
-            click.echo(task_id)
-        sys.stdout.flush()
     run = work.run
     returned = work.start_fetching(is_single=len(ids) == 1 and not is_array(ids[0]))
     waiting = Waiting(session, ids, is_quiet=quiet, run=run, returned=returned)

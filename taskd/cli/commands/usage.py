@@ -81,7 +81,7 @@ def _print_table(report: UsageReport) -> None:
     rows = [*report.rows, total] if len(report.rows) > 1 else report.rows
     heading = report.by.upper()
     click.echo(period)
-    print_table([heading, *HEADINGS], [_cells(row) for row in rows], flexible=heading, optional=["ATTEMPTS"])
+    print_table([heading, *HEADINGS], [_cells(row) for row in rows], flexible=[heading], optional=["ATTEMPTS"])
     if total.cpu_unknown_attempts or total.memory_unknown_attempts:
         text = (
             f"* Of {plural(total.attempts, 'attempt')}, CPU time is unknown for {total.cpu_unknown_attempts:,} "

@@ -12,7 +12,6 @@ from taskd.cli.output import warn
 from taskd.cli.parameters import DURATION
 from taskd.cli.selection import filters, ids_argument, selection
 from taskd.cli.session import Session, pass_session
-from taskd.cli.sweeps import warn_of_retried_entries
 from taskd.client.request import Deadline
 
 
@@ -27,9 +26,9 @@ Examples:
 The exit code is that of the task. For several tasks: 0 if all succeeded, else 1.
 124 means that --timeout has passed.
 
-The name of a sweep, or its first id, includes its retries. The id of a retry means only that retry.""",
+A sweep includes its retries, also those that are made during the wait.""",
 )
-@ids_argument()
+@ids_argument
 @filters
 @click.option("--timeout", type=DURATION, metavar="TIME", help="Stop waiting after this time. The tasks continue.")
 @click.option("--json", "as_json", is_flag=True, help="Print the results as JSON, one line for each task.")
@@ -50,15 +49,13 @@ def wait(
     selection(ids, filters)
     deadline = Deadline(timeout)
     try:
-        if ids:
-            wanted = session.whole_ids(ids, deadline)
+        if ids or filters.keys() == {"array"}:  # A search would miss the tasks that are not queued yet.
+            wanted = session.whole_ids(ids or [_sweep_of(session, filters, deadline)], deadline)
         else:
             # Not "finished", which would also find failed tasks that have been retried.
             states = ["unfinished"] + ENDED_STATES * ("labels" in filters)
             found = session.tasks({"states": states, **filters}, deadline=deadline)
             wanted = [task.id for task in found if task.type != "notify" or "types" in filters]
-        if not quiet:
-            warn_of_retried_entries(session, "wait", ids, filters, deadline)
     except TimeoutError:
         if not quiet:
             warn("the daemon did not find these tasks in time")
@@ -67,8 +64,14 @@ def wait(
         warn("no tasks match")
         return 1 if "labels" in filters else 0
     run = filters.get("labels", {}).get("run", "")
-    waiting = Waiting(session, wanted[::-1], is_quiet=quiet or as_json, run=run, typed=ids)
+    waiting = Waiting(session, wanted[::-1], is_quiet=quiet or as_json, run=run)
     waiting.run(deadline)
     if as_json:
         waiting.print_json()
     return waiting.exit_code
+
+
+def _sweep_of(session: Session, filters: dict[str, Any], deadline: Deadline) -> str:
+    """The sweep of --in. There, `last` and a name mean the newest sweep, even if a single task is newer."""
+    entry = next(session.tasks(filters, 1, deadline), None)
+    return entry.sweep if entry is not None and entry.sweep else str(filters["array"])

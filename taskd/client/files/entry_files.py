@@ -51,7 +51,7 @@ def find_paths(send: Sequence[str], array: Mapping[str, Any]) -> EntryPaths:
     for number, item in _items(array):
         paths |= dict.fromkeys(fill(template, number, item) for template in templates)
         if len(paths) > ENTRY_PATHS_MAX:
-            raise InvalidRequest(f"the entries of one array can have {ENTRY_PATHS_MAX:,} files: make several arrays")
+            raise InvalidRequest(f"the tasks of one sweep can have {ENTRY_PATHS_MAX:,} files: make several sweeps")
     for path in paths:
         _check_path(path)
     return EntryPaths(templates, list(paths))
@@ -100,7 +100,7 @@ def _check_path(path: str) -> None:
             "change to a directory above the files, and name them from there"
         )
     if posixpath.normpath(path) == ".":
-        raise InvalidRequest(f"an entry would get the whole directory {path!r}: for all entries, write --send .")
+        raise InvalidRequest(f"a task would get the whole directory {path!r}: for all tasks, write --send .")
 
 
 class EntryFiles:

@@ -81,7 +81,7 @@ def remember(records: Mapping[str, SubmissionRecord]) -> None:
 def recall(tasks: Mapping[str, str | None]) -> dict[str, SubmissionRecord]:
     """The records of those tasks that this user has submitted or retried on this machine.
 
-    Each id comes with its `retry_of`, whose record serves for a retry that was made elsewhere, as in the dashboard.
+    Each id comes with its `sweep` or `retry_of`. That record serves for a retry made elsewhere, as in the dashboard.
     """
     known = _RECORDS.recall_many({*tasks, *filter(None, tasks.values())})
     found = {task_id: known.get(task_id) or known.get(original or "") for task_id, original in tasks.items()}

@@ -14,7 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from taskd.client import endpoints
-from taskd.client.arrays import short_id
+from taskd.client.arrays import entry_id, is_entry, short_id
 from taskd.client.files import records
 from taskd.client.files.entry_files import EntryPaths
 from taskd.client.files.records import SubmissionRecord, archives_key
@@ -83,7 +83,7 @@ class Retry:
         if not self._gone_paths:
             return ""
         paths = short_list(self._gone_paths, NAMED_MAX)
-        return f"entries get the copy that was sent before, if their file does not exist any more: {paths}"
+        return f"tasks get the copy that was sent before, if their file does not exist any more: {paths}"
 
     def _unknown_paths_text(self) -> str:
         if not self._with_old_files:
@@ -165,4 +165,4 @@ def retry_task(files: TaskFiles, task_id: str, *, same_files: bool, **options: o
         _log.info("%s", text)
     if text := retry.old_files_text():
         _log.warning("%s", text)
-    return retry.ids[0]
+    return entry_id(retry.ids[-1], int(task_id[-6:], 16)) if is_entry(task_id) else retry.ids[-1]

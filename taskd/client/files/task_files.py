@@ -359,7 +359,7 @@ class TaskFiles:
         """Write the files of a task, or of all entries of an array. Of a retried task, the newest retry counts.
 
         Args:
-            task: An id, or entries of an array: ID.17 or ID.1-20.
+            task: An id, or tasks of a sweep: ID.17, ID.1-20 or "ID lr=0.1".
             to: The directory. "{#}" in it becomes the number of the entry, and "{name}" the value of its parameter.
             patterns: Any files in the task's directory, also while it runs. The default is what it has returned.
             force: Write all files into `to` and replace those that are there, even if this user has not typed the
@@ -377,31 +377,25 @@ class TaskFiles:
             NoDaemon: No daemon answers.
         """
         expand_braces(patterns)  # Too many words would match nothing.
-        wanted = None  # the numbers of the entries
-        if entries := re.fullmatch(r"(.+)\.([0-9]+)-([0-9]+)", task):
-            task = entries[1]
-            wanted = range(int(entries[2]), int(entries[3]) + 1)
-        detail = self._detail(task)
-        if detail.array and detail.index is not None:
-            wanted = range(detail.index, detail.index + 1)
-        task_id = detail.array or detail.id
-        record = records.recall({task_id: detail.retry_of}).get(task_id)
-        if attempt is not None and (is_array(detail.id) or not patterns):
+        lines = map(decode_result, self.api.lines(endpoints.results(task, with_array=True)))
+        first = next(lines)
+        results: Iterable[Result] = lines if is_array(first.id) else [first, *lines]
+        is_single = results == [first]
+        if attempt is not None and not (is_single and patterns):
             raise InvalidRequest("with an attempt, name one task and the patterns of its files")
-        while detail.retried_as and attempt is None:
-            detail = self._detail(detail.retried_as)
+        detail = self._detail(first.id if is_single else first.array or first.id)
+        task_id = detail.sweep or detail.id
+        record = _records_of([detail]).get(detail.array or detail.id)
+        if detail.newest_retry and not detail.sweep and attempt is None:
+            detail = self._detail(detail.newest_retry)
+            results = self._results(detail.id)
         if not detail.type:
             raise Forbidden(NOT_OWN)  # The setting [api] read hides whether the task has files.
-        destination = _destination(detail, record)._replace(
-            to=os.fspath(to), force=force, selection=_selection(task_id, wanted, patterns, attempt)
-        )
+        name = short_id(task_id) if first.index is None else task
+        selection = shlex.join([name, *patterns]) + (f" --attempt {attempt}" if attempt else "")
+        destination = _destination(detail, record)._replace(to=os.fspath(to), force=force, selection=selection)
         if patterns:
             destination = destination._replace(patterns=[worker_path(it, "fetch") for it in patterns], start=".")
-        is_single = not is_array(task_id) if wanted is None else len(wanted) == 1
-        if attempt is not None:
-            results: Iterable[Result] = [decode_result(self.api.request(endpoints.result(detail.id)))]
-        else:
-            results = (it for it in self._results(detail.array or detail.id) if wanted is None or it.index in wanted)
         with FetchedFiles(self, destination, is_single=is_single, task_id=task_id) as fetched:
             if patterns and detail.type == "command":
                 from taskd.client.files.kept_files import KeptFiles  # noqa: PLC0415  # Submissions do not need it.
@@ -429,7 +423,7 @@ class TaskFiles:
             OSError: A file cannot be written. The other errors of `collect` are raised too.
         """
         details = [detail for detail in map(self._detail, task_ids) if detail.fetch]
-        known = records.recall({detail.id: detail.retry_of for detail in details})
+        known = _records_of(details)
         # One writer for each directory, so that equal names are noticed.
         by_place: dict[tuple[str, bool], dict[str, Destination]] = {}
         for detail in details:
@@ -439,13 +433,17 @@ class TaskFiles:
             if record:
                 destination = destination._replace(to=os.path.relpath(record.to))
             by_place.setdefault((destination.to, destination.start is None), {})[detail.id] = destination
-        return [self._collect_together(retries) for retries in by_place.values()]
+        sweeps = {detail.sweep or "" for detail in details}
+        sweep = sweeps.pop() if len(sweeps) == 1 else ""
+        return [self._collect_together(retries, sweep) for retries in by_place.values()]
 
-    def _collect_together(self, retries: Mapping[str, Destination]) -> FetchedFiles:
+    def _collect_together(self, retries: Mapping[str, Destination], sweep: str) -> FetchedFiles:
         others = []
         is_single = len(retries) == 1 and not any(map(is_array, retries))
-        with FetchedFiles(self, Destination.joined(list(retries.values())), is_single=is_single) as fetched:
-            for result in (result for task_id in retries for result in self._results(task_id)):
+        with FetchedFiles(
+            self, Destination.joined(list(retries.values())), is_single=is_single, task_id=sweep
+        ) as fetched:
+            for result in {it.id: it for task_id in retries for it in self._results(task_id)}.values():
                 if result.array in retries:
                     fetched.warnings.update(result.warnings)
                 if (result.id in retries or result.array in retries) and (result.files or result.is_success):
@@ -535,12 +533,9 @@ def names_files(fields: Mapping[str, Any]) -> bool:
     return any(fields.get(name) for name in ("fetch", "input_file", *task_inputs.FIELDS))
 
 
-def _selection(task_id: str, numbers: range | None, patterns: Sequence[str], attempt: int | None) -> str:
-    """See `Destination.selection`."""
-    task = short_id(task_id)
-    if numbers:
-        task += f".{numbers[0]}" if len(numbers) == 1 else f".{numbers[0]}-{numbers[-1]}"
-    return shlex.join([task, *patterns]) + (f" --attempt {attempt}" if attempt else "")
+def _records_of(details: Iterable[TaskDetail]) -> dict[str, SubmissionRecord]:
+    """The records of these tasks by their ids. That of an entry is under the id of its array."""
+    return records.recall({detail.array or detail.id: detail.sweep or detail.retry_of for detail in details})
 
 
 def _destination(detail: TaskDetail, record: SubmissionRecord | None) -> Destination:

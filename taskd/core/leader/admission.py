@@ -145,12 +145,12 @@ class Admission:
         total = counts.arrays.total() + sum(rest.arrays for rest in self.promised.values())
         most = share(ARRAYS_MAX, total - own, may_use_reserve=may_use_reserve)
         if own + demand.arrays > most:
-            return f"{owner} may have {most:,} unfinished arrays at the moment; cancel some, or try again later"
+            return f"{owner} may have {most:,} unfinished sweeps at the moment; cancel some, or try again later"
         own = counts.items_bytes[owner] + own_promised.items_bytes
         total = counts.items_bytes.total() + sum(rest.items_bytes for rest in self.promised.values())
         most = share(ITEMS_BYTES_MAX, total - own, may_use_reserve=may_use_reserve)
         if demand.items_bytes and own + demand.items_bytes > most:
-            what = f"the items of the unfinished arrays of {owner}"
+            what = f"the items of the unfinished sweeps of {owner}"
             return f"{what} may take {most >> 20} MiB at the moment; try again later"
         return None
 

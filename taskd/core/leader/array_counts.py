@@ -22,6 +22,7 @@ class ArrayCount(Struct, eq=False):
     open: set[int] = set()  # the numbers of unfinished entries
     array: Task | None = None  # the array's own task, while the array is open
     entries: Entries | None = None  # makes the specs of new entries
+    limited_sweep: bytes = b""  # the id of the sweep, if its arrays share an `at_once`
     # The numbers that still need a row; None until they are known.
     numbers: Iterator[int] | None = None
     _coming: int | None = None  # the next value of `numbers`
@@ -57,6 +58,7 @@ class ArrayCounts:
 
     def __init__(self) -> None:
         self._all: dict[bytes, ArrayCount] = {}
+        self._by_limited_sweep: dict[bytes, dict[ArrayCount, None]] = {}  # of open arrays
         self.dirty: dict[ArrayCount, None] = {}
         self.expected: set[bytes] = set()  # prefixes of unfinished arrays, whether or not they are open yet
 
@@ -67,6 +69,11 @@ class ArrayCounts:
     def with_array(self) -> list[tuple[ArrayCount, Task]]:
         """The counts of each open array, with the array."""
         return [(tally, tally.array) for tally in self._all.values() if tally.array is not None]
+
+    def sharing_limit(self, tally: ArrayCount) -> list[ArrayCount]:
+        """These counts, and those of the open arrays with the same `at_once`. Retries come first."""
+        sharing = {tally, *self._by_limited_sweep.get(tally.limited_sweep, ())}
+        return sorted(sharing, key=lambda other: other.prefix, reverse=True)
 
     def mark_dirty(self, prefix: bytes) -> ArrayCount:
         """Mark the counts for this array prefix as changed, and return them. They are created if needed."""
@@ -81,6 +88,9 @@ class ArrayCounts:
         tally = self.mark_dirty(array_prefix_of(array.id))
         tally.array = array
         tally.entries = Entries(array.id, array.spec)
+        if array.spec.array is not None and array.spec.array.at_once:
+            tally.limited_sweep = array.spec.array.sweep or array.id
+            self._by_limited_sweep.setdefault(tally.limited_sweep, {})[tally] = None
 
     def close(self, array: Task) -> None:
         """An array is not open any more."""
@@ -88,6 +98,10 @@ class ArrayCounts:
         tally.array = None
         tally.entries = None
         self.expected.discard(tally.prefix)
+        sharing = self._by_limited_sweep.get(tally.limited_sweep, {})
+        sharing.pop(tally, None)
+        if not sharing:
+            self._by_limited_sweep.pop(tally.limited_sweep, None)
 
     def forget(self, tally: ArrayCount) -> None:
         """Drop counts that have no open array and no unfinished entry."""

@@ -19,6 +19,7 @@ from taskd.core.leader.exclusion import Exclusions
 from taskd.core.leader.lifecycle import TaskLifecycle
 from taskd.core.tasks.arrays import count_of, entry_id, has_number, is_entry, number_of, numbers_from
 from taskd.core.tasks.spec import CANCELLED, CANCELLING, FAILED, RUNNING, SUCCEEDED, TaskSpec, encode
+from taskd.core.tasks.sweeps import running_text
 from taskd.core.tasks.task import Task
 
 # The most unfinished entries of one array. This many tasks of one class stay in memory (settings.window).
@@ -66,9 +67,8 @@ class Arrays:
         """How far an open array is, in words."""
         progress = self.progress(array)
         if progress is None:
-            return "its entries are being counted"
-        left = progress.to_come + progress.queued
-        text = f"{progress.running:,} of its tasks are running, {left:,} are waiting"
+            return "its tasks are being counted"
+        text = running_text(progress.running, progress.to_come + progress.queued)
         if names := self._exclusions.names_for(array):
             text += f"; excluded because its tasks only failed there: {names}"
         return text
@@ -141,7 +141,10 @@ class Arrays:
         """At the end of a turn: write the next entries, and finish complete arrays."""
         dirty = self._array_counts.dirty
         left = BATCH
-        for tally in list(dirty):
+        # The end of an entry makes room in each array of its sweep.
+        due = {other: None for tally in dirty for other in self._array_counts.sharing_limit(tally)}
+        dirty.update(due)
+        for tally in due:
             array = tally.array
             if tally.is_reading:
                 del dirty[tally]  # The end of the read marks the array as dirty again.
@@ -162,7 +165,7 @@ class Arrays:
         if tally.numbers is None:  # The array came from another scheduler.
             self._read(tally, array, self._found_last)
             return 0
-        free = (wanted.at_once or WINDOW) - len(tally.open)
+        free = (wanted.at_once or WINDOW) - sum(len(other.open) for other in self._array_counts.sharing_limit(tally))
         if free < BATCH and tally.open and not wanted.at_once:
             free = 0  # Wait until a whole batch can be written.
         count = 0

@@ -2,6 +2,8 @@
 
 Two sorted sets hold the conditions, at 65 bytes each, whether or not their tasks are in memory. A new leader builds the
 sets from the rows of unfinished tasks, and reads which upstream tasks have ended.
+
+The id of an array stands for its sweep, also with the retries that are made while a task waits.
 """
 
 from __future__ import annotations
@@ -14,11 +16,13 @@ from taskd.core.context import EnsureLoaded, LeaderContext
 from taskd.core.effects import ReadStates
 from taskd.core.events import StatesRead
 from taskd.core.leader.lifecycle import TaskLifecycle
+from taskd.core.leader.sweep_reads import read_arrays, read_end
 from taskd.core.replication.standby_tracker import StandbyTracker
 from taskd.core.tasks.arrays import array_prefix, array_prefix_of, is_array, is_entry, number_of
 from taskd.core.tasks.backlog import ID_BYTES
 from taskd.core.tasks.packed_set import PackedSet
 from taskd.core.tasks.spec import CANCELLED, EXPIRED, FAILED, SUCCEEDED, TIMED_OUT, WAITING, Condition, TaskSpec
+from taskd.core.tasks.sweeps import Sweep
 from taskd.core.tasks.task import Task
 from taskd.formats.limits import ENTRIES_MAX
 from taskd.protocol.messages import TaskRow
@@ -56,6 +60,8 @@ class Dependencies:
         self._unread: dict[bytes, None] = {}
         # Upstream tasks without a row here; another scheduler may still have the row.
         self._unknown: dict[bytes, None] = {}
+        # By the id of an unfinished array: the ended upstream arrays of its sweep.
+        self._postponed: dict[bytes, dict[bytes, None]] = {}
 
     @property
     def is_behind(self) -> bool:
@@ -90,6 +96,19 @@ class Dependencies:
                 self._open.discard(task_id + condition.id)
         self._lifecycle.has_dependents = True
 
+    def on_retried(self, array: bytes, now: float) -> None:
+        """A retry has reopened a sweep. Tasks that still wait for something else wait for that sweep again."""
+
+        def reopen(arrays: dict[bytes, TaskRow], now: float) -> None:
+            for upstream in arrays:
+                for _, dependent in map(_unpack, self._conditions.starting_with(upstream, ENTRIES_MAX)):
+                    if self._open.starting_with(dependent, 1):
+                        self._open.add(dependent + upstream)
+                        self._unread[upstream] = None
+
+        if self._open:
+            read_arrays(self._context, [array], reopen, now)
+
     def end_turn(self, now: float) -> None:
         """At the end of a turn: process new and ended tasks, and release or cancel their dependents."""
         if self._unknown and self._standbys.is_all_here(now):
@@ -100,7 +119,7 @@ class Dependencies:
             news = self._lifecycle.news
             self._lifecycle.news = []
             for task in news:
-                self._on_task_changed(task)
+                self._on_task_changed(task, now)
             if self._ended and left > 0:
                 left -= self._notify_dependents(*self._ended.popleft(), left, now)
         unread = [task_id for task_id in self._unread if task_id not in self._lifecycle.tasks]
@@ -109,9 +128,9 @@ class Dependencies:
             self._context.after_commit(
                 lambda now: self._context.read(lambda call: ReadStates(call, unread), partial(self._found, unread))
             )
-        self._lifecycle.has_dependents = bool(self._conditions) or self.is_behind
+        self._lifecycle.has_dependents = bool(self._conditions or self._postponed) or self.is_behind
 
-    def _on_task_changed(self, task: Task) -> None:
+    def _on_task_changed(self, task: Task, now: float) -> None:
         after = () if is_entry(task.id) else task.spec.after
         if task.id in self._lifecycle.tasks:
             self.enter(task.id, task.state, after)
@@ -122,7 +141,8 @@ class Dependencies:
         if task.state < SUCCEEDED:
             self._unread[task.id] = None  # Another scheduler has purged the task.
         elif self._conditions.starting_with(task.id, 1):
-            self._ended.append((task.id, b"", task.state, task.spec))
+            self._on_upstream_ended(task.id, task.state, task.spec, now)
+        self._unread |= self._postponed.pop(task.id, {})
         if task.spec.array is not None:  # Some entries of the array may never have been written.
             conditions = self._conditions.starting_with(array_prefix_of(task.id), ENTRIES_MAX)
             self._unread.update((key[:ID_BYTES], None) for key in conditions)
@@ -134,15 +154,41 @@ class Dependencies:
             state = event.states.get(task_id)
             if state is not None:
                 if state >= SUCCEEDED:
-                    self._ended.append((task_id, b"", state, None))
+                    self._on_upstream_ended(task_id, state, None, now)
             elif self._context.outbox.is_outdated(task_id, None):
                 self._unread[task_id] = None
             elif is_entry(task_id) and array_prefix_of(task_id) in self._lifecycle.task_cache.array_counts.expected:
                 pass  # The entry is not written yet.
-            elif self._standbys.is_all_here(now):
-                self._ended.append((task_id, b"", PURGED, None))
             else:
-                self._unknown[task_id] = None
+                self._on_missing(task_id, now)
+
+    def _on_upstream_ended(self, upstream: bytes, state: int, spec: TaskSpec | None, now: float) -> None:
+        if is_array(upstream):
+            read_arrays(self._context, [upstream], partial(self._on_sweep_read, upstream), now)
+        else:
+            self._ended.append((upstream, b"", state, spec))
+
+    def _on_sweep_read(self, upstream: bytes, rows: dict[bytes, TaskRow], now: float) -> None:
+        sweep = Sweep(upstream, rows) if upstream in rows else None
+        if sweep is not None and sweep.unfinished:
+            self._postponed.setdefault(sweep.unfinished[0].id, {})[upstream] = None
+            self._lifecycle.has_dependents = True
+        elif sweep is not None and sweep.has_all_arrays:
+            read_end(self._context, sweep, partial(self._on_sweep_ended, upstream, sweep.first.spec))
+        else:
+            self._on_missing(upstream, now)
+
+    def _on_sweep_ended(self, upstream: bytes, spec: TaskSpec, state: int | None, now: float) -> None:
+        if state is None:
+            self._on_missing(upstream, now)
+        else:
+            self._ended.append((upstream, b"", state, spec))
+
+    def _on_missing(self, upstream: bytes, now: float) -> None:
+        if self._standbys.is_all_here(now):
+            self._ended.append((upstream, b"", PURGED, None))
+        else:
+            self._unknown[upstream] = None
 
     def _notify_dependents(
         self, upstream: bytes, after: bytes, state: int, spec: TaskSpec | None, count: int, now: float
@@ -188,4 +234,4 @@ def _unpack(key: bytes) -> tuple[Condition, bytes]:
 
 def short(task_id: bytes) -> str:
     """The short name of a task for users; see `short` in cli/output.py."""
-    return f"entry {number_of(task_id)}" if is_entry(task_id) else task_id.hex()[-8:]
+    return f"task {number_of(task_id)} of a sweep" if is_entry(task_id) else task_id.hex()[-8:]

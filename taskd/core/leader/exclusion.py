@@ -16,6 +16,7 @@ from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.core.tasks.retry import is_failure
 from taskd.core.tasks.spec import ASSIGNED, RUNNING, SUCCEEDED, Attempt, Outcome, decode_report
 from taskd.core.tasks.task import Task
+from taskd.formats.natural_order import natural_key
 
 FAILURES_MAX = 3
 # The wait before an excluded worker gets its first trial entry. If an entry has succeeded on another worker, each
@@ -218,7 +219,7 @@ class Exclusions:
         return f"all on {self._names(node_ids)}, where none succeeded"
 
     def _names(self, node_ids: list[int]) -> str:
-        names = sorted(self._registry.name_of(node_id) for node_id in node_ids)
+        names = sorted(map(self._registry.name_of, node_ids), key=natural_key)
         return " and ".join(names) if len(names) <= NAMED_MAX else f"{len(names)} workers"
 
 

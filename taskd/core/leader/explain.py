@@ -37,7 +37,7 @@ _KEPT_AWAY = {
     PlacementRule.AVOIDANCE: "has room, but the task has failed there",
     PlacementRule.RETURN: "has room, but could not start it, and is tried again after a pause",
     PlacementRule.MISS: "has room, but lacks its program",
-    PlacementRule.EXCLUSION: "has room, but is excluded: tasks of this array have only failed there",
+    PlacementRule.EXCLUSION: "has room, but is excluded: tasks of this sweep have only failed there",
     PlacementRule.RESERVATION: "is being emptied for a larger task",
 }
 

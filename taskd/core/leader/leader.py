@@ -14,7 +14,7 @@ from typing import Any
 from taskd.core import events as ev
 from taskd.core.context import LeaderContext
 from taskd.core.deadlines import Deadlines, earliest
-from taskd.core.effects import AnnounceNode, Log, ReadOld, Reply
+from taskd.core.effects import AnnounceNode, Log, Reply
 from taskd.core.leader.admission import Admission
 from taskd.core.leader.arrays import Arrays
 from taskd.core.leader.at_most_once import AtMostOnceGuard
@@ -26,6 +26,7 @@ from taskd.core.leader.late_results import LateResults
 from taskd.core.leader.lifecycle import TaskLifecycle
 from taskd.core.leader.placement_rules import PlacementRules
 from taskd.core.leader.policy import SchedulingPolicy
+from taskd.core.leader.purge import Purger
 from taskd.core.leader.reconcile import Reconciler
 from taskd.core.leader.retention import Retention
 from taskd.core.leader.schedules import Schedules
@@ -34,6 +35,7 @@ from taskd.core.leader.worker_expiry import PRUNE_S, WorkerExpiry
 from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.core.replication.merger import Merger
 from taskd.core.replication.standby_tracker import StandbyTracker
+from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.bounds import bounded_end, check_spec_size
 from taskd.core.tasks.spec import CANCELLING, RUNNING, Outcome
@@ -92,7 +94,8 @@ class Leader:
         self._awaited: dict[int, None] = {}  # workers whose report placement waits for
         self.schedules = Schedules(context)
         self._metadata_version = -1  # the version of the metadata whose queue settings are in effect
-        self._purged_up_to = b""  # the id at which the next search for old tasks starts
+        self._purger = Purger(self.context, self._retention, self._is_in_use, lambda: self.merger.is_busy)
+        self._being_retried: dict[int, set[bytes]] = {}  # by call: the tasks whose rows are being read for a retry
         # For each disconnected worker: when its open attempts count as lost.
         self._grace: Deadlines[int] = Deadlines()
         self._long_task_grace: Deadlines[int] = Deadlines()  # the later deadline for attempts that have run for long
@@ -331,6 +334,7 @@ class Leader:
         repeated = [new.spec.retry_of for new in event.tasks if new.spec.retry_of]
         if repeated:  # The repeated tasks record their retry in the same commit.
             self._reading_calls[event.call] = None
+            self._being_retried[event.call] = set(repeated)
             self.admission.reserve(event)
             ids = [*repeated, *(new.id for new in event.tasks)]
             self.context.read_rows(ids, partial(self._accept_repeated, event), now, but=self.lifecycle.tasks)
@@ -344,15 +348,25 @@ class Leader:
 
     def _accept_repeated(self, event: ev.Submitted, rows: dict[bytes, msg.TaskRow], now: float) -> None:
         del self._reading_calls[event.call]
+        del self._being_retried[event.call]
         self.admission.release(event)
+        for new in event.tasks:
+            old = self.lifecycle.tasks.get(new.spec.retry_of) or rows.get(new.spec.retry_of)
+            is_known = new.id in rows or new.id in self.lifecycle.tasks
+            if is_array(new.id) and not is_known and old is not None and old.retried_as not in (b"", new.id):
+                self.outbox.after_durable(Reply(event.call, Conflict("somebody else has just retried this sweep")))
+                return
+        self._accept(event, now, rows)
         for new in event.tasks:
             task = self.lifecycle.tasks.get(new.spec.retry_of)
             row = rows.get(new.spec.retry_of)
-            if row is not None and not self._retention.may_be_purged(row):
+            # An old array may be part of a young sweep. It can be written, because a purge reads its row again.
+            if row is not None and (is_array(row.id) or not self._retention.may_be_purged(row)):
                 task = Task.from_row(row)
             if task is not None:
                 self.lifecycle.note_retry(task, new.id)
-        self._accept(event, now, rows)
+                if is_array(task.id):
+                    self.dependencies.on_retried(task.id, now)
 
     def _accept(self, event: ev.Submitted, now: float, rows: Container[bytes] = ()) -> None:
         """Accept the tasks, except the ids in `rows`. Those tasks were already submitted by an identical request, and
@@ -602,29 +616,15 @@ class Leader:
             self._lose(worker, lost, "its worker is gone", "worker_lost", now)
 
     def _purge(self, now: float) -> None:
-        """Start to delete the finished tasks that are old both by the clock and by the count of retention.py."""
         self._timers.set("purge", now + self.context.settings.purge_wait_s)
         self._retention.count(now)
-        if not self.context.settings.finished_age_max_s or self.merger.is_busy:
-            return
+        self._purger.step(lambda now: self._timers.set("purge", now + 1.0), now)
 
-        def found(event: ev.IdsRead, now: float) -> None:
-            # A merge compares incoming rows with our rows, so no row may be purged during a merge.
-            if self.merger.is_busy:
-                return
-            is_needed = self.dependencies.is_needed
-            is_changing = self.outbox.__contains__
-            ids = [id for id in event.ids if not (id in self.lifecycle.tasks or is_changing(id) or is_needed(id))]
-            if ids:
-                self.outbox.purge(ids)
-            self._purged_up_to = event.after or b""
-            if event.after is not None:
-                self._timers.set("purge", now + 1.0)
-
-        before_s = self.context.utc(now) - self.context.settings.finished_age_max_s
-        old_commits = self._retention.old_commits()
-        after = self._purged_up_to
-        self.context.read(lambda call: ReadOld(call, before_s, old_commits, after), found)
+    def _is_in_use(self, task_id: bytes) -> bool:
+        """Whether a task must not be purged now."""
+        is_changing = task_id in self.lifecycle.tasks or task_id in self.outbox
+        is_retried = any(task_id in ids for ids in self._being_retried.values())
+        return is_changing or is_retried or self.dependencies.is_needed(task_id)
 
     def gives_up_s(self, task: Task) -> float | None:
         """When the open attempt of this task counts as lost, UTC. Only for a task whose worker is away."""

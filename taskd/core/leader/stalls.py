@@ -15,6 +15,7 @@ from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
 from taskd.core.tasks.spec import RUNNING
 from taskd.core.tasks.task import Task
 from taskd.core.worker.idle_time import IDLE_S_MAX
+from taskd.formats.natural_order import natural_key
 
 STALLED_S = 15.0
 QUIET_S = 5.0  # After a task has ended, the next task gets this long to start and to be reported.
@@ -132,7 +133,7 @@ def _deadlock_of(leader: Leader, child: Task, parents: dict[bytes, Task]) -> Dea
     in_the_way = in_the_way or _holding_the_workers(leader, child.scheduling_class, parents)
     if not in_the_way:
         return None
-    workers = sorted({leader.registry.name_of(task.record.attempts[-1].worker) for task in in_the_way})
+    workers = sorted({leader.registry.name_of(task.record.attempts[-1].worker) for task in in_the_way}, key=natural_key)
     return Deadlock(
         child.id, child.spec.owner, child.changed_s, tuple(task.id for task in in_the_way), tuple(workers), cap
     )

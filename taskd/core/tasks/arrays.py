@@ -168,7 +168,7 @@ class Entries:
         if self._has_places:
             name = fill_item(name, number, item)[:NAME_CHARS_MAX]
             argv = tuple([fill_item(argument, number, item) for argument in argv])
-            shell = shell.replace("{{}}", "{}").replace("{{#}}", "{#}")  # An item never becomes code.
+            shell = fill_item(shell, number, "{}" if self._blocks else item)  # Only a number may become code.
             if common.files is not None:
                 fetch = tuple([fill_item(pattern, number, as_pattern(item)) for pattern in common.files.fetch])
                 common = replace(common, files=replace(common.files, fetch=fetch))

@@ -130,12 +130,11 @@ class Backoff(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Condition(Struct, frozen=True, array_like=True, gc=False):
-    """What a task waits for: the task `id` has ended in a way that the condition allows."""
+    """What a task waits for: the task `id`, or the sweep of that array, has ended in a way that is allowed."""
 
     id: bytes
     allows_failure: bool = False  # A failure is any end but success, also a cancellation.
-    # True if `id` is a part of a retried array. The results of another condition then already include the results of
-    # this part.
+    # Only in tasks that version 0.9.0 has stored: another condition names the same sweep.
     is_part: bool = False
     allows_success: bool = True
 
@@ -154,16 +153,16 @@ class ArraySpec(Struct, frozen=True, omit_defaults=True, gc=False):
     """Many tasks of one kind. What differs between them is in tasks/arrays.py."""
 
     numbers: tuple[tuple[int, int], ...]  # the entry numbers, as ascending ranges that include both ends
-    at_once: int = 0  # the most unfinished entries at a time; 0: the array sets no limit
+    at_once: int = 0  # the most unfinished entries of the whole sweep; 0: no limit
     max_failures: int | None = None  # more failed entries than this end the array
     # The entries' items, from number 1 on, in blocks. Each block is a compressed JSON list of up to 1,000 items.
     items: tuple[bytes, ...] = ()
-    names: tuple[
-        str, ...
-    ] = ()  # the names of a command's parameters. If it has any, each item is a list of their values.
+    # The names of a command's parameters. If it has any, each item is a list of their values.
+    names: tuple[str, ...] = ()
     send: tuple[str, ...] = ()  # paths with placeholders: each entry gets the files that they name for it
     # The archives of those paths. They are not compressed like the items, because the purge searches rows for names.
     archives: EntryArchives = {}
+    sweep: bytes = b""  # for a retry: the id of the first array
 
 
 class Entry(Struct, frozen=True, omit_defaults=True, gc=False):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 
@@ -130,7 +131,9 @@ class ClusterProblems:
                 seen_s_by_id[view.node_id] = view.seen or 0.0
         for node in (self._shell.node.info, *(peer.node for peer in self._peers())):
             seen_s_by_id.pop(node.node_id, None)
-        advice = "check that machine. If it is gone for good: taskd node forget NAME"
+        names = set(map(self._views.node_name, seen_s_by_id))
+        name = shlex.quote(names.pop()) if len(names) == 1 else "NAME"  # Machines with the same advice share a line.
+        advice = f"check that machine. If it is gone for good: taskd node forget {name}"
         for node_id, seen_s in seen_s_by_id.items():
             if abs(self._shell.utc() - seen_s) >= RECONNECT_S:
                 yield node_id, Problem("node_lost", "not connected", advice, since_s=seen_s)
@@ -229,8 +232,8 @@ def _failing_workers(leader: Leader) -> Iterator[Found]:
     for excluded in excluded_workers(leader):
         problem = Problem(
             "failing_worker",
-            f"entries of an array of {excluded.owner} fail here, and succeed on other workers",
-            f"repair that machine; it gets a trial entry now and then. See: taskd show {id_text(excluded.array)}",
+            f"tasks of a sweep of {excluded.owner} fail here, and succeed on other workers",
+            f"repair that machine; it gets a trial task now and then. See: taskd show {id_text(excluded.array)}",
             subject=excluded.owner,
             detail=excluded.last_error,
             owner=excluded.owner,

@@ -11,6 +11,7 @@ from taskd.core.leader.explain import explain_ready
 from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.scheduler import Scheduler
 from taskd.daemon.status.machine_view import gpus_outside, node_owners, used_amounts, used_totals
+from taskd.formats.natural_order import natural_key
 from taskd.protocol.messages import id_text
 from taskd.schema.cluster import ClusterView
 from taskd.schema.live import Live, LiveCurves, LiveNode, LiveOwner, LiveWait
@@ -19,8 +20,6 @@ CLASSES_MAX = 50  # The reason for waiting is computed for this many scheduling 
 OWNERS_MAX = 100
 AWAY_S = 86_400.0  # Machines that are away are shown for a day.
 UNIT = 1000  # See spec.units.
-# Reasons for waiting that go away when other tasks end.
-PASSING = frozenset({"Resources", "Share", "Starting", "Reservation", "WorkerReserved", "WorkerExcluded"})
 # This text reveals no task types or constraints.
 UNFIT = "no worker can run it now: `taskd explain` shows its owner why"
 NOT_READY = {
@@ -54,7 +53,7 @@ def digest(
         capacity = worker.offer.capacity if worker.is_connected else {}
         # A worker may have more tasks than fit, because it prefetches the next ones.
         taken.update({name: min(amount, capacity.get(name, 0)) for name, amount in worker.used.items()})
-    nodes = sorted(map(_node, workers), key=lambda node: (node.name, node.node_id))
+    nodes = sorted(map(_node, workers), key=lambda node: (natural_key(node.name), node.node_id))
     registry.count_totals()
     capacities = Counter(registry.policy.totals)
     capacities["gpus"] += sum(worker.offer.withheld_gpus for worker in workers if worker.is_connected)
@@ -159,23 +158,10 @@ def why_tasks_wait(scheduler: Scheduler, tasks: dict[str, int], *, hides_types: 
         more = to_come.pop((scheduling_class.type, scheduling_class.queue, scheduling_class.owner), 0)
         waiting[scheduling_class] += more
         unready["to_come"] -= more
-    work = {
-        scheduling_class: waiting[scheduling_class] * (scheduling_class.mean_s or 0.0)
-        for scheduling_class in scheduling_classes
-    }
     found = []
     for scheduling_class in scheduling_classes:
         why = explain_ready(scheduler, scheduling_class)
         never = bool(why.fits) and all(fit.ever is False for fit in why.fits)
-        slots = sum(
-            worker.offer.slots
-            for worker in scheduler.registry
-            if worker.may_take and worker.could_run(scheduling_class)
-        )
-        left_s = None
-        if why.reason in PASSING and slots and work[scheduling_class]:
-            # Tasks of different users and kinds take turns: each waits for as much work of others as it has itself.
-            left_s = round(sum(min(other, work[scheduling_class]) for other in work.values()) / slots, 1)
         text = UNFIT if hides_types and why.reason in ("NoHandler", "NoMatchingNode") else why.text
         type = "" if hides_types else scheduling_class.type
         first = b"" if hides_types else scheduler.task_cache.queue.first(scheduling_class)
@@ -188,7 +174,7 @@ def why_tasks_wait(scheduler: Scheduler, tasks: dict[str, int], *, hides_types: 
                 why.reason,
                 text,
                 never=never,
-                left_s=left_s,
+                left_s=None,
                 first=id,
             )
         )
@@ -205,12 +191,11 @@ def why_tasks_wait(scheduler: Scheduler, tasks: dict[str, int], *, hides_types: 
 
 
 def _merged(waits: Iterable[LiveWait]) -> Iterable[LiveWait]:
-    """Merge the entries that differ only in their count and time."""
+    """Merge the entries that differ only in their count."""
     found: dict[tuple[str, ...], LiveWait] = {}
     for wait in waits:
         key = (wait.type, wait.queue, wait.reason, wait.text)
         one = found.setdefault(key, wait)
         if one is not wait:
-            left_s = max(filter(None, (one.left_s, wait.left_s)), default=None)
-            found[key] = replace(one, count=one.count + wait.count, never=one.never and wait.never, left_s=left_s)
+            found[key] = replace(one, count=one.count + wait.count, never=one.never and wait.never)
     return found.values()

@@ -184,6 +184,8 @@ class Inputs:
                         continue
                     target = f"/v1/tasks/{id_text(condition.id)}/results"
                     query = {"with_array": "true"} if with_arrays else {}
+                    # A retry that was made after the condition had come true must not leave a gap.
+                    query["prefer"] = "finished" if condition.allows_failure else "succeeded"
                     await _copy(await ask(ApiRequest("GET", target, query, caller)), file)
             os.chmod(path, 0o444)  # A handler opens its descriptor again, through /proc.
         except BaseException:

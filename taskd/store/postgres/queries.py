@@ -238,7 +238,7 @@ def matching(query: Query) -> tuple[str, list[object]]:
         if all(state < TaskState.SUCCEEDED for state in query.states):
             conditions.append("is_open")
         elif query.skips_retried:
-            conditions.append("is_unwell" if UNWELL.issuperset(query.states) else "retried_as = ''")
+            conditions.append("is_unwell" if UNWELL.issuperset(query.states) else f"(retried_as = '' OR {IS_ARRAY})")
     return " AND ".join(conditions), values
 
 

@@ -46,7 +46,8 @@ _JOBS = """SELECT id FROM tasks INDEXED BY tasks_job_number WHERE job_number > 0
 _BY_ID = "INDEXED BY sqlite_autoindex_tasks_1 WHERE true"
 # SQLite uses a partial index only if the query repeats its condition word for word (sql/*.sql).
 _BY_UNFINISHED_ID = "INDEXED BY tasks_unfinished WHERE state < 20"
-_BY_UNWELL_ID = "INDEXED BY tasks_unwell WHERE state > 20 AND state != 22 AND retried_as = x''"
+_NOT_REPLACED = "(retried_as = x'' OR substr(id, 7, 1) BETWEEN x'80' AND x'87')"  # See Query.skips_retried.
+_BY_UNWELL_ID = f"INDEXED BY tasks_unwell WHERE state > 20 AND state != 22 AND {_NOT_REPLACED}"
 _BY_LABELLED_ID = "INDEXED BY tasks_labelled WHERE instr(spec, x'a66c6162656c73')"
 _NO_ENTRIES = "AND substr(id, 7, 1) NOT BETWEEN x'88' AND x'8f'"  # See arrays.is_entry.
 _ONLY_ARRAYS = "AND substr(id, 7, 1) BETWEEN x'80' AND x'87'"
@@ -255,7 +256,7 @@ def _conditions(query: Query) -> tuple[str, str, list[apsw.SQLiteValue]]:
     if not query.skips_retried:
         return index, conditions, values
     is_unwell = UNWELL.issuperset(query.states)
-    return _BY_UNWELL_ID if is_unwell else index, conditions + " AND retried_as = x''", values
+    return _BY_UNWELL_ID if is_unwell else index, f"{conditions} AND {_NOT_REPLACED}", values
 
 
 # -- Long reads in slices, by id ---------------------------------------------------------------------------------------

@@ -5,6 +5,9 @@ import { html } from "./lib/lit.js";
 import { ask, changed, open } from "./api.js";
 import { command, many, notify, number, saveFile, shortId, size, warning } from "./parts.js";
 
+/** What commands take for this task. The number of a retried task would name its retry. */
+const nameOf = ({ id, array, index, retried_as: retry }) => (array && retry ? id : shortId(array ? `${array}.${index}` : id));
+
 const LISTED_AT_ONCE_BYTES = 64 << 20; // To list the files, the dashboard has to download all of them.
 const PICTURE_BYTES_MAX = 8 << 20;
 const PICTURES_MAX = 12;
@@ -28,8 +31,8 @@ export class ReturnedFiles {
   saving = new Set();
 
   /** `archive` is the field `files` of the task's result. */
-  constructor({ id, array, index }, archive) {
-    Object.assign(this, { id, archive, shortName: shortId(array ? `${array}.${index}` : id) });
+  constructor(task, archive) {
+    Object.assign(this, { id: task.id, archive, shortName: nameOf(task) });
     if (archive.name && archive.bytes <= LISTED_AT_ONCE_BYTES) this.list();
   }
 
@@ -97,8 +100,9 @@ export class LeftFiles {
   listing = null;
   trouble = "";
 
-  constructor({ id, array, index, state, finished, attempts }) {
-    Object.assign(this, { id, state, finished, left: attempts.at(-1).left, shortName: shortId(array ? `${array}.${index}` : id) });
+  constructor(task) {
+    const { id, state, finished, attempts } = task;
+    Object.assign(this, { id, state, finished, left: attempts.at(-1).left, shortName: nameOf(task) });
     if (this.left || state !== "succeeded") this.list();
   }
 

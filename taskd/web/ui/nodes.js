@@ -3,7 +3,7 @@
 import { html, repeat } from "./lib/lit.js";
 import { ask, changed, live, Question } from "./api.js";
 import {
-  amount, amounts, change, facts, many, number, outside, percent, short, size, stateOf, trouble, when,
+  amount, amounts, change, facts, many, naturally, number, outside, percent, short, size, stateOf, trouble, when,
 } from "./parts.js";
 
 const question = new Question("/v1/nodes");
@@ -33,7 +33,7 @@ function machinesOf(all) {
 
 function view() {
   const nodes = machinesOf(question.value?.nodes ?? []).sort((one, other) =>
-    (one.state === "up") - (other.state === "up") || one.name.localeCompare(other.name, "en", { numeric: true }));
+    (one.state === "up") - (other.state === "up") || naturally(one.name, other.name));
   const groups = (by) => [...new Set(nodes.map(by))].sort().map((it) => [it, nodes.filter((node) => by(node) === it)]);
   const labels = [...new Set(nodes.flatMap((node) => Object.keys(node.labels)))].sort();
   return html`<h1 class="hidden">Machines</h1><div class="tools"><b>${many(nodes.length, "machine")}</b>

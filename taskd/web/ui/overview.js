@@ -3,14 +3,15 @@
 import { html } from "./lib/lit.js";
 import { changed, live, Question } from "./api.js";
 import {
-  FAILED, FINAL, PENDING, bar, changeTasks, countOf, curve, listOf, load, many, mayChange, number, outside, percent,
-  ranFor, short, shortId, span, stateOf, table, titleOf, trouble, when,
+  FAILED, FINAL, PENDING, bar, changeTasks, curve, listOf, load, many, mayChange, naturally, number, outside, percent,
+  ranFor, short, shortId, stateOf, table, titleOf, trouble, when,
 } from "./parts.js";
-import { countText, isListed, isSweep, leftText, secondsLeft, stateBar, withRetries } from "./sweeps.js";
+import { countText, inDetail, isListed, isSweep, leftText, stateBar } from "./sweeps.js";
 
 const ROWS = 12;
 const SWEEPS = 6;
 const TASKS = 4;
+const FAILURES_OF_OTHERS = 4;
 const MACHINES = 15; // The page "Machines" has all.
 const OWN_MS = 2000;
 const QUIET_S = 15;
@@ -66,9 +67,8 @@ function work() {
 }
 
 function workRow(inList) {
-  const task = isSweep(inList) ? withRetries(inList) : inList;
-  const { id, state, count, progress, reason, exit_code: exit, finished, submitted } = task;
-  const left_s = count && !finished ? secondsLeft(inList, task) : 0;
+  const task = isSweep(inList) ? inDetail(inList) : inList;
+  const { id, state, count, progress, reason, exit_code: exit, finished, submitted, time_left: left_s } = task;
   let time = html`submitted ${when(submitted)}`;
   if (finished) time = html`ended ${when(finished)}`;
   else if (left_s) time = html`<b>${leftText(left_s)}</b>`;
@@ -78,7 +78,7 @@ function workRow(inList) {
   const fraction = progress?.fraction == null ? "" : bar(progress.fraction, 1, "done");
   return html`<li class="work"><a href="#/task/${id}">${short(titleOf(task), 56)}</a>
     ${isStuck ? stateOf("never", "stuck") : stateOf(state)}
-    <span class="progress">${count ? stateBar(countOf(task)) : fraction}<span>${text}</span></span>
+    <span class="progress">${count ? stateBar(count) : fraction}<span>${text}</span></span>
     <span class="calm">${time}</span></li>`;
 }
 
@@ -91,7 +91,7 @@ function machines({ nodes, schedulers, tasks }) {
   for (const [name, isUp] of Object.entries(schedulers).filter(([it]) => !workers.has(it)))
     all.push({ name, roles: "scheduler", state: isUp ? "up" : "lost", note: "", used: {}, gpus_outside: [] });
   const urgency = ({ state, note, gpus_outside: gpus }) => (state === "up" ? 0 : 2) + (note || gpus.length ? 1 : 0);
-  all.sort((one, other) => urgency(other) - urgency(one) || one.name.localeCompare(other.name, "en", { numeric: true }));
+  all.sort((one, other) => urgency(other) - urgency(one) || naturally(one.name, other.name));
   const waiting = waitingOf(tasks);
   const running = tasks.running ? `${many(tasks.running, "task")} running` : "no task runs";
   return html`<section aria-label="Machines"><div class="tools"><h2>${many(all.length, "machine")}</h2>
@@ -114,14 +114,13 @@ function machine({ name, roles, state, running, note, used, gpus_outside: gpus }
 
 function waits(reasons) {
   if (!reasons.length) return "";
-  const row = ({ type, queue, count, never, reason, text, left_s, first }) => {
+  const row = ({ type, queue, count, never, reason, text, first }) => {
     const what = (type !== "command" && type) || (queue && queue !== "default" && `in queue ${queue}`);
     return html`<li class="wait"><b>${number(count)}</b>
       <a href=${listOf({ state: NOT_READY[reason] ?? "queued", queue, type })}>
         ${short(what || (count === 1 ? "task" : "tasks"), 24)}</a>
       <span>${never ? stateOf("never", "stuck:") : ""}
-        ${first ? html`<a href="#/task/${first}?tab=why" title="Why the first of them waits">${text}</a>` : text}</span>
-      <span class="calm">${left_s >= 1 ? `start within ${span(left_s, 1)}` : ""}</span></li>`;
+        ${first ? html`<a href="#/task/${first}?tab=why" title="Why the first of them waits">${text}</a>` : text}</span></li>`;
   };
   return html`<section><h2>Why tasks wait</h2><ul>${reasons.slice(0, ROWS).map(row)}</ul></section>`;
 }
@@ -129,9 +128,11 @@ function waits(reasons) {
 function failed() {
   const groups = failures.value?.failures.filter((group) => !retried.has(group.ids[0])) ?? [];
   if (!groups.length) return "";
+  const isOwn = ({ owner }) => owner === live.me?.user;
+  const shown = [...groups.filter(isOwn), ...groups.filter((it) => !isOwn(it)).slice(0, FAILURES_OF_OTHERS)];
   return html`<section><div class="tools"><h2>Failed in the last day</h2>
       <a class="right" href=${listOf({ state: FAILED.join() })}>all failed tasks</a></div>
-    <ul>${groups.slice(0, ROWS).map(failure)}</ul></section>`;
+    <ul>${shown.slice(0, ROWS).map(failure)}</ul></section>`;
 }
 
 function failure({ ids, name, command, type, nodes, owner, newest, state, reason, count }) {
@@ -163,5 +164,5 @@ function owners(all) {
   const link = ({ owner }) => html`<a href=${listOf({ owner, state: "unfinished" })}>${short(owner, 20)}</a>`;
   const row = (it) => [link(it), ...keys.map((key) => number(it[key])), `${percent(it.share, 1)} %`];
   return html`<section class="small"><h2>Tasks by user</h2>
-    ${table(["user", ...keys, "of cluster"], all.slice(0, ROWS).map(row), "numbers")}</section>`;
+    ${table(["user", ...keys, "largest share"], all.slice(0, ROWS).map(row), "numbers")}</section>`;
 }

@@ -72,10 +72,6 @@ export function span(seconds, units = 2) {
 export const ranFor = ({ started, finished, state }) =>
   started && (finished || state === "running") ? span((finished ?? Date.now() / 1000) - started) : "";
 
-/** The counts of an array. Entries that have no row when the array ends never run, so they count as cancelled. */
-export const countOf = ({ count, state }) =>
-  FINAL.includes(state) ? { ...count, to_come: 0, cancelled: count.cancelled + count.to_come } : count;
-
 /** How many entries of an array have ended. */
 export const doneOf = (count) => count.succeeded + count.failed + count.cancelled;
 
@@ -100,6 +96,9 @@ export const listOf = (filter) => `#/tasks?${new URLSearchParams(Object.entries(
 
 /** The end of an id, which commands accept too. */
 export const shortId = (id) => id.replace(/^.*(\w{8}(\.\d+)?)$/, "$1");
+
+/** The order in which people count: m2 before m10. */
+export const naturally = (one, other) => one.localeCompare(other, "en", { numeric: true });
 
 /** Words as a line for a shell. */
 export const shellLine = (words) =>
@@ -161,7 +160,7 @@ const RESOURCE_NAMES = new Map([["cpus", "CPU"], ["memory", "memory"], ["gpus", 
 
 /** Bars for the measured load of a machine. `used` has parts from 0 to 1. */
 export const load = (used) => html`<div class="load">${[...RESOURCE_NAMES].filter(([key]) => key in used).map(([key, name]) =>
-  html`<small>${name}</small>${bar(used[key], 1, `${name} in use`)}<small>${percent(used[key], 1)} %</small>`)}</div>`;
+  html`<small>${name}${key === "gpus" ? " load" : ""}</small>${bar(used[key], 1, `${name} in use`)}<small>${percent(used[key], 1)} %</small>`)}</div>`;
 
 /** Bars for what tasks have reserved and for what is really used. Both have [part, whole] under these names. */
 export function amounts(names, reserved, used) {

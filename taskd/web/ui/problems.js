@@ -1,7 +1,7 @@
 // The list of problems, at the top of every page. Machines with the same problem share one line.
 
 import { html } from "./lib/lit.js";
-import { icon, many, short, span } from "./parts.js";
+import { icon, many, naturally, short, span } from "./parts.js";
 
 const SHOWN = 5; // The others are folded.
 const NAMED = 4;
@@ -27,7 +27,7 @@ function grouped(all) {
 
 function item(group, now) {
   const { text, detail, advice } = group[0];
-  const names = [...new Set(group.map(({ node }) => short(node, 24)).filter(Boolean))].sort();
+  const names = [...new Set(group.map(({ node }) => short(node, 24)).filter(Boolean))].sort(naturally);
   const others = names.length > NAMED ? ` and ${names.length - NAMED} more` : "";
   const age = now - Math.min(...group.map(({ since }) => since));
   return html`<li><span class="warn">${icon("degraded")}

@@ -1,8 +1,8 @@
-// Sweeps in lists. A sweep with its retries is one row, with one count.
+// Sweeps in lists.
 
 import { html, svg } from "./lib/lit.js";
 import { ask, changed } from "./api.js";
-import { FINAL, countOf, doneOf, number, span } from "./parts.js";
+import { FINAL, number, span } from "./parts.js";
 
 const PROBE_NAMES = ["taskd doctor", "taskd node add"];
 const RUNNING_MS = 2000;
@@ -12,9 +12,8 @@ const answers = new Map(); // by path
 
 export const isSweep = ({ id }) => id[14] === "8" && id[15] < "8";
 
-/** Whether a list shows this task: not a sweep that its retry stands for, and not an ended test task of taskd. */
+/** Whether a list shows this task: it is not an ended test task of taskd. */
 export function isListed(task, filter = {}) {
-  if (isSweep(task) && task.retried_as && FINAL.includes(task.state)) return Boolean(filter.state);
   return !(PROBE_NAMES.includes(task.name) && FINAL.includes(task.state)) || Boolean(filter.name);
 }
 
@@ -31,17 +30,8 @@ function remembered(path, version, isFinal) {
   return known.value;
 }
 
-/** A sweep of a list, with the count and the state that its retries have led to. */
-export const withRetries = (task) =>
-  remembered(`/v1/tasks/${task.id}?with_retries=1`, task.state, (it) => FINAL.includes(it?.state)) ?? task;
-
-/** About how many seconds a running sweep still takes, from its successes since its first task began; or 0. */
-export function secondsLeft({ id, count }, { array_spec: spec }) {
-  if (!count?.succeeded || !spec) return 0;
-  const first = remembered(`/v1/tasks/${id}.${parseInt(spec.numbers, 10)}`, "", (it) => it?.attempts.length);
-  const begun = first?.attempts[0]?.started;
-  return begun ? ((count.total - doneOf(count)) * (Date.now() / 1000 - begun)) / count.succeeded : 0;
-}
+/** A sweep of a list, with its count and its time left. */
+export const inDetail = (task) => remembered(`/v1/tasks/${task.id}`, task.changed, (it) => FINAL.includes(it?.state)) ?? task;
 
 /** A bar with a part for each state. */
 export function stateBar(count) {
@@ -55,12 +45,12 @@ export function stateBar(count) {
 }
 
 /** "12 of 18 succeeded, 2 failed". */
-export function countText(sweep) {
-  const count = countOf(sweep);
+export function countText({ count }) {
   const part = (kind, tone) => (count[kind] ? html`, <span class=${tone}>${number(count[kind])} ${kind}</span>` : "");
   return html`${number(count.succeeded)} of ${number(count.total)} succeeded${part("failed", "bad")}${
     part("cancelled", "calm")}${part("running", "busy")}`;
 }
 
 /** "about 5 min left". */
-export const leftText = (left_s) => `about ${span(Math.max(1, left_s), left_s < 3600 ? 1 : 2)} left`;
+export const leftText = (left_s) =>
+  `about ${span(left_s < 60 ? left_s : 60 * Math.round(left_s / 60), left_s < 3600 ? 1 : 2)} left`;

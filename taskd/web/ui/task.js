@@ -4,13 +4,13 @@ import { html } from "./lib/lit.js";
 import { Question, changed, glance } from "./api.js";
 import { Output } from "./output.js";
 import {
-  FAILED, FINAL, PENDING, amount, bar, changeTasks, doneOf, facts, many, mayChange, notify, number, ranFor, saveFile,
-  shellLine, short, shortId, size, span, stateOf, table, titleOf, trouble, warning, when,
+  FAILED, FINAL, PENDING, amount, bar, changeTasks, doneOf, facts, many, mayChange, naturally, notify, number, ranFor,
+  saveFile, shellLine, short, shortId, size, span, stateOf, table, titleOf, trouble, warning, when,
 } from "./parts.js";
 
 const TIMES = ["submitted", "changed", "started", "finished", "not_before", "deadline"];
 const ELSEWHERE = ["state", "name", "owner", "command", "changed", "attempt", "attempts", "worker", "worker_name", "count",
-  "progress", "reason", "parameters", "index", "array", "send"];
+  "progress", "reason", "parameters", "index", "array", "send", "sweep", "unfinished_arrays", "newest_retry", "time_left"];
 const DEFAULTS = { type: "command", queue: "default", on_lost: "retry", grace: 5 };
 
 let id = "";
@@ -36,7 +36,7 @@ export const page = {
     isOpen = true;
     if (path !== id) {
       id = path;
-      questions = { task: about("?with_retries=1"), attempts: about("/attempts"), why: about("/explain"), details: about("/result") };
+      questions = { task: about(""), attempts: about("/attempts"), why: about("/explain"), details: about("/result") };
       questions.handlers = new Question("/v1/handlers");
       questions.output = questions.attempts;
     }
@@ -51,7 +51,7 @@ export const page = {
   },
   tick() {
     const { value, error } = questions.task;
-    if (value && FINAL.includes(value.state) && !error) return;
+    if (value && FINAL.includes(value.state) && !value.count && !error) return; // A retry reopens a sweep.
     questions.task.ask();
     questions[tab()]?.ask();
   },
@@ -137,7 +137,7 @@ function view() {
   const isFinal = FINAL.includes(task.state);
   const tabs = task.count ? ["results", "details"] : ["output", ...(isFinal ? [] : ["why"]), "attempts", "details"];
   const parts = { output: outputView, why, attempts, details, results: sweep?.view };
-  return html`<div class="tools"><a href=${task.array ? `#/task/${task.array}` : "#/tasks"} title="Back">←</a>
+  return html`<div class="tools"><a href=${task.array ? `#/task/${task.sweep ?? task.array}` : "#/tasks"} title="Back">←</a>
       <h1>${short(titleOf(task), 90)}</h1> ${stateOf(task.state)} ${task.exit_code ? `exit ${task.exit_code}` : ""}
       <q ?hidden=${!task.reason || (task.count && task.state !== "cancelled")}>${short(task.reason, 160)}</q>
       <span class="right">${mayChange(task.owner) ? buttons(task, isFinal) : ""}</span></div>
@@ -164,10 +164,9 @@ function buttons(task, isFinal) {
   if (!task.count) return button(isFinal ? "retry" : "cancel", { ids: [full] }, 1);
   const { count } = task;
   const left = isFinal ? 0 : count.total - doneOf(count);
-  // A whole sweep is retried with all its unsuccessful tasks, also those that an earlier retry has left out.
-  const failed = isFinal && !count.cancelled && !count.to_come ? { ids: [full] } : { in: full, states: FAILED };
+  const failed = { in: full, states: FAILED, owners: [task.owner] };
   return html`${count.failed ? button("retry", failed, count.failed, `retry ${number(count.failed)} failed`) : ""}
-    ${left ? button("cancel", { ids: task.unfinished_arrays }, left, "cancel the rest") : ""}`;
+    ${left ? button("cancel", { ids: [full] }, left, "cancel the rest") : ""}`;
 }
 
 function summary(task) {
@@ -180,7 +179,7 @@ function summary(task) {
     started && !count && `waited ${span(started - submitted)}`, ranFor(task) && `ran ${ranFor(task)}`,
     task.project && "runs in a project", data.length && html`reads the data ${short(data.join(", "), 60)}`,
     task.resume && "resumes from checkpoints",
-    peak && `used ${size(peak)} of memory`, progress && html`${bar(progress.fraction ?? 0, 1, "done")} ${progress.text}`,
+    peak && `used ${size(peak)} of memory`, progress && html`${progress.fraction === null ? "" : bar(progress.fraction, 1, "done")} ${progress.text}`,
     retry && !count && html`retried as <a href="#/task/${retry}">${shortId(retry)}</a>`,
     provisional && "may get another result, because a scheduler was away",
   ];
@@ -222,7 +221,8 @@ function why() {
   const { text, position, until, nodes } = questions.why.value;
   const isNever = (node) => node.ever === false;
   const fit = (node) => (node.fits ? ["succeeded", "fits"] : isNever(node) ? ["never"] : ["queued", "not now"]);
-  const rows = nodes.map((node) => [short(node.name), stateOf(...fit(node)), node.why]);
+  const rows = nodes.toSorted((one, other) => naturally(one.name, other.name))
+    .map((node) => [short(node.name), stateOf(...fit(node)), node.why]);
   return html`<p>${nodes.length && nodes.every(isNever) ? stateOf("never", "stuck:") : ""} <b>${text}</b></p>
     <p class="facts">${position ? html`<span>${many(position, "task")} before it</span>` : ""}
       ${until ? html`<span>until ${when(until)}</span>` : ""}</p>

@@ -3,10 +3,10 @@
 import { html, live as bound, repeat } from "./lib/lit.js";
 import { ask, changed, live, Question } from "./api.js";
 import {
-  FAILED, FINAL, PENDING, UNFINISHED, bar, changeTasks, countOf, doneOf, listOf, mayChange, notify, number, ranFor, short,
+  FAILED, FINAL, PENDING, UNFINISHED, bar, changeTasks, doneOf, listOf, mayChange, notify, number, ranFor, short,
   shortId, stateOf, titleOf, trouble, when,
 } from "./parts.js";
-import { countText, isListed, isSweep, stateBar, withRetries } from "./sweeps.js";
+import { countText, isListed, stateBar } from "./sweeps.js";
 
 const ROWS = 100;
 const COUNTED = 1000; // The API lists so many at once.
@@ -93,12 +93,8 @@ function view() {
     ${selected.size ? selection() : ""}`;
 }
 
-function row(inList) {
-  const whole = isSweep(inList) && inList.retry_of ? withRetries(inList) : inList;
-  // An earlier part of the sweep that still runs has a row of its own.
-  const task = whole.unfinished_arrays?.some((id) => id !== inList.id) ? inList : whole;
-  const { id, state, queue, owner, started, submitted } = task;
-  const { isOld } = inList;
+function row(task) {
+  const { id, state, queue, owner, started, submitted, isOld } = task;
   const select = (event) => changed(event.target.checked ? selected.set(id, task) : selected.delete(id));
   return html`<tr class=${isOld ? "old" : ""} title=${isOld ? "No longer on this page of the list" : ""}>
     <td>${mayChange(owner) ? html`<input type="checkbox" aria-label="select" .checked=${bound(selected.has(id))}
@@ -113,7 +109,7 @@ function row(inList) {
 /** How far a task is, or why it ended like this. */
 function note(task) {
   const { id, state, count, progress, retried_as: retry, exit_code: exit, reason } = task;
-  if (count) return html`${stateBar(countOf(task))} ${countText(task)}`;
+  if (count) return html`${stateBar(count)} ${countText(task)}`;
   if (retry) return html`retried as <a href="#/task/${retry}">${shortId(retry)}</a>`;
   if (progress) return html`${bar(progress.fraction ?? 0, 1, "done")} ${short(progress.text, 60)}`;
   if (state === "queued") return html`<a href="#/task/${id}?tab=why">why?</a>`;

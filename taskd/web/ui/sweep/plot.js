@@ -68,7 +68,8 @@ function choicesOf(results, query) {
   const sizeOf = (column) => results.parameters.get(column).size;
   const varied = [...results.parameters.keys()].filter((column) => sizeOf(column) > 1);
   const measured = results.resultColumns.filter((column) => results.numeric.has(column)).slice(0, CHOICES_MAX);
-  const costs = results.count.succeeded ? ["seconds", "memory_peak"].filter((it) => results.numeric.has(it)) : [];
+  const hasSuccess = results.memo("hasSuccess", [], () => results.rows.some((row) => row.get("state") === "succeeded"));
+  const costs = hasSuccess ? ["seconds", "memory_peak"].filter((it) => results.numeric.has(it)) : [];
   const options = { y: [...measured, ...costs], x: [...varied, "index", ...measured, ...costs] };
   const pick = (key, best) => (options[key].includes(query.get(key)) ? query.get(key) : best);
   const settings = varied.filter((column) => !REPETITION.test(column));

@@ -13,8 +13,6 @@ const REST_MS = 1000;
 const REST_MAX_MS = 5000;
 const REST_FACTOR = 4; // The page rests this many times as long as it has read, which limits the load on the leader.
 const UNCHANGED_MS = 10_000; // Rows are read after this time even if the counts are the same.
-const SHORT_S = 5; // For shorter tasks, the time between two tasks matters, so their rate is measured.
-const RATE_WINDOW_MS = 60_000;
 
 const nextFrame = () => new Promise((done) => requestAnimationFrame(() => setTimeout(done)));
 
@@ -29,18 +27,16 @@ export class Results {
 
   #places = new Map(); // the place in `rows`, by number
   #unfinished = new Map(); // the id of the array that runs the entry, by number
-  #checked = new Map(); // when the entries of an array were read last, and its counts at that time
-  #newest; // the id of the newest retry, or of the array itself
+  #checked = null; // when the unfinished entries were read last, and the counts at that time
+  #newest = null; // the id of the newest retry
   #next = 0; // the number at which the reading of all rows continues; null after the end
   #stream = null;
   #publishAt = 0;
   #isDirty = false;
-  #successes = []; // [ms, count], for the rate
   #memos = new Map();
 
   constructor(id) {
     this.id = id;
-    this.#newest = id;
   }
 
   follow() {
@@ -65,60 +61,23 @@ export class Results {
     return this.memo("results", [], () => [...this.columns].filter(isResult));
   }
 
-  /** The number of rows by kind of state, and the mean seconds of a success. */
-  get count() {
-    return this.memo("count", [], () => {
-      const count = { total: this.rows.length, succeeded: 0, failed: 0, cancelled: 0, running: 0, queued: 0 };
-      let seconds = 0;
-      for (const row of this.rows) {
-        count[kindOf(row)] += 1;
-        if (row.get("state") === "succeeded") seconds += row.get("seconds") ?? 0;
-      }
-      return { ...count, mean_s: seconds / count.succeeded };
-    });
-  }
-
-  /** Estimated seconds until the end, or 0. Only successes set the pace, because failures are often fast. */
-  secondsLeft({ running, queued, to_come: toCome = 0 }) {
-    const { mean_s } = this.count;
-    const waiting = queued + toCome;
-    if (mean_s >= SHORT_S) return running ? (waiting / running + 0.5) * mean_s : 0;
-    if (this.#successes.length < 2) return 0;
-    const [firstMs, firstCount] = this.#successes[0];
-    const [lastMs, lastCount] = this.#successes.at(-1);
-    return lastCount > firstCount ? ((waiting + running) * (lastMs - firstMs)) / 1000 / (lastCount - firstCount) : 0;
-  }
-
   /** One round of reading. Returns the ms until the next round. */
   async #update(signal) {
-    const newest = await this.#followRetries();
+    const { count, state, newest_retry: newest } = await ask("GET", `/v1/tasks/${this.id}`);
+    if (newest !== this.#newest) this.#next = 0; // A retry replaces rows that had ended.
+    this.#newest = newest;
     if (this.#next !== null) await this.#readAll(signal);
     const begun = performance.now();
-    for (const array of new Set(this.#unfinished.values())) {
-      const { count, state } = array === newest.id ? newest : await ask("GET", `/v1/tasks/${array}`);
-      const counts = JSON.stringify(count);
-      const last = this.#checked.get(array);
-      if (last?.counts === counts && begun - last.at < UNCHANGED_MS && !FINAL.includes(state)) continue;
-      await this.#readUnfinished(array, signal);
-      this.#checked.set(array, { counts, at: begun });
+    const counts = JSON.stringify(count);
+    if (this.#checked?.counts !== counts || begun - this.#checked.at >= UNCHANGED_MS || FINAL.includes(state)) {
+      for (const array of new Set(this.#unfinished.values())) await this.#readUnfinished(array, signal);
+      this.#checked = { counts, at: begun };
     }
     this.#publish();
-    this.#successes = this.#successes.filter(([at]) => begun - at < RATE_WINDOW_MS);
-    this.#successes.push([performance.now(), this.count.succeeded]);
     if (this.error) changed((this.error = null));
     const restMs = this.#unfinished.size ? REST_MS : 3 * REST_MS;
     const earnedMs = Math.min(REST_MAX_MS, REST_FACTOR * (performance.now() - begun));
     return Math.max(restMs, earnedMs, this.#publishAt - performance.now());
-  }
-
-  /** Return the newest retry of the array. A new retry replaces rows that had ended, so all rows are read again. */
-  async #followRetries() {
-    for (;;) {
-      const task = await ask("GET", `/v1/tasks/${this.#newest}`);
-      if (!task.retried_as) return task;
-      this.#newest = task.retried_as;
-      this.#next = 0;
-    }
   }
 
   async #readAll(signal) {

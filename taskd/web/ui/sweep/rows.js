@@ -1,6 +1,7 @@
 // The results of an array as rows of a table. The rules are those of taskd/client/result_table.py.
 
 import { FAILED, UNFINISHED, number } from "../parts.js";
+import { causesOf, ownValues } from "./causes.js";
 
 export const OWN_COLUMNS = ["index", "state", "seconds", "memory_peak", "reason"];
 const NOT_FINITE = new Map([["NaN", NaN], ["Infinity", Infinity], ["-Infinity", -Infinity]]);
@@ -22,7 +23,7 @@ const asMap = (value) => (value instanceof Map ? value : new Map(Object.entries(
 export const parameterColumn = (name) => (OWN_COLUMNS.includes(name) ? `parameter.${name}` : name);
 
 /** The row for a line of /results. It is a Map, because a key of a result can be any text, such as "__proto__".
- * Its properties `array` and `ownExitCode` are not columns. */
+ * Its properties `array`, `ownExitCode` and `ownValues` are not columns. */
 export function rowOf(entry) {
   const parameters = asMap(entry.parameters);
   const row = new Map([["index", entry.index]]);
@@ -38,6 +39,7 @@ export function rowOf(entry) {
   }
   const reason = reasonOf(entry);
   if (reason) row.set("reason", reason);
+  if (reason) row.ownValues = entry.reason || entry.error ? ownValues(parameters, entry.index) : new Map();
   row.array = entry.array;
   row.ownExitCode = entry.reason && entry.exit_code !== 1 ? entry.exit_code : null;
   return row;
@@ -112,13 +114,9 @@ export const parametersText = (row, names) =>
 /** The rows that failed, as [reason, rows], with the most frequent reason first. */
 export function failureGroups(rows) {
   const failed = rows.filter((row) => FAILED.includes(row.get("state")));
-  const groups = Map.groupBy(failed, causeOf);
+  const causes = causesOf(failed.map((row) => [row.get("reason") ?? row.get("state"), row.ownValues ?? new Map()]));
+  const groups = Map.groupBy(failed, ({ ownExitCode: code }, place) => causes[place] + (code ? ` (exit code ${code})` : ""));
   return [...groups].sort((one, other) => other[1].length - one[1].length);
-}
-
-function causeOf(row) {
-  const reason = row.get("reason") ?? row.get("state");
-  return row.ownExitCode ? `${reason} (exit code ${row.ownExitCode})` : reason;
 }
 
 /** Which of the rows have failed, for example "all 4 with lr=0.1". `names` are the columns of the parameters. */

@@ -3,7 +3,7 @@
 import { html } from "../lib/lit.js";
 import { changed } from "../api.js";
 import {
-  FAILED, PENDING, countOf, doneOf, notify, number, saveFile, short, shortId, stateOf, warning,
+  FAILED, PENDING, doneOf, notify, number, saveFile, short, shortId, stateOf, warning,
 } from "../parts.js";
 import { leftText, stateBar } from "../sweeps.js";
 import { cells } from "./cells.js";
@@ -59,7 +59,7 @@ function widthOf(selector) {
 
 function view(task) {
   if (results?.id !== task.id) return "";
-  const count = countOf(task);
+  const { count } = task;
   const sortText = query.get("sort");
   const sort = sortText === null ? null : [sortText.replace(/^-/, ""), sortText.startsWith("-")];
   const onSort = ([column, isDescending]) => choose({ sort: (isDescending ? "-" : "") + column });
@@ -85,12 +85,11 @@ async function download(task, sort) {
 function progress(task, count) {
   const note = task.retried_as || task.retry_of ? ", with retries" : "";
   const ended = doneOf(count);
-  const left_s = results.secondsLeft(count);
+  const left_s = task.time_left;
   const amounts = { ...count, queued: count.queued + (count.to_come ?? 0) };
   const listed = Object.entries(LISTED).filter(([kind]) => amounts[kind]).map(([kind, states]) => {
     const text = stateOf(kind, `${number(amounts[kind])} ${kind}`);
-    // A list has the tasks of only one run of the sweep, so it would not agree with a count that includes retries.
-    return note ? text : html`<a href="#/tasks?in=${task.id}&state=${states}">${text}</a>`;
+    return html`<a href="#/tasks?in=${task.id}&state=${states}">${text}</a>`;
   });
   return html`<div class="tools"><span><b>${number(ended)} of ${number(count.total)}</b> ended${note}</span>
       ${listed} ${left_s ? html`<b class="right">${leftText(left_s)}</b>` : ""}</div>
@@ -113,7 +112,7 @@ function failures() {
   return html`<h2>Failures</h2><ul class="reasons">${named.map(({ reason, first, which }) => html`
       <li><b>${short(which, 120)}</b> failed:
         <a class="bad" href=${entryAddress(first)}>${short(reason, 120)}</a></li>`)}
-    ${rest ? html`<li>${number(rest)} more failed for other reasons</li>` : ""}</ul>`;
+    ${rest ? html`<li>${number(rest)} more failed with other messages</li>` : ""}</ul>`;
 }
 
 /** The row that each cell shows. A cell stands for `each` entries. */

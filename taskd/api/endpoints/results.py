@@ -1,0 +1,92 @@
+"""The results of the tasks of a sweep."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Collection, Iterator
+from itertools import chain, islice, pairwise
+
+from taskd.api.bodies import LINES, encode_lines
+from taskd.api.parameters import Flag, Words
+from taskd.api.selection import ROWS_AT_ONCE, find_entries, find_row, find_states
+from taskd.api.service import ApiRequest, ApiResponse, Caller, Service
+from taskd.api.submit.arrays import read_range
+from taskd.api.sweeps import Sweeps, state_without_row
+from taskd.api.task_views import parameters_by_number, result_of_row
+from taskd.core.tasks.arrays import NUMBER_MAX, is_array, number_of
+from taskd.core.tasks.sweeps import Sweep
+from taskd.errors import InvalidRequest, NotFound
+from taskd.protocol.messages import id_text
+from taskd.schema.tasks import TaskResult
+
+SELECTED_RANGES_MAX = 100
+
+NUMBERS = Words("numbers", f"Only these entries: up to {SELECTED_RANGES_MAX} numbers or ranges, such as 1-50,72")
+WITH_ARRAY = Flag("with_array", "Begin with a line for the array itself")
+PREFER = Words("prefer", "Of the entries with one number, the newest in these states, such as `succeeded`, if any")
+
+
+async def results(request: ApiRequest, service: Service) -> ApiResponse:
+    """The result of each current entry of a sweep, or of the named entries, in the order of their numbers.
+
+    For any other task, its result. This request does not wait: the state shows whether an entry has ended.
+    """
+    ranges = _selected_ranges(request)
+    first = []
+    if chosen := await find_entries(request.argument, request, service, "id"):
+        sweep, named = chosen
+        numbers: Iterator[int] = (it for it in named if any(low <= it <= high for low, high in ranges))
+    else:
+        row = await find_row(request, service)
+        if not is_array(row.id):
+            if NUMBERS.read(request.query):
+                raise InvalidRequest("this task is not an array, so it has no entries to select", field=NUMBERS.name)
+            return ApiResponse(content_type=LINES, body=encode_lines([result_of_row(row, service, request.caller)]))
+        sweeps = Sweeps(service)
+        sweep = await sweeps.of(row.id)
+        if not sweep.has_all_arrays:
+            rest = f"{id_text(row.id)[-8:]}.0-{NUMBER_MAX}"
+            raise NotFound(f"a part of this sweep was deleted, or is on a scheduler that is away. The rest is {rest}")
+        numbers = chain.from_iterable(sweep.numbers(*bounds) for bounds in ranges)
+        if WITH_ARRAY.read(request.query):
+            first = [result_of_row(await sweeps.whole(row), service, request.caller)]
+    entries = _entries(sweep, numbers, find_states(PREFER.read(request.query), PREFER.name), service)
+    return ApiResponse(content_type=LINES, stream=_lines(first, sweep, entries, service, request.caller))
+
+
+def _selected_ranges(request: ApiRequest) -> list[tuple[int, int]]:
+    ranges = sorted(read_range(text, NUMBERS.name) for text in NUMBERS.read(request.query))
+    if len(ranges) > SELECTED_RANGES_MAX or any(last >= first for (_, last), (first, _) in pairwise(ranges)):
+        raise InvalidRequest(f"give at most {SELECTED_RANGES_MAX} ranges that do not overlap", field=NUMBERS.name)
+    return ranges or [(0, NUMBER_MAX)]
+
+
+async def _entries(
+    sweep: Sweep, numbers: Iterator[int], preferred: Collection[int], service: Service
+) -> AsyncIterator[list[bytes]]:
+    """The ids for these numbers, in pages."""
+    while page := {number: sweep.current_entry(number) for number in islice(numbers, ROWS_AT_ONCE)}:
+        retried = [number for number in page if sweep.part_with(number) is not sweep.first] if preferred else []
+        if candidates := [entry for number in retried for entry in reversed(sweep.history(number))]:
+            states = await service.tasks.states(candidates)
+            page.update((number_of(entry), entry) for entry in candidates if states.get(entry) in preferred)
+        yield list(page.values())
+        await asyncio.sleep(0)
+
+
+async def _lines(
+    first: list[TaskResult], sweep: Sweep, pages: AsyncIterator[list[bytes]], service: Service, caller: Caller
+) -> AsyncIterator[bytes]:
+    parameters_of = parameters_by_number(sweep)
+
+    def without_row(entry: bytes) -> TaskResult:
+        number = number_of(entry)
+        part = sweep.part_with(number)
+        state = state_without_row(part).word
+        return TaskResult(id_text(entry), state, index=number, array=id_text(part.id), parameters=parameters_of(number))
+
+    if first:
+        yield encode_lines(first)
+    async for entries in pages:
+        found = {row.id: result_of_row(row, service, caller) for row in await service.tasks.rows(entries)}
+        yield encode_lines([found.get(entry) or without_row(entry) for entry in entries])

@@ -1,0 +1,64 @@
+"""Waits for tasks, of which some may be sweeps. A retry can prolong a sweep during the wait."""
+
+from __future__ import annotations
+
+import asyncio
+
+from taskd.api.service import Service, Watch
+from taskd.api.sweeps import Sweeps
+from taskd.api.task_views import change_of
+from taskd.api.unwritten_entries import watch_entries
+from taskd.core.effects import Change
+from taskd.core.tasks.arrays import is_array
+
+
+async def watch_all(ids: list[bytes], service: Service) -> Watch:
+    """Watch for the end of these tasks. An array is reported under its own id, when its sweep has ended."""
+    watch = await watch_entries(ids, service)
+    return _SweepWatch(watch, ids, service) if any(map(is_array, ids)) else watch
+
+
+class _SweepWatch:
+    def __init__(self, watch: Watch, ids: list[bytes], service: Service) -> None:
+        self._watch = watch
+        self._service = service
+        self._wanted = {task_id: [task_id] for task_id in ids}  # by the id that is watched in their place
+
+    async def next(self, timeout_s: float) -> list[Change]:
+        clock = asyncio.get_running_loop().time
+        end_s = clock() + timeout_s
+        ended: list[Change] = []
+        while changes := await self._watch.next(0 if ended else max(0.0, end_s - clock())):
+            postponed: dict[bytes, bytes] = {}
+            sweeps = Sweeps(self._service)
+            for change in changes:
+                wanted = self._wanted.pop(change.id, [])
+                if is_array(change.id):
+                    ended += await self._ended_sweeps(wanted, sweeps, postponed)
+                elif wanted:
+                    ended.append(change)
+            if not postponed:
+                break
+            for array_id, unfinished in postponed.items():
+                self._wanted.setdefault(unfinished, []).append(array_id)
+            self._watch.close()
+            self._watch = await watch_entries(list(self._wanted), self._service)
+        return ended
+
+    async def _ended_sweeps(self, arrays: list[bytes], sweeps: Sweeps, postponed: dict[bytes, bytes]) -> list[Change]:
+        """The ends of the sweeps of these arrays. Each other array gets an unfinished array in `postponed`."""
+        ended = []
+        for array_id in arrays:
+            sweep = await sweeps.of(array_id)
+            if sweep.unfinished:
+                postponed[array_id] = sweep.unfinished[0].id
+            else:
+                ended += [change_of(await sweeps.whole(part.row)) for part in sweep.parts if part.id == array_id]
+        return ended
+
+    @property
+    def open(self) -> int:
+        return self._watch.open
+
+    def close(self) -> None:
+        self._watch.close()

@@ -1,0 +1,214 @@
+"""Sweeps as users see them: one state, one count, and one row in a list.
+
+Every request that meets an array asks here. core/tasks/sweeps.py says what a sweep is.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
+from contextlib import suppress
+from itertools import islice
+
+from msgspec.structs import replace
+
+from taskd.api.service import Service
+from taskd.core.tasks.arrays import count_of, entry_id, is_array, is_entry, number_of
+from taskd.core.tasks.spec import CANCELLED, QUEUED, SUCCEEDED, TaskState, decode_record, encode
+from taskd.core.tasks.sweeps import Sweep, SweepPart, linked_arrays
+from taskd.errors import NotFound
+from taskd.protocol.messages import TaskRow, id_text
+from taskd.store.base import Query
+
+STATES_AT_ONCE = 1000
+LARGE_ENTRIES = 10_000  # Counting this many takes about 50 ms.
+MANY_RANGES = 2000  # Indexing this many takes about 5 ms.
+LARGE_COUNT_S = 600.0  # For so long, requests share the count of a large array's ended entries.
+ENDED = ("succeeded", "failed", "cancelled")
+COUNTED = ("to_come", "queued", "running", *ENDED)
+
+
+class Sweeps:
+    """Finds and caches the sweeps that one request needs. Methods raise NotFound for a sweep that is being purged."""
+
+    def __init__(self, service: Service) -> None:
+        self._service = service
+        self._known: dict[bytes, Sweep] = {}  # by the id of each array
+        self._counts: dict[SweepPart, Counter[str]] = {}
+
+    async def of(self, array_id: bytes) -> Sweep:
+        """The sweep of an array."""
+        if array_id not in self._known:
+            rows: dict[bytes, TaskRow] = {}
+            wanted = [array_id]
+            while wanted:
+                found = await self._service.tasks.rows(wanted)
+                rows.update((row.id, row) for row in found)
+                wanted = [linked for row in found for linked in linked_arrays(row) if linked not in rows]
+            if array_id not in rows:
+                raise NotFound(f"there is no task {id_text(array_id)}")
+            sweep = Sweep(array_id, rows)
+            if await self._is_being_purged(sweep):
+                raise _purged(sweep.id)
+            self._known[array_id] = sweep
+            self._known |= {part.id: sweep for part in sweep.parts[sweep.parts.index(sweep.root) :]}
+            if len(sweep.parts) > 1 and sweep.range_count > MANY_RANGES:
+                await asyncio.to_thread(lambda: sweep.current)
+        return self._known[array_id]
+
+    async def of_row(self, row: TaskRow) -> Sweep:
+        """The sweep of an array or of an entry."""
+        return await self.of(row.id if is_array(row.id) else linked_arrays(row)[0])
+
+    async def current(self, row: TaskRow) -> bytes:
+        """The id of the newest retry of any task, or its own id."""
+        if is_array(row.id):
+            return (await self.of(row.id)).newest.id
+        if is_entry(row.id):
+            with suppress(NotFound):  # After an interrupted merge, entries can exist without their array.
+                return (await self.of_row(row)).current_entry(number_of(row.id))
+        while row.retried_as and (later := await self._service.tasks.rows([row.retried_as])):
+            (row,) = later
+        return row.id
+
+    async def states(self, sweep: Sweep, numbers: Iterable[int]) -> AsyncIterator[tuple[int, int]]:
+        """Each of these numbers, with the state of its current entry."""
+        left = iter(numbers)
+        while entries := {number: sweep.current_entry(number) for number in islice(left, STATES_AT_ONCE)}:
+            states = await self._service.tasks.states(list(entries.values()))
+            for number, entry in entries.items():
+                yield number, states[entry] if entry in states else state_without_row(sweep.part_with(number))
+
+    async def count(self, sweep: Sweep) -> dict[str, int]:
+        """The current entries by state, for `TaskView.count`."""
+        count = Counter[str]()
+        for part in sweep.current:
+            if part not in self._counts:
+                self._counts[part] = await self._count_current(sweep, part)
+            count.update(self._counts[part])
+        return {"total": count.total()} | {word: count[word] for word in COUNTED}
+
+    async def whole(self, row: TaskRow) -> TaskRow:
+        """The row of an array, with the state, the end and the reason of its sweep. Other rows stay as they are."""
+        if not is_array(row.id):
+            return row
+        sweep = await self.of(row.id)
+        deciding = await self._deciding_part(sweep)
+        if len(sweep.parts) == 1:
+            return deciding.row
+        record = decode_record(deciding.row.record)
+        is_telling = record.reason_code == "administrator" or (record.reason_code and deciding is sweep.newest)
+        if deciding.has_ended and not is_telling:
+            count = await self.count(sweep)
+            record.reason = ", ".join(f"{count[word]} {word}" for word in ENDED if count[word])
+            record.reason_code = ""
+        last = max((part.row for part in sweep.parts), key=lambda row: row.changed_s)
+        finished_s = 0.0 if sweep.unfinished else max(part.row.finished_s for part in sweep.parts)
+        row = replace(row, state=deciding.row.state, changed_s=last.changed_s, finished_s=finished_s)
+        return replace(row, record=encode(record)).at(last.commit_id)
+
+    async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
+        """Like `TaskService.scan`, with one array for each sweep, and only its current entries.
+
+        That array has the state of its sweep, so filters by state need nothing more. `query.array` names a sweep.
+        """
+        rest = None
+        if query.array:
+            arrays = sorted(part.id for part in (await self.of(query.array)).current)
+            arrays = [array for array in arrays if not query.before or entry_id(array, 0) < query.before]
+            if not arrays:
+                return [], None
+            query = replace(query, array=arrays.pop())
+            rest = entry_id(query.array, 0) if arrays else None
+        elif len(self._known) > query.limit:
+            self._known = {array: sweep for array, sweep in self._known.items() if len(sweep.parts) > 1}
+        rows, before = await self._service.tasks.scan(query)
+        return [row for row in rows if await self._is_listed(row)], before or rest
+
+    async def _is_listed(self, row: TaskRow) -> bool:
+        if is_entry(row.id):
+            return await self.current(row) == row.id
+        try:
+            if not is_array(row.id):
+                return True
+            sweep = await self.of(row.id)
+            return row.id == (await self._deciding_part(sweep)).id
+        except NotFound:
+            return False
+
+    async def _deciding_part(self, sweep: Sweep) -> SweepPart:
+        if sweep.unfinished or len(sweep.parts) == 1:
+            return sweep.deciding_part(())
+        await self.count(sweep)
+        return sweep.deciding_part([part for part in sweep.current if self._counts[part].keys() != {"succeeded"}])
+
+    async def _count_current(self, sweep: Sweep, part: SweepPart) -> Counter[str]:
+        """The store counts a whole array quickly. So either its current entries are looked up, or the others."""
+        total = count_of(part.array)
+        current = sum(map(len, sweep.current[part]))
+
+        async def of_ended(which: str, count: Callable[[], Coroutine[None, None, Counter[str]]]) -> Counter[str]:
+            if total <= LARGE_ENTRIES:
+                return await count()
+            return await self._service.time_slicer.shared((part.id, current, which), LARGE_COUNT_S, count)
+
+        if part.row.state == SUCCEEDED:
+            return Counter(succeeded=current)
+        if part.has_ended and 2 * current <= total:
+            return await of_ended("current", lambda: self._count_ended(sweep.current_entries(part)))
+        retried = await of_ended("retried", lambda: self._count_ended(sweep.retried_entries(part)))
+        whole = of_ended("all", lambda: self._count_array(part)) if part.has_ended else self._count_array(part)
+        return await whole - retried
+
+    async def _count_array(self, part: SweepPart) -> Counter[str]:
+        counts = await self._service.tasks.count(part.row)
+        count = Counter({word: counts[word] for word in COUNTED})
+        if part.has_ended:
+            count["cancelled"] += count.pop("to_come")
+        return count
+
+    async def _count_ended(self, entries: Iterator[bytes]) -> Counter[str]:
+        count = Counter[str]()
+        while page := list(islice(entries, STATES_AT_ONCE)):
+            states = await self._service.tasks.states(page)
+            count.update(_COUNTED_AS[states.get(entry, CANCELLED)] for entry in page)
+        return count
+
+    async def _is_being_purged(self, sweep: Sweep) -> bool:
+        """A purge takes several steps. For users, the sweep is gone after the first."""
+        age_max_s = self._service.cluster.finished_age_max_s()
+        before_s = self._service.node.now_s() - age_max_s
+        if not (age_max_s and all(0 < part.row.finished_s < before_s for part in sweep.parts)):
+            return False
+        firsts = [part.first_entry for part in sweep.parts if _has_had_entries(part)]
+        return not sweep.has_all_arrays or len(await self._service.tasks.states(firsts)) < len(firsts)
+
+
+def state_without_row(part: SweepPart) -> TaskState:
+    """The state of an entry that has no row. Raises NotFound if it was purged."""
+    if part.has_ended and not part.was_cancelled:
+        raise _purged(part.id)
+    return CANCELLED if part.has_ended else QUEUED
+
+
+def _has_had_entries(part: SweepPart) -> bool:
+    """A cancelled array may have waited until then: for other tasks, or as a retry for its turn under `at_once`."""
+    record = decode_record(part.row.record)
+    has_opened = bool(record.reason) and record.reason_code != "dependency"  # Its reason then has its counts.
+    return not part.was_cancelled or (has_opened and not (part.spec.retry_of and part.array.at_once))
+
+
+def _purged(array_id: bytes) -> NotFound:
+    return NotFound(f"the sweep {id_text(array_id)} is older than finished_age_max, and is being deleted")
+
+
+def _counted_as(state: TaskState) -> str:
+    if state.word in COUNTED:
+        return state.word
+    if state.is_final:
+        return "failed"
+    return "running" if state is TaskState.CANCELLING else "queued"
+
+
+_COUNTED_AS = {int(state): _counted_as(state) for state in TaskState}

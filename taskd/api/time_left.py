@@ -1,0 +1,61 @@
+"""Estimates how long a sweep will still run, if its successes support an estimate. Failures are often fast."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from statistics import fmean
+
+from msgspec.structs import replace
+
+from taskd.api.service import Service
+from taskd.api.sweeps import Sweeps
+from taskd.core.tasks.spec import RUNNING, SUCCEEDED, Attempt, decode_record
+from taskd.core.tasks.sweeps import Sweep
+from taskd.store.base import Query
+
+SUCCESSES_MIN = 5
+SAMPLE_MAX = 50
+SHORT_S = 5.0  # For shorter tasks, the time between two tasks matters, so their rate is measured.
+OVERDUE_FACTOR = 1.5  # A task that has run so much longer than any success shows that the successes are not typical.
+
+
+async def time_left_s(sweep: Sweep, sweeps: Sweeps, service: Service) -> float | None:
+    """See `estimate_s`."""
+    count = await sweeps.count(sweep)
+    if not count["running"] or count["succeeded"] < max(SUCCESSES_MIN, count["running"]):
+        return None
+
+    async def sample(state: int) -> list[Attempt]:
+        query = Query(states=(state,), array=sweep.newest.id, limit=SAMPLE_MAX)
+        attempts: list[Attempt] = []
+        before: bytes | None = b""
+        while before is not None and len(attempts) < SAMPLE_MAX:
+            rows, before = await sweeps.scan(replace(query, before=before))
+            attempts += [last for row in rows for last in decode_record(row.record).attempts[-1:] if last.started_s]
+        return attempts
+
+    successes = [(attempt.started_s, attempt.ended_s) for attempt in await sample(SUCCEEDED)]
+    starts = [attempt.started_s for attempt in await sample(RUNNING)]
+    return estimate_s(count, successes, starts, service.node.now_s())
+
+
+def estimate_s(
+    count: Mapping[str, int], successes: Sequence[tuple[float, float]], starts: Sequence[float], now_s: float
+) -> float | None:
+    """The seconds until a sweep with this `count` ends; None if that cannot be known.
+
+    `successes` has the start and the end of its latest successes, and `starts` the starts of running tasks, all in UTC.
+    """
+    durations = [end_s - start_s for start_s, end_s in successes]
+    if len(durations) < SUCCESSES_MIN or not starts or now_s - min(starts) > OVERDUE_FACTOR * max(1.0, *durations):
+        return None
+    mean_s = fmean(durations)
+    waiting = count["queued"] + count["to_come"]
+    if mean_s < SHORT_S:
+        span_s = max(end_s for _, end_s in successes) - min(start_s for start_s, _ in successes)
+        return round((waiting + count["running"]) * span_s / len(successes)) or None
+    rests = sorted(max(0.0, start_s + mean_s - now_s) for start_s in starts)
+    if not waiting:
+        return round(rests[-1]) or None
+    rounds, place = divmod(waiting - 1, count["running"])  # The slots take the waiting tasks in turn.
+    return round(rests[place * len(rests) // count["running"]] + (rounds + 1) * mean_s)

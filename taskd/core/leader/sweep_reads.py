@@ -1,0 +1,64 @@
+"""Reads sweeps from the disk, for the leader's decisions about dependencies and purges."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import islice
+
+from taskd.core.context import LeaderContext
+from taskd.core.effects import ReadStates
+from taskd.core.events import StatesRead
+from taskd.core.tasks.arrays import is_array
+from taskd.core.tasks.spec import SUCCEEDED
+from taskd.core.tasks.sweeps import Sweep, SweepPart, linked_arrays
+from taskd.protocol.messages import TaskRow
+
+STATES_AT_ONCE = 2000
+
+
+def read_arrays(
+    context: LeaderContext, ids: list[bytes], then: Callable[[dict[bytes, TaskRow], float], None], now: float
+) -> None:
+    """Call `then` with the current rows of all arrays in the sweeps of these arrays or entries."""
+    known = dict.fromkeys(ids)
+
+    def read(wanted: list[bytes], now: float) -> None:
+        def found(rows: dict[bytes, TaskRow], now: float) -> None:
+            new = {array: None for row in rows.values() for array in linked_arrays(row) if array not in known}
+            known.update(new)
+            if len(wanted) < len(known):
+                read(list(new or known), now)  # Only the rows of the last read are known to be current.
+            else:
+                then({task_id: row for task_id, row in rows.items() if is_array(task_id)}, now)
+
+        context.read_rows(wanted, found, now)
+
+    read(list(known), now)
+
+
+def read_end(context: LeaderContext, sweep: Sweep, then: Callable[[int | None, float], None]) -> None:
+    """Call `then` with the state of a sweep whose arrays have ended, or with None if some of its rows are missing."""
+    entries = _entries_to_check(sweep)
+
+    def read(page: dict[bytes, SweepPart]) -> None:
+        def found(event: StatesRead, now: float) -> None:
+            unsuccessful = [
+                part for entry, part in page.items() if SUCCEEDED not in (part.row.state, event.states.get(entry))
+            ]
+            if any(entry not in event.states and not part.was_cancelled for entry, part in page.items()):
+                then(None, now)
+            elif not unsuccessful and (next_page := dict(islice(entries, STATES_AT_ONCE))):
+                read(next_page)
+            else:
+                then(sweep.deciding_part(unsuccessful).row.state, now)
+
+        context.read(lambda call: ReadStates(call, list(page)), found)
+
+    read(dict(islice(entries, STATES_AT_ONCE)))
+
+
+def _entries_to_check(sweep: Sweep) -> Iterator[tuple[bytes, SweepPart]]:
+    """If an array has succeeded, one entry is enough to show that its purge has not begun."""
+    for part in sweep.current:
+        count = 1 if part.row.state == SUCCEEDED else None
+        yield from ((entry, part) for entry in islice(sweep.current_entries(part), count))

@@ -1,0 +1,143 @@
+"""A sweep is its first array with all retries of it. Each of its numbers has one current entry: that of the newest
+array with this number. See docs/decisions/0115-a-sweep-is-one-thing.md.
+
+The leader and the API read the rows, each in its own way. Only this module says what they mean.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property
+from itertools import chain, pairwise
+
+from taskd.core.tasks.arrays import NUMBER_MAX, entry_id, has_number, is_array
+from taskd.core.tasks.spec import CANCELLED, OPEN, SUCCEEDED, decode_record, decode_spec
+from taskd.protocol.messages import TaskRow
+
+
+def linked_arrays(row: TaskRow) -> list[bytes]:
+    """The arrays that an entry or an array names. Following these ids leads to all arrays of its sweep."""
+    spec = decode_spec(row.spec)
+    ids = (spec.retry_of, row.retried_as) if spec.entry is None else (spec.entry.array,)
+    return [task_id for task_id in ids if task_id and is_array(task_id)]
+
+
+def running_text(running: int, waiting: int) -> str:
+    """How far a sweep is, for `taskd explain`."""
+    return f"{running:,} of its tasks are running, {waiting:,} are waiting"
+
+
+class SweepPart:
+    """One array of a sweep."""
+
+    def __init__(self, row: TaskRow) -> None:
+        self.row = row
+        self.id = row.id
+        self.spec = decode_spec(row.spec)
+        assert self.spec.array is not None
+        self.array = self.spec.array
+
+    @property
+    def has_ended(self) -> bool:
+        return self.row.state >= SUCCEEDED
+
+    @property
+    def was_cancelled(self) -> bool:
+        """Whether some entries may never get a row. An array that ends in any other way has written all."""
+        return self.row.state == CANCELLED or decode_record(self.row.record).cancel_wanted
+
+    @property
+    def first_entry(self) -> bytes:
+        """The entry that is written first, and purged first."""
+        return entry_id(self.id, self.array.numbers[0][0])
+
+
+class Sweep:
+    """The sweep of the array `array_id`. `rows` has its row, and all that `linked_arrays` leads to."""
+
+    def __init__(self, array_id: bytes, rows: Mapping[bytes, TaskRow]) -> None:
+        self.parts = _parts_of(array_id, rows)  # oldest first
+        self.first = self.parts[0]
+        self.newest = self.parts[-1]
+        # If two leaders have retried one array, the retry that it does not name needs an id of its own.
+        forks = [part for older, part in pairwise(self.parts) if older.row.retried_as != part.id]
+        self.root = forks[-1] if forks else self.first
+        self.id = self.root.id
+        self.range_count = sum(len(part.array.numbers) for part in self.parts)
+        self.has_all_arrays = not (self.first.spec.retry_of or self.newest.row.retried_as)
+        self.unfinished = [part for part in self.parts if not part.has_ended]
+
+    @cached_property
+    def current(self) -> dict[SweepPart, list[range]]:
+        """The numbers of the current entries, for each array that has any. The time grows with `range_count`."""
+        current: dict[SweepPart, list[range]] = {}
+        for numbers, part in self._ranges(0, NUMBER_MAX):
+            current.setdefault(part, []).append(numbers)
+        return current
+
+    def current_entries(self, part: SweepPart) -> Iterator[bytes]:
+        return (entry_id(part.id, number) for number in chain.from_iterable(self.current[part]))
+
+    def numbers(self, first: int = 0, last: int = NUMBER_MAX) -> Iterator[int]:
+        """The numbers of the sweep within these bounds, in order."""
+        return chain.from_iterable(numbers for numbers, _ in self._ranges(first, last))
+
+    def part_with(self, number: int) -> SweepPart:
+        """The array with the current entry for one of the sweep's numbers."""
+        starts, holders = self._index
+        part = holders[bisect_right(starts, number) - 1]
+        assert part is not None, number
+        return part
+
+    def current_entry(self, number: int) -> bytes:
+        return entry_id(self.part_with(number).id, number)
+
+    def history(self, number: int) -> list[bytes]:
+        """All entries with this number, newest first."""
+        return [entry_id(part.id, number) for part in reversed(self.parts) if has_number(part.array, number)]
+
+    def retried_entries(self, part: SweepPart) -> Iterator[bytes]:
+        """The entries of an array that are not current."""
+        for first, last in part.array.numbers:
+            for numbers, holder in self._ranges(first, last):
+                if holder is not part:
+                    yield from (entry_id(part.id, number) for number in numbers)
+
+    def deciding_part(self, unsuccessful: Sequence[SweepPart]) -> SweepPart:
+        """The array whose state is that of the sweep, given those with a current entry that has not succeeded."""
+        if self.unfinished:
+            return max(self.unfinished, key=lambda part: (part.row.state == OPEN, not part.was_cancelled))
+        return max(unsuccessful, key=lambda part: part.row.finished_s, default=self.newest)
+
+    @cached_property
+    def _index(self) -> tuple[list[int], list[SweepPart | None]]:
+        """Ascending numbers, and for each the array that has the current entries from there to the next one."""
+        starts = [0, NUMBER_MAX + 1]
+        holders: list[SweepPart | None] = [None, None]
+        for part in self.parts:
+            for first, last in part.array.numbers:
+                low = bisect_left(starts, first)
+                high = bisect_right(starts, last + 1)
+                holders[low:high] = [part, holders[high - 1]]
+                starts[low:high] = [first, last + 1]
+        return starts, holders
+
+    def _ranges(self, first: int, last: int) -> Iterator[tuple[range, SweepPart]]:
+        starts, holders = self._index
+        for place in range(bisect_right(starts, first) - 1, bisect_right(starts, last)):
+            if (part := holders[place]) is not None:
+                yield range(max(first, starts[place]), min(last + 1, starts[place + 1])), part
+
+
+def _parts_of(array_id: bytes, rows: Mapping[bytes, TaskRow]) -> list[SweepPart]:
+    """Go forward to the newest retry, and from there back to the first array. Damaged rows could form a circle."""
+    passed = {array_id}
+    while (later := rows[array_id].retried_as) in rows and later not in passed:
+        passed.add(later)
+        array_id = later
+    parts: dict[bytes, SweepPart] = {}
+    while array_id in rows and array_id not in parts:
+        parts[array_id] = SweepPart(rows[array_id])
+        array_id = parts[array_id].spec.retry_of
+    return list(reversed(parts.values()))

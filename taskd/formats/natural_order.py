@@ -1,0 +1,12 @@
+"""Sorts names as people count: m2 before m10."""
+
+from __future__ import annotations
+
+import re
+
+_DIGITS_MAX = 20
+
+
+def natural_key(name: str) -> tuple[str, str]:
+    """A key for `sorted`."""
+    return re.sub(r"[0-9]+", lambda digits: digits[0].zfill(_DIGITS_MAX), name), name

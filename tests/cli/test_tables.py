@@ -1,0 +1,26 @@
+"""Tables on a terminal of 80 columns."""
+
+from __future__ import annotations
+
+import sys
+
+import click
+import pytest
+
+from taskd.cli.output import cells, print_table, state_text
+
+
+@pytest.mark.parametrize("name", ["x" * 90 + "_v2", "学習" * 40 + "_v2"])
+def test_the_state_the_age_and_the_error_stay_whole(
+    name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    error = "exit 1: FileNotFoundError: [Errno 2] No such file or directory"
+    row = ["5b3f2a1c.170", state_text("succeeded"), name, "a-machine-with-a-long-name", "11m12s", error]
+    columns = ["ID", "STATE", "TASK", "MACHINE", "AGE", "NOTE"]
+    assert print_table(columns, [row], flexible=["TASK"], optional=["MACHINE"]) == ["MACHINE"]
+    _, *lines = click.unstyle(capsys.readouterr().out).splitlines()
+    assert max(map(cells, lines)) <= 80
+    assert lines[0].startswith("5b3f2a1c.170  succeeded  ")
+    assert " ".join(" ".join(lines).split()).endswith(f"_v2 11m12s {error}")

@@ -1,0 +1,40 @@
+"""What a retry of some tasks means for the rest of their sweep, and for what waits for it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from taskd.client import Client
+from tests.support.cluster import Cluster, eventually
+
+
+def test_each_task_keeps_the_options_of_its_own_last_run(shared: Cluster, tmp_path: Path) -> None:
+    with Client(shared.head.socket, timeout=300) as client:
+        sweep = client.array(["test", "-e", tmp_path / "mended"], each=range(3))
+        sweep.wait()
+        client.find(f"{sweep.id}.2").retry(timeout=100).wait()
+        (tmp_path / "mended").touch()
+        sweep.retry()
+        assert sweep.outcome().is_success
+        assert [client.handle(entry.id).info().timeout for entry in sweep.results()] == [300, 100, 300]
+
+
+def test_the_files_of_an_earlier_run_are_fetched_by_its_id(shared: Cluster, tmp_path: Path) -> None:
+    with Client(shared.head.socket, fetch=["out"]) as client:
+        first = client.find(client.array(["sh", "-c", "echo good >out"], each=[1]).id + ".1")
+        first.wait()
+        first.retry(constraints=["node=none"]).cancel()
+        assert [Path(path).read_text() for path in first.fetch(tmp_path)] == ["good\n"]
+
+
+def test_a_task_that_still_waits_also_waits_for_a_later_retry(shared: Cluster) -> None:
+    with Client(shared.head.socket) as client:
+        sweep = client.array(["true"], each=[1])
+        other = client.submit_command(["true"], delay="1h")
+        merge = client.submit_command(["true"], after=[sweep, other.ended])
+        eventually(lambda: sweep.done() and sweep.id[-8:] not in merge.explain().text)
+        retry = client.find(f"{sweep.id}.1").retry(constraints=["node=none"])
+        eventually(lambda: sweep.id[-8:] in merge.explain().text)
+        other.cancel()
+        retry.cancel()
+        assert merge.outcome().reason_code == "dependency"
