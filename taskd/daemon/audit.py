@@ -78,7 +78,7 @@ class AuditLog:
             query=query,
             did=response.did,
         )
-        if request.path != _SUBMISSION:
+        if request.path != _SUBMISSION and not request.path.startswith("/v1/executors/"):  # These are routine.
             asked = f"{entry.method} {entry.path}"
             if entry.status >= 400:
                 log("info", f"{entry.user} was refused {asked}", status=entry.status, source=entry.source)

@@ -381,6 +381,8 @@ async def _error(named: str, response: aiohttp.ClientResponse) -> ErrorInfo:
     if location := response.headers.get("Location"):
         # The body of a redirect repeats the location, and that often repeats the query of the request.
         return error_info("HttpStatus", f"{message}, to {public_url(location)}, which is not followed")
+    if response.status in _UNAVAILABLE and body.lstrip().lower().startswith((b"<html", b"<!doctype")):
+        return error_info("HttpStatus", message)  # The page of a proxy only repeats the status.
     try:
         excerpt = body[:EXCERPT_BYTES].decode(_charset(response), "replace").strip()
     except (UnicodeError, LookupError):

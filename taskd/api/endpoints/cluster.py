@@ -208,7 +208,8 @@ async def ready(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def reload(request: ApiRequest, service: Service) -> ApiResponse:
     """Reload this node, and answer when the new handlers take calls."""
-    return answer(await service.node.reload(), did="reloaded the daemon")
+    reloaded = await service.node.reload()
+    return answer(reloaded, did="asked for a reload, which had errors" if reloaded.errors else "reloaded the daemon")
 
 
 async def pause(request: ApiRequest, service: Service) -> ApiResponse:

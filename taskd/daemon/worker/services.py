@@ -29,6 +29,7 @@ CONNECT_S_MAX = 10.0
 ANSWER_WAIT_S = 1.0  # How long a start or a reload waits for a check. A slower check continues.
 FIRST_PAUSE_S = 2.0
 PAUSE_S_MAX = 30.0  # So a repaired service gets work again well within a minute.
+FAILED_CALL_S = 600.0  # An older failure says nothing about a service that has had no call since.
 
 
 class _Service:
@@ -137,7 +138,7 @@ class Services:
         self.problems = [
             _problem(type, service)
             for type, service in self._services.items()
-            if service.connect_error or service.call_error
+            if service.connect_error or (service.call_error and monotonic() < service.failed_at + FAILED_CALL_S)
         ]
         for problem in self.problems:
             if problem.subject not in reported:
