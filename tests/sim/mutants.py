@@ -533,6 +533,7 @@ def takes_purged_rows_back(patch: Patch) -> None:
 def passes_on_no_purge_that_it_had_nothing_of(patch: Patch) -> None:
     """A leader that is told of a purge of tasks which it never had does not have its standbys follow that."""
     patch.set(Outbox, "remember_purge", _nothing)
+    patch.set(Outbox, "repeat_purge", _nothing)
 
 
 @mutant

@@ -415,7 +415,7 @@ def forgets_rows_that_came_alone(world: World) -> None:
     wait_for_lead(world, s2)
 
 
-@scripted_case("8")
+@scripted_case("30")
 def compares_with_what_it_did_not_read(world: World) -> None:
     """A standby gives two cancelled tasks to a leader that has one of them in memory; while the other is read from the
     disk, the first leaves the memory, for a more urgent task has come."""

@@ -141,6 +141,10 @@ class Outbox:
     def purge(self, ids: list[bytes]) -> None:
         self._open.purged += ids
 
+    def repeat_purge(self, task_id: bytes) -> None:
+        """Tell the standbys again that a task is purged, unless this commit writes it anew."""
+        self._open.purged_again.append(task_id)
+
     def take(self, rows: Iterable[TaskRow]) -> None:
         """Write rows from another scheduler. The store skips a row unless it is newer than the stored row."""
         self._open.taken += rows
@@ -329,6 +333,9 @@ class Outbox:
         if self.lsn:
             self.lsn += 1
             batch.lsn = batch.version_vector[commit_id.term] = commit_id.lsn
+            if batch.purged_again:
+                taken = {row.id for row in batch.taken}
+                batch.purged += [id for id in batch.purged_again if id not in batch and id not in taken]
             if batch.purged:
                 batch.last_purge = commit_id
         changed = (*batch.inserted.values(), *batch.updated.values())
@@ -386,6 +393,7 @@ class _Batch:
         "lsn",
         "metadata",
         "purged",
+        "purged_again",
         "purges",
         "taken",
         "updated",
@@ -402,6 +410,7 @@ class _Batch:
         self.metadata: dict[MetadataKey, MetadataRow] = {}
         self.taken: list[TaskRow] = []
         self.purged: list[bytes] = []
+        self.purged_again: list[bytes] = []
         self.purges: list[Purge] = []
         self.version_vector: dict[Term, int] = {}
         self.last_purge: CommitId | None = None
@@ -417,6 +426,7 @@ class _Batch:
             or self.updated
             or self.taken
             or self.purged
+            or self.purged_again
             or self.purges
             or self.version_vector
             or self.greatest is not None

@@ -195,6 +195,8 @@ class Merger:
             accepted = decode_record(row.record).accepted
             if accepted is None or not self._outbox.version_vector.covers(accepted):
                 self._write(row, None, now)
+            elif not self._outbox.version_vector.covers(row.commit_id):
+                self._outbox.repeat_purge(row.id)  # A standby may have taken this change from the other leader.
         elif mine.commit_id == row.commit_id or self._outbox.version_vector.covers(row.commit_id):
             pass  # Our row already includes their change.
         elif self._reconciler is None and theirs.covers(mine.commit_id):
