@@ -11,10 +11,20 @@ from collections.abc import Mapping
 from typing import Literal, NamedTuple, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from taskd.api.service import ApiRequest, Service
 from taskd.core.tasks.arrays import is_array
-from taskd.core.tasks.spec import Attempt, LeftFiles, Outcome, TaskSpec, decode_record, decode_report, decode_spec
+from taskd.core.tasks.spec import (
+    Attempt,
+    LeftFiles,
+    Outcome,
+    TaskSpec,
+    decode_record,
+    decode_report,
+    decode_spec,
+    encode,
+)
 from taskd.errors import Conflict, DirectoryGone, Forbidden, NotFound, Unavailable, WorkerUnreachable
 from taskd.files.directory_query import DirectoryId, DirectoryState, FileQuery, StateQuery
 from taskd.protocol.messages import TaskRow, id_text
@@ -52,6 +62,20 @@ def why_forbidden(row: TaskRow, request: ApiRequest) -> str:
     if request.origin == "worker" and decode_spec(row.spec).origin != "worker":
         return "the task was submitted on a machine with a scheduler: use it from such a machine"
     return ""
+
+
+def why_output_forbidden(row: TaskRow, request: ApiRequest) -> str:
+    """What `taskd exec` prints is as private as the directory that it shows."""
+    why = why_forbidden(row, request)
+    return why if why and decode_spec(row.spec).exec_of is not None else ""
+
+
+def without_private_output(row: TaskRow, request: ApiRequest) -> TaskRow:
+    """The row without the reports of its attempts, if `why_output_forbidden` has a reason."""
+    if not why_output_forbidden(row, request):
+        return row
+    record = decode_record(row.record)
+    return replace(row, record=encode(replace(record, attempts=[replace(it, report=b"") for it in record.attempts])))
 
 
 def check_own_command(row: TaskRow, request: ApiRequest) -> None:

@@ -259,6 +259,9 @@ class ClusterService(Protocol):
     def limits(self) -> list[LimitView]:
         """All limits in use."""
 
+    def would_refuse(self, worker: int, spec: TaskSpec) -> bool:
+        """Whether a worker would not run this task now, because of its owner or its origin."""
+
     def finished_age_max_s(self) -> float:
         """How long finished tasks are kept; 0 means for ever."""
 

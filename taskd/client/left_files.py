@@ -94,8 +94,8 @@ def _how_to_fetch(api: Transport, result: Result, *, is_only_task: bool) -> str:
         listing = decode_listing(api.request(endpoints.directory(result.id), Deadline(ASKING_S_MAX)))
         name = listing.files[0].name
         command = f"taskd fetch {task} {shlex.quote(_as_argument(name))}"
-        if any(step.startswith(".") and step != ".." for step in name.split("/")):
-            command += f" --to task-{task}"  # The worker has chosen the name, and it could be `.bashrc`.
+        if any(step.startswith(".") for step in name.split("/")):
+            command += f" --to task-{task}"  # The worker has chosen the name, and it could be `.bashrc` or `..`.
         return f": {command}" if is_only_task and listing.count == 1 else f", the largest is {name}: {command}"
     return f": taskd fetch {task} PATTERN"
 

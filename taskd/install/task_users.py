@@ -36,13 +36,26 @@ def free_user(name: str) -> None:
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-    # These programs follow no links, and cope with any depth.
+    # These programs follow only the links that we name, and cope with any depth.
     places = filter(os.path.isdir, (*TEMPORARY, CACHE))
-    subprocess.run(["find", *places, "-xdev", "-uid", str(uid), "-delete"], check=False)  # noqa: S607
+    subprocess.run(["find", "-H", *places, "-xdev", "-uid", str(uid), "-delete"], check=False)  # noqa: S607
     if objects := _ipc_objects_of(uid):
         subprocess.run(["ipcrm", *objects], check=False)  # noqa: S607
     remove = ["rm", "-rf", "--one-file-system"]
-    kept = ["find", TASKS, "-ignore_readdir_race", "-maxdepth", "1", "-uid", str(uid), "-exec", *remove, "{}", "+"]
+    kept = [
+        "find",
+        "-H",
+        TASKS,
+        "-ignore_readdir_race",
+        "-maxdepth",
+        "1",
+        "-uid",
+        str(uid),
+        "-exec",
+        *remove,
+        "{}",
+        "+",
+    ]
     if os.path.isdir(TASKS) and subprocess.run(kept, check=False).returncode:
         raise Conflict(f"{name} stays out of use, because its directories in {TASKS} cannot be removed")
     if subprocess.run([*remove, leases.directory_of(name)], check=False).returncode:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import pwd
 
+from msgspec.structs import replace
+
 from taskd.supervisor.users import TaskIdentity
 from taskd.system.user_pool import FROM_WORKERS_MAX, NAMES, Lease, Leases
 
@@ -44,7 +46,7 @@ class OwnerUsers:
                 return self._lend(lease)
         except OSError as error:
             return f"no system user can be lent to its owner: {error}"
-        return self._identities[name]
+        return replace(self._identities[name], lent=(self.leases, lease))
 
     def _lend(self, lease: Lease) -> TaskIdentity | str:
         from_workers = sum(other.origin != "scheduler" for other in self.leases.all().values())
@@ -54,5 +56,5 @@ class OwnerUsers:
             if self.leases.is_free(name):
                 self.leases.lend(name, identity.uid, identity.gid, lease)
                 self._lent = {other: user for other, user in self._lent.items() if user != name} | {lease: name}
-                return identity
+                return replace(identity, lent=(self.leases, lease))
         return f"all {len(self._identities)} system users for tasks on this worker are lent: {ADVICE}"

@@ -1,7 +1,7 @@
 """The directories of commands, from their start until they are removed, which may be days after their end.
 
 A directory is made where it stays, so it survives whatever ends its command, a power cut included. The supervisor never
-looks into a kept directory: shims and helpers measure and empty it, as its user. See
+opens a file in one: shims and helpers read, measure and empty it, as its user. See
 docs/decisions/0113-a-directory-outlives-its-command.md.
 """
 
@@ -101,6 +101,12 @@ class PrivateDirectories:
             return
         os.mkdir(self._path_of(name), 0o700)
         os.chown(self._path_of(name), user.uid, user.gid)
+
+    def belongs_to(self, name: str, user: TaskIdentity) -> bool:
+        """False if the settings have changed since. Another user would follow the links in there with other rights."""
+        with contextlib.suppress(OSError):
+            return os.lstat(self._path_of(name)).st_uid == user.uid
+        return False
 
     def _is_as_new(self, name: str, user: TaskIdentity) -> bool:
         with contextlib.suppress(OSError), os.scandir(self._path_of(name)) as entries:

@@ -39,6 +39,7 @@ SILENT_S = 10.0
 BLOCKED = AttemptProgress(None, "does not hear from the process that looks after the task", "blocked")
 READER_SILENT_S = 120.0  # A shim that only reads a directory is killed after this time without progress.
 GONE = error_info(DIRECTORY_GONE, "the directory of the earlier task was removed")
+OF_OTHER_USER = error_info("OtherUser", "it belongs to the system user of an earlier setting of [worker] task_user")
 CROWDED_OUT = error_info(
     MACHINE_ERROR, "it failed while the disk was full, before the worker had removed the directories of earlier tasks"
 )
@@ -102,6 +103,9 @@ class SupervisedProcess:
             return
         if self.lacks_directory:
             self.refuse(GONE)
+            return
+        if self.start.reuses_directory and not self._private.belongs_to(self._directory, key.user):
+            self.refuse(OF_OTHER_USER)
             return
         start = self.start
         memory_bytes = start.limits.memory_bytes if start.limits is not None else None

@@ -6,6 +6,7 @@ first. The new process loses its capabilities with the switch, and `no_new_privs
 
 from __future__ import annotations
 
+import errno
 import grp
 import os
 import pwd
@@ -16,6 +17,7 @@ from msgspec import Struct
 
 from taskd.errors import ConfigError
 from taskd.system import linux
+from taskd.system.user_pool import Lease, Leases
 
 SUBMITTER_UID_MIN = 1000  # Smaller ids belong to services.
 _UMASK = 0o022
@@ -32,6 +34,7 @@ class TaskIdentity(Struct, frozen=True):
     groups: tuple[int, ...]
     home: str
     shell: str
+    lent: tuple[Leases, Lease] | None = None  # for a user of the pool
 
     @classmethod
     def named(cls, name: str) -> TaskIdentity:
@@ -72,6 +75,9 @@ class TaskIdentity(Struct, frozen=True):
         linux.prctl(linux.PR_SET_NO_NEW_PRIVS, 1)
         # After the switch, the kernel keeps the inheritable capabilities, and on request all others too.
         linux.drop_capabilities()
+        # `free_user` ends the lease, and then kills the user's processes. It cannot find one that is still root.
+        if self.lent is not None and self.lent[0].of(self.name) != self.lent[1]:
+            raise PermissionError(errno.EPERM, f"{self.name} has just been freed")
 
 
 def prepare() -> None:

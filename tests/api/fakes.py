@@ -575,6 +575,10 @@ class FakeService:
     def worker_sizes(self) -> dict[int, WorkerSize]:
         return {}
 
+    def would_refuse(self, worker: int, spec: TaskSpec) -> bool:
+        """The workers run commands as their submitters."""
+        return spec.origin == "worker"
+
     def finished_age_max_s(self) -> float:
         return 7 * 86_400.0
 

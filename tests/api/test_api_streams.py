@@ -8,8 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from taskd.api.service import Caller
-from taskd.core.tasks.spec import Outcome, Report, TaskState
-from tests.api.fakes import ALICE, BOB, ROOT, FakeService
+from taskd.core.tasks.spec import ExecTarget, Outcome, Report, TaskState, decode_spec, encode
+from tests.api.fakes import ALICE, BOB, ROOT, FakeService, raw_id
 
 
 @pytest.mark.parametrize(
@@ -43,6 +43,33 @@ async def test_only_the_owner_uses_a_kept_directory(service: FakeService, caller
         assert (await service.ask(*request, ALICE))[0] != 403
     _, answer = await service.ask("POST", "/v1/tasks/directories", {"ids": [task_id]}, caller)
     assert [directory["state"] for directory in answer["directories"]] == ["forbidden"]
+
+
+@pytest.mark.parametrize("caller", [BOB, ROOT, replace(ALICE, origin="worker")])
+async def test_only_the_owner_reads_what_exec_has_printed(service: FakeService, caller: Caller) -> None:
+    task_id = await service.add({"argv": ["cat", "file"]})
+    service.end(task_id, Report(0, stdout_tail=b"private", stdout_bytes=7))
+    row = service.stored[raw_id(task_id)]
+    service.stored[row.id] = replace(row, spec=encode(replace(decode_spec(row.spec), exec_of=ExecTarget(row.id, ""))))
+    for part in ("", "/attempts", "/output?stream=stdout"):
+        assert "private" in str(await service.ask("GET", f"/v1/tasks/{task_id}{part}"))
+        assert "private" not in str(await service.ask("GET", f"/v1/tasks/{task_id}{part}", None, caller))
+
+
+async def test_a_worker_reads_no_directory_for_an_origin_that_it_refuses_now(service: FakeService) -> None:
+    from_worker = replace(ALICE, origin="worker")
+    task_id = await service.add({"argv": ["false"]}, from_worker)
+    service.end(task_id, Report(1), Outcome.EXIT_NONZERO, TaskState.FAILED)
+    assert (await service.ask("GET", f"/v1/tasks/{task_id}/directory", None, from_worker))[0] == 403
+
+
+async def test_a_lower_origin_chooses_neither_files_nor_machine_of_a_retry(service: FakeService) -> None:
+    task_id = await service.add({"argv": ["false"]})
+    service.end(task_id)
+    files = [{"ids": [task_id], "send": ["a" * 64]}]
+    for change, status in (({"files": files}, 403), ({"constraints": ["node=b"]}, 403), ({}, 200)):
+        body = {"ids": [task_id], **change}
+        assert (await service.ask("POST", "/v1/tasks/retry", body, replace(ALICE, origin="worker")))[0] == status
 
 
 async def test_a_task_from_a_worker_may_be_entered_from_a_worker(service: FakeService) -> None:

@@ -12,7 +12,7 @@ from taskd.api.endpoints.output import ATTEMPT
 from taskd.api.selection import find_ids, find_row
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.core.tasks.spec import FilesSpec
-from taskd.errors import DirectoryGone, InvalidRequest, NotFound, TooLarge
+from taskd.errors import DirectoryGone, Forbidden, InvalidRequest, NotFound, TooLarge
 from taskd.files.directory_query import FileQuery, FoundFiles
 from taskd.files.patterns import expand_braces
 from taskd.protocol.messages import id_text
@@ -88,6 +88,10 @@ async def _find_files(
     if not places:
         raise DirectoryGone(f"attempt {number} of the task has not started" if number else "the task has not started")
     place = places[-1]
+    if service.cluster.would_refuse(
+        place.attempt.worker, place.spec
+    ):  # Reading gives the rights that a task would get.
+        raise Forbidden("the worker of the task no longer acts for this user and origin: ask its administrator")
     files = place.spec.files or FilesSpec()
     start = files.project.directory if files.project is not None else ""
     query = FileQuery(place.directory, start, tuple(files.data), patterns, stream)

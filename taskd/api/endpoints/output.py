@@ -17,6 +17,7 @@ from typing import Literal
 from msgspec import Struct
 
 from taskd.api.bodies import LINES, encode, error_line
+from taskd.api.directories import why_output_forbidden
 from taskd.api.parameters import Choice, Flag, WholeNumber
 from taskd.api.selection import find_row
 from taskd.api.service import ApiRequest, ApiResponse, Service
@@ -33,7 +34,7 @@ from taskd.core.tasks.spec import (
     decode_record,
     decode_report,
 )
-from taskd.errors import InvalidRequest, NotFound, Stopping, TaskdError, Unavailable
+from taskd.errors import Forbidden, InvalidRequest, NotFound, Stopping, TaskdError, Unavailable
 from taskd.protocol.messages import id_text
 from taskd.schema.tasks import OutputPart
 
@@ -76,6 +77,8 @@ async def output(request: ApiRequest, service: Service) -> ApiResponse:
         )
     row = await find_row(request, service)
     check_visible(row)
+    if why := why_output_forbidden(row, request):
+        raise Forbidden(why)
     record = decode_record(row.record)
     if number is not None and number not in {attempt.number for attempt in record.attempts}:
         had = max((attempt.number for attempt in record.attempts), default=0)

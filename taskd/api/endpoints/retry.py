@@ -36,7 +36,7 @@ from taskd.core.tasks.spec import (
     encode,
 )
 from taskd.core.tasks.sweeps import Sweep, SweepPart
-from taskd.errors import Conflict, TooLarge
+from taskd.errors import Conflict, Forbidden, TooLarge
 from taskd.formats.limits import IDS_MAX
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.tasks import RetriedTasks, RetryPlan, RetryRequest, Selection
@@ -226,6 +226,12 @@ class _Repeats:
 
     def _changed(self, old: bytes, spec: TaskSpec) -> TaskSpec:
         """A task with the files and the options of this request. Raises Forbidden, InvalidRequest."""
+        is_lower = self._origin == "worker" and spec.origin != "worker"
+        if is_lower and (old in self.replacements or self._wanted.constraints):
+            raise Forbidden(  # The retry's files and results take the place of the task's.
+                "the task was submitted on a machine with a scheduler, so its files and constraints can be changed "
+                "only there. Here: taskd retry --same-files, without --constraint"
+            )
         if has_sent_files(spec) and spec.owner == self._user:
             original = spec.array.sweep if spec.array is not None and spec.retry_of else spec.retry_of
             self.replaceable[id_text(old)] = id_text(original) if original else None

@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from taskd.api.bodies import LINES, answer, decode, encode, has_list, split_list
+from taskd.api.directories import without_private_output
 from taskd.api.endpoints.wait import lines, now_or_later, waited
 from taskd.api.ids import RequestIds
 from taskd.api.parameters import Flag, Span, TextLine, WholeNumber, Words
@@ -247,7 +248,7 @@ def _label(text: str) -> tuple[str, str]:
 
 async def show(request: ApiRequest, service: Service) -> ApiResponse:
     """One task with all its fields."""
-    row = await find_row(request, service)
+    row = without_private_output(await find_row(request, service), request)
     sweeps = Sweeps(service)
     detail = task_detail(await sweeps.whole(row), service, request.caller)
     if (current := await sweeps.current(row)) != row.id:
@@ -272,7 +273,7 @@ async def _with_sweep(detail: TaskDetail, row: TaskRow, sweeps: Sweeps, service:
 
 async def attempts(request: ApiRequest, service: Service) -> ApiResponse:
     """All attempts of a task."""
-    row = await find_row(request, service)
+    row = without_private_output(await find_row(request, service), request)
     return answer(Attempts(attempt_views(row.id, decode_record(row.record), service)))
 
 

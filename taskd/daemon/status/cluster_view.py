@@ -17,7 +17,8 @@ from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.replication.standby_tracker import StandbyView
 from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.slots import SLOT_PARTS
-from taskd.core.tasks.spec import TaskState
+from taskd.core.tasks.spec import TaskSpec, TaskState
+from taskd.core.tasks.worker_refusals import kinds_of
 from taskd.daemon.handler_registry import find_handler
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.machine_view import usage_view
@@ -316,6 +317,10 @@ class ClusterViews:
 
     def handler(self, type: str) -> tuple[HandlerDefaults, ParamsCheck | None]:
         return find_handler(type, self._scheduler.registry)
+
+    def would_refuse(self, worker: int, spec: TaskSpec) -> bool:
+        known = self._scheduler.registry.get(worker)
+        return known is not None and bool(known.refuses & kinds_of(spec.type, spec.owner, spec.origin))
 
     def finished_age_max_s(self) -> float:
         return self._scheduler.settings.finished_age_max_s
