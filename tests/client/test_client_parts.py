@@ -29,7 +29,7 @@ from taskd.client.request import (
     is_worth_repeating,
 )
 from taskd.client.result_stream import ResultReader
-from taskd.client.results import MapWindow
+from taskd.client.results import HELD_TASKS_MAX, MapWindow
 from taskd.client.submission import chunks, groups_of
 from taskd.system import mounts
 
@@ -210,3 +210,11 @@ def test_each_public_name_can_be_imported() -> None:
     for package in (taskd, taskd.client):
         for name in package.__all__:
             assert getattr(package, name)
+
+
+def test_a_map_submits_no_more_while_too_many_results_wait_for_the_first() -> None:
+    first, *others = ids = [str(number) for number in range(HELD_TASKS_MAX + 1)]
+    window = MapWindow(iter([Chunk(ids, None)]), is_ordered=True)
+    window.next_chunk()
+    assert (window.on_results([Result(other, "succeeded") for other in others]), window.has_capacity) == ([], False)
+    assert (len(window.on_results([Result(first, "succeeded")])), window.has_capacity) == (len(ids), True)

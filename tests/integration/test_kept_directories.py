@@ -107,6 +107,20 @@ def test_the_printed_command_fetches_one_file_and_replaces_no_hidden_one(name: s
     assert re.fullmatch(written, taskd(said.rpartition("taskd ")[2]).stdout.strip())
 
 
+@pytest.mark.usefixtures("lab")
+def test_the_printed_command_writes_nothing_above_this_directory() -> None:
+    said = taskd("run --send sent --shell", "echo 1 >../above").stderr
+    assert re.fullmatch(r"task-\w+/above", taskd(said.rpartition("taskd ")[2]).stdout.strip())
+
+
+@pytest.mark.usefixtures("lab")
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
+def test_the_directory_of_another_system_user_is_not_read() -> None:
+    top = Path(taskd("run --send sent --shell", "echo 1 >left; pwd").stdout.strip()).parent
+    os.chown(top, 65534, -1)
+    assert "an earlier setting" in taskd("fetch last left", code=1).stderr
+
+
 def test_errors_of_a_fetch_name_their_cause(lab: Replicas) -> None:
     taskd("run -- no-such-program", code=127)
     assert "could not be started" in taskd("fetch last .", code=1).stderr
