@@ -24,10 +24,11 @@ PYTEST_IN_PARALLEL = $(BIN)/pytest -n $(TESTS_AT_ONCE) --dist loadfile --no-load
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help executables check test format docs demo sim venv clean test-slow test-postgres test-faults test-applications test-web test-guest test-deploy test-pythons test-container test-windows test-others test-workflows fuzz bench soak binary deb release picture web-pictures web-libs
+.PHONY: help executables check test format docs demo sim venv clean test-slow test-postgres test-faults test-applications test-web test-guest test-deploy test-pythons test-container test-windows test-others test-workflows test-trainings fuzz bench soak binary deb release picture web-pictures web-libs
 
 # What a benchmark or a soak test needs beyond the tools for developing.
 NEEDS_celery := $(VENV)/.applications
+NEEDS_curves := $(VENV)/.browses
 NEEDS_dashboard := $(VENV)/.browses
 NEEDS_depth := $(VENV)/.benches
 NEEDS_executor := $(VENV)/.others
@@ -83,14 +84,14 @@ test-postgres: $(VENV)/.develops ## `taskd forward` and `[store] url` with a rea
 test-faults: $(VENV)/.develops ## Each process, disk, port and service is gone, hangs, is full, is damaged or flaps; needs root and bindfs
 	$(BIN)/pytest -n $(FAULTS_AT_ONCE) --maxschedchunk 1 -r sEf tests/faults $(ARGS)
 
-test-applications: $(VENV)/.applications ## Django, FastAPI, Sentry, OpenTelemetry and watchfiles with real daemons and PostgreSQL; a minute
+test-applications: $(VENV)/.applications ## Django, FastAPI, Sentry, OpenTelemetry, watchfiles and Optuna with real daemons and PostgreSQL; a minute
 	$(BIN)/pytest -r sEf tests/applications $(ARGS)
 
 test-web: $(VENV)/.browses $(WEB)/node_modules ## The dashboard in a real browser: chromium; a minute or two; skipped where there is none
 	$(BIN)/pytest -r sEf -m browser tests/web $(ARGS)
 
-test-guest: $(VENV)/.develops ## Limits of tasks in a real cgroup v2: a guest of QEMU's, in a minute or two; skipped where there is none
-	@$(BIN)/python -m tests.guest; code=$$?; [ $$code = 77 ] || exit $$code
+test-guest: $(VENV)/.develops ## Limits of tasks in a real cgroup v2, and the installed service with full memory: guests of QEMU, in ten minutes; skipped where there is none
+	@$(BIN)/python -m tests.guest $(ARGS); code=$$?; [ $$code = 77 ] || exit $$code
 
 test-deploy: executables | $(VENV)/.develops ## The how-to guides, and node add, upgrade, remove and key rotate, on booted machines with sshd; needs root and micromamba; 40 minutes
 	$(BIN)/pytest -r sEf -x tests/deploy $(ARGS)
@@ -109,6 +110,9 @@ test-others: $(VENV)/.others ## The tests of CPython, joblib and Dask for pools 
 
 test-workflows: $(VENV)/.others $(VENV)/.browses ## Job scripts, MPI, and Snakemake, Parsl, JupyterHub and other clients, with our sbatch; twenty minutes
 	$(BIN)/pytest -r sEf tests/others/job_scripts.py tests/others/slurm_clients.py tests/others/jupyter.py tests/others/workflows.py $(ARGS)
+
+test-trainings: $(VENV)/.develops | build/trainings/.complete ## PyTorch, Lightning and a script with --resume, through timeouts and power cuts; needs root; six minutes
+	$(BIN)/pytest -n 4 -r sEf tests/others/long_runs.py $(ARGS)
 
 fuzz: $(VENV)/.develops ## Hostile frames and messages into sessions and whole clusters: N of them, from SEED on
 	$(BIN)/python -m tests.fuzz --seed $(SEED) --count $(N) --jobs $(JOBS) $(ARGS)
@@ -134,7 +138,7 @@ release: executables | $(VENV)/.develops ## dist/release: wheel, source archive,
 	@mv build/release dist/release
 	@cat dist/release/SHA256SUMS
 
-picture: $(VENV)/.runs ## Draw the picture in the README again
+picture: $(VENV)/.runs ## Draw the terminal picture docs/run.svg again
 	$(BIN)/python examples/picture.py
 
 web-pictures: $(VENV)/.browses ## Take the pictures of the dashboard in docs/ again, of real daemons; needs chromium. ARGS="--all DIRECTORY": each page
@@ -181,6 +185,11 @@ $(VENV)/.applications: pyproject.toml | $(VENV)/.develops
 	@echo "installing web frameworks and Celery into $(VENV)"
 	$(PIP) install --editable '.[applications]'
 	@touch $(VENV)/.runs $(VENV)/.develops $@
+
+build/trainings/.complete: | $(VENV)/.develops
+	$(BIN)/python -m venv $(@D)
+	$(@D)/bin/pip install --quiet torch==2.13.0 lightning numpy
+	@touch $@
 
 $(VENV)/.others: pyproject.toml | $(VENV)/.develops
 	@echo "installing the projects whose tests are run into $(VENV)"

@@ -55,6 +55,10 @@ class Workloads:
         """`taskd submit -- true`, which is mostly the start of the command. This job does not wait for the task."""
         self.shell(f"{TASKD} submit -- true </dev/null")
 
+    def much_output(self) -> None:
+        """A command that prints 1 GB of metrics as fast as it can."""
+        self.client.submit_command("yes 'step=1 loss=0.31 acc=0.9' | head -c 1000000000").result(timeout=120)
+
     def sweep(self, count: int = 300, script: str = SCRIPT) -> None:
         """Shell scripts that the workers have already, and that return no files."""
         self.shell(f"seq {count} | {TASKD} submit -q --each-line - --wait -- $PWD/script.sh {{}}", script=script)
@@ -85,6 +89,7 @@ JOBS: dict[str, Callable[[Workloads], None]] = {
     "single no-ops": Workloads.single_noops,
     "taskd run": Workloads.one_command,
     "taskd submit": Workloads.one_submission,
+    "1 GB of output": Workloads.much_output,
     "sweep": Workloads.sweep,
     "sweep with files": lambda workloads: workloads.sweep_with_files(100),
 }
@@ -100,6 +105,7 @@ def started(directory: Path, slots: int = 0) -> Iterator[Workloads]:
         "TASKD_NETWORK_MDNS": "false",
         "TASKD_WORKER_TASK_USER": OWN_USER,
         "TASKD_WORKER_SLOTS": str(slots),
+        "TASKD_WORKER_OUTPUT_BYTES_MAX": "100MiB",
         "TASKD_WORKER_HANDLERS": "noops",
         "TASKD_WORKER_HANDLER_PROCESSES": "2",
         "TASKD_WORKER_HANDLER_PATH": str(directory),

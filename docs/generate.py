@@ -39,7 +39,8 @@ from taskd.daemon import file_transfers
 from taskd.errors import NO_DAEMON_EXIT_CODE
 from taskd.files import archive
 from taskd.formats import limits, placeholders
-from taskd.formats.values import format_duration, format_size
+from taskd.formats.sizes import format_size
+from taskd.formats.values import format_duration
 from taskd.futures import batches, module_upload
 from taskd.handler import task_function
 from taskd.net import mesh
@@ -288,15 +289,33 @@ def agents_page() -> Iterator[str]:
     yield table(["command", "what it does", "`--json`"], rows)
 
 
-def modules_page() -> Iterator[str]:
-    packages = sorted(path.parent for path in (ROOT / "taskd").glob("*/__init__.py"))
+def architecture_page() -> Iterator[str]:
     yield "## Packages"
-    rows = [(f"[`{package.name}/`](#{package.name})", first_sentence(package / "__init__.py")) for package in packages]
+    rows = [(f"[`{it.name}/`](modules.md#{it.name})", first_sentence(it / "__init__.py")) for it in packages()]
     yield table(["package", "subject"], rows)
-    for package in packages:
-        yield f"### {package.name}"
+
+
+def modules_page() -> Iterator[str]:
+    for package in packages():
+        yield f"## {package.name}"
         modules = sorted(package.rglob("[!_]*.py"), key=lambda path: (path.parent, path.name))
         yield table(["module", "subject"], [(f"`{it.relative_to(package)}`", first_sentence(it)) for it in modules])
+
+
+def decisions_page() -> Iterator[str]:
+    yield "## All decisions"
+    pages = sorted((ROOT / "docs" / "decisions").glob("0*.md"))
+    yield "\n".join(f"- {page.name[:4]}: [{decision_title(page)}]({page.name})" for page in pages)
+    yield "```{toctree}\n:glob:\n:hidden:\n\n0*\n```"
+
+
+def decision_title(page: Path) -> str:
+    """The heading, without the number that some headings begin with."""
+    return re.sub(r"^# (\d+\. )?", "", page.read_text(encoding="utf-8").partition("\n")[0])
+
+
+def packages() -> list[Path]:
+    return sorted(path.parent for path in (ROOT / "taskd").glob("*/__init__.py"))
 
 
 def first_sentence(module: Path) -> str:
@@ -305,7 +324,9 @@ def first_sentence(module: Path) -> str:
 
 
 PAGES = {
-    "../architecture.md": modules_page,
+    "../architecture.md": architecture_page,
+    "../decisions/index.md": decisions_page,
+    "../modules.md": modules_page,
     "agents.md": agents_page,
     "commands.md": commands_page,
     "exit-codes.md": exit_codes_page,

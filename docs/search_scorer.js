@@ -2,7 +2,7 @@
 var Scorer = {
   score: ([page, , , , score]) => {
     if (/^(how-to|tutorials)\//.test(page)) return score + 6;
-    if (/^(decisions\/|architecture|protocol)/.test(page)) return score - 30;
+    if (/^(decisions\/|architecture|modules|protocol)/.test(page)) return score - 30;
     return score;
   },
   // Sphinx needs the other weights too.

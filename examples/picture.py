@@ -1,4 +1,4 @@
-"""Makes the picture in the README, docs/run.svg: real commands on a cluster of two nodes, as a terminal shows them."""
+"""Draws docs/run.svg for the manual: real commands on a cluster of two nodes, as a terminal shows them."""
 
 from __future__ import annotations
 

@@ -258,3 +258,10 @@ def message_in(answer: Mapping[str, Any]) -> str:
     """The text for people in the JSON of an error answer: the problem and the advice."""
     error = answer["error"]
     return TaskdError(str(error["message"]), advice=str(error.get("advice", ""))).message
+
+
+def describe(error: Exception) -> str:
+    """An error as the end of a sentence for users."""
+    if isinstance(error, OSError) and error.strerror:
+        return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
+    return error.message if isinstance(error, TaskdError) else str(error) or type(error).__name__

@@ -17,7 +17,12 @@ from tests.support.modules import MODULES, PACKAGE, ROOT, name_of
 COMMON = ("taskd.errors", "taskd.version", "taskd.formats", "taskd.system")
 # The data types of the core, for the packages that the daemon connects with it.
 CORE_DATA = ("taskd.core.tasks", "taskd.core.events", "taskd.core.effects", "taskd.protocol.messages")
-PURE_FORMATS = ("taskd.formats.limits", "taskd.formats.natural_order", "taskd.formats.placeholders")
+PURE_FORMATS = (
+    "taskd.formats.limits",
+    "taskd.formats.natural_order",
+    "taskd.formats.placeholders",
+    "taskd.formats.sizes",
+)
 ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.formats": ("taskd.errors",),
     "taskd.system": ("taskd.errors", "taskd.protocol.messages"),
@@ -27,17 +32,28 @@ ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.ipc": ("taskd.errors",),
     "taskd.config": COMMON,
     "taskd.files": COMMON + CORE_DATA,
+    "taskd.curves": (*COMMON, "taskd.ipc", "taskd.protocol.messages", "taskd.schema"),
     # The parts of a daemon.
     "taskd.net": (*COMMON, "taskd.protocol", "taskd.core.events"),
     "taskd.store": COMMON + CORE_DATA,
     # It runs as root, and forks: no asyncio, no network, no settings.
-    "taskd.supervisor": (*COMMON, *CORE_DATA, "taskd.files", "taskd.ipc"),
-    "taskd.runner": (*COMMON, *CORE_DATA, "taskd.files", "taskd.handler", "taskd.ipc", "taskd.net", "taskd.supervisor"),
+    "taskd.supervisor": (*COMMON, *CORE_DATA, "taskd.curves", "taskd.files", "taskd.ipc"),
+    "taskd.runner": (
+        *COMMON,
+        *CORE_DATA,
+        "taskd.curves",
+        "taskd.files",
+        "taskd.handler",
+        "taskd.ipc",
+        "taskd.net",
+        "taskd.supervisor",
+    ),
     "taskd.api": (
         *COMMON,
         *CORE_DATA,
         "taskd.config",
         "taskd.core.batches",
+        "taskd.curves",
         "taskd.files",
         "taskd.net",
         "taskd.schema",
@@ -327,3 +343,9 @@ def test_a_wrong_direction_is_found(module, source):
 def test_the_right_direction_is_allowed(module, source):
     assert breaches(module, source) == []
     assert not module.startswith("taskd.core") or impurities(module, source) == []
+
+
+def test_a_shim_names_no_encoding_that_python_would_have_to_import():
+    """Its user may not be allowed to read the files of this Python."""
+    sources = {path.name: path.read_text() for path in (PACKAGE / "supervisor/shim").glob("*.py")}
+    assert [name for name, source in sources.items() if '"ascii"' in source or '"latin' in source] == []

@@ -12,9 +12,10 @@ chance = random.Random(seed)
 points = [(x / 50, 3 * x / 50 + chance.gauss(0, 0.1)) for x in range(50)]
 
 slope = 0.0
-for _ in range(100):
+for step in range(100):
     slope -= rate * fmean(2 * x * (slope * x - y) for x, y in points)
+    loss = fmean((slope * x - y) ** 2 for x, y in points)
+    print(f"step={step} loss={loss:.4f}")  # `taskd dashboard` draws such lines.
 
 Path(f"model-{rate}-{seed}.txt").write_text(f"{slope}\n")
-loss = fmean((slope * x - y) ** 2 for x, y in points)
 print(json.dumps({"loss": round(loss, 4)}))  # The last line becomes a row of `taskd results`.

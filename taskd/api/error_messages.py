@@ -23,6 +23,8 @@ _PATTERNS = {  # The regular expressions of tasks.py, in words.
     f"^{placeholders.NAME_PATTERN}$": "be a name of letters, digits and _ that does not begin with a digit",
     "^/": "be an absolute path",
     "^3[.][0-9]{1,2}$": 'be a version of Python such as "3.11"',
+    "^([0-9][.][0-9]{1,3})?$": 'be a version of glibc such as "2.28"',
+    "^[a-z0-9_]{1,20}$": 'be a processor architecture such as "x86_64"',
     "^[A-Za-z0-9._-]*$": "be the name of a Python package",
     "^[A-Za-z0-9.!+_-]*$": "be the version of a Python package",
 }

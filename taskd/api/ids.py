@@ -17,7 +17,7 @@ KEY_WINDOW_MS = 15 * 60 * 1000
 KEY_WINDOWS = 97
 KEY_WINDOWS_AHEAD = 4  # FUTURE_S_MAX, counted in windows.
 
-_HYPHENS = (8, 13, 18, 23)
+_HYPHENS = slice(8, 24, 5)
 _VERSION_7 = 0x70
 _VARIANT = 0x80
 _LOW_BITS = (1 << 62) - 1  # Mask for the bits below the variant, in the second half of an id.
@@ -26,7 +26,7 @@ _INDEX_BITS = 17  # Bits for a task's index in its submission. Above them, 57 bi
 
 def parse_id(text: str) -> bytes | None:
     """The 16 bytes of a UUID, with or without hyphens; None if the text is not a UUID."""
-    if len(text) == 36 and all(text[place] == "-" for place in _HYPHENS):
+    if len(text) == 36 and text[_HYPHENS] == "----":
         text = text.replace("-", "")
     if len(text) != 32:
         return None

@@ -15,6 +15,7 @@ from taskd.api.endpoints import (
     checkpoint,
     clean,
     cluster,
+    curves,
     directories,
     jobs,
     live,
@@ -41,6 +42,7 @@ from taskd.schema import jobs as jt
 from taskd.schema import live as lt
 from taskd.schema import schedules as st
 from taskd.schema import tasks as t
+from taskd.schema.curves import TaskCurves
 from taskd.schema.usage import UsageReport
 
 JSON = "application/json"
@@ -116,8 +118,13 @@ ROUTES: tuple[Route, ...] = (
     ),
     Route(
         "GET", "/v1/tasks/{id}/results", results.results, "The results of an array, a line for each of its tasks",
-        {LINES: (t.TaskResult,)}, (results.WITH_ARRAY, results.NUMBERS, results.PREFER), errors=_TASK_ERRORS,
-        reads=selection.named_ids,
+        {LINES: (t.TaskResult,)}, (results.WITH_ARRAY, results.WITHOUT_METRICS, results.NUMBERS, results.PREFER),
+        errors=_TASK_ERRORS, reads=selection.named_ids,
+    ),
+    Route(
+        "GET", "/v1/tasks/{id}/curves", curves.curves,
+        "The metrics that a command has printed, as curves. For an array, a line for each of its tasks",
+        {LINES: (TaskCurves,)}, (results.NUMBERS, curves.POINTS), errors=_TASK_ERRORS,
     ),
     Route(
         "GET", "/v1/tasks/{id}/explain", tasks.explain, "Why a task is waiting", {JSON: (t.Explanation,)},

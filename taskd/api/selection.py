@@ -12,7 +12,7 @@ from typing import cast
 from msgspec.structs import replace
 
 from taskd.api.ids import parse_id
-from taskd.api.service import ApiRequest, Service
+from taskd.api.service import ApiRequest, Service, TaskService
 from taskd.api.submit.arrays import read_range
 from taskd.api.sweeps import Sweeps
 from taskd.api.task_views import parameters_by_number
@@ -338,10 +338,7 @@ async def selected(
         skips_retried=skips_retried(selection.states),
         array=array,
     )
-    sweeps = Sweeps(service)
-    before: bytes | None = query.before
-    while before is not None:
-        rows, before = await sweeps.scan(replace(query, before=before))
+    async for rows in scan_pages(query, Sweeps(service)):
         if rows:
             yield rows
 
@@ -394,10 +391,10 @@ def _fits(row: TaskRow, selection: Selection) -> bool:
     return all(labels.get(name) == value for name, value in selection.labels.items())
 
 
-async def scan_pages(query: Query, service: Service) -> AsyncIterator[list[TaskRow]]:
+async def scan_pages(query: Query, source: TaskService | Sweeps) -> AsyncIterator[list[TaskRow]]:
     """All rows that match, in pages of up to `query.limit`. A page may be empty."""
     while True:
-        rows, before = await service.tasks.scan(query)
+        rows, before = await source.scan(query)
         yield rows
         if before is None:
             return

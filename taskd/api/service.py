@@ -14,6 +14,7 @@ from taskd.core.effects import Change
 from taskd.core.events import NewTask
 from taskd.core.tasks.schedule import Access, ScheduledRun
 from taskd.core.tasks.spec import Backoff, TaskSpec
+from taskd.curves.queries import RecordedStream, SeriesQuery
 from taskd.files.directory_query import FileQuery, StateQuery
 from taskd.protocol.messages import (
     AttemptKey,
@@ -300,6 +301,15 @@ class TaskService(Protocol):
     async def ask_directories(self, worker: int, query: StateQuery | FileQuery, /) -> bytes:
         """The msgpack with which a worker answers a query. Raises NotFound, Unavailable."""
 
+    async def stored_series(self, worker: int, query: SeriesQuery, /) -> bytes:
+        """The msgpack of the StreamSeries of output that a worker has. Raises NotFound, Unavailable."""
+
+    async def recorded_series(self, stream: RecordedStream, points_max: int, /) -> bytes:
+        """The msgpack of the StreamSeries of output that a report has. Raises Unavailable."""
+
+    def newest_metrics(self, id: bytes, /) -> dict[str, float]:
+        """What a running command has printed last."""
+
     async def send_signal(self, keys: list[AttemptKey], number: int, target: SignalTarget) -> list[bytes]:
         """Ask workers to send a signal to these attempts. Returns the ids of the tasks whose worker was asked."""
 
@@ -314,6 +324,9 @@ class TaskService(Protocol):
 
     def progress(self, array: bytes) -> dict[str, int] | None:
         """How many entries an open array has, as in TaskView.count; None if it is not open."""
+
+    def with_copy_problems(self) -> dict[bytes, bytes]:
+        """The ids of the tasks whose progress has a `copy_problem`, each with the id of its array, if it has one."""
 
     def reported(self, id: bytes, user: str = "") -> ProgressView | None:
         """The progress that a running task has reported, if the task belongs to `user` (empty: to any user)."""

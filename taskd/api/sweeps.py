@@ -129,9 +129,9 @@ class Sweeps:
     async def _is_listed(self, row: TaskRow) -> bool:
         if is_entry(row.id):
             return await self.current(row) == row.id
+        if not is_array(row.id):
+            return True
         try:
-            if not is_array(row.id):
-                return True
             sweep = await self.of(row.id)
             return row.id == (await self._deciding_part(sweep)).id
         except NotFound:

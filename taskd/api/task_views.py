@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable
+from functools import cache
 from typing import Any, cast
 
 import msgspec
@@ -15,7 +16,7 @@ from taskd.api.service import Caller, Service
 from taskd.core.effects import Change
 from taskd.core.events import NewTask
 from taskd.core.tasks.arrays import Entries, is_entry, number_of
-from taskd.core.tasks.checkpoints import newest_files
+from taskd.core.tasks.checkpoints import newest_copy, newest_files
 from taskd.core.tasks.spec import (
     NO_ATTEMPT,
     NO_REPORT,
@@ -43,8 +44,9 @@ from taskd.core.tasks.spec import (
 )
 from taskd.core.tasks.sweeps import Sweep
 from taskd.errors import NotFound
+from taskd.formats.python_json import json_number
 from taskd.formats.urls import without_password
-from taskd.protocol.messages import TaskRow, id_text
+from taskd.protocol.messages import CommitId, TaskRow, id_text
 from taskd.schema.tasks import (
     AttemptView,
     BackoffRequest,
@@ -63,6 +65,7 @@ COMMAND_CHARS_MAX = 200
 HIDDEN = "(hidden)"
 
 _FILES = b"files"  # An encoded report contains this field name if the task returned files.
+_METRICS = b"metrics"  # likewise
 _WORDS: dict[int, str] = {state: state.word for state in TaskState}
 _WAITING_FOR_A_TIME = frozenset({TaskState.SCHEDULED, TaskState.RETRYING})
 _DECIDED_BY_ATTEMPT = frozenset({TaskState.SUCCEEDED, TaskState.FAILED, TaskState.TIMED_OUT})
@@ -86,6 +89,7 @@ def task_view(row: TaskRow, service: Service) -> TaskView:
 def _common(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> dict[str, Any]:
     last = deciding_attempt(record)
     reason, report = reason_and_report(row.state, record, last)
+    copy = newest_copy(record.attempts)
     return {
         "id": id_text(row.id),
         "type": row.type,
@@ -115,6 +119,7 @@ def _common(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> d
         "job_number": spec.job_number or None,
         "array_job_number": (spec.entry.array_job_number or None) if spec.entry is not None else None,
         "cancelled_by": record.cancelled_by or None,
+        "copied": copy.taken_s if copy is not None else None,
     }
 
 
@@ -200,7 +205,18 @@ def task_detail(row: TaskRow, service: Service, caller: Caller) -> TaskDetail:
         error=_error(report.error),
         result=_json(report.result),
         attempts=attempt_views(row.id, record, service),
+        metrics=_metrics(row, spec, record, service),
     )
+
+
+def _metrics(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> dict[str, float | str]:
+    """The newest metrics of a command. One that resumes keeps those of an earlier attempt until it has its own."""
+    if spec.type != "command" or spec.exec_of is not None:  # The output of `taskd exec` is private.
+        return {}
+    attempts = reversed(record.attempts) if spec.resumes else record.attempts[-1:]
+    recorded = (metrics for attempt in attempts if (metrics := decode_report(attempt.report).metrics))
+    found = service.tasks.newest_metrics(row.id) or next(recorded, {})
+    return {name: json_number(value) for name, value in found.items()}
 
 
 def _without_names(files: FilesSpec) -> FilesSpec:
@@ -362,15 +378,35 @@ def change_of(row: TaskRow) -> Change:
 
 def result_of_row(row: TaskRow, service: Service, caller: Caller) -> TaskResult:
     """The result of a task, or its current state, from its row."""
-    return _result(change_of(row), row, service, caller)
+    return _result(change_of(row), row, service.tasks.is_provisional, caller)
+
+
+def result_with_metrics(row: TaskRow, service: Service, caller: Caller) -> TaskResult:
+    """Like `result_of_row`, with what a table shows of a task that has no result."""
+    result = result_of_row(row, service, caller)
+    if result.result is not None or (row.finished_s and _METRICS not in row.record):
+        return result
+    record = decode_record(row.record)
+    result = replace(result, metrics=_metrics(row, decode_spec(row.spec), record, service))
+    attempt = record.open_attempt
+    if attempt is None or not attempt.started_s:
+        return result
+    seconds = round(max(0.0, service.node.now_s() - attempt.started_s))
+    return replace(result, seconds=seconds, worker_name=service.cluster.node_name(attempt.worker))
 
 
 async def results_of(changes: list[Change], service: Service, caller: Caller) -> list[TaskResult]:
     """The results of tasks that have just ended, up to 1,000. Raises NotFound."""
     in_rows = [
-        change.id for change in changes if is_entry(change.id) or change.omitted_bytes or _FILES in change.report
+        change.id
+        for change in changes
+        if is_entry(change.id)
+        or change.omitted_bytes
+        or _FILES in change.report
+        or (change.state != SUCCEEDED and change.attempt)  # It may have the copy of a checkpoint.
     ]
     rows = {row.id: row for row in await service.tasks.rows(in_rows)} if in_rows else {}
+    is_provisional = cache(service.tasks.is_provisional)  # Hundreds of tasks end in one commit.
 
     def result_of(change: Change) -> TaskResult:
         row = rows.get(change.id)
@@ -378,12 +414,14 @@ async def results_of(changes: list[Change], service: Service, caller: Caller) ->
             if row is None:
                 raise NotFound(f"the task {id_text(change.id)} is no longer there")
             change = change_of(row)
-        return _result(change, row, service, caller)
+        return _result(change, row, is_provisional, caller)
 
     return await service.time_slicer.each(result_of, changes)
 
 
-def _result(change: Change, row: TaskRow | None, service: Service, caller: Caller) -> TaskResult:
+def _result(
+    change: Change, row: TaskRow | None, is_provisional: Callable[[CommitId], bool], caller: Caller
+) -> TaskResult:
     """`row` is needed for entries of arrays, and for tasks that returned files."""
     report = decode_report(change.report)
     reason = change.reason
@@ -397,11 +435,11 @@ def _result(change: Change, row: TaskRow | None, service: Service, caller: Calle
         entry = spec.entry
         parameters = parameters_of(spec)
         seconds = _seconds(deciding_attempt(record))
-        if files is None and change.state != SUCCEEDED and spec.files is not None and spec.files.resume:
+        if files is None and change.state != SUCCEEDED and spec.resumes:
             files = newest_files(record.attempts)  # A lost attempt does not hide the checkpoint.
     if files is not None and not (caller.is_admin or (row is not None and row.owner == caller.user)):
         files = replace(files, name="", data=None)
-    if not reason and change.state == TaskState.FAILED and report.exit_code:
+    if not reason and report.exit_code and change.state == TaskState.FAILED:
         reason = report.error.message if report.error is not None else last_line(report.stderr_tail)
     # Positional arguments, because a stream may have 100,000 results.
     return TaskResult(
@@ -414,7 +452,7 @@ def _result(change: Change, row: TaskRow | None, service: Service, caller: Calle
         _error(report.error),
         reason,
         change.attempt,
-        change.state >= SUCCEEDED and service.tasks.is_provisional(change.commit_id),
+        change.state >= SUCCEEDED and is_provisional(change.commit_id),
         change.name,
         entry.number if entry is not None else None,
         id_text(entry.array) if entry is not None and entry.array else None,

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from statistics import fmean
 
-from msgspec.structs import replace
-
+from taskd.api.selection import scan_pages
 from taskd.api.service import Service
 from taskd.api.sweeps import Sweeps
 from taskd.core.tasks.spec import RUNNING, SUCCEEDED, Attempt, decode_record
@@ -28,10 +27,10 @@ async def time_left_s(sweep: Sweep, sweeps: Sweeps, service: Service) -> float |
     async def sample(state: int) -> list[Attempt]:
         query = Query(states=(state,), array=sweep.newest.id, limit=SAMPLE_MAX)
         attempts: list[Attempt] = []
-        before: bytes | None = b""
-        while before is not None and len(attempts) < SAMPLE_MAX:
-            rows, before = await sweeps.scan(replace(query, before=before))
+        async for rows in scan_pages(query, sweeps):
             attempts += [last for row in rows for last in decode_record(row.record).attempts[-1:] if last.started_s]
+            if len(attempts) >= SAMPLE_MAX:
+                break
         return attempts
 
     successes = [(attempt.started_s, attempt.ended_s) for attempt in await sample(SUCCEEDED)]

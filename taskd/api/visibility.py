@@ -47,7 +47,7 @@ def visible(row: TaskRow, user: str) -> TaskRow:
         job_number=spec.job_number,
         exclusive=spec.exclusive,
     )
-    attempts = [replace(attempt, report=b"", reason="") for attempt in record.attempts[-1:]]
+    attempts = [replace(attempt, report=b"", reason="", copies=()) for attempt in record.attempts[-1:]]
     record = replace(record, attempts=attempts, reason="", reason_code="", cancelled_by="")
     return replace(row, type="", name="", priority=0, spec=encode(shown), record=encode(record))
 
@@ -88,6 +88,10 @@ class _OwnTasks:
         self.send_signal = service.send_signal
         self.need_files = service.need_files
         self.end_executor = service.end_executor
+        # Methods that are only called for a command. The row of a hidden task has no type.
+        self.stored_series = service.stored_series
+        self.recorded_series = service.recorded_series
+        self.newest_metrics = service.newest_metrics
         # Methods that return only ids, states and numbers, which every user may know.
         self.ending_in = service.ending_in
         self.jobs = service.jobs
@@ -109,6 +113,10 @@ class _OwnTasks:
 
     def reported(self, id: bytes, user: str = "") -> ProgressView | None:
         return self._service.reported(id, self._user)
+
+    def with_copy_problems(self) -> dict[bytes, bytes]:
+        found = self._service.with_copy_problems()
+        return {task: array for task, array in found.items() if self.reported(task) is not None}
 
     async def explain(self, id: bytes) -> Explanation | None:
         """See TaskService. Raises Forbidden."""

@@ -88,7 +88,7 @@ def _note_on_items(task: Json, options: Json, numbers: str | None) -> str:
 
 
 def _note_once(text: str) -> None:
-    """What only looks like a mistake runs. A submission gets one such note at most, and none with --quiet."""
+    """A possible mistake does not stop a submission. It gets one such note at most, and none with --quiet."""
     context = click.get_current_context()
     if text and not context.params.get("quiet") and not context.meta.get(_NOTED):
         context.meta[_NOTED] = True

@@ -114,7 +114,7 @@ def bar_text(fraction: float) -> str:
 
 def size_text(size: float) -> str:
     """A size for people."""
-    from taskd.formats.values import format_size
+    from taskd.formats.sizes import format_size
 
     return format_size(round(size))
 
@@ -174,6 +174,11 @@ def wrapped(text: str, indent: str) -> str:
     return f"\n{indent}".join(lines)
 
 
+def metric_text(value: float) -> str:
+    """A number from the output of a task. A count such as a step keeps all its digits."""
+    return f"{value:.0f}" if value.is_integer() and abs(value) < 1e12 else f"{value:.6g}"
+
+
 def print_table(
     columns: Sequence[str],
     rows: Iterable[Sequence[str]],
@@ -186,6 +191,20 @@ def print_table(
     If the terminal is too narrow, the `flexible` columns are cut and the last column is wrapped. If that is not enough,
     the `optional` columns are left out, in their order.
     """
+    lines, left_out = table_lines(columns, rows, flexible=flexible, optional=optional)
+    print_text_lines(lines)
+    return left_out
+
+
+def print_text_lines(lines: Sequence[str]) -> None:
+    for start in range(0, len(lines), LINES_AT_ONCE):
+        click.echo("\n".join(lines[start : start + LINES_AT_ONCE]))
+
+
+def table_lines(
+    columns: Sequence[str], rows: Iterable[Sequence[str]], *, flexible: list[str] | None, optional: Sequence[str]
+) -> tuple[list[str], list[str]]:
+    """The lines that `print_table` prints, and the columns that it leaves out."""
     table = [columns, *rows]
     widths = {place: max(cells(_plain(row[place])) for row in table) for place in range(len(columns))}
     shown = widths
@@ -193,10 +212,8 @@ def print_table(
         widths = {place: width for place, width in widths.items() if any(row[place] for row in table[1:])} or widths
         places = {column: place for place, column in enumerate(columns)}
         shown = _fitted(widths, {places[it] for it in flexible or ()}, [places[it] for it in optional if it in places])
-    click.secho(_table_line(columns, shown), dim=True)
-    for start in range(1, len(table), LINES_AT_ONCE):
-        click.echo("\n".join(_table_line(row, shown) for row in table[start : start + LINES_AT_ONCE]))
-    return [columns[place] for place in widths if place not in shown]
+    lines = [click.style(_table_line(columns, shown), dim=True), *(_table_line(row, shown) for row in table[1:])]
+    return lines, [columns[place] for place in widths if place not in shown]
 
 
 def cells(text: str) -> int:
@@ -251,7 +268,11 @@ def _table_line(row: Sequence[str], widths: dict[int, int]) -> str:
 
             chars = max(1, width * len(plain) // cells(plain))
             return line + ("\n" + " " * indent).join(textwrap.wrap(plain, chars, break_on_hyphens=False))
-        line += _without_middle(plain, width) if cells(plain) > width else text + " " * (width - cells(plain))
+        if cells(plain) > width:
+            line += _without_middle(plain, width)
+        else:
+            padding = " " * (width - cells(plain))
+            line += text + padding
         line += " " * GAP_CHARS
         indent += width + GAP_CHARS
     return line.rstrip()

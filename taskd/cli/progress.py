@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from taskd.cli.output import bar_text, clean
+from taskd.cli.output import bar_text, clean, short, warn
 from taskd.cli.session import as_answer
 from taskd.client.arrays import is_array
 from taskd.schema.tasks import ProgressView, TaskView
@@ -49,16 +49,22 @@ class ProgressLine:
         self._has_line = False  # whether the terminal shows a line that will be overwritten
         self.is_shown = not is_quiet and (any(map(is_array, ids)) or (len(ids) > 1 and self._is_terminal))
         self._counts: dict[str, Mapping[str, int]] = {}  # the entries of each array by state, keyed by the array's id
+        self._is_single = len(ids) == 1 and not is_array(ids[0])
+        self._without_copies: set[str] = set()  # the ids of the tasks that have got a warning
         self._sum = Counter(total=len(ids))
         self._before = 0  # the number of tasks that had run before the first count of their sweep
         self._begun_s = time.monotonic()
         self._shown_s = -inf if self._is_terminal else self._begun_s
 
     def on_news(self, task_id: str, news: Mapping[str, Any]) -> None:
-        """Take in the progress of an array, or of the only task."""
+        """Take in the progress of an array, of the only task, or of a task whose files do not reach the store."""
+        if news.get("copy_problem") and task_id not in self._without_copies:
+            self._without_copies.add(task_id)
+            self.clear()
+            warn(f"task {short(task_id)}: {clean(news['copy_problem'])}")
         if "fraction" not in news:
             self.on_count(task_id, news)
-        elif self._is_terminal and not self._is_quiet:
+        elif self._is_single and self._is_terminal and not self._is_quiet:
             bar = "" if news["fraction"] is None else f"{bar_text(news['fraction'])} "
             self._write(bar + _attempt_text(as_answer(news, ProgressView)))
 

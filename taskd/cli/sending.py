@@ -54,6 +54,8 @@ def with_files(
             missing += check_command(session, task)
             continue
         (inputs,) = found
+        if inputs.root and list(words[:2]) in (["conda", "run"], ["mamba", "run"], ["micromamba", "run"]):
+            raise click.UsageError(f"with --project, activate that environment here, and leave out `{words[0]} run`")
         if inputs.environment is not None:
             _check_program(words)
         missing += check_command(session, task, inputs, directory)
@@ -94,8 +96,6 @@ def _report(inputs: TaskInputs, task: Json) -> None:
     if size_of(inputs.sent.files) > COPIED_BYTES_MAX:
         path = shlex.quote(os.path.relpath(_largest_top(inputs.sent)))
         _warn_once(f"each task gets its own copy of these files. If tasks only read {path}, give it as --data {path}")
-    if inputs.environment is not None and inputs.environment.may_download_python:
-        _warn_once(f"no worker has Python {inputs.environment.pythons[0]} yet: each one tries to download it")
 
 
 def _largest_top(sent: FileSet) -> str:
@@ -132,13 +132,14 @@ def _count(files: int, size_bytes: int) -> str:
 
 def _check_program(words: Sequence[str]) -> None:
     """Refuse commands that would use an environment that only this machine has."""
+    environment = os.path.join(os.path.dirname(words[0]), "..") if words and "/" in words[0] else None
     if list(words[:2]) in (["uv", "run"], ["poetry", "run"], ["pipenv", "run"]):
         rest = ["python", *words[2:]] if "".join(words[2:3]).endswith(".py") else words[2:]
         if "".join(rest[:1]).startswith("-"):
             raise click.UsageError(
-                f"with --project, leave out `{words[0]} run`. For extras, see docs/how-to/python-projects.md"
+                f"with --project, leave out `{words[0]} run`: the task gets the extras that .venv has"
             )
-    elif words and os.path.isfile(os.path.join(os.path.dirname(words[0]), "..", "pyvenv.cfg")) and "/" in words[0]:
+    elif environment and any(os.path.exists(os.path.join(environment, mark)) for mark in ("pyvenv.cfg", "conda-meta")):
         rest = [os.path.basename(words[0]), *words[1:]]
     else:
         return

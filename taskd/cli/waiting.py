@@ -33,6 +33,7 @@ from taskd.schema.tasks import TaskDetail
 
 if TYPE_CHECKING:
     from taskd.client.files.fetched_files import FetchedFiles
+    from taskd.client.files.retried_files import RetriedFiles
 
 FAILURES_SHOWN_MAX = 10
 CANCELLED_NAMED_MAX = 3
@@ -51,10 +52,11 @@ class Waiting:
         is_quiet: bool = False,
         run: str = "",
         returned: FetchedFiles | None = None,
+        retried: RetriedFiles | None = None,
     ) -> None:
         """`run` is the label of tasks that belong together. If it is given, each task is reported when it ends.
 
-        `returned` writes the files of the tasks.
+        `returned` or `retried` writes the files of the tasks.
         """
         session.retry_for()
         self._session = session
@@ -72,15 +74,17 @@ class Waiting:
         self._causes: dict[str, list[str]] = {}  # the lines about the failures of each sweep
         self._advice: list[str] = []
         self._returned = returned
+        self._retried = retried
 
     def run(self, deadline: Deadline = ENDLESS) -> None:
         """Wait until all tasks have ended or the time is up, then print a summary. Raises ApiError, NoDaemon."""
         # To write the files of each entry of an array when it ends, we wait for the entries too.
-        array_ids = filter(is_array, self._ids) if self._returned else ()
+        with_files = self._ids if self._returned else self._retried.writers if self._retried else ()
+        array_ids = filter(is_array, with_files)
         details = (self._session.ask(endpoints.task(array_id)) for array_id in array_ids)
-        entries = chain.from_iterable(map(entry_ids, details))
-        window = MapWindow(groups_of(chain(self._ids, entries), self._progress.on_news), is_ordered=False)
         wanted = set(self._ids)
+        entries = (entry for array in details for entry in entry_ids(array) if entry not in wanted)
+        window = MapWindow(groups_of(chain(self._ids, entries), self._progress.on_news), is_ordered=False)
         try:
             with (
                 self._returned or nullcontext(),
@@ -95,7 +99,7 @@ class Waiting:
             self._is_timed_out = True
         finally:
             self._progress.clear()
-        if self._returned is not None or not self._is_quiet:
+        if with_files or not self._is_quiet:
             print_warnings(self._warnings)
         if self._returned is not None:
             if self._run:
@@ -136,15 +140,21 @@ class Waiting:
         self._warnings.update(result.warnings)
         if has_left_files(result):
             self._with_left_files[result.id] = result
-        if self._returned and (result.files or (result.is_success and not is_array(result.id))):
+        if self._retried:
+            self._retried.take(result)
+        elif self._returned and (result.files or (result.is_success and not is_array(result.id))):
             self._returned.take(result)
         elif self._returned:
             self._returned.compare(result)
 
     def _take_files_of_retries(self) -> None:
         """A task that was retried during the wait takes the place of the first one, so their names do not collide."""
+        if not self._returned:
+            return
         for sweep in self._sweeps.values():
-            for entry in self._entries(sweep.id) if self._returned and sweep.newest_retry else ():
+            if not sweep.newest_retry:
+                continue
+            for entry in self._entries(sweep.id):
                 if entry.array != sweep.id and entry.index is not None:
                     first_id = entry_id(sweep.id, entry.index)
                     self._take_files(replace(entry, id=first_id, array=sweep.id))

@@ -103,16 +103,16 @@ _OPTIONS = {
             "--send",
             multiple=True,
             metavar="PATH",
-            help="Send a file or directory, under the same path; {NAME}: one for each task.",
+            help="Copy a file or directory to the worker. In a sweep, --send {NAME} gives each task its own file.",
         ),
-        _option("--data", multiple=True, metavar="PATH", help="Send large input that is only read, once per machine."),
+        _option("--data", multiple=True, metavar="PATH", help="Copy large, read-only input once to each machine."),
         _option(
             "--fetch",
             multiple=True,
             metavar="PATTERN",
-            help="Get files back, such as 'out/*.csv'. Links become copies.",
+            help="Bring matching files back, for example 'out/*.csv'. Links become copies.",
         ),
-        _option("--input", metavar="FILE", help="Standard input of the command; - for that of this command."),
+        _option("--input", metavar="FILE", help="Pass this file as standard input; use - for a pipe."),
         _option("--cwd", metavar="DIR", help="Working directory on the worker. Default: yours or a new one."),
         _option(
             "-e",
@@ -126,22 +126,22 @@ _OPTIONS = {
             "secrets",
             multiple=True,
             type=SECRET,
-            help="Pass a secret that the worker has: VARIABLE=NAME, or NAME.",
+            help="Pass a secret that is stored on the worker: VARIABLE=NAME, or NAME.",
         ),
     ),
     "Where": (
         _option("--cpus", type=QUANTITY, metavar="N", help="CPUs to reserve."),
         _option("--memory", type=SIZE, metavar="SIZE", help="Memory to reserve, such as 2GiB."),
-        _option("--gpus", type=QUANTITY, metavar="N", help="GPUs to reserve: 1, 2, or a part of one."),
+        _option("--gpus", type=QUANTITY, metavar="N", help="GPUs to reserve: 1, 2, or a fraction such as 0.5."),
         _option("--resource", "resources", multiple=True, type=AMOUNT, help="Another resource to reserve."),
         _option("--exclusive", is_flag=True, default=None, help="Run alone on a worker, with all its CPUs and GPUs."),
-        _option("--software", metavar="NAME", help="Run the command with software that the worker has: conda, …"),
+        _option("--software", metavar="NAME", help="Use a named environment or container on the worker."),
         _option(
             "--constraint",
             "constraints",
             multiple=True,
             metavar="TEXT",
-            help="Labels that the worker must have: distro=debian, arch!=arm64.",
+            help="Choose workers by label, for example distro=debian or arch!=arm64.",
         ),
     ),
     "When": (
@@ -149,48 +149,49 @@ _OPTIONS = {
             "--after",
             multiple=True,
             metavar="ID",
-            help="Wait until this task has succeeded; any:ID: has ended; failed:ID: has not succeeded.",
+            help="Start after this task succeeds. Use any:ID for any outcome, or failed:ID for no success.",
         ),
         _option(
             "--after-files",
             is_flag=True,
             default=None,
-            help="Put the files that those tasks have returned into inputs/.",
+            help="Put the files returned by the --after tasks into inputs/.",
         ),
-        _option("--queue", metavar="NAME", help="The queue that the task belongs to."),
+        _option("--queue", metavar="NAME", help="Put the task into this queue."),
         _option(
             "--limit",
             "limits",
             multiple=True,
             metavar="NAME:N",
-            help="Start only while fewer than N tasks that name NAME run. With own/NAME, only your tasks count.",
+            help="Run at most N tasks with this limit at once, for example matlab:5. own/NAME counts only your tasks.",
         ),
-        _option("--priority", type=int, metavar="N", help="Of your tasks, higher ones start first; default 0."),
-        _option("--delay", type=DURATION, metavar="TIME", help="Start after this time at the earliest."),
+        _option("--priority", type=int, metavar="N", help="Order your own tasks: highest first. Default: 0."),
+        _option("--delay", type=DURATION, metavar="TIME", help="Wait at least this long before starting."),
         _option("--at", type=INSTANT, metavar="WHEN", help='Start at this time: 03:00, "tomorrow 09:00", ISO 8601.'),
-        _option("--deadline", type=DURATION, metavar="TIME", help="Give up if it has not started in this time."),
+        _option("--deadline", type=DURATION, metavar="TIME", help="Give up if the task has not started in time."),
     ),
     "When it fails": (
-        _option("--timeout", type=DURATION, metavar="TIME", help="Stop the task if it runs longer, such as 90m."),
+        _option("--timeout", type=DURATION, metavar="TIME", help="Stop the task after this long, for example 90m."),
         _option(
             "--grace",
             type=DURATION,
             metavar="TIME",
-            help="Time between TERM and KILL when it is stopped: 5s, at most 1h.",
+            help="Time between TERM and KILL, at most 1h. Default: 5s, or 1m with --resume.",
         ),
-        _option("--retries", type=count(RETRIES_MAX), metavar="N", help="Try again up to N times if it fails."),
+        _option("--retries", type=count(RETRIES_MAX), metavar="N", help="Retry a failed task up to N times."),
         _option(
-            "--resume", is_flag=True, default=None, help="Start each retry with the files that --fetch got back last."
+            "--resume",
+            is_flag=True,
+            default=None,
+            help="Continue from a checkpoint: copy the --fetch files while the task runs, and restart from them.",
         ),
         _option(
             "--backoff", type=BACKOFF, metavar="TIME", help="Time before a retry: 5s, or initial=1s,factor=2,max=5m."
         ),
-        _option(
-            "--on-lost", type=click.Choice(["retry", "fail"]), help="If its worker is lost: run it again, or fail."
-        ),
+        _option("--on-lost", type=click.Choice(["retry", "fail"]), help="What to do if the task's worker is lost."),
     ),
     "To find it again": (
-        _option("--name", help="A name for the task, shown in lists."),
+        _option("--name", help="Name the task. You can use the name in place of its id."),
         _option(
             "-l",
             "--label",
@@ -201,7 +202,7 @@ _OPTIONS = {
             help="A label to find the task by.",
         ),
         _option(
-            "--notify", is_flag=True, default=None, help="Send a message at the end; for a schedule, if a run fails."
+            "--notify", is_flag=True, default=None, help="Notify you when the task ends, or a scheduled run fails."
         ),
     ),
 }
@@ -328,7 +329,7 @@ def prepare(
 
 def to_option(function: Function) -> Function:
     """Add --to. The command passes its value to `prepare`."""
-    text = "Write the files of --fetch to this directory; {#} and {NAME} are filled for each task."
+    text = "Save the --fetch files in this directory. In a sweep, DIR can contain {#} and {NAME}."
     return click.option("--to", default="", metavar="DIR", help=text)(function)
 
 

@@ -11,6 +11,7 @@ from taskd.client.arrays import short_id
 from taskd.client.errors import TaskCancelled, TaskError, TaskExpired, TaskFailed, TaskTimedOut
 from taskd.errors import NO_ANSWER_TYPE
 from taskd.schema.cluster import ClusterView, Handlers, Nodes, Queues, QueueView
+from taskd.schema.curves import TaskCurves
 from taskd.schema.directories import Cleaned, DirectoryListing
 from taskd.schema.schedules import ScheduleView
 from taskd.schema.tasks import AffectedTasks, ErrorView, Explanation, OutputPart, TaskDetail, TaskPage, TaskResult
@@ -43,6 +44,9 @@ class Result(TaskResult, frozen=True):
         reason_code: Why the task ended, for programs: "dependency", "broken_workers", "administrator" (it was
             cancelled, but not by its owner), or empty.
         memory_peak: The most memory that the last attempt used, in bytes; None if that is not known.
+        metrics: Only from `Handle.results`, and only for a command without a result: the newest numbers in its output.
+            "NaN", "Infinity" and "-Infinity" are text.
+        worker_name: Only from `Handle.results`: the machine on which the task is running.
     """
 
     @property
@@ -137,6 +141,7 @@ def decode_wait_line(line: bytes) -> Result:
 decode_acted = msgspec.json.Decoder(AffectedTasks).decode
 decode_cleaned = msgspec.json.Decoder(Cleaned).decode
 decode_cluster = msgspec.json.Decoder(ClusterView).decode
+decode_curves = msgspec.json.Decoder(TaskCurves).decode
 decode_detail = msgspec.json.Decoder(TaskDetail).decode
 decode_explanation = msgspec.json.Decoder(Explanation).decode
 decode_listing = msgspec.json.Decoder(DirectoryListing).decode

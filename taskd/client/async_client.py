@@ -16,6 +16,7 @@ from taskd.client.answers import Result, decode_output, decode_schedule
 from taskd.client.async_streams import AsyncResultMultiplexer
 from taskd.client.async_transport import AsyncTransport
 from taskd.client.client import AnyClient, Client, Handle
+from taskd.client.curves import PAUSE_S, is_being_read
 from taskd.client.endpoints import Filters
 from taskd.client.errors import TaskdError, TaskError
 from taskd.client.files.retry import retry_task
@@ -28,6 +29,7 @@ from taskd.client.schedules import Scheduled, Times
 from taskd.client.submission import ArrayOptions, HttpOptions, Options, groups_of
 from taskd.formats.values import rate_per_s
 from taskd.schema.cluster import ClusterView, HandlerView, NodeView, QueueRequest, QueueView
+from taskd.schema.curves import TaskCurves
 from taskd.schema.schedules import ScheduleView
 from taskd.schema.tasks import Explanation, OutputPart, TaskDetail, TaskView
 from taskd.schema.usage import UsageReport
@@ -155,6 +157,17 @@ class AsyncHandle(TaskReference["AsyncClient"]):
     async def table(self) -> list[dict[str, Any]]:
         """See `Handle.table`."""
         return [row_of(result) async for result in self.results()]
+
+    async def curves(self) -> list[TaskCurves]:
+        """See `Handle.curves`."""
+        before: list[TaskCurves] = []
+        while True:
+            lines = self._client.transport.lines(endpoints.curves(self.id))
+            found = [answers.decode_curves(line) async for line in lines]
+            if not is_being_read(before, found):
+                return found
+            before = found
+            await asyncio.sleep(PAUSE_S)
 
     async def failed(self) -> AsyncIterator[Result]:
         """See `Handle.failed`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from copy import copy
@@ -13,6 +14,7 @@ from msgspec import UNSET, UnsetType, to_builtins
 
 from taskd.client import answers, endpoints, submission
 from taskd.client.answers import Result, decode_output, decode_schedule
+from taskd.client.curves import PAUSE_S, is_being_read
 from taskd.client.endpoints import Filters
 from taskd.client.errors import TaskdError, TaskError
 from taskd.client.files.retry import retry_task
@@ -27,6 +29,7 @@ from taskd.client.submission import ArrayOptions, HttpOptions, Options, groups_o
 from taskd.client.transport import Transport
 from taskd.formats.values import rate_per_s
 from taskd.schema.cluster import ClusterView, HandlerView, NodeView, QueueRequest, QueueView
+from taskd.schema.curves import TaskCurves
 from taskd.schema.schedules import ScheduleView
 from taskd.schema.tasks import Explanation, OutputPart, TaskDetail, TaskView
 from taskd.schema.usage import UsageReport
@@ -271,12 +274,36 @@ class Handle(TaskReference["Client"]):
         Returns:
             A row for each entry, in the order of the numbers. It has `index`, the parameters as text, `state`,
             `seconds`, `memory_peak` in bytes, the keys of its result, and `reason` if it has ended without success.
+            An entry without a result has the newest numbers in its output instead, such as `output.loss`, and
+            `worker_name` while it runs.
 
         Raises:
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
         return [row_of(result) for result in self.results()]
+
+    def curves(self) -> list[TaskCurves]:
+        """Get the metrics that a command has printed so far, such as `loss=0.31`, over its steps or epochs.
+
+        This waits until the stored output has been read, but not for the task. Curves are thinned to about 1,000
+        points, and keep their spikes.
+
+        Returns:
+            One item for a task, or one for each entry of an array, with `index`, `parameters` and `state`. Its `curves`
+            has the lists `x` and `y` for each name. Its `gaps` names the attempts whose output cannot be read.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
+        before: list[TaskCurves] = []
+        while True:
+            found = [answers.decode_curves(line) for line in self._client.transport.lines(endpoints.curves(self.id))]
+            if not is_being_read(before, found):
+                return found
+            before = found
+            time.sleep(PAUSE_S)
 
     def failed(self) -> Iterator[Result]:
         """Wait without a time limit until an array has ended, and list its failures.

@@ -175,6 +175,11 @@ def results(task_id: str, *, with_array: bool = False) -> HttpRequest:
     return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}/results" + ("?with_array=1" if with_array else ""))
 
 
+def curves(task_id: str) -> HttpRequest:
+    """A line with the curves of a task, or of each task of a sweep."""
+    return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}/curves")
+
+
 def open_stream(task_id: str) -> HttpRequest:
     """A stream into a running command."""
     return HttpRequest("POST", f"/v1/tasks/{quote(task_id)}/streams")

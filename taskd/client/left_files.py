@@ -19,7 +19,7 @@ from taskd.client.request import ENDLESS, Deadline
 from taskd.client.transport import Transport
 from taskd.errors import TaskdError, short_list
 from taskd.formats.placeholders import as_pattern
-from taskd.formats.values import format_size
+from taskd.formats.sizes import format_size
 from taskd.schema.directories import LOCATED_MAX, Directories, DirectoryView
 
 NAMED_MAX = 3

@@ -11,12 +11,13 @@ from typing import Any
 from taskd.client.answers import Result
 from taskd.formats.causes import causes_of, own_values
 from taskd.formats.placeholders import parameters_text
-from taskd.formats.values import format_size
+from taskd.formats.sizes import format_size
 from taskd.schema.tasks import UNFINISHED
 
 Row = dict[str, Any]
 
-OWN_COLUMNS = ("index", "state", "seconds", "memory_peak", "reason")
+OWN_COLUMNS = ("index", "state", "seconds", "memory_peak", "worker_name", "reason")
+FROM_OUTPUT = "output."  # the prefix of the columns of metrics
 _INTEGER = re.compile(r"[-+]?[0-9]{1,300}")
 NOT_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}  # see formats/python_json.py
 NAMED_MAX = 3  # entries in one line about failures
@@ -24,9 +25,9 @@ WASTE_FACTOR = 4  # An array has reserved far too much if its largest entry used
 WASTED_BYTES_MIN = 512 << 20
 
 
-def row_of(result: Result) -> Row:
+def row_of(result: Result, metric_prefix: str = FROM_OUTPUT) -> Row:
     """The row of one entry: `index`, its parameters, `state`, `seconds`, `memory_peak`, the keys of its result, and
-    `reason` if it has ended without success.
+    `reason` if it has ended without success. An entry without a result has its metrics, and `worker_name` if it runs.
 
     A result that is not an object is in the column `result`. If a name is taken, it gets the prefix `parameter.` or
     `result.`. A key that only repeats a parameter is left out.
@@ -44,6 +45,12 @@ def row_of(result: Result) -> Row:
                 row[key] = NOT_FINITE.get(value, value) if isinstance(value, str) else value
             elif key not in result.parameters or not _is_same(result.parameters[key], value):
                 row[f"result.{key}"] = value
+    for name, value in result.metrics.items():
+        if name not in result.parameters or not _is_same(result.parameters[name], value):
+            prefix = FROM_OUTPUT if name in row or name in OWN_COLUMNS else metric_prefix
+            row[prefix + name] = float(value)
+    if result.worker_name is not None:
+        row["worker_name"] = result.worker_name
     if result.state != "succeeded" and (reason := reason_of(result)):
         row["reason"] = reason
     return row
@@ -67,11 +74,11 @@ def number_of(value: object) -> float | None:
 
 
 def columns_of(rows: Iterable[Row]) -> list[str]:
-    """All columns of these rows, in the order in which they first occur, with `reason` last."""
+    """All columns of these rows, in the order in which they first occur, with `worker_name` and `reason` last."""
     columns: Row = {}
     for row in rows:
         columns.update(row)
-    return sorted(columns, key=lambda column: column == "reason")
+    return sorted(columns, key=lambda column: (column == "reason", column == "worker_name"))
 
 
 def sorted_by(rows: Sequence[Row], column: str, *, is_descending: bool = False) -> list[Row]:

@@ -49,7 +49,8 @@ class Options(TypedDict, total=False):
             1970. A datetime or text without a time zone is local time.
         deadline: The duration after the submission within which the task must start. Otherwise it expires.
         timeout: The longest duration of one attempt; 0 means no limit. The default is that of the handler, or no limit.
-        grace: The duration between SIGTERM and SIGKILL when the task is stopped. The default is 5 seconds.
+        grace: The duration between SIGTERM and SIGKILL when the task is stopped. The default is 5 seconds, and a minute
+            with `resume`.
         retries: How often a failed task is tried again. The default is that of the handler, or 0.
         backoff: The duration before the first retry. Or a mapping with `initial` (a duration, by default 1 second),
             `factor` (2), `max` (a duration; 300 seconds, or `initial` if that is longer) and `jitter` (from 0 to 1, by
@@ -66,7 +67,8 @@ class Options(TypedDict, total=False):
         data: Large files and directories that a command only reads. Each worker unpacks them once.
         fetch: Patterns of the files that a command returns, such as `out/*.csv`. `Handle.fetch` writes them. A link
             comes back as a copy of its target.
-        resume: Start each attempt, also of a retry, with the newest files that an earlier attempt returned by `fetch`.
+        resume: Copy the files of `fetch` while the command runs, and start each later attempt, also of a retry, with
+            the newest copy.
         input: The standard input of a command. Text is encoded as UTF-8.
         software: The name of a software environment that the workers have, in which a command runs.
         labels: Keys and values by which the task can be found.

@@ -27,6 +27,11 @@ TOKENS_NAME = "tokens.json"
 _DAY_S = 86400.0
 _PIB = 1 << 50
 _AMOUNT = rules.number(0, 1_000_000)
+_SIZE = rules.size(0, _PIB)
+_COUNT_OR_SIZE = rules.Rule('a whole number, or a size such as "64GiB"', _SIZE.read, _SIZE.from_text)
+_CAPPED_NAME = rules.text(
+    r"(?!(gpu|cpu|slot|mem|GPUs?|CPUs?)$)[\w./-]+", "gpus, cpus, memory, slots, or a resource of yours"
+)
 _AMOUNT_OR_NAMES = rules.one_or_list(
     _AMOUNT, rules.list_of(rules.text(r"[A-Za-z0-9_.:/-]{1,255}", "the name of a device"), 1000)
 )
@@ -97,6 +102,8 @@ class SchedulerSection(Struct, frozen=True):
     finished_age_max: Annotated[float, rules.duration(0, 3660 * _DAY_S)] = 7 * _DAY_S
     free_disk_min_bytes: Annotated[int, rules.size(0, _PIB)] = 256 << 20
     fair_share: Annotated[bool, rules.switch()] = True
+    preemption: Annotated[bool, rules.switch()] = True
+    user_max: Annotated[dict[str, int], rules.table_of(_COUNT_OR_SIZE, _CAPPED_NAME)] = {}
     trust_workers_about_users: Annotated[bool, rules.switch()] = False
 
 
@@ -186,7 +193,7 @@ RELOADABLE = frozenset({
     "scheduler.queued_max", "scheduler.worker_grace_s", "scheduler.long_task_grace_s",
     "scheduler.prefetch_s", "scheduler.prefetch_max",
     "scheduler.min_replicas", "scheduler.standby_grace_s", "scheduler.hand_over_after_s",
-    "scheduler.finished_age_max", "scheduler.fair_share",
+    "scheduler.finished_age_max", "scheduler.fair_share", "scheduler.preemption", "scheduler.user_max",
     "worker.slots", "worker.cpus", "worker.memory", "worker.gpus", "worker.resources", "worker.labels", "worker.types",
     "worker.hours", "worker.software", "worker.handlers", "worker.handler_path", "worker.allow_exec",
     "worker.services",

@@ -246,6 +246,12 @@ class SendSignal(Effect, frozen=True):
     target: SignalTarget
 
 
+class CacheArchives(Effect, frozen=True):
+    """Download these archives into the worker's cache, if that is possible."""
+
+    names: tuple[str, ...]
+
+
 class ConnectStream(Effect, frozen=True):
     """Let the shim of a command connect to a stream."""
 

@@ -10,18 +10,16 @@ import errno
 import json
 import math
 import os
-import re
 import secrets
 import shlex
 import socket
 import subprocess
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from http import HTTPStatus
 from pathlib import Path
 
 import aiohttp
 import msgspec
-from msgspec.structs import replace
 
 from taskd.api.bodies import read_error
 from taskd.api.dispatch import error_response
@@ -33,8 +31,10 @@ from taskd.config.settings import Config
 from taskd.core.events import NewTask
 from taskd.core.replication.flaps import STEADY_S, Flaps
 from taskd.core.tasks.spec import FINAL, TaskSpec, TaskState
+from taskd.daemon.archive_names import names_of_schedules, tasks_that_name
 from taskd.daemon.file_transfers import FileTransfers, no_answer, open_session, read_whole, url_of
 from taskd.daemon.logs import log
+from taskd.daemon.old_copies import OldCopies
 from taskd.daemon.relay.outputs import error_of
 from taskd.daemon.shell import Shell, monotonic
 from taskd.errors import ConfigError, DiskFull, FilesDamaged, FilesMissing, Overloaded, StoreError, Unavailable
@@ -43,7 +43,6 @@ from taskd.fileserver.blob_store import RELEASED_S, UNNAMED_S, ArchiveStore
 from taskd.fileserver.main import MESSAGE_BYTES_MAX, PING, Pong, Setup, machine_error
 from taskd.fileserver.replication import Comparison
 from taskd.fileserver.schedulers import Cluster, FilesPort
-from taskd.formats.limits import ARCHIVE_NAME_PATTERN
 from taskd.net.acceptor import listener, reset
 from taskd.net.dialing import split_address
 from taskd.net.mesh import ALL_ADDRESSES, Mesh, PeerView
@@ -69,9 +68,10 @@ DOWNLOAD_RETRY_S = 20.0  # A download that fails is repeated for this time, whic
 COUNT_S = 1.0  # Interval between two looks at the size of a download.
 DOWNLOADS_MAX = 3
 PURGE_S = 600.0
+COPIES_S = 30.0  # Interval between two searches for old copies of checkpoints.
+COPIES_SHARE = 0.05  # In a large database they are rarer, so that they take at most this part of the time.
 MISSING_NAMED_MAX = 10_000  # Archives in one error. Clients read 1 MiB of it, and learn of the others next time.
 EXIT_WAIT_S = 2.0
-ROWS_MAX = 1000  # Rows in one read.
 RENEWALS_AT_ONCE = 100  # Archives that are renewed in one turn of the event loop.
 COUNTS_AT_ONCE = 4  # Concurrent requests for the copies of one submission. The file process limits our connections.
 COUNTING_S_MAX = 20.0  # A silent standby delays each of these requests, and a client waits 30 s for its submission.
@@ -83,7 +83,6 @@ SEE_LOG = "see the log there: journalctl -u 'taskd*'"
 _LOCAL_ERRNOS = (errno.EADDRNOTAVAIL, errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 _UNFINISHED = tuple(set(TaskState) - FINAL)
 _decode_report = msgspec.msgpack.Decoder(Pong | Comparison).decode
-_NAMES = re.compile(ARCHIVE_NAME_PATTERN.encode())
 
 OnBytes = Callable[[int], None]
 
@@ -159,6 +158,24 @@ class Files:
 
     # -- For tasks -----------------------------------------------------------------------------------------------------
 
+    @property
+    def is_cache(self) -> bool:
+        """Whether the archives here are only copies of those on the schedulers."""
+        return "scheduler" not in self._node.roles
+
+    def stored_bytes(self, name: str) -> int:
+        """The size of an archive on this node; 0 if it is not here."""
+        try:
+            return ArchiveStore(self._directory, self.config).path(name).stat().st_size
+        except OSError:
+            return 0
+
+    def remove_cached(self, names: Iterable[str]) -> None:
+        """Blocks. Raises OSError."""
+        assert self.is_cache
+        for path in map(ArchiveStore(self._directory, self.config).path, names):
+            path.unlink(missing_ok=True)
+
     async def open(self, name: str, on_bytes: OnBytes, *, verifies: bool = False) -> int:
         """Download an archive if it is missing, and open it. The descriptor works even if the cache evicts the archive.
 
@@ -176,7 +193,7 @@ class Files:
 
     async def _download(self, name: str) -> None:
         until = math.inf
-        while (response := await self.ask("GET", name, Range="bytes=0-0")).status >= 400:
+        while (response := await self.try_download(name)).status >= 400:
             problem = error_of(response)
             if response.status == DiskFull.status:
                 self.on_lack_of_space(read_error(response.body).error.details.get("free_bytes_needed", 0))
@@ -184,6 +201,10 @@ class Files:
             if not isinstance(problem, Unavailable) or response.status == DiskFull.status or monotonic() > until:
                 raise problem
             await asyncio.sleep(RETRY_S)
+
+    async def try_download(self, name: str) -> ApiResponse:
+        """Ask for the first byte of an archive, so that the file process downloads it if it is missing."""
+        return await self.ask("GET", name, Range="bytes=0-0")
 
     async def ask(self, method: str, name: str, **headers: str) -> ApiResponse:
         """Send a request that has a short answer to the file process."""
@@ -469,12 +490,20 @@ class Files:
     async def keep_pruning(self, store: Store, metadata: MetadataRows, is_state_lost: Callable[[], bool]) -> None:
         """Delete old archives from time to time, until cancelled. The tasks of a lost database may come back, so
         nothing is deleted meanwhile."""
+        old_copies = OldCopies(self._deleting)
+        pause_s = COPIES_S
+        purge_at = monotonic() + PURGE_S
         while True:
-            await asyncio.sleep(PURGE_S)
+            await asyncio.sleep(pause_s)
             if is_state_lost():
                 continue
             try:
-                await self.purge(store, metadata)
+                if monotonic() >= purge_at:
+                    purge_at = monotonic() + PURGE_S
+                    await self.purge(store, metadata)
+                began_at = monotonic()
+                await old_copies.prune(ArchiveStore(self._directory, self.config), store, metadata)
+                pause_s = min(max(COPIES_S, (monotonic() - began_at) / COPIES_SHARE), PURGE_S)
             except (OSError, StoreError, Overloaded) as error:
                 log("error", "old files of tasks cannot be deleted", reason=str(error))
 
@@ -498,7 +527,7 @@ class Files:
         The clock may be wrong, and the task of a new archive may be on its way. So an archive that was not released
         must also have been unneeded for an hour of our own running time."""
         archives = ArchiveStore(self._directory, self.config)
-        for name in await _names_of_schedules(metadata):
+        for name in await names_of_schedules(metadata):
             archives.renew(name)
         await asyncio.to_thread(archives.correct_times)
         expired = await asyncio.to_thread(archives.expired)
@@ -528,7 +557,7 @@ class Files:
         }
         unknown = names - self._needed_by.keys()
         query = Query(states=_UNFINISHED if unknown <= released else ())
-        async for name, row in _tasks_that_name(unknown, store, query):
+        async for name, row in tasks_that_name(unknown, store, query):
             if is_needed(name, row.state):
                 self._needed_by[name] = row.id
                 unknown.discard(name)
@@ -560,8 +589,8 @@ class Files:
         """Delete the archives that were unused for so long, and that only given-up tasks name. Returns their sizes."""
         archives = ArchiveStore(self._directory, self.config)
         started = monotonic()
-        names = idle_s.keys() - await _names_of_schedules(metadata)
-        async for name, row in _tasks_that_name(names, store, Query()):
+        names = idle_s.keys() - await names_of_schedules(metadata)
+        async for name, row in tasks_that_name(names, store, Query()):
             if not is_given_up(row):
                 names.discard(name)
         sizes = []
@@ -629,32 +658,6 @@ def _needed_by(spec: TaskSpec) -> tuple[str, ...]:
     """The archives of a task. Those of an array include the archives of all its entries."""
     common = spec.files.needed if spec.files is not None else ()
     return (*common, *spec.array.archives) if spec.array is not None else common
-
-
-async def _names_of_schedules(metadata: MetadataRows) -> set[str]:
-    """The archives that schedules name."""
-    values = [schedule.value for schedule in metadata.of("schedule")]
-    return await asyncio.to_thread(lambda: {name for value in values for name in _names_in(value)})
-
-
-async def _tasks_that_name(names: set[str], store: Store, query: Query) -> AsyncIterator[tuple[str, TaskRow]]:
-    """Yield (archive, task) for each task that names one of these archives. Ends early if the caller empties `names`.
-
-    The store returns short slices, and a thread searches them, so that the event loop is not blocked.
-    """
-    before: bytes | None = b""
-    while names and before is not None:
-        rows, before = await store.scan(replace(query, before=before, limit=ROWS_MAX, with_entries=True))
-        for name, row in await asyncio.to_thread(_search, rows, names):
-            yield name, row
-
-
-def _search(rows: list[TaskRow], names: set[str]) -> list[tuple[str, TaskRow]]:
-    return [(name, row) for row in rows for name in _names_in(row.spec + b" " + row.record) & names]
-
-
-def _names_in(data: bytes) -> set[str]:
-    return {found.decode() for found in _NAMES.findall(data)}
 
 
 def _open_port(addresses: Sequence[str]) -> socket.socket:

@@ -305,6 +305,8 @@ class Daemon:
         if not shell.exited.done():
             grace_s = self._config.worker.stop_grace_s
             is_restarting = self._is_restarting
+            worker = shell.node.worker
+            longest_s = grace_s if is_restarting or worker is None else worker.longest_stop_grace_s(grace_s)
             if not is_restarting:
                 parts.mesh.leave_for_good()
                 if work is not None:
@@ -313,7 +315,7 @@ class Daemon:
             shell.stop(grace_s, keeps_tasks=is_restarting)
             if work is not None:
                 work.stop_starting()
-            if not await wait_until_stopped(shell, work, reporter, grace_s):
+            if not await wait_until_stopped(shell, work, reporter, grace_s, longest_s):
                 log("error", "some tasks did not end in time")
                 return 1
         shell.subscriptions.close()  # Clients that wait for tasks get an answer before the socket closes.

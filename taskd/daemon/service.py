@@ -23,6 +23,7 @@ from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.schedule import Access
 from taskd.daemon.admin.backup import Backups
 from taskd.daemon.audit import AuditLog
+from taskd.daemon.curves import CurveProcess
 from taskd.daemon.files import Files
 from taskd.daemon.ids import IdSource
 from taskd.daemon.lost_state import LOST_STATE
@@ -72,6 +73,7 @@ class DaemonService:
         audit_log: AuditLog,
         access: AccessCheck,
         executor_ends: ExecutorEnds,
+        curves: CurveProcess,
         backups: Backups | None,
         work: WorkerRunners | None,
     ) -> None:
@@ -96,7 +98,9 @@ class DaemonService:
         self._free_disk_min_bytes = free_disk_min_bytes
         self._ids = IdSource()
         time_slicer = TimeSlicer()
-        tasks = DaemonTasks(shell, calls, files, self._views, time_slicer, executor_ends=executor_ends, work=work)
+        tasks = DaemonTasks(
+            shell, calls, files, self._views, time_slicer, executor_ends=executor_ends, curves=curves, work=work
+        )
         self.api = Service(self, self._views, tasks, time_slicer, reads_own)
         self.problems.watch(self.api.failures.problems)
         self.feed = LiveFeed(shell, self.status, reads_own=reads_own)

@@ -154,6 +154,7 @@ class Shell:
             handlers[fx.EndDelivery] = runner.end_delivery
             handlers[fx.SendSignal] = runner.send_signal
             handlers[fx.ConnectStream] = runner.connect_stream
+            handlers[fx.CacheArchives] = runner.cache_archives
             handlers[fx.WriteJournal] = partial(self._write_journal, self.journal, runner)
         return handlers
 
@@ -462,7 +463,8 @@ def _effects_of(node: Node) -> set[type[fx.Effect]]:
     if node.scheduler is None:
         effects -= {fx.Commit, *reads}
     if node.worker is None:
-        effects -= {fx.Start, fx.Terminate, fx.Kill, fx.EndDelivery, fx.SendSignal, fx.ConnectStream, fx.WriteJournal}
+        effects -= {fx.Start, fx.Terminate, fx.Kill, fx.EndDelivery, fx.SendSignal, fx.ConnectStream}
+        effects -= {fx.CacheArchives, fx.WriteJournal}
     return effects
 
 

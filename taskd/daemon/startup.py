@@ -34,6 +34,7 @@ from taskd.core.tasks.schedule import ScheduledRun
 from taskd.daemon.addresses import Addresses
 from taskd.daemon.admin.backup import Backups
 from taskd.daemon.audit import AuditLog
+from taskd.daemon.curves import CURVES_PATH, CurveProcess
 from taskd.daemon.files import Files
 from taskd.daemon.https import Https
 from taskd.daemon.join_log import report_search
@@ -352,6 +353,8 @@ def _open_service(resources: Resources, shell: Shell, calls: Calls, audit: Audit
     authenticator = UnixAuthenticator(resources.users, config.api.socket_group, config.api.socket_mode)
     access = AccessCheck(shell, calls, tokens_path(config), authenticator.may_connect)
     executor_ends = executors.ExecutorEnds(calls, work.python.end_executor if work is not None else None)
+    curves = CurveProcess(work.output if work is not None else None)
+    resources.stack.push_async_callback(curves.close)
     service = DaemonService(
         shell,
         calls,
@@ -363,6 +366,7 @@ def _open_service(resources: Resources, shell: Shell, calls: Calls, audit: Audit
         audit_log=audit,
         access=access,
         executor_ends=executor_ends,
+        curves=curves,
         backups=backups,
         work=work,
     )
@@ -381,6 +385,8 @@ def _open_service(resources: Resources, shell: Shell, calls: Calls, audit: Audit
                 return executor_ends.answer(request)
             if request.path == directories.PATH:
                 return await directories.answer(request, work.directories if work is not None else None)
+            if request.path == CURVES_PATH:
+                return await curves.answer(request)
             if request.path.startswith(PREFIX):
                 return answer_output(request, work.read_output if work is not None else None, service.api.failures)
         except TaskdError as error:
@@ -473,6 +479,8 @@ def start_background_work(parts: Parts) -> None:
         start(work.gpus.run())
         start(work.usage.run(lambda usage: shell.post_event(ev.UsageMeasured(usage))))
         start(work.keep_pruning())
+        start(work.inputs.task_archives.keep_downloading_ahead())
+        start(work.unpacked_data.keep_removing_archives())
         start(work.watch_health())
         start(work.software.watch(work.report_offer))
         start(work.services.watch())

@@ -9,6 +9,7 @@ import subprocess
 import time
 
 from taskd.core import events as ev
+from taskd.core.tasks.spec import RESUME_GRACE_S
 from taskd.daemon.logs import log
 from taskd.daemon.sd_notify import SystemdReporter
 from taskd.daemon.shell import Shell
@@ -25,14 +26,16 @@ TASKS_NAMED_MAX = 3
 
 
 async def wait_until_stopped(
-    shell: Shell, work: WorkerRunners | None, reporter: SystemdReporter, grace_s: float
+    shell: Shell, work: WorkerRunners | None, reporter: SystemdReporter, grace_s: float, longest_grace_s: float
 ) -> bool:
     """Wait for the end of a node that is stopping. Returns False if it has not ended in time.
 
     The supervisor limits each delivery of files. So the wait goes on while there is one, and the supervisor answers.
+    A task with `resume` may have a longer grace period than the worker. But no user's choice delays a shutdown.
     """
-    reporter.stopping(grace_s + 2 * STOP_MARGIN_S)
-    grace_ends_at = time.monotonic() + grace_s
+    reporter.stopping(longest_grace_s + 2 * STOP_MARGIN_S)
+    hurry_at = time.monotonic() + max(grace_s, min(longest_grace_s, RESUME_GRACE_S))
+    grace_ends_at = time.monotonic() + longest_grace_s
     give_up_at = grace_ends_at + STOP_MARGIN_S
     log_at = 0.0
     systemctl = NamedPath("a directory in PATH", "systemd cannot be asked")
@@ -47,8 +50,8 @@ async def wait_until_stopped(
             if now >= log_at:
                 log_at = now + LOG_EVERY_S
                 log("info", "waiting for the files of tasks", tasks=len(deliveries), progress=_describe(deliveries))
-            if now >= grace_ends_at and await _ask_systemd(systemctl):
-                shell.post_event(ev.StopHurried("the machine was shut down"))
+        if now >= hurry_at and (deliveries or now < grace_ends_at) and await _ask_systemd(systemctl):
+            shell.post_event(ev.StopHurried("the machine was shut down"))
         await asyncio.wait([shell.exited], timeout=CHECK_S)
     return True
 

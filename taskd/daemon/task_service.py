@@ -27,11 +27,14 @@ from taskd.core.tasks.demand import Demand, demand_of
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.scheduling_class import CLASSES_MAX, SchedulingClassKey
 from taskd.core.tasks.spec import TaskSpec, TaskState, decode_spec
+from taskd.curves.queries import RecordedStream, SeriesQuery
+from taskd.daemon.curves import CURVES_PATH, CurveProcess
 from taskd.daemon.files import Files
 from taskd.daemon.relay import directories
 from taskd.daemon.relay.calls import Calls
 from taskd.daemon.relay.executors import ExecutorEnds
 from taskd.daemon.relay.outputs import output_request, read_answer
+from taskd.daemon.relay.queries import ask_node
 from taskd.daemon.shell import Shell
 from taskd.daemon.status.cluster_view import NO_DATABASE, ClusterViews
 from taskd.daemon.status.machine_view import node_tasks
@@ -39,7 +42,8 @@ from taskd.daemon.subscriptions import TaskWatch
 from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import DiskFull, NoLeader, Overloaded, Stopping, TooLarge, Unavailable
 from taskd.files.directory_query import FileQuery, StateQuery
-from taskd.protocol.messages import AttemptKey, CommitId, SignalTarget, TaskRow, id_text
+from taskd.fileserver.blob_store import FREE_ADVICE
+from taskd.protocol.messages import NO_PROGRESS, AttemptKey, CommitId, SignalTarget, TaskRow, id_text
 from taskd.schema.cluster import (
     EventFilter,
     EventView,
@@ -68,6 +72,7 @@ class DaemonTasks:
         time_slicer: TimeSlicer,
         *,
         executor_ends: ExecutorEnds,
+        curves: CurveProcess,
         work: WorkerRunners | None,
     ) -> None:
         self._shell = shell
@@ -77,6 +82,7 @@ class DaemonTasks:
         self._views = views
         self._time_slicer = time_slicer
         self._executor_ends = executor_ends
+        self._curves = curves
         self._work = work
         self._writing = FairShare(WRITTEN_TASKS, PART_TASKS)
         self._list_ids = itertools.count(1)
@@ -225,17 +231,41 @@ class DaemonTasks:
             return await self._work.directories.answer(query)
         return await directories.ask(self._calls, worker, query)
 
+    async def stored_series(self, worker: int, query: SeriesQuery, /) -> bytes:
+        if worker == self._node.info.node_id:
+            return await self._curves.read_attempt(query)
+        return await ask_node(self._calls, worker, CURVES_PATH, query)
+
+    async def recorded_series(self, stream: RecordedStream, points_max: int, /) -> bytes:
+        return await self._curves.read(stream, points_max)
+
+    def newest_metrics(self, id: bytes, /) -> dict[str, float]:
+        task = self._scheduler.task_cache.tasks.get(id)
+        return task.progress.metrics if task is not None and task.progress is not None else {}
+
     def progress(self, array: bytes) -> dict[str, int] | None:
         progress = self._scheduler.progress(array)
         return None if progress is None else asdict(progress)
 
     def reported(self, id: bytes, user: str = "") -> ProgressView | None:
         task = self._scheduler.task_cache.tasks.get(id)
-        if task is None or task.progress is None or user not in ("", task.spec.owner):
+        if task is None or user not in ("", task.spec.owner):
             return None
-        return ProgressView(
-            task.progress.fraction, task.progress.text, task.progress.phase or None, task.progress.idle_s
-        )
+        leader = self._scheduler.leader
+        problem = leader.lifecycle.copy_problem(task) if leader is not None else ""
+        progress = task.progress or NO_PROGRESS
+        if progress.is_store_full:
+            problem = f"its results wait for room in the file store. {FREE_ADVICE}"
+        if not (progress.line or progress.phase or problem):
+            return None
+        return ProgressView(progress.fraction, progress.text, progress.phase or None, progress.idle_s, problem)
+
+    def with_copy_problems(self) -> dict[bytes, bytes]:
+        leader = self._scheduler.leader
+        tasks = leader.lifecycle.with_copy_problems() if leader is not None else []
+        deliveries = (task for worker in self._scheduler.registry for task in worker.deliveries.values())
+        tasks += [task for task in deliveries if task.progress is not None and task.progress.is_store_full]
+        return {task.id: task.spec.entry.array if task.spec.entry is not None else b"" for task in tasks}
 
     async def count(self, array: TaskRow) -> dict[str, int]:
         states, _ = await self._store.entries(array.id)

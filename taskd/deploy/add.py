@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import getpass
 import ipaddress
 import json
 import shlex
@@ -23,7 +24,7 @@ from taskd.deploy.shell import MachineFailed
 from taskd.errors import NO_DAEMON_EXIT_CODE, ConfigError
 from taskd.install.unit_files import ROLES
 from taskd.install.user_service import LIMITS
-from taskd.system import paths
+from taskd.system import paths, socket_group
 from taskd.version import VERSION
 
 JOIN_TIMEOUT_S = 45.0
@@ -99,6 +100,15 @@ class Addition:
         self._undo([machine for machine in started if machine not in fleet.machines])
         if without_sudo := [machine.label for machine in fleet.machines if machine.scope == "user"]:
             self._console.say(f"without sudo on {', '.join(without_sudo)}: {LIMITS}")
+        self._name_colleagues()
+
+    def _name_colleagues(self) -> None:
+        """A group counts only on its own machine. The installation there has added the user who logged in."""
+        shared = [machine.label for machine in self._fleet.machines if machine.scope == "system"]
+        colleagues = [user for user in socket_group.members() if user != getpass.getuser()]
+        if shared and colleagues:
+            command = socket_group.command_to_add(colleagues)
+            self._console.say(f"to let your colleagues submit on {', '.join(shared)} too, type there: {command}")
 
     # -- Looking -------------------------------------------------------------------------------------------------------
 

@@ -10,7 +10,7 @@ from taskd.deploy.inventory import inventory_path
 from taskd.deploy.machine_facts import Scope, survey
 from taskd.deploy.program import Program
 from taskd.deploy.shell import STEP_TIMEOUT_S, MachineFailed, MachineShell
-from taskd.formats.values import format_size
+from taskd.formats.sizes import format_size
 from taskd.install.program_copies import SYSTEM_PROGRAMS
 from taskd.install.unit_files import unit, user_unit
 from taskd.system.subprograms import own_command

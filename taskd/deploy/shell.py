@@ -11,7 +11,7 @@ from pathlib import Path
 from selectors import EVENT_READ, EVENT_WRITE, DefaultSelector
 
 from taskd.errors import TaskdError
-from taskd.formats.values import format_size
+from taskd.formats.sizes import format_size
 
 CONNECT_TIMEOUT_S = 15
 STEP_TIMEOUT_S = 900.0  # enough to copy the program over a slow line

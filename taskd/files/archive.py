@@ -34,7 +34,7 @@ PROGRAM_STARTS = (b"#!", b"\x7fELF")  # The first bytes of the files that Linux 
 
 # A file may have been replaced since it was found. So do not follow a link, and do not wait for a pipe. Windows has
 # only the first of these flags, and only Windows has it.
-_OPEN_REGULAR = os.O_RDONLY | sum(getattr(os, flag, 0) for flag in ("O_BINARY", "O_NOFOLLOW", "O_NONBLOCK"))
+OPEN_REGULAR = os.O_RDONLY | sum(getattr(os, flag, 0) for flag in ("O_BINARY", "O_NOFOLLOW", "O_NONBLOCK"))
 
 
 class Member(Header, gc=False):
@@ -134,13 +134,19 @@ class ArchiveWriter:
         if not (member.path and member.is_file):
             self._write(tar.encode(member))
             return
-        descriptor = os.open(member.path, _OPEN_REGULAR)
+        descriptor = os.open(member.path, OPEN_REGULAR)
         try:
             header = _present_header(member, descriptor) if as_it_is_now else member
             self._write(tar.encode(header))
             self._copy(descriptor, header.size, member.path)
         finally:
             os.close(descriptor)
+
+    def add_open(self, member: Member, descriptor: int) -> None:
+        """Add a regular file that the caller has opened. Raises OSError."""
+        os.lseek(descriptor, 0, os.SEEK_SET)
+        self._write(tar.encode(member))
+        self._copy(descriptor, member.size, member.path)
 
     def end(self) -> None:
         """Write the end of the archive."""

@@ -12,6 +12,7 @@ import os
 import posixpath
 import shutil
 import stat
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import BinaryIO
 
@@ -25,6 +26,8 @@ from taskd.files.writing import OnBytes, replace_by_link, replace_file
 
 # A checkpoint in which nothing is left has only this member. Without it, an older checkpoint would be the newest.
 NOTHING_LEFT = Member(NOTES, stat.S_IFDIR | 0o755)
+ORDERED_MAX = 100  # So many of the newest names each get a tick of the clock of their own.
+TICK_S = 0.01
 CHAIN_MAX = 4  # Links that do not match, and lead to each other. A longer chain ends with copies.
 
 
@@ -42,6 +45,7 @@ class RoundTrip:
         self._start = start
         self._patterns = [from_root(start, pattern) for pattern in with_plain_parents(patterns)]
         self._sent = sent
+        self._restored: dict[str, int] = {}  # the modification time of each restored path
 
     # -- At the end of an attempt --------------------------------------------------------------------------------------
 
@@ -112,6 +116,7 @@ class RoundTrip:
             self._restore_files(archive, lambda name: self._make_room(name, broken), on_bytes)
         for note in directories:  # Inner ones come first, so their parents can still be entered.
             self._restore_directory(note)
+        _order_change_times(self._restored)
         return has_members
 
     def _remove(self, name: str) -> None:
@@ -140,6 +145,7 @@ class RoundTrip:
                     shutil.rmtree(path)
                 replace_file(path, header, content, on_bytes)
                 os.chmod(path, header.mode & PERMISSIONS)
+                self._restored[path] = header.modified_ns
 
     def _restore_links(self, links: Mapping[str, Header]) -> set[str]:
         """Returns the names of those that were not made, or lead nowhere."""
@@ -189,6 +195,7 @@ class RoundTrip:
         if is_for_results and os.path.realpath(path) == path and os.path.isdir(path):
             os.utime(path, ns=(note.modified_ns,) * 2)
             os.chmod(path, note.mode & PERMISSIONS)
+            self._restored[path] = note.modified_ns
 
     # -- For both ------------------------------------------------------------------------------------------------------
 
@@ -203,6 +210,18 @@ class RoundTrip:
         """Whether no parent of a name is a link."""
         parent = os.path.dirname(f"{self._root}/{name}")
         return os.path.realpath(parent) == parent
+
+
+def _order_change_times(modified_ns: Mapping[str, int]) -> None:
+    """Many programs load `max(paths, key=os.path.getctime)`. That time cannot be set, but its order can."""
+    changed_ns = 0
+    for path in sorted(modified_ns, key=modified_ns.__getitem__)[-ORDERED_MAX:]:
+        with contextlib.suppress(OSError):  # Its directory may be closed.
+            os.utime(path, ns=(modified_ns[path],) * 2, follow_symlinks=False)
+            if os.lstat(path).st_ctime_ns == changed_ns:
+                time.sleep(TICK_S)
+                os.utime(path, ns=(modified_ns[path],) * 2, follow_symlinks=False)
+            changed_ns = os.lstat(path).st_ctime_ns
 
 
 def _is_real_directory(path: str) -> bool:

@@ -6,9 +6,11 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
+from taskd.protocol.messages import Moment
+
 LISTED_MAX = 1000
+NEWEST_MAX = 100
 WARNINGS_MAX = 10
-ANSWER_BYTES_MAX = 8 << 20
 
 DirectoryState = Literal["kept", "in_use", "gone"]
 Count = Annotated[int, Meta(ge=0, le=1 << 53)]
@@ -45,6 +47,7 @@ class FoundFiles(Struct, frozen=True):
     count: Count
     size_bytes: Count
     largest: Annotated[list[tuple[str, Count]], Meta(max_length=LISTED_MAX)] = []  # names and sizes; only in a list
+    newest: Annotated[list[tuple[str, Count, Moment]], Meta(max_length=NEWEST_MAX)] = []  # also with their times
     unmatched: list[str] = []  # the patterns that match nothing
     warnings: Annotated[list[str], Meta(max_length=WARNINGS_MAX)] = []
     data: bytes | None = None  # the gzip data of a small archive

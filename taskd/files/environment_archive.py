@@ -1,4 +1,6 @@
-"""The files in the archive `ProjectSpec.environment`. The client writes them, and a shim gives them to uv."""
+"""The files in the archive `ProjectSpec.environment`. The client writes them, and a shim installs from them."""
+
+from msgspec import Struct
 
 TOP = "environment"  # All files are in this directory.
 PACKAGES = "packages.txt"  # in the format of requirements.txt: options, and all packages with exact versions
@@ -8,3 +10,19 @@ INDEX_PINS = "pyproject.toml"
 EQUAL_INDEXES = "equal-indexes"
 # The path of TOP on the worker. PACKAGES uses it for wheels and source archives that are files of the project.
 TOP_VARIABLE = "TASKD_PACKAGE_FILES"
+# Optional. JSON with the digests of some modules of each package that the user has. An environment does not record its
+# indexes, so only these show that an index has a stranger's package of the same name and version.
+MODULES = "modules.json"
+CONDA = "conda.json"  # Optional: a CondaList. PACKAGES then has only what pip has added.
+MICROMAMBA = "micromamba"  # The program that installs CONDA.
+
+
+class CondaList(Struct, frozen=True):
+    """A conda environment."""
+
+    packages: list[
+        str
+    ]  # URL#CHECKSUM, in the order of installation. A package that is a file here has its path in TOP.
+    variables: dict[str, str]  # of `conda env config vars`
+    scripts: dict[str, str]  # by name: the files in etc/conda/activate.d that the user has written
+    prefix: str  # the environment's path on the user's machine, which the variables and scripts may contain

@@ -74,6 +74,7 @@ class DirectorySurvey(NamedTuple):
 
     left: dict[str, int]  # the size of each left file in bytes, by name
     usage: DiskUsage  # of everything
+    modified_s: dict[str, float]  # of the left files that can be read, by name; UTC
 
     @property
     def left_bytes(self) -> int:
@@ -109,6 +110,7 @@ def survey(
         return inner.removeprefix(f"{WORK}/") if inner.startswith(f"{WORK}/") else f"../{inner}"
 
     left = {}
+    modified_s = {}
     unreadable: list[str] = []
     size_bytes = 0
     inodes = 1
@@ -129,8 +131,9 @@ def survey(
             name = name_of(path)
             if _NO_RESULTS.isdisjoint(name.split("/")) and not is_known(name, path, status):
                 left[name] = status.st_size
+                modified_s[name] = status.st_mtime
     left |= dict.fromkeys(map(name_of, unreadable), 0)
-    return DirectorySurvey(left, DiskUsage(size_bytes, inodes))
+    return DirectorySurvey(left, DiskUsage(size_bytes, inodes), modified_s)
 
 
 def _set_mode(path: str, mode: int) -> None:

@@ -165,7 +165,10 @@ class ResultSearch:
             if link is None:
                 link = FoundLink(Member.of(name, path, status), [])
                 self.links.append(link)
-            self._refuse_link_into_data(name, path)
+            if self._leads_into_data(path):
+                if is_match:
+                    raise _NotReturned(f"{name!r} is a link into --data. To get it, let the command make a copy")
+                return
             # Resolve the text of the link. Otherwise a link in /proc/self/fd could lead to files that the task cannot
             # reach.
             path = os.path.realpath(path, strict=True)
@@ -188,12 +191,13 @@ class ResultSearch:
         if link is None and (is_match or len(self.changed) > count):
             self.directories.append(Member.of(name, path, status))
 
-    def _refuse_link_into_data(self, name: str, path: str) -> None:
-        if not self._sent.data or not matches(name, self._patterns):
-            return
-        target = os.path.relpath(os.path.realpath(path), os.path.realpath(self._root))
-        if not os.path.exists(path) and any(f"{target}/".startswith(f"{data}/") for data in self._sent.data):
-            raise _NotReturned(f"{name!r} is a link into --data. To get it, let the command make a copy")
+    def _leads_into_data(self, link: str) -> bool:
+        """The link to a data set may be gone. What the command has put in its place is not data."""
+        for data in (f"{self._root}/{name}" for name in self._sent.data):
+            is_data = os.path.islink(data) or not os.path.exists(data)
+            if is_data and f"{os.path.realpath(link)}/".startswith(f"{os.path.realpath(data)}/"):
+                return True
+        return False
 
     def _add(self, name: str, path: str, status: os.stat_result, link: FoundLink | None) -> None:
         if link is not None:
@@ -203,14 +207,15 @@ class ResultSearch:
         elif stat.S_ISDIR(status.st_mode):
             return  # A directory for results that has stayed empty deserves the warning.
         self._unmatched = [pattern for pattern in self._unmatched if not matches(name, [pattern])]
-        _check_count(len(self.changed))
+        check_count(len(self.changed))
 
 
 class _NotReturned(Exception):
     """One match cannot be returned. The others can."""
 
 
-def _check_count(count: int) -> None:
+def check_count(count: int) -> None:
+    """Raise InvalidRequest if an archive cannot have so many members."""
     if count > NAMES_MAX:
         raise InvalidRequest(f"there are more than {NAMES_MAX:,} files: pack them into one")
 
@@ -220,7 +225,7 @@ def pack_results(members: Sequence[Member], file: Sink, warn: Warn) -> int:
 
     `warn` gets a sentence for each file that cannot be read. Raises InvalidRequest, OSError.
     """
-    _check_count(len(members))
+    check_count(len(members))
     writer = ArchiveWriter(file)
     count = 0
     for member in members:

@@ -102,7 +102,7 @@ class Staging:
         self._sent: dict[str, State] = {}  # What has not changed since it was unpacked is not returned.
         self._sent_links: dict[str, Header] = {}
         self._result_paths: list[str] = []
-        self._has_resumed = False  # True: the attempt has started with the files of an earlier one.
+        self._has_checkpoint = False  # True: the attempt has started from a checkpoint, or may have stored one.
 
     def unpack(self, archives: Sequence[int]) -> None:
         """Put the files of these open archives into the directory."""
@@ -151,7 +151,7 @@ class Staging:
         sent ones, and count as changed."""
         self.require_space([checkpoint])
         with self.open_stored(checkpoint) as archive:
-            self._has_resumed = self._round_trip().restore(archive, self._on_bytes)
+            self._has_checkpoint = self._round_trip().restore(archive, self._on_bytes)
 
     def _round_trip(self) -> RoundTrip:
         sent = SentTree(self._sent, self._sent_links)
@@ -211,9 +211,7 @@ class Staging:
         for name in self._transfer.data:  # Data is never returned.
             if os.path.islink(link := f"{self._directory}/{name}"):
                 os.unlink(link)
-        sent = SentTree(self._sent, self._sent_links, self._transfer.data)
-        search = ResultSearch(self._directory, self._transfer.directory, self._transfer.fetch, sent, warn)
-        search.run()
+        search = self.search_results(warn)
         self.has_matched_all = not search.unmatched
         followed = (link.member for link in search.links if link.behind)
         self._result_paths = [member.path for member in (*search.changed.values(), *followed)]
@@ -222,11 +220,23 @@ class Staging:
         if search.unmatched and status == 0:  # After a failure, this would only repeat that failure.
             hint = "; files of --data are never returned" if self._transfer.data else ""
             warn(f"no file matches --fetch {shlex.join(search.unmatched)}{hint}")
+        return self.members_of(search)
+
+    def search_results(self, warn: Callable[[str], object]) -> ResultSearch:
+        """Find what matches the patterns now. This changes nothing, so the command may still run."""
+        sent = SentTree(self._sent, self._sent_links, self._transfer.data)
+        search = ResultSearch(self._directory, self._transfer.directory, self._transfer.fetch, sent, warn)
+        search.run()
+        return search
+
+    def members_of(self, search: ResultSearch) -> list[Member]:
+        """The members of the archive for what a search has just found."""
         members = search.members()
         if not self._transfer.resume:
             return members
         members += self._round_trip().notes(search)
-        return members or ([NOTHING_LEFT] if self._has_resumed else [])
+        self._has_checkpoint |= bool(members)
+        return members or ([NOTHING_LEFT] if self._has_checkpoint else [])
 
     def known_files(self, *, with_results: bool = False) -> KnownFiles:
         """What was sent or installed. With `with_results`, also what `find_results` has found and could be read."""

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import stat
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 
 from taskd.files.archive import OURS
 from taskd.files.tar import PERMISSIONS, READ_BY_OTHERS, Header
+
+SYNCED_SINGLY_MAX = 100  # For more files, it is quicker to write all changes of their file system.
 
 OnBytes = Callable[[int], object]
 
@@ -64,6 +67,32 @@ def _allowed_by(path: str) -> int:
 
 def _type_and_owners(status: os.stat_result) -> tuple[int, int, int]:
     return stat.S_IFMT(status.st_mode), status.st_uid, status.st_gid
+
+
+def make_durable(paths: Collection[str]) -> None:
+    """Wait until these files and their names are on their disks. Raises OSError if a disk has not taken them."""
+    directories = set() if sys.platform == "win32" else {os.path.dirname(os.path.abspath(path)) for path in paths}
+    if sys.platform == "linux" and len(paths) > SYNCED_SINGLY_MAX:
+        from taskd.system.linux import sync_file_system  # noqa: PLC0415  # Other systems cannot load that module.
+
+        for directory in {os.stat(it).st_dev: it for it in directories if os.path.isdir(it)}.values():
+            _sync(directory, sync_file_system)
+    else:
+        for path in (*paths, *directories):
+            _sync(path, os.fsync)
+
+
+def _sync(path: str, sync: Callable[[int], None]) -> None:
+    try:
+        descriptor = os.open(path, os.O_RDWR if sys.platform == "win32" else os.O_RDONLY)
+        try:
+            sync(descriptor)
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        # After any other error, the user has moved the file, may not read it, or its file system has no such call.
+        if error.errno in (errno.EIO, errno.ENOSPC, errno.EDQUOT):
+            raise OSError(error.errno, error.strerror, path) from None
 
 
 def replace_by_link(path: str, header: Header) -> None:

@@ -25,10 +25,11 @@ from typing import NamedTuple
 import msgspec
 
 from taskd.config.settings import Config
+from taskd.core.tasks.checkpoints import CopyId
 from taskd.errors import Conflict, DiskFull, TooLarge
 from taskd.files.archive import HashingWriter
 from taskd.formats.limits import ARCHIVE_NAME_PATTERN
-from taskd.formats.values import format_size
+from taskd.formats.sizes import format_size
 from taskd.schema.cluster import FileStore, OwnerFiles
 from taskd.system.private_files import sync_directory
 
@@ -36,6 +37,7 @@ NAME = re.compile(ARCHIVE_NAME_PATTERN)
 UNNAMED_S = 3600.0
 FOR_EVER_S = 3660 * 86_400.0  # If finished tasks are kept for ever, their archives are kept this long.
 RELEASED_S = 0.0  # A released archive gets this time of last use, so that it counts as expired.
+EXPIRED_S = 1.0  # Like RELEASED_S, but finished tasks keep the archive too.
 DISK_SHARE = 0.25  # The part of its disk that a store may fill, unless files_max is set.
 USER_SHARE = 0.75  # One user's share of the space that the others leave, so the next user always finds space.
 USERS_SENT_SHARE = 0.85  # The part of the store that users' uploads may fill. Administrators can send more.
@@ -50,6 +52,7 @@ FREE_ADVICE = (
     "Delete results that you no longer need with `taskd clean ID`, or ask an administrator to raise files_max or to "
     "delete files: taskd cluster files --free OWNER"
 )
+RECOUNT_BYTES = 1 << 20  # A cache that seems too full for a larger archive is always counted again.
 UNSYNCED_BYTES_MAX = 1 << 30  # Nothing shows progress during the last fsync, so that must not take minutes.
 _WHOLE_STORE = "it"  # in the message about a full store
 _NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
@@ -61,6 +64,7 @@ class Sender(NamedTuple):
     user: str = ""
     is_admin: bool = False
     machine: str = ""
+    copy: str = ""  # the text of a CopyId, if a task with `resume` has sent the archive
 
     @property
     def is_limited(self) -> bool:
@@ -138,6 +142,10 @@ class ArchiveStore:
         except OSError:
             return NO_SENDER
 
+    def copy_id(self, name: str) -> CopyId | None:
+        """Which copy of a checkpoint an archive was when it first arrived; None if it was something else."""
+        return CopyId.parse(self.sender(name).copy)
+
     def all(self) -> list[tuple[str, float, int]]:
         """Name, time of last use and size of each archive, least recently used first."""
         found = []
@@ -169,6 +177,10 @@ class ArchiveStore:
     def release(self, name: str) -> None:
         """Let the next purge remove an archive, unless an unfinished task names it."""
         self.renew(name, RELEASED_S)
+
+    def expire(self, name: str) -> None:
+        """Treat an archive as if it had not been used for `finished_age_max`."""
+        self.renew(name, EXPIRED_S)
 
     def extend(self, name: str) -> None:
         """Keep an expired archive for another hour."""
@@ -308,13 +320,14 @@ class ArchiveStore:
 
         It shrinks if the disk is nearly full, because tasks unpack their files on that disk.
         """
+        is_tight = self._taken[None, None] + size > self.bytes_max or free < 2 * size
+        if is_tight and (size > RECOUNT_BYTES or time.monotonic() - self._counted_at > RECOUNT_S):
+            self._recount()  # The daemon removes old archives, and those of unpacked data.
         free += self._taken[None, None] - size
         limit = min(self.bytes_max, free)
         if free < size:
             raise self._nearly_full(size, free)
         if size <= limit < self._taken[None, None] + size:
-            if time.monotonic() - self._counted_at > RECOUNT_S:
-                self._recount()
             for old, _, _ in self.all():
                 if self._taken[None, None] + size > limit:
                     self.path(old).unlink(missing_ok=True)

@@ -35,6 +35,7 @@ from taskd.api.server.request_reader import accept_body, archive_size, body_part
 from taskd.api.server.unix_listener import UnixListener
 from taskd.api.service import Caller
 from taskd.config.settings import Config
+from taskd.core.tasks.checkpoints import CopyId
 from taskd.errors import (
     DirectoryHangs,
     DiskFull,
@@ -47,6 +48,7 @@ from taskd.errors import (
 )
 from taskd.files.archive import SIZE_CHECK_NAME
 from taskd.files.keys import TaskRights, rights_of
+from taskd.files.upload import COPY_HEADER
 from taskd.fileserver import replication
 from taskd.fileserver.blob_store import NAME, ArchiveStore, Sender, parse_sender
 from taskd.fileserver.download import send_verified
@@ -287,7 +289,9 @@ class FileProcess:
                 return await self._put_copy(request, name, used_s)
             case "PUT":
                 is_result = task is not None or (client.node_id != 0 and _RESULT_HEADER in request.headers)
-                return await self._put(request, name, _sender(request, client, task), is_result)
+                copy = CopyId.parse(request.headers.get(COPY_HEADER, "")) if is_result else None
+                sender = _sender(request, client, task)._replace(copy=copy.text if copy else "")
+                return await self._put(request, name, sender, is_result)
             case "DELETE":
                 return await self._delete(request, client, name)
             case "POST" if client.is_scheduler:
@@ -468,6 +472,8 @@ def sender_headers(sender: Sender) -> dict[str, str]:
         headers[_ADMIN_HEADER] = "1"
     if sender.machine:
         headers[_WORKER_HEADER] = "1"
+    if sender.copy:
+        headers[COPY_HEADER] = sender.copy
     return headers
 
 

@@ -30,3 +30,8 @@ AT_ONCE_MAX = 10_000
 
 BUILT_IN_TYPES = ("command", "http", "notify", "python")  # Handlers and services cannot have these types.
 HANDLER_ENTRY_POINTS = "taskd.handlers"  # the group of entry points by which installed packages offer handlers
+PROCESSOR_PATTERN = "[a-z0-9_]{1,20}"  # as `uname -m` prints it
+
+METRICS_MAX = 32  # of one command, apart from its epoch and its step
+METRIC_NAME_CHARS_MAX = 60
+CURVE_POINTS_MAX = 1000

@@ -13,10 +13,11 @@ def standard_json(text: bytes) -> bytes:
         ValueError: The text is not JSON in UTF-8.
         RecursionError: The value is nested too deeply.
     """
-    value = json.loads(text.decode(), parse_constant=str, parse_float=_number)
+    value = json.loads(text.decode(), parse_constant=str, parse_float=json_number)
     return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
 
 
-def _number(text: str) -> float | str:
-    number = float(text)
+def json_number(value: str | float) -> float | str:
+    """A finite number, or the text for one that is not."""
+    number = float(value)
     return number if math.isfinite(number) else json.dumps(number)

@@ -50,3 +50,12 @@ def without_password(text: str) -> str:
     if _WELL_FORMED.match(text):
         return re.sub(r"^([^:]*://[^:/?#]*:)[^/?#]*@", r"\1***@", text)
     return re.sub(r"^((?:[^:]*:/++)?[^:]*:).*@", r"\1***@", text, flags=re.DOTALL)
+
+
+def without_login(text: str) -> str:
+    """The text with no user, password, query, or token of a conda channel in its HTTP URLs."""
+
+    def cleaned(url: re.Match[str]) -> str:
+        return re.sub(r"(?<=://)[^/]*@|/t/[^/]+|\?[^#]*", "", url[0])
+
+    return re.sub(r"""https?://[^\s"'`]+""", cleaned, text)

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from taskd.client.files.task_files import TaskFiles
 from taskd.client.files.task_inputs import TaskInputs, warn_of_notes
+from taskd.client.project.choice import EnvironmentChoice
 from taskd.errors import InvalidRequest
 
 
@@ -28,6 +29,7 @@ def upload_files(files: TaskFiles, options: Mapping[str, Any], python: str) -> E
 
     Raises TaskdError, OSError.
     """
+    files.choice = EnvironmentChoice(python)
     found: list[TaskInputs] = []
     named = files.named(options, command=sys.argv[:1], on_inputs=found.append)
     for inputs in found:

@@ -134,7 +134,7 @@ class SystemService:
             return
         if has_units:
             forwards = (steps.root / _UNITS).glob("*.wants/taskd-forward@*.service")
-            self._disable(*_TASKS, *(path.name for path in forwards))
+            self._disable(*_TASKS, "taskd_daemons.slice", *(path.name for path in forwards))
         has_removed = [steps.remove(file.path) for file in own if file.path != NEEDRESTART or not self._is_package()]
         if any(has_removed) and not steps.is_image:
             steps.run("systemctl", "daemon-reload")

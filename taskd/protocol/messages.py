@@ -13,9 +13,9 @@ from typing import Annotated, Literal, TypeVar, Union
 
 from msgspec import Meta, Struct, json, structs
 
-from taskd.formats.limits import CONCURRENCY_MAX, RETRIES_MAX, SIGNAL_MAX
+from taskd.formats.limits import CONCURRENCY_MAX, METRIC_NAME_CHARS_MAX, METRICS_MAX, RETRIES_MAX, SIGNAL_MAX
 
-PROTOCOL_VERSION = 13  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
+PROTOCOL_VERSION = 14  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
 
 TaskId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 StoreId = Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -35,6 +35,9 @@ _PRINTABLE = r"\A[^\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u206
 # PrintableName is for names that enter the cluster. Stored rows use Name, because one old row must not stop replication
 # for ever.
 PrintableName = Annotated[str, Meta(max_length=255, pattern=_PRINTABLE)]
+MetricName = Annotated[str, Meta(max_length=METRIC_NAME_CHARS_MAX, pattern=_PRINTABLE)]
+# What a command has printed last, with its epoch and its step. A value can be NaN or infinite.
+NewestMetrics = Annotated[dict[MetricName, float], Meta(max_length=METRICS_MAX + 2)]
 TEXT_CHARS_MAX = 4096
 Text = Annotated[str, Meta(max_length=TEXT_CHARS_MAX)]
 StreamName = Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
@@ -48,8 +51,12 @@ SCHEDULER_HINTS_MAX = 32
 # than 50 ms.
 ATTEMPTS_MAX = 2000
 HANDLERS_MAX = 4096  # Handlers in the offer of one worker.
+GPU_OWNERS_MAX = 8
 GPUS_MAX = 64  # GPUs in the Usage message of one worker.
 PROGRESS_CHARS_MAX = 200  # A task's progress text fits on one line.
+COPY_PROBLEM_CHARS_MAX = 500
+# Compressed size of an archive inside a report: no more than its file would take on a disk.
+COMPRESSED_BYTES_MAX = 4096
 NODE_PROBLEMS_MAX = 20
 PROBLEM_CHARS_MAX = 1000
 METADATA_BYTES_MAX = 256 << 10
@@ -343,6 +350,7 @@ class GpuUsage(Part, frozen=True):
     memory_used_bytes: Unsigned | None
     load: Fraction | None
     is_used_outside: bool  # a program that taskd did not start uses this GPU
+    owners: Annotated[tuple[Name, ...], Meta(max_length=GPU_OWNERS_MAX)] = ()  # of the tasks that have it
 
 
 class Assignment(Part, frozen=True):
@@ -369,6 +377,7 @@ class AttemptProgress(Part, frozen=True):
     activity: Unsigned = 0  # grows while the phase makes progress. It has no unit.
     is_store_full: bool = False  # The results wait for room in the leader's file store.
     idle_s: Unsigned = 0  # for how long the phase has made no progress; set by core/worker/idle_time.py
+    metrics: NewestMetrics = {}
 
     def bounded(self) -> AttemptProgress:
         """The same progress, with a fraction and a text that other nodes accept."""
@@ -394,12 +403,37 @@ class AttemptProgress(Part, frozen=True):
 NO_PROGRESS = AttemptProgress(None)  # The task's code runs, and has reported nothing.
 
 
+class CheckpointCopy(Part, frozen=True):
+    """The files of a task with `resume`, at a moment when its program was not saving. See ReturnedFiles."""
+
+    number: Unsigned  # grows within the attempt
+    name: Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]
+    size_bytes: Annotated[int, Meta(ge=0, le=1 << 53)]
+    count: Annotated[int, Meta(ge=0, le=1 << 53)]
+    data: Annotated[bytes, Meta(max_length=COMPRESSED_BYTES_MAX)] | None
+    taken_s: Moment
+    saved_s: Moment  # `taken_s` of the attempt's last copy in which more than logs had changed; 0 if there is none
+
+
+class CopyStatus(Part, frozen=True):
+    """How the copying of an attempt's checkpoint stands."""
+
+    newest: CheckpointCopy | None = None
+    problem: Annotated[str, Meta(max_length=COPY_PROBLEM_CHARS_MAX)] = ""  # why the next copy is long overdue
+
+    def bounded(self) -> CopyStatus:
+        """The same status, with a text that other nodes accept."""
+        return structs.replace(self, problem=_one_line(self.problem, COPY_PROBLEM_CHARS_MAX))
+
+
 class AttemptStarted(Part, frozen=True):
-    """A worker started an attempt. Sent again when its progress changes."""
+    """A worker started an attempt. Sent again when its progress, its copies or its memory change."""
 
     key: AttemptKey
     started_s: Moment  # 0 while the worker has no process for it, for example while it gets its files
     progress: AttemptProgress | None = None
+    copies: CopyStatus | None = None  # None: nothing new
+    memory_bytes: Unsigned = 0  # its peak in the last minutes; 0 if it has always been small
 
 
 class AttemptEnded(Part, frozen=True):
@@ -775,6 +809,13 @@ class Enter(Message, frozen=True):
     stream: StreamName
 
 
+class DownloadAhead(Message, frozen=True):
+    """The worker will probably get a task that needs these archives. There is no answer."""
+
+    term: Term
+    archives: Annotated[tuple[Name, ...], Meta(max_length=255)]
+
+
 class Acknowledged(Message, frozen=True):
     """These outcomes are recorded. The worker may forget them."""
 
@@ -803,7 +844,8 @@ _RULES: tuple[tuple[frozenset[Role], int, tuple[type[Message], ...]], ...] = (
     (_SCHEDULER, _SELDOM, (Claim, Attach, Wanted, HandOver, Registered)),
     (_SCHEDULER, _NOW_AND_THEN, (Schedulers, Denied)),
     (_SCHEDULER, _OFTEN, (Page, PageTaken)),
-    (_SCHEDULER, _DATA, (Replicate, Replicated, Run, Cancel, Recall, Preempt, Signal, Enter, Acknowledged)),
+    (_SCHEDULER, _DATA, (Replicate, Replicated, Run, Cancel, Recall, Acknowledged)),
+    (_SCHEDULER, _DATA, (Preempt, Signal, Enter, DownloadAhead)),
     (_WORKER, _SELDOM, (Register, Inventory, Usage)),
     (_WORKER, _NOW_AND_THEN, (Offering,)),
     (_WORKER, _DATA, (Started, Finished)),

@@ -21,6 +21,7 @@ from taskd.core.tasks.spec import (
     REPORTS_KEPT,
     WORKER_VARIABLES,
     ErrorInfo,
+    FilesSpec,
     Outcome,
     Report,
     TaskSpec,
@@ -100,7 +101,7 @@ class CommandRunner:
             self.start_with_files(begin, ())
 
     def terminate(self, key: AttemptKey) -> None:
-        """Send TERM to all processes of the attempt."""
+        """Ask the processes of the attempt to end: see supervisor/shim/termination.py."""
         if (name := key.fence) in self._running:
             self._supervisor.terminate(name)
 
@@ -160,7 +161,7 @@ class CommandRunner:
             self._ends.lacks_files(key, error)
             return
         files = streams + files
-        capture.keeps_short = spec.retries >= REPORTS_KEPT
+        capture.keeps_short = spec.retries >= REPORTS_KEPT or spec.resumes
         self._running[key.fence] = capture
         if _prints_result(spec):
             self._printing_results.add(key.fence)
@@ -171,7 +172,7 @@ class CommandRunner:
             note=_encode(note(key, spec)),
             timeout_s=spec.timeout_s,
             grace_s=spec.grace_s,
-            returns_files=spec.files is not None and bool(spec.files.fetch),
+            returns_files=spec.returns_files,
             directory=_directory_of(key, spec),
         )
         if advice := _advice_for_missing_module(spec):
@@ -207,6 +208,7 @@ class CommandRunner:
         found = []
         for name, (kept, started_s) in held_notes(self._supervisor).items():
             self._running[name] = self._output.resumed(kept.key)
+            self._running[name].keeps_short = kept.spec.resumes
             if _prints_result(kept.spec):
                 self._printing_results.add(name)
             self._supervisor.resume(name, self)
@@ -218,7 +220,8 @@ class CommandRunner:
     def on_began(self, began: ProcessBegan) -> None:
         """See ProcessOwner."""
         if (capture := self._running.get(began.name)) is not None:
-            self._on_progress([AttemptStarted(capture.key, began.started_s, began.progress)], [])
+            started = AttemptStarted(capture.key, began.started_s, began.progress, began.copies, began.memory_bytes)
+            self._on_progress([started], [])
 
     def on_ended(self, end: ProcessEnded) -> None:
         """See ProcessOwner."""
@@ -267,7 +270,9 @@ def _advice_for_missing_module(spec: TaskSpec) -> str:
     if spec.files is not None and spec.files.environment:
         return "a Python module is missing: list its package in the project's dependencies (your own as `-e .`)"
     if spec.files is not None and spec.files.project is not None:
-        return "a Python module is missing: list the project's packages in requirements.txt or pyproject.toml"
+        return (
+            "a Python module is missing: activate the project's environment, or list its packages in requirements.txt"
+        )
     if not spec.env.keys().isdisjoint(("VIRTUAL_ENV", "CONDA_PREFIX", "SLURM_JOB_ID")):
         return ""
     return "a Python module is missing on the worker. To send your project with its packages, add --project"
@@ -281,7 +286,14 @@ def note(key: AttemptKey, spec: TaskSpec) -> Note:
     if spec.entry is not None and spec.entry.parameters:
         entry = structs.replace(spec.entry, parameters=dict.fromkeys(spec.entry.parameters, ""))
     kept = TaskSpec(
-        spec.type, resources=spec.resources, grace_s=spec.grace_s, env=env, entry=entry, exclusive=spec.exclusive
+        spec.type,
+        owner=spec.owner,
+        resources=spec.resources,
+        grace_s=spec.grace_s,
+        env=env,
+        entry=entry,
+        exclusive=spec.exclusive,
+        files=FilesSpec(resume=True) if spec.resumes else None,
     )
     return Note(key, kept)
 

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 
 from msgspec.structs import replace
 
-from taskd.core.effects import Begin, ConnectStream, EndDelivery, SendSignal
+from taskd.core.effects import Begin, CacheArchives, ConnectStream, EndDelivery, SendSignal
 from taskd.core.events import RunningAttempt
 from taskd.core.tasks.spec import NOTIFY, ErrorInfo
 from taskd.protocol.messages import AttemptEnded, AttemptKey
@@ -40,10 +40,12 @@ class Runner:
         *,
         on_progress: OnProgress,
         steps: Sequence[Step] = (),
+        download_ahead: Callable[[Sequence[str]], object] = bool,
     ) -> None:
         """`steps` prepare each attempt, in this order."""
         self._refused = EndBuffer(on_progress)
         self._steps = steps
+        self._download_ahead = download_ahead
         self._output = output
         self._supervisor = supervisor
         command.keeps_tasks = True  # Commands must survive an error in the daemon.
@@ -146,6 +148,9 @@ class Runner:
     def connect_stream(self, effect: ConnectStream) -> None:
         """Connect a running command to a stream. Any other attempt is ignored."""
         self._commands.connect_stream(effect)
+
+    def cache_archives(self, effect: CacheArchives) -> None:
+        self._download_ahead(effect.names)
 
     async def close(self) -> None:
         """Kill the running attempts, except commands that continue. Report their ends, and release all resources."""

@@ -37,6 +37,7 @@ def command_line(
         has_terminal=spec.terminal,
         has_port=spec.port,
         software=spec.software,
+        is_slurm_job=bool(spec.job_number),
     )
 
 

@@ -13,7 +13,7 @@ import subprocess
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 import msgspec
 
@@ -84,6 +84,7 @@ class SupervisorClient:
         self._process: subprocess.Popen[bytes] | None = None
         self._owners: dict[str, ProcessOwner] = {}
         self._early: dict[str, msg.ProcessEnded] = {}  # ends that arrived before `resume` was called
+        self._early_progress: dict[str, list[msg.ProcessBegan]] = {}  # likewise
         # messages and their open files, kept until a supervisor is connected
         self._unsent: list[tuple[msg.SupervisorMessage, Sequence[int]]] = []
         # the last signal for each process, kept so that it can be sent again
@@ -98,7 +99,7 @@ class SupervisorClient:
         # start tickets (start_ticket.py) of the processes that are not known to have started
         self._tickets: dict[str, int] = {}
         self._check: asyncio.Future[list[Problem]] | None = None  # the check that the supervisor has not yet answered
-        self._directory_checks: dict[int, asyncio.Future[list[DirectoryState]]] = {}  # by call
+        self._answers: dict[int, asyncio.Future[list[Any]]] = {}  # by call
         self._calls = itertools.count()
         self._silent_probes = 0
         self._lost_at = 0.0  # monotonic
@@ -176,13 +177,19 @@ class SupervisorClient:
 
     async def directory_states(self, query: StateQuery) -> list[DirectoryState]:
         """The answer to a query. The caller needs a timeout, because no answer comes if the connection is lost."""
-        call = next(self._calls)
-        self._directory_checks[call] = self._loop.create_future()
-        self._send(msg.CheckDirectories(call, query))
+        return await self._ask(msg.CheckDirectories(next(self._calls), query))
+
+    async def unpacked_parts(self, parts: msg.DataParts) -> list[str]:
+        """See PartsFound. The caller needs a timeout here too."""
+        return await self._ask(msg.FindParts(next(self._calls), parts))
+
+    async def _ask(self, question: msg.CheckDirectories | msg.FindParts) -> list[Any]:
+        self._answers[question.call] = self._loop.create_future()
+        self._send(question)
         try:
-            return await self._directory_checks[call]
+            return await self._answers[question.call]
         finally:
-            del self._directory_checks[call]
+            del self._answers[question.call]
 
     def make_room(self, free_bytes: int) -> None:
         """See MakeRoom."""
@@ -242,6 +249,8 @@ class SupervisorClient:
     def resume(self, name: str, owner: ProcessOwner) -> None:
         """Send the events of an earlier worker's process to `owner`."""
         self._owners[name] = owner
+        for began in self._early_progress.pop(name, ()):
+            self._loop.call_soon(owner.on_began, began)
         if (ended := self._early.pop(name, None)) is not None:
             self._loop.call_soon(self._on_message, msg.News(ended=(ended,)))
 
@@ -427,9 +436,9 @@ class SupervisorClient:
         self._silent_probes = 0
         if isinstance(message, msg.MachineChecked):
             self._end_check(message.problems)
-        elif isinstance(message, msg.DirectoriesChecked):
-            if (check := self._directory_checks.get(message.call)) is not None and not check.done():
-                check.set_result(message.states)
+        elif isinstance(message, msg.DirectoriesChecked | msg.PartsFound):
+            if (answer := self._answers.get(message.call)) is not None and not answer.done():
+                answer.set_result(message.names if isinstance(message, msg.PartsFound) else message.states)
         elif isinstance(message, msg.GpuReport):
             self._on_gpus(message)
         elif isinstance(message, msg.News):
@@ -437,6 +446,8 @@ class SupervisorClient:
                 self._drop_ticket(began.name)
                 if (owner := self._owners.get(began.name)) is not None:
                     owner.on_began(began)
+                elif began.name in self.held:
+                    self._early_progress.setdefault(began.name, []).append(began)
             for ended in message.ended:
                 self._on_ended(ended)
 

@@ -45,7 +45,8 @@ EVENT_KINDS = (
 
 class GpuView(Answer, frozen=True):
     """One GPU, as nvidia-smi reports it. Memory is in bytes, `load` from 0 to 1; null if the driver does not know.
-    `is_used_outside`: a program that taskd did not start uses this GPU, so no new task gets it."""
+    `is_used_outside`: a program that taskd did not start uses this GPU, so no new task gets it. `owners`: the users
+    whose tasks have it."""
 
     name: str
     model: str
@@ -53,6 +54,7 @@ class GpuView(Answer, frozen=True):
     memory_used: int | None
     load: float | None
     is_used_outside: bool
+    owners: tuple[str, ...] = ()
 
 
 class UsageView(Answer, frozen=True):

@@ -45,6 +45,12 @@ class ListedFile(Answer, frozen=True):
     bytes: int
 
 
+class RecentFile(ListedFile, frozen=True):
+    """A file, and when it was last written."""
+
+    modified: float
+
+
 class DirectoryListing(Answer, frozen=True):
     """The new and changed files that a command has not returned. `files` has the largest 1,000, the largest first."""
 
@@ -52,6 +58,7 @@ class DirectoryListing(Answer, frozen=True):
     count: int
     bytes: int
     files: list[ListedFile]
+    newest: list[RecentFile] = []  # the 100 that were written last, the newest first
 
 
 class PackedFiles(Answer, frozen=True):

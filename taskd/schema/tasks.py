@@ -21,6 +21,7 @@ from taskd.formats.limits import (
     DURATION_S_MAX,
     ENTRIES_MAX,
     PRIORITY_MAX,
+    PROCESSOR_PATTERN,
     RETRIES_MAX,
     WAIT_S_MAX,
 )
@@ -118,7 +119,7 @@ class ProjectRequest(RequestBody, frozen=True):
 
     directory: Path = ""  # The task starts here, and `fetch` is relative to this directory.
     # An archive with `environment/packages.txt`, which lists all packages with exact versions as a requirements.txt
-    # does. Workers build virtual environments from it. Without it, the fields below are not used.
+    # does, and perhaps with a conda environment. Without it, the fields below are not used.
     environment: ArchiveName = ""
     packages: Annotated[int, Meta(ge=0, le=100_000)] = 0  # how many packages that are, for messages
     # The versions of Python that fit, the preferred one first.
@@ -127,6 +128,9 @@ class ProjectRequest(RequestBody, frozen=True):
     local_packages: Annotated[tuple[LocalPackageRequest, ...], Meta(max_length=200)] = ()
     wheelhouse: Path = ""  # a key of `data`: packages come only from the wheels in that directory
     list_directory: Path = ""  # uv runs here, and reads the nearest pyproject.toml or uv.toml with settings.
+    # Only workers with one of these values of the label `arch` get the task. Empty: any
+    processors: Annotated[tuple[Annotated[str, Meta(pattern=f"^{PROCESSOR_PATTERN}$")], ...], Meta(max_length=16)] = ()
+    glibc: Annotated[str, Meta(pattern="^([0-9][.][0-9]{1,3})?$")] = ""  # for conda: the oldest version that will do
 
 
 class Submission(RequestBody, frozen=True):
@@ -158,7 +162,7 @@ class Submission(RequestBody, frozen=True):
     at: Instant = 0.0
     deadline: Duration = 0.0  # the task must start within this time after its submission
     timeout: Duration | msgspec.UnsetType = msgspec.UNSET  # 0: no timeout; missing: the handler's timeout, if any
-    grace: Duration = 5.0
+    grace: Duration | None = None  # by default 5 s, and a minute with `resume`
     # If this field is missing, the handler's `retries` applies, or 0.
     retries: Annotated[int, Meta(ge=0, le=RETRIES_MAX)] | msgspec.UnsetType = msgspec.UNSET
     backoff: BackoffRequest = BackoffRequest()  # If this field is missing, the handler's `backoff` applies.
@@ -351,24 +355,30 @@ class TaskResult(Answer, frozen=True):
     warnings: tuple[str, ...] = ()  # the warnings of the last attempt
     # For an entry of an array: its named parameters, its line as `item`, or the params of its handler as text.
     parameters: dict[str, str] = {}
-    seconds: float | None = None  # how long the last attempt ran. Null in the answers of `wait`, except for entries
+    seconds: float | None = None  # how long the last attempt has run. In the answers of `wait`, only for entries
     memory_peak: int | None = None  # bytes; null if unknown
     # `dependency`: a task that it waited for has ended otherwise than it had to. `broken_workers`: all failed entries
     # of an array ran on workers where none succeeded. `administrator`: it was cancelled, but not by its owner.
     # Otherwise empty.
     reason_code: str = ""
     left: LeftFilesView | None = None  # of the last attempt
+    # Only in `results`, and only without a `result`: the newest numbers in the output of a command.
+    metrics: dict[str, float | str] = {}
+    worker_name: str | None = None  # Only in `results`: where the task runs now.
 
 
 class ProgressView(Answer, frozen=True):
     """How far an attempt has come: the fraction that is done, from 0 to 1, and a text. The task reports them while its
     code runs. Before and afterwards they are the worker's, and `phase` is `getting_files`, `unpacking`, `installing`,
-    `starting`, `blocked` or `sending_results`. `idle_s` is for how many seconds that phase has made no progress."""
+    `starting`, `blocked` or `sending_results`. `idle_s` is for how many seconds that phase has made no progress.
+    `copy_problem` says why the checkpoint of a task with `resume` has not been copied for a long time, or that its
+    results wait for room in the file store."""
 
     fraction: float | None
     text: str
     phase: str | None = None
     idle_s: int = 0
+    copy_problem: str = ""
 
 
 class TaskView(Answer, frozen=True):
@@ -405,6 +415,7 @@ class TaskView(Answer, frozen=True):
     array_job_number: int | None = None  # for an entry of an array: the array's `job_number`
     cancelled_by: str | None = None  # who has cancelled the task, if that was not its owner
     sweep: str | None = None  # for an array or an entry: the id of the first array, of which the others are retries
+    copied: float | None = None  # with `resume`: when the newest copy of its checkpoint was taken
 
     @property
     def is_finished(self) -> bool:
@@ -460,6 +471,8 @@ class TaskDetail(TaskView, frozen=True):
     newest_retry: str | None = None  # the task to which `retried_as` leads in the end
     notify_task: str | None = None  # the id of the task that sends the message about this task's end
     exec_of: str | None = None  # the ended task for which `taskd exec` has started this one
+    # The newest numbers in the output of a command. As in a result, "NaN", "Infinity" and "-Infinity" are text.
+    metrics: dict[str, float | str] = {}
 
 
 class TaskPage(Answer, frozen=True):
@@ -548,10 +561,11 @@ class RetryPlan(Answer, frozen=True):
 
 
 class Checkpoint(Answer, frozen=True):
-    """The newest files that a task has returned, or else a task that it retries. With `resume`, the next attempt starts
-    with these files."""
+    """The newest checkpoint of a task, or else of a task that it retries. With `resume`, the next attempt starts with
+    `files`, or with `earlier` if no scheduler has those."""
 
     files: FilesView | None
+    earlier: FilesView | None = None
 
 
 class NodeFit(Answer, frozen=True):

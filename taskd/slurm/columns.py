@@ -21,6 +21,10 @@ _WAIT_REASONS = {
     "Assigned": "None",
     "Share": "Priority",
     "WorkerReserved": "Priority",
+    "Memory": "Resources",
+    "Deliveries": "Resources",
+    "Preemption": "Resources",
+    "UserMax": "QOSResourceLimit",
     "Reservation": "Resources",
     "Backoff": "BeginTime",
     "Limit": "Dependency",  # Only --dependency=singleton gives a job a limit.

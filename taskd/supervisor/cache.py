@@ -69,11 +69,24 @@ class WorkerCache:
                 os.chown(path, shim.user.uid, shim.user.gid)
         for key, sizes in wanted.items():
             if sizes and not _read_parts(paths[key]):
-                with open(paths[key] + _PARTS_SUFFIX, "wb") as file:
-                    file.write(msgspec.json.encode({_digest(part, shim): size for part, size in sizes.items()}))
+                self._write_parts(paths[key], {_digest(part, shim): size for part, size in sizes.items()})
         if any(recorded_bytes(path) is None for path in paths.values()):
             self.trim(shim.common.settings.data_bytes_max)
         return paths
+
+    def _write_parts(self, path: str, sizes: dict[str, int]) -> None:
+        """A part comes without its size if the worker has only its unpacked files, in another entry."""
+        entries = [] if all(sizes.values()) else self._entries()
+        known = {digest: size for entry in entries for digest, size in entry.sizes.items() if size}
+        with open(path + _PARTS_SUFFIX, "wb") as file:
+            file.write(msgspec.json.encode({digest: size or known.get(digest, 0) for digest, size in sizes.items()}))
+
+    def unpacked(self, parts: msg.DataParts) -> list[str]:
+        """Those of these parts that a complete entry has."""
+        complete = [entry for entry in self._entries() if entry.is_data and entry.is_complete]
+        digests = {digest for entry in complete for digest in entry.sizes}
+        users = {(entry.uid, parts.owner, parts.origin) for entry in complete}
+        return [name for name in parts.names if any(_hash(name, *user) in digests for user in users)]
 
     def find_parts(self, wanted: Wanted, shim: ShimKey) -> dict[str, str]:
         """For the parts of wanted data that is not unpacked yet: the newest complete entry of this owner that has them.
@@ -151,7 +164,11 @@ class WorkerCache:
 
 def _digest(what: object, shim: ShimKey) -> str:
     """Owners never share an entry or a part, even if their tasks run as the same user."""
-    return hashlib.sha256(msgspec.msgpack.encode((what, shim.user.uid, shim.owner, shim.origin))).hexdigest()[:32]
+    return _hash(what, shim.user.uid, shim.owner, shim.origin)
+
+
+def _hash(what: object, uid: int, owner: str, origin: str) -> str:
+    return hashlib.sha256(msgspec.msgpack.encode((what, uid, owner, origin))).hexdigest()[:32]
 
 
 def _read_entry(entry: os.DirEntry[str]) -> _StoredEntry:

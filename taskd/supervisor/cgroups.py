@@ -1,12 +1,17 @@
-"""Control groups (cgroup v2) for tasks that ask for cpus, memory or a number of processes, where they are delegated.
+"""Control groups (cgroup v2) for tasks, where they are delegated.
+
+    daemon/             the supervisor
+    tasks/              limited to the machine's memory less a reserve
+        shim-PID/       a shim, and the attempt that it runs
+        attempt-NAME/   an attempt that asks for cpus, memory or a number of processes
 
 `memory` becomes memory.max (without swap; the whole task is killed together), and `pids` becomes pids.max. `cpus`
 becomes cpu.weight, so that a busy machine is shared in proportion to the requests. Unless cpus are shared, it also
-becomes cpu.max, which applies even when processors are idle. A task without requests gets no group, because a group
-doubles the cost of its start. The shim finds all processes of a task without a group.
+becomes cpu.max, which applies even when processors are idle. A task without requests stays in the group of its shim,
+because joining a group doubles the cost of a start.
 
-The first process joins its group before it becomes the command, and the shim stays outside. Joining from outside
-would race with the first children of the command.
+The first process joins the group of an attempt before it becomes the command, and the shim stays outside. Joining from
+outside would race with the first children of the command.
 """
 
 from __future__ import annotations
@@ -17,16 +22,18 @@ import os
 from pathlib import Path
 
 from taskd.supervisor.messages import ProcessLimits
+from taskd.system.memory import bytes_for_tasks
 
 CONTROLLERS = ("cpu", "memory", "pids")
 _CPU_PERIOD_US = 100_000  # The kernel's default.
 _CPU_QUOTA_US_MIN = 1000  # The smallest quota that the kernel accepts.
 _DAEMON_LEAF = "daemon"
 _PREFIX = "attempt-"
+_SHIM_PREFIX = "shim-"
 
 
 class Group:
-    """The group of one attempt."""
+    """The group of one attempt, or of one shim."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -41,17 +48,6 @@ class Group:
         # The write fails if the group is gone, or if the kernel is older than 5.14. Then signals must suffice.
         with contextlib.suppress(OSError):
             _write(self.path / "cgroup.kill", "1")
-
-    def was_out_of_memory(self) -> bool:
-        """Whether the kernel's OOM killer has killed a process in the group."""
-        return _fields(self.path / "memory.events").get("oom_kill", 0) > 0
-
-    def memory_peak_bytes(self) -> int:
-        """The peak memory use. 0 if unknown: a kernel before 5.19, or no memory controller."""
-        try:
-            return int((self.path / "memory.peak").read_text())
-        except (OSError, ValueError):
-            return 0
 
     def cpu_s(self) -> float:
         """The CPU time of all processes in the group, including processes that were never waited for."""
@@ -75,11 +71,12 @@ class Cgroups:
         if "/" in name:  # The worker chooses the name, and must not make root write anywhere else.
             raise OSError(errno.EINVAL, f"{name!r} cannot be the name of a control group")
         group = Group(self.path / f"{_PREFIX}{name}")
-        os.mkdir(group.path)
+        _make_readable(group.path)
         try:
+            if "memory" in self.controllers:
+                _write(group.path / "memory.oom.group", "1")
             if limits.memory_bytes is not None and "memory" in self.controllers:
                 _write(group.path / "memory.max", str(limits.memory_bytes))
-                _write(group.path / "memory.oom.group", "1")
                 with contextlib.suppress(FileNotFoundError):  # The file is missing if the kernel has no swap.
                     _write(group.path / "memory.swap.max", "0")
             if limits.cpus is not None and "cpu" in self.controllers:
@@ -93,6 +90,22 @@ class Cgroups:
             group.remove()
             raise
         return group
+
+    def of_shim(self, pid: int) -> Group:
+        return Group(self.path / f"{_SHIM_PREFIX}{pid}")
+
+    def enter_as_shim(self) -> None:
+        """Move this process into a group of its own. Raises OSError."""
+        group = self.of_shim(os.getpid())
+        with contextlib.suppress(FileExistsError):
+            _make_readable(group.path)
+        _write(group.path / "cgroup.procs", "0")
+
+    def remove_unused(self) -> None:
+        """Remove the groups of shims that have ended."""
+        for path in self.path.glob(f"{_SHIM_PREFIX}*"):
+            if not os.path.exists(f"/proc/{path.name.removeprefix(_SHIM_PREFIX)}"):
+                Group(path).remove()
 
     def clear(self) -> None:
         """Kill and remove the groups that an earlier supervisor left."""
@@ -137,10 +150,22 @@ def delegated(
         leaf = path / _DAEMON_LEAF
         leaf.mkdir(exist_ok=True)
         _write(leaf / "cgroup.procs", str(pid))
-        _write(path / "cgroup.subtree_control", " ".join(f"+{name}" for name in sorted(available)))
+        tasks = path / "tasks"
+        with contextlib.suppress(FileExistsError):
+            _make_readable(tasks)
+        for parent in (path, tasks):
+            _write(parent / "cgroup.subtree_control", " ".join(f"+{name}" for name in sorted(available)))
+        if "memory" in available:
+            _write(tasks / "memory.max", str(bytes_for_tasks(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))))
     except OSError as error:
         return f"the control group {path} cannot be managed: {error.strerror}"
-    return Cgroups(path, available)
+    return Cgroups(tasks, available)
+
+
+def _make_readable(path: Path) -> None:
+    """Make a group whose counters a shim can read as the user of its task."""
+    os.mkdir(path)
+    path.chmod(0o755)
 
 
 def _is_marked_delegated(path: Path) -> bool:

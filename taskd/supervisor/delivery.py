@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from taskd.core.tasks.spec import Outcome, error_info
 from taskd.files.upload import DeliveryProgress
-from taskd.formats.values import format_size
+from taskd.formats.sizes import format_size
 from taskd.protocol.messages import AttemptProgress
 from taskd.supervisor import process_tree
 from taskd.supervisor.shim_messages import AssignmentEnded
@@ -21,7 +21,8 @@ STALLED_S = 60.0
 COPY_BYTES_PER_S_MIN = 1 << 20
 # An upload starts again after a change of leaders. After so many tries, only bytes beyond the last ones are progress.
 TRIES_COUNTED = 3
-REPORT_AFTER_S = 0.2  # Shorter deliveries are not reported to the worker.
+REPORT_AFTER_S = 0.2  # A shorter delivery is not reported to the worker, and so keeps its slot.
+REPORT_AT_ONCE_BYTES = 1 << 20
 REPORT_EVERY_S = 1.0
 NAME_CHARS_MAX = 200
 
@@ -35,6 +36,7 @@ class Delivery:
 
     def __init__(self, ended: AssignmentEnded, shim_pid: int, now: float) -> None:
         self.ended = ended
+        self._was_reported = False
         self._shim_pid = shim_pid
         self._progress: DeliveryProgress | None = None  # None: the shim is still looking for the files.
         self._advanced_at = now
@@ -48,6 +50,8 @@ class Delivery:
         """Record what the shim has reported."""
         before = self._progress
         self._progress = progress
+        if not self._was_reported and progress.size_bytes >= REPORT_AT_ONCE_BYTES:
+            self._report_at = now
         if not progress.fraction:
             return
         if progress.step == "sends" and (before is None or not before.fraction):
@@ -62,6 +66,7 @@ class Delivery:
         if now < self._report_at:
             return None
         self._report_at = now + REPORT_EVERY_S
+        self._was_reported = True
         progress = self._progress
         if progress is None:
             cpu_s = process_tree.cpu_s(self._shim_pid)

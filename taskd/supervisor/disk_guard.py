@@ -14,7 +14,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from taskd.core.tasks.spec import ErrorInfo, error_info
-from taskd.formats.values import format_size
+from taskd.formats.sizes import format_size
 
 # A disk with less free space than this is nearly full. A task whose directory is smaller than this is never ended.
 NEARLY_FULL_BYTES = 16 << 20

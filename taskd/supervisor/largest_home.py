@@ -10,7 +10,7 @@ import time
 
 import msgspec
 
-from taskd.formats.values import format_size
+from taskd.formats.sizes import format_size
 from taskd.protocol.messages import Problem
 from taskd.supervisor.children import ChildProcesses
 from taskd.supervisor.disk_guard import file_sizes

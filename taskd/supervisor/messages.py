@@ -19,9 +19,9 @@ from msgspec import Struct
 from taskd.core.tasks.spec import SubmitDir
 from taskd.files.directory_query import DirectoryState, FileQuery, StateQuery
 from taskd.files.staging import FileTransfer
-from taskd.protocol.messages import AttemptProgress, Problem, SignalTarget
+from taskd.protocol.messages import AttemptProgress, CopyStatus, Problem, SignalTarget
 
-PROTOCOL = 11
+PROTOCOL = 13
 UMASK_DEFAULT = 0o022
 
 Kind = TypeVar("Kind")
@@ -67,6 +67,7 @@ class CommandLine(SupervisorValue, frozen=True):
     has_terminal: bool = False
     has_port: bool = False
     software: str = ""  # the directory of the environment that comes first in PATH
+    is_slurm_job: bool = False  # As in Slurm, all its processes get TERM at once.
 
 
 class ReadRequest(SupervisorValue, frozen=True):
@@ -213,6 +214,21 @@ class CheckDirectories(SupervisorMessage, frozen=True):
     query: StateQuery
 
 
+class DataParts(Struct, array_like=True, frozen=True):
+    """Archives of one owner's data, by their names."""
+
+    owner: str
+    origin: str
+    names: tuple[str, ...]
+
+
+class FindParts(SupervisorMessage, frozen=True):
+    """Asks for a PartsFound with the same `call`."""
+
+    call: int
+    parts: DataParts
+
+
 class MakeRoom(SupervisorMessage, frozen=True):
     """Remove kept directories until so many bytes are free, if that is possible."""
 
@@ -256,6 +272,8 @@ class ProcessBegan(SupervisorValue, frozen=True):
     name: str
     started_s: float
     progress: AttemptProgress | None = None
+    copies: CopyStatus | None = None
+    memory_bytes: int = 0  # see AttemptStarted
 
 
 class ProcessEnded(SupervisorValue, frozen=True):
@@ -305,6 +323,13 @@ class MachineChecked(SupervisorMessage, frozen=True):
     problems: list[Problem]
 
 
+class PartsFound(SupervisorMessage, frozen=True):
+    """Answers FindParts with the parts that are unpacked in the cache."""
+
+    call: int
+    names: list[str]
+
+
 class DirectoriesChecked(SupervisorMessage, frozen=True):
     """Answers CheckDirectories."""
 
@@ -327,9 +352,10 @@ FromWorker = (
     | QueryGpus
     | CheckMachine
     | CheckDirectories
+    | FindParts
     | MakeRoom
 )
-FromSupervisor = Welcome | Declined | News | Alive | GpuReport | MachineChecked | DirectoriesChecked
+FromSupervisor = Welcome | Declined | News | Alive | GpuReport | MachineChecked | DirectoriesChecked | PartsFound
 
 encode = msgspec.msgpack.Encoder().encode
 decode_command_line = msgspec.msgpack.Decoder(CommandLine).decode

@@ -5,11 +5,13 @@ from __future__ import annotations
 
 import contextlib
 import os
-import resource
+import re
 import signal
+import stat
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import NamedTuple
 
 from taskd.system import linux
 
@@ -18,6 +20,9 @@ LEFTOVERS_POLL_S = 0.01
 
 # Some kernels lack these lists (CONFIG_PROC_CHILDREN). Then all processes of the machine have to be read.
 _HAS_CHILDREN_LISTS = os.path.exists("/proc/thread-self/children")
+_STATUS_SIZE = re.compile(rb"\n(RssAnon|RssShmem|RssFile|VmSwap):\s+(\d+)")
+# A line of /proc/PID/maps for a file that is changed through memory: its inode and its base name.
+_SHARED_MAPPING = re.compile(rb" rw[x-]s \S+ \S+ (\d+) .*/(.*)")
 
 
 def children(parent: int | None = None) -> list[int]:
@@ -37,7 +42,7 @@ def descendants(parent: int | None = None) -> list[int]:
 def is_descendant(pid: int, ancestor: int) -> bool:
     """Whether a process is a child of `ancestor`, or a child of a child, and so on. False if it has ended."""
     while pid > 0:
-        pid = _parent_of(pid)
+        pid = parent_of(pid)
         if pid == ancestor:
             return True
     return False
@@ -65,6 +70,42 @@ def name_of(pid: int) -> str:
     return _read(pid, "comm").removesuffix(b"\n").decode(errors="backslashreplace")
 
 
+def program_of(pid: int) -> str:
+    """The base name of the executable of a process. Unlike `name_of`, this is `bash` for a script of bash."""
+    return os.path.basename(_read_link(pid, "exe").removesuffix(" (deleted)")) or name_of(pid)
+
+
+def catches(pid: int, number: int) -> bool:
+    """Whether a process has a handler for a signal, which is not a real-time signal."""
+    fields = _fields_after_name(pid)
+    return bool(fields and int(fields[31]) >> (number - 1) & 1)
+
+
+def pipe_of(pid: int, descriptor: int) -> str:
+    """A name for the pipe behind a descriptor, which is the same at both ends. Empty if it is not a pipe."""
+    target = _read_link(pid, f"fd/{descriptor}")
+    return target if target.startswith("pipe:") else ""
+
+
+def files_open_for_writing(pids: Iterable[int], base_names: Collection[str]) -> dict[int, bool]:
+    """The inodes of the files with these base names that the processes can change, and whether each is mapped.
+
+    Paths may differ in a container. Files of other names are not touched, because their disk may hang.
+    """
+    found: dict[int, bool] = {}
+    for pid in pids:
+        for descriptor in _list(pid, "fd"):
+            if os.path.basename(_read_link(pid, f"fd/{descriptor}")) in base_names:
+                link = f"/proc/{pid}/fd/{descriptor}"
+                with contextlib.suppress(OSError):
+                    if os.lstat(link).st_mode & stat.S_IWUSR:
+                        found.setdefault(os.stat(link).st_ino, False)
+        for inode, name in _SHARED_MAPPING.findall(_read(pid, "maps")):
+            if os.fsdecode(name) in base_names:
+                found[int(inode)] = True
+    return found
+
+
 def command_line_of(pid: int) -> bytes:
     """The arguments of a process, separated by NUL; empty if it has ended."""
     return _read(pid, "cmdline")
@@ -86,10 +127,20 @@ def written_bytes(pid: int) -> int:
     return int(counters.get(b"wchar", 0))
 
 
-def resident_bytes(pid: int) -> int:
-    """The resident set size (RSS). It is quick to read, and never less than `used_bytes`."""
-    fields = _read_memory(pid, "statm").split()
-    return int(fields[1]) * resource.getpagesize() if fields else 0
+class ProcessMemory(NamedTuple):
+    """The pages of one process, including those that it shares with others."""
+
+    own_bytes: int  # anonymous, shared and swapped pages
+    file_bytes: int  # pages of mapped files, which the kernel can drop
+
+
+def memory_of(pid: int) -> ProcessMemory:
+    """Quick to read. The sum of `own_bytes` is never less than `used_bytes`. Both are 0 if the process has ended."""
+    for thread in _list(pid, "task"):  # The main thread may have exited.
+        if sizes := {name: int(kib) << 10 for name, kib in _STATUS_SIZE.findall(_read(pid, f"task/{thread}/status"))}:
+            file_bytes = sizes.pop(b"RssFile", 0)
+            return ProcessMemory(sum(sizes.values()), file_bytes)
+    return ProcessMemory(0, 0)
 
 
 def used_bytes(pids: Iterable[int]) -> int:
@@ -97,10 +148,10 @@ def used_bytes(pids: Iterable[int]) -> int:
     total = 0
     largest_hidden = 0  # Processes that are not dumpable do not show what they share with each other.
     for pid in pids:
-        if not linux.share_memory(pid, _parent_of(pid)):
+        if not linux.share_memory(pid, parent_of(pid)):
             size = _proportional_bytes(pid)
             if size is None:
-                largest_hidden = max(largest_hidden, resident_bytes(pid))
+                largest_hidden = max(largest_hidden, memory_of(pid).own_bytes)
             else:
                 total += size
     return total + largest_hidden
@@ -114,15 +165,17 @@ def _proportional_bytes(pid: int) -> int | None:
     """
     sizes_kib = {}
     for line in _read_memory(pid, "smaps_rollup").splitlines():
-        if line.startswith(b"Pss"):
+        if line.startswith((b"Pss", b"SwapPss")):
             name, size_kib, _ = line.split()
             sizes_kib[name] = int(size_kib)
-    return (sizes_kib[b"Pss:"] - sizes_kib.get(b"Pss_File:", 0)) * 1024 if sizes_kib else None
+    if not sizes_kib:
+        return None
+    return (sizes_kib[b"Pss:"] + sizes_kib.get(b"SwapPss:", 0) - sizes_kib.get(b"Pss_File:", 0)) * 1024
 
 
 def _read_memory(pid: int, name: str) -> bytes:
     """Read a /proc file about the memory of a process. If the main thread has exited, another thread's file is read."""
-    for thread in _threads(pid):
+    for thread in _list(pid, "task"):
         text = _read(pid, f"task/{thread}/{name}")
         if text and not text.startswith(b"0 "):
             return text
@@ -169,19 +222,26 @@ def _children_finder() -> Callable[[int], list[int]]:
         return _listed_children
     by_parent: defaultdict[int, list[int]] = defaultdict(list)
     for pid in _all_processes():
-        by_parent[_parent_of(pid)].append(pid)
+        by_parent[parent_of(pid)].append(pid)
     return lambda parent: by_parent.pop(parent, [])
 
 
 def _listed_children(pid: int) -> list[int]:
-    return [int(child) for thread in _threads(pid) for child in _read(pid, f"task/{thread}/children").split()]
+    return [int(child) for thread in _list(pid, "task") for child in _read(pid, f"task/{thread}/children").split()]
 
 
-def _threads(pid: int) -> list[str]:
+def _list(pid: int, directory: str) -> list[str]:
     try:
-        return os.listdir(f"/proc/{pid}/task")
+        return os.listdir(f"/proc/{pid}/{directory}")
     except OSError:
         return []
+
+
+def _read_link(pid: int, name: str) -> str:
+    try:
+        return os.readlink(f"/proc/{pid}/{name}")
+    except OSError:
+        return ""
 
 
 def _all_processes() -> Iterator[int]:
@@ -193,10 +253,10 @@ def _ancestors() -> Iterator[int]:
     pid = os.getpid()
     while pid > 0:
         yield pid
-        pid = _parent_of(pid)
+        pid = parent_of(pid)
 
 
-def _parent_of(pid: int) -> int:
+def parent_of(pid: int) -> int:
     """The id of the parent process. 0 if the process has ended."""
     fields = _fields_after_name(pid)
     return int(fields[1]) if fields else 0

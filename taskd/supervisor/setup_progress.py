@@ -10,7 +10,7 @@ import contextlib
 import resource
 from collections.abc import Callable
 
-from taskd.formats.values import format_size
+from taskd.formats.sizes import format_size
 from taskd.protocol.messages import AttemptProgress
 from taskd.supervisor import process_tree
 from taskd.supervisor.shim_messages import Activity, SetupStep

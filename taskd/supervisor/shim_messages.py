@@ -6,11 +6,11 @@ from typing import Literal
 
 import msgspec
 
-from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, error_info
+from taskd.core.tasks.spec import MEMORY_FULL, ErrorInfo, Outcome, Report, error_info
 from taskd.files.left_files import DiskUsage
 from taskd.files.upload import DeliveryProgress
-from taskd.formats.values import format_size
-from taskd.protocol.messages import Phase
+from taskd.formats.sizes import format_size
+from taskd.protocol.messages import CopyStatus, NewestMetrics, Phase
 from taskd.supervisor.messages import (
     CacheKey,
     CheckMemory,
@@ -41,6 +41,7 @@ class Assign(SupervisorMessage, frozen=True):
     unpacked_parts: dict[str, str]  # for parts of data that is not unpacked yet: a directory that already has them
     uv: str  # the path of a copy of uv that the shim's user can run; empty if the process needs no environment
     private_top: str  # the path for `start.directory`; empty if that is empty
+    memory_group: str = ""  # the path of the control group that counts the memory of the process, if there is one
 
 
 # What shows that a step makes progress: the CPU time of the shim, that of the tool that it runs, or writes to disks.
@@ -82,6 +83,24 @@ class ProgressRead(SupervisorMessage, frozen=True):
     text: str
 
 
+class MetricsRead(SupervisorMessage, frozen=True):
+    """The command has printed new metrics."""
+
+    metrics: NewestMetrics
+
+
+class CopiesChanged(SupervisorMessage, frozen=True):
+    """The checkpoint of the running command was copied, or that is long overdue."""
+
+    status: CopyStatus
+
+
+class MemoryChanged(SupervisorMessage, frozen=True):
+    """The recent peak of the running command."""
+
+    size_bytes: int
+
+
 class AssignmentEnded(SupervisorMessage, frozen=True):
     """The process and its descendants have ended, and its results are stored."""
 
@@ -119,6 +138,9 @@ FromShim = (
     | CommandStarting
     | ShimAlive
     | ProgressRead
+    | MetricsRead
+    | CopiesChanged
+    | MemoryChanged
     | DeliveryBegan
     | DeliveryAdvanced
     | AssignmentEnded
@@ -127,6 +149,12 @@ FromShim = (
 
 TO_SHIM: msgspec.msgpack.Decoder[ToShim] = msgspec.msgpack.Decoder(ToShim)
 FROM_SHIM: msgspec.msgpack.Decoder[FromShim] = msgspec.msgpack.Decoder(FromShim)
+
+
+def memory_full(peak_bytes: int) -> ErrorInfo:
+    """The error of an attempt that the kernel has killed, although it has exceeded no limit of its own."""
+    size = f" at {format_size(peak_bytes)}" if peak_bytes else ""
+    return error_info(MEMORY_FULL, f"the machine ran out of memory, and the task was killed{size}")
 
 
 def out_of_memory(limit_bytes: int) -> ErrorInfo:

@@ -19,6 +19,7 @@ from taskd.ipc.frames import FrameStream
 from taskd.ipc.loop import FrameChannel, Loop
 from taskd.supervisor import messages as msg
 from taskd.supervisor import shim_messages as shim_msg
+from taskd.supervisor.cgroups import Cgroups
 from taskd.supervisor.children import ChildProcesses
 from taskd.supervisor.shim.attempt import serve
 from taskd.supervisor.shim.process import become_shim
@@ -68,7 +69,8 @@ class ShimHandle:
 class ShimPool:
     """All shims of one supervisor."""
 
-    def __init__(self, loop: Loop, children: ChildProcesses, workdirs: Workdirs) -> None:
+    def __init__(self, loop: Loop, children: ChildProcesses, workdirs: Workdirs, cgroups: Cgroups | None) -> None:
+        self._cgroups = cgroups
         self._loop = loop
         self._children = children
         self._workdirs = workdirs
@@ -113,7 +115,7 @@ class ShimPool:
             ours, theirs = socket.socketpair()
             with ours, theirs:
                 pid = self._children.fork(
-                    lambda: serve(become_shim(theirs, key.user, common.settings), directory, common),
+                    lambda: serve(*become_shim(theirs, key.user, common.settings, self._cgroups), directory, common),
                     lambda status: self._on_exit(handle, status),
                     keep=[theirs.fileno()],
                 )

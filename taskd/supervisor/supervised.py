@@ -18,7 +18,7 @@ from taskd.core.tasks.spec import DIRECTORY_GONE, ErrorInfo, Outcome, Report, en
 from taskd.files.directory_query import DirectoryId
 from taskd.files.left_files import DiskUsage
 from taskd.ipc.frames import close_all
-from taskd.protocol.messages import NO_PROGRESS, AttemptProgress
+from taskd.protocol.messages import NO_PROGRESS, AttemptProgress, CopyStatus
 from taskd.supervisor import messages as msg
 from taskd.supervisor import shim_messages as shim_msg
 from taskd.supervisor.cache import WorkerCache
@@ -27,7 +27,6 @@ from taskd.supervisor.delivery import STALLED_S, Delivery
 from taskd.supervisor.machine_check import MACHINE_ERROR
 from taskd.supervisor.private_directories import PrivateDirectories, name_of
 from taskd.supervisor.setup_progress import STARTING, SetupProgress
-from taskd.supervisor.shim_messages import out_of_memory
 from taskd.supervisor.shim_pool import ShimHandle, ShimKey, ShimPool
 
 # A shim counts as hung, and is killed, if it has not reported the end of its command this long after the command was
@@ -74,8 +73,12 @@ class SupervisedProcess:
         self._kill_overdue_at = math.inf
         self._told_to_end_at = math.inf
         self._progress: AttemptProgress | None = None  # the last that was reported
+        self._copies: CopyStatus | None = None
+        self._memory_bytes = 0  # the last peak that the shim has reported
         self._heard_at = 0.0  # when the shim last sent a message
         self._progress_before_block = NO_PROGRESS
+        self._slot_freed_s = 0.0  # when the command ended, if its delivery was reported. Later time is not its usage.
+        self._metrics: dict[str, float] = {}  # Each report of progress has them.
         self._setup: SetupProgress | None = None  # None unless the shim prepares the command
         self._delivery: Delivery | None = None
         self._drops_files_because = ""
@@ -130,8 +133,9 @@ class SupervisedProcess:
             self.started_s = time.time()
             self._setup = SetupProgress(self.shim.pid, time.monotonic())
             self._start_timeout()
+            counted_in = str((self._group or cgroups.of_shim(self.shim.pid)).path) if cgroups is not None else ""
             assignment = shim_msg.Assign(
-                start, self._group is not None, memory_bytes, cached, unpacked_parts, uv, self._top
+                start, self._group is not None, memory_bytes, cached, unpacked_parts, uv, self._top, counted_in
             )
             self.shim.send(assignment, self._files)
             self._files = []
@@ -160,13 +164,19 @@ class SupervisedProcess:
             self._on_began(msg.ProcessBegan(self.start.name, self.started_s))
 
     def report_again(self) -> None:
-        """Repeat the last progress. A worker that has missed the end of the setup would give the attempt up."""
-        if self._progress is not None and not self._is_ending:
-            self._report(self._progress)
+        """Repeat what was last reported. A worker that misses the end of the setup would give the attempt up."""
+        if (self._progress is not None or self._copies is not None or self._memory_bytes) and not self._is_ending:
+            self._on_began(
+                msg.ProcessBegan(self.start.name, self.started_s, self._progress, self._copies, self._memory_bytes)
+            )
 
     def _report(self, progress: AttemptProgress) -> None:
-        self._progress = progress
-        self._on_began(msg.ProcessBegan(self.start.name, self.started_s, progress))
+        self._progress = replace(progress, metrics=self._metrics)
+        self._on_began(msg.ProcessBegan(self.start.name, self.started_s, self._progress))
+
+    @property
+    def _is_blocked(self) -> bool:
+        return self._progress is not None and self._progress.phase == BLOCKED.phase
 
     # -- Signals and limits --------------------------------------------------------------------------------------------
 
@@ -214,7 +224,7 @@ class SupervisedProcess:
                 self._report(self._setup.report(now))
         elif self.shim is not None and self.start.is_reader and now >= self._heard_at + READER_SILENT_S:
             self._abort(Outcome.TIMEOUT, Report(error=error_info("Overdue", "the directory cannot be read in time")))
-        elif self.shim is not None and self._progress is not BLOCKED and now >= self._heard_at + SILENT_S:
+        elif self.shim is not None and not self._is_blocked and now >= self._heard_at + SILENT_S:
             self._progress_before_block = self._progress or NO_PROGRESS
             self._report(BLOCKED)
 
@@ -229,6 +239,7 @@ class SupervisedProcess:
             is_own_fault = self._has_filled_disk and ended.outcome is Outcome.PREEMPTED
             self._abort(Outcome.EXCEPTION if is_own_fault else ended.outcome, ended.report, ended.ended_s)
         else:
+            self._slot_freed_s = self._slot_freed_s or delivery.ended.ended_s
             self._report(progress)
 
     def _signal(self, message: msg.TerminateProcess | msg.KillProcess) -> None:
@@ -244,23 +255,33 @@ class SupervisedProcess:
         """See ShimListener."""
         self._heard_at = time.monotonic()
         with self._ending_on_error():
-            if self._progress is BLOCKED:
+            if self._is_blocked:
                 self._report(self._progress_before_block)
             if isinstance(message, shim_msg.ProgressRead):
                 self._report(AttemptProgress(message.fraction, message.text))
+            elif isinstance(message, shim_msg.MetricsRead):
+                self._metrics = message.metrics
+                self._report(self._progress or NO_PROGRESS)
+            elif isinstance(message, shim_msg.CopiesChanged):
+                self._copies = message.status
+                self.report_again()
+            elif isinstance(message, shim_msg.MemoryChanged):
+                self._memory_bytes = message.size_bytes
+                self.report_again()
             elif isinstance(message, shim_msg.DeliveryBegan):
                 assert self.shim is not None
                 self._delivery = Delivery(message.ended, self.shim.pid, time.monotonic())
             elif isinstance(message, shim_msg.DeliveryAdvanced):
                 assert self._delivery is not None
                 self._delivery.advance(message.progress, time.monotonic())
+                self.check_deadlines(time.monotonic())
             elif isinstance(message, shim_msg.AssignmentEnded):
                 self.shim = None  # The shim is free for the next assignment.
                 self._usage = message.kept
                 self._is_worth_keeping = message.kept is not None
                 if message.free_bytes_needed:
                     self._private.trim(message.free_bytes_needed)
-                self._finish(message.outcome, message.report, message.ended_s)
+                self._finish(message.outcome, message.report, self._slot_freed_s or message.ended_s)
             elif self._setup is not None:
                 self._on_setup_message(self._setup, message)
 
@@ -326,7 +347,7 @@ class SupervisedProcess:
         group = self._group
         self._group = None
         if group is not None:
-            outcome, report = self._add_usage(group, outcome, report)
+            report = replace(report, cpu_s=group.cpu_s() or report.cpu_s)
             group.kill()  # Kill the processes that the shim could not end.
             group.remove()
         if self._top:
@@ -336,6 +357,8 @@ class SupervisedProcess:
             report = self._leave_directory(report, ended_s)
         if outcome is not Outcome.OK and self._error is not None:
             report = replace(report, error=self._error)
+        if report.copy is None and self._copies is not None:  # The shim is gone.
+            report = replace(report, copy=self._copies.newest)
         started_s = 0.0 if outcome is Outcome.SPAWN_FAILED else self.started_s
         if outcome is not Outcome.OK and self._is_preempted:
             outcome = Outcome.PREEMPTED
@@ -359,18 +382,3 @@ class SupervisedProcess:
         if report.left is not None and self._private.state(self._directory) == "gone":
             return replace(report, left=replace(report.left, is_lost=True))
         return report
-
-    def _add_usage(self, group: Group, outcome: Outcome, report: Report) -> tuple[Outcome, Report]:
-        """Take the usage from the control group, which is more exact than the shim's, and detect out-of-memory
-        kills."""
-        report = replace(
-            report,
-            cpu_s=group.cpu_s() or report.cpu_s,
-            memory_peak_bytes=group.memory_peak_bytes() or report.memory_peak_bytes,
-        )
-        if not group.was_out_of_memory():
-            return outcome, report
-        limit_bytes = self.start.limits.memory_bytes if self.start.limits is not None else None
-        if limit_bytes:  # The kernel has killed the whole group, so even an exit code of 0 means nothing.
-            return Outcome.OOM, replace(report, error=out_of_memory(limit_bytes))
-        return (outcome if outcome is Outcome.OK else Outcome.OOM), report

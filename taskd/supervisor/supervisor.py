@@ -87,7 +87,7 @@ class Supervisor:
         self._processes_max = processes_max
         self._users = UserLookup(children, submitters)
         workdirs = Workdirs(children, directory)
-        self._shims = ShimPool(loop, children, workdirs)
+        self._shims = ShimPool(loop, children, workdirs, cgroups)
         self._cache = WorkerCache(cache_directory, workdirs)
         self._private = PrivateDirectories(children, workdirs, directory)
         self._check = SupervisorCheck(children, workdirs, directory, task_user)
@@ -240,6 +240,13 @@ class Supervisor:
         self._private.trim()
         self._after_removals(check, time.monotonic() + ROOM_WAIT_S)
 
+    def unpacked_parts(self, parts: msg.DataParts) -> list[str]:
+        """The answer to FindParts."""
+        try:
+            return self._cache.unpacked(parts)
+        except OSError:
+            return []
+
     def check_directories(self, query: StateQuery) -> list[DirectoryState]:
         """See StateQuery."""
         states: list[DirectoryState] = []
@@ -287,6 +294,8 @@ class Supervisor:
 
     def _expire(self) -> None:
         self._loop.call_later(TRIM_S, self._expire)
+        if self._cgroups is not None:
+            self._cgroups.remove_unused()
         self._private.expire(self._common.settings.kept_age_max_s)
         with contextlib.suppress(OSError):  # The next round tries again.
             self._cache.trim(self._common.settings.data_bytes_max)

@@ -182,10 +182,9 @@ def find_socket(explicit: str | None = None) -> str:
 
 def _why_refused(path: str) -> str:
     if os.path.dirname(path) == SYSTEM.runtime:
-        return (
-            f"you may not use {path}: ask root to add you to the group taskd, then log in again. "
-            "In a Python handler, you are the user taskd-task: see docs/how-to/users-and-permissions.md"
-        )
+        from taskd.system.socket_group import advice_for  # noqa: PLC0415  # Windows has no groups.
+
+        return f"you may not use {path}: {advice_for(os.geteuid())}"
     return (
         f"{path} belongs to another user's private daemon. To share one, let the machine run it "
         "(sudo taskd service install); to start your own: taskd start --role scheduler,worker"

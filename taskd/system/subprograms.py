@@ -27,6 +27,7 @@ PROGRAMS = {
     "http": "taskd.runner.http_program",
     "notify": "taskd.notify.main",
     "files": "taskd.fileserver.main",
+    "curves": "taskd.curves.process",
     "supervisor": "taskd.supervisor.main",
     "slurm": "taskd.slurm.main",
     "slurm-job": "taskd.slurm.job",

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import os
 import re
 from collections.abc import Callable
@@ -30,17 +31,18 @@ from taskd.errors import (
     Unavailable,
 )
 from taskd.net.http_connection import HttpConnection, error_document
-from taskd.web.returned_files import ReturnedArchives
+from taskd.web.returned_files import ReturnedArchive, ReturnedArchives, ReturnedFile
 from taskd.web.session import BrowserSession
 from taskd.web.socket_owner import user_name, user_of
 
 HOST = "127.0.0.1"
 UI = Path(__file__).parent / "ui"
+PICTURE_BYTES_MAX = 10 << 20  # The page gets pictures unasked, and a task can enlarge one after it was listed.
 CLOSE_S = 0.1  # At shutdown, the time for responses that are still being sent.
 
 # Any port is allowed, because `ssh -L` may listen on another one. DNS rebinding needs a name that an attacker owns.
 _LOOPBACK_HOST = re.compile(r"(127\.0\.0\.1|localhost):[0-9]{1,5}")
-_FILES_PATH = re.compile(r"/files/(?P<task>[0-9a-f-]{36})(?:/(?P<place>[0-9]{1,9}))?")
+_FILES_PATH = re.compile(r"/files/(?P<task>[0-9a-f-]{36})(?:/(?P<place>[0-9]{1,9}|left))?")
 _HEADERS = {
     "Server": "taskd",
     "Cache-Control": "no-store",
@@ -187,7 +189,8 @@ class Gateway:
         return _json({"secret": secret})
 
     async def _returned_files(self, request: web.BaseRequest, task_id: str, place: str | None) -> web.StreamResponse:
-        """The list of the files that a task has returned, or the file at this place in that list.
+        """The list of the files that a task has returned, or the file at this place in that list. With the place
+        "left", the file in the task's directory that the query names.
 
         A browser sends the secret only for a script of the dashboard, so a file can never be opened as a page.
         """
@@ -195,6 +198,10 @@ class Gateway:
         if request.method != "GET":
             raise MethodNotAllowed()
         try:
+            if place == "left":
+                bytes_max = PICTURE_BYTES_MAX if "picture" in request.query else math.inf
+                archive = await self._archives.of_left_file(task_id, request.query.get("name", ""), bytes_max)
+                return await _send_file(request, archive, archive.files[0])
             archive = await self._archives.of(task_id)
         except TaskdError as error:
             if error.status == Unauthorized.status:
@@ -205,15 +212,7 @@ class Gateway:
             return _json({"archive": archive.name, "count": archive.count, "files": files})
         if request.query.get("archive") != archive.name or int(place) >= len(archive.files):
             raise Conflict("the task has returned other files meanwhile: load the page again")
-        file = archive.files[int(place)]
-        out = web.StreamResponse(headers={**_HEADERS, "Content-Disposition": "attachment"})
-        out.content_type = "application/octet-stream"
-        out.content_length = file.bytes
-        await out.prepare(request)
-        async for part in archive.content(file):
-            await out.write(part)
-        await out.write_eof()
-        return out
+        return await _send_file(request, archive, archive.files[int(place)])
 
     async def _pass_on(self, request: web.BaseRequest) -> web.StreamResponse:
         """Send a request to the daemon, and its answer to the browser as it arrives."""
@@ -263,6 +262,17 @@ class _OwnConnection(HttpConnection):
     def response_for(self, error: TaskdError, request: web.BaseRequest) -> web.Response:
         """The answer for an error, with the headers of the dashboard."""
         return _error(error)
+
+
+async def _send_file(request: web.BaseRequest, archive: ReturnedArchive, file: ReturnedFile) -> web.StreamResponse:
+    out = web.StreamResponse(headers={**_HEADERS, "Content-Disposition": "attachment"})
+    out.content_type = "application/octet-stream"
+    out.content_length = file.bytes
+    await out.prepare(request)
+    async for part in archive.content(file):
+        await out.write(part)
+    await out.write_eof()
+    return out
 
 
 def _error(error: TaskdError) -> web.Response:

@@ -1,4 +1,4 @@
-"""The files that a task has returned, one by one. They are stored as one archive, which is downloaded for that."""
+"""The files that a task has returned or left, one by one. They come as an archive, which is downloaded for that."""
 
 from __future__ import annotations
 
@@ -6,18 +6,22 @@ import asyncio
 import os
 import tempfile
 import threading
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import BinaryIO, NamedTuple
 from weakref import finalize
+
+import msgspec
 
 from taskd.client import endpoints
 from taskd.client.answers import decode_result
 from taskd.client.arrays import is_array
 from taskd.client.files.fetched_files import NOT_OWN
 from taskd.client.files.task_files import TaskFiles
-from taskd.errors import Forbidden, NotFound, TaskdError
+from taskd.errors import Forbidden, NotFound, TaskdError, TooLarge
 from taskd.files.archive import decompress, read_headers
 from taskd.files.results import result_name
+from taskd.formats.placeholders import as_pattern
+from taskd.schema.directories import PackedFiles
 from taskd.schema.tasks import FilesView
 from taskd.system.own_thread import in_own_thread
 
@@ -69,13 +73,30 @@ class ReturnedArchives:
 
     async def of(self, task_id: str) -> ReturnedArchive:
         """The archive of a task. Raises NotFound, Forbidden, and another TaskdError if it cannot be downloaded."""
-        try:
-            return await asyncio.wrap_future(in_own_thread(lambda: self._of(task_id)))
-        except OSError as error:
-            raise TaskdError(
-                f"the files cannot be kept in {tempfile.gettempdir()}: {error.strerror or error}",
-                advice="get them with `taskd fetch`",
-            ) from None
+        return await _in_thread(lambda: self._of(task_id))
+
+    async def of_left_file(self, task_id: str, name: str, bytes_max: float) -> ReturnedArchive:
+        """An archive with one file of the task's directory, as it is now. Raises TooLarge, and the errors of `of`."""
+        return await _in_thread(lambda: self._pack(task_id, name, bytes_max))
+
+    def _pack(self, task_id: str, name: str, bytes_max: float) -> ReturnedArchive:
+        api = self._files.api
+        pattern = "?".join(map(as_pattern, name.split("?")))  # In a list, `?` stands for a byte that is not UTF-8.
+        packed = msgspec.json.decode(api.request(endpoints.pack_directory(task_id, [pattern], None)), type=PackedFiles)
+        archive = ReturnedArchive("")
+        if packed.stream is not None:
+            with api.open(endpoints.packed_stream(packed.stream)) as stream:
+                while part := stream.read():
+                    archive.file.write(part)
+                    if archive.file.tell() > bytes_max:
+                        raise TooLarge(f"{name} has grown too large to be shown")
+        elif packed.data is not None:
+            archive.file.write(decompress(packed.data))
+        if archive.file.tell():
+            archive.index()
+        if archive.count != 1:
+            raise NotFound("; ".join(packed.warnings) or f"the directory of the task has no such file now: {name}")
+        return archive
 
     def _of(self, task_id: str) -> ReturnedArchive:
         with self._lock:
@@ -98,3 +119,13 @@ class ReturnedArchives:
             self._files.get(returned.name, returned.bytes, archive.file)
         archive.index()
         return archive
+
+
+async def _in_thread(download: Callable[[], ReturnedArchive]) -> ReturnedArchive:
+    try:
+        return await asyncio.wrap_future(in_own_thread(download))
+    except OSError as error:
+        raise TaskdError(
+            f"the files cannot be kept in {tempfile.gettempdir()}: {error.strerror or error}",
+            advice="get them with `taskd fetch`",
+        ) from None

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.api.fakes import FakeService
+from tests.support.fake_service import FakeService
 
 
 @pytest.fixture

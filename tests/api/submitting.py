@@ -6,7 +6,7 @@ from typing import Any
 
 from taskd.core.tasks.spec import TaskSpec, decode_spec
 from taskd.protocol.messages import id_text
-from tests.api.fakes import FakeService
+from tests.support.fake_service import FakeService
 
 
 async def spec_of(service: FakeService, **task: Any) -> TaskSpec:

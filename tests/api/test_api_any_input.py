@@ -16,7 +16,7 @@ from taskd.api.service import Caller
 from taskd.core.tasks.constraints import parse
 from taskd.core.tasks.spec import decode_spec
 from taskd.schema.tasks import Submission
-from tests.api.fakes import ALICE, BOB, ROOT, FakeService
+from tests.support.fake_service import ALICE, BOB, ROOT, FakeService
 
 FINE = {200, 400, 404, 405, 409, 413}
 

@@ -21,9 +21,9 @@ from taskd.api.time_slicing import FairShare
 from taskd.core.tasks.spec import Report
 from taskd.errors import ConfigError, Forbidden, Unavailable
 from taskd.schema.cluster import EventView
-from tests.api.fakes import ALICE, BOB, NOW_S, ROOT, FakeService, written
 from tests.api.growing import Growing
 from tests.api.loops import on_both_loops
+from tests.support.fake_service import ALICE, BOB, NOW_S, ROOT, FakeService, written
 
 
 @asynccontextmanager

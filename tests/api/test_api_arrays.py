@@ -18,8 +18,8 @@ from taskd.api.submit.dependencies import WHOLE_TASKS
 from taskd.core.tasks.arrays import BLOCK_ITEMS, Entries, entry_id, is_array
 from taskd.core.tasks.spec import ArraySpec, Condition, Outcome, Report, TaskSpec, TaskState, decode_spec
 from taskd.protocol.messages import id_text
-from tests.api.fakes import FakeService, raw_id
 from tests.api.submitting import refused, spec_of
+from tests.support.fake_service import FakeService, raw_id
 
 COUNT = {"total": 16, "to_come": 12, "queued": 0, "running": 1, "succeeded": 2, "failed": 1, "cancelled": 0}
 NOWHERE = "0198c6a0-6f3c-7d2e-8a55-0f6f4f0e2b11"

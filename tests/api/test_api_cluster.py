@@ -15,7 +15,7 @@ from taskd.api.service import Caller
 from taskd.schema.cluster import EVENT_KINDS, EventView, PauseRequest
 from taskd.schema.problems import ProblemView
 from taskd.version import VERSION
-from tests.api.fakes import ALICE, BOB, NOW_S, ROOT, FakeService, node_view
+from tests.support.fake_service import ALICE, BOB, NOW_S, ROOT, FakeService, node_view
 
 
 async def test_nodes(service: FakeService) -> None:

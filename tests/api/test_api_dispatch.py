@@ -13,7 +13,7 @@ from taskd.api.dispatch import TARGET_CHARS_MAX
 from taskd.api.routes import ROUTES, allowed_methods, find_route
 from taskd.api.service import Caller
 from taskd.errors import MethodNotAllowed, NotFound, TaskdError
-from tests.api.fakes import ALICE, BOB, ROOT, FakeService
+from tests.support.fake_service import ALICE, BOB, ROOT, FakeService
 
 READER = Caller("alice", False, may_change=False)
 

@@ -8,7 +8,7 @@ import pytest
 
 from taskd.core.tasks.arrays import Entries
 from taskd.core.tasks.counts import items_bytes_of
-from tests.api.fakes import BOB, FakeService
+from tests.support.fake_service import BOB, FakeService
 
 JOINED = "a" * 64
 LARGE = "b" * 64

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from taskd.core.tasks.spec import FilesSpec, Report, ReturnedFiles
-from tests.api.fakes import ALICE, BOB, ROOT, FakeService
+from tests.support.fake_service import ALICE, BOB, ROOT, FakeService
 
 SENT, RETURNED = "a" * 64, "b" * 64
 TASK = {"argv": ["./sim"], "send": [SENT], "fetch": ["out/*.csv"], "cwd": "sim"}

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from taskd.client.ids import new_id
 from taskd.core.tasks.spec import decode_spec, encode
-from tests.api.fakes import BOB, FakeService, raw_id
+from tests.support.fake_service import BOB, FakeService, raw_id
 
 NUMBER = 100_000_420
 

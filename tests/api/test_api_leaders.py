@@ -14,7 +14,7 @@ from taskd.api.endpoints import cluster
 from taskd.api.service import ApiRequest, ApiResponse, Caller, OwnReads
 from taskd.core.tasks.spec import decode_spec
 from taskd.errors import Forbidden, NoLeader, Stopping, TaskdError, Unavailable
-from tests.api.fakes import ALICE, TERM, FakeService, raw_id
+from tests.support.fake_service import ALICE, TERM, FakeService, raw_id
 
 REQUEST = ApiRequest("POST", "/v1/tasks", {}, ALICE, b'[{"argv": ["a"]}, {"argv": ["b"]}]')
 

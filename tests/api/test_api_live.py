@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from taskd.api.endpoints import live, tasks
 from taskd.api.service import Caller
 from taskd.core.tasks.spec import Outcome, Report, TaskState
-from tests.api.fakes import ALICE, BOB, NOW_S, ROOT, FakeService
+from tests.support.fake_service import ALICE, BOB, NOW_S, ROOT, FakeService
 
 OOM = Report(exit_code=1, stderr_tail=b"starting\nCUDA out of memory at 0x7f31\n")
 
@@ -58,6 +60,17 @@ async def test_entries_that_were_retried_are_left_out() -> None:
     again = fail(retried["ids"][0], 1)
     (failure,) = (await service.ask("GET", "/v1/failures"))[1]["failures"]
     assert sorted(failure["ids"]) == sorted([first[2], *again])
+
+
+async def test_a_flood_of_other_failures_does_not_hide_my_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(live, "FAILURES_MAX", 2)
+    monkeypatch.setattr(live, "FAILURES_AT_ONCE", 2)
+    service = FakeService()
+    for task in await service.add(), *[await service.add({"argv": ["./flood"]}, BOB) for _ in range(5)]:
+        service.start(task)
+        service.end(task, OOM, Outcome.EXIT_NONZERO, TaskState.FAILED)
+    _, found = await service.ask("GET", "/v1/failures")
+    assert [failure["owner"] for failure in found["failures"]] == ["alice", "bob"]
 
 
 async def test_old_failures_are_left_out() -> None:

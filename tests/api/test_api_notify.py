@@ -10,7 +10,7 @@ import pytest
 from taskd.client.ids import new_id
 from taskd.core.tasks.spec import Condition, Outcome, Report, TaskState
 from taskd.protocol.messages import id_text
-from tests.api.fakes import BOB, FakeService, raw_id
+from tests.support.fake_service import BOB, FakeService, raw_id
 
 ADDRESS = "json://ana:s3cret@example.org"
 TASK = {"argv": ["true"], "notify": ADDRESS}

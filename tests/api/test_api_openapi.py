@@ -10,7 +10,7 @@ import pytest
 
 from taskd import errors
 from taskd.api.routes import ROUTES, openapi_document
-from tests.api.fakes import FakeService
+from tests.support.fake_service import FakeService
 
 SCHEMA_WORDS = {
     "$ref", "additionalProperties", "anyOf", "contentEncoding", "default", "description", "enum", "examples", "items",

@@ -11,8 +11,8 @@ import pytest
 
 from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES, Outcome, Report, TaskState
 from taskd.errors import NotFound, Unavailable
-from tests.api.fakes import AsyncBytes, FakeService, written
 from tests.api.growing import Growing
+from tests.support.fake_service import AsyncBytes, FakeService, written
 
 LONG = bytes(range(256)) * (OUTPUT_TAIL_BYTES // 128)  # Twice as long as what is recorded.
 

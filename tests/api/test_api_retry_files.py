@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from taskd.core.tasks.spec import FilesSpec, Outcome, ProjectSpec, Report, ReturnedFiles, TaskState
-from tests.api.fakes import BOB, ROOT, FakeService
+from tests.support.fake_service import BOB, ROOT, FakeService
 
 OLD = "a" * 64
 NEW = "b" * 64

@@ -19,7 +19,7 @@ from taskd.core.tasks.spec import decode_spec
 from taskd.errors import FilesMissing, Overloaded
 from taskd.protocol.messages import MetadataRow, Role
 from taskd.system.user_pool import Lease, Leases
-from tests.api.fakes import ALICE, BOB, NOW_S, ROOT, FakeService
+from tests.support.fake_service import ALICE, BOB, NOW_S, ROOT, FakeService
 
 TASK = {"argv": ["true"]}
 NIGHTLY = {"tasks": TASK, "cron": "30 2 * * *", "zone": "Europe/Berlin"}

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from taskd.api.service import Caller
 from taskd.core.tasks.spec import ExecTarget, Outcome, Report, TaskState, decode_spec, encode
-from tests.api.fakes import ALICE, BOB, ROOT, FakeService, raw_id
+from tests.support.fake_service import ALICE, BOB, ROOT, FakeService, raw_id
 
 
 @pytest.mark.parametrize(

@@ -17,8 +17,8 @@ from taskd.core.signing import Signer
 from taskd.core.tasks.spec import PARAMS_BYTES_MAX, Backoff, HttpCall, TaskSpec
 from taskd.errors import InvalidRequest, Overloaded, TooLarge
 from taskd.protocol.messages import id_text
-from tests.api.fakes import ALICE, BOB, NOW_S, FakeService, raw_id
 from tests.api.submitting import refused, spec_of
+from tests.support.fake_service import ALICE, BOB, NOW_S, FakeService, raw_id
 
 HOUR = 3600.0
 

@@ -26,7 +26,7 @@ from taskd.core.tasks.spec import (
 )
 from taskd.errors import Unavailable
 from taskd.protocol.messages import Role, id_text
-from tests.api.fakes import ALICE, BOB, NOW_S, ROOT, FakeService, raw_id
+from tests.support.fake_service import ALICE, BOB, NOW_S, ROOT, FakeService, raw_id
 
 
 def error(answer: Any) -> tuple[str, str | None]:
@@ -49,7 +49,8 @@ async def test_a_list_is_newest_first_and_shows_what_matters(service: FakeServic
         "owner": "alice", "submitted": NOW_S, "changed": NOW_S, "finished": NOW_S, "attempt": 1, "worker": 8,
         "worker_name": "worker-a", "started": NOW_S, "exit_code": 3, "reason": "it broke", "labels": {"team": "x"},
         "command": "echo 'a b'", "provisional": False, "retried_as": None, "count": None, "array": None, "index": None,
-        "retry_of": None, "cancelled_by": None, "sweep": None,
+        "retry_of": None, "cancelled_by": None,
+        "copied": None, "sweep": None,
         "progress": None, "job_number": None, "array_job_number": None,
     }  # fmt: skip
     waiting = answer["tasks"][0]

@@ -22,7 +22,7 @@ from taskd.api.service import Caller
 from taskd.errors import ConfigError, Forbidden
 from taskd.system import linux, paths, user_directory
 from taskd.system.user_directory import UserDirectory
-from tests.api.fakes import FakeService
+from tests.support.fake_service import FakeService
 
 STRANGER = 54321  # A user id that nobody has.
 MEMBERS, ADMINS = 5000, 5001
@@ -98,7 +98,7 @@ async def test_members_of_the_groups(groups: dict[str, int], peer: FakePeer, is_
 
 
 async def test_users_outside_the_groups_are_refused(groups: dict[str, int]) -> None:
-    with pytest.raises(Forbidden, match=r"the user 54321 may not use this socket; .* to the group taskd"):
+    with pytest.raises(Forbidden, match=r"the user 54321 may not use this socket; .*sudo gpasswd -a 54321 taskd"):
         await authenticator().admit(FakePeer(STRANGER, groups=(1, 2)))
 
 

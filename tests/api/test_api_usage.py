@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.api.fakes import NOW_S, FakeService
+from tests.support.fake_service import NOW_S, FakeService
 
 
 @pytest.mark.parametrize(

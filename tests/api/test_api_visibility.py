@@ -14,7 +14,7 @@ from taskd.api.visibility import visible
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Record, Report, ReturnedFiles, TaskState, decode_record, encode
 from taskd.schema.cluster import EventView
 from taskd.schema.tasks import ProgressView
-from tests.api.fakes import ALICE, BOB, NOW_S, ROOT, FakeService, raw_id, written
+from tests.support.fake_service import ALICE, BOB, NOW_S, ROOT, FakeService, raw_id, written
 
 WORD = "hush"
 ARCHIVE = "5ec7e7" * 10 + "5ec7"  # A name that opens files. It can have no word in it.
@@ -32,7 +32,8 @@ TASKS: tuple[dict[str, Any], ...] = (
     {"type": WORD, "array": {"items": [{WORD: WORD}]}},
 )
 REPORT = Report(
-    1, None, f'"{WORD}"'.encode(), ErrorInfo(WORD, WORD, WORD), WORD.encode(), WORD.encode(), 10, 10,
+    1, None, f'"{WORD}"'.encode(), ErrorInfo(WORD, WORD, WORD), f"{WORD}=1\n".encode() * 4,
+    WORD.encode(), 10, 10, metrics={WORD: 1},
     files=ReturnedFiles(ARCHIVE, 1, 1),
 )  # fmt: skip
 # The queries of a route, beside none. Routes that need a body have it here: a new one fails until it has one.
@@ -64,6 +65,7 @@ BODIES: dict[str, tuple[Any, ...]] = {
 TELLING = {
     "GET /v1/tasks", "POST /v1/tasks/wait", "GET /v1/tasks/{id}", "GET /v1/tasks/{id}/attempts",
     "GET /v1/tasks/{id}/output", "GET /v1/tasks/{id}/result", "GET /v1/tasks/{id}/results",
+    "GET /v1/tasks/{id}/curves",
     "GET /v1/tasks/{id}/explain", "GET /v1/events", "GET /v1/schedules", "GET /v1/schedules/{id}",
 }  # fmt: skip
 

@@ -12,7 +12,7 @@ import pytest
 from taskd.api.endpoints import wait
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskState
 from taskd.schema.tasks import ProgressView
-from tests.api.fakes import ALICE, FakeService, raw_id
+from tests.support.fake_service import ALICE, FakeService, raw_id
 
 
 async def when_waiting(service: FakeService, request: asyncio.Task[Any]) -> None:
@@ -26,7 +26,7 @@ def ended(task: str, **fields: Any) -> dict[str, Any]:
         "id": task, "state": "succeeded", "result": None, "exit_code": None, "signal": None, "error": None,
         "reason": "", "attempts": 1, "provisional": False, "name": "", "index": None, "array": None,
         "files": None, "retried_as": None, "warnings": [], "parameters": {}, "seconds": ANY, "memory_peak": None,
-        "reason_code": "", "left": None, **fields,
+        "reason_code": "", "left": None, "metrics": {}, "worker_name": None, **fields,
     }  # fmt: skip
 
 
@@ -142,7 +142,10 @@ async def test_a_wait_for_one_task_receives_its_progress(service: FakeService) -
     response = await service.response("POST", "/v1/tasks/wait", {"ids": [one], "stream": True})
     assert response.stream is not None
     line = msgspec.json.decode(await anext(response.stream) or await anext(response.stream))
-    assert line == {"id": one, "progress": {"fraction": 0.4, "text": "epoch 3", "phase": None, "idle_s": 0}}
+    assert line == {
+        "id": one,
+        "progress": {"fraction": 0.4, "text": "epoch 3", "phase": None, "idle_s": 0, "copy_problem": ""},
+    }
     assert (await service.ask("GET", f"/v1/tasks/{one}"))[1]["progress"] == line["progress"]
     service.end(one)
     assert [msgspec.json.decode(it)["state"] async for it in response.stream] == ["succeeded"]

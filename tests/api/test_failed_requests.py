@@ -6,7 +6,7 @@ import pytest
 
 from taskd.api import failed_requests
 from taskd.errors import DiskFull, InvalidRequest, NoLeader, Overloaded, StoreError, TaskdError, Unavailable
-from tests.api.fakes import FakeService
+from tests.support.fake_service import FakeService
 
 
 async def submit(service: FakeService, error: Exception | None, times: int) -> None:

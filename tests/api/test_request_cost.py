@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from taskd.schema.tasks import Selection, Submission
-from tests.api.fakes import FakeService
+from tests.support.fake_service import FakeService
 
 LENGTH = 100_000
 # Linear work takes some milliseconds at this length, and quadratic work ten seconds or more.

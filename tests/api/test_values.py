@@ -10,13 +10,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from taskd.formats.sizes import format_size
 from taskd.formats.values import (
     DURATION_S_MAX,
     SIZE_BYTES_MAX,
     duration_s,
     format_duration,
     format_instant,
-    format_size,
     instant_s,
     size_bytes,
 )

@@ -109,7 +109,7 @@ def test_after_names_whole_ids(taskd: Taskd, daemon: FakeDaemon) -> None:
     sweep = taskd("submit", "--array", "1-3", "--", "exit", "{}").out.strip()
     first = daemon.bodies[0]["id"]
     assert taskd("submit", "--after", "last", "--after", f"any:{sweep[-8:]}.2", "--", "true").code == 0
-    entry = next(task["id"] for task in daemon.tasks.values() if task.get("index") == 2)
+    entry = next(task.id for task in daemon.tasks.values() if task.index == 2)
     assert daemon.bodies[-2]["after"] == [sweep, f"any:{entry}"]
     assert first != sweep, "the leader makes the ids of arrays"
     taskd("run", "--after", sweep, "--", "true")
@@ -127,11 +127,14 @@ def test_a_wait_ends_with_the_failures_and_what_to_type(taskd: Taskd, daemon: Fa
     assert (ran.code, rest) == (1, [])
     progress, *failures = ran.err.splitlines()
     assert progress.startswith("34 of 34  3 succeeded  31 failed")
-    assert failures == ["  .4, .5, .6 and 27 more failed: oh (exit code 7)", "  .34 failed: oh (exit code 3)"]
+    assert failures == [
+        "  item=7, item=7, item=7 and 27 more failed: oh (exit code 7)",
+        "  item=3 failed: oh (exit code 3)",
+    ]
     assert taskd("submit", "--array", "1-2", "--wait", "--", "print", "{}").code == 0
     lines.write_text("7\n")
     shown = at_terminal("submit", "--each-line", str(lines), "--wait", "--", "exit", "{}")
-    array = next(iter(reversed([task_id for task_id in daemon.tasks if not daemon.tasks[task_id].get("array")])))[-8:]
+    array = next(task.id for task in reversed(daemon.tasks.values()) if not task.array)[-8:]
     assert f"see the output: taskd logs {array}.1" in shown
     assert f"run the failed tasks again: taskd retry {array} --wait" in shown
 
@@ -146,7 +149,7 @@ def test_ctrl_c_leaves_an_array_running(start: Start, daemon: FakeDaemon) -> Non
     assert err.decode().splitlines()[0] == (
         f"taskd: it continues; wait again: taskd wait {name}; or: taskd cancel {name}"
     )
-    assert {task["state"] for task in daemon.tasks.values()} == {"running"}
+    assert {task.state for task in daemon.tasks.values()} == {"running"}
 
 
 # -- Looking -----------------------------------------------------------------------------------------------------------
@@ -177,7 +180,7 @@ def test_each_command_takes_an_array_and_its_tasks(taskd: Taskd, daemon: FakeDae
     assert [line for line in taskd("show", "last.1-2").out.splitlines() if line.startswith("number")] == [
         f"number     {number} of {array}" for number in (1, 2)
     ]
-    assert f"task last.2 is {'succeeded'}" in taskd("explain", "last.2").out
+    assert "task last.2: it has ended: succeeded" in taskd("explain", "last.2").out
     assert taskd("wait", "last.3").code == 0
     assert len(taskd("wait", "last.2-3", "--json").out.splitlines()) == 2
 
@@ -192,7 +195,7 @@ def test_a_later_task_does_not_hide_the_newest_array(taskd: Taskd, daemon: FakeD
 
 def test_unavailable_output_does_not_hide_the_rest(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path) -> None:
     taskd("submit", "--array", "1-3", "--", "print", "{}")
-    second = next(task_id for task_id, task in daemon.tasks.items() if task.get("index") == 2)
+    second = next(task_id for task_id, task in daemon.tasks.items() if task.index == 2)
     for options in ((), ("--to", str(tmp_path))):
         daemon.refuse(f"/v1/tasks/{second}/output", 503, "unavailable", "arm is away")
         ran = taskd("logs", "last", "--stdout", *options)

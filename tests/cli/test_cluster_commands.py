@@ -17,13 +17,17 @@ from typing import Any
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from taskd.cli.commands import doctor_machine
-from taskd.schema.cluster import ClusterView
+from taskd.core.tasks.schedule import Schedule, watermark_name
+from taskd.protocol.messages import MetadataRow
+from taskd.schema.cluster import ClusterView, Replication, SchedulerView, SupervisorView
 from taskd.system.paths import is_in_memory
 from taskd.version import VERSION
 from tests.cli.conftest import Taskd
-from tests.support.fake_daemon import FakeDaemon, problem
+from tests.support.fake_daemon import FakeDaemon
+from tests.support.scripted_service import ARM, HEAD, problem
 
 
 @pytest.fixture
@@ -55,10 +59,10 @@ def test_a_queue_keeps_the_settings_that_are_not_named(taskd: Taskd, daemon: Fak
     lines = taskd("queue").out.splitlines()
     assert lines[0].split("  ")[0] == "QUEUE"
     assert lines[1].split() == ["gpu", "1", "2", "8", "-", "3", "paused"]
-    assert lines[-1].split() == ["matlab", "5", "ann,", "bob"]
+    assert lines[-1].split() == ["matlab", "5", "alice,", "bob"]
     assert taskd("queue", "set", "gpu", "--at-once", "0").code == 0
     taskd("queue", "resume", "gpu")
-    assert (daemon.queues["gpu"]["at_once"], daemon.queues["gpu"]["paused"]) == (None, False)
+    assert (daemon.service.queues()[0].at_once, daemon.service.queues()[0].paused) == (None, False)
     assert taskd("queue", "remove", "gpu").out == "gpu has no settings any more\n"
     ran = taskd("queue", "set", "gpu")
     assert (ran.code, "--at-once 8" in ran.err) == (2, True)
@@ -67,10 +71,10 @@ def test_a_queue_keeps_the_settings_that_are_not_named(taskd: Taskd, daemon: Fak
 def test_a_rate_is_set_kept_and_removed(taskd: Taskd, daemon: FakeDaemon) -> None:
     assert "rate 30/m" in taskd("queue", "set", "mail", "--rate", "30/m").out
     taskd("queue", "pause", "mail")
-    assert daemon.queues["mail"]["rate"] == 0.5
+    assert daemon.service.queues()[0].rate == 0.5
     assert "30/m" in taskd("queue").out
     taskd("queue", "set", "mail", "--rate", "0")
-    assert daemon.queues["mail"]["rate"] is None
+    assert daemon.service.queues()[0].rate is None
     for wrong in ("10", "-1/s", "nan/s", "10/week"):
         assert taskd("queue", "set", "mail", f"--rate={wrong}").code == 2
 
@@ -85,23 +89,31 @@ def test_a_schedule_that_exists_is_replaced_or_gets_another_time(
     assert taskd(*add, "0 3 * * *", *options, "--", "true").out.startswith(
         "nightly: 0 3 * * *, Asia/Tokyo; next run 20"
     )
-    before = {**daemon.schedules["nightly"]}
+    before = daemon.bodies[-1]
     assert " (replaces 0 3 * * *, Asia/Tokyo); next run " in taskd("schedule", "add", "nightly", "--every", "15").out
-    changed = daemon.schedules["nightly"]
+    changed = daemon.bodies[-1]
     assert changed == {**before, "cron": "", "every": 15.0, "missed": "last", "paused": False}
     taskd("schedule", "pause", "nightly")
     out = "nightly: 0 4 * * * (replaces every 15s); still paused: taskd schedule resume nightly\n"
     assert taskd(*add, "0 4 * * *", "--", "false").out == out
-    assert "overlap" not in daemon.schedules["nightly"]
-    assert daemon.schedules["nightly"]["tasks"]["argv"] == ["false"]
+    assert "overlap" not in daemon.bodies[-1]
+    assert daemon.bodies[-1]["tasks"]["argv"] == ["false"]
+
+
+def store_schedule(daemon: FakeDaemon, owner: str, name: str, **fields: Any) -> MetadataRow:
+    schedule = Schedule(int(time.time()), msgspec.Raw(b'{"argv": ["true"]}'), every_s=15, **fields)
+    daemon.run(daemon.service.set_metadata("schedule", owner, name, msgspec.json.encode(schedule)))
+    return daemon.service.named_rows["schedule", owner, name]
 
 
 def test_schedules_in_short_and_why_a_run_was_skipped(taskd: Taskd, daemon: FakeDaemon) -> None:
-    daemon.schedules = {"poll": {"every": 15.0, "tasks": {}, "next": time.time()}}
+    poll = store_schedule(daemon, "ann", "poll", ran_s=1.0)
+    skipped = replace(poll, kind="mark", name=watermark_name("dealt", poll), value=b"so", number=2.0)
+    daemon.service.named_rows[skipped.key] = skipped
     header, line = taskd("schedules").out.splitlines()
     assert header.split() == ["NAME", "WHEN", "NEXT", "LAST"]
     assert line.endswith("  skipped")
-    daemon.schedules["other"] = {"every": 15.0, "tasks": {}, "owner": "bob"}
+    store_schedule(daemon, "bob", "other")
     assert taskd("schedules").out.splitlines()[0].endswith("OWNER")
     assert " ago): so\n" in taskd("schedule", "show", "poll").out
 
@@ -110,22 +122,22 @@ def test_schedules_in_short_and_why_a_run_was_skipped(taskd: Taskd, daemon: Fake
 
 
 def test_nodes_are_listed_and_shown(taskd: Taskd, daemon: FakeDaemon) -> None:
-    daemon.nodes[1].update(clock_offset_s=-90.0)
+    daemon.service.change_node(ARM, clock_offset_s=-90.0)
     lines = taskd("node", "list").out.splitlines()
     assert [" ".join(line.split()) for line in lines] == [
         "MACHINE STATE ROLES RUNNING CPU MEMORY HAS NOTE",
         "arm up worker 1 - - cpus 4, memory 8GiB clock -1m30s",
         "head up scheduler - - - -",
     ]
-    daemon.nodes[0]["name"] = "arm"
+    daemon.service.change_node(HEAD, name="arm")
     (line,) = taskd("node", "list").out.splitlines()[1:]
     assert line.split()[:5] == ["arm", "up", "scheduler,", "worker", "1"]
-    daemon.nodes[0]["name"] = "head"
-    daemon.nodes[1].update(state="lost", seen=time.time() - 61.5, clock_offset_s=None)
+    daemon.service.change_node(HEAD, name="head")
+    daemon.service.change_node(ARM, state="lost", seen=time.time() - 61.5, clock_offset_s=None)
     assert taskd("node", "list").out.splitlines()[1].endswith("last seen 1m2s ago")
-    daemon.nodes[1]["drain_reason"] = "kernel\x1b"
+    daemon.service.change_node(ARM, drain_reason="kernel\x1b")
     assert taskd("node", "list").out.splitlines()[1].endswith("last seen 1m2s ago, kernel\\x1b")
-    daemon.nodes[1].update(state="up", drain_reason="", clock_offset_s=-90.0)
+    daemon.service.change_node(ARM, state="up", drain_reason="", clock_offset_s=-90.0)
     assert [json.loads(line)["name"] for line in taskd("node", "list", "--json").out.splitlines()] == ["head", "arm"]
     page = taskd("node", "show", "arm").out
     for text in ("arm  up", "cpus        1 of 4 reserved", "memory      0B of 8GiB reserved", "labels      os=debian"):
@@ -137,7 +149,7 @@ def test_nodes_are_listed_and_shown(taskd: Taskd, daemon: FakeDaemon) -> None:
 
 def test_a_node_is_drained_and_resumed(taskd: Taskd, daemon: FakeDaemon) -> None:
     assert taskd("node", "drain", "arm", "-m", "kernel update").out == "arm is drained; 1 still running there\n"
-    assert daemon.nodes[1]["drain_reason"] == "kernel update"
+    assert daemon.service.nodes_by_id[ARM].drain_reason == "kernel update"
     assert "kernel update" in taskd("node", "list").out
     assert taskd("node", "resume", "arm").out == "arm is up\n"
     assert json.loads(taskd("node", "drain", "2", "--json").out)["state"] == "drained"
@@ -152,9 +164,9 @@ def test_a_drain_can_wait_for_the_last_task(
     asked = []
 
     def sleep(seconds: float) -> None:
-        asked.append(daemon.nodes[1]["state"])
+        asked.append(daemon.service.nodes_by_id[ARM].state)
         if len(asked) == 2:
-            daemon.nodes[1].update(state=end, running=0)
+            daemon.service.change_node(ARM, state=end, running=0)
 
     monkeypatch.setattr(time, "sleep", sleep)
     ran = taskd("node", "drain", "arm", "--wait")
@@ -166,14 +178,13 @@ def test_a_drain_can_wait_for_the_last_task(
 def test_a_node_that_is_away_is_forgotten(taskd: Taskd, daemon: FakeDaemon) -> None:
     ran = taskd("node", "forget", "arm")
     assert (ran.code, ran.err) == (1, "taskd: the node is connected: stop taskd there first\n")
-    daemon.nodes[1]["state"] = "lost"
+    daemon.service.change_node(ARM, state="lost")
     assert taskd("node", "forget", "arm").out == "arm is forgotten\n"
-    assert [node["name"] for node in daemon.nodes] == ["head"]
+    assert [node.name for node in daemon.service.nodes()] == ["head"]
 
 
-def replica(node_id: int, name: str, stage: str | None, **more: Any) -> dict[str, Any]:
-    view = {"node_id": node_id, "name": name, "replication": stage, "lag_commits": None, "lag_s": None}
-    return {**view, "may_lead": True, "seen": None, "copied": None, **more}
+def replica(node_id: int, name: str, stage: Replication | None, **more: Any) -> SchedulerView:
+    return replace(SchedulerView(node_id, name, stage, lag_commits=None, lag_s=None, may_lead=True), **more)
 
 
 def test_cluster_status_summarises_the_cluster(taskd: Taskd, daemon: FakeDaemon) -> None:
@@ -195,14 +206,14 @@ def test_cluster_status_summarises_the_cluster(taskd: Taskd, daemon: FakeDaemon)
 
 
 def test_drained_slots_are_not_counted_as_free(taskd: Taskd, daemon: FakeDaemon) -> None:
-    daemon.cluster.update(workers=2, slots=8, workers_drained=1, slots_drained=4)
+    daemon.service.change_cluster(workers=2, slots=8, workers_drained=1, slots_drained=4)
     lines = taskd("cluster", "status").out.splitlines()
     assert "nodes       1 scheduler, 2 workers (1 drained)" in lines
     assert "slots       8, 1 busy, 4 drained" in lines
 
 
 def test_cluster_status_shows_the_lag_of_each_scheduler(taskd: Taskd, daemon: FakeDaemon) -> None:
-    daemon.cluster.update(
+    daemon.service.change_cluster(
         leader=3, leader_name="c", health="degraded", problems=[problem("a", "this"), problem("b", "that", "b")],
         replicas=[
             replica(3, "c", "leading", lag_commits=0, lag_s=0.0),
@@ -233,16 +244,16 @@ def test_cluster_status_shows_the_lag_of_each_scheduler(taskd: Taskd, daemon: Fa
         "8   h          away                  -",
         "9   i          up                    -",
     ]
-    daemon.cluster.update(refuses="min_replicas asks for a copy")
+    daemon.service.change_cluster(refuses="min_replicas asks for a copy")
     assert "durability  local: no standby is in sync" in taskd("cluster", "status").out.splitlines()
-    daemon.cluster.update(durability="replicated")
+    daemon.service.change_cluster(durability="replicated")
     assert "replicated: accepted tasks are on the disks of two or more schedulers" in taskd("cluster", "status").out
 
 
 def test_cluster_status_without_a_leader(taskd: Taskd, daemon: FakeDaemon) -> None:
-    daemon.cluster.update(
+    daemon.service.change_cluster(
         leader=None, leader_name=None, term=None, health="down", by_leader=False, name="arm",
-        problems=[problem("no_leader", "none is connected")],
+        problems=(problem("no_leader", "none is connected"),),
         node_id=2, roles=["worker"], schedulers=0, workers=0, slots=0, running=0, tasks={}, replicas=[],
     )  # fmt: skip
     ran = taskd("cluster", "status")
@@ -258,7 +269,7 @@ def test_cluster_status_without_a_leader(taskd: Taskd, daemon: FakeDaemon) -> No
     ]
     ran = taskd("cluster", "status", "--json")
     assert ran.code == 1
-    assert msgspec.json.decode(ran.out, type=ClusterView) == msgspec.convert(daemon.cluster, ClusterView)
+    assert msgspec.json.decode(ran.out, type=ClusterView) == daemon.service.status()
     daemon.stop()
     ran = taskd("cluster", "status")
     assert (ran.code, ran.out) == (3, "")
@@ -266,7 +277,7 @@ def test_cluster_status_without_a_leader(taskd: Taskd, daemon: FakeDaemon) -> No
 
 
 def test_foreign_text_cannot_control_the_terminal(taskd: Taskd, daemon: FakeDaemon) -> None:
-    daemon.cluster.update(
+    daemon.service.change_cluster(
         problems=[problem("a", "\x1b[2J")], leader_name="\x1b[1m", replicas=[replica(1, "\x1b[0m", "leading")]
     )
     assert "\x1b" not in taskd("cluster", "status").out
@@ -387,7 +398,8 @@ def findings(taskd: Taskd, *options: str) -> tuple[int, dict[str, tuple[str, str
 
 
 def test_the_doctor_finds_all_well(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
-    daemon.nodes[1]["closed"] = "outside its hours"  # So it gets no test task, which only a real daemon could run.
+    # So it gets no test task, which only a real daemon could run.
+    daemon.service.change_node(ARM, closed="outside its hours")
     code, found = findings(taskd)
     levels = {what: level for what, (level, _) in found.items()}
     assert {
@@ -420,7 +432,7 @@ def test_the_doctor_finds_what_is_wrong(
     key.parent.mkdir(parents=True)
     key.write_text("x")
     key.chmod(0o644)
-    daemon.cluster.update(version="9.9", read=["own", "all"])
+    daemon.service.change_cluster(version="9.9", read=["own", "all"])
     monkeypatch.setenv("TASKD_NETWORK_MDNS", "maybe")
     monkeypatch.setenv("TASKD_SCHEDULER_FREE_DISK_MIN_BYTES", "1KiB")
     code, found = findings(taskd)
@@ -429,7 +441,7 @@ def test_the_doctor_finds_what_is_wrong(
     assert found["key"][0] == "fail"
     assert "can be read by others" in found["key"][1]
     assert found["version"][0] == found["privacy"][0] == "warn"
-    daemon.cluster.update(health="down", problems=[problem("no_leader", "the leader, head, does not answer")])
+    daemon.service.change_cluster(health="down", problems=[problem("no_leader", "the leader, head, does not answer")])
     assert findings(taskd)[1]["no leader"] == ("fail", "the leader, head, does not answer")
     daemon.stop()
     code, found = findings(taskd)
@@ -438,46 +450,46 @@ def test_the_doctor_finds_what_is_wrong(
 
 
 def test_the_doctor_looks_at_the_nodes(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
-    for node, fingerprint in zip(daemon.nodes, ("aa", "bb"), strict=False):
-        node.update(fingerprint=fingerprint)
+    daemon.service.change_node(HEAD, fingerprint="aa")
+    daemon.service.change_node(ARM, fingerprint="bb")
     found = findings(taskd)[1]
     assert found["keys"][0] == "warn"
     assert found["keys"][1] == "aa: head; bb: arm"
     assert "task user" not in found
-    daemon.nodes[1]["labels"]["taskd.origin"] = "scheduler"
+    daemon.service.change_node(ARM, labels={"files": "yes", "taskd.origin": "scheduler"})
     level, text = findings(taskd)[1]["task user"]
     assert (level, text) == ("note", "arm: only tasks submitted on a scheduler's machine run there")
-    daemon.nodes[1].update(fingerprint="aa")
+    daemon.service.change_node(ARM, fingerprint="aa")
     found = findings(taskd)[1]
     assert found["keys"] == ("ok", "aa: arm, head")
 
 
 def test_the_doctor_fails_for_each_problem_of_the_cluster(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
-    daemon.cluster["problems"] = [problem("handlers", "module shop", "arm", advice="restart it", detail="ImportError")]
+    daemon.service.change_cluster(
+        problems=[problem("handlers", "module shop", "arm", advice="restart it", detail="ImportError")]
+    )
     code, found = findings(taskd)
     assert (code, found["handlers"]) == (1, ("fail", "arm: module shop: ImportError"))
     assert "restart it" in taskd("doctor").out
 
 
 def test_resuming_a_schedule_shows_why_taskd_has_paused_it(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
-    daemon.schedules = {
-        "poll": {"every": 15.0, "tasks": {}, "owner": "bob", "paused": True, "paused_because": "bob has left"}
-    }
-    assert "poll was paused, because bob has left" in taskd("schedule", "resume", "poll").err
+    store_schedule(daemon, "bob", "poll", paused=True, paused_because="bob has left")
+    assert "poll was paused, because bob has left" in taskd("schedule", "resume", "poll", "--owner", "bob").err
 
 
 def test_the_doctor_reports_that_all_owners_share_a_user(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
-    supervisor = {"version": daemon.cluster["version"], "no_limits_because": "", "shared_user": ""}
-    daemon.cluster["supervisor"] = supervisor
+    supervisor = SupervisorView(VERSION, no_limits_because="")
+    daemon.service.change_cluster(supervisor=supervisor)
     assert "task user" not in findings(taskd)[1]
-    supervisor["shared_user"] = "taskd-task"
+    daemon.service.change_cluster(supervisor=replace(supervisor, shared_user="taskd-task"))
     level, text = findings(taskd)[1]["task user"]
     assert level == "warn"
     assert "all users share the system user taskd-task" in text
 
 
 def test_a_closed_worker_is_shown_with_the_reason(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
-    daemon.nodes[1].update(slots=0, running=1, closed="paused by alice until 17:30")
+    daemon.service.change_node(ARM, slots=0, running=1, closed="paused by alice until 17:30")
     for command in ("status", "nodes"):
         (line,) = (line for line in taskd(command).out.splitlines() if line.startswith("arm "))
         assert "1" in line.split()
@@ -490,7 +502,7 @@ def test_the_doctor_looks_where_the_daemon_keeps_its_state(
 ) -> None:
     for name in ("daemons", "own", "files"):
         (tmp_path / name).mkdir(mode=0o700)
-    daemon.cluster["state_dir"] = str(tmp_path / "daemons")
+    daemon.service.change_cluster(state_dir=str(tmp_path / "daemons"))
     assert findings(taskd)[1]["state"] == ("ok", f"{tmp_path / 'daemons'} is private")
     assert findings(taskd, "--state-dir", str(tmp_path / "own"))[1]["state"] == ("ok", f"{tmp_path / 'own'} is private")
     daemon.stop()

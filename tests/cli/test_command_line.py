@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
+import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import click
@@ -13,9 +15,13 @@ import pytest
 
 from taskd.cli import main
 from taskd.cli.commands import start
+from taskd.core.tasks.spec import Outcome, Report, TaskState
+from taskd.schema.tasks import ProgressView
 from tests.cli.conftest import ROOT, Taskd
 from tests.cli.terminal import at_terminal
 from tests.support.fake_daemon import FakeDaemon
+from tests.support.fake_service import raw_id
+from tests.support.scripted_service import ARM
 
 Start = Callable[..., "subprocess.Popen[bytes]"]
 
@@ -43,7 +49,7 @@ def test_the_help_lists_the_commands_of_the_readme_and_the_whole_help_all(taskd:
         return re.findall(r"^  ([a-z]+)  ", taskd(option).out, re.MULTILINE)
 
     assert listed("--help") == list(main.DAILY)
-    assert set(re.findall(r"[$`] ?taskd ([a-z]+)", (ROOT / "README.md").read_text())) - {"usage"} <= set(main.DAILY)
+    assert set(re.findall(r"[$`] ?taskd ([a-z]+)", (ROOT / "README.md").read_text())) <= set(main.DAILY)
     assert listed("--help-all") == list(main.COMMANDS)
 
 
@@ -143,8 +149,10 @@ def test_commands_of_other_systems_get_a_hint(taskd: Taskd, words: tuple[str, ..
     assert answer in ran.err
 
 
-def test_short_ways_to_look(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_short_ways_to_look(taskd: Taskd, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
     taskd("submit", "--", "true")
+    now_s = time.time()
+    monkeypatch.setattr(time, "time", lambda: now_s)  # The list shows the age of the task.
     for short, full in (("ls", "list"), ("nodes", "node list"), ("node", "node list"), ("cluster", "cluster status")):
         assert taskd(short) == taskd(*full.split())
 
@@ -315,20 +323,27 @@ def test_a_terminal_gets_colours_and_a_table_that_fits(daemon: FakeDaemon, taskd
 
 
 def test_a_running_task_shows_its_progress(daemon: FakeDaemon, taskd: Taskd) -> None:
-    taskd("submit", "--", "exit", "0")
-    (task,) = daemon.tasks.values()
-    task["progress"] = {"fraction": 0.4, "text": "epoch 3\x1b]0;owned\x07"}
     shown = r"40% epoch 3\x1b]0;owned\x07"
-    assert f"[########------------] {shown}\r\x1b[K" in at_terminal("wait", task["id"])
-    assert "epoch" not in taskd("wait", task["id"]).err
-    assert f"progress   {shown}" in taskd("show", task["id"]).out
-    task.update(state="running", finished=None)
-    assert shown in taskd("list").out
+
+    def wait(run: Callable[..., str]) -> str:
+        task_id = taskd("submit", "--", "hold").out.strip()
+        daemon.service.reports[raw_id(task_id)] = ProgressView(0.4, "epoch 3\x1b]0;owned\x07")
+        assert f"progress   {shown}" in taskd("show", task_id).out
+        assert shown in taskd("list").out
+        daemon.service.looked.clear()
+        with ThreadPoolExecutor(1) as threads:
+            printed = threads.submit(run, "wait", task_id)
+            daemon.run(daemon.service.looked.wait())  # The API sends the progress before it waits.
+            daemon.release()
+            return printed.result()
+
+    assert f"[########------------] {shown}\r\x1b[K" in wait(at_terminal)
+    assert "epoch" not in wait(lambda *words: taskd(*words).err)
 
 
 def test_at_80_columns_everything_has_its_state_and_reason(daemon: FakeDaemon, taskd: Taskd) -> None:
-    daemon.nodes[1].update(
-        name="workstation-in-room-17", state="lost", seen=1_767_225_600.0,
+    daemon.service.change_node(
+        ARM, name="workstation-in-room-17", state="lost", seen=1_767_225_600.0,
         capacity={"cpus": 64.0, "memory": float(500 << 30), "gpus": 8.0, "licences": 12.0},
     )  # fmt: skip
     taskd("submit", "--name", "long " * 30, "--", "exit", "7")
@@ -355,7 +370,7 @@ def test_a_terminal_gets_hints(
     monkeypatch.chdir(tmp_path)
     Path("sim.py").touch()
     Path("tasks.json").write_text('[{"argv": ["true"]}, {"argv": ["true"]}]')
-    daemon.runs_as_owner = False
+    daemon.service.runs_as_owner = False
     for verb in ("submit", "run"):
         assert "sim.py is not sent. If the command reads it, add --send sim.py" in at_terminal(
             verb, "--", "exit", "7", "sim.py"
@@ -365,11 +380,11 @@ def test_a_terminal_gets_hints(
     assert "follow it: taskd logs -f" in at_terminal("submit", "--", "true")
     assert "follow it" not in at_terminal("submit", "-q", "--", "true")
     assert "these are the newest" not in at_terminal("list")
-    ended = "it has ended: failed (there is no program 'fit' on this worker)"
-    daemon.explanations = [{"reason": "Ended", "text": ended, "position": None, "until": None, "nodes": []}]
-    silent, loud = (taskd("submit", "--", *words).out.strip() for words in (("true",), ("print", "hi")))
+    silent, loud = (taskd("submit", "--", *words).out.strip() for words in (("fit",), ("print", "hi")))
+    reason = "there is no program 'fit' on this worker"
+    daemon.service.end(silent, Report(), Outcome.SPAWN_FAILED, TaskState.FAILED, reason, worker=ARM)
     for options in ((), ("-f",)):
-        assert f"no output; {ended}" in at_terminal("logs", *options, silent)
+        assert f"no output; it has ended: failed ({reason})" in at_terminal("logs", *options, silent)
         assert at_terminal("logs", *options, loud) == "hi\r\n"
 
 
@@ -391,14 +406,15 @@ def test_words_that_the_shell_has_replaced_and_missing_programs_are_refused(
         (("--send", "sim.py", "--", "./sim.py"), "To run it: chmod +x sim.py; write ./sim.py"),
     ):
         assert answer in taskd("run", *words).err
-    daemon.runs_as_owner = False
+    daemon.service.runs_as_owner = False
     assert "sim.py is not sent: add --send sim.py" in taskd(*array, "--", "python3", "sim.py", "{}").err
     assert "--cwd ." in taskd("run", "-n", "--", "python3", "sim.py").err
     assert not daemon.tasks
-    daemon.runs_as_owner = True  # This machine may export its directory to the workers.
+    daemon.service.runs_as_owner = True  # This machine may export its directory to the workers.
     assert taskd("submit", "--", "python3", "sim.py").code == 0
     assert "share this directory: add --send" in at_terminal("submit", "--", "python3", "sim.py")
-    daemon.cluster["roles"] = ["scheduler", "worker"]  # The only worker is this user's own, and starts tasks here.
+    # The only worker is this user's own, and starts tasks here.
+    daemon.service.change_cluster(roles=["scheduler", "worker"])
     assert "is not sent" not in taskd("submit", "--", "python3", "sim.py").err
     ran = taskd(*array, "--send", "sim.py", "--fetch", "1.csv", "--", "true")
     assert (ran.code, ran.err) == (0, "")
@@ -419,7 +435,7 @@ def test_a_forgotten_file_of_each_entry_is_named(
     monkeypatch.chdir(tmp_path)
     for name in ("1.avi", "2.avi", "names"):
         Path(name).write_text("1.avi\n2.avi\n")
-    daemon.runs_as_owner = False
+    daemon.service.runs_as_owner = False
     assert f"1.avi is not sent. If the command reads it, add --send '{word}'" in at_terminal(
         "submit", *array, "--", "wc", word
     )

@@ -10,6 +10,7 @@ import urllib.request
 from collections.abc import Callable
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from taskd.cli.commands import dashboard
@@ -30,7 +31,7 @@ def test_it_serves_the_api_until_ctrl_c(start: Start, daemon: FakeDaemon) -> Non
         secret = json.load(answer)["secret"]
     request = urllib.request.Request(f"{address}v1/cluster", headers={"Authorization": f"Bearer {secret}"})
     with urllib.request.urlopen(request, timeout=20) as answer:
-        assert json.load(answer) == daemon.cluster
+        assert answer.read() == msgspec.json.encode(daemon.service.status())
     process.send_signal(signal.SIGINT)
     out, err = process.communicate(timeout=20)
     assert (process.returncode, out) == (0, b"")

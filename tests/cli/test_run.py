@@ -22,7 +22,7 @@ Start = Callable[..., "subprocess.Popen[bytes]"]
 
 
 def states(daemon: FakeDaemon) -> list[str]:
-    return [task["state"] for task in daemon.tasks.values()]
+    return [task.state for task in daemon.tasks.values()]
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_output_comes_while_it_is_written(start: Start, daemon: FakeDaemon) -> N
 
 
 def test_a_task_that_has_to_wait_says_why_once(start: Start, daemon: FakeDaemon) -> None:
-    daemon.is_busy = True
+    daemon.service.is_busy = True
     process = start("run", "--", "print", "hi")
     assert process.stderr is not None
     line = process.stderr.readline()
@@ -122,7 +122,7 @@ def test_a_task_that_has_to_wait_says_why_once(start: Start, daemon: FakeDaemon)
 
 
 def test_following_the_logs_of_a_waiting_task_shows_the_reason(start: Start, daemon: FakeDaemon, taskd: Taskd) -> None:
-    daemon.is_busy = True
+    daemon.service.is_busy = True
     taskd("submit", "--", "print", "hi")
     process = start("logs", "-f", "last")
     assert process.stderr is not None
@@ -138,10 +138,10 @@ def test_a_changed_wait_reason_is_printed_again(
 ) -> None:
     monkeypatch.setattr(following, "SILENCE_S", 0.01)
     monkeypatch.setattr(following, "ASK_AGAIN_S", 0.02)
-    daemon.is_busy = True
+    daemon.service.is_busy = True
     reasons = ("all are busy", "all are busy", "all are busy", "it is at arm", "it will start in a moment")
     words = ("Resources", "Resources", "Resources", "Assigned", "Starting")
-    daemon.explanations = [
+    daemon.service.explanations = [
         {"reason": word, "text": text, "position": 0, "until": None, "nodes": []}
         for word, text in zip(words, reasons, strict=True)
     ]

@@ -13,15 +13,19 @@ import time
 from collections.abc import Callable
 
 import click
+import msgspec
 import pytest
 from msgspec.structs import replace
 
+from taskd.api.service import ApiResponse
+from taskd.api.streams import EVENTS_TYPE
 from taskd.cli.output import cells
 from taskd.cli.status_screen import frame
 from taskd.schema.live import Failure, Live, LiveCurves, LiveNode, LiveWait
 from taskd.schema.problems import ProblemView
 from tests.cli.conftest import ROOT, Taskd
-from tests.support.fake_daemon import FakeDaemon, problem
+from tests.support.fake_daemon import FakeDaemon
+from tests.support.scripted_service import ARM, problem
 
 Start = Callable[..., "subprocess.Popen[bytes]"]
 AT_S = 1_767_225_600.0
@@ -125,7 +129,7 @@ def test_texts_of_other_people_cannot_control_the_terminal() -> None:
 
 
 def test_without_a_leader_the_own_node_says_why(taskd: Taskd, daemon: FakeDaemon) -> None:
-    daemon.cluster.update(
+    daemon.service.change_cluster(
         leader=None, leader_name="", health="down", problems=[problem("no_leader", "none is connected")]
     )
     ran = taskd("status")
@@ -144,6 +148,12 @@ def test_a_leader_that_goes_meanwhile_is_no_bug(taskd: Taskd, daemon: FakeDaemon
     assert taskd("status").err == "taskd: not for you\n"
 
 
+def test_comments_and_other_events_are_not_taken_for_a_digest(taskd: Taskd, daemon: FakeDaemon) -> None:
+    events = b": hello\n\nevent: leader.changed\ndata: {}\n\nevent: tick\ndata: %b\n\n" % msgspec.json.encode(LIVE)
+    daemon.answer("/v1/live", ApiResponse(content_type=EVENTS_TYPE, body=events))
+    assert "cluster lab" in taskd("status").out
+
+
 def test_a_pipe_gets_one_picture_after_the_other(start: Start, taskd: Taskd, daemon: FakeDaemon) -> None:
     process = start("status", "-w")
     assert process.stdout is not None
@@ -152,8 +162,8 @@ def test_a_pipe_gets_one_picture_after_the_other(start: Start, taskd: Taskd, dae
         while not lines[-1].startswith(name):
             lines.append(process.stdout.readline())
         assert b"\x1b" not in b"".join(lines)
-        daemon.nodes[1]["name"] = "leg"
-        taskd("nodes")  # The fake daemon sends a digest after each request.
+        daemon.service.change_node(ARM, name="leg")
+        taskd("nodes")  # The fake daemon looks for changes at each request.
     process.send_signal(signal.SIGINT)
     _, errors = process.communicate(timeout=20)
     assert (process.returncode, errors) == (130, b"\n")

@@ -13,10 +13,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from taskd.client import endpoints
+from taskd.core.tasks.spec import Attempt, Outcome, Report, TaskState, encode
+from taskd.protocol.messages import Term
+from taskd.schema.cluster import EventView
 from tests.cli.conftest import Taskd
 from tests.support.fake_daemon import FakeDaemon, silent_daemon
+from tests.support.fake_service import TERM
+from tests.support.scripted_service import ARM
 
 Start = Callable[..., "subprocess.Popen[bytes]"]
 
@@ -24,9 +30,7 @@ Start = Callable[..., "subprocess.Popen[bytes]"]
 def asked(daemon: FakeDaemon) -> list[dict[str, Any]]:
     """What was submitted, without the ids and the current directory."""
     left_out = ("id", "submit_dir", "umask")
-    return [
-        {key: value for key, value in task["asked"].items() if key not in left_out} for task in daemon.tasks.values()
-    ]
+    return [{key: value for key, value in task.items() if key not in left_out} for task in daemon.submitted]
 
 
 @pytest.fixture
@@ -46,16 +50,16 @@ def test_submit_prints_the_id_alone(taskd: Taskd, daemon: FakeDaemon) -> None:
 
 @pytest.mark.parametrize("reason", ["NoMatchingNode", "NoHandler"])
 def test_a_task_that_no_worker_can_run_gets_one_warning(taskd: Taskd, daemon: FakeDaemon, reason: str) -> None:
-    daemon.is_busy = True
+    daemon.service.is_busy = True
     text = "no connected worker could ever run it"
-    daemon.explanations = [{"reason": reason, "text": text, "position": 0, "until": None, "nodes": []}]
+    daemon.service.explanations = [{"reason": reason, "text": text, "position": 0, "until": None, "nodes": []}]
     ran = taskd("submit", "--cpus", "400", "--", "true")
     (task_id,) = daemon.tasks
     end = task_id[-8:]
     assert ran == (0, task_id + "\n", f"taskd: task {end} waits: {text}; see `taskd explain {end}`\n")
     assert taskd("submit", "-q", "--", "true").err == ""
     assert taskd("submit", "--json", "--", "true").err == ""
-    daemon.explanations = []
+    daemon.service.explanations = []
     daemon.refuse(f"/v1/tasks/{task_id}/explain", 503, "no_leader")
     assert taskd("submit", "--", "true").err == ""
 
@@ -68,7 +72,7 @@ def test_every_submit_option_reaches_the_request(
     ran = taskd(
         "submit", "--name", "n", "--queue", "q", "--priority", "-3", "--cpus", "1.5", "--memory", "2GiB", "--gpus", "1",
         "--resource", "licence=2", "--constraint", "os=debian", "--constraint", "arch!=arm64", "--delay", "1h30m",
-        "--at", "@2000000000", "--timeout", "90", "--deadline", "2d", "--retries", "0", "--backoff",
+        "--timeout", "90", "--deadline", "2d", "--retries", "0", "--backoff",
         "initial=5s,factor=3,max=1h,jitter=0", "--on-lost", "fail", "--env", "A=b=c", "-e", "HERE", "--cwd", "tmp",
         "--secret", "TOKEN=api-token", "--secret", "key", "--label", "k=v", "-l", "x=", "make", "-j4", "--cpus",
     )  # fmt: skip
@@ -76,11 +80,13 @@ def test_every_submit_option_reaches_the_request(
     assert asked(daemon) == [{
         "argv": ["make", "-j4", "--cpus"], "name": "n", "queue": "q", "priority": -3, "cpus": 1.5, "memory": 2 << 30,
         "gpus": 1.0, "resources": {"licence": 2.0}, "constraints": ["os=debian", "arch!=arm64"], "delay": 5400.0,
-        "at": 2e9, "timeout": 90.0, "deadline": 172800.0, "retries": 0,
+        "timeout": 90.0, "deadline": 172800.0, "retries": 0,
         "backoff": {"initial": 5.0, "factor": 3.0, "max": 3600.0, "jitter": 0.0}, "on_lost": "fail",
         "secrets": {"TOKEN": "api-token", "key": "key"},
         "env": {"A": "b=c", "HERE": "mine"}, "cwd": "/tmp", "labels": {"k": "v", "x": ""},
     }]  # fmt: skip
+    assert taskd("submit", "--at", "@2000000000", "make").code == 0  # It does not go with --delay.
+    assert asked(daemon)[1] == {"argv": ["make"], "at": 2e9}
 
 
 def test_handlers_services_and_shell_lines(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path) -> None:
@@ -228,7 +234,7 @@ def test_ctrl_c_at_a_wait_says_that_the_tasks_continue(start: Start, daemon: Fak
         if len(ids) > 1:
             again = "they continue; wait again: taskd wait --owner me"
         assert (process.returncode, err.decode().splitlines()[0]) == (130, f"taskd: {again}")
-        assert {daemon.tasks[task_id]["state"] for task_id in ids} == {"running"}
+        assert {daemon.tasks[task_id].state for task_id in ids} == {"running"}
 
 
 def test_the_same_idempotency_key_makes_no_second_task(
@@ -253,12 +259,12 @@ def test_a_submission_is_sent_again_with_the_same_id(taskd: Taskd, daemon: FakeD
 def test_submit_warns_if_no_standby_has_a_copy(
     taskd: Taskd, daemon: FakeDaemon, stdin: Callable[[str], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    alone, standby = daemon.cluster["replicas"], {**daemon.cluster["replicas"][0], "replication": "away"}
+    (leader,) = daemon.service.status().replicas
     assert taskd("submit", "--", "true").err == ""
     assert "GET /v1/cluster" not in daemon.requests
-    daemon.durability = ["local"]
+    daemon.service.durabilities = ["local"]
     assert taskd("submit", "--", "true").err == "", "there is no other scheduler"
-    daemon.cluster["replicas"] = [*alone, standby]
+    daemon.service.change_cluster(replicas=[leader, replace(leader, replication="away")])
     warning = "taskd: accepted, but on one disk only, because no standby is in sync: see `taskd cluster status`\n"
     for options in ((), ("--wait",)):
         assert taskd("submit", *options, "--", "true").err == warning
@@ -268,7 +274,7 @@ def test_submit_warns_if_no_standby_has_a_copy(
     assert taskd("submit", "--", "true")[::2] == (0, "")
 
     monkeypatch.setattr(endpoints, "LIST_TASKS_MAX", 1)
-    daemon.durability = ["local", "replicated"]
+    daemon.service.durabilities = ["local", "replicated"]
     stdin('[{"argv": ["true"]}, {"argv": ["true"]}]')
     assert taskd("submit", "--from-json", "-").err == warning
     stdin('[{"argv": ["true"]}, {"argv": ["true"]}]')
@@ -296,7 +302,9 @@ def test_list_is_a_table_for_people_and_lines_for_programs(taskd: Taskd, daemon:
 
 
 def test_foreign_text_cannot_control_the_terminal(taskd: Taskd, daemon: FakeDaemon) -> None:
-    taskd("submit", "--name", "a\x1b[2Jb\nc", "--", "print", "x\x1b[2Jy")
+    taskd("submit", "--", "print", "x\x1b[2Jy")
+    (row,) = daemon.service.stored.values()
+    daemon.service.stored[row.id] = replace(row, name="a\x1b[2Jb\nc")  # The API would refuse this name.
     assert "a\\x1b[2Jb\\nc" in taskd("list").out
     page = taskd("show", "last").out
     assert "\x1b" not in page
@@ -333,43 +341,43 @@ def test_show_has_everything_on_a_page(taskd: Taskd, daemon: FakeDaemon) -> None
 
 
 def test_show_says_where_a_command_started(taskd: Taskd, daemon: FakeDaemon) -> None:
-    taskd("submit", "--", "print")
-    (task,) = daemon.tasks.values()
-    (attempt,) = json.loads(taskd("show", "last", "--json").out)["attempts"]
-    task["shown"] = {"submit_dir": "/home/alice/sim", "attempts": [attempt]}
-    assert "directory  /home/alice/sim" in taskd("show", "last").out
+    taskd("submit", "--", "true")
+    assert f"directory  {os.getcwd()}" in taskd("show", "last").out
     assert "a new one, because" not in taskd("show", "last").out
-    task["shown"]["attempts"] = [{**attempt, "missed_submit_dir": True}]
+    task_id = taskd("submit", "--", "hold").out.strip()
+    daemon.service.end(task_id, Report(exit_code=0, missed_submit_dir=True))
     assert "a new one, because this worker does not have yours" in taskd("show", "last").out
 
 
 def test_show_of_a_task_that_two_leaders_ran(taskd: Taskd, daemon: FakeDaemon) -> None:
+    def page_with(*attempts: Attempt, retries: int = 0) -> str:
+        task_id = taskd("submit", "--retries", str(retries), "--", "true").out.strip()
+        daemon.service.change(task_id, TaskState.SUCCEEDED, attempts=list(attempts))
+        return taskd("show", task_id).out
+
     taskd("submit", "--", "true")
     page = taskd("show", "last").out
     for text in ("provisional", "history", "started by node"):
         assert text not in page
-    (task,) = daemon.tasks.values()
-    (attempt,) = json.loads(taskd("show", "last", "--json").out)["attempts"]
-    failed = {**attempt, "outcome": "exit_nonzero", "exit_code": 7, "reason": ""}
-    second = {**attempt, "number": 2, "fence": "5.1.1.1.2"}
-    task["shown"] = {"provisional": True, "retries": 1, "attempts": [failed, second]}
-    page = taskd("show", "last").out
+    attempt = Attempt(1, Term(1, 1, 1), 1, ARM, 1.0, 2.0, 5.0, Outcome.OK, encode(Report(exit_code=0)))
+    failed = replace(attempt, outcome=Outcome.EXIT_NONZERO, report=encode(Report(exit_code=7)))
+    second = replace(attempt, number=2, term=Term(5, 1, 1))
+    daemon.service.doubted.add(TERM.node_id)
+    page = page_with(failed, second, retries=1)
     assert "provisional  it ended while a scheduler was away" in page
     assert json.loads(taskd("wait", "last", "--json").out)["provisional"] is True
     for text in ("history", "started by node"):
         assert text not in page, "one attempt after the other"
-    task["shown"] = {"attempts": [{**failed, "outcome": "lost"}, second]}
-    assert "history" not in taskd("show", "last").out, "its worker was lost"
-    task["shown"] = {"attempts": [failed, second]}
-    page = taskd("show", "last").out
+    daemon.service.doubted.clear()
+    assert "history" not in page_with(replace(failed, outcome=Outcome.LOST), second), "its worker was lost"
+    page = page_with(failed, second)
     for text in (
         "history    it ran more often than its retries allow",
         "attempt 1 on arm, started by node 1 in term 1: exit nonzero",
         "attempt 2 on arm, started by node 1 in term 5: ok",
     ):
         assert text in page
-    task["shown"] = {"attempts": [{**failed, "fence": "4.2.1.1.1"}, attempt]}
-    page = taskd("show", "last").out
+    page = page_with(replace(failed, term=Term(4, 2, 1)), attempt)
     for text in (
         "history    two leaders that could not reach each other both started it",
         "attempt 1 on arm, started by node 2 in term 4: exit nonzero",
@@ -379,7 +387,7 @@ def test_show_of_a_task_that_two_leaders_ran(taskd: Taskd, daemon: FakeDaemon) -
 
 
 def test_show_of_a_task_that_waits(taskd: Taskd, daemon: FakeDaemon) -> None:
-    daemon.is_busy = True
+    daemon.service.is_busy = True
     taskd("submit", "--", "true")
     page = taskd("show", "last").out
     assert "queued" in page
@@ -392,7 +400,7 @@ def test_ids_may_be_given_by_their_end(taskd: Taskd, daemon: FakeDaemon) -> None
     assert json.loads(taskd("show", task_id[-6:], "--json").out)["id"] == task_id
     ran = taskd("show", "ffffffff")
     assert (ran.code, ran.out) == (1, "")
-    assert ran.err == "taskd: there is no task ffffffff\n"
+    assert ran.err == "taskd: no task's id ends in ffffffff\n"
 
 
 def test_logs_keep_the_streams_apart(taskd: Taskd, daemon: FakeDaemon) -> None:
@@ -406,59 +414,57 @@ def test_logs_keep_the_streams_apart(taskd: Taskd, daemon: FakeDaemon) -> None:
 
 
 def test_explain_gives_a_reason_for_every_node(taskd: Taskd, daemon: FakeDaemon) -> None:
-    daemon.is_busy = True
+    daemon.service.is_busy = True
     taskd("submit", "--", "true")
     ran = taskd("explain", "last")
     assert "is queued: every worker that could run it is busy, and 3 tasks come first (Resources)" in ran.out
     assert "arm      when free     all 4 slots are busy" in ran.out
     assert json.loads(taskd("explain", "last", "--json").out)["reason"] == "Resources"
     never = {"node_id": 2, "name": "arm", "fits": False, "ever": False, "why": "has no GPU (the task needs 64)"}
-    daemon.explanations = [{"reason": "NoMatchingNode", "text": "x", "position": 0, "until": 2e9, "nodes": [never]}]
+    daemon.service.explanations = [
+        {"reason": "NoMatchingNode", "text": "x", "position": 0, "until": 2e9, "nodes": [never]}
+    ]
     ran = taskd("explain", "last")
     assert "No machine could ever run it" in ran.out
     assert max(map(len, ran.out.splitlines())) <= 80
     assert "until 2033-05-18" in ran.out
     away = [{**never, "ever": ever, "connected": False, "why": "is not connected"} for ever in (True, None)]
-    daemon.explanations[0].update(nodes=[*away, never])
+    daemon.service.explanations[0].update(nodes=[*away, never])
     ran = taskd("explain", "last")
     assert "No node" not in ran.out
     assert "when back" in ran.out
     assert "not known" in ran.out
-    daemon.explanations[0].update(position=1)
+    daemon.service.explanations[0].update(position=1)
     assert "1 task comes first" in taskd("explain", "last").out.splitlines()
     text = "2 of its tasks are running, 42 are waiting"
-    daemon.explanations = [{"reason": "Entries", "text": text, "position": 0, "until": None, "nodes": []}]
+    daemon.service.explanations = [{"reason": "Entries", "text": text, "position": 0, "until": None, "nodes": []}]
     ran = taskd("explain", "last")
     assert ran.out.splitlines()[0].endswith("42 are waiting"), "a word for programs would only confuse here"
-    daemon.explanations[0].update(reason="Resources", text="every worker is busy, and 1 task comes first")
+    daemon.service.explanations[0].update(reason="Resources", text="every worker is busy, and 1 task comes first")
     assert taskd("explain", "last").out.count("comes first") == 1
 
 
 def test_show_says_when_a_task_runs_elsewhere(taskd: Taskd, daemon: FakeDaemon) -> None:
-    taskd("submit", "--", "true")
-    (task,) = daemon.tasks.values()
-    task.update(state="running", finished=None)
+    task_id = taskd("submit", "--", "hold").out.strip()
     assert "runs elsewhere" not in taskd("show", "last").out
-    daemon.explanations = [{"reason": "WorkerAway", "text": "x", "position": None, "until": 2e9, "nodes": []}]
+    daemon.service.explanations = [{"reason": "WorkerAway", "text": "x", "position": None, "until": 2e9, "nodes": []}]
     page = taskd("show", "last").out
     assert "runs elsewhere at 2033-05-18" in page
     assert page.endswith("if arm is not back\n")
-    daemon.refuse(f"/v1/tasks/{task['id']}/explain", 503, "no_leader")
+    daemon.refuse(f"/v1/tasks/{task_id}/explain", 503, "no_leader")
     assert taskd("show", "last").code == 0
 
 
 def test_explain_of_a_task_that_has_ended_gives_the_cause(taskd: Taskd, daemon: FakeDaemon) -> None:
-    taskd("submit", "--", "exit", "7")
-    text = "it has ended: failed (exit code 7\x1b)"
-    daemon.explanations = [{"reason": "Ended", "text": text, "position": None, "until": None, "nodes": []}]
+    taskd("submit", "--", "exit", "7", "\x1b")
     ran = taskd("explain", "last")
-    assert ran.out == f"task {next(iter(daemon.tasks))[-8:]}: it has ended: failed (exit code 7\\x1b)\n"
+    assert ran.out == f"task {next(iter(daemon.tasks))[-8:]}: it has ended: failed (exit code 7: \\x1b)\n"
 
 
 def test_events_are_lines(taskd: Taskd, daemon: FakeDaemon) -> None:
     task = "01a20724-f837-733b-a4d3-051cfaf5b087"
-    daemon.event_lines = [
-        {"kind": kind, "at": 1.767e9, "id": task_id, "node_id": node_id, "detail": detail}
+    daemon.service.event_views = [
+        EventView(kind, 1.767e9, task_id, node_id, detail)
         for kind, task_id, node_id, detail in (
             ("task.failed", task, 2, "x\x1b[2J"), ("leader.changed", "", 1, "term 5"), ("leader.changed", "", 1, ""),
             ("durability.local", "", 1, "…"), ("durability.replicated", "", 1, "…"),
@@ -491,7 +497,7 @@ def test_events_are_lines(taskd: Taskd, daemon: FakeDaemon) -> None:
 
 
 def test_events_need_no_names(taskd: Taskd, daemon: FakeDaemon) -> None:
-    daemon.event_lines = [{"kind": "node.lost", "at": 1.767e9, "node_id": 2}] * 2
+    daemon.service.event_views = [EventView("node.lost", 1.767e9, node_id=ARM)] * 2
     daemon.refuse("/v1/nodes", 503, "no_leader", times=2)
     out = taskd("events").out.splitlines()
     assert [line.split(maxsplit=1)[1] for line in out] == ["node        lost        node 2"] * 2
@@ -499,8 +505,8 @@ def test_events_need_no_names(taskd: Taskd, daemon: FakeDaemon) -> None:
 
 
 def test_events_go_on_when_the_daemon_is_back(start: Start, daemon: FakeDaemon) -> None:
-    daemon.event_lines = [{"kind": "node.up", "at": 1.767e9, "node_id": 2, "detail": "arm"}]
-    daemon.events_end = False
+    daemon.service.event_views = [EventView("node.up", 1.767e9, node_id=ARM, detail="arm")]
+    daemon.service.events_end = False
     process = start("events", "-f", "-n", "3", "--socket", str(daemon.path))
     assert process.stdout is not None
     assert process.stderr is not None
@@ -575,7 +581,7 @@ def test_cancel_by_id_and_by_filter(taskd: Taskd, daemon: FakeDaemon) -> None:
     taskd("submit", "--queue", "q", "--", "hold")
     assert taskd("cancel", "last").out == f"cancelled hold ({list(daemon.tasks)[-1][-8:]})\n"
     assert taskd("cancel", "last").out == "cancelled 0 tasks, 1 had already ended\n"
-    taskd("submit", "--queue", "q", "--", "hold")
+    taskd("submit", "--queue", "q", "--name", "n", "--", "hold")
     ran = taskd("cancel", "--queue", "q", "--owner", "me", "--name", "n", "--json")
     assert len(json.loads(ran.out)["ids"]) == 1
     assert daemon.bodies[-1] == {"queues": ["q"], "names": ["n"], "owners": ["me"]}
@@ -608,8 +614,9 @@ def test_retry_makes_new_tasks(taskd: Taskd, daemon: FakeDaemon) -> None:
     taskd("submit", "--", "exit", "7")
     ran = taskd("retry", "last")
     assert ran.out.strip() == list(daemon.tasks)[1]
+    taskd("submit", "--", "exit", "8")
     ran = taskd("retry", "--queue", "default", "--json")
-    assert len(json.loads(ran.out)["ids"]) == 2
+    assert len(json.loads(ran.out)["ids"]) == 2, "not the one that was already retried"
     assert daemon.bodies[-1]["states"] == ["failed", "timed_out", "expired"]
     taskd("submit", "--", "hold")
     first, *_, last = daemon.tasks

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from taskd.system.standard_streams import TerminalFilter
 from tests.cli.conftest import Taskd
 from tests.support.fake_daemon import FakeDaemon
+from tests.support.scripted_service import HEAD
 
 Start = Callable[..., "subprocess.Popen[bytes]"]
 
@@ -125,8 +126,8 @@ def test_a_pipe_gets_the_exact_bytes(start: Start, taskd: Taskd, daemon: FakeDae
 
 
 def test_a_command_need_not_clean_what_it_prints(start: Start, daemon: FakeDaemon) -> None:
-    daemon.nodes[0]["name"] = EVIL
-    shown = on_terminal(start, "node", "show", str(daemon.nodes[0]["node_id"]))
+    daemon.service.change_node(HEAD, name=EVIL)
+    shown = on_terminal(start, "node", "show", str(HEAD))
     assert HARMLESS in shown
     assert b"\x1b]" not in shown
 

@@ -30,7 +30,7 @@ async def test_a_handler_returns_what_it_got(client: AsyncClient, daemon: FakeDa
     assert await handle.done()
     with pytest.raises(TaskFailed, match="no luck"):
         await (await client.with_options(priority=3).submit("fail"))
-    assert [task["asked"].get("priority") for task in daemon.tasks.values()] == [None, 3]
+    assert [task.get("priority") for task in daemon.submitted] == [None, 3]
 
 
 async def test_commands_and_services(client: AsyncClient) -> None:
@@ -179,15 +179,15 @@ async def test_looking_around(client: AsyncClient) -> None:
     assert [node.name for node in await client.nodes()] == ["head", "arm"]
     assert (await client.set_queue("ci", paused=True)).paused
     assert [queue.name for queue in await client.queues()] == ["ci"]
-    assert (await client.handlers())[0].type == "echo"
+    assert (await client.handlers())[0].type == "resize"
     assert (await (await client.find("last")).info()).is_finished
-    with pytest.raises(ApiError, match="there is no task"):
+    with pytest.raises(ApiError, match="no task's id ends in ffffffff"):
         await client.find("ffffffff")
 
 
 async def test_a_task_that_does_not_exist_is_not_waited_for(client: AsyncClient, daemon: FakeDaemon) -> None:
     handle = await client.submit("hold")
-    daemon.tasks.clear()
+    daemon.service.stored.clear()
     with pytest.raises(ApiError, match="there is no task"):
         await handle.result()
 
@@ -274,9 +274,10 @@ async def test_a_connection_that_ended_unnoticed_costs_nothing(daemon: FakeDaemo
 
 
 async def test_large_bodies_are_sent_without_a_warning(client: AsyncClient, daemon: FakeDaemon) -> None:
-    text = "x" * (3 << 20)
-    assert await (await client.submit("echo", value=text)) == text
-    with pytest.raises(ApiError, match="size 16777216 exceeded"):
+    text = "x" * 1_000_000
+    assert [await handle for handle in await client.submit_many("echo", [{"value": text}] * 3)] == [text] * 3
+    assert len(daemon.bodies[0]) == 3
+    with pytest.raises(ApiError, match="a body takes at most 16777216 bytes"):
         await client.submit("echo", value="x" * (17 << 20))
     # The connection still has a part of that body to send, and ends when the daemon does.
     await client.close()
@@ -325,4 +326,4 @@ async def test_a_missing_daemon_is_reported_at_once(tmp_path: Path) -> None:
 async def test_schedules(client: AsyncClient, daemon: FakeDaemon) -> None:
     nightly = await client.schedule("nightly", cron="30 2 * * *").submit("backup")
     assert nightly.name == "nightly"
-    assert daemon.schedules["nightly"]["tasks"] == {"type": "backup", "params": {}, "name": "nightly"}
+    assert daemon.bodies[-1]["tasks"] == {"type": "backup", "params": {}, "name": "nightly"}

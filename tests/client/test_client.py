@@ -12,8 +12,11 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+import msgspec
 import pytest
+from msgspec.structs import replace
 
+from taskd.api.bodies import answer
 from taskd.client import (
     ApiError,
     Client,
@@ -26,17 +29,16 @@ from taskd.client import (
     TaskTimedOut,
     endpoints,
 )
+from taskd.core.tasks.spec import PARAMS_BYTES_MAX
 from tests.support.fake_daemon import FakeDaemon, no_descriptors, silent_daemon
+
+LONGEST_VALUE = "x" * (PARAMS_BYTES_MAX - len('{"value":""}'))  # Three fill a request.
 
 
 @pytest.fixture
 def client(daemon: FakeDaemon) -> Iterator[Client]:
     with Client(daemon.path) as client:
         yield client
-
-
-def submitted(daemon: FakeDaemon) -> list[dict[str, object]]:
-    return [task["asked"] for task in daemon.tasks.values()]
 
 
 # -- One task ----------------------------------------------------------------------------------------------------------
@@ -46,8 +48,8 @@ def test_a_handler_gets_its_parameters_and_returns(client: Client, daemon: FakeD
     handle = client.submit("echo", value={"a": [1, None, "ü"]}, self=1, task=2)
     assert handle.result(timeout=10) == {"a": [1, None, "ü"]}
     assert handle.state == "succeeded"
-    assert submitted(daemon)[0]["params"] == {"value": {"a": [1, None, "ü"]}, "self": 1, "task": 2}
-    assert submitted(daemon)[0]["id"] == handle.id
+    assert daemon.submitted[0]["params"] == {"value": {"a": [1, None, "ü"]}, "self": 1, "task": 2}
+    assert daemon.submitted[0]["id"] == handle.id
 
 
 def test_a_declared_function_stands_for_its_type(client: Client, daemon: FakeDaemon) -> None:
@@ -191,7 +193,7 @@ def test_ctrl_c_is_noticed_although_it_has_interrupted_no_system_call(client: Cl
 @pytest.mark.parametrize("timeout", [None, 600])
 @pytest.mark.parametrize("streams", [1, 2])
 def test_ctrl_c_is_noticed_during_a_map(client: Client, streams: int, timeout: float | None) -> None:
-    results = client.map("hold", [{"value": "x" * (3 << 20)}] * streams, timeout=timeout)  # Each fills a request.
+    results = client.map("hold", [{"value": LONGEST_VALUE}] * 3 * streams, timeout=timeout)
     assert_notices_ctrl_c(lambda: next(results), after_s=0.5)
 
 
@@ -279,7 +281,7 @@ def test_options_of_client_and_task_come_together(client: Client, daemon: FakeDa
     client.submit_command(["true"], labels={"a": "b"}, memory="2GiB", cwd="/tmp")
     client.submit_command("echo hi")
     client.submit_http("http://localhost/sum", {"a": 1}, headers={"x": "y"}, expect_status=(200,), priority=2)
-    first, second, third, fourth, fifth = ({**task, "id": ""} for task in submitted(daemon))
+    first, second, third, fourth, fifth = ({**task, "id": ""} for task in daemon.submitted)
     here = {"path": os.getcwd(), "inode": os.stat(".").st_ino, "uid": os.stat(".").st_uid, "required": False}
     common = {"type": "echo", "queue": "bulk", "timeout": 60.0, "id": "", "params": {}}
     assert first == {**common, "retries": 3, "backoff": {"initial": "5s"}}
@@ -345,8 +347,7 @@ def test_map_of_very_many_is_split_and_bounded(client: Client, daemon: FakeDaemo
 
 
 def test_map_splits_by_size_too(client: Client, daemon: FakeDaemon) -> None:
-    text = "x" * (1 << 20)
-    assert list(client.map("echo", [{"value": text}] * 9)) == [text] * 9
+    assert list(client.map("echo", [{"value": LONGEST_VALUE}] * 9)) == [LONGEST_VALUE] * 9
     assert [len(body) for body in daemon.bodies] == [3, 3, 3]
     with pytest.raises(ValueError, match="more than a request may hold"):
         list(client.map("echo", [{"value": "x" * (17 << 20)}]))
@@ -424,7 +425,7 @@ def test_a_task_that_does_not_exist_is_not_waited_for(client: Client, daemon: Fa
             client.cancel([guess])
     assert (caught.value.status, caught.value.code) == (404, "not_found")
     handle = client.submit("hold")
-    daemon.tasks.clear()
+    daemon.service.stored.clear()
     with pytest.raises(ApiError, match="there is no task"):
         handle.result()
 
@@ -444,12 +445,14 @@ def test_tasks_come_page_by_page(client: Client, daemon: FakeDaemon) -> None:
 
 def test_schedules(client: Client, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TZ", "Europe/Berlin")
+    monkeypatch.setattr(daemon.service, "now_s", datetime(2026, 1, 1, tzinfo=UTC).timestamp)
     nightly = client.with_options(retries=2).schedule("nightly", cron="30 2 * * *").submit("backup", what="all")
-    assert (nightly.name, nightly.cron, nightly.next) == ("nightly", "30 2 * * *", 4e9)
+    next_s = datetime(2026, 1, 1, 1, 30, tzinfo=UTC).timestamp()
+    assert (nightly.name, nightly.cron, nightly.next) == ("nightly", "30 2 * * *", next_s)
     client.schedule("poll", every="15m", zone="UTC").submit_command(["true"])
     task = {"type": "backup", "params": {"what": "all"}, "name": "nightly", "retries": 2}
-    assert daemon.schedules["nightly"] == {"zone": "Europe/Berlin", "cron": "30 2 * * *", "tasks": task}
-    assert (daemon.schedules["poll"]["every"], daemon.schedules["poll"]["tasks"]["argv"]) == ("15m", ["true"])
+    assert daemon.bodies[0] == {"zone": "Europe/Berlin", "cron": "30 2 * * *", "tasks": task}
+    assert (daemon.bodies[1]["every"], daemon.bodies[1]["tasks"]["argv"]) == ("15m", ["true"])
 
 
 def test_queues(client: Client, daemon: FakeDaemon) -> None:
@@ -461,15 +464,18 @@ def test_queues(client: Client, daemon: FakeDaemon) -> None:
 
 def test_the_cluster_and_its_nodes(client: Client, daemon: FakeDaemon) -> None:
     assert client.cluster().health == "ok"
-    daemon.cluster.update(by_leader=False, refuses="the disk is nearly full")
-    daemon.cluster["replicas"] = [{**daemon.cluster["replicas"][0], "replication": "away", "seen": 5.5, "copied": 7}]
+    daemon.service.change_cluster(by_leader=False, refuses="the disk is nearly full")
+    (leader,) = daemon.service.status().replicas
+    daemon.service.change_cluster(replicas=[replace(leader, replication="away", seen=5.5, copied=7)])
     found = client.cluster()
     assert (found.by_leader, found.refuses) == (False, "the disk is nearly full")
     assert [(one.replication, one.seen, one.copied) for one in found.replicas] == [("away", 5.5, 7)]
-    del daemon.cluster["by_leader"], daemon.cluster["refuses"]
+    older = msgspec.to_builtins(found)
+    del older["by_leader"], older["refuses"]
+    daemon.answer("/v1/cluster", answer(older), times=2)
     assert (client.cluster().by_leader, client.cluster().refuses) == (True, ""), "an older daemon"
     assert [(node.name, node.is_leader) for node in client.nodes()] == [("head", True), ("arm", False)]
-    assert client.handlers()[0].type == "echo"
+    assert client.handlers()[0].type == "resize"
     assert client.submit("hold").explain().nodes[0].why == "all 4 slots are busy"
 
 
@@ -477,7 +483,8 @@ def test_errors_carry_code_and_field(client: Client) -> None:
     with pytest.raises(ApiError) as caught:
         client.submit_command(["true"], memory="lots")
     error = caught.value
-    assert (error.status, error.code, error.field, error.message) == (400, "invalid", "memory", "'lots' is not a size")
+    assert (error.status, error.code, error.field) == (400, "invalid", "memory")
+    assert error.message == "'lots' is not a size: write bytes, or text such as 2GiB, 500MB, 512k"
     assert pickle.loads(pickle.dumps(error)).field == "memory"
 
 

@@ -114,7 +114,7 @@ def test_a_forbidden_socket_says_how_to_get_access(user: Path, monkeypatch: pyte
     monkeypatch.setattr(paths, "answers", refuse)
     with pytest.raises(NoDaemon, match="another user's private daemon"):
         paths.find_socket()
-    with pytest.raises(NoDaemon, match="group taskd"):
+    with pytest.raises(NoDaemon, match=r"gpasswd -a|newgrp"):
         paths.find_socket(f"{paths.SYSTEM.runtime}/taskd.sock")
 
 

@@ -22,6 +22,7 @@ from taskd.core.tasks.spec import (
     ArraySpec,
     Attempt,
     Backoff,
+    FilesSpec,
     Outcome,
     Record,
     Report,
@@ -209,13 +210,15 @@ def test_a_report_that_is_too_large_and_in_the_journal_is_not_sent(world: WiredW
 
 
 def test_old_reports_are_dropped_by_bytes_but_not_the_checkpoint(world: WiredWorld) -> None:
-    (task,) = world.submit(retries=9, backoff=AT_ONCE, input=bytes(bounds.SPEC_BYTES_MAX - 200))
+    resuming = FilesSpec(fetch=("a",), resume=True)
+    (task,) = world.submit(retries=9, backoff=AT_ONCE, files=resuming, input=bytes(bounds.SPEC_BYTES_MAX - 300))
     files = ReturnedFiles("0" * 64, 1, 1)
+    copy = msg.CheckpointCopy(1, files.name, 1, 1, None, 1.0, 1.0)
     for number in range(10):
-        report = Report(stdout_tail=bytes(bounds.REPORT_BYTES_MAX - 1000), files=None if number else files)
+        report = Report(stdout_tail=bytes(bounds.REPORT_BYTES_MAX - 1000), copy=None if number else copy)
         world.report(Outcome.EXIT_NONZERO, encode(report))
     attempts = world.record(task).attempts
-    assert [attempt.number for attempt in attempts if attempt.report] == [1, 8, 9, 10]
+    assert [attempt.number for attempt in attempts if attempt.report] == [7, 8, 9, 10]
     assert newest_files(attempts) == files
     assert world.is_replicated()
 

@@ -68,10 +68,10 @@ def test_only_failures_of_the_task_itself_count_against_retries() -> None:
 
 
 def test_only_started_attempts_count_as_worker_losses() -> None:
-    assert retry.losses(record(Outcome.LOST, Outcome.SIGNAL, Outcome.LOST, None)) == 2
-    assert retry.losses(record(Outcome.LOST, Outcome.LOST, started_s=0.0)) == 0
+    assert retry.losses(record(Outcome.LOST, Outcome.SIGNAL, Outcome.LOST, None).attempts) == 2
+    assert retry.losses(record(Outcome.LOST, Outcome.LOST, started_s=0.0).attempts) == 0
 
 
 def test_many_unstarted_lost_attempts_count_as_one_loss() -> None:
-    assert retry.losses(record(*[Outcome.LOST] * 19, started_s=0.0)) == 1
-    assert retry.losses(record(*[Outcome.LOST] * 20, started_s=0.0)) == 2
+    assert retry.losses(record(*[Outcome.LOST] * 19, started_s=0.0).attempts) == 1
+    assert retry.losses(record(*[Outcome.LOST] * 20, started_s=0.0).attempts) == 2

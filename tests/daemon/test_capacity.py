@@ -20,6 +20,7 @@ from taskd.runner.base import WorkerContext
 from taskd.system.user_directory import UserDirectory
 
 MIB = 1 << 20
+FOR_TASKS = (1024 - 256) * MIB - 1024 * MIB // 20
 AFFINITY = len(os.sched_getaffinity(0))
 
 
@@ -37,10 +38,10 @@ def machine(tmp_path: Path):
     return machine
 
 
-def test_a_plain_machine_offers_all_of_it(machine):
+def test_a_plain_machine_offers_all_but_a_reserve(machine):
     root = machine({"proc/self/cgroup": "0::/user.slice\n", "sys/fs/cgroup/user.slice/cpu.max": "max 100000\n"})
     assert usable_cpus(root) == AFFINITY
-    assert usable_memory_bytes(root) == 1024 * MIB
+    assert usable_memory_bytes(root) == FOR_TASKS
 
 
 def test_the_tightest_group_above_us_counts(machine):
@@ -80,7 +81,7 @@ def test_files_that_make_no_sense_set_no_limit(machine):
         }
     )
     assert usable_cpus(root) == AFFINITY
-    assert usable_memory_bytes(root) == 1024 * MIB
+    assert usable_memory_bytes(root) == FOR_TASKS
 
 
 def test_an_unlimited_group_gives_no_memory_size(machine):
@@ -129,7 +130,7 @@ def test_detected_capacity_becomes_the_offer(machine):
     handler = HandlerInfo("resize", b"{}")
     found = offer(Config().worker, (handler,), root)
     assert found.slots == AFFINITY
-    assert found.capacity == {"cpus": AFFINITY * 1000, "memory": 1024 * MIB * 1000, "pids": 32_768_000}
+    assert found.capacity == {"cpus": AFFINITY * 1000, "memory": FOR_TASKS * 1000, "pids": 32_768_000}
     assert found.types == ("command", "http", "python", "notify")
     assert found.handlers == (handler,)
 

@@ -21,6 +21,7 @@ from taskd.core.disk.metadata import MetadataTable
 from taskd.core.disk.outbox import Outbox
 from taskd.core.events import NewTask
 from taskd.core.tasks.spec import FilesSpec, Report, ReturnedFiles, TaskSpec, TaskState, encode
+from taskd.daemon import archive_names
 from taskd.daemon import files as files_module
 from taskd.daemon.files import Files
 from taskd.daemon.shell import Shell, monotonic
@@ -69,7 +70,7 @@ def put(directory: Path, content: bytes, age_s: float) -> str:
 async def test_old_archives_are_deleted_unless_a_listed_task_uses_them(
     files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(files_module, "ROWS_MAX", 2)  # So the oldest task is in the last slice.
+    monkeypatch.setattr(archive_names, "ROWS_MAX", 2)  # So the oldest task is in the last slice.
     new = put(tmp_path, b"new", 0)
     waiting, nightly, finished, unknown = (
         put(tmp_path, content, MONTH_S) for content in (b"waiting", b"nightly", b"finished", b"unknown")

@@ -14,7 +14,7 @@ from taskd.api.server.rate_limits import UserLimits
 from taskd.config.settings import load
 from taskd.daemon import https as https_module
 from taskd.daemon.https import Https
-from tests.api.fakes import FakeService
+from tests.support.fake_service import FakeService
 
 WAIT_S = 20.0  # Never reached, unless something is broken.
 

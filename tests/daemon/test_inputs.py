@@ -18,6 +18,7 @@ from taskd.core.effects import Begin
 from taskd.core.tasks.spec import Condition, FilesSpec, Outcome, Report, TaskSpec
 from taskd.daemon.worker import inputs as inputs_module
 from taskd.daemon.worker.inputs import Inputs
+from taskd.daemon.worker.unpacked_data import UnpackedData
 from taskd.errors import NoLeader, NotFound, TaskdError
 from taskd.protocol.messages import AttemptEnded, AttemptStarted, id_text
 from taskd.runner.base import ended
@@ -35,13 +36,14 @@ class Stage(Audience):
     def __init__(self, directory: Path) -> None:
         super().__init__()
         self.directory = directory / "inputs"
-        self.archives: Any = SimpleNamespace(open=self.open_archive)
+        self.archives: Any = SimpleNamespace(open=self.open_archive, is_cache=False, stored_bytes=len)
         self.inputs = Inputs(
             self.directory,
             self.on_progress,
             self.archives,
             Secrets(directory / "secrets"),
             lambda begin, _: self.begun.append(begin),
+            UnpackedData(self.archives, self.archives),
         )
         self.has_files = asyncio.Event()
         self.begun: list[Begin] = []

@@ -24,6 +24,7 @@ from taskd.core.tasks.counts import Counts
 from taskd.core.tasks.spec import Record, TaskSpec, TaskState, encode
 from taskd.daemon import service as service_module
 from taskd.daemon import task_service
+from taskd.daemon.curves import CurveProcess
 from taskd.daemon.relay.executors import ExecutorEnds
 from taskd.daemon.service import DaemonService
 from taskd.daemon.shell import Answered, monotonic
@@ -158,6 +159,7 @@ class Stage:
             audit_log=unused,
             access=unused,
             executor_ends=ExecutorEnds(calls, None),
+            curves=CurveProcess(None),
             backups=None,
             work=None,
         )
@@ -195,7 +197,7 @@ class Stage:
         worker = SimpleNamespace(
             node_id=WORKER, name="w", info=info(WORKER, "worker"), is_connected=True, drain_reason=None, assigned={},
             offer=SimpleNamespace(slots=4, full_capacity={}, labels={}, closed="", closed_by=""), used={}, usage=None,
-            types=frozenset(), seen_s=1.0, has_stopped=False,
+            types=frozenset(), seen_s=1.0, has_stopped=False, deliveries={}, without_deliveries=list,
         )  # fmt: skip
         self.scheduler.registry.append(worker)
         self.connect(WORKER, "worker")

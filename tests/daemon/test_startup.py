@@ -15,14 +15,15 @@ from taskd.errors import ConfigError
 
 # Settings of [scheduler] that a leader does not need, and the other way round.
 NOT_THE_LEADERS = {"free_disk_min_bytes"}  # looked at before a request reaches it
-NOT_SET = {"is_shared", "window"}  # for tests
+NOT_SET = {"preemption_wait_s", "preemption_exempt_s", "checkpoint_age_max_s", "is_shared", "window"}  # for tests
 OTHER_NAMES = {"finished_age_max": "finished_age_max_s"}
 
 
 def test_every_setting_reaches_the_leader() -> None:
     config = Config()
     usual = config.scheduler
-    changed: dict[str, Any] = {name: getattr(usual, name) + 1 for name in usual.__struct_fields__}
+    changed: dict[str, Any] = {name: getattr(usual, name) + 1 for name in usual.__struct_fields__ if name != "user_max"}
+    changed["user_max"] = {"gpus": 4}
     given = scheduler_settings(replace(config, scheduler=replace(usual, **changed)))
     expected = {OTHER_NAMES.get(name, name): value for name, value in changed.items() if name not in NOT_THE_LEADERS}
     assert {name: getattr(given, name) for name in expected} == expected

@@ -57,9 +57,10 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
 
 def test_the_lines_of_the_readme_make_a_shared_cluster_and_none_is_undone(lab: Lab) -> None:
     section = (ROOT / "README.md").read_text().partition("## Install")[2].partition("\n## ")[0]
-    *own, shared, add = (step.command.replace("git clone … taskd", "cp -r /mnt/taskd .") for step in steps_of(section))
+    *own, shared, add = (step.command for step in steps_of(section))
+    clone = "cp -r /mnt/taskd . && cd taskd"
 
-    said = at_login(lab, "anna", *own, "taskd run --name earlier -- true", "taskd key fingerprint")
+    said = at_login(lab, "anna", clone, *own, "taskd run --name earlier -- true", "taskd key fingerprint")
     assert "\nready: lab1 runs tasks for you alone. Next: taskd run -- hostname\n" in said
     key = said.splitlines()[-1]
 
@@ -105,6 +106,7 @@ def test_one_command_makes_all_machines_ready(lab: Lab) -> None:
     said = lab.anna(". /mnt/mirror.sh && taskd node add lab2 lab3 lab4 lab5")
     print(said)
     assert all(f"{name} ready: " in said for name in NAMES[1:])
+    assert "too, type there: sudo gpasswd -a bert taskd" in said
     assert (said.count("from a bundle"), said.count("assembling")) == (3, 1)
     wait_until_up(lab, 6)
 

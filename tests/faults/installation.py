@@ -9,9 +9,11 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from tests.faults.fault import Fault
+from tests.faults.fault import Around, Fault
 from tests.faults.lab import WORKER, Lab, repeating
 from tests.faults.sweeps import TOOL_OUTPUT, Work
+from tests.support.conda import why_no_conda
+from tests.support.conda_channel import running_channel
 from tests.support.package_index import fill, running_index
 
 PACKAGE = "stamp"
@@ -34,7 +36,8 @@ class Installing(Fault):
         # The client and the worker are in different networks, so each has an index of its own.
         for_client = lab.cleanup.enter_context(running_index())
         self._index = lab.call_on(WORKER, lambda: lab.cleanup.enter_context(running_index()))
-        for index in (for_client, self._index):
+        self.indexes = (for_client, self._index)
+        for index in self.indexes:
             index.add(PACKAGE, "1.0", "", "x" * PACKAGE_BYTES)
         lab.cleanup.enter_context(pytest.MonkeyPatch.context()).setenv("UV_DEFAULT_INDEX", for_client.url)
         lab.settings[WORKER]["UV_DEFAULT_INDEX"] = self._index.worker_url
@@ -61,3 +64,37 @@ class Installing(Fault):
         with ExitStack() as repair, repeating(strike_once, 0.1):
             yield
         index.is_open_to_workers.set()
+
+
+@dataclass
+class CreatingWithConda(Around):
+    """Another fault begins when micromamba has unpacked one package, and waits for the next."""
+
+    work: Work = field(default=Work(options=("--project",), tool=(PACKAGE,)), kw_only=True)
+
+    def prepare(self, lab: Lab) -> None:
+        if reason := why_no_conda():
+            pytest.skip(reason)
+        self._channel = lab.call_on(WORKER, lambda: lab.cleanup.enter_context(running_channel()))
+        project = fill(lab.directory / "new", {".gitignore": "set"})
+        for name in (PACKAGE, "late"):
+            self._channel.record(project / "env", name, says=TOOL_OUTPUT, padding=PACKAGE_BYTES)
+        self._channel.held.add("late")
+        lab.settings[WORKER]["CONDARC"] = self._channel.settings(lab.directory)
+        lab.settings[WORKER]["TASKD_WORKER_ENVIRONMENT"] = "PATH,HOME,CONDARC"
+        self.fault.prepare(lab)
+
+    def has_struck(self) -> bool:
+        return not self._channel.held
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        cache = lab.directory / WORKER / "worker/cache"
+
+        def strike_once() -> None:
+            if not self.has_struck() and any(cache.glob(f"downloads-*/conda/**/{PACKAGE}-*/info/repodata_record.json")):
+                repair.enter_context(self.fault.active(lab))
+                self._channel.held.clear()
+
+        with ExitStack() as repair, repeating(strike_once, 0.1):
+            yield

@@ -29,7 +29,7 @@ from tests.faults.disks import (
     UntilRestarted,
 )
 from tests.faults.fault import Fault, Flapping, MayFail
-from tests.faults.installation import Installing
+from tests.faults.installation import CreatingWithConda, Installing
 from tests.faults.lab import LEADER, STANDBY, WORKER
 from tests.faults.needs import NotMounted, WithSecret, on_both_workers
 from tests.faults.network import (
@@ -45,6 +45,7 @@ from tests.faults.network import (
     PortSilent,
 )
 from tests.faults.postgres import DatabaseCrashed, DatabaseFrozen, DatabaseReadOnly, FrozenUntilFailover
+from tests.faults.power import PowerCut, PowerCutAfterFetch, PowerCutWhileInstalling
 from tests.faults.processes import (
     BeforeHandlerCall,
     DaemonGone,
@@ -77,6 +78,7 @@ class Row(NamedTuple):
     read_only: Cell
     damaged: Cell
     flaps: Cell
+    power_cut: Cell = "it loses its power only with its machine: see the rows of the disks"
 
 
 STORES_NOTHING = "it stores nothing"
@@ -128,6 +130,7 @@ def scheduler_disk(machine: str) -> Row:
         read_only=DiskError(machine, "scheduler"),
         damaged="see the rows of the database and of the file store",
         flaps=Flapping(Hanging(machine, "scheduler")),
+        power_cut=PowerCut((machine,)),
     )
 
 
@@ -193,6 +196,7 @@ TABLE = {
     "worker_file_process": process(WORKER, file_process),
     "supervisor": process(WORKER, supervisor),
     "shim": process(WORKER, shims),
+    "curve_process": left_out("no task depends on it; tests/integration/test_curves.py kills it"),
     "handler_process": Row(
         gone=BeforeHandlerCall(Killed(WORKER, handler_processes)),
         hangs=BeforeHandlerCall(Stopped(WORKER, handler_processes)),
@@ -208,13 +212,25 @@ TABLE = {
         read_only=Installing(ReadOnly(WORKER, "worker/cache")),
         damaged=CRASHES,
         flaps="it runs only before a task starts: see `gone`",
+        power_cut=PowerCutWhileInstalling(),
+    ),
+    "micromamba": Row(
+        gone=CreatingWithConda(Killed(WORKER, named("micromamba"))),
+        hangs=CreatingWithConda(Stopped(WORKER, named("micromamba"))),
+        full=CreatingWithConda(Full(WORKER, "worker", free_bytes=3 * MIB)),  # its disk
+        read_only=CreatingWithConda(ReadOnly(WORKER, "worker/cache")),
+        damaged=CRASHES,
+        flaps="it runs only before a task starts: see `gone`",
+        power_cut=CreatingWithConda(PowerCut((WORKER,))),
     ),
     "command": left_out(USER_CODE),
     "executor_process": left_out(USER_CODE),
     "http_process": left_out("a sweep with files makes no HTTP calls; tests/runner tests this process"),
     "nvidia_smi": left_out("a sweep needs no GPU; see tests/daemon/test_gpus.py"),
     # -- Disks and directories -----------------------------------------------------------------------------------------
-    "leader_disk": scheduler_disk(LEADER),
+    "leader_disk": scheduler_disk(LEADER)._replace(
+        power_cut=[PowerCut((LEADER,), variant="alone"), PowerCut((LEADER, STANDBY, WORKER), variant="whole_lab")]
+    ),
     "standby_disk": scheduler_disk(STANDBY),
     "leader_database": Row(
         gone=[
@@ -264,6 +280,7 @@ TABLE = {
         read_only=DiskError(WORKER, "worker", may_fail=RUNNING),
         damaged="see the rows of the journal, the archive cache and the unpacked data",
         flaps=Flapping(Hanging(WORKER, "worker")),
+        power_cut=PowerCut((WORKER,)),  # with archives and unpacked data in its caches
     ),
     "journal": Row(
         gone=ThenRestarted(Deleted(WORKER, "worker/journal")),
@@ -334,6 +351,9 @@ TABLE = {
         read_only="taskd only reads it",
         damaged="taskd does not know the right value",
         flaps=DISK_FLAPS,
+    ),
+    "client_disk": left_out("`taskd fetch` reports the error: see tests/integration/test_files.py")._replace(
+        power_cut=PowerCutAfterFetch()
     ),
     "settings_and_key": left_out("they are read only at a start or a reload: see tests/integration/test_problems.py"),
     # -- Sockets, links and ports --------------------------------------------------------------------------------------
@@ -407,6 +427,8 @@ SAMPLE = {
     "worker_file_process-hangs",
     "supervisor-gone",
     "uv-full",
+    "uv-power_cut",
+    "client_disk-power_cut",
     "leader_disk-read_only",
     "worker_disk-full-200MiB_free",
     "archive_cache-damaged-changed",

@@ -27,3 +27,14 @@ def test_a_checkpoint_brings_only_files_that_the_task_could_return(tmp_path: Pat
 
     assert (work / "train.py").read_text() == "mine"
     assert os.listdir(work / "ckpt") == ["last"]
+
+
+def test_the_newest_file_is_also_the_one_that_has_changed_last(tmp_path: Path) -> None:
+    with tarfile.open(tmp_path / "checkpoint.tar", "w") as archive:
+        for step in (10, 8, 9):
+            member = tarfile.TarInfo(f"step-{step}")
+            member.mtime = step
+            archive.addfile(member)
+    with open(tmp_path / "checkpoint.tar", "rb") as file:
+        Staging(FileTransfer("", "", fetch=("step-*",), resume=True), str(tmp_path), {}, bool).restore(file.fileno())
+    assert max(tmp_path.glob("step-*"), key=os.path.getctime).name == "step-10"

@@ -1,12 +1,16 @@
 """Boots a Linux guest in QEMU, runs tests/guest/inside.py in it as root, and shows what they say.
 
-Needs qemu-system-x86_64 (`apt install qemu-system-x86`), busybox-static, and a kernel: TASKD_GUEST_KERNEL, one of this
-machine's in /boot, or Debian's cloud kernel, which is fetched with apt-get. The guest has no disk and no network: all
+Needs qemu-system-x86_64 (`apt install qemu-system-x86`), busybox-static, and a kernel: TASKD_GUEST_KERNEL,
+or Debian's cloud kernel, which is fetched with apt-get. The guest has no disk and no network: all
 of it is one archive, made of this Python, taskd and the tests. It takes half a minute where there is no KVM.
+
+A second guest boots Debian from a disk, installs the service, and runs in_service.py. That needs root and debootstrap,
+and takes ten minutes. Arguments are passed to its pytest, and then only this guest runs.
 """
 
 from __future__ import annotations
 
+import compileall
 import gzip
 import os
 import platform
@@ -21,9 +25,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from threading import Timer
 
+from tests.guest.disk import make_disk
+from tests.support.machine import debian_root, why_impossible
+
 ROOT = Path(__file__).parents[2]
 CACHE = ROOT / ".guest"
-TIMEOUT_S = 600
+TIMEOUT_S = 1800
 MEMORY_MIB = 1024
 ACCELERATOR = "tcg"  # Software, which works anywhere; TASKD_GUEST_ACCELERATOR=kvm is quicker where it works.
 SKIPPED = 77  # Said by exit code: it cannot be done here.
@@ -51,7 +58,7 @@ echo "{mark} $?"
 poweroff -f
 """
 _ESCAPE = re.compile(r"\x1b(\[[0-9;?]*[a-zA-Z]|c)")  # What firmware clears the screen with.
-MARK = "THE GUEST'S TESTS ENDED WITH"
+MARK = "THE TESTS OF THE GUEST ENDED WITH"
 
 
 class Impossible(Exception):
@@ -68,9 +75,22 @@ def main() -> int:
         print(f"skipped: {error}")
         return SKIPPED
     with tempfile.TemporaryDirectory(prefix="taskd-guest-") as directory:
-        archive = _archive(Path(directory), busybox)
-        print(f"guest: {kernel.name}, {archive.stat().st_size >> 20} MiB", flush=True)
-        return _boot(qemu, kernel, archive)
+        arguments = " ".join(sys.argv[1:])
+        if not arguments and (code := _boot(qemu, kernel, ["-initrd", str(_archive(Path(directory), busybox))])):
+            return code
+        debian = why_impossible() or debian_root()
+        if isinstance(debian, str):
+            print(f"the installed service is skipped: {debian}")
+            return SKIPPED
+        image = make_disk(Path(directory), debian, MARK, arguments)
+        # Debian's cloud kernel needs no module for this kind of disk.
+        disk = [
+            "-drive",
+            f"file={image},format=raw,if=none,id=disk,cache=unsafe",
+            "-device",
+            "nvme,drive=disk,serial=1",
+        ]
+        return _boot(qemu, kernel, disk, "root=/dev/nvme0n1 rw rootwait systemd.unit=tests.service")
 
 
 def _program(name: str, package: str) -> str:
@@ -87,7 +107,7 @@ def _kernel() -> Path:
     wanted = os.environ.get("TASKD_GUEST_KERNEL")
     if wanted:
         return Path(wanted)
-    found = [*sorted(Path("/boot").glob("vmlinuz-*")), *sorted(CACHE.glob("*/boot/vmlinuz-*"))]
+    found = sorted(CACHE.glob("*/boot/vmlinuz-*"))
     if found:
         return found[-1]
     CACHE.mkdir(exist_ok=True)
@@ -122,6 +142,7 @@ def _archive(directory: Path, busybox: str) -> Path:
     python = _add_python(root)
     for name in ("taskd", "tests"):
         shutil.copytree(ROOT / name, root / "taskd" / name, ignore=shutil.ignore_patterns(*UNNEEDED), symlinks=True)
+    compileall.compile_dir(root, quiet=2, stripdir=str(root), prependdir="/")  # In the guest, this takes minutes.
     init = root / "init"
     init.write_text(INIT.format(python=python, mark=MARK))
     init.chmod(0o755)
@@ -202,12 +223,12 @@ def _padded(data: bytes) -> bytes:
 # -- The guest ---------------------------------------------------------------------------------------------------------
 
 
-def _boot(qemu: str, kernel: Path, archive: Path) -> int:
+def _boot(qemu: str, kernel: Path, devices: list[str], parameters: str = "") -> int:
     accelerator = os.environ.get("TASKD_GUEST_ACCELERATOR", ACCELERATOR)
     command = [
-        qemu, "-accel", accelerator, "-cpu", "max", "-m", str(MEMORY_MIB), "-smp", "2", "-nographic", "-no-reboot",
-        "-nodefaults", "-serial", "stdio", "-kernel", str(kernel), "-initrd", str(archive),
-        "-append", "console=ttyS0 quiet loglevel=3 panic=-1",
+        qemu, "-accel", accelerator, "-cpu", "Nehalem", "-m", str(MEMORY_MIB), "-smp", "2", "-nographic", "-no-reboot",
+        "-nodefaults", "-serial", "stdio", "-kernel", str(kernel), *devices,
+        "-append", f"console=ttyS0 quiet loglevel=2 panic=-1 mitigations=off {parameters}",
     ]  # fmt: skip
     code = 1
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as guest:

@@ -2,7 +2,8 @@
 
 ALTERED_VERSION and ALTERED_PROTOCOL are the versions. ALTERED_CLOCK names a file with the seconds to add to UTC.
 With ALTERED_RUN_QUEUE, the worker accepts tasks and never starts them. ALTERED_IDLE_S is the time after which
-an idle reservation is a problem, and ALTERED_STOPPED_S that for a worker that was stopped.
+an idle reservation is a problem, and ALTERED_STOPPED_S that for a worker that was stopped. ALTERED_PREEMPTION_S is how
+long a task waits before others give way, and how long these have run.
 """
 
 from __future__ import annotations
@@ -12,9 +13,12 @@ import runpy
 import time
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from taskd import version
 from taskd.core.leader import stalls
 from taskd.core.worker.run_queue import RunQueue
+from taskd.daemon import startup
 from taskd.daemon.status import cluster_problems
 from taskd.protocol import messages
 
@@ -26,6 +30,11 @@ if __name__ == "__main__":
     if clock := os.environ.get("ALTERED_CLOCK"):
         real_time = time.time
         time.time = lambda: real_time() + float(Path(clock).read_text())
+    if seconds := float(os.environ.get("ALTERED_PREEMPTION_S", "0")):
+        usual = startup.scheduler_settings
+        startup.scheduler_settings = lambda config: replace(
+            usual(config), preemption_wait_s=seconds, preemption_exempt_s=seconds
+        )
     if "ALTERED_RUN_QUEUE" in os.environ:
         RunQueue.take_fitting = lambda self, running: []  # type: ignore[method-assign]
     runpy.run_module("taskd", run_name="__main__")

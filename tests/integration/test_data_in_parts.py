@@ -75,7 +75,8 @@ def by_task(client: Client, shell: str = CHECKSUM) -> bytes:
 
 def archives_of(daemon: Daemon) -> dict[str, int]:
     """The inode of each complete archive, by its name."""
-    return {path.name: path.stat().st_ino for path in daemon.home.glob(f"*/files/{'[0-9a-f]' * 64}")}
+    entries = (entry for directory in daemon.home.glob("*/files") for entry in os.scandir(directory))
+    return {entry.name: entry.inode() for entry in entries if len(entry.name) == 64}
 
 
 def test_a_new_version_shares_the_files_of_its_old_parts(shared) -> None:
@@ -121,8 +122,14 @@ def wait_for(step: str, made: Replicas) -> Callable[[], object]:
             lambda: any(any(new.glob("part-*")) for new in set(worker.home.glob("worker/cache/*")) - old)
         )
     daemon = {"upload": made.schedulers[0], "copy": made.schedulers[1], "download": worker}[step]
-    count = len(archives_of(daemon))
-    return lambda: eventually(lambda: len(archives_of(daemon)) >= count + 3)
+    seen = set(archives_of(daemon))
+    count = len(seen)
+
+    def has_new_archives() -> bool:
+        seen.update(archives_of(daemon))  # A worker removes those that it has unpacked.
+        return len(seen) >= count + 3
+
+    return lambda: eventually(has_new_archives)
 
 
 @pytest.mark.parametrize("kill", [kill_leader, kill_worker])
@@ -137,11 +144,10 @@ def test_a_machine_dies_at_each_step(made: Replicas, step: str, kill: Callable[[
         client.files = TaskFiles(client.transport, lambda moved, size: sent_bytes.append(moved))
         output = pool.submit(by_task, client)
         in_the_middle()
-        arrived = [archives_of(daemon) for daemon in (standby, made.workers[0])]
+        arrived = archives_of(standby)
         kill(made)
         assert output.result() == by_hand()
-    for daemon, before in zip((standby, made.workers[0]), arrived, strict=True):
-        assert before.items() <= archives_of(daemon).items(), "what has arrived stays"
+    assert arrived.items() <= archives_of(standby).items(), "what has arrived stays"
     rounds = [moved for moved, following in pairwise(sent_bytes) if not following]
     assert sum(rounds) < 1.5 * FILES * 9728, "only the parts that were on their way are sent again"
 

@@ -54,6 +54,7 @@ def test_a_gpu_that_another_program_holds_is_waited_for(fresh: Cluster, tmp_path
 
         smi.processes((1, int(pid), "sleep"))  # The process of a task does not count.
         eventually(lambda: outside() == [False, False])
+        eventually(lambda: "held by" in taskd("node", "show", *socket, str(client.nodes()[0].node_id)).out)
         first.cancel()
         assert (both.result(), both.output()) == (None, b"0,1\n")
 

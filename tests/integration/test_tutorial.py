@@ -16,13 +16,13 @@ import pytest
 
 from tests.integration.terminal import TIMEOUT_S, Step, Terminal, changed, is_like, steps_of
 from tests.support.cluster import START_TIMEOUT_S, end_supervisor, free_port
+from tests.support.markdown import fences
 
 ROOT = Path(__file__).parents[2]
 PAGES = ("README.md", "docs/tutorials/first-sweep.md", "docs/tutorials/reliable-cluster.md")
 
 # Commands that this test does not run, and why.
 NOT_RUN = {
-    "git clone … taskd && cd taskd": "the test already runs in a checkout",
     'uv tool install . && export PATH="$HOME/.local/bin:$PATH"': "it needs a package index; see tests/deploy",
     'sudo "$(which taskd)" service install --role scheduler,worker --now': "it needs systemd; see tests/deploy",
     "make demo": "it starts a cluster of its own, and checks its results itself",
@@ -31,6 +31,7 @@ NOT_RUN = {
 # These commands show a state that the cluster reaches a moment later, so they are repeated until it is reached.
 REPEATED = ("taskd status", "taskd cluster status")
 # Here all machines, and the clusters of other tests, share the ports of one computer.
+MEMORY_COLUMN = re.compile(r"\bmemory\b|[0-9.]+[KM]iB")  # A task is measured only if it runs for a quarter of a second.
 MOVED_PORT = re.compile(r"^\w+ listens on port \d+, because another program had .*\n", re.MULTILINE)
 
 
@@ -84,7 +85,11 @@ class Lab:
         end_s = time.monotonic() + START_TIMEOUT_S
         while True:
             screen, code = self._type(step)
-            is_right = code == 0 if step.shown is None else is_like(screen, step.shown)
+            shown = step.shown
+            if shown is not None and step.command.startswith("taskd results"):
+                shown = [MEMORY_COLUMN.sub("", line) for line in shown]
+                screen = MEMORY_COLUMN.sub("", screen)
+            is_right = code == 0 if shown is None else is_like(screen, shown)
             if is_right or step.command not in REPEATED or time.monotonic() > end_s:
                 break
             time.sleep(0.5)
@@ -140,8 +145,15 @@ def read(page: str, replacements: Mapping[str, str]) -> str:
 
 def test_the_readme(lab: Lab) -> None:
     shutil.copytree(ROOT / "examples/sweep", lab.work / "examples/sweep", ignore=shutil.ignore_patterns("model-*"))
-    for step in steps_of(read("README.md", {})):
+    text = read("README.md", {})
+    first_job, installation = text.split("\n## Install\n")
+    for step in steps_of(installation) + steps_of(first_job):
         lab.follow(step)
+
+    (program,) = (fence.text for fence in fences(text) if fence.language == "python")
+    (lab.work / "squares.py").write_text(program)
+    result_in_comment = program.rpartition("# ")[2].strip()
+    lab.follow(Step("python squares.py", "lab1", [result_in_comment]))
 
 
 # The test runs 6 small simulations instead of 300. It has no package index, so it uses the NumPy of the tests.

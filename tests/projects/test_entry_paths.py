@@ -10,12 +10,13 @@ import pytest
 
 from taskd.client.files.archives import KNOWN_MAX, Archives
 from taskd.client.files.task_inputs import TaskInputs, gather
+from taskd.client.project.choice import WorkerSystems
 from taskd.errors import InvalidRequest, TooLarge
 from taskd.files.archive import read_members
 
 
 def gathered(directory: Path, lines: list[str], archives: Archives, **options: Any) -> TaskInputs:
-    return gather({"send": ["{}"], "array": {"items": lines}, **options}, str(directory), (), archives, set)
+    return gather({"send": ["{}"], "array": {"items": lines}, **options}, str(directory), (), archives, WorkerSystems)
 
 
 @pytest.mark.parametrize("path", ["/etc/hostname", "../x", "in/../x"])

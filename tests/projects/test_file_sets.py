@@ -16,6 +16,7 @@ from taskd.client.files import archives
 from taskd.client.files.archives import Archives
 from taskd.client.files.parts import LARGE_BYTES
 from taskd.client.files.task_inputs import TaskInputs, gather
+from taskd.client.project.choice import WorkerSystems
 from taskd.client.user_cache import Records
 from taskd.errors import InvalidRequest
 from tests.support.package_index import fill
@@ -49,7 +50,7 @@ RULES = [
 
 
 def inputs(**options: Any) -> TaskInputs:
-    return gather(options, "", (), Archives(), set)
+    return gather(options, "", (), Archives(), WorkerSystems)
 
 
 def sent(**options: Any) -> list[str]:

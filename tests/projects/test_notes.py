@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from taskd.client import Client
+from taskd.client.project.choice import WorkerSystems
 from taskd.client.project.sent_project import sent_project
 from tests.support.package_index import Index, Taskd, fill
 
@@ -24,7 +25,7 @@ dependencies:
 
 
 def shown(root: Path) -> int:
-    return len(sent_project(str(root), (), lambda: {"3.11"}, paths=(), fetch=(), variables=()).notes.take_due())
+    return len(sent_project(str(root), (), WorkerSystems(["3.11"]), paths=(), fetch=(), variables=()).notes.take_due())
 
 
 def test_a_note_is_shown_once_for_each_cause(root: Path) -> None:

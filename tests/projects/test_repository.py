@@ -13,6 +13,7 @@ import pytest
 from taskd.client.files.archives import Archives
 from taskd.client.files.task_inputs import TaskInputs, gather
 from taskd.client.project import repository
+from taskd.client.project.choice import WorkerSystems
 from taskd.errors import InvalidRequest
 from tests.support.cluster import Cluster
 from tests.support.package_index import Index, Taskd, fill, pyproject, wheel
@@ -26,7 +27,7 @@ def in_code(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def inputs(**options: Any) -> TaskInputs:
-    return gather({"project": True, **options}, "", (), Archives(), lambda: {"3.11", "3.12"})
+    return gather({"project": True, **options}, "", (), Archives(), lambda: WorkerSystems(["3.11", "3.12"]))
 
 
 def assert_sent_alone(reason: str) -> None:

@@ -10,8 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from taskd.client.project.choice import WorkerSystems
 from taskd.client.project.discovery import find_project
 from taskd.client.project.environment import ProjectEnvironment, environment_of
+from taskd.client.project.local_environment import find_environment
+from taskd.client.project.requirements import path_of_url
+from taskd.client.project.uv_commands import downloadable_pythons
 from taskd.errors import InvalidRequest
 from taskd.system.uv_program import find_uv
 from tests.support.package_index import Index, fill, pyproject, wheel
@@ -32,13 +36,13 @@ def packages(index: Index) -> None:
 
 def environment(*words: str, pythons: tuple[str, ...] = ("3.11",)) -> ProjectEnvironment:
     wheelhouse = str(Path("wheelhouse").absolute()) if Path("wheelhouse").exists() else ""
-    found, _ = environment_of(find_project(str(Path.cwd()), words), wheelhouse, lambda: set(pythons))
+    found, _ = environment_of(find_project(str(Path.cwd()), words), wheelhouse, WorkerSystems(pythons))
     assert found is not None
     return found
 
 
 def notes(*variables: str) -> list[str]:
-    _, found = environment_of(find_project(str(Path.cwd()), ()), "", lambda: {"3.11"}, variables)
+    _, found = environment_of(find_project(str(Path.cwd()), ()), "", WorkerSystems(["3.11"]), variables)
     return [note.text for note in found]
 
 
@@ -173,11 +177,11 @@ def test_another_commit_than_the_installed_one_is_named(root: Path) -> None:
     assert "instead of 01234567" in notes()[0]
 
 
-def test_versions_are_resolved_once_for_all_platforms(root: Path, index: Index) -> None:
+def test_versions_are_resolved_once_and_for_linux(root: Path, index: Index) -> None:
     index.add("moving", "1.0")
     fill(root, {"requirements.txt": "-r more.txt", "more.txt": "tree\nmoving  # a comment"})
     first = environment()
-    assert (pins(first), first.packages) == (["leaf==2.0", "moving==1.0", "tree==1.0", "windows==1.0"], 3)
+    assert (pins(first), first.packages) == (["leaf==2.0", "moving==1.0", "tree==1.0"], 3)
     index.add("moving", "2.0")
     fill(root, {"main.py": "an edit"})
     assert environment() == first
@@ -230,12 +234,25 @@ def test_workers_whose_python_is_too_old_for_a_package_are_left_out(root: Path) 
     assert environment(pythons=("3.9", "3.11", "3.12")).pythons == ["3.11", "3.12"]
 
 
-def test_a_python_that_no_worker_has_is_downloaded_or_refused(root: Path) -> None:
+def test_a_python_that_no_worker_has_is_downloaded_replaced_or_refused(root: Path, monkeypatch) -> None:
     fill(root, {"requirements.txt": "leaf", ".python-version": "3.12.4\n"})
+    monkeypatch.setenv("UV_PYTHON_INSTALL_MIRROR", (root / "mirror").as_uri())
+    assert (environment().pythons, environment().may_download_python) == (["3.11"], False)
+    assert "gets Python 3.11, because no worker has your Python 3.12" in notes()[0]
+    url = downloadable_pythons(find_project(str(root)))["3.12"]
+    fill(root, {str(path_of_url(url)): "", "requirements.txt": "tree"})
     assert (environment().pythons, environment().may_download_python) == (["3.12"], True)
-    fill(root, {".python-version": "3.77"})
-    with pytest.raises(InvalidRequest, match=r"needs Python 3.77 \(.python-version\). The workers have 3.11, and uv"):
+    fill(root, {".python-version": "", "pyproject.toml": pyproject("own", "leaf", python=">=3.77")})
+    with pytest.raises(InvalidRequest, match=r"needs Python >=3.77. The workers have 3.11, and uv"):
         environment()
+
+
+@pytest.mark.parametrize(
+    ("constraint", "python"), [("^3.9, <3.11", "3.10"), ("~3.11", "3.11"), ("3.7.* || >3.11.50", "3.12")]
+)
+def test_poetrys_python_counts(root: Path, constraint: str, python: str) -> None:
+    fill(root, {"requirements.txt": "leaf", "pyproject.toml": f"[tool.poetry.dependencies]\npython = '{constraint}'"})
+    assert environment(pythons=("3.8", "3.10", "3.11", "3.12")).pythons == [python]
 
 
 @pytest.mark.parametrize("is_locked", [False, True])
@@ -269,19 +286,11 @@ def test_a_workspace_without_a_project_needs_a_lock_file(root: Path) -> None:
     assert pins(environment()) == ["leaf==2.0"]
 
 
-def test_the_versions_of_an_activated_conda_environment_are_preferred(root: Path, monkeypatch) -> None:
-    files = ["conda-meta/python-3.12.4-h0_0.json", "lib/python3.12/site-packages/leaf-1.0.dist-info/METADATA"]
-    monkeypatch.setenv("CONDA_PREFIX", str(fill(root.parent / "conda", dict.fromkeys(files, ""))))
-    fill(root, {"requirements.txt": "leaf"})
-    found = environment(pythons=("3.11", "3.12"))
-    assert (pins(found), found.pythons) == (["leaf==1.0"], ["3.12", "3.11"])
-
-
 @pytest.mark.parametrize(
     ("files", "variables", "note"),
     [
-        ({"environment.yml": ""}, {}, "environment.yml is not read: list the packages from PyPI in requirements.txt"),
-        ({"Pipfile": ""}, {}, "Pipfile is not read: type `pipenv requirements > requirements.txt`"),
+        ({"environment.yml": "dependencies: [r]"}, {}, "environment.yml is not read. For its packages, first type"),
+        ({"Pipfile": ""}, {}, "Pipfile is not read: type `pipenv shell` first"),
         (
             {"../settings/pip/pip.conf": "[global]\nindex-url = https://ann:secret@pypi.example.org/simple"},
             {"PIP_CONFIG_FILE": ""},
@@ -295,14 +304,14 @@ def test_the_versions_of_an_activated_conda_environment_are_preferred(root: Path
         ({"../settings/uv/uv.toml": "no-binary-package = ['x']"}, {}, "workers do not read no-binary-package in"),
         (
             {"requirements.txt": "leaf>1", ".venv/pyvenv.cfg": "version = 3.11.1"}
-            | {f"{SITE}/leaf-1.0.dist-info/METADATA": ""},
+            | {f"{SITE}/leaf-0.9.dist-info/METADATA": ""},
             {},
-            "leaf 2.0 instead of 1.0",
+            "leaf 2.0 instead of 0.9",
         ),
         (
             {".venv/pyvenv.cfg": "version = 3.11.1", f"{SITE}/unpublished-1.0.dist-info/METADATA": ""},
             {},
-            "the task does not get unpublished from",
+            "not unpublished, which no index has",
         ),
         (
             {
@@ -310,7 +319,7 @@ def test_the_versions_of_an_activated_conda_environment_are_preferred(root: Path
                 f"{SITE}/tree-1.0.dist-info/direct_url.json": '{"url": "file:///a"}',
             },
             {},
-            "the task does not get tree from",
+            "not tree, which workers cannot get from",
         ),
     ],
 )
@@ -326,18 +335,23 @@ def test_what_does_not_reach_the_worker_is_named_in_one_line(
     assert (note in line, "\n" in line, "ann:" in line) == (True, False, False), line
 
 
-def test_only_the_projects_own_environment_adds_packages_and_only_unlisted_ones(root: Path, monkeypatch) -> None:
-    fill(root, {"requirements.txt": "windows ; sys_platform == 'win32'"})
+def test_an_environment_outside_a_project_with_a_list_gives_only_versions(root: Path, monkeypatch) -> None:
+    fill(root, {"requirements.txt": "leaf>=2"})
     venv.create(root / ".venv", symlinks=True)
     fill(root / SITE, {"leaf-1.0.dist-info/METADATA": "", "windows-1.0.dist-info/METADATA": ""})
     found = environment()
-    assert (pins(found), found.packages, found.listed_in) == (
-        ["leaf==1.0", "windows==1.0"],
-        1,
-        "requirements.txt and .venv",
-    )
+    assert (pins(found), found.listed_in) == (["leaf==1.0", "windows==1.0"], "requirements.txt and .venv")
     monkeypatch.setenv("VIRTUAL_ENV", str((root / ".venv").rename(root.parent / "for-everything")))
-    assert pins(environment()) == ["windows==1.0"]
+    assert pins(environment()) == ["leaf==1.0"]
+    assert "not windows, which the project does not list" in notes()[0]
+    fill(root, {"requirements.txt": "-e git+https://example.invalid/leaf#egg=leaf"})
+    assert pins(environment()) == ["leaf==1.0", "windows==1.0"]
+
+
+def test_a_project_that_setup_py_has_installed_is_recognised(root: Path) -> None:
+    fill(root, {"setup.py": "", "src/own_code.egg-info/PKG-INFO": "", ".venv/pyvenv.cfg": "version = 3.11.1"})
+    fill(root / SITE, {"own_code-1.0-py3.11.egg": ""})
+    assert list(find_environment(find_project(str(root), ()), "", ()).directories) == [root]
 
 
 def test_a_variable_that_the_task_has_needs_no_note(root: Path, index: Index, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -405,4 +419,18 @@ def test_packages_in_the_table_of_another_tool_are_named(root: Path, table: str)
 def test_a_pinned_hash_is_only_for_its_version(root: Path) -> None:
     pinned = f"--hash=sha256:{'0' * 64}"
     fill(root, {"requirements.txt": f"leaf==1 ; os_name == 'nt' {pinned}\nleaf==2.0 ; os_name != 'nt'"})
-    assert [line.endswith(pinned) for line in package_list(environment())] == [True, False]
+    assert [line.endswith(pinned) for line in package_list(environment())] == [False]
+
+
+@needs_root
+def test_an_environment_that_another_user_has_put_into_the_project_is_refused(root: Path) -> None:
+    fill(root, {"requirements.txt": "leaf", "venv/pyvenv.cfg": "version = 3.11.2"})
+    os.chown(root / "venv", 65534, 65534)
+    with pytest.raises(InvalidRequest, match="venv belongs to another user"):
+        environment()
+
+
+def test_the_remains_of_an_older_version_do_not_count(root: Path) -> None:
+    fill(root, {".venv/pyvenv.cfg": "version = 3.11.2", f"{SITE}/leaf-1.0.dist-info/METADATA": ""})
+    (root / SITE / "leaf-2.0.dist-info").mkdir()
+    assert pins(environment()) == ["leaf==1.0"]

@@ -25,6 +25,7 @@ TABLE = {
     "Replicated": "S", "HandOver": "S",
     "Register": "W", "Inventory": "W", "Started": "W", "Finished": "W", "Offering": "W", "Usage": "W",
     "Registered": "S", "Run": "S", "Cancel": "S", "Recall": "S", "Preempt": "S", "Signal": "S", "Enter": "S",
+    "DownloadAhead": "S",
     "Acknowledged": "S",
 }  # fmt: skip
 ROLES: tuple[tuple[msg.Role, ...], ...] = (("scheduler",), ("worker",), ("scheduler", "worker"))

@@ -25,7 +25,6 @@ FILES = {
     "memory.events": "low 0\noom 0\noom_kill 0\n",
     "memory.max": "",
     "memory.oom.group": "",
-    "memory.peak": "123456789\n",
     "memory.swap.max": "",
     "pids.max": "",
 }

@@ -63,7 +63,7 @@ async def test_a_task_has_only_the_rights_of_its_user(stage: Stage) -> None:
     assert (int(uid), int(gid), {int(it) for it in groups.split()} - {who.gid}) == (
         who.uid, who.gid, {*who.groups} - {who.gid},
     )  # fmt: skip
-    assert (umask, core, score, names) == ("0022", "0", "500", f"{who.home} {who.name}")
+    assert (umask, core, score, names) == ("0022", "0", "1000", f"{who.home} {who.name}")
     assert rest[-4:] == ["0", "1", "2", "3"], "3 is what ls reads"
     facts = {name: int(value, 16) for name, value in (line.split(":\t") for line in rest[:-4])}
     assert (facts["SigBlk"], facts["SigIgn"] & ~LIBC_SIGNALS) == (0, 0)

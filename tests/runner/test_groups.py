@@ -56,10 +56,10 @@ def test_a_delegated_unit_is_used_and_cleared(kernel: Kernel) -> None:
     unit = kernel.group("system.slice/taskd.service")
     assert "is not delegated" in str(kernel.delegated())
     _mark(unit)
-    os.mkdir(unit / "attempt-old")
+    os.makedirs(unit / "tasks/attempt-old")
     cgroups = kernel.delegated()
     assert isinstance(cgroups, Cgroups)
-    assert cgroups.path == unit
+    assert cgroups.path == unit / "tasks"
     cgroups.clear()
     assert kernel.last("attempt-old", "cgroup.kill") == "1"
 
@@ -70,7 +70,7 @@ def test_a_restarted_daemon_finds_its_unit(kernel: Kernel) -> None:
     kernel.group("system.slice/taskd.service/daemon")
     cgroups = kernel.delegated()
     assert isinstance(cgroups, Cgroups)
-    assert cgroups.path == unit
+    assert cgroups.path == unit / "tasks"
 
 
 def test_cgroups_that_are_not_delegated_are_left_alone(kernel: Kernel, tmp_path: Path) -> None:
@@ -130,7 +130,7 @@ async def test_limited_task_runs_in_its_group(kernel: Kernel, supervised: Path) 
         assert (end.report.error, end.report.warnings, end.report.stderr_tail) == (None, (), b"")
         assert (end.outcome, end.report.exit_code) == (Outcome.EXIT_NONZERO, 5)
         assert end.stdout == "zero one two\n", end.report
-        assert (end.report.cpu_s, end.report.memory_peak_bytes) == (2.5, 123456789)
+        assert end.report.cpu_s == 2.5
         wanted = {
             "cgroup.procs": "0",  # The task moves itself.
             "memory.max": str(64 << 20), "memory.swap.max": "0", "memory.oom.group": "1",

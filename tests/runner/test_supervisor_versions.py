@@ -20,7 +20,7 @@ from tests.support.stage import Stage, until
 
 # What a supervisor needs to start a process. After a change of these types, raise PROTOCOL, and write both here.
 STARTING = msg.Configure | msg.StartProcess, msg.CommandLine, msg.ReadRequest
-STARTING_CHECKSUM = {11: 115898323}
+STARTING_CHECKSUM = {13: 908247143}
 
 # The messages about tasks that are running, with their fields in order. Only add names at the ends.
 FIELDS = {
@@ -32,7 +32,7 @@ FIELDS = {
     msg.Forget: "names",
     msg.Welcome: "version pid user no_groups_because held killed submitters protocol",
     msg.HeldProcess: "name note started_s",
-    msg.ProcessBegan: "name started_s progress",
+    msg.ProcessBegan: "name started_s progress copies memory_bytes",
     msg.ProcessEnded: "name outcome started_s ended_s report",
     msg.News: "began ended",
 }

@@ -156,7 +156,14 @@ def test_a_task_runs_as_an_unprivileged_user(machine: Machine) -> None:
 
 def test_only_members_of_the_group_may_use_the_service(machine: Machine) -> None:
     assert machine.run("runuser -u anna -- taskd run -- echo hello") == "hello"
-    assert "group taskd" in machine.fails("runuser -u bert -- taskd run -- echo hello")
+    assert "sudo gpasswd -a bert taskd" in machine.fails("runuser -u bert -- taskd run -- echo hello")
+
+
+@pytest.mark.parametrize("lines", [3, 30_000], ids=["read by the scheduler", "read by the worker"])
+def test_the_sandbox_lets_both_daemons_read_curves(machine: Machine, lines: int) -> None:
+    machine.run(f"runuser -u anna -- taskd run -- seq -f loss=%g {lines} >/dev/null")
+    program = 'import taskd; print(taskd.Client().find("last").curves()[0].curves["loss"].count)'
+    assert machine.run(f"runuser -u anna -- env PYTHONPATH=/mnt/python python3 -c '{program}'") == str(lines)
 
 
 def test_tasks_of_one_user_cannot_reach_those_of_another(machine: Machine) -> None:
@@ -435,7 +442,7 @@ def test_an_installation_takes_the_home_from_a_user_of_the_pool_that_has_a_proce
 
 def test_the_command_for_installing_finds_all_done(machine: Machine) -> None:
     said = machine.run("taskd service install --role worker --now --verbose").splitlines()
-    assert sum("the system's package has it" in line for line in said) == 8
+    assert sum("the system's package has it" in line for line in said) == 9
     assert not any(line.startswith(("write", "replace")) for line in said)
 
 

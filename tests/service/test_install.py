@@ -67,6 +67,7 @@ def test_a_dry_run_says_every_step_and_does_none(image: Path) -> None:
         "write    /etc/systemd/system/taskd.slice",
         "write    /etc/systemd/system/taskd@.service",
         "write    /etc/systemd/system/taskd@worker.service.d/10-worker.conf",
+        "write    /etc/systemd/system/taskd_daemons.slice",
         "write    /etc/taskd/taskd.toml",
         f"run      systemd-sysusers --root={image} taskd.conf",
         f"run      systemd-tmpfiles --root={image} --create taskd.conf",
@@ -205,7 +206,7 @@ def test_files_of_the_system_package_are_not_written_again(image: Path) -> None:
         path.write_text(file.text)
     said = taskd("install", "--role", "scheduler", "--root", str(image), "--program", "/usr/bin/taskd", "--verbose")
     assert not (image / "etc/systemd/system/taskd@.service").exists()
-    assert sum("the system's package has it" in line for line in said) == 8
+    assert sum("the system's package has it" in line for line in said) == 9
 
 
 def test_a_program_without_its_path_is_a_wrong_call(image: Path) -> None:

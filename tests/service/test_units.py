@@ -39,7 +39,7 @@ def ran(*command: str) -> subprocess.CompletedProcess[str]:
 
 @needs_systemd
 def test_systemd_knows_every_directive(units: Path) -> None:
-    names = [*EXPOSURE_MAX, "taskd-tasks.socket", "taskd.slice"]
+    names = [*EXPOSURE_MAX, "taskd-tasks.socket", "taskd.slice", "taskd_daemons.slice"]
     done = ran("systemd-analyze", "verify", "--man=no", *(str(units / name) for name in names))
     ours = [line for line in done.stdout.splitlines() if "taskd" in line]
     assert ours == []

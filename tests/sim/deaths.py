@@ -10,6 +10,7 @@ from functools import partial
 
 from taskd.core.settings import SchedulerSettings
 from taskd.protocol import messages as msg
+from tests.sim.deliveries import submit_conversions
 from tests.sim.host import DEATH
 from tests.sim.run import Result, Unplayable, play_out
 from tests.sim.script import cut, lead_and_follow, mend, new_tasks, until, wait
@@ -31,7 +32,7 @@ _SCHEDULERS = (
     msg.Registered, msg.Run, msg.Acknowledged,
 )  # fmt: skip
 SENT: dict[int, tuple[type[msg.Message], ...]] = {
-    FIRST: (*_SCHEDULERS, msg.Claim, msg.Recall, msg.Cancel, msg.Preempt, msg.Signal, msg.Enter),
+    FIRST: (*_SCHEDULERS, msg.Claim, msg.Recall, msg.Cancel, msg.Preempt, msg.Signal, msg.Enter, msg.DownloadAhead),
     SECOND: (*_SCHEDULERS, msg.Denied, msg.HandOver, msg.Wanted),
     DRAINED: (msg.Leading, msg.Register, msg.Inventory, msg.Started, msg.Finished),
     STOPPED: (msg.Offering,),
@@ -56,6 +57,8 @@ def _play(world: World, node_id: int, side: str, kind: type[msg.Message]) -> Non
     stopped.start()
     until(world, lambda: drained.leader == stopped.leader == FIRST, "the workers follow")
     next(host for host in world.hosts if host.node_id == node_id).dies_at(side, kind)
+    if kind is msg.DownloadAhead:
+        submit_conversions(world, [Plan((WORK_S,), delivery_s=WORK_S)] * 4)
     for number in range(SUBMISSIONS):
         world.engine.after(number * SUBMIT_EVERY_S, _submit, world)
     wait(world, 1.0)

@@ -109,6 +109,7 @@ class Host:
             fx.WriteJournal: self._journal,
             fx.StartRun: lambda effect: world.schedules.start_run(self, effect.run),
             fx.SendSignal: self._ignore, fx.ConnectStream: self._ignore,
+            fx.CacheArchives: lambda effect: world.count_fault("download_ahead"),
             fx.Log: self._log, fx.Follow: self._follow, fx.Exit: self._exit,
         }  # fmt: skip
 

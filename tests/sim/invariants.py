@@ -312,6 +312,8 @@ class InvariantChecker:
         old = host.database.rows.get(row.id)
         record = record_of(row.record)
         self.world.contents.check_row(host, row)
+        self.world.copies.judge(host, row, commit_id)
+        self.world.shortages.on_row(row)
         for attempt in record.attempts:
             if attempt.report:
                 self.world.contents.check_report(host, attempt.report)
@@ -752,7 +754,7 @@ class InvariantChecker:
         if ended.outcome == Outcome.LOST and key not in self.crashed and (process or key in self.ended):
             raise Violation("17", f"{host.name} calls {key} lost, and its supervisor has kept it")
         is_wanted = host.is_to_end_tasks or host.is_to_move_tasks or key in self.world.clients.requeued
-        is_wanted = is_wanted or key in supervisor.started_late
+        is_wanted = is_wanted or key in supervisor.started_late or key in self.world.shortages.stopped
         if process is not None and process.survives and ended.outcome == Outcome.PREEMPTED and not is_wanted:
             raise Violation("17", f"{host.name} ends {key}, and nobody has stopped it")
 
@@ -760,7 +762,11 @@ class InvariantChecker:
         """A worker starts a process beside others."""
         assert host.node.worker is not None
         offer = host.node.worker.offer
-        specs = [spec, *(process.begin.spec for process in host.processes.running.values())]
+        processes = host.processes.running.values()
+        deliveries = sum(it.is_delivering and it.begin.spec.owner == spec.owner for it in processes)
+        if spec.returns_files and deliveries > 2 * offer.slots:
+            raise Violation("42", f"{host.name} starts a task whose owner has {deliveries} deliveries there")
+        specs = [spec, *(process.begin.spec for process in processes if not process.is_delivering)]
         if sum(it.type == NOTIFY for it in specs) > NOTIFYING_MAX:
             raise Violation("27", f"{host.name} runs more than {NOTIFYING_MAX} notify tasks")
         if spec.type == NOTIFY:

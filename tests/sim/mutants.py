@@ -45,13 +45,16 @@ from taskd.core.leader.exclusion import Exclusions
 from taskd.core.leader.late_results import LateResults
 from taskd.core.leader.leader import Leader
 from taskd.core.leader.lifecycle import TaskLifecycle
+from taskd.core.leader.memory_needs import MemoryNeeds
 from taskd.core.leader.placement_rules import PlacementRules
 from taskd.core.leader.policy import SchedulingPolicy
+from taskd.core.leader.preemption import Preemption
 from taskd.core.leader.queue_rates import RateLimits
 from taskd.core.leader.reconcile import Reconciler
 from taskd.core.leader.reservation import Reservations
 from taskd.core.leader.retention import Retention
 from taskd.core.leader.schedules import Schedules
+from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.replication import merge_rules as join_module
 from taskd.core.replication import merger as merger_module
 from taskd.core.replication import standby_tracker as standbys_module
@@ -1575,3 +1578,80 @@ def leads_beside_a_newer_version(patch: Patch) -> None:
 def leads_no_workers_for_ever(patch: Patch) -> None:
     """All workers are upgraded, and a leader of the old version still keeps the upgraded scheduler waiting."""
     patch.set(other_versions_module, "WITHOUT_WORKERS_S", 3600.0)
+
+
+@mutant
+def joins_copies_by_the_outcome(patch: Patch) -> None:
+    """One leader has given an attempt up, and its old copy wins over the newer ones that another leader has."""
+    join = join_module._join_attempt
+
+    def by_outcome(one: Attempt, other: Attempt) -> Attempt:
+        return replace(join(one, other), copies=max(one, other, key=join_module._progress).copies)
+
+    patch.set(join_module, "_join_attempt", by_outcome)
+
+
+@mutant
+def takes_the_copy_of_a_cut_off_attempt(patch: Patch) -> None:
+    """An attempt that was given up reports a copy, and the leader takes it for one of the open attempt."""
+    started = TaskLifecycle.started
+
+    def for_any_attempt(lifecycle: TaskLifecycle, report: msg.AttemptStarted, now_s: float) -> None:
+        task = lifecycle.tasks.get(report.key.task_id)
+        if task is not None and task.key is not None and report.copies is not None:
+            report = replace(report, key=task.key)
+        started(lifecycle, report, now_s)
+
+    patch.set(TaskLifecycle, "started", for_any_attempt)
+
+
+@mutant
+def gives_way_to_whoever_has_less(patch: Patch) -> None:
+    """The shares are compared before the change, and not after it."""
+
+    def is_fair(preemption: Preemption, task: Task, victims: list[Task]) -> bool:
+        return preemption._share(victims[-1].spec.owner) > preemption._share(task.spec.owner)
+
+    patch.set(Preemption, "_is_fair", is_fair)
+
+
+@mutant
+def counts_on_tasks_that_cannot_give_way(patch: Patch) -> None:
+    """Tasks are stopped for one that does not fit beside those that stay."""
+    lack = Preemption._lack
+    patch.set(
+        Preemption,
+        "_lack",
+        lambda it, task, worker, others: lack(it, task, worker, [other for other in others if other.spec.resumes]),
+    )
+
+
+@mutant
+def gives_killed_tasks_back_for_ever(patch: Patch) -> None:
+    """A task that has filled the largest machine alone starts again."""
+    patch.set(MemoryNeeds, "_why_it_fails", lambda *_, was_alone: "")
+
+
+@mutant
+def frees_the_slot_at_the_start(patch: Patch) -> None:
+    """The start of a command is taken for the start of its delivery."""
+    on_progressed = Worker.on_progressed
+    delivery = msg.AttemptProgress(None, "sends", "sending_results")
+
+    def too_early(worker: Worker, event: ev.Progressed, now: float) -> None:
+        on_progressed(worker, replace(event, started=[replace(it, progress=delivery) for it in event.started]), now)
+
+    patch.set(Worker, "on_progressed", too_early)
+
+
+@mutant
+def has_no_bound_on_deliveries(patch: Patch) -> None:
+    """Tasks start however many results wait on their worker."""
+    patch.set(KnownWorker, "is_at_delivery_bound", lambda *_: False)
+    patch.set(Worker, "_give_back_beyond_bound", lambda *_: None)
+
+
+@mutant
+def keeps_the_slot_of_a_delivery(patch: Patch) -> None:
+    """The leader counts a slot as taken until the files are stored."""
+    patch.set(KnownWorker, "begin_delivery", lambda *_: None)

@@ -21,13 +21,13 @@ from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, ArraySpec, Backoff, Tas
 from tests.sim.sweeps import new_array
 from tests.sim.trace_format import short
 from tests.sim.violation import Violation
-from tests.sim.work import Plan
+from tests.sim.work import MEMORY_BYTES, Plan
 
 if TYPE_CHECKING:
     from tests.sim.host import Host
     from tests.sim.world import World
 
-MEMORY = 1200  # Of each worker.
+MEMORY = units(MEMORY_BYTES)  # Of each worker.
 SMALL_TASK_S = 1.5  # At most.
 START_S = 20.0  # For a task behind the stream: some small tasks, and a task that is sent in advance and taken back.
 SWEEP_S = 50.0  # Less than the time until a trial entry.
@@ -59,7 +59,7 @@ class Placement:
             self.world.engine.at(times.uniform(0.0, length_s), self._notify, times.choice((1, 7)))
 
     def _notify(self, count: int) -> list[bytes]:
-        return self._submit(TaskSpec(NOTIFY, owner="ann", queue=NOTIFY), [Plan((SMALL_TASK_S,))] * count)
+        return self.submit(TaskSpec(NOTIFY, owner="ann", queue=NOTIFY), [Plan((SMALL_TASK_S,))] * count)
 
     def _break_one(self) -> None:
         node_id = self.random.choice(self._workers).node_id
@@ -131,23 +131,23 @@ class Placement:
         def keep_full() -> None:
             waiting[:] = [task_id for task_id in waiting if not world.checker.begun_count(task_id)]
             plans = [Plan((random.uniform(0.3, SMALL_TASK_S),)) for _ in range(2 * slots - len(waiting))]
-            waiting.extend(self._submit(small, plans))
+            waiting.extend(self.submit(small, plans))
 
         warm_at = world.engine.now + SMALL_TASK_S
-        self._run_until(lambda: world.engine.now > warm_at, START_S, keep_full)
+        self.run_until(lambda: world.engine.now > warm_at, START_S, keep_full)
         for _ in range(2):
-            (task_id,) = self._submit(large, [Plan((0.01 if is_short else 1.2,))])
-            if not self._run_until(lambda id=task_id: id in world.checker.told, START_S, keep_full):  # type: ignore[misc]
+            (task_id,) = self.submit(large, [Plan((0.01 if is_short else 1.2,))])
+            if not self.run_until(lambda id=task_id: id in world.checker.told, START_S, keep_full):  # type: ignore[misc]
                 raise Violation("24", f"{short(task_id)} fits a worker, and small tasks pass it for {START_S:.0f} s")
 
     def messages(self) -> None:
         """More `notify` tasks come than all workers may run, while long tasks fill all slots."""
         world = self.world
         slots = sum(host.offer.slots for host in self._workers)
-        long = self._submit(TaskSpec("command", owner="bob"), [Plan((2 * START_S,))] * slots)
-        self._run_until(lambda: all(map(world.checker.begun_count, long)), START_S)
+        long = self.submit(TaskSpec("command", owner="bob"), [Plan((2 * START_S,))] * slots)
+        self.run_until(lambda: all(map(world.checker.begun_count, long)), START_S)
         ids = self._notify(2 * NOTIFYING_MAX * len(self._workers) + 1)
-        if not self._run_until(lambda: all(task_id in world.checker.told for task_id in ids), START_S):
+        if not self.run_until(lambda: all(task_id in world.checker.told for task_id in ids), START_S):
             raise Violation("27", "a notify task waits because all slots are busy")
 
     def sweep(self, retries: int) -> None:
@@ -161,7 +161,7 @@ class Placement:
         entries = [entry_id(array.id, number) for number in range(1, ENTRIES + 1)]
         world.plans.update(dict.fromkeys(entries, Plan((self.random.choice((0.005, 0.5)),))))
         world.clients.submit_as([array])
-        if not self._run_until(lambda: array.id in world.checker.told, SWEEP_S):
+        if not self.run_until(lambda: array.id in world.checker.told, SWEEP_S):
             raise Violation("24", f"{short(array.id)} does not end while {broken.name} is broken")
         self.broken.clear()
         failed = sum(world.checker.told[entry][0] != TaskState.SUCCEEDED for entry in entries)
@@ -169,7 +169,7 @@ class Placement:
         if len(self._workers) > 1 and failed > allowed:
             raise Violation("25", f"{failed} entries with {retries} retries fail because {broken.name} is broken")
 
-    def _submit(self, spec: TaskSpec, plans: list[Plan]) -> list[bytes]:
+    def submit(self, spec: TaskSpec, plans: list[Plan]) -> list[bytes]:
         spec = replace(spec, submitted_s=self.world.utc_s)
         tasks = [ev.NewTask(self.world.new_id(), spec, encode(spec)) for _ in plans]
         ids = [task.id for task in tasks]
@@ -178,7 +178,7 @@ class Placement:
             self.world.clients.submit_as(tasks)
         return ids
 
-    def _run_until(self, is_done: Callable[[], bool], most_s: float, step: Callable[[], None] | None = None) -> bool:
+    def run_until(self, is_done: Callable[[], bool], most_s: float, step: Callable[[], None] | None = None) -> bool:
         engine = self.world.engine
         end = engine.now + most_s
         while not is_done() and engine.now < end:

@@ -71,6 +71,8 @@ def missing_in(newer: TaskRow, older: TaskRow) -> str:
         return "the wish to cancel"
     if old.runs_alone and not new.runs_alone:
         return "that it runs alone"
+    if old.memory_bytes > new.memory_bytes:
+        return "the room that it needs"
     if old.cancelled_by > new.cancelled_by:
         return f"that {old.cancelled_by} has cancelled it"
     if rank(older.state) > rank(newer.state):

@@ -21,6 +21,7 @@ from tests.sim.host import LOOKED_AT_TWICE
 from tests.sim.invariants import HARMLESS
 from tests.sim.rows import record_of, spec_of
 from tests.sim.schedules import EVERY
+from tests.sim.shortages import with_quick_preemption
 from tests.sim.sweeps import submit_linked
 from tests.sim.violation import Violation
 from tests.sim.world import World
@@ -93,9 +94,10 @@ def play_out(world: World, misfortune: Callable[[], None]) -> Result:
 def _heal_and_judge(world: World) -> None:
     world.heal()
     _finish_all(world, RESUMED_S)
-    if world.placement.is_connected:
-        world.placement.judge()
-        _finish_all(world, 0.0)
+    for scenes in (world.placement, world.shortages):
+        if scenes.is_connected:
+            scenes.judge()
+            _finish_all(world, 0.0)
     check_end(world)
     _check_idle(world)
     world.clocks.wait_for_deletions()
@@ -171,7 +173,7 @@ def draw_world(seed: int, *, is_traced: bool = False) -> World:
         finished_age_max_s=kept_s,
         is_shared=world.shared is not None,
     )
-    _draw_hosts(world, settings)
+    _draw_hosts(world, with_quick_preemption(settings) if seed % 7 == 3 else settings)
     length_s = random.uniform(12.0, 35.0)
     world.calm_from_s = length_s
     # Who asks again after that has its tasks run anew.
@@ -190,6 +192,8 @@ def draw_world(seed: int, *, is_traced: bool = False) -> World:
         world.tenants.draw(length_s)
     if seed % 7 == 5:
         world.placement.draw(length_s)
+    if seed % 7 == 3:
+        world.shortages.draw(length_s)
     if seed % 6 == 4:  # Databases are far away.
         world.recent_max = random.choice((1, 5, 50))
         for host in world.schedulers:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.leader.returns import PAUSE_S_MAX
+from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.spec import RETURNS_KEPT, ArraySpec, Condition, Outcome, TaskSpec, TaskState, encode
@@ -22,6 +23,7 @@ from taskd.core.worker.idle_time import IDLE_CHECK_S, IDLE_S_MAX
 from taskd.protocol import messages as msg
 from taskd.protocol.session import Standing
 from tests.sim.clocks import YEAR_S
+from tests.sim.deliveries import fill_the_store, submit_conversions
 from tests.sim.disk import covers
 from tests.sim.host import Host
 from tests.sim.run import Result, play_out
@@ -43,6 +45,7 @@ from tests.sim.script import (
     wait_for_lead,
     wait_for_state,
 )
+from tests.sim.shortages import with_quick_preemption
 from tests.sim.sweeps import new_array
 from tests.sim.violation import Violation
 from tests.sim.work import Plan, Supervisor
@@ -1050,7 +1053,7 @@ def makes_ids_from_the_time_alone(world: World) -> None:
 
 
 def _lab(world: World, workers: int) -> None:
-    leader = world.add(1, "scheduler")
+    leader = world.add(1, "scheduler", settings=with_quick_preemption(SchedulerSettings()))
     hosts = [world.add(11 + number, "worker", slots=3) for number in range(workers)]
     for host in (leader, *hosts):
         host.start()
@@ -1391,3 +1394,86 @@ def replicates_by_count(world: World) -> None:
     lead_and_follow(world, s1, s2)
     world.add(11, "worker").start()
     world.contents.submit_together()
+
+
+# -- Copies of checkpoints ---------------------------------------------------------------------------------------------
+
+
+@scripted_case("37")
+def joins_copies_by_the_outcome(world: World) -> None:
+    """The leader is cut off and gives a training up, while the standby leads and records further copies."""
+    s1, s2 = (world.add(node_id, "scheduler", settings=settings(worker_grace_s=1.0)) for node_id in (1, 2))
+    lead_and_follow(world, s1, s2)
+    worker = world.add(11, "worker")
+    worker.start()
+    ids = submit(world, [s1, s2], [Plan((LONG_S, 1.0))], resumes=True)
+    wait(world, 2.0)
+    cut(world, s1, s2, worker)
+    wait_for_lead(world, s2)
+    wait_for_state(world, s1, ids, TaskState.QUEUED)
+    wait(world, 5.0)
+    worker.lose_power()
+    mend(world, s1, s2, worker)
+    wait_for_copies(world, s1, s2)
+
+
+@scripted_case("38")
+def takes_the_copy_of_a_cut_off_attempt(world: World) -> None:
+    """A worker is cut off, and comes back with many copies when the next attempt has taken a few."""
+    s1 = world.add(1, "scheduler", settings=settings(worker_grace_s=1.0))
+    first, second = (world.add(node_id, "worker") for node_id in (11, 12))
+    s1.start()
+    first.start()
+    wait_for_lead(world, s1)
+    ids = submit(world, [s1], [Plan((LONG_S, 20.0))], resumes=True)
+    wait(world, 10.0)
+    cut(world, first, s1)
+    second.start()
+    wait_for_attempts(world, s1, ids[0], 2)
+    wait(world, 1.0)
+    mend(world, first, s1)
+    wait_for_state(world, s1, ids, TaskState.SUCCEEDED)
+
+
+@scripted_case("39")
+def gives_way_to_whoever_has_less(world: World) -> None:
+    """Two users want all of three slots."""
+    _lab(world, 1)
+    world.shortages.quarrel(fixed=0, cpus=1)
+
+
+@scripted_case("40")
+def counts_on_tasks_that_cannot_give_way(world: World) -> None:
+    """A task needs a whole worker, and each worker has a task that cannot resume."""
+    _lab(world, 3)
+    world.shortages.quarrel(fixed=3, cpus=3)
+
+
+@scripted_case("41")
+def gives_killed_tasks_back_for_ever(world: World) -> None:
+    """One entry of a sweep needs more memory than any worker has."""
+    _lab(world, 2)
+    world.shortages.sweep([0.6, 0.6, 0.6, 1.2])
+
+
+@scripted_case("18")
+def frees_the_slot_at_the_start(world: World) -> None:
+    """More tasks with results than slots."""
+    _lab(world, 1)
+    submit_conversions(world, [Plan((2.0,), delivery_s=1.0)] * 6)
+    world.placement.run_until(lambda: False, 10.0)
+
+
+@scripted_case("42")
+def has_no_bound_on_deliveries(world: World) -> None:
+    """Results leave much more slowly than they are made."""
+    _lab(world, 1)
+    submit_conversions(world, [Plan((0.2,), delivery_s=4.0)] * 12)
+    world.placement.run_until(lambda: False, 15.0)
+
+
+@scripted_case("43")
+def keeps_the_slot_of_a_delivery(world: World) -> None:
+    """One user's share of the store is full."""
+    _lab(world, 1)
+    fill_the_store(world)

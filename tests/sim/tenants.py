@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from taskd.core import effects as fx
 from taskd.core.leader.policy import NORMAL, QueueSettings
 from taskd.core.tasks.spec import NOTIFY, TaskSpec
-from taskd.protocol.messages import CommitId, TaskRow, Term
-from tests.sim.rows import record_of, spec_of, token_of
+from taskd.protocol.messages import AttemptKey, CommitId, TaskRow, Term
+from tests.sim.rows import key_of, record_of, spec_of, token_of
 from tests.sim.trace_format import short
 from tests.sim.violation import Violation
 
@@ -39,6 +39,7 @@ class Tenants:
         self.random = Random(world.seed ^ 0x0DDE2)
         self.is_connected = False
         # By term and queue: the earliest time at which its last task can have been handed out.
+        self.deliveries: set[AttemptKey] = set()  # all attempts whose delivery has ever begun
         self._handed_out_at: dict[tuple[Term, str], float] = {}
         self._committed_at: dict[Term, float] = {}
 
@@ -94,7 +95,8 @@ class Tenants:
             open_now = record_of(now.record).open_attempt
             if attempt is not None and open_now is not None and token_of(attempt) == token_of(open_now):
                 counts.update(_caps(row))
-                if row.type != NOTIFY:  # A notify task takes no slot.
+                is_delivery = key_of(row, attempt) in self.deliveries
+                if row.type != NOTIFY and not is_delivery:  # These take no slot.
                     waiting[attempt.worker] += 1
         for row in begun:
             spec = spec_of(row.spec)

@@ -15,7 +15,15 @@ from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.tasks.spec import PROGRAM_NOT_FOUND, SHARED_PROCESS_FAILED, ErrorInfo, Outcome, Report, encode
+from taskd.core.tasks.spec import (
+    MEMORY_FULL,
+    PROGRAM_NOT_FOUND,
+    SHARED_PROCESS_FAILED,
+    ErrorInfo,
+    Outcome,
+    Report,
+    encode,
+)
 from taskd.protocol import messages as msg
 
 if TYPE_CHECKING:
@@ -23,6 +31,9 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 SHORT_S = 0.02  # Runners do not tell of the beginning of what ends sooner.
+COPY_S = 0.2  # The time until the first copy. Later ones come ever more rarely.
+MEMORY_BYTES = 1200 << 20  # Of each worker.
+GROWTH_STEPS = 4  # An attempt reaches its need in so many steps.
 SHARED_LOSS = ErrorInfo(SHARED_PROCESS_FAILED, "its shared process died")
 
 # What keeps an attempt from starting. `starts_late` hangs too, but its code starts just when the worker gives it up.
@@ -39,15 +50,21 @@ class Plan(Struct):
     reports: tuple[bytes, ...] = (b"",)
     forged_report: bytes = b""  # what the worker sends instead, if an attempt has not succeeded
     obstacles: tuple[Obstacle, ...] = ()  # what its first attempts on each machine meet, before any of them begins
+    memory_bytes: int = 0
+    delivery_s: float = 0.0  # from the end of its processes until its files are stored
+    is_store_full: bool = False  # during that time
 
 
 class Process:
     """One attempt: of a worker, although another one may have the same supervisor by then."""
 
-    __slots__ = ("begin", "node_id", "outcome", "since", "started_s")
+    __slots__ = ("begin", "copy", "is_delivering", "memory_bytes", "node_id", "outcome", "since", "started_s")
 
     def __init__(self, begin: fx.Begin, node_id: int, outcome: Outcome, since: float, started_s: float) -> None:
         self.begin = begin
+        self.copy: msg.CheckpointCopy | None = None  # its newest
+        self.is_delivering = False
+        self.memory_bytes = 0
         self.node_id = node_id
         self.outcome = outcome
         self.since = since
@@ -153,6 +170,13 @@ class Supervisor:
             later(duration_s, self._take_down, key)
         if duration_s > SHORT_S and outcome is not Outcome.SPAWN_FAILED:
             later(SHORT_S / 2, self._tell_started, key)
+            if begin.spec.resumes:
+                later(COPY_S, self._take_copy, key)
+            for step in range(1, GROWTH_STEPS + 1) if plan.memory_bytes else ():
+                later(duration_s * step / (GROWTH_STEPS + 1), self._grow, key, plan.memory_bytes * step // GROWTH_STEPS)
+        if plan.delivery_s and outcome is Outcome.OK:
+            later(duration_s, self._deliver, key, 0)
+            duration_s += plan.delivery_s
         later(duration_s, self._end, key)
         if begin.spec.timeout_s and self.running[key].survives and outcome is not Outcome.SPAWN_FAILED:
             # Its shim keeps the time limit.
@@ -162,6 +186,15 @@ class Supervisor:
                 key,
                 Outcome.TIMEOUT,
             )
+
+    def _deliver(self, key: msg.AttemptKey, seconds: int) -> None:
+        if (process := self.running.get(key)) is not None:
+            process.is_delivering = True
+            self._world.tenants.deliveries.add(key)
+            is_full = self._world.plan_of(key.task_id).is_store_full
+            progress = msg.AttemptProgress(None, "sends", "sending_results", 0 if is_full else seconds, is_full)
+            self._progressed([msg.AttemptStarted(key, process.started_s, progress)], [])
+            self._world.engine.after(1.0, self._deliver, key, seconds + 1)
 
     def _take_down(self, key: msg.AttemptKey) -> None:
         if key in self.running and self._host.is_up:
@@ -173,18 +206,40 @@ class Supervisor:
         if process is not None:
             self._progressed([msg.AttemptStarted(key, process.started_s)], [])
 
+    def _grow(self, key: msg.AttemptKey, size_bytes: int) -> None:
+        """As the kernel does, kill the largest attempt when the memory is full."""
+        if (process := self.running.get(key)) is not None:
+            process.memory_bytes = size_bytes
+            self._progressed([msg.AttemptStarted(key, process.started_s, memory_bytes=size_bytes)], [])
+        while sum(it.memory_bytes for it in self.running.values()) > MEMORY_BYTES:
+            self._world.count_fault("full_memory")
+            self._end(max(self.running, key=lambda it: self.running[it].memory_bytes), Outcome.OOM)
+
+    def _take_copy(self, key: msg.AttemptKey) -> None:
+        if (process := self.running.get(key)) is not None:
+            process.copy = self._world.copies.take(key, process.copy, self._host.utc())
+            self._progressed([msg.AttemptStarted(key, process.started_s, copies=msg.CopyStatus(process.copy))], [])
+            self._world.engine.after(COPY_S * process.copy.number, self._take_copy, key)
+
     def _progressed(self, started: list[msg.AttemptStarted], ended: list[msg.AttemptEnded]) -> None:
         self._host.hear(self._host.tell, ev.Progressed(started, ended))
 
     def _end(self, key: msg.AttemptKey, outcome: Outcome | None = None) -> None:
-        process = self.running.pop(key, None)
-        if process is None:
+        process = self.running.get(key)
+        if process is None or (process.is_delivering and outcome is Outcome.SIGNAL):
             return
+        del self.running[key]
         outcome = process.outcome if outcome is None else outcome
         self._world.checker.on_process_ended(self._host, process, outcome)
         started_s = 0.0 if outcome is Outcome.SPAWN_FAILED else process.started_s
         reports = self._world.plan_of(key.task_id).reports
         ended = msg.AttemptEnded(key, outcome, started_s, self._host.utc(), reports[min(key.number, len(reports)) - 1])
+        if process.copy is not None and not ended.report:
+            last = self._world.copies.take(key, process.copy, self._host.utc())
+            ended = replace(ended, report=encode(Report(copy=last)))
+        if process.memory_bytes:
+            error = ErrorInfo(MEMORY_FULL) if outcome is Outcome.OOM else None
+            ended = replace(ended, report=encode(Report(error=error, memory_peak_bytes=process.memory_bytes)))
         if outcome is Outcome.SIGNAL and not (process.survives or process.begin.spec.runs_alone):
             ended = replace(ended, outcome=Outcome.LOST, report=encode(Report(error=SHARED_LOSS)))
         self.ended[key] = process, ended

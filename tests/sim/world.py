@@ -16,6 +16,7 @@ from tests.sim.absences import Absences
 from tests.sim.clients import Clients
 from tests.sim.clocks import Clocks
 from tests.sim.contents import Contents
+from tests.sim.copies import SimulatedCopies
 from tests.sim.disk import Database
 from tests.sim.engine import Engine
 from tests.sim.host import UTC_S, Host
@@ -25,6 +26,7 @@ from tests.sim.placement import MEMORY, Placement
 from tests.sim.results import Results
 from tests.sim.schedules import SimulatedSchedules
 from tests.sim.shared import SharedDatabase
+from tests.sim.shortages import Shortages
 from tests.sim.tenants import Tenants
 from tests.sim.trace_format import brief
 from tests.sim.work import Plan
@@ -50,6 +52,8 @@ class World:
         self.absences = Absences(self)
         self.results = Results(self)
         self.contents = Contents(self)
+        self.copies = SimulatedCopies(self)
+        self.shortages = Shortages(self)
         self.plans: dict[bytes, Plan] = {}
         self.faults: Counter[str] = Counter()
         self.is_calm = False  # no more faults

@@ -53,6 +53,6 @@ def test_a_job_may_run_longer_than_one_request_waits(daemon: FakeDaemon, monkeyp
 def test_sbatch_says_if_no_worker_can_write_into_this_directory(
     daemon: FakeDaemon, capsys: pytest.CaptureFixture[str], runs_as_owner: bool | None, lines: int
 ) -> None:
-    daemon.runs_as_owner = runs_as_owner
+    daemon.service.runs_as_owner = runs_as_owner
     assert sbatch.run(["--wrap=true"]) == 0
     assert ["files will not appear here" in line for line in capsys.readouterr().err.splitlines()] == [True] * lines

@@ -1,7 +1,7 @@
 """Daemons that are forked off a process which has imported taskd already: that saves most of what a start costs.
 
 The server is Python's own, of `multiprocessing`. It starts with the first daemon. The supervisor of a worker's tasks is
-forked off as well.
+forked off as well. ALTERED_COPY_S is the length of a minute for its copies of checkpoints.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ import msgspec
 
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor import main as supervisor
+from taskd.supervisor.shim import copier
 from taskd.system import failpoints
 
 # Among them is what taskd imports when it is needed.
@@ -87,6 +88,10 @@ def _run(arguments: list[str], env: dict[str, str], log: Path, directory: str, n
     os.environ.clear()
     os.environ.update(env)
     importlib.reload(failpoints)  # It reads the environment when it is imported.
+    if minute_s := float(env.get("ALTERED_COPY_S", 0)):
+        copier.COPY_S = copier.RETRY_S = minute_s
+        copier.OVERDUE_S *= minute_s / 60
+        copier.COPY_SHARE = 1.0  # On a busy machine one copy can take seconds, and the pause after it minutes.
     _fork_supervisor()
     sys.argv = ["taskd", *arguments]
     importlib.import_module("taskd.cli.main").main()

@@ -8,6 +8,7 @@ two hosts is cut by having the sender believe in a wrong hardware address.
 from __future__ import annotations
 
 import itertools
+import json
 import os
 import shutil
 import subprocess
@@ -47,7 +48,16 @@ def _ip(*arguments: str) -> None:
 
 
 def _limit(namespace: str, interface: str, bytes_per_s: int) -> None:
-    rule = ("root", "tbf", "rate", f"{bytes_per_s}bps", "burst", "32k", "latency", "100ms")
+    rule = (
+        "root",
+        "tbf",
+        "rate",
+        f"{bytes_per_s}bps",
+        "burst",
+        str(max(32 << 10, bytes_per_s // 100)),
+        "latency",
+        "100ms",
+    )
     subprocess.run(["tc", "-n", namespace, "qdisc", "add", "dev", interface, *rule], check=True)
 
 
@@ -100,6 +110,13 @@ class Lan:
     def limit_download(self, number: int, bytes_per_s: int) -> None:
         """Let a host receive no faster than this."""
         _limit(self._switch, f"p{number}", bytes_per_s)
+
+    def traffic(self) -> dict[int, tuple[int, int]]:
+        """The bytes that each host has sent and received."""
+        links = json.loads(
+            subprocess.check_output(["ip", "-n", self._switch, "-s", "-j", "link", "show", "type", "veth"])
+        )
+        return {int(it["ifname"][1:]): (it["stats64"]["rx"]["bytes"], it["stats64"]["tx"]["bytes"]) for it in links}
 
     def cut(self, number: int) -> None:
         """Pull a host's cable."""

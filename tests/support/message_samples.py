@@ -29,7 +29,12 @@ many_gpus = st.lists(gpus, max_size=3).map(tuple)
 assignments = st.builds(msg.Assignment, keys, bodies)
 moments = st.floats(0, 1e11)
 progress = st.builds(msg.AttemptProgress, st.none() | st.floats(0, 1), names)
-started = st.builds(msg.AttemptStarted, keys, moments, st.none() | progress)
+copies = st.builds(
+    msg.CheckpointCopy, st.just(1), st.just("0" * 64), st.just(9), st.just(1), st.none(), moments, moments
+)
+started = st.builds(
+    msg.AttemptStarted, keys, moments, st.none() | progress, st.none() | st.builds(msg.CopyStatus, copies, st.just(""))
+)
 ended = st.builds(msg.AttemptEnded, keys, st.integers(0, 255), moments, moments, bodies)
 
 commit_ids = st.builds(msg.CommitId, terms, unsigned)
@@ -103,6 +108,7 @@ BY_KIND: dict[type[msg.Message], st.SearchStrategy[msg.Message]] = {
     msg.Recall: st.builds(msg.Recall, terms, many_keys),
     msg.Preempt: st.builds(msg.Preempt, terms, keys),
     msg.Signal: st.builds(msg.Signal, terms, keys, st.integers(1, 64), st.sampled_from(["all", "script", "steps"])),
+    msg.DownloadAhead: st.builds(msg.DownloadAhead, terms, st.tuples(st.text("0123abc", max_size=64))),
     msg.Enter: st.builds(msg.Enter, terms, keys, st.binary(min_size=16, max_size=16).map(bytes.hex)),
     msg.Acknowledged: st.builds(msg.Acknowledged, terms, many_keys),
 }
@@ -149,6 +155,7 @@ ONE_OF_EACH: tuple[msg.Message, ...] = (
     msg.Recall(_TERM, _KEYS),
     msg.Preempt(_TERM, _KEYS[0]),
     msg.Signal(_TERM, _KEYS[0], 10, "steps"),
+    msg.DownloadAhead(_TERM, ("0" * 64,)),
     msg.Enter(_TERM, _KEYS[0], "0" * 32),
     msg.Acknowledged(_TERM, _KEYS),
 )

@@ -9,6 +9,7 @@ import re
 import subprocess
 import tarfile
 import threading
+import time
 import zipfile
 from base64 import urlsafe_b64encode
 from collections import Counter
@@ -17,6 +18,7 @@ from contextlib import contextmanager
 from hashlib import sha256
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from urllib.parse import unquote
 
 from packaging.requirements import Requirement
 
@@ -102,6 +104,7 @@ class Index(ThreadingHTTPServer):
         self.worker_url = f"http://127.0.0.1:{self.server_port}/worker"
         self.wheels: dict[str, bytes] = {}
         self.hidden_from_workers: set[str] = set()  # names of packages
+        self.held_wheels: set[str] = set()  # the names of the packages for whose files workers have to wait
         self.worker_requests = Counter[str]()  # by the name of the package
         self.worker_downloads = Counter[str]()  # by the name of the file
         self.is_open_to_workers = threading.Event()
@@ -118,13 +121,15 @@ class _IndexHandler(BaseHTTPRequestHandler):
     server: Index
 
     def do_GET(self) -> None:
-        who, name, *file = self.path.strip("/").split("/")
+        who, name, *file = unquote(self.path).strip("/").split("/")
         wheels = self.server.wheels
         if who == "worker":
             if not file:
                 self.server.worker_requests[name] += 1
             elif self.command == "GET" and not file[0].endswith(".metadata"):
                 self.server.worker_downloads[file[0]] += 1
+                while name in self.server.held_wheels:
+                    time.sleep(0.05)
             self.server.is_open_to_workers.wait()
             wheels = {} if name in self.server.hidden_from_workers else wheels
         own = [file for file in wheels if re.sub(r"[_.]", "-", file.partition("-")[0]).lower() == name]
@@ -167,6 +172,7 @@ def running_index() -> Iterator[Index]:
             yield index
         finally:
             index.is_open_to_workers.set()
+            index.held_wheels.clear()
             index.shutdown()
             thread.join()
 

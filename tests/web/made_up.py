@@ -84,7 +84,8 @@ class MadeUp:
         load = round(running / slots * (0.95, 0.4, 0.7)[number % 3], 2)
         gpu = {"model": "A100", "memory": 80 << 30, "memory_used": 31 << 30, "load": 0.6}
         gpus = [{**gpu, "name": str(index), "is_used_outside": (number, index) == (3, 0)} for index in range(4)]
-        gpus = gpus if number % 3 == 0 else []
+        owners = ([], ["ann"], ["ann"], ["bob"])
+        gpus = [{**gpu, "owners": owners[int(gpu["name"])]} for gpu in gpus] if number % 3 == 0 else []
         memory = {"memory": slots << 33, "memory_available": 3 * slots << 31}
         usage = {"cpus": slots * 2, "cpu_load": load, **memory, "disk_free": 412 << 30, "gpus": gpus}
         return {
@@ -280,6 +281,8 @@ class MadeUp:
             lines = [json.dumps({"stream": name, "attempt": 1, "data": b64encode(text.encode()).decode()}) + "\n"
                      for name, text in parts]  # fmt: skip
             return web.Response(text="".join(lines))
+        if what == "curves":
+            return web.Response()
         if what == "results":
             return await self._stream_results(request, self._sweep(task_id) or SWEEPS["300"])
         if what == "explain":

@@ -69,6 +69,20 @@ def start_work(lab: Cluster) -> tuple[str, str]:
     return ended, running
 
 
+@contextmanager
+def running_trainings(lab: Cluster) -> Iterator[str]:
+    """Yields the id of a sweep whose tasks have printed some dozens of epochs."""
+    shutil.copy(Path(__file__).with_name("small_training.py"), lab.directory / "train.py")
+    grid = ["--name", "spirals", "--each", "lr=0.2,0.03,0.005", "--each", "seed=1-2", "--send", "train.py"]
+    command = [sys.executable, "-m", "taskd", "submit", "--socket", str(lab.head.socket), *grid]
+    sweep = subprocess.check_output(
+        [*command, "--", "python3", "train.py", "{lr}", "{seed}"], cwd=lab.directory, text=True
+    ).strip()
+    eventually(lambda: lab.head.ok("GET", f"/v1/tasks/{sweep}.6")["metrics"].get("epoch", 0) > 50, 120)
+    yield sweep
+    lab.head.ok("POST", f"/v1/tasks/{sweep}/cancel")
+
+
 def take(visitor: Visitor, place: str, path: Path, width: int, height: int) -> None:
     visitor.page.set_viewport_size({"width": width, "height": height})
     visitor.go(place)
@@ -90,6 +104,8 @@ def take_all(visitor: Visitor, directory: Path, **places: str) -> None:
 
 
 def take_for_manual(lab: Cluster, visitor: Visitor) -> None:
+    with running_trainings(lab) as sweep:
+        take(visitor, f"/task/{sweep}?sort=val_loss", DOCS / "dashboard-curves.png", 1200, 745)
     ended, _ = start_work(lab)
     take(visitor, "/", DOCS / "dashboard-overview.png", 1200, 780)
     take(visitor, f"/task/{ended}?sort=loss", DOCS / "dashboard-sweep.png", 1200, 800)
@@ -98,6 +114,8 @@ def take_for_manual(lab: Cluster, visitor: Visitor) -> None:
 def take_each_state(lab: Cluster, visitor: Visitor, browser: Any, directory: Path) -> None:
     others = {name: f"/{name}" for name in ("queues", "schedules", "usage")}
     take_all(visitor, directory / "3-idle", **others)
+    with running_trainings(lab) as sweep:
+        take_all(visitor, directory / "3-training", sweep=f"/task/{sweep}", task=f"/task/{sweep}.3")
     ended, _ = start_work(lab)
     pages = {"sweep": f"/task/{ended}", "task": f"/task/{ended}.10", "details": f"/task/{ended}.10?tab=details"}
     take_all(visitor, directory / "3-busy", **pages, **others)

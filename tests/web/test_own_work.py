@@ -85,7 +85,7 @@ def test_left_files_are_listed_while_their_worker_has_them(visit: Visit, lab: Re
     visitor = visit(f"/task/{task}")
     left = visitor.page.get_by_role("region", name="Left on the worker")
     left.wait_for()
-    assert left.locator("li > :first-child").all_inner_texts() == ["model.pt", "<b>.log"]
+    assert set(left.locator("li > :first-child").all_inner_texts()) == {"model.pt", "<b>.log"}
     assert visitor.faults() == []
     lab.head.ok("POST", "/v1/tasks/clean", {"ids": [task]})
     visitor.page.reload()

@@ -201,7 +201,7 @@ def test_many_nodes_and_tasks_of_others_fit_on_the_pages(browser: Any, width: in
         page.get_by_text("new tasks are on one disk only").wait_for()
         page.wait_for_function("document.title.startsWith('⚠ degraded')")
         assert not visitor.faults()
-        for place, text in {"/tasks": "someone else's task", "/nodes": "200 machines"}.items():
+        for place, text in {"/tasks": "someone else's task", "/nodes": "ann has GPU 1, 2 · bob has GPU 3"}.items():
             visitor.go(place)
             page.get_by_text(text).first.wait_for()
             assert not visitor.faults()

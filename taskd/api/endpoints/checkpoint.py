@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
 from itertools import islice
 
 from taskd.api.bodies import answer
@@ -11,7 +12,7 @@ from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.sweeps import Sweeps
 from taskd.api.task_views import files_view
 from taskd.core.tasks.arrays import is_entry, number_of
-from taskd.core.tasks.checkpoints import newest_files
+from taskd.core.tasks.checkpoints import checkpoints
 from taskd.core.tasks.spec import ReturnedFiles, decode_record, decode_spec
 from taskd.errors import NotFound
 from taskd.protocol.messages import TaskRow
@@ -21,12 +22,22 @@ RETRIES_FOLLOWED_MAX = 1000
 
 
 async def checkpoint(request: ApiRequest, service: Service) -> ApiResponse:
-    """The newest files that an attempt of a task has returned, or else an attempt of the tasks that it retries."""
+    """The newest checkpoints of a task, or else of the tasks that it retries."""
     row = await find_own_row(request, service)
-    return answer(Checkpoint(files_view(await _newest_in_chain(row, service))))
+    found = map(files_view, await _newest_in_chain(row, service))
+    return answer(Checkpoint(next(found, None), next(found, None)))
 
 
-async def _newest_in_chain(row: TaskRow, service: Service) -> ReturnedFiles | None:
+async def _newest_in_chain(row: TaskRow, service: Service) -> list[ReturnedFiles]:
+    async with aclosing(retry_chain(row, service)) as chain:
+        async for run in chain:
+            if files := checkpoints(decode_record(run.record).attempts):
+                return files
+    return []
+
+
+async def retry_chain(row: TaskRow, service: Service) -> AsyncGenerator[TaskRow, None]:
+    """A task and the tasks of the same owner that it retries, newest first."""
     runs = [row.id]
     if is_entry(row.id):
         with suppress(NotFound):  # An entry can exist without its array.
@@ -35,8 +46,8 @@ async def _newest_in_chain(row: TaskRow, service: Service) -> ReturnedFiles | No
     for task_id in islice(runs, RETRIES_FOLLOWED_MAX):  # For a single task, the list grows.
         for run in await service.tasks.rows([task_id]):
             if run.owner != row.owner:
-                return None
-            if files := newest_files(decode_record(run.record).attempts):
-                return files
-            runs += filter(None, [decode_spec(run.spec).retry_of])
-    return None
+                return
+            yield run
+            retried = decode_spec(run.spec).retry_of
+            if retried and retried not in runs:
+                runs.append(retried)

@@ -15,6 +15,7 @@ from taskd.api.selection import ROWS_AT_ONCE, find_states, scan_pages, selected
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.sweeps import Sweeps
 from taskd.core.tasks.arrays import is_array
+from taskd.core.tasks.checkpoints import checkpoints
 from taskd.core.tasks.spec import FINAL, Outcome, TaskState, decode_report, decode_spec
 from taskd.errors import Conflict, Forbidden
 from taskd.files.directory_query import DirectoryId
@@ -40,8 +41,9 @@ async def clean(request: ApiRequest, service: Service) -> ApiResponse:
             is_own = place.directory.fence == place.attempt.key(row.id).fence
             if is_own and (report.left is not None or place.attempt.outcome is not Outcome.OK):
                 directories[place.directory] = place.attempt.worker
-            if report.files is not None and report.files.data is None:
-                archives[report.files.name] = max(row.finished_s, archives.get(report.files.name, 0.0))
+            returned = [report.files] if report.files is not None else []
+            for name in (files.name for files in returned + checkpoints([place.attempt]) if files.data is None):
+                archives[name] = max(row.finished_s, archives.get(name, 0.0))
                 is_array_needed = place.spec.entry is not None and place.spec.entry.array in needed
                 if row.id not in needed and not is_array_needed:
                     given_up.add(row.id)
@@ -95,7 +97,7 @@ async def _needs_of_unfinished(owner: str, service: Service) -> tuple[set[bytes]
             entered.add(spec.exec_of.fence)
         if spec.files is not None and spec.files.after_files:
             pending.update(condition.id for condition in spec.after)
-        if spec.files is not None and spec.files.resume:
+        if spec.resumes:
             pending.add(spec.retry_of)
     sources = {b""}
     while pending := pending - sources:
@@ -107,6 +109,6 @@ async def _needs_of_unfinished(owner: str, service: Service) -> tuple[set[bytes]
 
 
 async def _scan(query: Query, service: Service) -> AsyncIterator[TaskRow]:
-    async for rows in scan_pages(replace(query, limit=ROWS_AT_ONCE), service):
+    async for rows in scan_pages(replace(query, limit=ROWS_AT_ONCE), service.tasks):
         for row in rows:
             yield row

@@ -25,6 +25,7 @@ from taskd.schema.directories import (
     ListedFile,
     PackedFiles,
     PackRequest,
+    RecentFile,
 )
 
 _pack_request = msgspec.json.Decoder(PackRequest)
@@ -35,7 +36,9 @@ async def list_files(request: ApiRequest, service: Service) -> ApiResponse:
     """The files that a command has left so far."""
     worker, found = await _find_files(request, service)
     files = [ListedFile(name, size_bytes) for name, size_bytes in found.largest]
-    return answer(DirectoryListing(worker, found.count, found.size_bytes, files))
+    return answer(
+        DirectoryListing(worker, found.count, found.size_bytes, files, [RecentFile(*it) for it in found.newest])
+    )
 
 
 async def pack_files(request: ApiRequest, service: Service) -> ApiResponse:

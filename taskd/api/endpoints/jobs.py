@@ -57,7 +57,7 @@ async def _views(selection: JobSelection, views: JobViews, service: Service) -> 
             written: set[int] = set()
             # Of an open array, these entries are enough to find the numbers that have no row yet.
             states = find_states(["unfinished", "cancelled"], "") if selection.ended_within == 0 else ()
-            async for entries in scan_pages(Query(array=array.id, states=states, limit=ROWS_AT_ONCE), service):
+            async for entries in scan_pages(Query(array=array.id, states=states, limit=ROWS_AT_ONCE), service.tasks):
                 written.update(number_of(entry.id) for entry in entries)
                 wanted = [entry for entry in entries if _is_wanted(entry, ended_after_s)]
                 yield await service.time_slicer.each(views.of_job, wanted)
@@ -94,7 +94,7 @@ def _searched(selection: JobSelection, service: Service) -> AsyncIterator[list[T
         query = replace(query, states=find_states(["unfinished"], "ended_within"))
     elif selection.ended_within is not None:
         query = replace(query, ended_after_s=service.node.now_s() - selection.ended_within)
-    return scan_pages(query, service)
+    return scan_pages(query, service.tasks)
 
 
 # -- Running jobs ------------------------------------------------------------------------------------------------------

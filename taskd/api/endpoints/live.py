@@ -47,16 +47,22 @@ async def live(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def failures(request: ApiRequest, service: Service) -> ApiResponse:
-    """The newest failures that were not retried, by cause."""
-    key = ("failures", viewer(request.caller, service))
-    return await service.time_slicer.shared(key, SHARED_S, lambda: _failures(service))
+    """The newest failures that were not retried, by cause. Those of the caller come first."""
+    user = request.caller.user
+    shared = service.time_slicer.shared
+    found = await shared(("failures", viewer(request.caller, service)), SHARED_S, lambda: _failures(service, ()))
+    own = [failure for failure in found.failures if failure.owner == user]
+    others = [failure for failure in found.failures if failure.owner != user]
+    if found.more and others:  # A flood of other users' failures must not hide the caller's.
+        own = (await shared(("own failures", user), SHARED_S, lambda: _failures(service, (user,)))).failures
+    return answer(replace(found, failures=own + others))
 
 
-async def _failures(service: Service) -> ApiResponse:
+async def _failures(service: Service, owners: tuple[str, ...]) -> Failures:
     groups: dict[tuple[str, ...], list[TaskView]] = {}
     since_s = service.node.now_s() - FAILURES_AGE_S
     seen = 0
-    query = Query(states=FAILED_STATES, skips_retried=True, with_entries=True, limit=FAILURES_AT_ONCE)
+    query = Query(states=FAILED_STATES, owners=owners, skips_retried=True, with_entries=True, limit=FAILURES_AT_ONCE)
     sweeps = Sweeps(service)
     views: list[TaskView] = []
     entries: dict[str, tuple[str, dict[str, str]]] = {}  # the message and the values of each, by its id
@@ -79,7 +85,7 @@ async def _failures(service: Service) -> ApiResponse:
         groups.setdefault(_cause(shown), []).append(shown)
     found = [_failure(views) for views in groups.values()]
     found.sort(key=lambda failure: failure.newest, reverse=True)
-    return answer(Failures(found, before is not None))
+    return Failures(found, before is not None)
 
 
 def _cause(view: TaskView) -> tuple[str, ...]:

@@ -128,7 +128,7 @@ async def _rest(
     not an error if nothing is left of an attempt with an outcome in `may_lack`."""
     if attempt is None:
         return
-    tail, begins = _recorded(attempt, wanted.stream)
+    tail, begins = recorded_tail(attempt, wanted.stream)
     if tail is not None:
         offset = offset if offset >= 0 else max(0, begins + len(tail) + offset)
         if begins <= offset:
@@ -147,7 +147,7 @@ async def _rest(
         yield OutputPart(wanted.stream, rest, attempt.number, missing=max(0, begins - reader.offset))
 
 
-def _recorded(attempt: Attempt, stream: StreamName) -> tuple[bytes | None, int]:
+def recorded_tail(attempt: Attempt, stream: StreamName) -> tuple[bytes | None, int]:
     """The end of a stream in the report, and the offset where it starts. None if there is no readable report."""
     if attempt.outcome is None or not attempt.report:
         return None, 0

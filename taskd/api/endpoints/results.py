@@ -3,27 +3,38 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Collection, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
+from functools import partial
 from itertools import chain, islice, pairwise
+from typing import NamedTuple
 
 from taskd.api.bodies import LINES, encode_lines
 from taskd.api.parameters import Flag, Words
 from taskd.api.selection import ROWS_AT_ONCE, find_entries, find_row, find_states
-from taskd.api.service import ApiRequest, ApiResponse, Caller, Service
+from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.submit.arrays import read_range
 from taskd.api.sweeps import Sweeps, state_without_row
-from taskd.api.task_views import parameters_by_number, result_of_row
+from taskd.api.task_views import parameters_by_number, result_of_row, result_with_metrics
 from taskd.core.tasks.arrays import NUMBER_MAX, is_array, number_of
 from taskd.core.tasks.sweeps import Sweep
 from taskd.errors import InvalidRequest, NotFound
-from taskd.protocol.messages import id_text
+from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.tasks import TaskResult
 
 SELECTED_RANGES_MAX = 100
 
 NUMBERS = Words("numbers", f"Only these entries: up to {SELECTED_RANGES_MAX} numbers or ranges, such as 1-50,72")
 WITH_ARRAY = Flag("with_array", "Begin with a line for the array itself")
+WITHOUT_METRICS = Flag("without_metrics", "Leave out the numbers from the output, and where running tasks are")
 PREFER = Words("prefer", "Of the entries with one number, the newest in these states, such as `succeeded`, if any")
+
+
+class SelectedEntries(NamedTuple):
+    """The entries of a sweep that a request names."""
+
+    sweep: Sweep
+    numbers: Iterator[int]
+    array: TaskRow | None = None  # if the request names the whole sweep
 
 
 async def results(request: ApiRequest, service: Service) -> ApiResponse:
@@ -31,27 +42,34 @@ async def results(request: ApiRequest, service: Service) -> ApiResponse:
 
     For any other task, its result. This request does not wait: the state shows whether an entry has ended.
     """
-    ranges = _selected_ranges(request)
+    view = result_of_row if WITHOUT_METRICS.read(request.query) else result_with_metrics
+    result_of = partial(view, service=service, caller=request.caller)
+    selection = await find_selection(request, service)
+    if isinstance(selection, TaskRow):
+        return ApiResponse(content_type=LINES, body=encode_lines([result_of(selection)]))
     first = []
+    if selection.array is not None and WITH_ARRAY.read(request.query):
+        first = [result_of(await Sweeps(service).whole(selection.array))]
+    pages = entry_pages(selection, find_states(PREFER.read(request.query), PREFER.name), service)
+    return ApiResponse(content_type=LINES, stream=_lines(first, selection.sweep, pages, service, result_of))
+
+
+async def find_selection(request: ApiRequest, service: Service) -> SelectedEntries | TaskRow:
+    """What the path and `numbers` name: entries of a sweep, or another task. Raises InvalidRequest, NotFound."""
+    ranges = _selected_ranges(request)
     if chosen := await find_entries(request.argument, request, service, "id"):
         sweep, named = chosen
-        numbers: Iterator[int] = (it for it in named if any(low <= it <= high for low, high in ranges))
-    else:
-        row = await find_row(request, service)
-        if not is_array(row.id):
-            if NUMBERS.read(request.query):
-                raise InvalidRequest("this task is not an array, so it has no entries to select", field=NUMBERS.name)
-            return ApiResponse(content_type=LINES, body=encode_lines([result_of_row(row, service, request.caller)]))
-        sweeps = Sweeps(service)
-        sweep = await sweeps.of(row.id)
-        if not sweep.has_all_arrays:
-            rest = f"{id_text(row.id)[-8:]}.0-{NUMBER_MAX}"
-            raise NotFound(f"a part of this sweep was deleted, or is on a scheduler that is away. The rest is {rest}")
-        numbers = chain.from_iterable(sweep.numbers(*bounds) for bounds in ranges)
-        if WITH_ARRAY.read(request.query):
-            first = [result_of_row(await sweeps.whole(row), service, request.caller)]
-    entries = _entries(sweep, numbers, find_states(PREFER.read(request.query), PREFER.name), service)
-    return ApiResponse(content_type=LINES, stream=_lines(first, sweep, entries, service, request.caller))
+        return SelectedEntries(sweep, (it for it in named if any(low <= it <= high for low, high in ranges)))
+    row = await find_row(request, service)
+    if not is_array(row.id):
+        if NUMBERS.read(request.query):
+            raise InvalidRequest("this task is not an array, so it has no entries to select", field=NUMBERS.name)
+        return row
+    sweep = await Sweeps(service).of(row.id)
+    if not sweep.has_all_arrays:
+        rest = f"{id_text(row.id)[-8:]}.0-{NUMBER_MAX}"
+        raise NotFound(f"a part of this sweep was deleted, or is on a scheduler that is away. The rest is {rest}")
+    return SelectedEntries(sweep, chain.from_iterable(sweep.numbers(*bounds) for bounds in ranges), row)
 
 
 def _selected_ranges(request: ApiRequest) -> list[tuple[int, int]]:
@@ -61,10 +79,11 @@ def _selected_ranges(request: ApiRequest) -> list[tuple[int, int]]:
     return ranges or [(0, NUMBER_MAX)]
 
 
-async def _entries(
-    sweep: Sweep, numbers: Iterator[int], preferred: Collection[int], service: Service
+async def entry_pages(
+    selection: SelectedEntries, preferred: Collection[int], service: Service
 ) -> AsyncIterator[list[bytes]]:
-    """The ids for these numbers, in pages."""
+    """The ids of these entries, in pages."""
+    sweep, numbers, _ = selection
     while page := {number: sweep.current_entry(number) for number in islice(numbers, ROWS_AT_ONCE)}:
         retried = [number for number in page if sweep.part_with(number) is not sweep.first] if preferred else []
         if candidates := [entry for number in retried for entry in reversed(sweep.history(number))]:
@@ -75,7 +94,11 @@ async def _entries(
 
 
 async def _lines(
-    first: list[TaskResult], sweep: Sweep, pages: AsyncIterator[list[bytes]], service: Service, caller: Caller
+    first: list[TaskResult],
+    sweep: Sweep,
+    pages: AsyncIterator[list[bytes]],
+    service: Service,
+    result_of: Callable[[TaskRow], TaskResult],
 ) -> AsyncIterator[bytes]:
     parameters_of = parameters_by_number(sweep)
 
@@ -88,5 +111,5 @@ async def _lines(
     if first:
         yield encode_lines(first)
     async for entries in pages:
-        found = {row.id: result_of_row(row, service, caller) for row in await service.tasks.rows(entries)}
+        found = {row.id: result_of(row) for row in await service.tasks.rows(entries)}
         yield encode_lines([found.get(entry) or without_row(entry) for entry in entries])

@@ -61,7 +61,7 @@ async def retry(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def retry_selected(request: ApiRequest, service: Service) -> ApiResponse:
-    """Retry the finished tasks of a selection. Each becomes a new task, but entries of one sweep become one array."""
+    """Retry the finished tasks of a selection. Each becomes a new task, but entries of a sweep become new arrays."""
     wanted = decode(_retry_request, request.body)
     rows, cursor = await _find(wanted, request, service)
     return await _repeat(rows, request, service, wanted, cursor)
@@ -170,7 +170,7 @@ class _Repeats:
                     numbers.add(spec.entry.number)
             elif spec.array is not None:
                 wanted[await self._sweeps.current(row)] = None
-            elif row.retried_as and spec.files is not None and spec.files.resume:
+            elif row.retried_as and spec.resumes:
                 # The newest retry is repeated instead, because it has the newest checkpoint.
                 later = await self._service.tasks.rows([row.retried_as]) if row.id not in self._made else []
                 rows += [one for one in later if one.state in FINAL and one.id not in self._made.values()]
@@ -178,8 +178,10 @@ class _Repeats:
             elif row.id not in self._made:
                 self._add(row.id, self._changed(row.id, spec))
             arrays = {after.id for after in spec.after if is_array(after.id) and not after.allows_failure} - upstreams
+            if not arrays:
+                continue
             upstreams |= arrays
-            for upstream in await self._service.tasks.rows(list(arrays)) if arrays else []:
+            for upstream in await self._service.tasks.rows(list(arrays)):
                 if upstream.owner == row.owner and (await self._sweeps.whole(upstream)).state != SUCCEEDED:
                     rows.append(upstream)
         earlier = set(self._made.values())

@@ -282,13 +282,15 @@ async def explain(request: ApiRequest, service: Service) -> ApiResponse:
     row = await find_row(request, service)
     check_visible(row)
     if is_array(row.id):
-        row = (await Sweeps(service).of(row.id)).root.row
-    why = await (_explain_sweep(row.id, service) if is_array(row.id) else service.tasks.explain(row.id))
+        sweeps = Sweeps(service)
+        row = (await sweeps.of(row.id)).root.row
+        why = await _explain_sweep(row.id, sweeps, service)
+    else:
+        why = await service.tasks.explain(row.id)
     if why is None and is_entry(row.id) and row.state not in FINAL:
         why = await explain_to_come(row.id, service)
     if why is None:
-        # The task has ended, perhaps just now, so read its row again.
-        row = await Sweeps(service).whole((await service.tasks.rows([row.id]) or [row])[0])
+        row = await _read_again(row, service)  # The task has ended, perhaps just now.
         result = result_of_row(row, service, request.caller)
         cause = cause_of(result)
         text = f"it has ended: {result.state.replace('_', ' ')}" + (f" ({cause})" if cause else "")
@@ -301,8 +303,13 @@ async def explain(request: ApiRequest, service: Service) -> ApiResponse:
     return answer(why)
 
 
-async def _explain_sweep(array_id: bytes, service: Service) -> Explanation | None:
-    sweeps = Sweeps(service)
+async def _read_again(row: TaskRow, service: Service) -> TaskRow:
+    """The row as it is now. An array has the state of its sweep."""
+    rows = await service.tasks.rows([row.id])
+    return await Sweeps(service).whole(rows[0] if rows else row)
+
+
+async def _explain_sweep(array_id: bytes, sweeps: Sweeps, service: Service) -> Explanation | None:
     sweep = await sweeps.of(array_id)
     found = [why for part in sweep.unfinished if (why := await service.tasks.explain(part.id))]
     if not found:
@@ -323,8 +330,7 @@ async def cancel(request: ApiRequest, service: Service) -> ApiResponse:
     await check_cancellable([row], service)
     cancelled = await _cancel_rows([row], request, service, is_by_id=True)
     if not cancelled:
-        row = (await service.tasks.rows([row.id]) or [row])[0]
-        state = TaskState((await Sweeps(service).whole(row)).state)
+        state = TaskState((await _read_again(row, service)).state)
         if state is not TaskState.CANCELLED:
             raise Conflict(f"the task has ended already: {state.word.replace('_', ' ')}")
     return await _answer_cancelled(service, cancelled)

@@ -34,6 +34,7 @@ from taskd.schema.tasks import Accepted, AcceptedResults, ProgressView, TaskResu
 SILENCE_S_MAX = 60.0
 RESULTS_BYTES_MAX = 64 << 20  # Total size of the results in one answer. A stream has no limit.
 COUNT_S = 1.0  # Time between two progress lines in a stream, for an array or for the only awaited task.
+PROBLEMS_S = 10.0  # Time between two searches for awaited tasks whose files do not reach the store.
 COUNTED_MAX = 100  # Arrays in one request that get progress lines.
 RESULTS_AT_ONCE = 256  # Lines in one part of a stream.
 PART_BYTES_MAX = 1 << 20  # The size of their reports. A part stays in memory until the client has read it.
@@ -153,12 +154,13 @@ async def lines(
     missing = len(ids)
     clock = asyncio.get_running_loop().time
     next_s = 0.0
+    next_problems_s = 0.0
     watched = [task_id for task_id in ids if is_array(task_id) or len(ids) == 1][:COUNTED_MAX]
     sent: dict[bytes, dict[str, int] | ProgressView | None] = {}
     with closing(await watch_all(ids, service)) as watch:
         first = await _first(watch, ids, service)
         yield head
-        async for changes in _ended(watch, wait_s, first, COUNT_S if watched else WAIT_S_MAX):
+        async for changes in _ended(watch, wait_s, first, COUNT_S if watched else PROBLEMS_S):
             missing -= len(changes)
             if watched:
                 ended = {change.id for change in changes}
@@ -175,6 +177,10 @@ async def lines(
                     yield encode_lines([{"id": id_text(task_id), field: known[task_id]}])
                 sent = known
                 next_s = clock() + COUNT_S
+            if missing and clock() >= next_problems_s:
+                for task_id in await _with_copy_problems(ids, watched, service):
+                    yield encode_lines([{"id": id_text(task_id), "progress": service.tasks.reported(task_id)}])
+                next_problems_s = clock() + PROBLEMS_S
         if missing and not watch.open:
             yield error_line(Stopping(advice="ask again for the tasks that are missing here"))
 
@@ -183,6 +189,17 @@ async def _progress(task_id: bytes, sweeps: Sweeps, service: Service) -> dict[st
     if not is_array(task_id):
         return service.tasks.reported(task_id)
     return await sweeps.count(await sweeps.of(task_id))
+
+
+async def _with_copy_problems(ids: list[bytes], watched: list[bytes], service: Service) -> list[bytes]:
+    """Some of these tasks, and of the entries of the watched sweeps, whose files do not reach the store."""
+    if not (found := service.tasks.with_copy_problems()):
+        return []
+    sweeps = Sweeps(service)
+    awaited = set(ids)
+    for array in filter(is_array, watched):
+        awaited.update(part.id for part in (await sweeps.of(array)).parts)
+    return [task for task, array in found.items() if task in awaited or array in awaited][:COUNTED_MAX]
 
 
 async def _first(watch: Watch, ids: list[bytes], service: Service) -> list[Change]:

@@ -116,7 +116,7 @@ def fingerprint_of(certificate: Path) -> str:
         first = certificate.read_text().partition(end)[0].lstrip() + end
         return hashlib.sha256(ssl.PEM_cert_to_DER_cert(first)).hexdigest()
     except (OSError, ValueError) as error:
-        raise ConfigError(f"{certificate} is no certificate: {error}") from None
+        raise ConfigError(f"{certificate} is not a certificate: {error}") from None
 
 
 def validity_of(certificate: Path) -> tuple[datetime, datetime]:
@@ -126,7 +126,7 @@ def validity_of(certificate: Path) -> tuple[datetime, datetime]:
     try:
         first = x509.load_pem_x509_certificate(certificate.read_bytes())
     except (OSError, ValueError) as error:
-        raise ConfigError(f"{certificate} is no certificate: {error}") from None
+        raise ConfigError(f"{certificate} is not a certificate: {error}") from None
     return first.not_valid_before_utc, first.not_valid_after_utc
 
 

@@ -20,6 +20,7 @@ import struct
 from taskd.api.service import Caller
 from taskd.errors import Forbidden
 from taskd.system import linux, user_directory, user_pool
+from taskd.system.socket_group import command_to_add
 from taskd.system.user_directory import UserDirectory
 
 ADMIN_GROUP = "taskd-admin"
@@ -59,7 +60,7 @@ class UnixAuthenticator:
             return Caller(user, True)
         if self._is_open_to_others or await self._users.group_id(self._group) in groups:
             return Caller(user, False, may_pause=await self._users.group_id(self._pause_group) in groups)
-        remedy = f"; an administrator can add them to the group {self._group}" if self._group else ""
+        remedy = f"; an administrator can type `{command_to_add([user], self._group)}`" if self._group else ""
         raise Forbidden(f"the user {user} may not use this socket{remedy}")
 
     def may_connect(self, user: str) -> bool:

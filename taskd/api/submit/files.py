@@ -167,7 +167,7 @@ def _project(task: Submission, project: ProjectRequest) -> ProjectSpec:
         return ProjectSpec(project.directory)
     if task.software:
         raise InvalidRequest("the project has its own Python environment: send it with `send`", field="software")
-    if not project.pythons:
+    if not (project.pythons or project.glibc):
         raise InvalidRequest("an environment needs at least one version of Python", field="project.pythons")
     if project.wheelhouse and project.wheelhouse not in task.data:
         raise InvalidRequest(f"{project.wheelhouse!r} is not in `data`", field="project.wheelhouse")
@@ -186,9 +186,14 @@ def _check_inner_path(path: str, field: str) -> None:
 def constraints_of(files: FilesSpec) -> tuple[str, ...]:
     """The constraints that a worker has to meet for these files."""
     project = files.project
-    if project is None or not project.environment or project.may_download_python:
-        return (FILES_LABEL,)
-    return FILES_LABEL, "|".join(PYTHON_LABEL + version for version in sorted(project.pythons))
+    constraints = [FILES_LABEL]
+    if project is not None and project.pythons and not project.may_download_python:
+        constraints.append("|".join(PYTHON_LABEL + version.strip() for version in sorted(project.pythons)))
+    if project is not None and project.processors:
+        constraints.append(f"arch in {','.join(sorted(map(str.strip, project.processors)))}")
+    if project is not None and project.glibc:
+        constraints.append(f"glibc>={project.glibc.strip() or 0}")
+    return tuple(constraints)
 
 
 def submit_dir_of(task: Submission, directory: SubmitDirectory) -> SubmitDir | None:

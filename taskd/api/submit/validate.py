@@ -27,6 +27,7 @@ from taskd.core.tasks.constraints import EXEC_LABEL, EXEC_OFF, FILES_LABEL, SOFT
 from taskd.core.tasks.spec import (
     NOTIFY,
     PARAMS_BYTES_MAX,
+    RESUME_GRACE_S,
     SECRET_REFERENCE,
     SET_BY_WORKER,
     Backoff,
@@ -66,7 +67,6 @@ _INTERACTIVE_CONSTRAINTS = (FILES_LABEL, f"{EXEC_LABEL}!={EXEC_OFF}")
 _UNSET = msgspec.UNSET
 _PLAIN = Submission()
 GRACE_S_MAX = 3600.0
-_PLAIN_GRACE = _PLAIN.grace
 _PLAIN_BACKOFF = _PLAIN.backoff
 # Reuse the default objects of TaskSpec, because the encoder omits a field only if it is the very same object.
 _DEFAULT = TaskSpec(type="")
@@ -243,7 +243,7 @@ def _spec(task: Submission, owner: str, origin: Role, now_s: float, defaults: Ha
         not_before_s=not_before_s,
         deadline_s=_deadline_s(task, now_s, not_before_s) if task.deadline else NO_TIME_S,
         timeout_s=_timeout_s(task.timeout, defaults) if task.timeout is not _UNSET or defaults.timeout_s else NO_TIME_S,
-        grace_s=_GRACE_S if task.grace is _PLAIN_GRACE else _grace_s(task.grace),
+        grace_s=_GRACE_S if task.grace is None and not task.resume else _grace_s(task),
         retries=defaults.retries if task.retries is _UNSET else task.retries,
         backoff=(defaults.backoff or _BACKOFF) if task.backoff is _PLAIN_BACKOFF else _backoff(task.backoff),
         on_lost=on_lost,
@@ -423,8 +423,10 @@ def _seconds(value: float | str, field: str) -> float:
     return (parsed(duration_s, value, field) or NO_TIME_S) if isinstance(value, str) else value
 
 
-def _grace_s(value: float | str) -> float:
-    grace_s = _seconds(value, "grace")
+def _grace_s(task: Submission) -> float:
+    if task.grace is None:
+        return RESUME_GRACE_S if task.resume else _GRACE_S
+    grace_s = _seconds(task.grace, "grace")
     if grace_s > GRACE_S_MAX:
         raise InvalidRequest("at most 1h is allowed, because others may wait for this task to end", field="grace")
     return grace_s

@@ -33,17 +33,15 @@ Examples:
 @click.option("-q", "--quiet", is_flag=True, help="Print nothing.")
 @pass_session
 def cancel(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], as_json: bool, quiet: bool) -> None:
-    """Cancel tasks. A running command gets TERM, and KILL after its grace time.
+    """Cancel tasks. A running command receives TERM, and KILL after its grace time.
 
-    Filters select your own tasks. Administrators select those of others with --owner.
+    Filters select your own tasks. Administrators can select another user's tasks with --owner.
 
-    A second cancel of the same ids, 10 s or more after the first, sends KILL at once.
+    Cancelling a sweep also cancels its retries. To cancel only some of its tasks, add their numbers or values.
 
-    The files of --fetch are still returned, however long that takes. If you cancel the task again by its id while
-    they are on their way, they are given up.
+    To send KILL at once, cancel the same ids again after 10 s or more.
 
-    A sweep is cancelled with all its retries, by its name or by any of its ids. To cancel only some of its tasks, add
-    their numbers or values."""
+    The --fetch files are still returned, however long that takes. To stop the transfer, cancel the task again by id."""
     chosen = selection(ids, filters)
     if "last" in ids:  # If the request is sent again, `last` may mean another task.
         chosen["ids"][ids.index("last")] = session.whole_ids(["last"])[0]
@@ -57,6 +55,8 @@ def cancel(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], a
             task = session.read(endpoints.task(acted[0]), TaskView)
             what = "the whole sweep " if is_array(task.id) else ""
             what += f"{clean(task.name or task.command)} ({name_of(task)})"
+            if task.progress is not None and task.progress.phase == "sending_results":
+                what += ". Its command has ended, so it can still succeed, unless a second cancel gives up its files"
         click.echo(f"cancelled {what}" + (f", {ended:,} had already ended" if ended > 0 else ""))
 
 

@@ -35,7 +35,7 @@ READER_CHECK_S = 1.0  # How often to check whether the output still has a reader
 def dashboard(session: Session, port: int | None, no_open: bool) -> None:
     """Show tasks, machines and failures in the browser, until you press Ctrl-C.
 
-    Only your own browser on this machine gets in. It may do what you may do.
+    Only your own browser on this machine can connect. The dashboard acts with your permissions.
     """
     if sys.platform != "linux":  # Only Linux says which user connects to a port.
         raise TaskdError(f"the dashboard runs on Linux only. On another computer:\n  {BY_SSH}")

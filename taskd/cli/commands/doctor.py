@@ -37,16 +37,16 @@ Examples:
   taskd doctor --state-dir /srv/taskd   for a daemon that does not answer
   taskd doctor --access laptop.access   from another machine
 
-If a service is installed, it checks the service; the system's service needs sudo for that.
-It runs a small task as you on each worker that is not busy.
+This command checks the installed service, and runs a small task as you on each worker that is not busy.
+Use sudo to check the system service.
 The exit code is 1 if a check fails, or if the cluster has a problem.""",
 )
 @click.option("--config", metavar="F", type=click.Path(dir_okay=False), help="The configuration file of the daemon.")
 @click.option("--state-dir", metavar="D", type=click.Path(file_okay=False), help="The state directory of the daemon.")
-@click.option("--json", "as_json", is_flag=True, help="Print all checks as JSON, also those that have passed.")
+@click.option("--json", "as_json", is_flag=True, help="Print all checks as JSON, including those that passed.")
 @pass_session
 def doctor(session: Session, *, config: str | None, state_dir: str | None, as_json: bool) -> int:
-    """Find problems on this machine and in the cluster, and say how to fix them."""
+    """Find problems on this machine and in the cluster, and show how to fix them."""
     is_remote = session.transport.is_remote
     if is_remote and (config or state_dir):
         raise click.UsageError(

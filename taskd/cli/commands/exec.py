@@ -26,20 +26,25 @@ Examples:
   taskd exec last.17
   taskd exec last -- nvidia-smi
   taskd exec grid.17 -- python -m pdb train.py
+  taskd exec grid.17 --port 6006 -- tensorboard --logdir runs
 
 \b
-It runs as the task's user, in its directory and with its variables, limits
-and GPUs. In a running task, it ends with that task. If the task has ended,
-it is a new task on the same machine, among the files that were kept there.
-It gets a terminal if you type it at one, but not in the background or under
-`timeout` in a script.
+The command runs as the task's user, with the task's directory, variables,
+limits and GPUs, and stops when the task ends. If the task has already ended,
+the command runs as a new task among the files kept on that machine.
+
+\b
+The command uses your terminal, except in the background or under `timeout`
+in a script. Without a command, --port only forwards the port until the task
+ends.
 Exit code: that of the command; 125 if the connection fails.""",
 )
 @click.argument("task_id", metavar="ID [NAME=VALUE]...")
 @click.argument("command", nargs=-1, metavar="[-- CMD...]")
+@click.option("--port", type=click.IntRange(1, 65535), metavar="N", help="Forward a local port to port N of the task.")
 @pass_session
-def exec_in_task(session: Session, task_id: str, command: tuple[str, ...]) -> int:
-    """Start a shell or a command in the directory of one of your commands, running or ended."""
+def exec_in_task(session: Session, task_id: str, command: tuple[str, ...], port: int | None) -> int:
+    """Open a shell or run a command in the directory of your task, during or after its run."""
     choices = list(takewhile(CHOICE.match, command))
     task_id = " ".join([task_id, *choices])
     command = command[len(choices) :]
@@ -55,7 +60,29 @@ def exec_in_task(session: Session, task_id: str, command: tuple[str, ...]) -> in
     if task["state"] in ("queued", "assigned", "running"):
         wait_until_running(session.transport, whole_id, lambda text: warn(clean(text)))
         task = session.ask(endpoints.task(whole_id))
-    return _after_end(session, task, command) if task["finished"] else _while_running(session, whole_id, command)
+    if task["finished"]:
+        return _after_end(session, task, command, port)
+    if port is not None:
+        from taskd.cli.ports import forward_port
+
+        if not command:
+            return _only_forward(session, task, port)
+        forward_port(session, whole_id, port, has_terminal=_uses_terminal(command))
+    return _while_running(session, whole_id, command)
+
+
+def _only_forward(session: Session, task: Json, port: int) -> int:
+    from taskd.cli.ports import forward_port
+    from taskd.client.interactive.opening import open_stream
+    from taskd.client.result_stream import wait_for_result
+
+    open_stream(session.transport, task["id"], kind="describe").end.close()  # Raises if the task cannot be entered.
+    session.retry_for()
+    forwarder = forward_port(session, task["id"], port)
+    wait_for_result(session.transport, task["id"])
+    forwarder.finish()
+    note("the task has ended")
+    return 0
 
 
 def _uses_terminal(command: tuple[str, ...]) -> bool:
@@ -65,13 +92,21 @@ def _uses_terminal(command: tuple[str, ...]) -> bool:
     return has_terminal() and (os.isatty(2) or not command)
 
 
-def _after_end(session: Session, old: Json, command: tuple[str, ...]) -> int:
+def _after_end(session: Session, old: Json, command: tuple[str, ...], port: int | None) -> int:
     from taskd.cli.commands.run import Run
     from taskd.cli.files import is_input
+    from taskd.cli.ports import forward_port
     from taskd.cli.work import encode, prepare
     from taskd.client.ids import new_id
 
+    if port is not None and not command:
+        raise click.UsageError(
+            f"the task has ended. Start a server among its files: taskd exec ID --port {port} -- CMD"
+        )
+
     def on_accepted(answer: Json) -> None:
+        if port is not None:
+            forward_port(session, answer["ids"][0], port, has_terminal=_uses_terminal(command))
         if answer["has_new_directory"]:
             warn("the directory of the task was not kept, so this is a new one with the files that were sent")
         if not command:

@@ -20,11 +20,11 @@ WITH_OWN_POSITION = ("Entries", "Priority", "Resources")  # The text of these re
 
 @click.command("explain", epilog="\b\nExample:\n  taskd explain last")
 @id_argument
-@click.option("--json", "as_json", is_flag=True, help="Print it as JSON; `reason` is one of a fixed set of words.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON; `reason` is one of a fixed set of words.")
 @pass_session
 @for_each
 def explain(session: Session, task_id: str, as_json: bool) -> None:
-    """Explain why a task is waiting, and what each node lacks for it."""
+    """Explain why a task is waiting, and what each machine lacks to run it."""
     why = session.read(endpoints.explain(task_id), Explanation)
     if as_json:
         print_json(why)

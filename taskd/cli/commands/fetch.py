@@ -30,22 +30,22 @@ Examples:
   taskd fetch 5b3f2a1c model.pt 'plots/*.{png,pdf}'
 
 \b
-Without a pattern, you get the files of --fetch. With a pattern, you get any
-files in the task's directory, also while it runs; `.` means all new files.
-`taskd show` lists them. After a retry, you get the newest results.
+By default, this downloads the --fetch files of the newest retry. Add patterns
+to download any files in the task's directory, even while the task runs.
+`taskd show` lists the files, and `.` selects all new files.
 
 \b
-All files go into a new directory task-ID, unless you have typed their
-pattern: in this command, or when you submitted the task on this machine.
-A file also goes there if it cannot take its place: for example if several
-tasks return its name, or if a task that has failed would replace yours.""",
+To protect your files, results go into a new directory task-ID unless you
+typed their pattern, either now or when submitting on this machine. A file
+also goes there after a conflict, for example if several tasks return the
+same name, or if a failed task would replace your file.""",
 )
 @click.argument("task_id", metavar="ID [NAME=VALUES]...", required=False, shell_complete=complete_id, callback=given_id)
 @click.argument("patterns", nargs=-1, metavar="[PATTERN]...")
 @click.option(
     "--to", default=".", metavar="DIR", help="Write to this directory; {#} is each task's number, {NAME} its value."
 )
-@click.option("--force", is_flag=True, help="Replace the files that are here, instead of using task-ID.")
+@click.option("--force", is_flag=True, help="Overwrite your files instead of using task-ID.")
 @click.option("--attempt", type=click.IntRange(min=1), metavar="N", help="Files of this attempt, not the newest.")
 @click.option("--json", "as_json", is_flag=True, help="Print the names of the files as JSON.")
 @pass_session
@@ -59,7 +59,7 @@ def fetch(
     attempt: int | None,
     as_json: bool,
 ) -> int:
-    """Write the files of a task or a sweep, and print their names."""
+    """Download the files of a task or a sweep, and print their names."""
     from taskd.client.files.task_files import TaskFiles
 
     task_id, patterns = _with_choices(session, task_id, patterns)

@@ -40,15 +40,20 @@ Examples:
 )
 @filters
 @click.option(
-    "-n", "--count", type=click.IntRange(min=1), default=COUNT, metavar="N", help=f"Number of tasks; default {COUNT}."
+    "-n",
+    "--count",
+    type=click.IntRange(min=1),
+    default=COUNT,
+    metavar="N",
+    help=f"Number of tasks to list. Default: {COUNT}.",
 )
 @click.option("-a", "--all", "is_all", is_flag=True, help="List all tasks.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 @pass_session
 def list_tasks(session: Session, *, filters: dict[str, Any], count: int, is_all: bool, as_json: bool) -> None:
-    """List tasks, newest first. A sweep with its retries is one row.
+    """List tasks, newest first. A sweep and its retries appear as one row.
 
-    The ended test tasks of `taskd doctor` and `taskd node add` are listed only by their --name, and with --json.
+    Finished test tasks from `taskd doctor` and `taskd node add` are hidden, unless you use --name or --json.
     """
     wanted = None if is_all else count
     found = session.tasks(filters, PAGE_TASKS_MAX if is_all else count + 1)
@@ -82,7 +87,8 @@ def _without_rows(session: Session, filters: dict[str, Any], tasks: list[TaskVie
     """A line about the wanted tasks of a sweep that were never queued, so that no search finds them."""
     if filters.keys() - {"states"} != {"array"}:
         return ""
-    sweep = session.read(endpoints.task(tasks[0].array or "" if tasks else filters["array"]), TaskView)
+    array = tasks[0].array if tasks else filters["array"]
+    sweep = session.read(endpoints.task(array or ""), TaskView)
     count = Counter(sweep.count)
     states = set(filters.get("states", ("queued", "cancelled")))
     never = count["cancelled"] - sum(task.state == "cancelled" for task in tasks)
@@ -132,7 +138,7 @@ def _row(task: TaskView, now_s: float, stuck: str) -> dict[str, str]:
         "MACHINE": clean(task.worker_name or "-"),
         "AGE": duration_text(now_s - task.submitted),
         "TOOK": duration_text(took_s(task, now_s)),
-        "NOTE": stuck or _note(task),
+        "NOTE": stuck or _note(task, now_s),
     }
 
 
@@ -154,7 +160,7 @@ def reason_text(task: TaskView) -> str:
     return ": ".join(part for part in parts if part)
 
 
-def _note(task: TaskView) -> str:
+def _note(task: TaskView, now_s: float) -> str:
     if is_array(task.id):
         return reason_text(task) or _how_far(task)
     retried = task.retried_as
@@ -162,9 +168,16 @@ def _note(task: TaskView) -> str:
         f"attempt {task.attempt}" if task.attempt > 1 else "",
         f"retried as {short(retried)}" if retried else "",
         _how_far(task),
+        _checkpoint_note(task, now_s),
         reason_text(task),
     ]
     return ", ".join(part for part in parts if part)
+
+
+def _checkpoint_note(task: TaskView, now_s: float) -> str:
+    if task.copied is not None and not task.is_finished:
+        return f"checkpoint {duration_text(max(0, round(now_s - task.copied)))} old"
+    return "checkpoint not copied" if task.progress is not None and task.progress.copy_problem else ""
 
 
 def _how_far(task: TaskView) -> str:

@@ -38,22 +38,21 @@ Examples:
 
 \b
 Each line of a sweep's output begins with the parameters or the number of
-its task. -f follows the first 32 tasks that have not ended; the output of
-later ones comes when it is their turn.
+its task. -f follows up to 32 unfinished tasks at a time, in order.
 
 \b
-A terminal gets text and colours; other control characters are shown as \\x1b,
-unless you add --raw. Files and pipes get the exact bytes.
+In a terminal, colours are kept and other control characters are escaped, as
+in \\x1b, unless you add --raw. Files and pipes receive the exact bytes.
 The exit code is 125 if the worker has not kept all of the output.""",
 )
 @id_argument
 @click.option(
-    "-f", "--follow", "is_following", is_flag=True, help="Continue until the task has ended, including retries."
+    "-f", "--follow", "is_following", is_flag=True, help="Follow the output until the task ends, across retries."
 )
-@click.option("--stdout", is_flag=True, help="Only its standard output.")
-@click.option("--stderr", is_flag=True, help="Only its standard error.")
+@click.option("--stdout", is_flag=True, help="Print only standard output.")
+@click.option("--stderr", is_flag=True, help="Print only standard error.")
 @click.option("--attempt", type=click.IntRange(min=1), metavar="N", help="Output of this attempt, not the newest.")
-@click.option("--to", metavar="DIR", help="Write files: one for each task and stream.")
+@click.option("--to", metavar="DIR", help="Save the output here, in one file per task and stream.")
 @raw_option
 @pass_session
 def logs(

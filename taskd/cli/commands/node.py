@@ -57,7 +57,7 @@ for _command in (node_deploy.add, node_deploy.upgrade, node_deploy.remove):
 @click.option("--json", "as_json", is_flag=True, help="Print a JSON document for each scheduler and each worker.")
 @pass_session
 def list_nodes(session: Session, as_json: bool) -> None:
-    """List all machines, including those that are away."""
+    """List all machines, including those that are offline."""
     nodes = session.read(endpoints.nodes(), Nodes).nodes
     if as_json:
         print_lines(nodes)
@@ -129,7 +129,7 @@ def _note_text(found: NodeView, now_s: float) -> str:
 @node.command("show", epilog="\b\nExample:\n  taskd node show worker-7")
 @_node_options
 def show(session: Session, node_id: str, as_json: bool) -> None:
-    """Show a node, given by its id or name: what is reserved and really used there, its GPUs, and its tasks."""
+    """Show the reserved and used resources, GPUs and tasks of a node, by its id or name."""
     found = session.read(endpoints.node(node_id), NodeView)
     if as_json:
         print_json(found)
@@ -152,7 +152,11 @@ task has ended.""",
 @click.option("--wait", is_flag=True, help="Wait until the last task there has ended.")
 @_node_options
 def drain(session: Session, node_id: str, reason: str, wait: bool, as_json: bool) -> int:
-    """Give a node no new tasks. Running tasks continue. It stays drained, even after a restart, until `node resume`."""
+    """Stop sending new tasks to a node, for example before maintenance.
+
+    Running tasks continue, unless they can give way with --resume. The node stays drained until `node resume`, even
+    after a restart.
+    """
     found = session.read(endpoints.drain(node_id, reason), NodeView)
     while wait and found.state == "draining":
         session.retry_for()
@@ -169,7 +173,7 @@ def drain(session: Session, node_id: str, reason: str, wait: bool, as_json: bool
 @node.command("resume")
 @_node_options
 def resume(session: Session, node_id: str, as_json: bool) -> None:
-    """Use a drained node again."""
+    """Let a drained node accept tasks again."""
     found = session.read(endpoints.resume(node_id), NodeView)
     _print(found, as_json, f"is {state_text(found.state)}")
 
@@ -177,9 +181,10 @@ def resume(session: Session, node_id: str, as_json: bool) -> None:
 @node.command("forget")
 @_node_options
 def forget(session: Session, node_id: str, as_json: bool) -> None:
-    """Forget a node that is away for good. Workers are also forgotten after a week, unless drained or schedulers.
+    """Forget a node that will not return.
 
-    A name stands for all nodes of that machine that are away: its scheduler and its worker. An id stands for one.
+    A name selects all offline nodes of that machine, both scheduler and worker. An id selects one node.
+    Workers are forgotten automatically after a week, unless they are drained or are also schedulers.
     """
     found = session.read(endpoints.forget(node_id), NodeView)
     _print(found, as_json, "is forgotten")
@@ -253,6 +258,8 @@ def _gpus(found: NodeView) -> list[GpuView]:
 
 def _gpu_text(gpu: GpuView) -> str:
     parts = [click.style(USED_OUTSIDE, fg="yellow")] if gpu.is_used_outside else []
+    if gpu.owners:
+        parts.append(f"held by {clean(' and '.join(gpu.owners))}")
     parts.append(clean(gpu.model) or "unknown model")
     if gpu.load is not None:
         parts.append(f"{gpu.load:.0%} load")

@@ -16,15 +16,15 @@ Examples:
   taskd node add lab2 lab3 ws{1..18}
   taskd node add anna@lab2 --role scheduler,worker
 
-Type it on a machine with a scheduler. It is safe to repeat, and then repairs what is missing. A machine that fails
-stops no other one, and the exit code is then 1.""",
+Run this command on a machine with a scheduler. You can safely repeat it to repair an installation. If one machine
+fails, the others are still added, and the exit code is 1.""",
 )
 @click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
 @click.option("--role", "roles", type=ROLE, default="worker", metavar="ROLE", help="worker, or scheduler,worker.")
-@click.option("--join", multiple=True, metavar="HOST:PORT", help="How they reach a scheduler. Default: this machine.")
-@click.option("--no-sudo", "avoids_sudo", is_flag=True, help="Install a service of the user, even if sudo works.")
+@click.option("--join", multiple=True, metavar="HOST:PORT", help="Address of a scheduler. Default: this machine.")
+@click.option("--no-sudo", "avoids_sudo", is_flag=True, help="Install a user service, even if sudo works.")
 def add(hosts: tuple[str, ...], roles: tuple[Role, ...], join: tuple[str, ...], avoids_sudo: bool) -> None:
-    """Install this taskd on other machines through ssh, as a service, and run a task on each."""
+    """Install taskd as a service on other machines over ssh, and run a test task on each."""
     with fleet_at_terminal() as fleet:
         from taskd.deploy.add import Addition
 
@@ -37,10 +37,10 @@ def add(hosts: tuple[str, ...], roles: tuple[Role, ...], join: tuple[str, ...], 
 Example, in the checkout of the new version:
   uv tool install --reinstall . && taskd node upgrade
 
-Commands that are running continue. If a machine is off, type it again later.""",
+Running commands continue. If a machine is switched off, repeat the upgrade later.""",
 )
 def upgrade() -> None:
-    """Make a backup, bring this version to all machines that were added from here, and restart them together."""
+    """Make a backup, install this version on all machines added from here, and restart taskd on them."""
     with fleet_at_terminal() as fleet:
         from taskd.deploy.upgrade import upgrade_machines
 
@@ -49,11 +49,11 @@ def upgrade() -> None:
 
 @click.command("remove", epilog="\b\nExample:\n  taskd node remove lab3 && taskd key rotate")
 @click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
-@click.option("--force", "is_forced", is_flag=True, help="Do not contact it: it is gone, or not trusted.")
+@click.option("--force", "is_forced", is_flag=True, help="Do not contact the machine: it is gone or untrusted.")
 def remove(hosts: tuple[str, ...], is_forced: bool) -> None:
-    """Wait for the tasks of machines, delete taskd with its key and data there, and forget them.
+    """Remove machines: wait for their tasks, then delete taskd with its key and data from them.
 
-    Of the output of their tasks, only the last 64 KiB stay. Save longer output first, with `taskd logs`.
+    Only the last 64 KiB of their tasks' output are kept. Save longer output first, with `taskd logs`.
     """
     with fleet_at_terminal() as fleet:
         from taskd.deploy.remove import abandon_machines, remove_machines

@@ -5,9 +5,12 @@ from __future__ import annotations
 import json
 import math
 import sys
+import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from functools import cache
+from shutil import get_terminal_size
 from typing import Any
 
 import click
@@ -17,27 +20,37 @@ from taskd.cli.csv_output import print_csv
 from taskd.cli.exit_codes import print_warnings
 from taskd.cli.files import report_left
 from taskd.cli.output import (
-    LINES_AT_ONCE,
     clean,
     cut,
     duration_text,
     json_text,
+    metric_text,
     note,
     plural,
-    print_table,
+    print_text_lines,
     size_text,
     state_text,
+    table_lines,
     warn,
 )
+from taskd.cli.screen import has_screen, open_screen
 from taskd.cli.selection import id_argument
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
-from taskd.client.answers import decode_result
+from taskd.client.answers import Result, decode_result
 from taskd.client.left_files import has_left_files
-from taskd.client.result_table import OWN_COLUMNS, Row, columns_of, row_of, sorted_by
+from taskd.client.request import is_worth_repeating
+from taskd.client.result_table import FROM_OUTPUT, OWN_COLUMNS, Row, columns_of, row_of, sorted_by
+from taskd.errors import TaskdError
+from taskd.schema.tasks import UNFINISHED
 
 CELL_CHARS_MAX = 60
-HEADINGS = {"index": "#", "seconds": "time", "memory_peak": "memory"}  # for people
+HEADINGS = {"index": "#", "seconds": "time", "memory_peak": "memory", "worker_name": "machine"}  # for people
+MARK = "*"  # after a number that was read from the output
+AGAIN_S = 1.0
+PIPE_AGAIN_S = 10.0
+NOTE_LINES = 4  # the heading and the usual notes
+REST_FACTOR = 4  # --watch rests so many times as long as it has read, which limits the load on the leader.
 
 
 @click.command(
@@ -45,7 +58,7 @@ HEADINGS = {"index": "#", "seconds": "time", "memory_peak": "memory"}  # for peo
     epilog="""\b
 Examples:
   taskd results last
-  taskd results last --sort loss
+  taskd results last --sort loss --watch
   taskd results grid lr=0.1,0.01
   taskd results last --sort -accuracy | head -4
   taskd results last --csv > results.csv
@@ -53,57 +66,109 @@ Examples:
 \b
 A task returns a result as JSON in the file $TASKD_RESULT_FILE. With --each,
 it can print a JSON object as its last line instead. After a retry, each row
-has the newest result. This command does not wait: use `taskd wait` first.
+shows the newest result.
+
+\b
+A task without a result shows the newest numbers that it has printed, such as
+loss=0.31, marked with *. In CSV and JSON, that column is output.loss.
 
 \b
 In CSV, text that a spreadsheet would run as a formula, such as =A1 or --fast,
-gets a leading '. --json prints all text as it is.""",
+is prefixed with '. --json prints all text unchanged.""",
 )
 @id_argument
 @click.option("--sort", metavar="COLUMN", help="Sort by this column; -COLUMN puts the largest first.")
+@click.option("-w", "--watch", is_flag=True, help="Keep the table up to date until all tasks have ended.")
 @click.option("--csv", "as_csv", is_flag=True, help="Print CSV, with exact numbers, seconds and bytes.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 @pass_session
-def results(session: Session, task_id: str, *, sort: str | None, as_csv: bool, as_json: bool) -> None:
-    """Show the parameters, state and result of each task of a sweep."""
-    if as_csv and as_json:
-        raise click.UsageError("--csv and --json do not go together: give one of them")
-    rows = []
-    has_result = Counter[bool]()  # among the tasks that have succeeded
-    warnings = Counter[str]()
-    with_left_files = []
-    for result in map(decode_result, session.transport.lines(endpoints.results(task_id))):
-        rows.append(row_of(result))
-        has_result[result.result is not None] += result.is_success
-        warnings.update(result.warnings)
-        if has_left_files(result):
-            with_left_files.append(result)
-    print_warnings(warnings)
+def results(session: Session, task_id: str, *, sort: str | None, watch: bool, as_csv: bool, as_json: bool) -> None:
+    """Show a sweep as a table, with the parameters, state and result of each task."""
+    if as_csv + as_json + watch > 1:
+        raise click.UsageError("--watch, --csv and --json do not go together: give one of them")
+    found = _watch(session, task_id, sort) if watch else _read(session, task_id)
+    print_warnings(Counter(warning for result in found for warning in result.warnings))
+    has_result = Counter(result.result is not None for result in found if result.is_success)
     if has_result[True] and has_result[False]:
         warn(f"{plural(has_result[False], 'task')} succeeded without a result")
+    rows = [row_of(result, FROM_OUTPUT if as_csv or as_json else "") for result in found]
     columns = columns_of(rows)
-    if sort is not None:
-        rows = _sorted(rows, columns, sort)
+    if sort is not None and not watch and _sort_column(columns, sort) is None:
+        raise click.UsageError(_no_such_column(columns, sort))
     if as_json:
-        _print_lines([json_text({name: _for_json(value) for name, value in row.items()}) for row in rows])
+        objects = ({name: _for_json(value) for name, value in row.items()} for row in _sorted(rows, columns, sort))
+        print_text_lines([json_text(it) for it in objects])
     elif as_csv:
         print_csv([columns])
-        print_csv([_exact(row.get(column)) for column in columns] for row in rows)
+        print_csv([_exact(row.get(column)) for column in columns] for row in _sorted(rows, columns, sort))
     else:
-        _print_table(rows, columns, (sort or "").removeprefix("-"))
-        counts = Counter(row["state"].replace("_", " ") for row in rows)
-        if len(counts) > 1:
-            note(", ".join(f"{count:,} {state}" for state, count in counts.most_common()))
-    report_left(session, with_left_files)
+        lines, notes = _table(found, rows, sort)
+        print_text_lines(lines)
+        for text in notes:
+            note(text)
+    report_left(session, [result for result in found if has_left_files(result)])
 
 
-def _sorted(rows: list[Row], columns: Sequence[str], sort: str) -> list[Row]:
-    """Raises UsageError for an unknown column."""
+def _read(session: Session, task_id: str) -> list[Result]:
+    return [decode_result(line) for line in session.transport.lines(endpoints.results(task_id))]
+
+
+def _watch(session: Session, task_id: str, sort: str | None) -> list[Result]:
+    """Show the table again and again, and return the results when all tasks have ended."""
+    found = _read(session, task_id)
+    # A name, or `last`, may soon mean another sweep.
+    whole_id = found[0].array or found[0].id
+    numbers = {result.index for result in found}
+    problem = ""
+    read_s = 0.0
+    with open_screen() if has_screen() else nullcontext() as draw:
+        while any(result.state in UNFINISHED for result in found):
+            # Without --sort, running tasks come first if the screen is too small for all.
+            is_long = draw is not None and len(found) > get_terminal_size().lines - NOTE_LINES
+            ordered = sorted(found, key=lambda result: result.state != "running") if is_long else found
+            lines, notes = _table(found, [row_of(result, "") for result in ordered], sort)
+            notes += [problem] if problem else []
+            if draw is None:
+                print_text_lines([*lines, *notes, ""])
+            else:
+                draw(_frame(lines, notes))
+            time.sleep(max(PIPE_AGAIN_S if draw is None else AGAIN_S, REST_FACTOR * read_s))
+            started_at = time.monotonic()
+            try:
+                found = [result for result in _read(session, whole_id) if result.index in numbers]
+                read_s = min(time.monotonic() - started_at, PIPE_AGAIN_S)
+                problem = ""
+            except TaskdError as error:
+                if not is_worth_repeating(error, True, True):
+                    raise
+                problem = f"this table is not up to date: {clean(error.message)}"
+    return found
+
+
+def _frame(lines: Sequence[str], notes: Sequence[str]) -> str:
+    """As much of the table as fits on the screen above the notes."""
+    shown = "\n".join(lines).split("\n")
+    room = max(2, get_terminal_size().lines - len(notes))
+    if len(shown) > room:
+        shown[room - 1 :] = [f"and {plural(len(shown) - room + 1, 'more line')}"]
+    return "\n".join([*shown, *(click.style(text, dim=True) for text in notes)])
+
+
+def _sort_column(columns: Sequence[str], sort: str) -> str | None:
     name = sort.removeprefix("-")
-    column = name if name in columns else next((key for key, shown in HEADINGS.items() if shown == name), None)
-    if column is None:
-        known = ", ".join(clean(_heading(column, columns)) for column in columns)
-        raise click.UsageError(f"--sort {sort}: no task has such a result yet. The columns are: {known}")
+    spellings = (name, FROM_OUTPUT + name, name.removeprefix(FROM_OUTPUT))
+    own = next((column for column, heading in HEADINGS.items() if heading == name), None)
+    return next((column for column in spellings if column in columns), own)
+
+
+def _no_such_column(columns: Sequence[str], sort: str) -> str:
+    known = ", ".join(clean(_heading(column, columns)) for column in columns)
+    return f"--sort {sort}: no task has such a result yet. The columns are: {known}"
+
+
+def _sorted(rows: list[Row], columns: Sequence[str], sort: str | None) -> list[Row]:
+    if sort is None or (column := _sort_column(columns, sort)) is None:
+        return rows
     return sorted_by(rows, column, is_descending=sort.startswith("-"))
 
 
@@ -116,24 +181,50 @@ def _exact(value: object) -> object:
     return json.dumps(value, ensure_ascii=False) if isinstance(value, dict | list | bool) else value
 
 
-def _print_table(rows: Sequence[Row], columns: Sequence[str], sort: str) -> None:
-    """A narrow terminal keeps the number, the state, the reason, two parameters, and the column of --sort."""
+def _table(found: Sequence[Result], rows: list[Row], sort: str | None) -> tuple[list[str], list[str]]:
+    """The lines of the table for people, and the notes below it. Results and metrics share their columns."""
+    columns = columns_of(rows)
+    headings = {it: clean(_heading(it, columns)) for it in columns if any(row.get(it) is not None for row in rows)}
+    marked = {result.index for result in found if result.metrics}
     formats: dict[str, Callable[[Any], str]] = {
         "state": cache(state_text) if sys.stdout.isatty() else str,
         "seconds": cache(duration_text),
         "memory_peak": cache(size_text),
         "reason": lambda reason: cut(clean(reason), REASON_CHARS_MAX),
     }
-    headings = {it: clean(_heading(it, columns)) for it in columns if any(row.get(it) is not None for row in rows)}
-    table = [["" if row.get(it) is None else formats.get(it, _cell)(row[it]) for it in headings] for row in rows]
+
+    def cells(row: Row) -> list[str]:
+        plain = _metric_cell if row["index"] in marked else _cell
+        return ["" if row.get(it) is None else formats.get(it, plain)(row[it]) for it in headings]
+
+    sort_column = None if sort is None else _sort_column(columns, sort)
+    optional = [headings[it] for it in _optional_columns(rows, columns) if it in headings and it != sort_column]
+    names = list(headings.values())
+    lines, left_out = table_lines(names, map(cells, _sorted(rows, columns, sort)), flexible=names, optional=optional)
+    notes = []
+    if left_out:
+        notes.append(f"no room for {plural(len(left_out), 'column')}: to see all, add | less -S")
+    if marked:
+        notes.append(f"{MARK} marks the newest numbers in the output. For curves: taskd dashboard")
+    if sort is not None and sort_column is None:
+        notes.append(_no_such_column(columns, sort))
+    counts = Counter(row["state"].replace("_", " ") for row in rows)
+    if len(counts) > 1:
+        notes.append(", ".join(f"{count:,} {state}" for state, count in counts.most_common()))
+    return lines, notes
+
+
+def _optional_columns(rows: Sequence[Row], columns: Sequence[str]) -> list[str]:
+    """What a narrow terminal leaves out, first to last. It keeps the number, state, reason and two parameters."""
     parameters = columns[1 : columns.index("state")]
     values = [column for column in columns if column not in (*OWN_COLUMNS, *parameters)]
     varying = [column for column in parameters if any(row.get(column) != rows[0].get(column) for row in rows)]
-    by_need = dict.fromkeys([*values[:1], *varying, *values[:2], "seconds", *values, "memory_peak", *parameters])
-    kept = {*varying[:2], *(it for it in headings if sort in (it, headings[it]))}
-    optional = [headings[it] for it in reversed(by_need) if it in headings and it not in kept]
-    if left_out := print_table(list(headings.values()), table, flexible=list(headings.values()), optional=optional):
-        note(f"no room for {plural(len(left_out), 'column')}: to see all, add | less -S")
+    by_need = [*values[:1], *varying, *values[:2], "seconds", *values[:4], "worker_name", *values, "memory_peak"]
+    return [column for column in reversed(dict.fromkeys([*by_need, *parameters])) if column not in varying[:2]]
+
+
+def _metric_cell(value: object) -> str:
+    return metric_text(value) + MARK if isinstance(value, float) else _cell(value)
 
 
 def _heading(column: str, columns: Sequence[str]) -> str:
@@ -147,8 +238,3 @@ def _cell(value: object) -> str:
         return f"{value:.6g}"
     text = clean(str(_exact(value)))
     return text if len(text) <= CELL_CHARS_MAX else text[: CELL_CHARS_MAX - 1] + "…"
-
-
-def _print_lines(lines: Sequence[str]) -> None:
-    for start in range(0, len(lines), LINES_AT_ONCE):
-        click.echo("\n".join(lines[start : start + LINES_AT_ONCE]))

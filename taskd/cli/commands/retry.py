@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from taskd.cli.commands.cancel import RETRIED_STATES
-from taskd.cli.exit_codes import OUTPUT_MISSING, print_warnings
+from taskd.cli.exit_codes import OUTPUT_MISSING
 from taskd.cli.output import clean, name_of, note, plural, print_json, short, warn
 from taskd.cli.parameters import DURATION, SIZE
 from taskd.cli.selection import filters, ids_argument, of_yours, selection
@@ -34,12 +34,13 @@ Examples:
   taskd retry --state failed --label project=x
 
 \b
-Filters select your own tasks that failed, timed out or expired, unless they
-name an owner or a state. --label run=... also selects cancelled tasks.""",
+By default, filters select your own tasks that failed, timed out or expired.
+Use --owner or --state to select others. --label run=... also selects
+cancelled tasks.""",
 )
 @ids_argument
 @filters
-@click.option("--wait", is_flag=True, help="Wait for the end, and get the files of --fetch.")
+@click.option("--wait", is_flag=True, help="Wait for the new tasks, and download their --fetch files.")
 @click.option("--memory", type=SIZE, metavar="SIZE", help="Reserve this much memory instead, such as 8GiB.")
 @click.option("--timeout", type=DURATION, metavar="TIME", help="Allow this much time instead, such as 2h; 0: no limit.")
 @click.option(
@@ -47,11 +48,11 @@ name an owner or a state. --label run=... also selects cancelled tasks.""",
     "constraints",
     multiple=True,
     metavar="TEXT",
-    help="Choose machines, as in node=lab2 or node!=lab3. Replaces old constraints about that label.",
+    help="Choose machines, as in node=lab2 or node!=lab3. Replaces old constraints on that label.",
 )
-@click.option("--same-files", is_flag=True, help="Use the files that were sent before, not their present state.")
+@click.option("--same-files", is_flag=True, help="Reuse the files that were sent before, without your edits.")
 @click.option("--json", "as_json", is_flag=True, help="Print the new ids as JSON; with --wait, the results.")
-@click.option("-q", "--quiet", is_flag=True, help="Print the new ids alone.")
+@click.option("-q", "--quiet", is_flag=True, help="Print only the new ids.")
 @pass_session
 def retry(
     session: Session,
@@ -64,14 +65,16 @@ def retry(
     quiet: bool,
     **options: Any,
 ) -> int:
-    """Run ended tasks again, each as a new task, and print the new ids.
+    """Run finished tasks again as new tasks, and print the new ids.
 
-    The paths of --send, --data and --project are sent as they are now, if you have submitted the task on this machine.
-    --wait waits only for the new tasks, also while the rest of their sweep runs.
-    It writes the files where `submit --wait` would write them. A directory that has another owner now is refused.
+    You can fix your code first: if you submitted the task on this machine, the current files of --send, --data and
+    --project are sent.
 
-    The exit code is 1 if ids are given and there is nothing to run again. With --wait it is that of `taskd wait`, or
-    125 if a returned file cannot take its place."""
+    --wait waits only for the new tasks, even if the rest of their sweep is still running. It saves files where
+    `submit --wait` would, but rejects a directory whose owner has changed.
+
+    The exit code is 1 if the given ids leave nothing to retry. With --wait, it is the exit code of `taskd wait`, or
+    125 if a returned file cannot be put in place."""
     chosen = selection(ids, filters)
     begun_ns = time.time_ns()
     if not ids:
@@ -140,11 +143,9 @@ def _wait(session: Session, ids: list[str], begun_ns: int, *, is_partial: bool, 
     awaited = _new_tasks(session, ids) if is_partial else session.whole_ids(ids)
     has_result = len(awaited) == 1 and session.read(endpoints.task(ids[0]), TaskView).type != "command"
     work = PreparedWork(())
-    code = wait_and_print(session, awaited, work, as_json=as_json, quiet=quiet, has_result=has_result)
-    files = TaskFiles(session.transport, show_bytes)
-    for returned in files.collect_retries(ids, since_ns=begun_ns):
-        if not is_partial:  # Otherwise the wait has printed them.
-            print_warnings(returned.warnings)
+    retried = TaskFiles(session.transport, show_bytes).of_retries(ids, since_ns=begun_ns)
+    code = wait_and_print(session, awaited, work, as_json=as_json, quiet=quiet, has_result=has_result, retried=retried)
+    for returned in retried.finish():
         report_fetched(returned)
         code = code or (OUTPUT_MISSING if returned.problem else 0)
     return code

@@ -9,7 +9,6 @@ import sys
 from collections import Counter
 from collections.abc import Callable
 from types import FrameType
-from typing import TYPE_CHECKING
 
 import click
 
@@ -26,9 +25,6 @@ from taskd.client.errors import ApiError
 from taskd.client.ids import new_id
 from taskd.client.request import HttpRequest, Json
 from taskd.client.result_stream import wait_for_result
-
-if TYPE_CHECKING:
-    from taskd.client.interactive.port import PortForwarder
 
 PROMPTS = ("sh", "bash", "zsh", "fish", "dash", "csh", "tcsh", "python", "python3", "ipython", "R", "julia", "node")
 
@@ -49,17 +45,19 @@ Examples:
   taskd run --constraint distro=debian --shell 'apt list --upgradable | wc -l'
 
 \b
-The command runs on any worker with room: in your directory, if that machine
-has the same one, otherwise in a new one with the files that you send. It gets
-your standard input if that is a file or a pipe.
+The command runs on any worker with room, in a new directory with the files
+that you send. Without files, it uses your current directory if it can.
+Standard input is passed on if it is a file or a pipe.
+
+\b
 Exit code: that of the command; 128 + N for signal N; 124 after --timeout;
 125 if output or returned files are lost; 126 or 127 if it cannot be started.
 Ctrl-C cancels the task.""",
 )
 @click.argument("command", nargs=-1, metavar="[--] [CMD]...")
-@click.option("--shell", metavar="LINE", help="Run this line in a shell: pipes, variables, &&.")
+@click.option("--shell", metavar="LINE", help="Run a shell line, with pipes, variables or &&.")
 @raw_option
-@click.option("-n", "--no-input", "has_no_input", is_flag=True, help="Send no standard input, like ssh -n: in loops.")
+@click.option("-n", "--no-input", "has_no_input", is_flag=True, help="Do not read standard input. Use this in loops.")
 @click.option("-t", "--tty", "has_terminal", is_flag=True, help="Give the command your terminal, like ssh -t.")
 @click.option("--port", "has_port", is_flag=True, help="Forward a local port to {port} of the command.")
 @to_option
@@ -77,7 +75,7 @@ def run(
     to: str,
     options: Json,
 ) -> int:
-    """Run a command on the cluster, print its output and end with its exit code."""
+    """Run a command on the cluster, print its output, and return its exit code."""
     task = what_to_do(command, shell=shell, verb="run", ways="--shell")
     if has_terminal or has_port:
         task |= _interactive_fields(session, options, has_terminal=has_terminal, has_port=has_port)
@@ -146,7 +144,11 @@ class Run:
         self._is_submitted = True
         if self._signal:
             self._cancel()
-        forwarder = self._forward_port() if self._task.get("port") else None
+        forwarder = None
+        if self._task.get("port"):
+            from taskd.cli.ports import forward_port
+
+            forwarder = forward_port(self._session, self._id, has_terminal=self._task["terminal"])
         if self._task.get("terminal"):
             from taskd.client.interactive.task_terminal import use_task_terminal
 
@@ -185,19 +187,6 @@ class Run:
             returned.take(as_answer(result, Result))
         report_fetched(returned)
         return not returned.problem
-
-    def _forward_port(self) -> PortForwarder:
-        from taskd.client.interactive.port import PortForwarder
-
-        def say(text: str) -> None:
-            warn(clean(text) + ("\r" if self._task["terminal"] else ""))  # A raw terminal needs both line ends.
-
-        def on_listening(port: int, worker: str) -> None:
-            say(f"http://127.0.0.1:{port}/ leads to the port of the task on {worker}")
-
-        forwarder = PortForwarder(self._session.transport, self._id, on_listening, say)
-        forwarder.start()
-        return forwarder
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         """The first signal cancels the task, and the command waits for its end.

@@ -36,9 +36,9 @@ _root = click.option(
 
 @click.group("service")
 def service() -> None:
-    """Have systemd run taskd: units, users, directories, settings.
+    """Install or remove taskd as a systemd service on this machine.
 
-    From the Debian package all of that is there already, and `systemctl enable --now taskd@worker` is enough.
+    With the Debian package, you only need `systemctl enable --now taskd@worker`.
     """
 
 
@@ -50,11 +50,11 @@ Examples:
   sudo "$(which taskd)" service install --role scheduler,worker --now
   taskd service install --role worker --dry-run
 
-It takes over the key and the tasks of a daemon that you have started, by hand or as a service of your user.
-It is safe to repeat.""",
+The service takes over the key and the tasks of your user service, or of a daemon that you started by hand.
+You can safely repeat this command.""",
 )
 @_roles
-@click.option("--now", "is_now", is_flag=True, help="Also start it now, and wait until it is ready.")
+@click.option("--now", "is_now", is_flag=True, help="Start the service now, and wait until it is ready.")
 @click.option("--join", multiple=True, metavar="HOST:PORT", help="Add the address of a scheduler to the settings.")
 @click.option("--cluster", metavar="NAME", help="Write the name of the cluster into the settings.")
 @click.option("--task-user", metavar="USER", help="Write [worker] task_user into the settings.")
@@ -76,7 +76,7 @@ def install(
     is_dry: bool,
     root: str,
 ) -> None:
-    """Have a daemon start with the machine: as the system's service for root, and otherwise as your own."""
+    """Install a service that starts taskd at boot: a system service as root, otherwise a user service."""
     from taskd.config import settings
     from taskd.install.request import InstallRequest
     from taskd.install.steps import Steps
@@ -119,7 +119,7 @@ def _last_line(steps: Steps, roles: tuple[Role, ...], *, is_now: bool) -> str:
 @_dry
 @_root
 def remove(roles: tuple[Role, ...], is_purge: bool, is_dry: bool, root: str) -> None:
-    """Stop a daemon and undo its installation; tasks, settings and key are kept."""
+    """Stop and uninstall the service. Tasks, settings and the key are kept."""
     from taskd.install.steps import Steps
 
     _service_for(Steps(Path(root), is_dry, click.echo), is_removal=True).remove(roles, is_purge)
@@ -229,7 +229,7 @@ def _check_for_system(paths: list[str]) -> None:
 Examples:
   taskd service users
 
-The service runs the tasks of each owner as a system user of their own. There are 64 of them on each worker.""",
+The service runs each owner's tasks as a separate system user. Each worker has 64 such users.""",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print the users as JSON.")
 def users(*, as_json: bool) -> None:
@@ -252,8 +252,8 @@ def users(*, as_json: bool) -> None:
 Examples:
   sudo taskd service free-user taskd-task-07
 
-This deletes its home directory and its temporary files. Its next owner can read
-the files that it has made anywhere else.""",
+This deletes the system user's home directory and temporary files. The next
+owner can read any files that this user created elsewhere.""",
 )
 @click.argument("name")
 def free_user(name: str) -> None:

@@ -18,6 +18,7 @@ from taskd.cli.output import (
     clean,
     duration_text,
     instant_text,
+    metric_text,
     name_of,
     note,
     pairs_text,
@@ -113,6 +114,7 @@ def _what(task: TaskDetail) -> list[tuple[str, str]]:
         (what, doing),
         ("sweep", pairs_text({name: value for name, value in (task.array_spec or {}).items() if value})),
         ("progress", progress_text(task)),
+        ("printed", ", ".join(f"{name}={metric_text(float(value))}" for name, value in task.metrics.items())),
         ("time left", f"about {duration_text(task.time_left)}" if task.time_left else ""),
         ("number", f"{task.index} of {task.sweep or task.array}" if task.array else ""),
         ("Slurm job", str(task.job_number or "")),
@@ -141,7 +143,7 @@ def _what(task: TaskDetail) -> list[tuple[str, str]]:
         ("returns", _cut(", ".join(task.fetch))),
         ("each gets", _cut(", ".join(task.send_each))),
         ("inputs/", "the files that the earlier tasks have returned" if task.after_files else ""),
-        ("resumes", "from the newest files that it has returned" if task.resume else ""),
+        ("resumes", "from the newest copy of these files" if task.resume else ""),
         ("exec of", task.exec_of or ""),
         ("retry of", task.retry_of or ""),
         ("retried as", task.retried_as or ""),
@@ -156,7 +158,9 @@ def _project_text(project: Json | None) -> str:
         return f"{text}, without packages"
     source = " from its wheelhouse" if project.get("wheelhouse") else ""
     packages = plural(project.get("packages", 0), "package")
-    return f"{text}, with {packages}{source}, for Python {' or '.join(project['pythons'])}"
+    conda = " in a conda environment" if project.get("glibc") else ""
+    pythons = f", for Python {' or '.join(project['pythons'])}" if project.get("pythons") else ""
+    return f"{text}, with {packages}{source}{conda}{pythons}"
 
 
 def _when(task: TaskDetail, now_s: float) -> list[tuple[str, str]]:
@@ -168,6 +172,8 @@ def _when(task: TaskDetail, now_s: float) -> list[tuple[str, str]]:
         ("next try", instant_text(task.due, now_s) if task.finished is None else ""),
         ("finished", instant_text(task.finished, now_s)),
         ("took", duration_text(took_s(task, now_s))),
+        ("checkpoint", _checkpoint_text(task, now_s)),
+        ("warning", task.progress.copy_problem if task.progress is not None else ""),
         ("timeout", duration_text(task.timeout) if task.timeout else ""),
         ("retries", again),
         ("when lost", "fails" if task.on_lost == "fail" else ""),
@@ -175,6 +181,12 @@ def _when(task: TaskDetail, now_s: float) -> list[tuple[str, str]]:
         ("provisional", PROVISIONAL if task.provisional else ""),
         ("history", _history(task)),
     ]
+
+
+def _checkpoint_text(task: TaskDetail, now_s: float) -> str:
+    if task.copied is not None:
+        return f"copied {instant_text(task.copied, now_s)}"
+    return "not copied yet" if task.resume and task.attempts and not task.is_finished else ""
 
 
 def _input_text(task: TaskDetail) -> str:

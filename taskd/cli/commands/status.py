@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import json
-import os
-import signal
 import sys
 import time
-from collections.abc import Callable, Generator, Iterator
-from contextlib import closing, contextmanager, nullcontext, suppress
+from collections.abc import Generator
+from contextlib import closing, nullcontext, suppress
 from math import inf
 from shutil import get_terminal_size
 
 import click
 
 from taskd.cli.output import clean, note, print_json
+from taskd.cli.screen import has_screen, open_screen
 from taskd.cli.session import Session, as_answer, pass_session
 from taskd.cli.status_screen import frame
 from taskd.client import endpoints
@@ -23,7 +22,6 @@ from taskd.errors import TaskdError
 from taskd.schema.cluster import ClusterView
 from taskd.schema.live import Failure, Failures, Live
 from taskd.schema.problems import NO_LEADER, ProblemView
-from taskd.system.standard_streams import unescaped
 
 QUIET_S = 2.0  # After this time without data, ask whether the cluster has a leader.
 AGAIN_S = 0.5  # The delay before the next attempt, while no daemon answers.
@@ -40,16 +38,16 @@ Examples:
 \b
 Exit codes: 0 if a leader answers, 1 if none does, 3 if no daemon answers.""",
 )
-@click.option("-w", "--watch", is_flag=True, help="Show it again every second, until Ctrl-C.")
-@click.option("--json", "as_json", is_flag=True, help="Print it as JSON.")
+@click.option("-w", "--watch", is_flag=True, help="Refresh every second, until Ctrl-C.")
+@click.option("--json", "as_json", is_flag=True, help="Print the status as JSON.")
 @pass_session
 def status(session: Session, watch: bool, as_json: bool) -> int:
-    """Show problems, machines and their load, why tasks wait, and the newest failures with their reasons.
+    """Show the state of the cluster: problems, load, waiting tasks and recent failures.
 
     "Reserved" is what tasks have asked for. "Used" is measured, and includes programs outside taskd.
     """
-    is_screen = watch and not as_json and sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
-    with closing(_snapshots(session)) as looks, _screen() if is_screen else nullcontext() as draw:
+    is_screen = watch and not as_json and has_screen()
+    with closing(_snapshots(session)) as looks, open_screen() if is_screen else nullcontext() as draw:
         for live, failures in looks:
             if draw is not None:
                 draw("\n".join(frame(live, failures, *get_terminal_size())))
@@ -76,19 +74,6 @@ def _note_moved_ports(session: Session) -> None:
                 f"{clean(moved.node)} listens on port {moved.port}, because another program had {moved.usual}. "
                 f"A firewall or --join may not know that. To find it: sudo ss -ltnp 'sport = :{moved.usual}'"
             )
-
-
-@contextmanager
-def _screen() -> Iterator[Callable[[str], None]]:
-    """Yields a function that draws each frame over the previous frame."""
-    from rich.console import Console
-    from rich.live import Live as LiveDisplay
-    from rich.text import Text
-
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # The terminal must get its cursor back.
-    console = Console(file=unescaped(sys.stdout), highlight=False)
-    with LiveDisplay(console=console, screen=True, auto_refresh=False) as screen:
-        yield lambda text: screen.update(Text.from_ansi(text, no_wrap=True), refresh=True)
 
 
 def _snapshots(session: Session) -> Generator[tuple[Live, list[Failure]]]:

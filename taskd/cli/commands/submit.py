@@ -7,7 +7,7 @@ import shlex
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -36,40 +36,45 @@ from taskd.client.request import Json
 from taskd.errors import TaskdError
 from taskd.formats.limits import AT_ONCE_MAX, ENTRIES_MAX
 
+if TYPE_CHECKING:
+    from taskd.client.files.retried_files import RetriedFiles
+
 # How long a failed submission is retried. A retry is safe, because the submission contains the task ids.
 RETRY_TIMEOUT_S = 10.0
 
 
 _WORK = (
     click.argument("command", nargs=-1, metavar="[--] [CMD]..."),
-    click.option("--shell", metavar="LINE", help="Run this line in a shell: pipes, variables, &&."),
+    click.option("--shell", metavar="LINE", help="Run a shell line, with pipes, variables or &&."),
     click.option("--type", "task_type", metavar="TYPE", help="Call the handler or the service of this type."),
     click.option(
-        "--params", type=DOCUMENT, metavar="JSON", help="Its parameters: JSON, @FILE, or - for standard input."
+        "--params", type=DOCUMENT, metavar="JSON", help="Parameters of the call: JSON, @FILE, or - for standard input."
     ),
     click.option("--http", "url", metavar="URL", help="Call an HTTP service."),
-    click.option("--http-method", metavar="METHOD", help="The method of the call; default POST."),
-    click.option("--http-header", multiple=True, type=PAIR, callback=without_conflicts, help="A header of the call."),
+    click.option("--http-method", metavar="METHOD", help="The HTTP method. Default: POST."),
+    click.option("--http-header", multiple=True, type=PAIR, callback=without_conflicts, help="Add an HTTP header."),
     click.option(
         "--from-json", "source", metavar="FILE", help="Submit many tasks: a JSON list, or one JSON object per line."
     ),
-    click.option(
-        "--from-toml", "toml", metavar="FILE", help="Submit tasks that wait for each other: a table for each."
-    ),
+    click.option("--from-toml", "toml", metavar="FILE", help="Submit a pipeline from a TOML file."),
     click.option(
         "--each",
         multiple=True,
         metavar="NAME=VALUES",
-        help="Submit a task for each value, which replaces {NAME}: 0.1,0.2 or 1-5 or '*.avi'. Several multiply.",
+        help="Run a sweep: each value replaces {NAME} in one task. For example 0.1,0.2 or 1-5 or '*.avi'. "
+        "Repeat for all combinations.",
     ),
     click.option("--array", "numbers", metavar="N-M", help="Submit a task for each number, which replaces {}."),
     click.option("--each-line", metavar="FILE", help="Submit a task for each line, which replaces {}; - for a pipe."),
-    click.option("-0", "--null", is_flag=True, help="These lines end with NUL characters, as after find -print0."),
+    click.option("-0", "--null", is_flag=True, help="Split --each-line at NUL characters, for find -print0."),
     click.option(
         "--at-once", type=count(AT_ONCE_MAX, 1), metavar="N", help="Run at most N tasks of the sweep at the same time."
     ),
     click.option(
-        "--max-failures", type=count(ENTRIES_MAX), metavar="N", help="Cancel the others if more than N tasks fail."
+        "--max-failures",
+        type=count(ENTRIES_MAX),
+        metavar="N",
+        help="Cancel the remaining tasks if more than N tasks fail.",
     ),
     task_options,
 )
@@ -147,22 +152,22 @@ Examples:
   generate-tasks | taskd submit --from-json - --queue bulk --wait
 
 \b
-The command runs on any worker with room: in your directory, if that machine
-has the same one, otherwise in a new one with the files that you send. --wait
-gets the files of --fetch, and `taskd fetch` does so later.
+The command runs on any worker with room, in a new directory with the files
+that you send. Without files, it uses your current directory if it can.
+To download the --fetch files, add --wait, or run `taskd fetch` later.
 
 \b
 For the value in/a.avi, {NAME.name} is a.avi, {NAME.stem} is a, and {NAME.dir}
-is in. {{NAME}} is the text {NAME}. A value in quotes is taken as it is, as
-in --each "size='64-128','a,b'". Tasks that return the same name each get a
-directory task-ID/NUMBER. With --wait, the exit code is 125 if another file
-cannot take its place.""",
+is in. Write {{NAME}} to pass {NAME} unchanged. Quoted values are taken
+literally, for example --each "size='64-128','a,b'".
+
+\b
+If several tasks return the same file name, the files go into task-ID/NUMBER.
+With --wait, the exit code is 125 if any other file cannot be put in place.""",
 )
 @work_options
-@click.option(
-    "--idempotency-key", "key", metavar="TEXT", help="Submit only once within a day, however often this key is sent."
-)
-@click.option("--wait", is_flag=True, help="Wait for the end. Print the output or result of a single task.")
+@click.option("--idempotency-key", "key", metavar="TEXT", help="Ignore repeated submissions with this key for a day.")
+@click.option("--wait", is_flag=True, help="Wait for the tasks. For one task, print its output or result.")
 @to_option
 @click.option("--dry-run", is_flag=True, help="Check everything and show what would be submitted.")
 @click.option("--json", "as_json", is_flag=True, help="Print the answer as JSON.")
@@ -179,7 +184,7 @@ def submit(
     quiet: bool,
     **work: Any,
 ) -> int:
-    """Submit a task, or many, and print their ids."""
+    """Submit tasks to run in the background, and print their ids."""
     if to and not wait:
         raise click.UsageError(f"--to needs --wait. Or get the files later: taskd fetch ID --to {shlex.quote(to)}")
     found = read_work(session, to=to, **work)
@@ -353,14 +358,21 @@ def _filter(run: str) -> str:
 
 
 def wait_and_print(
-    session: Session, ids: list[str], work: PreparedWork, *, as_json: bool, quiet: bool, has_result: bool
+    session: Session,
+    ids: list[str],
+    work: PreparedWork,
+    *,
+    as_json: bool,
+    quiet: bool,
+    has_result: bool,
+    retried: RetriedFiles | None = None,
 ) -> int:
     """Wait for all tasks. For a single task, print its result (`has_result`) or its output."""
     from taskd.cli.waiting import Waiting
 
     run = work.run
     returned = work.start_fetching(is_single=len(ids) == 1 and not is_array(ids[0]))
-    waiting = Waiting(session, ids, is_quiet=quiet, run=run, returned=returned)
+    waiting = Waiting(session, ids, is_quiet=quiet, run=run, returned=returned, retried=retried)
     try:
         waiting.run()
     except KeyboardInterrupt:

@@ -25,6 +25,7 @@ from taskd.client.left_files import has_left_files
 from taskd.errors import Forbidden, TaskdError, short_list
 from taskd.files.archive import decompress
 from taskd.files.tar import BLOCK_BYTES
+from taskd.files.writing import make_durable
 from taskd.schema.tasks import UNFINISHED, FilesView
 
 NOT_OWN = "only the owner of a task and administrators can fetch its files"
@@ -77,10 +78,17 @@ class FetchedFiles:
         return self
 
     def __exit__(self, error_type: object, *_: object) -> None:
+        if error_type is None:
+            self.close()
+        elif self._spool is not None:
+            self._spool.close()
+
+    def close(self) -> None:
+        """Write the archives that were held back. The end of a `with` block calls this, unless the block has failed."""
         if self._spool is not None:
             with self._spool:
-                if error_type is None:
-                    self._release(list(self._held), is_last=True)
+                self._release(list(self._held), is_last=True)
+        make_durable(self.written)  # The user may now delete the other copies.
 
     @property
     def written(self) -> list[str]:

@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 
 from taskd.client.files.task_inputs import FIELDS, TaskInputs
+from taskd.client.project.choice import NO_CHOICE, EnvironmentChoice
 from taskd.client.user_cache import Records
 from taskd.errors import Forbidden
 from taskd.files.results import State
@@ -41,6 +42,7 @@ class SubmissionRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     data: tuple[str, ...] = ()
     project: bool = False
     words: tuple[str, ...] = ()  # the command, if the task has a project: it may name a script with its own packages
+    choice: EnvironmentChoice = NO_CHOICE
     checkpoint: tuple[str, ...] | None = None  # see TaskInputs
     archives: str = ""  # the `archives_key` of the files that were sent
 
@@ -61,6 +63,7 @@ class SubmissionRecord(msgspec.Struct, frozen=True, omit_defaults=True):
             data=tuple(map(str, options.get("data", ()))),
             project=bool(inputs.root),
             words=tuple(words) if inputs.root else (),
+            choice=inputs.environment.choice if inputs.environment is not None else NO_CHOICE,
             checkpoint=inputs.checkpoint,
             archives=archives_key(inputs.fields),
         )

@@ -137,7 +137,7 @@ class Retry:
                 "fetch": record.fetch,
                 "entry_paths": self._present_entry_paths(record),
             }
-            self._fields[record] = self._files.gather(options, record.directory, record.words).fields
+            self._fields[record] = self._files.gather(options, record.directory, record.words, record.choice).fields
         except (OSError, InvalidRequest) as error:
             problem = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else error.message
             raise InvalidRequest(

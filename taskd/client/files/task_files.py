@@ -14,6 +14,7 @@ import shlex
 import shutil
 import time
 from binascii import b2a_base64
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -30,8 +31,10 @@ from taskd.client.files.archives import Archives
 from taskd.client.files.fetched_files import NOT_OWN, FetchedFiles
 from taskd.client.files.placement import Destination
 from taskd.client.files.records import SubmissionRecord, archives_key
+from taskd.client.files.retried_files import RetriedFiles
 from taskd.client.files.transfer import FilesChanged, OnBytes, TransferProgress, UploadBody, two_at_a_time
 from taskd.client.http1 import quote
+from taskd.client.project.choice import NO_CHOICE, EnvironmentChoice, WorkerSystems
 from taskd.client.request import HttpRequest, words_of
 from taskd.client.transport import Transport
 from taskd.client.windows import worker_path
@@ -47,7 +50,7 @@ from taskd.errors import (
 )
 from taskd.files.archive import SIZE_CHECK_NAME, HashingWriter, Sink
 from taskd.files.patterns import expand_braces
-from taskd.formats.limits import INPUT_BYTES_MAX
+from taskd.formats.limits import INPUT_BYTES_MAX, PROCESSOR_PATTERN
 from taskd.schema.tasks import TaskDetail
 from taskd.system.paths import files_socket
 
@@ -62,7 +65,8 @@ RESEND_PAUSE_S = 0.5
 # copies of this machine and of the schedulers may each cost one try.
 DOWNLOADS_MAX = 3
 
-_PYTHON_LABEL = re.compile(r"python\.(3\.[0-9]+)")
+_PYTHON_LABEL = re.compile(r"python\.(3\.(?:9|1[0-9]))")
+PROCESSORS_MAX = 8
 _NO_ROOM = (TooLarge.code, DiskFull.code)
 
 
@@ -76,6 +80,7 @@ class TaskFiles:
 
     def __init__(self, api: Transport, on_bytes: OnBytes = lambda moved, size: None) -> None:
         self.api = api
+        self.choice = NO_CHOICE  # what is already decided about the environment of a project
         self.is_sending = False  # whether files of a task that is not accepted yet are being uploaded
         self._on_bytes = on_bytes
         self._archives = Archives(self._check_size)
@@ -133,13 +138,16 @@ class TaskFiles:
         if len(self._pending) > PENDING_MAX:
             del self._pending[next(iter(self._pending))]
 
-    def gather(self, options: Mapping[str, Any], directory: str, words: Sequence[str]) -> task_inputs.TaskInputs:
+    def gather(
+        self, options: Mapping[str, Any], directory: str, words: Sequence[str], choice: EnvironmentChoice | None = None
+    ) -> task_inputs.TaskInputs:
         """Find the files of `send`, `data` and `project`, and name their archives.
 
         Args:
             options: See `named`.
             directory: See `named`.
             words: The words of the task's command.
+            choice: Replaces the attribute `choice`.
 
         Returns:
             The files, and the fields for the API.
@@ -147,12 +155,14 @@ class TaskFiles:
         Raises:
             OSError: A file cannot be read. The other errors of `named` are raised too.
         """
-        return task_inputs.gather(options, directory, words, self._archives, self._worker_pythons)
+        return task_inputs.gather(options, directory, words, self._archives, self._workers, choice or self.choice)
 
-    def _worker_pythons(self) -> set[str]:
+    def _workers(self) -> WorkerSystems:
         nodes = decode_nodes(self.api.request(endpoints.nodes())).nodes
         labels = {label for node in nodes for label in node.labels}
-        return {found[1] for label in labels if (found := _PYTHON_LABEL.fullmatch(label))}
+        pythons = {found[1] for label in labels if (found := _PYTHON_LABEL.fullmatch(label))}
+        processors = dict(Counter(node.labels.get("arch", "") for node in nodes).most_common(PROCESSORS_MAX))
+        return WorkerSystems(pythons, {name for name in processors if re.fullmatch(PROCESSOR_PATTERN, name)})
 
     def _input(self, given: bytes | BinaryIO, bytes_max: int) -> dict[str, Any]:
         file = io.BytesIO(given) if isinstance(given, bytes) else given
@@ -408,19 +418,34 @@ class TaskFiles:
         return fetched
 
     def collect_retries(self, task_ids: Sequence[str], *, since_ns: int = 0) -> list[FetchedFiles]:
-        """Write the files of retries where their submissions asked for them, without the entries that they left out.
+        """Write the files of retries that have ended, without the entries that they left out.
 
         Args:
-            task_ids: The whole ids of retries that have ended.
+            task_ids: The whole ids of the retries.
             since_ns: Files that the user has changed after this time are kept.
 
         Returns:
-            For each directory what `collect` returns. Only warnings of entries are counted, and tasks that have failed
-            without files are not counted as missing.
+            For each directory what `collect` returns.
+
+        Raises:
+            OSError: A file cannot be written. The errors of `of_retries` and `collect` are raised too.
+        """
+        return self.of_retries(task_ids, since_ns=since_ns).finish()
+
+    def of_retries(self, task_ids: Sequence[str], *, since_ns: int = 0) -> RetriedFiles:
+        """Prepare to write the files of retries where their submissions asked for them.
+
+        Args:
+            task_ids: The whole ids of the retries.
+            since_ns: Files that the user has changed after this time are kept.
+
+        Returns:
+            The writer of their files.
 
         Raises:
             Forbidden: The directory has another owner than at the submission.
-            OSError: A file cannot be written. The other errors of `collect` are raised too.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
         """
         details = [detail for detail in map(self._detail, task_ids) if detail.fetch]
         known = _records_of(details)
@@ -435,24 +460,12 @@ class TaskFiles:
             by_place.setdefault((destination.to, destination.start is None), {})[detail.id] = destination
         sweeps = {detail.sweep or "" for detail in details}
         sweep = sweeps.pop() if len(sweeps) == 1 else ""
-        return [self._collect_together(retries, sweep) for retries in by_place.values()]
-
-    def _collect_together(self, retries: Mapping[str, Destination], sweep: str) -> FetchedFiles:
-        others = []
-        is_single = len(retries) == 1 and not any(map(is_array, retries))
-        with FetchedFiles(
-            self, Destination.joined(list(retries.values())), is_single=is_single, task_id=sweep
-        ) as fetched:
-            for result in {it.id: it for task_id in retries for it in self._results(task_id)}.values():
-                if result.array in retries:
-                    fetched.warnings.update(result.warnings)
-                if (result.id in retries or result.array in retries) and (result.files or result.is_success):
-                    fetched.take(result)
-                else:
-                    others.append(result)
-            for result in others:
-                fetched.compare(result)
-        return fetched
+        writers: dict[str, FetchedFiles] = {}
+        for retries in by_place.values():
+            is_single = len(retries) == 1 and not any(map(is_array, retries))
+            joined = Destination.joined(list(retries.values()))
+            writers |= dict.fromkeys(retries, FetchedFiles(self, joined, is_single=is_single, task_id=sweep))
+        return RetriedFiles(writers, self._results)
 
     def _detail(self, task: str) -> TaskDetail:
         return decode_detail(self.api.request(endpoints.task(task)))

@@ -15,6 +15,7 @@ from taskd.client.files.archives import Archives
 from taskd.client.files.entry_files import EntryFiles, EntryPaths, find_paths
 from taskd.client.files.file_sets import FileSet, Source, collect, size_of
 from taskd.client.files.parts import divide
+from taskd.client.project.choice import NO_CHOICE, EnvironmentChoice, WorkerSystems
 from taskd.client.project.notes import ProjectNotes
 from taskd.errors import InvalidRequest, short_list
 from taskd.files.archive import Member, write_contents
@@ -83,7 +84,8 @@ def gather(
     directory: str,
     words: Sequence[str],
     archives: Archives,
-    worker_pythons: Callable[[], set[str]],
+    workers: Callable[[], WorkerSystems],
+    choice: EnvironmentChoice = NO_CHOICE,
 ) -> TaskInputs:
     """Find the files of a task, and name their archives. Nothing is uploaded.
 
@@ -93,7 +95,8 @@ def gather(
         directory: Where relative paths start. For a project, the task starts at the same place.
         words: The words of the task's command, among which a script with its own dependencies may be.
         archives: Gets the archives.
-        worker_pythons: Returns the versions of Python that the workers have. Called only for an environment.
+        workers: Returns what the workers have. Called only for a project.
+        choice: What is already decided about the project's environment.
 
     Raises:
         InvalidRequest: The files cannot be packed, or the project's packages cannot be resolved.
@@ -111,7 +114,8 @@ def gather(
         project = sent_project(
             layout.directory,
             words,
-            worker_pythons,
+            workers(),
+            choice=choice,
             paths=[*_paths(options, "send"), *data],
             fetch=[str(pattern) for pattern in options.get("fetch", ())],
             variables=[*(options.get("env") or ()), *(options.get("secrets") or ())],

@@ -26,15 +26,22 @@ class PortForwarder:
     Args:
         on_listening: Gets the local port and the name of the worker, once the task listens.
         warn: Gets the reason why connections fail, whenever that reason changes.
+        port: The port on the worker; 0 for the one that the task was given.
     """
 
     def __init__(
-        self, transport: Transport, task_id: str, on_listening: Callable[[int, str], None], warn: Callable[[str], None]
+        self,
+        transport: Transport,
+        task_id: str,
+        on_listening: Callable[[int, str], None],
+        warn: Callable[[str], None],
+        port: int = 0,
     ) -> None:
         self._transport = transport
         self._task_id = task_id
         self._on_listening = on_listening
         self._warn = warn
+        self._port = port
         self._last_warning = ""
         self._forwarding: set[socket.socket] = set()
         self._free_places = threading.Semaphore(CONNECTIONS_MAX)
@@ -81,11 +88,13 @@ class PortForwarder:
             try:
                 if not wait_until_running(self._transport, self._task_id, lambda why: None):
                     return None
-                described = open_stream(self._transport, self._task_id, kind="describe")
+                described = open_stream(self._transport, self._task_id, kind="describe", port=self._port)
                 described.end.close()
                 if described.port:
                     return described
-                if pause_s == PAUSE_S_MAX:
+                if self._port:
+                    self._report(f"waiting until a program of the task's user listens on port {self._port}")
+                elif pause_s == PAUSE_S_MAX:
                     self._report("the task does not listen on its port yet: write {port} where its command takes one")
             except TaskdError as error:
                 if not (isinstance(error, ApiError) and error.status == 409):  # The task has just ended.
@@ -96,11 +105,12 @@ class PortForwarder:
     def _forward(self, connection: socket.socket) -> None:
         try:
             with connection:
-                stream = open_stream(self._transport, self._task_id, kind="port")
+                stream = open_stream(self._transport, self._task_id, kind="port", port=self._port)
                 self._last_warning = ""
                 ForwardedConnection(stream, connection).run()
         except StreamRefused as error:
-            self._report(f"the task's port does not answer ({error.message}): it must listen on 127.0.0.1:{{port}}")
+            port = self._port or "{port}"
+            self._report(f"the task's port does not answer ({error.message}): it must listen on {LOOPBACK}:{port}")
         except TaskdError as error:
             self._report(f"a connection cannot be forwarded: {error.message}")
         finally:

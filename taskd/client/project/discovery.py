@@ -28,10 +28,10 @@ class Project(NamedTuple):
 
     root: str  # the directory of the list of packages, or of its workspace
     # The file that lists the packages: a pyproject.toml, a requirements.txt or a script. None if there is none.
-    # A project that has only a virtual environment counts as having an empty requirements.txt, which does not exist.
+    # A project that has only an environment later gets an empty requirements.txt, which does not exist.
     manifest: Path | None = None
     lock: Path | None = None  # the lock file of the manifest, if it has one
-    requires_python: str = ""  # such as ">=3.10"
+    requires_python: str = ""  # such as ">=3.10". Alternatives are separated by "||".
     pinned_python: str = ""  # the version in the file .python-version, such as "3.12"
     repository: str = ""  # the root of a git repository above `root`, if that is sent too: see repository.py
 
@@ -77,17 +77,41 @@ def find_project(directory: str, words: Sequence[str] = ()) -> Project:
         requires = str(read_metadata(script).get("requires-python", ""))
         return Project(str(root), script, lock if lock.exists() else None, requires)
     if package is None:
-        has_environment = any((root / name / "pyvenv.cfg").is_file() for name in ENVIRONMENTS)
-        return Project(str(root), root / REQUIREMENTS, None, "", pinned) if has_environment else Project(str(root))
+        return Project(str(root), pinned_python=pinned)
     manifest = _manifest_in(package)
-    if manifest == package / PYPROJECT and _is_only_for_poetry(read_metadata(package / PYPROJECT)):
-        raise InvalidRequest(
-            f"{manifest}: uv reads [tool.poetry] only if Poetry's backend builds the project as a package. "
-            "List the packages in `dependencies` below [project], or in a requirements.txt"
-        )
     is_locked = manifest == package / PYPROJECT and (root / LOCK).exists()
-    requires = str(read_metadata(package / PYPROJECT).get("project", {}).get("requires-python", ""))
+    requires = _required_python(read_metadata(package / PYPROJECT))
     return Project(str(root), manifest, root / LOCK if is_locked else None, requires, pinned)
+
+
+def why_unreadable(project: Project) -> str:
+    """Why uv cannot resolve the project's manifest without a lock file; empty if it can."""
+    manifest = project.manifest
+    metadata = read_metadata(manifest) if manifest is not None and manifest.name == PYPROJECT else {}
+    if _is_only_for_poetry(metadata):
+        return (
+            f"{manifest}: uv reads [tool.poetry] only if Poetry's backend builds the project as a package. "
+            "Activate Poetry's environment, or list the packages below [project], or in a requirements.txt"
+        )
+    if is_only_for_uv(metadata):
+        return f"{manifest} has no table [project], so it needs a lock file: type `uv lock`"
+    return ""
+
+
+def _required_python(metadata: dict[str, Any]) -> str:
+    """`requires-python`, or its equivalent for Poetry's notation, such as "^3.8, <3.10" or "~3.9"."""
+    if "requires-python" in metadata.get("project", {}):
+        return str(metadata["project"]["requires-python"])
+    alternatives = []
+    for text in str(metadata.get("tool", {}).get("poetry", {}).get("dependencies", {}).get("python", "")).split("||"):
+        specifiers = []
+        for operator, version in re.findall(r"([<>=!~^]*) *([0-9][0-9.*]*)", text):
+            if operator in ("", "=", "~"):
+                specifiers.append(f"=={'.'.join(version.rstrip('.*').split('.')[:2])}.*")
+            else:
+                specifiers.append(operator.replace("^", ">=") + version)
+        alternatives.append(",".join(specifiers))
+    return "||".join(alternatives)
 
 
 def read_metadata(path: Path) -> dict[str, Any]:

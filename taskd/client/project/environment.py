@@ -1,21 +1,26 @@
-"""Describes a project's Python environment, so that each worker can build it (shim/python_environment.py)."""
+"""Describes a project's environment, so that each worker can build it (shim/python_environment.py)."""
 
 from __future__ import annotations
 
 import hashlib
+import json
 import os
-from collections.abc import Callable, Collection
+import platform
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from taskd.client.project import indexes, not_carried, uv_commands
+from taskd.client.project.choice import NO_CHOICE, EnvironmentChoice, WorkerSystems
 from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, UV_SETTINGS, Project, uv_settings
-from taskd.client.project.local_environment import LocalEnvironment
+from taskd.client.project.local_environment import LocalEnvironment, activated_path, find_environment
 from taskd.client.project.local_packages import LocalDirectory, local_directories
 from taskd.client.project.notes import ProjectNote
+from taskd.client.project.package_list import pytorch_index
+from taskd.client.project.pythons import wanted_python
 from taskd.client.project.requirements import Pin, options_in, with_hashes_of
-from taskd.client.project.resolution import resolution_of, versions_in_other_lists
+from taskd.client.project.resolution import Resolution, resolution_of, versions_in_other_lists
 from taskd.errors import InvalidRequest
 from taskd.files import environment_archive
 
@@ -30,10 +35,13 @@ class ProjectEnvironment(NamedTuple):
     listed_in: str  # the names of the file and the environment that the packages come from, for messages
     contents: dict[str, bytes | Path]  # the files of its archive: see environment_archive.py
     packages: int
-    pythons: list[str]
+    pythons: Sequence[str]
+    processors: Sequence[str]
+    glibc: str
     may_download_python: bool
     local_packages: list[dict[str, Any]]  # as the API takes them
     list_directory: str  # where uv runs, relative to the directory that is sent
+    choice: EnvironmentChoice
 
     def fields(self, archive: str, data: Collection[str]) -> dict[str, Any]:
         """The fields of `project` in the API, given the name of the archive and the links to the task's data."""
@@ -42,6 +50,8 @@ class ProjectEnvironment(NamedTuple):
             "environment": archive,
             "packages": self.packages,
             "pythons": self.pythons,
+            "processors": self.processors,
+            "glibc": self.glibc,
             "may_download_python": self.may_download_python,
             "local_packages": self.local_packages,
             "wheelhouse": wheelhouse if wheelhouse in data else "",
@@ -52,61 +62,84 @@ class ProjectEnvironment(NamedTuple):
 def environment_of(
     project: Project,
     wheelhouse: str,
-    worker_pythons: Callable[[], set[str]],
+    workers: WorkerSystems,
     variables: Collection[str] = (),
     *,
     sends_git: bool = False,
+    choice: EnvironmentChoice = NO_CHOICE,
 ) -> tuple[ProjectEnvironment | None, list[ProjectNote]]:
-    """The environment of a project, or None if it lists no packages; and notes on what does not reach the workers.
+    """The environment of a project, or None if it has none; and notes on what does not reach the workers.
 
     Args:
         project: The project.
         wheelhouse: The directory from which all packages have to come. Empty: they come from indexes.
-        worker_pythons: Returns the minor versions of Python that the workers have.
+        workers: What the workers have.
         variables: The names of the task's environment variables, including its secrets.
         sends_git: The task gets the project's directory .git.
+        choice: What is already decided.
 
     Raises:
         InvalidRequest: Workers could not build the environment, as far as this machine can know.
         OSError: A file cannot be read, or uv cannot be started.
     """
-    local = LocalEnvironment.of(project)
-    notes = not_carried.notes_on(project, local, variables, uses_index=not wheelhouse)
+    if choice.activated and not os.path.isdir(choice.activated):
+        raise InvalidRequest(f"its environment {choice.activated} is gone")
+    activated = activated_path() if choice.activated is None else choice.activated
+    local = find_environment(project, activated, workers.processors)
+    # Conda may bring no Python at all, or Python 2, for which uv installs nothing.
+    needs_uv = bool(local.python) or (project.manifest is not None and not local.brings_python)
+    if project.manifest is None and local.path is not None:
+        project = project._replace(manifest=Path(project.root, REQUIREMENTS))
+    notes = not_carried.notes_on(project, local, variables, uses_index=needs_uv and not wheelhouse)
     if project.manifest is None:
         return None, notes
     _refuse_other_targets(project)
     options = _option_lines(project, has_wheelhouse=bool(wheelhouse))
     try:
-        resolution = resolution_of(project, wheelhouse, worker_pythons(), local)
+        resolution = resolution_of(project, wheelhouse, workers, local, choice.python) if needs_uv else Resolution()
     except uv_commands.UvFailed as error:
-        raise with_notes(error, notes) from None
-    python = resolution.pythons[0]
+        # A list that cannot be resolved is as good as none, so an environment outside the project counts in full.
+        whole = find_environment(project, activated, workers.processors, is_list_usable=False)
+        if whole.gives_packages == local.gives_packages:
+            raise with_notes(error, notes) from None
+        local = whole
+        resolution = resolution_of(project, wheelhouse, workers, local, choice.python)
+    python = next(iter(resolution.pythons), "")
     all_pins = resolution.pins(project)
     pins = [pin for pin in all_pins if pin.path is None or not pin.path.is_dir()]
-    if project.manifest.name == REQUIREMENTS:
+    if project.manifest.name == REQUIREMENTS and not resolution.why_not_declared:
         pins = with_hashes_of(project.manifest, pins, python)
     needed = [pin for pin in pins if pin.applies(python)]
-    directories = local_directories(project, all_pins, python, local)
+    directories = local_directories(project, all_pins, python, local) if needs_uv else []
     if wheelhouse and (requirements := [line for directory in directories for line in directory.build_requirements]):
-        uv_commands.require_build_tools(project, requirements, wheelhouse, python)
+        uv_commands.require_build_tools(
+            project, requirements, uv_commands.Target(python, resolution.processors[0], wheelhouse)
+        )
     listed_in = (project.lock or project.manifest).name
-    sources = [listed_in] if project.manifest.exists() else []
-    sources += [local.path.name] if local.path and (resolution.has_unlisted or not sources) else []
+    sources = [listed_in] if project.manifest.exists() and not resolution.why_not_declared else []
+    sources += [local.path.name] if local.path and (resolution.has_unlisted or local.conda or not sources) else []
+    contents = _contents(project, options, pins, [] if wheelhouse else _own_indexes(project, directories, pins))
+    contents |= local.conda.contents() if local.conda else {}
+    contents |= {environment_archive.MODULES: json.dumps(resolution.modules).encode()} if resolution.modules else {}
     environment = ProjectEnvironment(
         listed_in=" and ".join(sources),
-        contents=_contents(project, options, pins, [] if wheelhouse else _own_indexes(project, directories)),
-        packages=len(needed) + len(directories),
+        contents={f"{environment_archive.TOP}/{name}": content for name, content in contents.items()},
+        packages=len(needed) + len(directories) + (len(local.conda.records) if local.conda else 0),
         pythons=resolution.pythons,
+        processors=resolution.processors or [platform.machine()],
+        glibc=local.conda.glibc if local.conda else "",
         may_download_python=resolution.may_download_python,
         local_packages=[_local_package(project, directory, local) for directory in directories],
         list_directory=_in_project(Path(project.root), Path(project.sent_root)),
+        choice=EnvironmentChoice(python, str(local.path or "")),
     )
     downloads = [pin.line for pin in needed if pin.path is None]
     notes += not_carried.missing_variables("\n".join([*options, *downloads]), variables)
-    if project.lock is None:  # `uv run` would update the user's environment.
-        notes += not_carried.other_versions(needed, local, listed_in)
-        notes += not_carried.other_versions_than_locked(needed, versions_in_other_lists(project))
-        notes += [] if wheelhouse else not_carried.missing_packages(all_pins, local, listed_in)
+    notes += not_carried.other_python(wanted_python(project, local), resolution, local)
+    notes += not_carried.other_packages(needed, local, resolution.why_not_declared)
+    if project.lock is None:
+        resolved = [pin for pin in needed if pin.name not in local.packages]
+        notes += not_carried.other_versions_than_locked(resolved, versions_in_other_lists(project))
     if not sends_git and any(directory.needs_repository for directory in directories):
         git = Path(os.path.relpath(Path(project.sent_root, ".git"))).as_posix() if project.repository else ".git"
         text = f"the project's build asks git for its version or its data files. If they matter, add --send {git}"
@@ -147,8 +180,9 @@ def _option_lines(project: Project, *, has_wheelhouse: bool) -> list[str]:
     return [*indexes.index_lines(project), *builds]
 
 
-def _own_indexes(project: Project, directories: list[LocalDirectory]) -> list[indexes.Index]:
-    return indexes.own_indexes(project, [directory.path for directory in directories])
+def _own_indexes(project: Project, directories: list[LocalDirectory], pins: list[Pin]) -> list[indexes.Index]:
+    of_pytorch = ({"url": url} for pin in pins if (url := pytorch_index(pin.requirement)))
+    return [*indexes.own_indexes(project, [directory.path for directory in directories]), *of_pytorch]
 
 
 def _contents(
@@ -159,7 +193,9 @@ def _contents(
     settings = ascii([uv_settings(project.settings_directory / name) for name in (PYPROJECT, UV_SETTINGS)])
     lines = [f"# uv's settings: {hashlib.sha256(settings.encode()).hexdigest()}", *options]
     for pin in pins:
-        if pin.path is None:
+        if pin.version and options:  # Another index may have `2.0+cpu`, which `==2.0` matches too.
+            lines.append(pin.line.replace("==", "===", 1))
+        elif pin.path is None:
             lines.append(pin.line)
         else:
             name = f"files/{len(contents)}/{pin.path.name}"
@@ -171,7 +207,7 @@ def _contents(
         contents[environment_archive.EQUAL_INDEXES] = b""
     if index_pins := indexes.index_pins(pins, own_indexes):
         contents[environment_archive.INDEX_PINS] = index_pins.encode()
-    return {f"{environment_archive.TOP}/{name}": content for name, content in contents.items()}
+    return contents
 
 
 def _local_package(project: Project, directory: LocalDirectory, local: LocalEnvironment) -> dict[str, Any]:

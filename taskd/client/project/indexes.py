@@ -27,6 +27,11 @@ def index_lines(project: Project) -> list[str]:
     ]
 
 
+def option_lines(project: Project) -> list[str]:
+    """The lines of a requirements.txt that name indexes."""
+    return [f"{option} {value}" for option, value in _options(project) if option in INDEX_OPTIONS]
+
+
 def default_index(project: Project) -> str:
     """The URL with which a requirements.txt replaces the default index; empty if it has none."""
     return os.path.expandvars(dict(_options(project)).get("--index-url", ""))

@@ -5,25 +5,58 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import platform
 import re
-from collections.abc import Iterator
+import sys
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 from packaging.utils import canonicalize_name
+from packaging.version import InvalidVersion, Version
 
-from taskd.client.project.discovery import ENVIRONMENTS, Project
-from taskd.client.project.requirements import path_of_url
+from taskd.client.project.conda import CondaEnvironment, environment_file, is_base
+from taskd.client.project.discovery import ENVIRONMENTS, Project, why_unreadable
+from taskd.client.project.indexes import plain_url
+from taskd.client.project.requirements import Pin, path_of_url
+from taskd.errors import InvalidRequest
+from taskd.system.uv_program import refuse_foreign_files
+
+IN_EACH_ENVIRONMENT = frozenset({"pip", "setuptools", "wheel", "pkg-resources"})
+MODULES_COMPARED = 5
+OWN_DISTRIBUTION = "taskd-cluster"  # No index has it, so one that offers this name has a stranger's program.
 
 
 class InstalledPackage(NamedTuple):
-    """One package of that environment."""
+    """One Python package of that environment."""
 
     name: str  # in canonical form
     version: str
-    url: str = ""  # empty for a package from an index
+    url: str = ""  # as in a requirements.txt; empty for a package from an index
     is_editable: bool = False
     commit: str = ""  # of a package from a git repository
+    info: Path | None = None  # its .dist-info directory
+
+    @property
+    def exact(self) -> str:
+        """The requirement for this very package; empty if it cannot travel. `==2.0` would also match `2.0+cpu`."""
+        is_only_here = self.url.startswith("file:") and not path_of_url(self.url).is_file()
+        if is_only_here or "?" in self.url or self.name == OWN_DISTRIBUTION:
+            return ""
+        return f"{self.name} @ {self.url}" if self.url else f"{self.name}==={self.version}"
+
+    def is_pinned_by(self, pin: Pin) -> bool:
+        """Whether a line of the same name installs what the user has."""
+        if pin.version:
+            return pin.version == self.version and not (self.url and self.exact)
+        return pin.commit == self.commit and bool(self.url)
+
+    def largest_modules(self) -> list[str]:
+        """The digests of its largest Python files, as its RECORD has them."""
+        record = self.info / "RECORD" if self.info is not None else None
+        text = record.read_text("utf-8", "replace") if record is not None and record.is_file() else ""
+        modules = re.findall(r"^\w.*\.py,(sha256=[\w-]+),([1-9][0-9]*)$", text, re.MULTILINE)
+        return [digest for digest, _ in sorted(modules, key=lambda module: -int(module[1]))[:MODULES_COMPARED]]
 
     def requirement(self, directory: Path) -> str:
         """The line of a requirements.txt that installs it from this directory."""
@@ -35,46 +68,89 @@ class LocalEnvironment(NamedTuple):
 
     path: Path | None = None
     python: str = ""  # its minor version
-    versions: dict[str, str] = {}  # noqa: RUF012  # by the canonical name of each package
+    gives_packages: bool = False  # False: it gives only the versions of the packages that the project declares.
     directories: dict[Path, InstalledPackage] = {}  # noqa: RUF012  # the packages from directories of the project
-    commits: dict[str, str] = {}  # noqa: RUF012
-    # Only for a virtual environment inside the project, which serves nothing else: the names of the packages that are
-    # not from these directories, and whether each has come from an index.
-    others: dict[str, bool] = {}  # noqa: RUF012
+    packages: dict[str, InstalledPackage] = {}  # noqa: RUF012  # the others that pip or uv has installed, by name
+    from_conda: dict[str, str] = {}  # noqa: RUF012  # the versions of the Python packages that conda has installed
+    conda: CondaEnvironment | None = None
 
-    @classmethod
-    def of(cls, project: Project) -> LocalEnvironment:
-        """Read the environment in the project's root, or else the one that is activated. Raises OSError."""
-        names = (*ENVIRONMENTS, os.environ.get("VIRTUAL_ENV"), os.environ.get("CONDA_PREFIX"))
-        root = Path(project.root)
-        for name in () if project.is_script else filter(None, names):
-            if python := _python_of(root / name):
-                return cls._read(project, root / name, python)
-        return cls()
+    @property
+    def brings_python(self) -> bool:
+        """Whether workers need no Python of their own."""
+        return self.conda is not None and self.conda.has_python
 
-    @classmethod
-    def _read(cls, project: Project, path: Path, python: str) -> LocalEnvironment:
-        is_own = path.is_relative_to(project.root) and (path / "pyvenv.cfg").is_file()
-        root = Path(project.sent_root if is_own else project.root)  # Another environment may serve many projects.
-        sites = [site for pattern in ("lib/*/site-packages", "Lib/site-packages") for site in path.glob(pattern)]
-        versions: dict[str, str] = {}
-        directories: dict[Path, InstalledPackage] = {}
-        others: dict[str, bool] = {}
-        packages = sorted(package for site in sites for package in _packages_in(site))
-        for package in packages:
-            versions |= {package.name: package.version} if package.version else {}
+
+def activated_path() -> str:
+    """The environment that is activated in this process; empty if there is none."""
+    return os.environ.get("VIRTUAL_ENV") or os.environ.get("CONDA_PREFIX", "")
+
+
+def find_environment(
+    project: Project, activated: str, processors: Collection[str], *, is_list_usable: bool = True
+) -> LocalEnvironment:
+    """Read the environment in the project's root, or else the activated one. Raises InvalidRequest, OSError.
+
+    `processors` are those of the workers; empty if no worker is known.
+    """
+    root = Path(project.root)
+    fits_workers = sys.platform == "linux" and (not processors or platform.machine() in processors)
+    for path in () if project.is_script else (root / name for name in (*ENVIRONMENTS, activated) if name):
+        marks = [mark for mark in (path / "pyvenv.cfg", path / "conda-meta") if mark.exists()]
+        if marks and path != Path(activated):  # The user has not chosen it, and its Python is run here.
+            refuse_foreign_files(root, root.stat().st_uid, [path])
+        if (path / "pyvenv.cfg").is_file():
+            has_list = project.lock is not None or (project.manifest is not None and not why_unreadable(project))
+            is_for_this_project = path.is_relative_to(project.sent_root) or not (has_list and is_list_usable)
+            return _read(project, path, None, gives_packages=fits_workers and is_for_this_project)
+        if (path / "conda-meta").is_dir():
+            if is_base(path) and (project.manifest is not None or environment_file(root)):
+                break
+            conda = CondaEnvironment(path)
+            if not fits_workers or conda.platform not in ("", f"linux-{platform.machine().removeprefix('x86_')}"):
+                raise InvalidRequest(
+                    f"the conda environment {path} is for {conda.platform or sys.platform}, and cannot run on the "
+                    "workers: submit from one of them, or type `conda deactivate` and list the packages in "
+                    "requirements.txt"
+                )
+            return _read(project, path, conda, gives_packages=True)
+    return LocalEnvironment()
+
+
+def _read(project: Project, path: Path, conda: CondaEnvironment | None, *, gives_packages: bool) -> LocalEnvironment:
+    python = _python_of(path)
+    root = Path(project.sent_root if gives_packages or path.is_relative_to(project.root) else project.root)
+    found = LocalEnvironment(path, python, gives_packages, {}, {}, {}, conda)
+    for site in _site_directories(path, python, is_conda=conda is not None):
+        # An interrupted upgrade leaves the metadata of two versions.
+        for package, info in sorted(
+            _packages_in(site, Path(project.root)), key=lambda it: (it[0].name, _installed_ns(it[1]))
+        ):
             source = path_of_url(package.url).resolve() if package.url.startswith("file:") else path.resolve()
             # pip clones repositories into the environment.
-            if source.is_dir() and source.is_relative_to(root.resolve()) and not source.is_relative_to(path.resolve()):
-                directories[root / source.relative_to(root.resolve())] = package
+            is_in_project = source.is_relative_to(root.resolve()) and not source.is_relative_to(path.resolve())
+            if conda is not None and conda.has_installed(info):
+                found.from_conda[package.name] = package.version
+            elif is_in_project and source.is_dir():
+                found.directories[root / source.relative_to(root.resolve())] = package
             else:
-                others[package.name] = not package.url
-        commits = {package.name: package.commit for package in packages if package.commit}
-        return cls(path, python, versions, directories, commits, others if is_own else {})
+                found.packages[package.name] = package._replace(info=info)
+    for name in found.packages:
+        found.from_conda.pop(name, None)
+    return found
+
+
+def _site_directories(environment: Path, python: str, *, is_conda: bool) -> list[Path]:
+    """Later ones come first in `sys.path`. The Python of conda also sees what `pip install --user` has installed."""
+    patterns = ("lib/*/site-packages", "Lib/site-packages")
+    sites = [site for pattern in patterns for site in environment.glob(pattern) if not site.parent.is_symlink()]
+    if is_conda and not os.environ.get("PYTHONNOUSERSITE"):
+        user_base = os.environ.get("PYTHONUSERBASE") or os.path.expanduser("~/.local")
+        sites.append(Path(user_base, f"lib/python{python}/site-packages"))
+    return sites
 
 
 def _python_of(environment: Path) -> str:
-    """The minor version; empty if the directory is not an environment with Python."""
+    """The minor version; empty if the environment has no Python 3."""
     if (settings := environment / "pyvenv.cfg").is_file():
         text = settings.read_text("utf-8", "replace")
     else:
@@ -83,17 +159,38 @@ def _python_of(environment: Path) -> str:
     return found[1] if found else ""
 
 
-def _packages_in(site_packages: Path) -> Iterator[InstalledPackage]:
-    """See "Recording the Direct URL Origin of installed distributions" in the Python Packaging User Guide."""
+def _packages_in(site_packages: Path, project: Path) -> Iterator[tuple[InstalledPackage, Path]]:
+    """Each package, with the path of its metadata."""
     for path in site_packages.glob("*-*.*-info"):  # NAME-VERSION.dist-info, or NAME-VERSION-py3.11.egg-info
-        if found := re.fullmatch(r"(.+?)-([0-9][^-]*)(?:-py.+)?", path.stem):
-            package = InstalledPackage(canonicalize_name(found[1]), found[2])
-            with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
-                origin = json.loads((path / "direct_url.json").read_bytes())
-                is_editable = bool(origin.get("dir_info", {}).get("editable"))
-                commit = str(origin.get("vcs_info", {}).get("commit_id", ""))
-                package = package._replace(url=str(origin["url"]), is_editable=is_editable, commit=commit)
-            yield package
+        if found := re.fullmatch(r"([A-Za-z0-9][\w.-]*?)-([0-9][^-]*)(?:-py.+)?", path.stem):
+            with contextlib.suppress(InvalidVersion):
+                yield _with_origin(InstalledPackage(canonicalize_name(found[1]), str(Version(found[2]))), path), path
     for path in site_packages.glob("*.egg-link"):  # Older versions of pip write this for a setup.py.
         directory = Path(*path.read_text("utf-8", "replace").splitlines()).absolute()
-        yield InstalledPackage(canonicalize_name(path.stem), "", directory.as_uri(), is_editable=True)
+        yield InstalledPackage(canonicalize_name(path.stem), "", directory.as_uri(), is_editable=True), path
+    for path in site_packages.glob("*-*.egg"):  # from `python setup.py install`, which does not record its source
+        name = path.stem.partition("-")[0]
+        was_built_here = any((top / f"{name}.egg-info").is_dir() for top in (project, project / "src"))
+        yield (
+            InstalledPackage(canonicalize_name(name), "", (project if was_built_here else site_packages).as_uri()),
+            path,
+        )
+
+
+def _installed_ns(info: Path) -> int:
+    """When a package was installed; 0 if only an empty directory is left of it."""
+    return 0 if info.is_dir() and not os.listdir(info) else info.lstat().st_mtime_ns
+
+
+def _with_origin(package: InstalledPackage, info: Path) -> InstalledPackage:
+    """See "Recording the Direct URL Origin of installed distributions" in the Python Packaging User Guide."""
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
+        origin = json.loads((info / "direct_url.json").read_bytes())
+        url = re.sub(r"(?<=\?).*", "", origin["url"])  # A query may be a token.
+        url = plain_url(url) if url.startswith("http") else url
+        if commit := str(origin.get("vcs_info", {}).get("commit_id", "")):
+            url = f"{origin['vcs_info'].get('vcs', 'git')}+{url}@{commit}"
+        if subdirectory := origin.get("subdirectory"):
+            url += f"#subdirectory={subdirectory}"
+        return package._replace(url=url, is_editable=bool(origin.get("dir_info", {}).get("editable")), commit=commit)
+    return package

@@ -9,25 +9,33 @@ import configparser
 import contextlib
 import os
 import re
+import shlex
 import sys
+import textwrap
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 
-from packaging.utils import canonicalize_name
-
+from taskd.client.project.conda import environment_file, is_base
 from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, UV_SETTINGS, Project, read_metadata, uv_settings
 from taskd.client.project.indexes import INDEX_OPTIONS, plain_url
-from taskd.client.project.local_environment import LocalEnvironment
+from taskd.client.project.local_environment import (
+    IN_EACH_ENVIRONMENT,
+    OWN_DISTRIBUTION,
+    InstalledPackage,
+    LocalEnvironment,
+)
 from taskd.client.project.notes import ProjectNote
 from taskd.client.project.requirements import VARIABLE, Pin, options_in
+from taskd.client.project.resolution import Resolution
 from taskd.errors import short_list
 
 NAMED_MAX = 3
+REASON_CHARS_MAX = 400
+MISSING_NAMED_MAX = 10
 PYPI = "https://pypi.org/simple"
 _UNREAD_LISTS = {
-    "environment.yml": "list the packages from PyPI in requirements.txt, or see docs/how-to/conda-and-containers.md",
-    "environment.yaml": "list the packages from PyPI in requirements.txt, or see docs/how-to/conda-and-containers.md",
-    "Pipfile": "type `pipenv requirements > requirements.txt`",
+    "Pipfile": "type `pipenv shell` first",
     "setup.py": "write the line `-e .` into requirements.txt",
 }
 _UNREAD_TABLES = {  # of a pyproject.toml, by tool
@@ -40,23 +48,20 @@ _UNUSED_VARIABLES = {
     "PIP_CONSTRAINT": "set UV_CONSTRAINT instead",
     "UV_ENV_FILE": "give the task these variables with --env or --secret",
 }
-_IN_EACH_ENVIRONMENT = {"pip", "setuptools", "wheel"}
 _IGNORED_BY_UV = ("--pre", "--prefer-binary", "--trusted-host", "--use-feature")  # options of a requirements.txt
 # The settings of uv that change what is built, by the start of their names.
 _BUILD_SETTINGS = ("config-settings", "extra-build-", "no-binary", "no-build", "build-constraint")
-# The parts of an environment.yml: its list of packages, and the words in it that add nothing to a requirements.txt.
-_CONDA_PACKAGES = re.compile(r"^dependencies:(.*?)(?=^\w|\Z)", re.MULTILINE | re.DOTALL)
-_NO_CONDA_PACKAGE = re.compile(
-    r"#.*|(-r|--requirement)[ =]*(file:)?(\./)?requirements\.txt"
-    r"|([\w-]+::)?\b(python|pip|setuptools|wheel)\b( *[=<>~!0-9][\w.*=<>~!,]*)?"
-)
 
 
 def notes_on(
     project: Project, local: LocalEnvironment, variables: Collection[str], *, uses_index: bool
 ) -> list[ProjectNote]:
     """The notes that need no resolution. `variables` are the names of those that the task gets."""
-    notes = [*_unread_lists(project), *_python_path(project, variables)]
+    notes = [
+        *_unread_lists(project, local),
+        *_beside_the_environment(project, local),
+        *_python_path(project, variables),
+    ]
     notes += [
         ProjectNote(f"{name} is not used: {advice}")
         for name, advice in _UNUSED_VARIABLES.items()
@@ -77,23 +82,65 @@ def missing_variables(package_list: str, variables: Collection[str]) -> Iterator
             yield ProjectNote(text, is_repeated=True)
 
 
-def other_versions(pins: Iterable[Pin], local: LocalEnvironment, listed_in: str) -> Iterator[ProjectNote]:
-    """A note if the task gets other versions or commits than the user has."""
-    changes = []
-    for pin in pins:
-        wanted, own = (
-            (pin.commit[:8], local.commits.get(pin.name, "")[:8])
-            if pin.commit
-            else (pin.version, local.versions.get(pin.name))
-        )
-        if wanted and own and wanted != own:
-            changes.append(f"{pin.name} {wanted} instead of {own}")
-    if changes:
+def other_python(wanted: str, resolution: Resolution, local: LocalEnvironment) -> Iterator[ProjectNote]:
+    """A note unless each task gets the Python that the user works with, from its worker or from conda."""
+    if local.brings_python or not resolution.pythons:
+        return
+    chosen, *others = resolution.pythons
+    if resolution.may_download_python:
+        yield ProjectNote(f"no worker has Python {chosen} yet: each one tries to download it")
+    elif wanted and chosen != wanted:
         yield ProjectNote(
-            f"the task gets other versions than {local.path} has: {short_list(changes, NAMED_MAX)}. "
-            f"To get the same, update that environment, or name the versions and their index in {listed_in}",
-            cause=ascii(changes).encode(),
+            f"the task gets Python {' or '.join(resolution.pythons)}, because no worker has your Python {wanted}. "
+            "To keep it, install it on a worker, or use a conda environment"
         )
+    elif wanted and others:
+        yield ProjectNote(
+            f"a worker without Python {wanted} uses Python {' or '.join(others)}, with the same packages. "
+            f"To forbid that, write {wanted} into .python-version"
+        )
+
+
+def other_packages(pins: Iterable[Pin], local: LocalEnvironment, why_not_declared: str) -> Iterator[ProjectNote]:
+    """One note with all differences between the packages of the task and those of the user."""
+    by_name = {pin.name: pin for pin in pins}
+    own = {name: package.commit[:8] or package.version for name, package in local.packages.items()} | local.from_conda
+    changed = [
+        f"{name} {pin.commit[:8] or pin.version or 'from a URL'} instead of {own[name]}"
+        for name, pin in by_name.items()
+        if name in local.from_conda or (name in local.packages and not local.packages[name].is_pinned_by(pin))
+    ]
+    changed += [
+        f"{name} from an index instead of {package.url}"
+        for name, package in local.packages.items()
+        if package.url and not package.exact and name in by_name and package.is_pinned_by(by_name[name])
+    ]
+    parts = [short_list(changed, NAMED_MAX)] if changed else []
+    missing = sorted(local.packages.keys() - by_name.keys() - IN_EACH_ENVIRONMENT - {OWN_DISTRIBUTION})
+    by_reason: defaultdict[str, list[str]] = defaultdict(list)
+    for name in missing:
+        by_reason[_why_missing(local.packages[name], local)].append(name)
+    if r_packages := local.conda and local.conda.unrecorded_r_packages():
+        by_reason["R has installed without conda"] = r_packages
+    parts += (f"not {short_list(names, MISSING_NAMED_MAX)}, which {why}" for why, names in by_reason.items())
+    if (added := sorted(by_name.keys() - own.keys() - {""})) and local.gives_packages and local.python:
+        parts.append(f"also {short_list(added, NAMED_MAX)}, which the project needs")
+    if parts:
+        text = f"the task gets other packages than {local.path} has: {'; '.join(parts)}"
+        yield ProjectNote(text, cause=ascii((changed, dict(by_reason), added)).encode())
+    if why_not_declared:
+        reason = textwrap.shorten(why_not_declared, REASON_CHARS_MAX)
+        yield ProjectNote(f"the task gets only the packages of {local.path}, because {reason}")
+    if "taskd" in by_name and by_name["taskd"].version:
+        yield ProjectNote(
+            f"the package taskd of an index is another program: depend on the wheel of {OWN_DISTRIBUTION}"
+        )
+
+
+def _why_missing(package: InstalledPackage, local: LocalEnvironment) -> str:
+    if not local.gives_packages:
+        return "the project does not list"
+    return f"workers cannot get from {package.url}" if package.url else "no index has"
 
 
 def other_versions_than_locked(pins: Iterable[Pin], locked: Mapping[str, str]) -> Iterator[ProjectNote]:
@@ -108,27 +155,46 @@ def other_versions_than_locked(pins: Iterable[Pin], locked: Mapping[str, str]) -
         )
 
 
-def missing_packages(pins: Iterable[Pin], local: LocalEnvironment, listed_in: str) -> Iterator[ProjectNote]:
-    """A note if the project's own virtual environment has packages that the task does not get."""
-    known = {canonicalize_name(pin.name or (pin.path.name.partition("-")[0] if pin.path else "")) for pin in pins}
-    if names := sorted(local.others.keys() - known - _IN_EACH_ENVIRONMENT):
-        yield ProjectNote(
-            f"the task does not get {short_list(names, NAMED_MAX)} from {local.path}. "
-            f"If it needs one of these, list it in {listed_in}",
-            cause=ascii(names).encode(),
-        )
+def _beside_the_environment(project: Project, local: LocalEnvironment) -> Iterator[ProjectNote]:
+    """Notes on what an environment has beside its packages."""
+    if local.path is None:
+        return
+    for file in filter(Path.is_file, local.path.glob(f"lib/python{local.python}/site-packages/*.pth")):
+        for path in map(Path, file.read_text("utf-8", "replace").splitlines()):  # `conda develop` writes such a file.
+            is_installed = any(map(path.is_relative_to, (*local.directories, local.path)))
+            if path.is_relative_to(project.sent_root) and not is_installed:
+                yield ProjectNote(f"the task does not get {file.name}: add --env PYTHONPATH={os.path.relpath(path)}")
+    if local.conda is not None:
+        if names := local.conda.with_logins():
+            yield ProjectNote(
+                f"the task gets {short_list(names, NAMED_MAX)} without the login in its URL: use --secret"
+            )
+        return
+    conda = os.environ.get("CONDA_PREFIX")
+    if conda and not is_base(Path(conda)):
+        yield ProjectNote(f"the task gets the packages of {local.path}, and not those of the conda environment {conda}")
+    if re.search(r"system-site-packages *= *true", (local.path / "pyvenv.cfg").read_text("utf-8", "replace")):
+        yield ProjectNote(f"{local.path} also sees the packages of the system: list those that the task needs")
 
 
-def _unread_lists(project: Project) -> Iterator[ProjectNote]:
-    has_other_list = project.manifest is not None and project.manifest.exists()
+def _unread_lists(project: Project, local: LocalEnvironment) -> Iterator[ProjectNote]:
+    if local.conda is not None or project.lock or project.is_script:
+        return
+    is_own = local.gives_packages and local.path is not None and local.path.is_relative_to(project.sent_root)
+    if not is_own and (file := environment_file(Path(project.root))):
+        content = file.read_bytes()
+        named = re.search(rb"^name: *[\"']?([\w.-]+)", content, re.MULTILINE)
+        name = named[1].decode() if named and named[1] != b"base" else shlex.quote(Path(project.root).name)
+        create = f"conda env create -n {name} -f {shlex.quote(os.path.relpath(file))}"
+        text = f"{file.name} is not read. For its packages, first type `{create}` and `conda activate {name}`"
+        yield ProjectNote(text, is_repeated=project.manifest is None, cause=content)
+    if local.gives_packages:
+        return
     for name, advice in _UNREAD_LISTS.items():
-        # A setup.py beside a list is often not meant to be installed. Users of uv.lock use neither conda nor pipenv.
-        is_superseded = project.lock or project.is_script or (has_other_list and name == "setup.py")
-        if Path(project.root, name).is_file() and not is_superseded:
-            content = Path(project.root, name).read_bytes() if os.access(Path(project.root, name), os.R_OK) else b""
-            if not _adds_no_packages(content.decode(errors="replace")):
-                yield ProjectNote(f"{name} is not read: {advice}", is_repeated=project.manifest is None, cause=content)
-    if project.manifest is not None and project.manifest.name == PYPROJECT and project.lock is None:
+        # A setup.py beside a list is often not meant to be installed.
+        if Path(project.root, name).is_file() and (project.manifest is None or name != "setup.py"):
+            yield ProjectNote(f"{name} is not read: {advice}", is_repeated=project.manifest is None)
+    if project.manifest is not None and project.manifest.name == PYPROJECT:
         tools = read_metadata(project.manifest).get("tool", {})
         for tool, names in _UNREAD_TABLES.items():
             if tables := [name for name in names if tools.get(tool, {}).get(name)]:
@@ -136,12 +202,6 @@ def _unread_lists(project: Project) -> Iterator[ProjectNote]:
                     f"[tool.{tool}.{tables[0]}] is not read: list such packages in [dependency-groups] under `dev`, "
                     "and indexes in [[tool.uv.index]]"
                 )
-
-
-def _adds_no_packages(text: str) -> bool:
-    """Whether this is an environment.yml with nothing but Python, pip and a pointer to requirements.txt."""
-    packages = _CONDA_PACKAGES.search(text)
-    return packages is not None and not re.search(r"\w", _NO_CONDA_PACKAGE.sub("", packages[1]))
 
 
 def _python_path(project: Project, variables: Collection[str]) -> Iterator[ProjectNote]:

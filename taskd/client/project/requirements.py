@@ -23,6 +23,7 @@ _OPTION = re.compile(r"(-i|-f|--[a-z-]+)[ =]*(.*)")
 _LONG_OPTIONS = {"-i": "--index-url", "-f": "--find-links"}
 _ORIGIN = re.compile(r"\s*# from (\S+)")  # `uv pip compile --emit-index-annotation` writes this below a package.
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*(?===| @ )")
+_ARCHIVE = re.compile(r"(.+?)-[0-9].*\.(?:whl|zip|tar\.gz)")
 _HASH = re.compile(r"""\s--hash[\s=]+["']?([\w:]+)""")
 
 
@@ -53,6 +54,11 @@ class Pin(NamedTuple):
         return found[1] if found else ""
 
     @property
+    def requirement(self) -> str:
+        """What asks uv for this very package."""
+        return f"{self.name}==={self.version}" if self.version else self.line.removesuffix(self.hash_options)
+
+    @property
     def hash_options(self) -> str:
         """The end of the line, from the space before the first `--hash`; empty without hashes."""
         return "".join(self.line.partition(" --hash=")[1:])
@@ -73,7 +79,7 @@ def read_pins(text: str, directory: Path) -> list[Pin]:
     pins: list[Pin] = []
     for commented in _joined_lines(text):
         if origin := _ORIGIN.fullmatch(commented):
-            pins[-1] = pins[-1]._replace(indexes=(origin[1],))
+            pins[-1] = pins[-1]._replace(indexes=(*pins[-1].indexes, origin[1]))
         if not (line := _without_comment(commented)) or line.startswith("--"):
             continue
         target, _, marker = line.partition(" --hash=")[0].removeprefix("-e ").partition(" ; ")
@@ -84,8 +90,16 @@ def read_pins(text: str, directory: Path) -> list[Pin]:
             path = directory / path_of_url(location)
         elif location and "://" not in location:
             path = directory / location
-        pins.append(Pin(line, canonicalize_name(found[0]) if found else "", marker.strip(), path))
+        name = found[0] if found else ""
+        if not name and path is not None and (archive := _ARCHIVE.fullmatch(path.name)):
+            name = archive[1]
+        pins.append(Pin(line, canonicalize_name(name), marker.strip(), path))
     return pins
+
+
+def write_pins(pins: Iterable[Pin]) -> str:
+    """The reverse of `read_pins`."""
+    return "".join(f"{line}\n" for pin in pins for line in (pin.line, *(f"# from {url}" for url in pin.indexes)))
 
 
 def _expanded(location: str, directory: Path) -> str:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
+from taskd.client.project.choice import NO_CHOICE, EnvironmentChoice, WorkerSystems
 from taskd.client.project.discovery import find_project
 from taskd.client.project.environment import WHEELHOUSE, ProjectEnvironment, environment_of, with_notes
 from taskd.client.project.notes import ProjectNotes
@@ -26,21 +27,23 @@ class SentProject(NamedTuple):
 def sent_project(
     directory: str,
     words: Sequence[str],
-    worker_pythons: Callable[[], set[str]],
+    workers: WorkerSystems,
     *,
     paths: Sequence[str],
     fetch: Sequence[str],
     variables: Collection[str],
+    choice: EnvironmentChoice = NO_CHOICE,
 ) -> SentProject:
     """Find the project of a directory, and resolve its packages. Raises InvalidRequest, OSError.
 
     Args:
         directory: The absolute path at which the task starts.
         words: The words of the task's command.
-        worker_pythons: Returns the minor versions of Python that the workers have.
+        workers: What the workers have.
         paths: The values of `send` and `data`.
         fetch: The patterns of `fetch`.
         variables: The names of the task's environment variables, including its secrets.
+        choice: What is already decided.
     """
     named = [os.path.join(directory, path) for path in paths]
     project, root_notes = with_repository(find_project(directory, words), named, [*words, *paths, *fetch])
@@ -49,7 +52,7 @@ def sent_project(
     sends_git = any(os.path.basename(os.path.normpath(path)) == ".git" for path in paths)
     try:
         environment, notes = environment_of(
-            project, wheelhouse if has_wheelhouse else "", worker_pythons, variables, sends_git=sends_git
+            project, wheelhouse if has_wheelhouse else "", workers, variables, sends_git=sends_git, choice=choice
         )
     except InvalidRequest as error:
         raise with_notes(error, root_notes) from None

@@ -2,26 +2,47 @@
 
 from __future__ import annotations
 
+import contextlib
+import http.client
+import json
 import os
 import re
 import subprocess
 import sys
 import tempfile
 import tomllib
+import urllib.request
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from packaging.specifiers import SpecifierSet
 
 from taskd.client.project.discovery import PYPROJECT, Project, read_metadata
-from taskd.client.project.indexes import default_index
+from taskd.client.project.indexes import default_index, option_lines
 from taskd.errors import InvalidRequest
 from taskd.system import paths
 from taskd.system.uv_program import find_uv, refuse_foreign_files, uv_variables
 
 _PLAIN_OUTPUT = ("--no-header", "--no-annotate")
-_CHATTER = re.compile(r"Resolved |Using |warning: .*given\.txt")  # Lines that are left out of an error.
+_CHATTER = re.compile(
+    r"Resolved |Using |warning: .*(given\.txt|requested Python)"
+)  # Lines that are left out of an error.
 _NEWEST_GLIBC = "manylinux_2_40"  # The client does not know the workers' glibc, so it accepts the wheels for any.
+# Workers may have any patch version of their Python, and early ones need more backports. Debian's are at patch 2.
+_EARLY_PATCH = 2
+_LATE_PATCH = 99
+DOWNLOAD_CHECK_S = 3.0
+
+
+class Target(NamedTuple):
+    """The system for which packages are chosen. It runs Linux."""
+
+    python: str  # the minor version
+    processor: str
+    wheelhouse: str = ""  # the directory from which all packages have to come. Empty: they come from indexes.
+    interpreter: str = ""  # a Python of that version on this machine, for builds that tell dependencies
+    only_wheels: bool = False
 
 
 class UvFailed(InvalidRequest):
@@ -31,11 +52,29 @@ class UvFailed(InvalidRequest):
         super().__init__(f"{what}. uv says:\n{output}")
         self.output = output
 
+    @property
+    def is_about_python(self) -> bool:
+        """Whether another version of Python may help."""
+        return "Python" in self.output
 
-def export(project: Project, *, with_hashes: bool) -> str:
+    def unavailable(self, requirements: Mapping[str, str]) -> str | None:
+        """After `look_up`: the package that cannot be had. None for other errors, such as one of the network.
+
+        uv has no such report for programs. It quotes the requirement.
+        """
+        text = " ".join(self.output.split())
+        sign = "===?" if "No solution found" in text else " @ "
+        for name, requirement in requirements.items():
+            url = requirement.partition(" @ ")[2]
+            if re.search(rf"(?<![\w.-]){re.escape(name)}({sign}| @ )", text) or (url and url in text):
+                return name
+        return None
+
+
+def export(project: Project, options: Sequence[str], *, with_hashes: bool) -> str:
     """The versions in the lock file. Raises UvFailed, also if the lock file is out of date."""
     assert project.manifest is not None
-    arguments = ["export", "--locked", *_PLAIN_OUTPUT, *_own_python(project)]
+    arguments = ["export", "--locked", *options, *_PLAIN_OUTPUT, *_own_python(project)]
     arguments += ["--script", str(project.manifest)] if project.is_script else []
     arguments += [] if with_hashes else ["--no-hashes"]
     return _run(project, arguments, f"{project.lock} cannot be used")
@@ -57,34 +96,58 @@ def resolve_script(project: Project) -> str:
     return requirements
 
 
-def resolve(project: Project, more: Sequence[str], oldest_python: str, preferred: Mapping[str, str]) -> str:
-    """Versions for all platforms, and for each Python from `oldest_python` on. Raises UvFailed.
+def resolve(
+    project: Project,
+    more: Sequence[str],
+    target: Target,
+    *,
+    is_declared: bool,
+    preferred: Mapping[str, str],
+    overrides: Sequence[str],
+    excluded: Sequence[str],
+) -> str:
+    """The versions of packages and of their dependencies. Raises UvFailed.
 
-    `more` are requirements beside the project's. `preferred` are versions by name, which are kept if they fit.
+    Args:
+        project: Its settings for uv count.
+        more: Requirements beside the project's.
+        target: Where the packages have to work.
+        is_declared: Whether the project's own requirements count.
+        preferred: Versions by name, which are kept if they fit.
+        overrides: Requirements that replace all others of their name.
+        excluded: The names of packages that come from elsewhere, with their dependencies.
     """
-    # With hashes, a worker cannot install another package of the same name and version from another index.
+    inputs = _inputs(project) if is_declared else []
+    if not (inputs or more):
+        return ""
+    lists = {
+        "--output-file": [f"{name}=={version}" for name, version in preferred.items()],
+        "--overrides": overrides,
+        "--excludes": excluded,
+    }
     # Without --refresh, uv would use old metadata of a project that reads its dependencies from another file.
-    options = ["--universal", "--python-version", oldest_python, "--generate-hashes", "--refresh"]
-    arguments = [*_inputs(project), *options, "--emit-index-annotation"]
-    return _compile(project, more, arguments, preferred, f"{project.manifest} cannot be resolved")
+    arguments = [*inputs, *([] if target.wheelhouse or target.only_wheels else ["--refresh"])]
+    requirements = more if inputs else [*option_lines(project), *more]
+    source = project.manifest if inputs else "what the project needs"
+    return _compile(project, requirements, arguments, lists, target, f"{source} cannot be resolved")
 
 
-def resolve_in_wheelhouse(project: Project, more: Sequence[str], wheelhouse: str, python: str) -> str:
-    """Like `resolve`, but for one Python on Linux, and from the wheels in a directory alone. Raises UvFailed."""
-    arguments = [*_inputs(project), *_wheelhouse_options(wheelhouse, python)]
-    return _compile(project, more, arguments, {}, _lack_in(wheelhouse, "packages", python))
+def look_up(project: Project, requirements: Sequence[str], target: Target, index: str = "") -> str:
+    """These packages without their dependencies, from the project's indexes or from this one. Raises UvFailed."""
+    if not requirements:
+        return ""
+    lines = [*([] if index or target.wheelhouse else option_lines(project)), *requirements]
+    arguments = ["--no-deps", *(["--default-index", index] if index else [])]
+    return _compile(project, lines, arguments, {}, target, "the packages of your environment cannot be looked up")
 
 
-def find_in_wheelhouse(project: Project, locked: Sequence[str], wheelhouse: str, python: str) -> str:
-    """The versions that a wheelhouse has for the complete requirements from a lock file. Raises UvFailed."""
-    arguments = ["--no-deps", *_wheelhouse_options(wheelhouse, python)]
-    return _compile(project, locked, arguments, {}, _lack_in(wheelhouse, "packages", python))
-
-
-def require_build_tools(project: Project, requirements: Sequence[str], wheelhouse: str, python: str) -> None:
-    """Raise UvFailed unless a wheelhouse has these packages and their dependencies."""
-    what = _lack_in(wheelhouse, f"what builds the project ({', '.join(dict.fromkeys(requirements))})", python)
-    _compile(project, requirements, _wheelhouse_options(wheelhouse, python), {}, what)
+def require_build_tools(project: Project, requirements: Sequence[str], target: Target) -> None:
+    """Raise UvFailed unless the target's wheelhouse has these packages and their dependencies."""
+    try:
+        _compile(project, requirements, (), {}, target, "")
+    except UvFailed as error:
+        tools = ", ".join(dict.fromkeys(requirements))
+        raise UvFailed(_lack_in_wheelhouse(f"what builds the project ({tools})", target), error.output) from None
 
 
 def built_version(project: Project, package: Path) -> str:
@@ -95,21 +158,37 @@ def built_version(project: Project, package: Path) -> str:
         return next(Path(target).glob("*.dist-info")).stem.rpartition("-")[2]
 
 
-def _wheelhouse_options(wheelhouse: str, python: str) -> list[str]:
-    names = " ".join(os.listdir(wheelhouse))
-    processor = "aarch64" if "aarch64" in names and "x86_64" not in names else "x86_64"
-    platform = ["--python-version", python, "--python-platform", f"{processor}-{_NEWEST_GLIBC}"]
-    return ["--offline", "--no-index", "--find-links", wheelhouse, *platform]
+def downloadable_pythons(project: Project) -> dict[str, str]:
+    """The minor versions of CPython that uv knows how to download, each with a URL. This needs no network."""
+    arguments = ["python", "list", "--only-downloads", "--output-format", "json"]
+    listed = json.loads(_run(project, arguments, "uv cannot list the versions of Python"))
+    releases = ((re.match(r"cpython-(3\.[0-9]+)\.[0-9]+-", it["key"]), it["url"]) for it in listed)
+    return {version[1]: url for version, url in releases if version}
 
 
-def _lack_in(wheelhouse: str, what: str, python: str) -> str:
-    return f"{wheelhouse} lacks {what} for Python {python} on Linux: add the wheels with `pip download`"
+def can_download(project: Project, python: str) -> bool:
+    """Whether this machine reaches the server of that Python. The workers are in the same network."""
+    with contextlib.suppress(KeyError, OSError, ValueError, http.client.HTTPException):
+        url = downloadable_pythons(project)[python]
+        request = urllib.request.Request(url, headers={"User-Agent": "taskd"}, method="HEAD")  # noqa: S310  # uv's URL
+        with urllib.request.urlopen(request, timeout=DOWNLOAD_CHECK_S):  # noqa: S310
+            return True
+    return False
 
 
-def downloadable_pythons(project: Project) -> list[str]:
-    """The minor versions of CPython that uv can download, the newest first. This needs no network."""
-    listed = _run(project, ["python", "list", "--only-downloads"], "uv cannot list the versions of Python")
-    return list(dict.fromkeys(re.findall(r"^cpython-(3\.[0-9]+)\.[0-9]+-", listed, re.MULTILINE)))
+def _lack_in_wheelhouse(what: str, target: Target) -> str:
+    return f"{target.wheelhouse} lacks {what} for Python {target.python} on Linux: add the wheels with `pip download`"
+
+
+def _options_for(target: Target) -> list[str]:
+    options = ["--only-binary", ":all:"] if target.only_wheels else []
+    options += ["--python", target.interpreter] if target.interpreter else []
+    is_known = target.processor in ("x86_64", "aarch64")
+    options += ["--python-platform", f"{target.processor}-{_NEWEST_GLIBC}"] if is_known else ["--universal"]
+    if target.wheelhouse:
+        return [*options, "--offline", "--no-index", "--find-links", target.wheelhouse]
+    # With hashes, a worker cannot install another package of the same name and version from another index.
+    return [*options, "--generate-hashes", "--emit-index-annotation"]
 
 
 def _inputs(project: Project) -> list[str]:
@@ -124,29 +203,44 @@ def _inputs(project: Project) -> list[str]:
 
 
 def _compile(
-    project: Project, requirements: Sequence[str], arguments: Sequence[str], preferred: Mapping[str, str], what: str
+    project: Project,
+    requirements: Sequence[str],
+    arguments: Sequence[str],
+    lists: Mapping[str, Sequence[str]],
+    target: Target,
+    what: str,
 ) -> str:
-    """Resolve these lines of a requirements.txt, and the files among the arguments."""
+    """Resolve these lines of a requirements.txt, and the files among the arguments.
+
+    `lists` has the lines for options that take a file. uv prefers the versions that its output file already has.
+    """
     assert project.manifest is not None
+    options = [*arguments, *_PLAIN_OUTPUT, *_options_for(target)]
+    if project.manifest.name == "requirements.txt":
+        options += ["--index-strategy", "unsafe-best-match"]  # as pip does, for which this file was written
+    if name := _own_name(project):
+        # A group or a dependency may need the project itself. uv would look for it on the index.
+        lists = {**lists, "--constraints": [f"{name} @ {project.manifest.parent.as_uri()}"]}
+        paths_of_user = os.environ.get("UV_CONSTRAINT", "").split()  # The option replaces the variable.
+        options += [*(f"--constraints={path}" for path in paths_of_user), "--no-emit-package", name]
+    # Unlike pip, uv would prefer the user's default index to the one in the file.
+    variables = {"UV_DEFAULT_INDEX": url} if (url := default_index(project)) else {}
+    what = _lack_in_wheelhouse("packages", target) if target.wheelhouse else what
     with tempfile.TemporaryDirectory() as directory:
-        output = Path(directory, "resolved.txt")  # uv prefers the versions that this file already has.
-        output.write_text("".join(f"{name}=={version}\n" for name, version in preferred.items()), "utf-8")
-        given = Path(directory, "given.txt")
-        given.write_text("".join(f"{line}\n" for line in requirements), "utf-8")
-        options = [str(given), *_PLAIN_OUTPUT, "--output-file", str(output)]
-        if project.manifest.name == "requirements.txt":
-            options += ["--index-strategy", "unsafe-best-match"]  # as pip does, for which this file was written
-        if name := _own_name(project):
-            # A group or a dependency may need the project itself. uv would look for it on the index.
-            constraints = Path(directory, "constraints.txt")
-            constraints.write_text(f"{name} @ {project.manifest.parent.as_uri()}\n", "utf-8")
-            paths_of_user = os.environ.get("UV_CONSTRAINT", "").split()  # The option replaces the variable.
-            options += [f"--constraints={path}" for path in (constraints, *paths_of_user)]
-            options += ["--no-emit-package", name]
-        # Unlike pip, uv would prefer the user's default index to the one in the file.
-        variables = {"UV_DEFAULT_INDEX": url} if (url := default_index(project)) else {}
-        _run(project, ["pip", "compile", *arguments, *options], what, variables)
-        return output.read_text("utf-8")
+
+        def written(file_name: str, lines: Sequence[str]) -> str:
+            path = Path(directory, f"{file_name}.txt")
+            path.write_text("".join(f"{line}\n" for line in lines), "utf-8")
+            return str(path)
+
+        options += [f"{option}={written(option[2:], lines)}" for option, lines in lists.items() if lines]
+        command = ["pip", "compile", written("given", requirements), *options, "--python-version"]
+        try:
+            return _run(project, [*command, f"{target.python}.{_EARLY_PATCH}"], what, variables)
+        except UvFailed as error:
+            if not error.is_about_python:
+                raise
+            return _run(project, [*command, f"{target.python}.{_LATE_PATCH}"], what, variables)
 
 
 def _own_name(project: Project) -> str:
@@ -159,7 +253,7 @@ def _own_name(project: Project) -> str:
 def _own_python(project: Project) -> list[str]:
     """Options that let uv use our Python if it fits the project. Otherwise uv may have to download one."""
     version = ".".join(map(str, sys.version_info[:3]))
-    is_usable = not getattr(sys, "frozen", False) and version in SpecifierSet(project.requires_python)
+    is_usable = not getattr(sys, "frozen", False) and version in SpecifierSet(project.requires_python.split("||")[-1])
     return ["--python", sys.executable] if is_usable else []
 
 

@@ -68,7 +68,7 @@ class KnownNodes(Mapping[int, NodeRow]):
         self.write(row)
 
     def write_scheduler(self, node: NodeInfo, seen_s: float, commit_ids: Iterable[CommitId] = ()) -> None:
-        """Store a scheduler's row. It was last in sync at `seen_s`, and has these commits beside those that we knew."""
+        """Store a scheduler's row. It was last in sync at `seen_s`; `commit_ids` are added to its known commits."""
         old = self._rows.get(node.node_id) or NodeRow(node.node_id, node.name, node.roles, None, seen_s)
         version_vector = VersionVector((*old.version_vector, *commit_ids)).commit_ids()[-TERMS_MAX:]
         self.write(

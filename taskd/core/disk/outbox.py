@@ -128,11 +128,15 @@ class Outbox:
         disk."""
         if task.id not in self._open.inserted:
             self._open.updated[task.id] = task
+            if self._open.amended:
+                self._open.amended.discard(task.id)
 
     def amend(self, task: Task) -> None:
-        """Write new information about a task that ended earlier. The change is not announced."""
-        self._open.updated[task.id] = task
-        self._open.amended.add(task.id)
+        """Write new information about a task whose state stays the same. That alone is not announced."""
+        if task.id not in self._open.inserted:
+            if task.id not in self._open.updated:
+                self._open.amended.add(task.id)
+            self._open.updated[task.id] = task
 
     def write_metadata(self, row: MetadataRow) -> None:
         """Write a metadata row, or its removal."""

@@ -69,13 +69,19 @@ class Dispatch:
 
     def _recall_short_of_resources(self, worker: KnownWorker, now_s: float) -> None:
         """Recall tasks that wait at a worker for resources, because smaller tasks could pass them there for ever. Their
-        class is not prefetched until it has run again, so they wait at the leader, where they can reserve a worker."""
+        class is not prefetched until it has run again, so they wait at the leader, where they can reserve a worker, and
+        where others can give way for them."""
         has_free_slots = worker.slots_taken <= worker.offer.slots
+        long_runners = {task.spec.owner for task in worker.at_work if task.spec.resumes}
         tasks = []
         for task in worker.not_begun:
             assert task.scheduling_class is not None
             is_overdue = now_s - task.record.attempts[-1].dispatched_s >= SHORT_OF_RESOURCES_S
-            if is_overdue and not task.is_recalled and (task.scheduling_class.needs or has_free_slots):
+            if (
+                is_overdue
+                and not task.is_recalled
+                and (task.scheduling_class.needs or has_free_slots or long_runners - {task.spec.owner})
+            ):
                 task.scheduling_class.mean_s = None
                 tasks.append(task)
         self.recall(worker, tasks)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from difflib import get_close_matches
 from itertools import takewhile
@@ -11,6 +12,8 @@ from msgspec.structs import replace
 
 from taskd.core.leader.arrays import Arrays
 from taskd.core.leader.avoidance import AVOID_S, avoids_since_s
+from taskd.core.leader.exclusion import entries_at
+from taskd.core.leader.memory_needs import MemoryNeeds
 from taskd.core.leader.placement_rules import PlacementRule, PlacementRules
 from taskd.core.leader.returns import NAMED_MAX
 from taskd.core.leader.stalls import deadlock_of
@@ -38,6 +41,8 @@ _KEPT_AWAY = {
     PlacementRule.RETURN: "has room, but could not start it, and is tried again after a pause",
     PlacementRule.MISS: "has room, but lacks its program",
     PlacementRule.EXCLUSION: "has room, but is excluded: tasks of this sweep have only failed there",
+    PlacementRule.MEMORY: "has a free slot, but too little memory",
+    PlacementRule.DELIVERIES: "has room, but earlier results of this user are not stored yet",
     PlacementRule.RESERVATION: "is being emptied for a larger task",
 }
 
@@ -70,8 +75,8 @@ def explain(scheduler: Scheduler, task: Task) -> WaitReason:
     """Why this unfinished task has not advanced. Reasons: BeginTime, Dependency, Entries, Backoff, NoHandler,
     NoMatchingNode, WorkerClosed, Resources, MayHaveRun, QueuePaused, QueueFull, QueueRate, Limit, Share, Priority,
     Starting, Reservation, WorkerReserved, WorkerExcluded, FailedThere, CannotStart, NoProgram, Deadlock, Assigned,
-    Setup, Running, Blocked, Delivery, Cancelling, WorkerAway. An open array has the reason of its first entry that
-    waits, or else Entries."""
+    Setup, Running, Blocked, Delivery, Cancelling, WorkerAway, Memory, UserMax, Preemption, GivingWay. An open array has
+    the reason of its first entry that waits, or else Entries."""
     if task.state is TaskState.WAITING and scheduler.leader is not None:
         return WaitReason("Dependency", scheduler.leader.dependencies.text(task.id))
     if task.state is TaskState.OPEN and scheduler.leader is not None:
@@ -135,6 +140,8 @@ def _explain_open(scheduler: Scheduler, task: Task) -> WaitReason:
         return WaitReason("Delivery", f"its command has ended, and {where} {_phase_text(task.progress)}{advice}")
     if task.state is TaskState.CANCELLING:
         return WaitReason("Cancelling", f"it is being stopped on {where}")
+    if task.stopped_because:
+        return WaitReason("GivingWay", f"it is being stopped on {where}, and will resume: {task.stopped_because}")
     if task.progress is not None and task.progress.phase:
         reason = "Setup" if task.progress.is_setup else "Blocked"
         return WaitReason(reason, f"{where} {_phase_text(task.progress)}")
@@ -161,9 +168,11 @@ def _deadlock(scheduler: Scheduler, task: Task | None) -> str:
         return ""
     if deadlock.cap is not None:
         kind, name = deadlock.cap
+        cap = "its owner's user_max" if kind == "user" else f"the {kind} {name}"
+        cure = "raise user_max" if kind == "user" else f"give the inner tasks another {kind}"
         return (
-            f"a running task submitted it, and the {kind} {name} is full of tasks with unfinished tasks of their own. "
-            f"If they wait for these, it is a deadlock: cancel one, or give the inner tasks another {kind}"
+            f"a running task submitted it, and {cap} is full of tasks with unfinished tasks of their own. "
+            f"If they wait for these, it is a deadlock: cancel one, or {cure}"
         )
     where = short_list(deadlock.workers, NAMED_MAX)
     return (
@@ -219,8 +228,45 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
         return WaitReason("MayHaveRun", text, position, queue.kept_until_s, fits)
     why = _explain_turn(scheduler, scheduling_class, task or queue.first_task(scheduling_class), position, fits)
     if why.reason == "Resources" and (outside := _gpus_outside(connected, scheduling_class, no_files)):
-        return replace(why, text=f"{why.text}; {outside}")
+        why = replace(why, text=f"{why.text}; {outside}")
+    if task is not None and scheduler.leader is not None and why.reason in ("Resources", "Reservation", "Share"):
+        return _with_holders(why, scheduling_class, able, scheduler.leader.rules.now_s)
     return why
+
+
+def _with_holders(why: WaitReason, wanted: SchedulingClass, able: list[KnownWorker], now_s: float) -> WaitReason:
+    """Name the other users who have long held the resource that is scarcest for a task."""
+    able = [worker for worker in able if worker.may_take]
+    short = Counter(
+        name for it in able for name, amount in wanted.needs if it.used.get(name, 0) + amount > it.offer.capacity[name]
+    )
+    name = max(short, key=lambda name: (short[name], name == "gpus"), default="slots")
+    held = Counter[str]()
+    held_s: dict[str, float] = {}
+    for worker in able:
+        for task in worker.at_work:
+            owner = task.spec.owner
+            assert task.scheduling_class is not None
+            if owner != wanted.owner and (amount := {**worker.amounts(task.scheduling_class), "slots": 1000}.get(name)):
+                held[owner] += amount
+                held_s[owner] = max(held_s.get(owner, 0.0), now_s - task.record.attempts[-1].dispatched_s)
+    holders = [
+        f"{owner} holds {_quantity(name, amount)} (for {_rough_time(held_s[owner])})"
+        for owner, amount in held.most_common()
+        if held_s[owner] >= 60
+    ]
+    if not holders:
+        return why
+    text = f"{why.text}; {short_list(holders, NAMED_MAX)}"
+    if why.reason == "Reservation" or why.position == 0:
+        text += "; this task is next"
+    return replace(why, text=text)
+
+
+def _rough_time(seconds: float) -> str:
+    """A time that seldom changes, because clients print each new text."""
+    minutes = int(seconds // 60)
+    return f"over {minutes // 60} h" if minutes >= 60 else f"over {minutes // 10 * 10 or 1} min"
 
 
 def _none_able(workers: list[KnownWorker], scheduling_class: SchedulingClass, no_files: str) -> str:
@@ -289,6 +335,14 @@ def _explain_rules(
     if reserved is not None:
         texts[reserved.node_id] = "is being emptied for it"
     fits = tuple(replace(fit, fits=False, why=texts[fit.node_id]) if fit.node_id in texts else fit for fit in fits)
+    if reserved is not None and rules.reservations.by_worker[reserved].is_pinned:
+        owners = sorted({other.spec.owner for other in reserved.at_work if other.stopped_because})
+        text = f"it is next: tasks of {short_list(owners, NAMED_MAX) or 'others'} on {reserved.name} save, and give way"
+        return WaitReason("Preemption", text, position, fits=fits)
+    if full := [worker for worker, rule in against.items() if rule is PlacementRule.MEMORY]:
+        return WaitReason("Memory", _memory_text(rules.memory, task, full), position, fits=fits)
+    if delivering := [worker for worker, rule in against.items() if rule is PlacementRule.DELIVERIES]:
+        return WaitReason("Deliveries", _deliveries_text(task.spec.owner, delivering), position, fits=fits)
     if reserved is not None:
         return WaitReason("Reservation", f"{reserved.name} is being emptied for it", position, fits=fits)
     if not against:
@@ -298,6 +352,27 @@ def _explain_rules(
     return WaitReason(
         rule.value, f"it waits for another worker: {'; '.join(_in_words(against))}", position, until_s, fits
     )
+
+
+def _deliveries_text(owner: str, workers: list[KnownWorker]) -> str:
+    own = (task for worker in workers for task in worker.deliveries.values() if task.spec.owner == owner)
+    if any(task.progress is not None and task.progress.is_store_full for task in own):
+        return f"the file store has no room for earlier results of {owner}: use taskd clean, or raise files_max"
+    return f"earlier results of {owner} are still leaving {short_list([it.name for it in workers], NAMED_MAX)}"
+
+
+def _memory_text(memory: MemoryNeeds, task: Task, full: list[KnownWorker]) -> str:
+    """Why a task does not take the free slots of these workers."""
+    estimate = memory.estimate(task)
+    size = f"{estimate / (1 << 30):,.1f} GiB"
+    if task.needs_whole_machine:
+        return "it was killed twice for lack of memory, and waits to run alone on the largest machine"
+    if not estimate:
+        return f"other tasks need the memory of {short_list([worker.name for worker in full], NAMED_MAX)}"
+    if task.spec.entry is None or estimate == task.record.memory_bytes:
+        return f"it was killed for lack of memory, and waits for {size}, or for a whole machine"
+    rooms = [f"{worker.name} has room for {len([*entries_at(worker, task.spec.entry.array)])}" for worker in full]
+    return f"tasks of this sweep need about {size}; {short_list(rooms, NAMED_MAX)}"
 
 
 def _kept_away(rules: PlacementRules, task: Task, workers: Iterable[KnownWorker]) -> dict[KnownWorker, PlacementRule]:
@@ -314,6 +389,11 @@ def _in_words(against: dict[KnownWorker, PlacementRule]) -> list[str]:
 def _stopped(cap: Cap, scheduling_class: SchedulingClass, registry: WorkerRegistry) -> tuple[str, str]:
     """The reason and the text for a queue or limit that lets none of these tasks start."""
     kind, name = cap
+    if kind == "user":
+        policy = registry.policy
+        if resource := policy.beyond_user_max(scheduling_class, even_alone=True):
+            return "UserMax", f"it cannot start until this is raised: {policy.user_max_text(resource)}"
+        return "UserMax", policy.user_max_text(policy.beyond_user_max(scheduling_class))
     if kind == "rate":
         rate = registry.policy.queues[name].rate
         return "QueueRate", f"its queue {name} starts one task every {1 / (rate or 1):.3g} s"
@@ -412,6 +492,8 @@ def _lacks(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str
             f"has {_quantity(name, capacity.get(name, 0))} (the task needs {_amount(name, amount)})"
             for name, amount in short
         )
+    if scheduling_class.is_exclusive and worker.is_too_large_for(scheduling_class):
+        return "has more CPUs or GPUs than one user may hold (user_max)"
     if not offer.slots and not offer.closed:
         return "has no slots"
     return next((why for kind, why in WHY.items() if kind & worker.refuses & scheduling_class.kinds), "")
@@ -449,7 +531,7 @@ def _come_first(position: int) -> str:
 
 def _quantity(name: str, units: int) -> str:
     """For example "no GPU", "2 CPUs" or "4.0 GiB of memory"."""
-    noun = {"cpus": "CPU", "gpus": "GPU"}.get(name)
+    noun = {"cpus": "CPU", "gpus": "GPU", "slots": "slot"}.get(name)
     if not units:
         return f"no {noun or name}"
     amount = _amount(name, units)

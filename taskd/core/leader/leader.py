@@ -26,6 +26,7 @@ from taskd.core.leader.late_results import LateResults
 from taskd.core.leader.lifecycle import TaskLifecycle
 from taskd.core.leader.placement_rules import PlacementRules
 from taskd.core.leader.policy import SchedulingPolicy
+from taskd.core.leader.preemption import Preemption
 from taskd.core.leader.purge import Purger
 from taskd.core.leader.reconcile import Reconciler
 from taskd.core.leader.retention import Retention
@@ -38,9 +39,9 @@ from taskd.core.replication.standby_tracker import StandbyTracker
 from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.bounds import bounded_end, check_spec_size
-from taskd.core.tasks.spec import CANCELLING, RUNNING, Outcome
+from taskd.core.tasks.spec import CANCELLING, RUNNING, Outcome, TaskState
 from taskd.core.tasks.task import Task
-from taskd.errors import Conflict, DiskFull, NoLeader, NotFound, TooLarge
+from taskd.errors import Conflict, DiskFull, InvalidRequest, NoLeader, NotFound, TooLarge
 from taskd.protocol import messages as msg
 
 AWAIT_WORKERS_S = 2.0  # A new leader waits this long for connected workers to report what they already run.
@@ -55,7 +56,8 @@ class Leader:
         self.term = context.term
         self.outbox = context.outbox
         self.is_stopping = False
-        self.policy = SchedulingPolicy(is_fair=context.settings.fair_share)
+        self.policy = SchedulingPolicy()
+        self.policy.configure(context.settings)
         self.registry = WorkerRegistry(self.policy, trusts_workers=context.settings.trust_workers_about_users)
         for row in context.common.nodes.workers():
             self.registry.load_row(row)
@@ -91,6 +93,7 @@ class Leader:
         # These parts decide which tasks start.
         self.dependencies = Dependencies(context, self.lifecycle, self.standbys, self.ensure_loaded)
         self._dispatch = Dispatch(context, self.lifecycle, self.registry, self.rules)
+        self._preemption = Preemption(context, self.task_cache.queue, self.registry, self.rules)
         self._awaited: dict[int, None] = {}  # workers whose report placement waits for
         self.schedules = Schedules(context)
         self._metadata_version = -1  # the version of the metadata whose queue settings are in effect
@@ -229,6 +232,7 @@ class Leader:
             # `run_number` and `is_recalled` refer to the worker's previous connection.
             task.run_number = 0
             task.is_recalled = False
+        self._preemption.on_registered(worker)
         lost = [task for task in worker.assigned.values() if task.key not in reported]
         self._lose(worker, lost, "its worker has lost it", "worker_restarted", now)
         self._sort_out(worker, (*message.held, *message.unacknowledged), now)
@@ -279,7 +283,18 @@ class Leader:
     def on_started(self, sender: int, message: msg.Started, now: float) -> None:
         now_s = self.context.utc(now)
         for started in message.attempts:
+            task = self.lifecycle.current(started.key)
+            is_new = task is not None and task.state is TaskState.ASSIGNED and started.started_s > 0
             self.lifecycle.started(started, now_s)
+            if task is None:
+                continue
+            worker = self.registry.known(task.record.attempts[-1].worker)
+            if started.memory_bytes:
+                self.rules.memory.on_measured(task, started.memory_bytes)
+            if started.progress is not None and started.progress.is_delivery:
+                worker.begin_delivery(task)
+            elif is_new and (archives := self.rules.downloads.choose(task, worker)):
+                self.outbox.send(worker.node_id, msg.DownloadAhead(self.term, archives))
 
     def on_finished(self, sender: int, message: msg.Finished, now: float) -> None:
         """Record results. They are acknowledged when the changes are durable, unless they need rows that are
@@ -300,10 +315,12 @@ class Leader:
                 continue
             # The attempt's worker is the sender, unless the worker came back under another node id.
             self.registry.known(task.record.attempts[-1].worker).release(task)
-            if ended.outcome == _OK and not returns.works:  # The usual case, which has to be quick.
-                self.lifecycle.ended(task, ended, now_s)
-            else:
-                self.lifecycle.ended(task, returns.judge(task, ended, now, now_s), now_s)
+            judged = self.rules.memory.judge(task, worker, ended, now_s) if task.spec.type == "command" else ended
+            if judged.outcome != _OK or returns.works:  # The usual case has to be quick.
+                judged = returns.judge(task, judged, now, now_s)
+            self.lifecycle.ended(task, judged, now_s)
+            if ended.started_s and ended.ended_s > worker.last_end_s:
+                worker.last_end_s = ended.ended_s
             if task.spec.entry is not None:
                 self.rules.exclusions.on_ended(task, task.spec.entry.array, now)
             acknowledged.append(ended.key)
@@ -324,7 +341,9 @@ class Leader:
         try:
             for new in event.tasks:
                 check_spec_size(new.spec, new.spec_bytes)
-        except TooLarge as error:
+                if self.policy.user_max:
+                    self.policy.check_user_max(new.spec)
+        except (TooLarge, InvalidRequest) as error:
             self.outbox.after_durable(Reply(event.call, error))
             return
         why = self.admission.admit(event, now)
@@ -514,7 +533,8 @@ class Leader:
             self._dispatch.recall(worker, [task for task in worker.not_begun if task.spec.queue in paused])
 
     def on_settings_changed(self) -> None:
-        self.policy.is_fair = self.context.settings.fair_share
+        self.policy.configure(self.context.settings)
+        self.lifecycle.queue.unpark(list(self.lifecycle.queue.parked))
         self.lifecycle.queue.ask_all_again()
 
     # -- What other leaders have decided -------------------------------------------------------------------------------
@@ -593,6 +613,8 @@ class Leader:
                 self._awaited.clear()
             elif timer == "stuck":
                 self._timers.set("stuck", now + STUCK_EVERY_S)
+                if self.is_handing_out:
+                    self._preemption.tick(self.context.utc(now))
                 self.rules.tick(now, self.context.utc(now))
                 self._dispatch.recall_stuck(self.context.utc(now))
             elif timer == "tidy":

@@ -14,7 +14,7 @@ from taskd.core.leader.task_cache import TaskCache
 from taskd.core.tasks import retry
 from taskd.core.tasks.arrays import array_prefix_of, is_entry
 from taskd.core.tasks.backlog import Backlog
-from taskd.core.tasks.checkpoints import drop_old_reports
+from taskd.core.tasks.checkpoints import add_copy, checkpoints, newest_copy
 from taskd.core.tasks.spec import (
     ASSIGNED,
     CANCELLED,
@@ -42,7 +42,7 @@ from taskd.core.tasks.spec import (
 )
 from taskd.core.tasks.task import Task
 from taskd.core.tasks.timers import Due
-from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, TaskRow
+from taskd.protocol.messages import NO_PROGRESS, AttemptEnded, AttemptKey, AttemptStarted, CopyStatus, TaskRow
 
 # Enum members are looked up once, because that is slow (see the states in spec.py).
 _OUTCOMES = {int(outcome): outcome for outcome in Outcome}
@@ -68,6 +68,7 @@ class TaskLifecycle:
         self._stats = context.common.stats
         self._random = context.common.random
         self._crash_limit = context.settings.crash_limit
+        self._copy_problems: dict[AttemptKey, str] = {}  # see CopyStatus
         # For dependencies.py: new tasks that wait for other tasks and, while any task waits, all tasks that end.
         self.news: list[Task] = []
         self.has_dependents = False
@@ -202,9 +203,11 @@ class TaskLifecycle:
     def started(self, started: AttemptStarted, now_s: float) -> None:
         """A worker started an attempt, or its task reports progress."""
         task = self.current(started.key)
+        if task is not None and started.copies is not None and task.spec.resumes:
+            self._note_copies(task, started.key, started.copies)
         if task is not None and started.progress not in (None, task.progress):
             line = started.progress.line
-            if task.progress is None or line != task.progress.line:
+            if line != (task.progress or NO_PROGRESS).line:
                 worker = task.record.attempts[-1].worker
                 self._outbox.after_durable(AnnounceNode("task.progress", worker, line, task.id, task.spec.owner))
             task.progress = started.progress
@@ -214,6 +217,23 @@ class TaskLifecycle:
         self.task_cache.move(task, RUNNING, now_s)
         self._outbox.update(task)
 
+    def _note_copies(self, task: Task, key: AttemptKey, status: CopyStatus) -> None:
+        attempts = task.record.attempts
+        if add_copy(attempts, attempts[-1], status.newest):
+            self._outbox.amend(task)
+        if status.problem:
+            self._copy_problems[key] = status.problem
+        else:
+            self._copy_problems.pop(key, None)
+
+    def copy_problem(self, task: Task) -> str:
+        """Why the checkpoint of a running task is not copied; empty if it is."""
+        return self._copy_problems.get(task.key, "") if task.key is not None else ""
+
+    def with_copy_problems(self) -> list[Task]:
+        """The tasks that have a `copy_problem`."""
+        return [task for key in self._copy_problems if (task := self.current(key)) is not None]
+
     def ended(self, task: Task, ended: AttemptEnded, now_s: float) -> None:
         """The open attempt of a task has ended: decide what follows."""
         outcome = _OUTCOMES[ended.outcome]
@@ -221,6 +241,11 @@ class TaskLifecycle:
         attempt.started_s = ended.started_s or attempt.started_s
         attempt.ended_s = ended.ended_s
         attempt.report = ended.report
+        if attempt.stopped_because and outcome is not _OK and outcome is not _LOST:
+            outcome = _PREEMPTED  # A worker that has restarted meanwhile takes the signal for a failure.
+            attempt.reason = attempt.stopped_because
+        if task.spec.files is not None and task.spec.files.resume:
+            add_copy(task.record.attempts, attempt, decode_report(ended.report).copy)
         if ended.started_s and outcome is not _PREEMPTED and outcome is not _RETURNED:
             duration_s = ended.ended_s - ended.started_s if ended.ended_s > ended.started_s else 0.0
             self._stats.duration.observe(duration_s)
@@ -256,13 +281,12 @@ class TaskLifecycle:
         attempt.ended_s = attempt.ended_s or now_s
         self._close(task, attempt, _LOST)
         self._stats.lost[cause] += 1
-        count = retry.losses(task.record)
         if task.record.cancel_wanted:
             self.finish(task, CANCELLED, now_s, reason)
         elif task.spec.on_lost == "fail":
             self.finish(task, FAILED, now_s, f"lost ({reason}), and on_lost is fail")
-        elif count >= self._crash_limit:
-            self.finish(task, FAILED, now_s, f"lost {count} times: it may be the cause")
+        elif retry.is_lost_too_often(task.record, self._crash_limit):
+            self.finish(task, FAILED, now_s, f"lost {retry.losses(task.record.attempts)} times: it may be the cause")
         else:
             self._requeue(task, now_s)
 
@@ -288,6 +312,7 @@ class TaskLifecycle:
         _write_result(late, ended)
         # The last attempt in the list is the task's result.
         task.record.attempts = [other for other in task.record.attempts if other is not late] + [late]
+        _add_late_copy(task, late)
         self.finish(task, SUCCEEDED, now_s)
 
     def note_late(self, task: Task, ended: AttemptEnded, worker: int) -> None:
@@ -300,6 +325,8 @@ class TaskLifecycle:
         is_deciding = task.state >= SUCCEEDED and late is attempts[-1]
         if late.outcome is None or (late.outcome is _LOST and not is_deciding):
             _write_result(late, ended)
+            if not any(other.copies and other.number >= late.number for other in attempts if other is not late):
+                _add_late_copy(task, late)
             self._outbox.update(task)
 
     def _failed(self, task: Task, outcome: Outcome, now_s: float) -> None:
@@ -317,17 +344,20 @@ class TaskLifecycle:
 
     def _close(self, task: Task, attempt: Attempt, outcome: Outcome) -> None:
         attempt.outcome = outcome
+        if self._copy_problems:
+            self._copy_problems.pop(attempt.key(task.id), None)
         task.key = None
         task.progress = None
+        task.measured_bytes = 0
         attempts = task.record.attempts
         if len(attempts) <= REPORTS_KEPT:
             return
         if outcome is _RETURNED and len(attempts) > RETURNS_KEPT:
             _drop_oldest_return(attempts, attempt.worker)
-        if task.spec.files is not None and task.spec.files.resume:
-            drop_old_reports(attempts)
-        else:
-            attempts[-1 - REPORTS_KEPT].report = b""
+        old = attempts[-1 - REPORTS_KEPT]
+        is_only_checkpoint = task.spec.resumes and not newest_copy(attempts) and checkpoints([old])  # of version 0.9.0
+        if not is_only_checkpoint:
+            old.report = b""
 
     def _requeue(self, task: Task, now_s: float) -> None:
         self.task_cache.move(task, QUEUED if task.spec.array is None else OPEN, now_s)
@@ -387,6 +417,11 @@ def _write_result(attempt: Attempt, ended: AttemptEnded) -> None:
     attempt.started_s = ended.started_s or attempt.started_s
     attempt.ended_s = ended.ended_s
     attempt.report = ended.report
+
+
+def _add_late_copy(task: Task, attempt: Attempt) -> None:
+    if task.spec.resumes:
+        add_copy(task.record.attempts, attempt, decode_report(attempt.report).copy)
 
 
 def _why_lost(attempt: Attempt) -> str:

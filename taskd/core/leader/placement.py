@@ -121,8 +121,8 @@ class _Round:
             limit = -1.0
         else:
             limit = load_max(scheduling_class, self._prefetch_s, self._prefetch_max)
-        if scheduling_class.has_deadline or self._policy.is_capped(scheduling_class):
-            limit = min(limit, 1.0)  # Never prefetched, because a worker knows no deadlines, queues or limits.
+        if class_queue.has_estimate or scheduling_class.has_deadline or self._policy.is_capped(scheduling_class):
+            limit = min(limit, 1.0)  # Never prefetched, because a worker knows no estimates, deadlines or limits.
         share = self._policy.share(scheduling_class.owner) if self._is_shared else 0.0
         return (-self._policy.priority(scheduling_class), share, rank, class_queue, limit, group)
 
@@ -136,7 +136,7 @@ class _Round:
                 heapreplace(heads, (priority, share_now, rank, class_queue, limit, group))
                 continue  # Other tasks of this owner have started since.
             if (
-                (scheduling_class.limits or policy.queues)
+                (scheduling_class.limits or policy.queues or policy.user_max)
                 and policy.is_capped(scheduling_class)
                 and (cap := policy.stopped_by(scheduling_class))
             ):
@@ -183,7 +183,11 @@ class _Round:
             if not self._set_aside(task, class_queue):
                 heappop(options)
             return None
-        self._queue.pop(class_queue)
+        if rules.downloads.sweeps and (sibling := rules.downloads.take(task, worker)) is not task:
+            task = sibling
+            self._queue.remove(task)
+        else:
+            self._queue.pop(class_queue)
         worker.give(task)
         if self._policy.queues:
             self._policy.rates.on_placed(task.spec.queue)

@@ -1,4 +1,4 @@
-"""The rules that keep a task from a worker that has capacity for it: avoidance, exclusion, returns and the reservation.
+"""The rules that keep a task from a worker that has capacity. PlacementRule lists them.
 
 Placement asks once for each scheduling class, but these rules differ between tasks of one scheduling class. So a task
 that a rule stops moves to a side queue (tasks/ready_queue.py), where it does not hold up the tasks behind it.
@@ -9,7 +9,9 @@ from __future__ import annotations
 from enum import Enum
 
 from taskd.core.leader.avoidance import avoided_by
+from taskd.core.leader.download_ahead import DownloadsAhead
 from taskd.core.leader.exclusion import Exclusions
+from taskd.core.leader.memory_needs import MemoryNeeds
 from taskd.core.leader.parents import Parents
 from taskd.core.leader.reservation import Reservations
 from taskd.core.leader.returns import Returns
@@ -26,6 +28,8 @@ class PlacementRule(Enum):
     EXCLUSION = "WorkerExcluded"
     RETURN = "CannotStart"
     MISS = "NoProgram"
+    MEMORY = "Memory"
+    DELIVERIES = "Deliveries"
     RESERVATION = "WorkerReserved"
 
 
@@ -38,30 +42,55 @@ class PlacementRules:
         self.parents = Parents(task_cache)
         self.returns = Returns(task_cache, registry)
         self.exclusions = Exclusions(registry, task_cache.array_counts, self.returns.missed_by)
-        self.reservations = Reservations(task_cache.queue, registry, self.parents, self.barred)
+        self.memory = MemoryNeeds(registry, task_cache.array_counts)
+        self.reservations = Reservations(
+            task_cache.queue, registry, self.parents, self.memory, self._not_worth_reserving
+        )
+        self.downloads = DownloadsAhead(task_cache)
         self.kept_free: dict[int, KnownWorker] = {}  # workers with capacity from which a rule kept a task away
         self.now_s = 0.0  # the time of the last round or tick, UTC
 
     def rule_against(self, task: Task, worker: KnownWorker, limit: float = 1.0) -> PlacementRule | None:
         """The rule that keeps this task from this worker, if any. `limit`: the `load_max` of the task's scheduling
         class."""
+        if worker.deliveries and task.spec.returns_files and worker.is_at_delivery_bound(task.spec.owner):
+            return PlacementRule.DELIVERIES
         may_be_barred = task.record.attempts or self.exclusions.arrays_with_exclusions or self.returns.works
         if may_be_barred and worker.node_id in self.barred(task):
             return self._rule_that_bars(task, worker.node_id)
+        may_lack_memory = self.memory.sweeps or task.record.memory_bytes or task.spec.resources or worker.sole_task
+        if may_lack_memory and not self.memory.fits(task, worker) and not self._has_only_parents(task, worker):
+            return PlacementRule.MEMORY
         if worker in self.reservations.by_worker and self.reservations.blocks(task, worker, limit):
             return PlacementRule.RESERVATION
         return None
+
+    def _has_only_parents(self, task: Task, worker: KnownWorker) -> bool:
+        """Whether this is a child, and the memory there is taken by tasks that may be waiting for their children."""
+        ancestors = self.parents.ancestors(task)
+        if not ancestors:
+            return False
+        parents = {*ancestors, *self.parents.running_on(worker)}
+        return all(other in parents or not self.memory.need(other, worker) for other in worker.in_slots)
 
     def _rule_that_bars(self, task: Task, node_id: int) -> PlacementRule:
         if node_id in self.returns.without_program(task):
             return PlacementRule.MISS
         if node_id in self.returns.paused_for(task):
             return PlacementRule.RETURN
+        if node_id not in self._unwanted(task):
+            return PlacementRule.MEMORY
         return PlacementRule.EXCLUSION if node_id in self._excluded(task) else PlacementRule.AVOIDANCE
 
     def barred(self, task: Task) -> frozenset[int]:
         """The node ids of the workers that do not get this task now."""
-        return self.returns.paused_for(task) | self._unwanted(task)
+        barred = self.returns.paused_for(task) | self._unwanted(task)
+        return barred | self.memory.too_small(task, barred) if task.record.memory_bytes else barred
+
+    def _not_worth_reserving(self, task: Task) -> frozenset[int]:
+        """The workers where this task would not start even if they were empty."""
+        delivering = (worker for worker in self._registry if worker.deliveries) if task.spec.returns_files else ()
+        return self.barred(task) | {it.node_id for it in delivering if it.is_at_delivery_bound(task.spec.owner)}
 
     def _unwanted(self, task: Task) -> frozenset[int]:
         """The workers that this task avoids, that are excluded, or that lack what it names. They never include
@@ -97,12 +126,13 @@ class PlacementRules:
         does."""
         entry = task.spec.entry
         has_exclusions = entry is not None and entry.array in self.exclusions.arrays_with_exclusions
-        array = entry.array if entry is not None and has_exclusions else b""
+        estimate = self.memory.estimate(task)
+        array = entry.array if entry is not None and (has_exclusions or estimate) else b""
         avoided = self._avoided(task)
-        if not (array or avoided or task.spec.parent):
+        if not (array or avoided or estimate or task.spec.parent):
             return None
         ancestor_workers = frozenset(ancestor.record.attempts[-1].worker for ancestor in self.parents.ancestors(task))
-        return Restriction(array, avoided, ancestor_workers)
+        return Restriction(array, avoided, ancestor_workers, estimate > 0, task.record.memory_bytes.bit_length())
 
     # -- When rules change ---------------------------------------------------------------------------------------------
 
@@ -121,6 +151,8 @@ class PlacementRules:
         """Review the rules once a second, because rules also end with time, or when another worker leaves."""
         self.now_s = now_s
         self.exclusions.tick(now)
+        self.memory.tick(now_s)
+        self.downloads.tick()
         self.returns.tick(now, now_s)
         for worker, reservation in self.reservations.by_worker.items():
             reservation.tick(now_s, keeps_tasks_away=worker.node_id in self.kept_free)

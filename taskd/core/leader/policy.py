@@ -7,13 +7,18 @@ attempt ends. So the numbers are correct at once after a change of leaders and d
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from math import inf
 
 import msgspec
 from msgspec import Struct
 
 from taskd.core.leader.queue_rates import RateLimits
+from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
+from taskd.core.tasks.spec import TaskSpec, units
+from taskd.errors import InvalidRequest
+from taskd.formats.sizes import format_size
 from taskd.protocol.messages import MetadataRow
 
 
@@ -37,8 +42,11 @@ _decode = msgspec.json.Decoder(QueueSettings).decode
 class SchedulingPolicy:
     """What open attempts use, and which tasks may start next to them."""
 
-    def __init__(self, *, is_fair: bool = True) -> None:
-        self.is_fair = is_fair  # whether the owner who uses least goes first
+    def __init__(self) -> None:
+        self.is_fair = True  # whether the owner who uses least goes first
+        self.user_max: dict[str, int] = {}  # by resource, in thousandths
+        self._has_preemption = True
+        self._open: dict[str, Counter[SchedulingClass]] = {}  # the open attempts, by owner
         self.queues: dict[str, QueueSettings] = {}
         self.rates = RateLimits()
         self._in_use: Counter[Cap] = Counter()
@@ -49,6 +57,11 @@ class SchedulingPolicy:
         self.worker_count = 0  # the connected workers, when the totals were last counted
         self._owners: dict[str, Counter[str]] = {}
         self._whole_workers = Counter[str]()  # the open attempts of exclusive tasks, by owner
+
+    def configure(self, settings: SchedulerSettings) -> None:
+        self.is_fair = settings.fair_share
+        self.user_max = {name: units(amount) for name, amount in settings.user_max.items()}
+        self._has_preemption = settings.preemption and settings.fair_share
 
     def load(self, rows: Iterable[MetadataRow], now: float) -> None:
         """Replace the settings of all queues."""
@@ -64,9 +77,22 @@ class SchedulingPolicy:
         if sign < 0:
             self._released[scheduling_class] = None
 
+    def count_delivery(self, scheduling_class: SchedulingClass, sign: int) -> None:
+        """As `count`, for an attempt that only delivers its files. It holds its queue and limits, and no resources."""
+        self._count_caps(scheduling_class, sign)
+        self._released[scheduling_class] = None
+
+    def _count_caps(self, scheduling_class: SchedulingClass, count: int) -> None:
+        for cap in scheduling_class.caps:
+            self._in_use[cap] += count
+            if not self._in_use[cap]:
+                del self._in_use[cap]
+
     def take_freed(self) -> set[Cap]:
         """The queues and limits that have lost an open attempt since the last call of this method."""
         freed = {cap for scheduling_class in self._released for cap in scheduling_class.caps}
+        if self.user_max:
+            freed.update(("user", scheduling_class.owner) for scheduling_class in self._released)
         self._released.clear()
         return freed
 
@@ -82,17 +108,17 @@ class SchedulingPolicy:
         uncounted = self._uncounted
         self._uncounted = {}
         for scheduling_class, count in uncounted.items():
-            for cap in scheduling_class.caps:
-                self._in_use[cap] += count
-                if not self._in_use[cap]:
-                    del self._in_use[cap]
+            self._count_caps(scheduling_class, count)
             owner = self._owners.setdefault(scheduling_class.owner, Counter())
-            owner["slots"] += count
-            for name, amount in scheduling_class.needs:
-                owner[name] += count * amount
+            _add(owner, scheduling_class, count)
+            classes = self._open.setdefault(scheduling_class.owner, Counter())
+            classes[scheduling_class] += count
+            if not classes[scheduling_class]:
+                del classes[scheduling_class]
             if scheduling_class.is_exclusive:
                 self._whole_workers[scheduling_class.owner] += count
-            if not owner["slots"]:
+            if not classes:
+                del self._open[scheduling_class.owner]
                 del self._owners[scheduling_class.owner]
                 del self._whole_workers[scheduling_class.owner]
 
@@ -105,18 +131,38 @@ class SchedulingPolicy:
     def share(self, owner: str) -> float:
         """The largest fraction of any resource, of the slots or of the workers, that this owner's open attempts use."""
         used = self.by_owner.get(owner)
-        if used is None:
-            return 0.0
+        return 0.0 if used is None else self._share_of(used, self._whole_workers[owner])
+
+    def share_after(self, owner: str, changes: Mapping[SchedulingClass, int]) -> float:
+        """As `share`, if so many more attempts of these classes were open. Classes of other owners are ignored."""
+        used = Counter(self.by_owner.get(owner))
+        whole_workers = self._whole_workers[owner]
+        for scheduling_class, count in changes.items():
+            if scheduling_class.owner == owner:
+                _add(used, scheduling_class, count)
+                whole_workers += count * scheduling_class.is_exclusive
+        return self._share_of(used, whole_workers)
+
+    def _share_of(self, used: Counter[str], whole_workers: int) -> float:
         share = max((used[name] / total for name, total in self.totals.items() if total), default=0.0)
-        if self._whole_workers and self.worker_count:
-            return max(share, self._whole_workers[owner] / self.worker_count)
-        return share
+        return max(share, whole_workers / self.worker_count) if whole_workers and self.worker_count else share
 
     # -- What may start ------------------------------------------------------------------------------------------------
 
     def is_capped(self, scheduling_class: SchedulingClass) -> bool:
         """Whether a queue or limit may stop these tasks. They are never prefetched, so each counted attempt runs."""
+        if self.user_max and self.counts_for_user(scheduling_class):
+            return True
         return bool(scheduling_class.limits) or self.queues.get(scheduling_class.queue, NORMAL).may_stop_tasks
+
+    def counts_for_user(self, scheduling_class: SchedulingClass) -> bool:
+        """Whether these tasks count towards `user_max`."""
+        return any(self._counted(scheduling_class, name) for name in self.user_max)
+
+    def share_a_cap(self, one: SchedulingClass, other: SchedulingClass) -> bool:
+        """Whether the start of a task of one class may stop the other class."""
+        are_related = one.owner == other.owner or not set(one.caps).isdisjoint(other.caps)
+        return are_related and self.is_capped(one) and self.is_capped(other)
 
     def stopped_by(self, scheduling_class: SchedulingClass) -> Cap | None:
         """The queue or limit that stops tasks of this class now, if any."""
@@ -126,10 +172,54 @@ class SchedulingPolicy:
             return cap
         if self.rates.is_stopped(scheduling_class.queue):
             return ("rate", scheduling_class.queue)
+        if self.user_max and self.beyond_user_max(scheduling_class):
+            return ("user", scheduling_class.owner)
         return next(
             (("limit", name) for name, most in scheduling_class.limits if self.in_use["limit", name] >= most), None
         )
 
+    def beyond_user_max(self, scheduling_class: SchedulingClass, *, even_alone: bool = False) -> str:
+        """The resource of which its owner would hold too much with one more such task; empty if there is none."""
+        self._add_up()
+        held = () if even_alone else self._open.get(scheduling_class.owner, Counter()).items()
+        for name, most in self.user_max.items():
+            wanted = self._counted(scheduling_class, name)
+            if wanted and wanted + sum(count * self._counted(other, name) for other, count in held) > most:
+                return name
+        return ""
+
+    def is_too_large(self, scheduling_class: SchedulingClass, capacity: Mapping[str, int]) -> bool:
+        """Whether an exclusive task would take more than `user_max` allows on a worker of this size."""
+        is_exempt = scheduling_class.may_give_way and self._has_preemption
+        return not is_exempt and any(capacity.get(name, 0) > self.user_max.get(name, inf) for name in ("cpus", "gpus"))
+
+    def check_user_max(self, spec: TaskSpec) -> None:
+        """Raises InvalidRequest for a task that could never start."""
+        if name := self.beyond_user_max(SchedulingClass(spec), even_alone=True):
+            raise InvalidRequest(f"the task asks for too much: {self.user_max_text(name)}")
+
+    def user_max_text(self, name: str) -> str:
+        """The setting for this resource, in words."""
+        most = self.user_max[name] // 1000
+        amount = f"{format_size(most)} of memory" if name == "memory" else f"{most} {name}"
+        exception = ", apart from tasks that can give way (--resume)" if self._has_preemption else ""
+        return f"one user may hold at most {amount} (user_max){exception}"
+
+    def _counted(self, scheduling_class: SchedulingClass, name: str) -> int:
+        """How much of a resource counts towards `user_max` for such a task."""
+        if scheduling_class.is_notify or (scheduling_class.may_give_way and self._has_preemption):
+            return 0
+        amount = {"slots": units(1), "cpus": units(1), **dict(scheduling_class.needs)}.get(name, 0)
+        if scheduling_class.is_exclusive and name in ("cpus", "gpus"):  # Its worker is not chosen yet.
+            return max(amount, min(self.user_max[name], self.totals.get(name, 0)))
+        return amount
+
     def priority(self, scheduling_class: SchedulingClass) -> int:
         """The priority of the queue of this class."""
         return self.queues.get(scheduling_class.queue, NORMAL).priority
+
+
+def _add(used: Counter[str], scheduling_class: SchedulingClass, count: int) -> None:
+    used["slots"] += count
+    for name, amount in scheduling_class.needs:
+        used[name] += count * amount

@@ -76,9 +76,14 @@ class Reconciler:
                 self._lifecycle.task_cache.array_counts.leave(mine.id, TaskState(mine.state))
         before = self._released(row.id)
         given = before.key if before is not None else None
+        progress = before.progress if before is not None else None
         task = self._lifecycle.adopt(row, is_new=mine is None, now_s=now_s)
         if task.key is not None:
             self._give(task, task.key, now_s, is_ours=task.key == given)
+        if progress is not None and given is not None and task.key == given:
+            task.progress = progress
+            if progress.is_delivery:
+                self._registry.known(task.record.attempts[-1].worker).begin_delivery(task)
 
     def drop(self, row: TaskRow) -> None:
         """Forget a task that another scheduler has purged after our last change of it."""

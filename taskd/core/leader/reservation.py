@@ -7,8 +7,9 @@ reservation, and so has a class queue. Times are UTC seconds.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 
+from taskd.core.leader.memory_needs import MemoryNeeds
 from taskd.core.leader.parents import Parents
 from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.core.tasks.class_queue import ClassQueue, rank_of
@@ -28,6 +29,7 @@ class Reservation:
         self.class_queue = class_queue
         self.worker = worker
         self.limit = 1.0  # the load up to which the worker may be given the holder
+        self.is_pinned = False  # Tasks give way for the holder. So no task outranks it, and the reservation stays here.
         self.idle_since_s: float | None = None  # since when waiting tasks are kept from a free slot
         # The tasks that ran when the worker made no progress. They may wait for children that name no running parent.
         self._suspects: list[Task] = []
@@ -62,7 +64,12 @@ class Reservations:
     """All reservations. `barred` returns the node ids of the workers that a task must not go to."""
 
     def __init__(
-        self, queue: ReadyQueue, registry: WorkerRegistry, parents: Parents, barred: Callable[[Task], frozenset[int]]
+        self,
+        queue: ReadyQueue,
+        registry: WorkerRegistry,
+        parents: Parents,
+        memory: MemoryNeeds,
+        barred: Callable[[Task], frozenset[int]],
     ) -> None:
         self.by_worker: dict[KnownWorker, Reservation] = {}
         self.by_class_queue: dict[ClassQueue, Reservation] = {}
@@ -70,6 +77,7 @@ class Reservations:
         self._queue = queue
         self._registry = registry
         self._parents = parents
+        self._memory = memory
         self._barred = barred
         # The state of the current round of placement:
         self._earlier: list[SchedulingClass] = []  # the classes that have had their turn and did not fit
@@ -89,11 +97,12 @@ class Reservations:
         if reservation is None:
             return False
         holder = reservation.holder
-        if holder is None or task is holder or self._outranks(task, holder):
+        if holder is None or task is holder or (not reservation.is_pinned and self._outranks(task, holder)):
             return False
         assert task.scheduling_class is not None
         assert holder.scheduling_class is not None
-        if worker.load_with_both(task.scheduling_class, holder.scheduling_class) <= min(limit, reservation.limit):
+        load = worker.load_with_both(task.scheduling_class, holder.scheduling_class)
+        if load <= min(limit, reservation.limit) and self._memory.leaves_room(task, worker, holder):
             return False
         return not self._avoids_deadlock(task, reservation)
 
@@ -139,6 +148,50 @@ class Reservations:
         is_stopped = self._registry.policy.stopped_by(scheduling_class) is not None
         return not is_stopped and not self._queue.is_kept_back(scheduling_class)
 
+    # -- For preemption.py ---------------------------------------------------------------------------------------------
+
+    def lacks_only_room(self, class_queue: ClassQueue) -> bool:
+        """Whether the first task of this queue may start, even after the tasks for which others give way already."""
+        wanted = class_queue.scheduling_class
+        served = (it.class_queue for it in self.by_worker.values() if it.is_pinned)
+        if any(it is class_queue or self._registry.policy.share_a_cap(wanted, it.scheduling_class) for it in served):
+            return False
+        return not wanted.is_notify and self._may_start(class_queue)
+
+    def pinnable(self, task: Task, workers: Iterable[KnownWorker]) -> Iterator[KnownWorker]:
+        """The workers on which room that is made for this task would really go to it."""
+        assert task.scheduling_class is not None
+        policy = self._registry.policy
+
+        def turn(scheduling_class: SchedulingClass) -> tuple[int, float]:
+            return -policy.priority(scheduling_class), policy.share(scheduling_class.owner)
+
+        own_turn = turn(task.scheduling_class)
+        for worker in self._candidates(task, workers):
+            other = self.by_worker.get(worker)
+            is_taken = other is not None and (other.is_pinned or turn(other.class_queue.scheduling_class) < own_turn)
+            if not is_taken and worker.slots_taken <= worker.offer.slots:
+                yield worker
+
+    def pin(self, class_queue: ClassQueue, worker: KnownWorker) -> None:
+        """Reserve this worker, in place of any other reservation that it or the class queue has."""
+        reservation = self._move(class_queue, worker)
+        reservation.is_pinned = True
+        reservation.limit = 1.0
+        self._registry.grown[worker.node_id] = worker
+
+    def pinned_holders(self) -> list[Task]:
+        """The tasks for which others give way."""
+        return [it.holder for it in self.by_worker.values() if it.is_pinned and it.holder is not None]
+
+    def unpin_idle(self) -> None:
+        """Release the workers where all that had to give way has gone, and the holder has not started all the same."""
+        for worker, reservation in list(self.by_worker.items()):
+            was_tried = reservation.is_pinned and worker.node_id not in self._registry.grown
+            if was_tried and not any(task.stopped_because for task in worker.assigned.values()):
+                self.release(reservation.class_queue)
+                self._queue.ask_all_again()
+
     # -- One round of placement ----------------------------------------------------------------------------------------
 
     def begin_round(self) -> None:
@@ -153,8 +206,9 @@ class Reservations:
         scheduling_class = class_queue.scheduling_class
         reservation = self.by_class_queue.get(class_queue)
         if reservation is not None:
-            self._reserve(class_queue, limit, [reservation.worker, *asked])
-        elif scheduling_class.needs:
+            if not reservation.is_pinned:
+                self._reserve(class_queue, limit, [reservation.worker, *asked])
+        elif scheduling_class.needs or class_queue.has_estimate:
             if not self._registry.is_large(scheduling_class):
                 # A small task that only lacks a slot gets the next slot that becomes free.
                 asked = [worker for worker in asked if worker.slots_taken < worker.offer.slots]
@@ -180,20 +234,25 @@ class Reservations:
         best = min(
             candidates, key=lambda worker: (self._is_held_by_parents(worker, task), worker.load_with(scheduling_class))
         )
-        reservation = self.by_worker.get(best)
+        self._move(class_queue, best).limit = limit
+
+    def _move(self, class_queue: ClassQueue, worker: KnownWorker) -> Reservation:
+        reservation = self.by_worker.get(worker)
         if reservation is None or reservation.class_queue is not class_queue:
             if reservation is not None:
                 self.release(reservation.class_queue)
             self.release(class_queue)
-            reservation = Reservation(class_queue, best)
-            self.by_worker[best] = reservation
+            reservation = Reservation(class_queue, worker)
+            self.by_worker[worker] = reservation
             self.by_class_queue[class_queue] = reservation
             self.has_changed = True
-        reservation.limit = limit
+        return reservation
 
     def _may_reserve(self, task: Task, worker: KnownWorker) -> bool:
         """Whether the worker is not reserved for another task, or this task outranks that task."""
         reservation = self.by_worker.get(worker)
+        if reservation is not None and reservation.is_pinned:
+            return False
         holder = reservation.holder if reservation is not None else None
         return holder is None or holder is task or self._outranks(task, holder)
 

@@ -144,6 +144,12 @@ def _holding_the_limit(leader: Leader, scheduling_class: SchedulingClass, parent
     cap = leader.policy.stopped_by(scheduling_class)
     if cap is None:
         return []
+    if cap[0] == "user":
+        own = (task for worker in leader.registry for task in worker.at_work if task.spec.owner == cap[1])
+        counted = [
+            task for task in own if task.scheduling_class and leader.policy.counts_for_user(task.scheduling_class)
+        ]
+        return counted if all(task.id in parents for task in counted) else []
     holders = [
         task for task in parents.values() if task.scheduling_class is not None and cap in task.scheduling_class.caps
     ]

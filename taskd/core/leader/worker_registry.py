@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator
+from itertools import islice
 
 from msgspec.structs import replace
 
 from taskd.core.leader.policy import SchedulingPolicy
 from taskd.core.tasks.constraints import matches
+from taskd.core.tasks.deliveries import owners_at_bound
 from taskd.core.tasks.scheduling_class import Needs, SchedulingClass
 from taskd.core.tasks.slots import parts_by_type, slots_for
-from taskd.core.tasks.spec import ASSIGNED, NOTIFY, NOTIFYING_MAX
+from taskd.core.tasks.spec import ASSIGNED, NOTIFY, NOTIFYING_MAX, WHOLE_MACHINE
 from taskd.core.tasks.task import Task
 from taskd.core.tasks.worker_refusals import refused_by
 from taskd.protocol.messages import ATTEMPTS_MAX, NOTHING_OFFERED, AttemptKey, NodeInfo, NodeRow, Offer, Usage
@@ -47,7 +49,8 @@ class KnownWorker:
         self.types: frozenset[str] = frozenset()
         self.refuses = 0  # the kinds of tasks that it refuses (see tasks/worker_refusals.py)
         self.assigned: dict[bytes, Task] = {}  # the tasks that the worker has, in the order in which it got them
-        self.notifying = 0  # how many of these tasks have the type `notify`
+        self.deliveries: dict[bytes, Task] = {}  # those whose command has ended. They take no slot and no resources.
+        self.notifying = 0  # how many of the assigned tasks have the type `notify`
         self.slot_parts: dict[str, int] = {}  # by type of a concurrent handler: the parts of a slot for one call
         self._concurrent_calls = 0  # how many of the assigned tasks share slots
         self._concurrent_parts = 0
@@ -56,6 +59,8 @@ class KnownWorker:
         self.runs_sent = 0  # Run messages sent since the worker registered
         self.seen_s = 0.0  # when the worker was last connected, UTC
         self.reported_s = 0.0  # when the worker last reported the end of attempts, UTC
+        self.last_end_s = 0.0  # when the last attempt that has run there ended, by the worker's clock
+        self.sole_task: Task | None = None  # an assigned task that needs the whole machine
         self.has_stopped = False  # whether the worker disconnected in an orderly way
         self.excused_until_s = 0.0  # from the last offer, which a later leader does not know
         self.usage: Usage | None = None  # the measured usage of the worker's machine; only for display
@@ -108,7 +113,7 @@ class KnownWorker:
         self.slot_parts = parts_by_type(offer)
         self._concurrent_calls = 0
         self._concurrent_parts = 0
-        for task in self.assigned.values():
+        for task in self.without_deliveries():
             assert task.scheduling_class is not None
             self._count(task.scheduling_class, 1)
 
@@ -119,6 +124,7 @@ class KnownWorker:
             scheduling_class.type not in self.types
             or not (offer.slots or offer.closed)
             or scheduling_class.kinds & self.refuses
+            or (scheduling_class.is_exclusive and self.is_too_large_for(scheduling_class))
         ):
             return False
         for name, amount in scheduling_class.needs:
@@ -127,6 +133,10 @@ class KnownWorker:
         return not scheduling_class.constraints or all(
             matches(constraint, offer.labels) for constraint in scheduling_class.constraints
         )
+
+    def is_too_large_for(self, exclusive: SchedulingClass) -> bool:
+        """Whether `user_max` keeps these exclusive tasks away."""
+        return self._policy.is_too_large(exclusive, self.offer.full_capacity)
 
     @property
     def may_take(self) -> bool:
@@ -141,7 +151,7 @@ class KnownWorker:
     @property
     def slots_taken(self) -> int:
         """How many slots the assigned tasks use or wait for."""
-        taken = len(self.assigned) - self.notifying
+        taken = len(self.assigned) - len(self.deliveries) - self.notifying
         return taken - self._concurrent_calls + slots_for(self._concurrent_parts) if self._concurrent_calls else taken
 
     def parts_of(self, scheduling_class: SchedulingClass) -> int:
@@ -153,10 +163,31 @@ class KnownWorker:
         parts = self.parts_of(scheduling_class)
         return parts > 0 and slots_for(self._concurrent_parts + parts) == slots_for(self._concurrent_parts)
 
+    def without_deliveries(self) -> Iterator[Task]:
+        """The assigned tasks that run, or are still to run."""
+        return (task for task in self.assigned.values() if task.id not in self.deliveries)
+
+    def is_at_delivery_bound(self, owner: str) -> bool:
+        """Whether this owner has to wait for results to be stored, before another task with `fetch` starts here."""
+        deliveries = ((task.spec.owner, task.progress) for task in self.deliveries.values())
+        return owner in owners_at_bound(deliveries, self.offer.slots)
+
     @property
     def in_slots(self) -> list[Task]:
         """The assigned tasks that use a slot or wait for a slot."""
-        return [task for task in self.assigned.values() if task.spec.type != NOTIFY]
+        return [task for task in self.without_deliveries() if task.spec.type != NOTIFY]
+
+    @property
+    def at_work(self) -> list[Task]:
+        """Those of `in_slots` that have a slot. Thousands more may wait behind them."""
+        waiting = max(0, self.slots_taken - self.offer.slots) if self.offer.slots else 0
+        first = islice(self.without_deliveries(), len(self.assigned) - len(self.deliveries) - waiting)
+        return [task for task in first if task.spec.type != NOTIFY]
+
+    @property
+    def memory_bytes(self) -> int:
+        """The memory that the worker offers to tasks."""
+        return self.offer.capacity.get("memory", 0) // 1000
 
     @property
     def not_begun(self) -> list[Task]:
@@ -165,8 +196,8 @@ class KnownWorker:
 
     @property
     def begun(self) -> list[Task]:
-        """The tasks of which the worker has reported a start or a phase."""
-        return [task for task in self.assigned.values() if task.state is not ASSIGNED or task.progress is not None]
+        """The tasks of which the worker has reported a start or a phase, apart from deliveries."""
+        return [task for task in self.without_deliveries() if task.state is not ASSIGNED or task.progress is not None]
 
     @property
     def may_lack_cpus(self) -> bool:
@@ -195,15 +226,15 @@ class KnownWorker:
         if scheduling_class.takes_share and self._share:
             cpus = (used.get("cpus", 0) + self._share) / offer.capacity["cpus"]
             load = cpus if cpus > load else load  # Several times quicker than max(), and every task comes here twice.
-        for name, amount in self.needs_of(scheduling_class):
+        for name, amount in self.needs_of(scheduling_class) if scheduling_class.has_needs else ():
             load = max(load, (used.get(name, 0) + amount) / offer.capacity[name])
         return load
 
     def load_with_both(self, scheduling_class: SchedulingClass, other: SchedulingClass) -> float:
         """As `load_with`, if a task of the scheduling class `other` were there too."""
-        others = self._amounts(other)
+        others = self.amounts(other)
         load = (self.slots_taken + 2) / self.offer.slots
-        for name, amount in self._amounts(scheduling_class).items():
+        for name, amount in self.amounts(scheduling_class).items():
             if amount:
                 load = max(load, (self.used.get(name, 0) + amount + others.get(name, 0)) / self.offer.capacity[name])
         return load
@@ -213,17 +244,17 @@ class KnownWorker:
         resources."""
         if scheduling_class.is_notify:
             return []
-        tasks = self._one_for_each_slot(tasks)
+        tasks = self.one_for_each_slot(tasks)
         if len(tasks) >= self.offer.slots:
             return ["slots"]
-        needed = self._amounts(scheduling_class)
+        needed = self.amounts(scheduling_class)
         total = Counter(needed)
         for task in tasks:
             assert task.scheduling_class is not None
-            total.update(self._amounts(task.scheduling_class))
+            total.update(self.amounts(task.scheduling_class))
         return [name for name, amount in needed.items() if amount and total[name] > self.offer.capacity.get(name, 0)]
 
-    def _one_for_each_slot(self, tasks: list[Task]) -> list[Task]:
+    def one_for_each_slot(self, tasks: list[Task]) -> list[Task]:
         """These tasks, without those that take no slot or share the slot of an earlier one."""
         holders = []
         shared = 0
@@ -235,7 +266,8 @@ class KnownWorker:
             shared += parts
         return holders
 
-    def _amounts(self, scheduling_class: SchedulingClass) -> dict[str, int]:
+    def amounts(self, scheduling_class: SchedulingClass) -> dict[str, int]:
+        """All resources that a task of this class takes on this worker."""
         return {"cpus": self._share, **dict(self.needs_of(scheduling_class))}
 
     def needs_of(self, scheduling_class: SchedulingClass) -> Needs:
@@ -258,18 +290,37 @@ class KnownWorker:
         """Count an attempt as given to this worker."""
         assert task.scheduling_class is not None
         self.assigned[task.id] = task
+        if task.record.memory_bytes == WHOLE_MACHINE:
+            self.sole_task = task
         self.notifying += task.scheduling_class.is_notify
         self._count(task.scheduling_class, 1)
         self._policy.count(task.scheduling_class, 1)
 
+    def begin_delivery(self, task: Task) -> None:
+        """Free the slot and the resources of an attempt whose command has ended."""
+        if task.id in self.assigned and task.id not in self.deliveries:
+            assert task.scheduling_class is not None
+            self.release(task)
+            self.assigned[task.id] = self.deliveries[task.id] = task
+            task.scheduling_class.has_slow_results = True
+            self._policy.count_delivery(task.scheduling_class, 1)
+
     def release(self, task: Task) -> None:
         """Stop counting an attempt for this worker."""
-        if self.assigned.pop(task.id, None) is not None:
-            assert task.scheduling_class is not None
-            self.notifying -= task.scheduling_class.is_notify
-            self._count(task.scheduling_class, -1)
-            self._policy.count(task.scheduling_class, -1)
-            self._grown[self.node_id] = self
+        if self.assigned.pop(task.id, None) is None:
+            return
+        assert task.scheduling_class is not None
+        self._grown[self.node_id] = self
+        if task.id in self.deliveries:
+            del self.deliveries[task.id]
+            self._policy.count_delivery(task.scheduling_class, -1)
+            return
+        if task is self.sole_task:
+            self.sole_task = None
+        task.scheduling_class.has_slow_results = False
+        self.notifying -= task.scheduling_class.is_notify
+        self._count(task.scheduling_class, -1)
+        self._policy.count(task.scheduling_class, -1)
 
     def _count(self, scheduling_class: SchedulingClass, sign: int) -> None:
         used = self.used
@@ -280,8 +331,14 @@ class KnownWorker:
             used["cpus"] = used.get("cpus", 0) + (slots_for(self._concurrent_parts) - slots_before) * self._share
         elif scheduling_class.takes_share:
             used["cpus"] = used.get("cpus", 0) + sign * self._share
-        for name, amount in self.needs_of(scheduling_class):
+        for name, amount in self.needs_of(scheduling_class) if scheduling_class.has_needs else ():
             used[name] = used.get(name, 0) + sign * amount
+
+
+def is_short(scheduling_class: SchedulingClass) -> bool:
+    """Whether tasks of this class are prefetched. With slow results they would meet the bound on deliveries."""
+    mean_s = scheduling_class.mean_s
+    return mean_s is not None and mean_s <= PREFETCH_TASK_S_MAX and not scheduling_class.has_slow_results
 
 
 def load_max(scheduling_class: SchedulingClass, prefetch_s: float, prefetch_max: int) -> float:
@@ -289,7 +346,7 @@ def load_max(scheduling_class: SchedulingClass, prefetch_s: float, prefetch_max:
     lets one task wait behind each running task. About `prefetch_s` of work may wait, so that no slot is idle while
     results travel. No task waits while the duration is unknown or long, so that no other worker is idle."""
     mean_s = scheduling_class.mean_s
-    if mean_s is None or mean_s > PREFETCH_TASK_S_MAX:
+    if mean_s is None or not is_short(scheduling_class):
         return 1
     if mean_s * prefetch_max > prefetch_s:
         return 1 + max(int(prefetch_s / mean_s), 1)

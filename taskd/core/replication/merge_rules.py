@@ -11,6 +11,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from taskd.core.tasks.bounds import encode_record
+from taskd.core.tasks.checkpoints import join_copies
 from taskd.core.tasks.spec import RAN_TWICE, Attempt, Outcome, Record, TaskState, decode_record
 from taskd.protocol.messages import CommitId, TaskRow, Term
 
@@ -62,6 +63,7 @@ def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
         finished_s = 0.0
     record.cancelled_by = max(one.cancelled_by, other.cancelled_by)
     record.runs_alone = one.runs_alone or other.runs_alone
+    record.memory_bytes = max(one.memory_bytes, other.memory_bytes)
     changed_s = max(mine.changed_s, theirs.changed_s)
     retried_as = max(mine.retried_as, theirs.retried_as)
     base = _with_valid_number(mine, theirs)
@@ -114,6 +116,9 @@ def _join_attempt(one: Attempt, other: Attempt) -> Attempt:
         dispatched_s=max(one.dispatched_s, other.dispatched_s),
         started_s=max(one.started_s, other.started_s),
         signature=max(one.signature, other.signature),
+        copies=join_copies((*one.copies, *other.copies)),
+        has_saved=one.has_saved or other.has_saved,
+        stopped_because=max(one.stopped_because, other.stopped_because),
     )
 
 

@@ -84,6 +84,11 @@ class Backlog(Struct, array_like=True):
         return parts
 
 
+class _FilesOfSpec(Struct):
+    resume: bool = False
+    fetch: tuple[str, ...] = ()
+
+
 class _ClassOfSpec(Struct):
     """The fields of a spec that decide where and when a task runs, without the cost of decoding the rest. After a
     restart, any other field of TaskSpec has no effect until the task is read."""
@@ -101,6 +106,18 @@ class _ClassOfSpec(Struct):
     env: msgspec.Raw = msgspec.Raw()
     cwd: str = ""
     many: bool = False
+    files: _FilesOfSpec | None = None
+    terminal: bool = False
+    port: bool = False
+    job_number: int = 0
+
+    @property
+    def returns_files(self) -> bool:
+        return self.files is not None and bool(self.files.fetch)
+
+    @property
+    def may_give_way(self) -> bool:
+        return self.files is not None and self.files.resume and not (self.terminal or self.port or self.job_number)
 
 
 _decode_class = msgspec.msgpack.Decoder(_ClassOfSpec).decode
@@ -157,6 +174,8 @@ class BacklogLoader:
             amounts,
             scheduling_class.parent,
             scheduling_class.exclusive,
+            scheduling_class.may_give_way,
+            scheduling_class.returns_files,
             bool(scheduling_class.deadline_s),
             type != "command" and bool(scheduling_class.env or scheduling_class.cwd or scheduling_class.many),
         )

@@ -10,7 +10,6 @@ from itertools import accumulate
 
 from msgspec.structs import replace
 
-from taskd.core.tasks.checkpoints import checkpoint_attempt
 from taskd.core.tasks.spec import (
     RESULT_BYTES_MAX,
     UNREADABLE_REPORT,
@@ -56,8 +55,11 @@ def bounded_end(ended: AttemptEnded) -> AttemptEnded:
 
     A report that is out of bounds gets an error that says so. An attempt that loses its result in this way has failed.
     """
-    outcome = ended.outcome if ended.outcome in _OUTCOMES else Outcome.EXCEPTION
     substitute = _substitute(ended.report)
+    has_times = 0.0 <= ended.started_s <= MOMENT_MAX and 0.0 <= ended.ended_s <= MOMENT_MAX
+    if substitute is None and has_times and ended.outcome in _OUTCOMES:
+        return ended
+    outcome = ended.outcome if ended.outcome in _OUTCOMES else Outcome.EXCEPTION
     if substitute is not None and outcome == Outcome.OK:
         outcome = Outcome.EXCEPTION
     report = ended.report if substitute is None else substitute
@@ -67,7 +69,7 @@ def bounded_end(ended: AttemptEnded) -> AttemptEnded:
 def bounded_start(started: AttemptStarted) -> AttemptStarted:
     """The start or the progress of an attempt in a form that every node accepts."""
     progress = started.progress.bounded() if started.progress is not None else None
-    return AttemptStarted(started.key, _moment(started.started_s), progress)
+    return AttemptStarted(started.key, _moment(started.started_s), progress, started.copies, started.memory_bytes)
 
 
 def _moment(time_s: float) -> float:
@@ -108,14 +110,13 @@ def _is_too_deep(json: bytes) -> bool:
 
 def encode_record(record: Record) -> bytes:
     """Encode a record in at most RECORD_BYTES_MAX. A larger record is changed: it loses its oldest reports, and then
-    its oldest attempts. The last attempt and the attempt with the checkpoint stay."""
+    its oldest attempts. The last attempt and the attempts with copies stay."""
     data = encode(record)
     if len(data) <= RECORD_BYTES_MAX:
         return data
     for attempt in record.attempts:  # Earlier versions have stored reports of any size.
         attempt.report = _substitute(attempt.report) or attempt.report
-    checkpoint = checkpoint_attempt(record.attempts)
-    old = [attempt for attempt in record.attempts[:-1] if attempt is not checkpoint]
+    old = record.attempts[:-1]
     excess_bytes = len(encode(record)) - RECORD_BYTES_MAX
     for attempt in old:
         if excess_bytes > 0:
@@ -123,7 +124,7 @@ def encode_record(record: Record) -> bytes:
             attempt.report = b""
     dropped = set()
     for attempt in old:
-        if excess_bytes > 0:
+        if excess_bytes > 0 and not attempt.copies:
             excess_bytes -= len(encode(attempt))
             dropped.add(id(attempt))
     record.attempts = [attempt for attempt in record.attempts if id(attempt) not in dropped]

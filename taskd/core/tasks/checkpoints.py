@@ -1,34 +1,97 @@
-"""The checkpoint of a task with `resume`: the newest files that one of its attempts has returned."""
+"""The checkpoints of a task with `resume`: the copies that its attempts have taken while they ran, and at their end.
+
+The copies of a later attempt are newer than those of an earlier one, whenever they were taken or reported.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
-from taskd.core.tasks.spec import REPORTS_KEPT, Attempt, ReturnedFiles, decode_report
+from taskd.core.tasks.spec import Attempt, Outcome, ReturnedFiles, decode_report, encode
+from taskd.protocol.messages import CheckpointCopy
+
+COPIES_KEPT = 2  # The scheduler that has the newest copy may be lost before another one has fetched it.
 
 _ARCHIVE_NAME = re.compile("[0-9a-f]{64}")
+_COPY_ID = re.compile(r"((?:[0-9]{1,19}\.){5}[0-9a-f]{32})/([0-9]{1,18})")
+
+
+class CopyId(NamedTuple):
+    """Which copy an archive in the file store is."""
+
+    fence: str  # the fencing token of the attempt
+    number: int
+
+    @classmethod
+    def parse(cls, text: str) -> CopyId | None:
+        """The reverse of `text`; None for any other text."""
+        found = _COPY_ID.fullmatch(text)
+        return cls(found[1], int(found[2])) if found else None
+
+    @property
+    def text(self) -> str:
+        return f"{self.fence}/{self.number}"
+
+    @property
+    def task_id(self) -> bytes:
+        return bytes.fromhex(self.fence.rpartition(".")[2])
+
+
+def add_copy(attempts: Sequence[Attempt], attempt: Attempt, copy: CheckpointCopy | None) -> bool:
+    """Record a copy of one of the attempts, and forget all but the newest ones. Returns whether it was new."""
+    if copy is None or (attempt.copies and copy.number <= attempt.copies[-1].number):
+        return False
+    attempt.copies += (copy,)
+    attempt.has_saved |= copy.saved_s > 0
+    room = COPIES_KEPT
+    for each in reversed(attempts):
+        each.copies = each.copies[-room:] if room else ()
+        room -= len(each.copies)
+    return True
+
+
+def join_copies(copies: Iterable[CheckpointCopy]) -> tuple[CheckpointCopy, ...]:
+    """The copies with the greatest numbers, from several versions of one attempt."""
+    by_number = {copy.number: copy for copy in sorted(copies, key=lambda copy: (copy.number, encode(copy)))}
+    return tuple(by_number.values())[-COPIES_KEPT:]
+
+
+def newest_copy(attempts: Sequence[Attempt]) -> CheckpointCopy | None:
+    return next((attempt.copies[-1] for attempt in reversed(attempts) if attempt.copies), None)
+
+
+def checkpoints(attempts: Sequence[Attempt]) -> list[ReturnedFiles]:
+    """The archives from which the next attempt can start, newest first."""
+    if found := [_files_of(copy) for attempt in reversed(attempts) for copy in reversed(attempt.copies)]:
+        return found[:COPIES_KEPT]
+    # Attempts of version 0.9.0 have no copies.
+    reports = (decode_report(attempt.report) for attempt in reversed(attempts))
+    returned = (report.files for report in reports if not report.was_killed_while_saving)
+    # A worker has written the name, and another worker makes a path of it.
+    return [files for files in returned if files is not None and _ARCHIVE_NAME.fullmatch(files.name)][:COPIES_KEPT]
 
 
 def newest_files(attempts: Sequence[Attempt]) -> ReturnedFiles | None:
-    """The files of the last attempt that has returned any."""
-    return next(filter(None, map(_files_of, reversed(attempts))), None)
+    """What the user gets: the newest files of any attempt, even if they are not good for resuming."""
+    for attempt in reversed(attempts):
+        if (files := decode_report(attempt.report).files) is not None:
+            return files
+        if attempt.copies:
+            return _files_of(attempt.copies[-1])
+    return None
 
 
-def checkpoint_attempt(attempts: Sequence[Attempt]) -> Attempt | None:
-    """The last attempt that has returned files."""
-    return next((attempt for attempt in reversed(attempts) if _files_of(attempt) is not None), None)
+def is_outdated(copy: CopyId, attempts: Sequence[Attempt]) -> bool:
+    """Whether these attempts prove that no report of this copy is still to come, or that it would be too old."""
+    for place, attempt in enumerate(attempts):
+        if attempt.key(copy.task_id).fence == copy.fence:
+            has_reported_all = attempt.outcome not in (None, Outcome.LOST)
+            has_newer = any(own.number > copy.number for own in attempt.copies)
+            return has_reported_all or has_newer or newest_copy(attempts[place + 1 :]) is not None
+    return False
 
 
-def drop_old_reports(attempts: Sequence[Attempt]) -> None:
-    """Drop the reports before the last REPORTS_KEPT, except the report that names the checkpoint."""
-    holder = checkpoint_attempt(attempts)
-    for attempt in attempts[:-REPORTS_KEPT]:
-        if attempt is not holder:
-            attempt.report = b""
-
-
-def _files_of(attempt: Attempt) -> ReturnedFiles | None:
-    files = decode_report(attempt.report).files
-    # A worker has written the name, and another worker makes a path of it.
-    return files if files is not None and _ARCHIVE_NAME.fullmatch(files.name) else None
+def _files_of(copy: CheckpointCopy) -> ReturnedFiles:
+    return ReturnedFiles(copy.name, copy.size_bytes, copy.count, copy.data)

@@ -31,11 +31,13 @@ class Restriction(NamedTuple):
     """What the tasks of a side queue have in common, in addition to their scheduling class: see
     leader/placement_rules.py."""
 
-    array: bytes  # the array for which workers are excluded, or empty
+    array: bytes  # the array for which workers are excluded, or whose need of memory is known; or empty
     # The node ids of the workers where the tasks have failed, that lack their program, and that pause. These end at
     # different times, so they are kept apart. Empty if there are none.
     avoided: tuple[frozenset[int], ...]
     ancestor_workers: frozenset[int]  # the node ids of the workers where the tasks' ancestors run
+    has_estimate: bool = False  # of the memory that they need
+    memory_digits: int = 0  # the binary digits of `Record.memory_bytes`, so that similar needs share a queue
 
 
 class ClassQueue:
@@ -72,6 +74,11 @@ class ClassQueue:
     def __len__(self) -> int:
         in_memory = len(self._waiting) + len(self._spilled)
         return in_memory + len(self._coming) + sum(map(len, self._on_disk.values()))
+
+    @property
+    def has_estimate(self) -> bool:
+        """Whether this is a side queue of tasks with an estimate of their memory."""
+        return self.restriction is not None and self.restriction.has_estimate
 
     @property
     def is_ready(self) -> bool:

@@ -1,5 +1,5 @@
 """Constraints on labels: `key=value`, `key!=value`, `key in a,b`, `key not in a,b`, `key` (has that label), `!key`
-(has not), and `key|other` (has one of these labels)."""
+(has not), `key|other` (has one of these labels), and `key>=2.28` (for versions and whole numbers)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-Operator = Literal["=", "!=", "in", "not in", "has", "lacks"]
+Operator = Literal["=", "!=", ">=", "in", "not in", "has", "lacks"]
 
 VALUES_MAX = 64  # The most values in one `key in a,b` constraint.
 FILES_LABEL = "files"  # The label of workers that can reach the files at the leader.
@@ -25,11 +25,13 @@ _CONSTRAINT = re.compile(
 )
 _LABEL_KEY = re.compile(_KEY)
 _ANY_KEY = re.compile(rf"{_KEY}(?:\|{_KEY})+")
-_FORMS = "write key=value, key!=value, key in a,b, key not in a,b, key, or !key"
+_VERSION = re.compile(r"[0-9]{1,18}(?:\.[0-9]{1,18})*")
+_AT_LEAST = re.compile(rf"({_KEY})\s*>=\s*({_VERSION.pattern})")
+_FORMS = "write key=value, key!=value, key>=1.2, key in a,b, key not in a,b, key, or !key"
 
 
 class Constraint(Struct, frozen=True):
-    """What one label of a worker must be. `values` holds one value for `=` and `!=`, none for `has` and `lacks`."""
+    """What one label of a worker must be. `values` holds one value for a sign, none for `has` and `lacks`."""
 
     key: str
     op: Operator
@@ -61,6 +63,8 @@ def parse(text: str) -> Constraint:
         raise ValueError(f"the constraint {text!r} holds characters that cannot be printed")
     if _ANY_KEY.fullmatch(stripped):
         return Constraint(stripped, "has")
+    if at_least := _AT_LEAST.fullmatch(stripped):
+        return Constraint(at_least[1], ">=", (at_least[2],))
     found = _CONSTRAINT.fullmatch(stripped)
     if found is None or (found["lacks"] and (found["sign"] or found["word"])):
         raise ValueError(f"{text!r} is not a constraint: {_FORMS}")
@@ -93,10 +97,16 @@ def matches(constraint: Constraint, labels: Mapping[str, str]) -> bool:
             return any(key in labels for key in constraint.keys)
         case "lacks":
             return value is None
+        case ">=":
+            return _numbers(value or "") >= _numbers(constraint.values[0])
         case "!=" | "not in":
             return value not in (*constraint.values, MIXED)
         case _:
             return value in constraint.values
+
+
+def _numbers(version: str) -> list[int]:
+    return list(map(int, version.split("."))) if _VERSION.fullmatch(version) else []
 
 
 def is_label_key(text: str) -> bool:

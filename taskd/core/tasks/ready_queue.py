@@ -97,6 +97,11 @@ class ReadyQueue:
             self._look_at(class_queue)
         return task
 
+    def class_queue_of(self, task: Task) -> ClassQueue:
+        """The class queue or side queue in which a task waits."""
+        assert task.scheduling_class is not None
+        return self._side_queue_of.get(task.id, self._class_queues[task.scheduling_class])
+
     def remove(self, task: Task) -> None:
         """Take out a task that waits, in memory."""
         assert task.scheduling_class is not None

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from random import Random
 
-from taskd.core.tasks.spec import Backoff, Outcome, Record
+from taskd.core.tasks.spec import Attempt, Backoff, Outcome, Record
 
 UNSTARTED_PER_LOSS = 10
+LOSSES_MAX = 20  # Also for a task that saves a checkpoint between its losses, unless `crash_limit` is higher.
 
 _UNCOUNTED = frozenset({Outcome.LOST, Outcome.PREEMPTED, Outcome.RETURNED, Outcome.OK})
 
@@ -21,11 +23,18 @@ def failures(record: Record) -> int:
     return sum(1 for attempt in record.attempts if is_failure(attempt.outcome))
 
 
-def losses(record: Record) -> int:
+def is_lost_too_often(record: Record, crash_limit: int) -> bool:
+    """Whether the task may be the cause of its losses. Each new checkpoint starts the count for `crash_limit` again."""
+    attempts = record.attempts
+    last_saver = max((place for place, attempt in enumerate(attempts) if attempt.has_saved), default=0)
+    return losses(attempts[last_saver:]) >= crash_limit or losses(attempts) >= max(crash_limit, LOSSES_MAX)
+
+
+def losses(attempts: Sequence[Attempt]) -> int:
     """How many attempts were lost while they ran. An attempt that only waited at the worker has hardly crashed it. But
     an attempt that crashes the worker before its start is reported looks the same, so ten of these count as one.
     Attempts that were given up because another leader also handed out the task do not count."""
-    lost = [attempt for attempt in record.attempts if attempt.outcome is Outcome.LOST and not attempt.is_surplus]
+    lost = [attempt for attempt in attempts if attempt.outcome is Outcome.LOST and not attempt.is_surplus]
     begun = sum(1 for attempt in lost if attempt.started_s)
     return begun + (len(lost) - begun) // UNSTARTED_PER_LOSS
 

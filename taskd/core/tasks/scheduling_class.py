@@ -8,7 +8,7 @@ from taskd.core.tasks.slots import needs_own_process
 from taskd.core.tasks.spec import NOTIFY, TaskSpec
 from taskd.core.tasks.worker_refusals import kinds_of
 
-Cap = tuple[str, str]  # "queue", "rate" or "limit", and its name: see leader/policy.py
+Cap = tuple[str, str]  # "queue", "rate", "limit" or "user", and its name: see leader/policy.py
 NO_WORKER: Cap = ("worker", "")  # Stops the scheduling classes that no known worker could run.
 Limits = tuple[tuple[str, int], ...]
 Needs = tuple[tuple[str, int], ...]
@@ -28,11 +28,13 @@ def class_key(spec: TaskSpec) -> SchedulingClassKey:
     runs_once = spec.on_lost == "fail"
     is_alone = spec.type != "command" and needs_own_process(spec)  # Commands never share a process.
     has_rules = spec.resources or spec.constraints or spec.limits or spec.parent or spec.deadline_s
-    if not (has_rules or runs_once or is_alone or spec.origin != "scheduler"):
+    has_files = spec.files is not None and (spec.resumes or spec.returns_files)
+    if not (has_rules or runs_once or is_alone or has_files or spec.origin != "scheduler"):
         return (spec.owner, (), spec.type, spec.queue, (), (), ())  # Most tasks ask for nothing special.
     limits = tuple(sorted(spec.limits.items())) if spec.limits else ()
     needs = tuple(spec.resources.items())
-    others = (spec.origin, runs_once, bool(spec.parent), spec.exclusive, is_alone, bool(spec.deadline_s))
+    by_files = (spec.resumes and spec.may_start_again, spec.returns_files)
+    others = (spec.origin, runs_once, bool(spec.parent), spec.exclusive, is_alone, bool(spec.deadline_s), by_files)
     return (spec.owner, limits, spec.type, spec.queue, spec.constraints, needs, others)
 
 
@@ -54,11 +56,14 @@ class SchedulingClass:
         "caps",
         "constraints",
         "has_deadline",
+        "has_needs",
         "has_parent",
+        "has_slow_results",
         "is_exclusive",
         "is_notify",
         "kinds",
         "limits",
+        "may_give_way",
         "mean_s",
         "needs",
         "needs_gpus",
@@ -78,6 +83,7 @@ class SchedulingClass:
         self.limits = tuple(sorted(spec.limits.items()))
         self.caps: tuple[Cap, ...] = (("queue", spec.queue), *(("limit", name) for name, _ in self.limits))
         self.needs = tuple((name, amount) for name, amount in sorted(spec.resources.items()) if amount > 0)
+        self.has_needs = bool(self.needs) or spec.exclusive
         self.needs_gpus = spec.resources.get("gpus", 0) > 0
         self.needs_own_process = needs_own_process(spec)
         self.is_exclusive = spec.exclusive  # Such a task takes all cpus of its worker, and every other task needs some.
@@ -88,8 +94,10 @@ class SchedulingClass:
         self.kinds = kinds_of(spec.type, spec.owner, spec.origin)
         self.constraints: tuple[Constraint, ...] = tuple(parse(text) for text in spec.constraints)
         self.runs_once = spec.on_lost == "fail"
+        self.may_give_way = spec.resumes and spec.may_start_again
         self.has_deadline = bool(spec.deadline_s)
         self.has_parent = bool(spec.parent)
+        self.has_slow_results = False  # The last task that left its slot still had files to deliver.
         self.mean_s: float | None = None  # the recent mean duration of tasks of this class; None while unknown
 
     def ran(self, duration_s: float) -> None:

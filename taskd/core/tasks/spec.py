@@ -14,7 +14,7 @@ from typing import Annotated, Literal, NamedTuple
 import msgspec
 from msgspec import Meta, Struct
 
-from taskd.protocol.messages import AttemptKey, CommitId, Role, Term, id_text
+from taskd.protocol.messages import AttemptKey, CheckpointCopy, CommitId, NewestMetrics, Role, Term, id_text
 
 PARAMS_BYTES_MAX = 1 << 20
 RESULT_BYTES_MAX = 1 << 20
@@ -27,6 +27,7 @@ WORKER_VARIABLES = ("TASKD_RESOURCE_", "TASKD_INPUTS")
 SET_BY_WORKER = re.compile(
     r"TASKD_(TASK_ID|ATTEMPT|FENCE|TASK_DIR|ERROR_FILE|RESULT_FILE|PROGRESS_FILE|WORKER)$|" + "|".join(WORKER_VARIABLES)
 )
+RESUME_GRACE_S = 60.0  # The default of `grace_s` for a task with `resume`.
 NOTIFY = "notify"  # The type, and the queue, of the tasks that send messages.
 NOTIFYING_MAX = 2  # The most `notify` tasks on one worker. They take no slots.
 # The most attempts whose report stays in the record; fewer if the reports are large (see bounds.py). Earlier attempts
@@ -193,7 +194,7 @@ class ProjectSpec(Struct, frozen=True, omit_defaults=True, gc=False):
 
     directory: str = ""  # where the task starts, relative to the root
     # An archive that lists all packages with exact versions: see files/environment_archive.py.
-    # Empty: the project has no Python environment, and the fields below are not used.
+    # Empty: the project has no environment, and the fields below are not used.
     environment: str = ""
     packages: int = 0  # how many packages the environment has, for messages
     pythons: tuple[str, ...] = ()  # the versions of Python that fit, such as "3.11"; the preferred one first
@@ -201,6 +202,8 @@ class ProjectSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     local_packages: tuple[LocalPackage, ...] = ()
     wheelhouse: str = ""  # the key in `FilesSpec.data` of the only source of packages. Empty: the worker's index
     list_directory: str = ""  # where uv runs and looks for its settings, relative to the root
+    processors: tuple[str, ...] = ()  # those for which the list holds, such as "x86_64". Empty: any
+    glibc: str = ""  # Only for a conda environment: the oldest version of the C library that its packages accept.
 
 
 class FilesSpec(Struct, frozen=True, omit_defaults=True, gc=False):
@@ -213,7 +216,7 @@ class FilesSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     # one file or directory, with the same base name as the link.
     data: dict[str, str | tuple[str, ...]] = {}
     project: ProjectSpec | None = None
-    resume: bool = False  # An attempt starts with the newest files that an earlier one returned (see checkpoints.py).
+    resume: bool = False  # An attempt starts with the newest checkpoint of an earlier one (see checkpoints.py).
     # For an entry, the archives of `ArraySpec.send`: the name of a stored file, and an offset in it.
     own: tuple[tuple[str, int], ...] = ()
     after_files: bool = False  # The task gets the files that the tasks in `TaskSpec.after` have returned.
@@ -336,6 +339,24 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     # about the owner.
     origin: Role = "scheduler"
 
+    @property
+    def resumes(self) -> bool:
+        return self.files is not None and self.files.resume
+
+    @property
+    def returns_files(self) -> bool:
+        return self.files is not None and bool(self.files.fetch)
+
+    @property
+    def may_start_again(self) -> bool:
+        """Whether taskd may end an attempt and start another one, without being asked by the owner."""
+        return not (self.on_lost == "fail" or self.terminal or self.port or self.job_number)
+
+    @property
+    def memory_bytes(self) -> int:
+        """The memory that the task has reserved; 0 if none."""
+        return self.resources.get("memory", 0) // 1000
+
 
 class ErrorInfo(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """Why an attempt failed, in words: for example type "ValueError", the message, and a traceback."""
@@ -359,6 +380,11 @@ DIRECTORY_GONE = "DirectoryGone"
 LATE_SUCCESS = "LateSuccess"
 # The error type of a call that was lost because the process that it shared with other calls has died or was blocked.
 SHARED_PROCESS_FAILED = "SharedProcessFailed"
+# The error type of an attempt that the kernel has killed for lack of memory, and not for the attempt's own limit.
+MEMORY_FULL = "MemoryFull"
+
+NOTABLE_MEMORY_BYTES = 64 << 20  # Placement ignores a smaller need.
+WHOLE_MACHINE = 1 << 62  # As `Record.memory_bytes`: the task runs alone on the largest machine.
 
 
 def error_info(type: str, message: str, traceback: str = "") -> ErrorInfo:
@@ -393,12 +419,17 @@ class Report(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True
     memory_peak_bytes: int = 0
     cpu_s: Annotated[float, Meta(ge=0, le=1e12)] = 0.0
     files: ReturnedFiles | None = None
+    copy: CheckpointCopy | None = (
+        None  # the newest. It has the same archive as `files`, if the task can resume from it.
+    )
+    was_killed_while_saving: bool = False  # No attempt may resume from `files`.
     # None if there was nothing to keep. Also if the attempt has lost its shim: then only its worker knows.
     left: LeftFiles | None = None
     # The task started in its private directory, because the worker lacks the spec's submit_dir or runs the task as
     # another user.
     missed_submit_dir: bool = False
     warnings: tuple[str, ...] = ()  # messages for the task's user that are not errors
+    metrics: NewestMetrics = {}
     is_final: bool = False  # The handler does not want a retry after this error.
     retry_after_s: Annotated[float, Meta(ge=0, le=1e9)] | None = (
         None  # The handler asks for this wait, not the backoff.
@@ -420,6 +451,9 @@ class Attempt(Struct, array_like=True, gc=False):
     reason: str = ""  # why the attempt was lost, in words
     signature: bytes = b""  # see AttemptKey
     is_surplus: bool = False  # It is lost only because another leader has handed out the task too.
+    copies: tuple[CheckpointCopy, ...] = ()  # oldest first. A record keeps only its newest: see checkpoints.py.
+    has_saved: bool = False  # One of its copies had a new checkpoint.
+    stopped_because: str = ""  # why a leader has told it to give way, in words; empty if none has
 
     def key(self, task_id: bytes) -> AttemptKey:
         """The key of this attempt, given the id of its task."""
@@ -457,6 +491,7 @@ class Record(Struct, array_like=True, gc=False):
     reason_code: ReasonCode = ""
     cancelled_by: str = ""  # the user who has asked to cancel the task, if that was not its owner
     runs_alone: bool = False  # An attempt was lost with a shared process. It may have been the cause.
+    memory_bytes: int = 0  # the room that the task gets after it was killed for lack of memory. It only grows.
 
     @property
     def open_attempt(self) -> Attempt | None:

@@ -9,6 +9,7 @@ from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.spec import (
     SUCCEEDED,
     TRANSITIONS,
+    WHOLE_MACHINE,
     Attempt,
     Record,
     TaskSpec,
@@ -33,6 +34,7 @@ class Task:
         "is_cancelled_by_user",
         "is_recalled",
         "key",
+        "measured_bytes",
         "progress",
         "record",
         "retried_as",
@@ -59,6 +61,17 @@ class Task:
         self.is_cancelled_by_user = False
         self.progress: AttemptProgress | None = None  # the progress that the open attempt has reported; never stored
         self.retried_as = b""  # the id of the newest manual retry of this task
+        self.measured_bytes = 0  # the recent peak of the open attempt, if it is notable and not reserved; never stored
+
+    @property
+    def needs_whole_machine(self) -> bool:
+        """Whether the task was killed twice for lack of memory."""
+        return self.record.memory_bytes == WHOLE_MACHINE
+
+    @property
+    def stopped_because(self) -> str:
+        """Why the open attempt has to give way; empty if it need not."""
+        return self.record.attempts[-1].stopped_because if self.key is not None else ""
 
     def move(self, state: TaskState, now_s: float) -> None:
         """Change the state, at UTC `now_s`. Raises IllegalTransition if TRANSITIONS does not allow the change."""

@@ -18,7 +18,7 @@ from taskd.core.tasks.spec import (
     is_lost_with_shared_process,
 )
 from taskd.core.worker.run_queue import Allocation
-from taskd.protocol.messages import AttemptEnded, AttemptProgress, Phase
+from taskd.protocol.messages import AttemptEnded, AttemptProgress, CopyStatus, Phase
 
 
 class BegunAttempt(Struct, eq=False):
@@ -30,12 +30,14 @@ class BegunAttempt(Struct, eq=False):
     started_s: float = 0.0
     terminated_at: float = math.inf  # monotonic; when TERM was first sent
     progress: AttemptProgress | None = None
+    copies: CopyStatus | None = None
+    memory_bytes: int = 0
     advanced_at: float = 0.0  # monotonic; when its phase or its activity last changed
     has_advanced: bool = True  # since idle_time.py last looked
     stalled_in: AttemptProgress | None = None  # its progress when we killed it for making none
     # The outcome to report if we stop the attempt. Runners report OK only if the attempt ended before the signal.
     ends_as: Outcome | None = None
-    is_requeued: bool = False  # Its user has asked for another attempt, so it gets one even after its time limit.
+    is_requeued: bool = False  # The leader has asked for another attempt, so it gets one even after its time limit.
 
     @property
     def phase(self) -> Phase:
@@ -57,6 +59,10 @@ class BegunAttempt(Struct, eq=False):
     @property
     def idle_s(self) -> int:
         return self.progress.idle_s if self.progress is not None else 0
+
+    def stop_grace_s(self, of_worker_s: float) -> float:
+        """The time between TERM and KILL when the worker stops. A task with `resume` needs it to save."""
+        return max(of_worker_s, self.spec.grace_s) if self.spec.resumes else of_worker_s
 
     def advance(self, progress: AttemptProgress, now: float) -> bool:
         """Record what the runner reports. Returns whether anything has changed."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from math import ceil
 
 from msgspec import Struct
@@ -76,6 +76,10 @@ class RunQueue:
         whole = {name: amount for name, amount in self.offer.capacity.items() if name in ("cpus", "gpus") and amount}
         return replace(spec, resources=spec.resources | whole)
 
+    def returning_files(self, owners: Container[str]) -> list[AttemptKey]:
+        """The waiting attempts of these owners that have `fetch`."""
+        return [key for key, spec in self._specs.items() if spec.owner in owners and spec.returns_files]
+
     def discard(self, key: AttemptKey) -> None:
         """Forget an attempt, if it waits."""
         self._specs.pop(key, None)
@@ -93,7 +97,7 @@ class RunQueue:
         return Allocation(amounts, 0, is_exclusive=spec.exclusive)
 
     def release(self, allocation: Allocation) -> None:
-        """An attempt has ended."""
+        """The processes of an attempt have ended."""
         self._notifying -= allocation.is_notify
         self._exclusive_count -= allocation.is_exclusive
         for name, amount in allocation.amounts.items():

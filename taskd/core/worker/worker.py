@@ -17,6 +17,7 @@ from taskd.core.batches import batches
 from taskd.core.deadlines import Deadlines, earliest
 from taskd.core.effects import (
     Begin,
+    CacheArchives,
     ConnectStream,
     Effect,
     EndDelivery,
@@ -33,6 +34,7 @@ from taskd.core.effects import (
 from taskd.core.epochs import is_absurd
 from taskd.core.tasks.bounds import bounded_end, bounded_start
 from taskd.core.tasks.constraints import EXEC_LABEL, EXEC_OFF
+from taskd.core.tasks.deliveries import owners_at_bound
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, decode_spec, encode
 from taskd.core.worker.begun_attempt import BegunAttempt
 from taskd.core.worker.idle_time import IDLE_CHECK_S, IDLE_S_MAX, count_idle_time
@@ -43,6 +45,7 @@ from taskd.protocol.messages import NOTHING_OFFERED
 
 HANDLERS_BYTES_MAX = 8 << 20  # Half a frame. The other half is enough for the rest of Register.
 INVENTORY_S = 10.0
+PREEMPTION_GRACE_S_MAX = 600.0  # Somebody else may be waiting, so the owner of a task cannot choose any time.
 PROGRESS_S = 1.0  # The time between two messages about the progress of tasks.
 # How long a stopping worker waits, after the grace period, for a leader to acknowledge the last outcomes.
 # Unacknowledged outcomes stay in the journal.
@@ -52,6 +55,7 @@ REPEATED_CANCEL_S = 10.0
 INTERRUPTED_S = 2.0  # The time from TERM to KILL for a call that has not finished in the grace period of a stop.
 # How long a restart waits, after the grace period, for interrupted calls. They end with the worker in any case.
 RESTART_S = INTERRUPTED_S + 1.0
+DELIVERIES_WAIT = ErrorInfo("DeliveriesWait", "earlier results of its owner have not left this worker yet")
 
 
 class Worker:
@@ -74,6 +78,7 @@ class Worker:
         self._unacknowledged_before: dict[msg.AttemptKey, None] = {}
         self._run_queue = RunQueue(self.offer)
         self._running: dict[msg.AttemptKey, BegunAttempt] = {}
+        self._deliveries: dict[msg.AttemptKey, BegunAttempt] = {}  # those of `_running` that have left their slots
         self._unacknowledged: dict[msg.AttemptKey, msg.AttemptEnded] = {}
         self._usage: msg.Usage | None = None
         self._runs_seen = 0  # the Run messages received since we registered
@@ -263,7 +268,7 @@ class Worker:
         running = self._running.get(message.key)
         if running is not None and self._obeys(sender, message.term):
             running.is_requeued = True
-            self._preempt(message.key, now, running.spec.grace_s)
+            self._preempt(message.key, now, min(running.spec.grace_s, PREEMPTION_GRACE_S_MAX))
 
     def on_signal(self, sender: int, message: msg.Signal, now: float) -> None:
         if message.key in self._running and self._obeys(sender, message.term):
@@ -274,11 +279,21 @@ class Worker:
         if is_allowed and message.key in self._running and self._obeys(sender, message.term):
             self._effects.append(ConnectStream(message.key, message.stream))
 
-    def _give_back(self, key: msg.AttemptKey, now: float) -> None:
-        """End an attempt that has not started. It gets a normal outcome, which is resent until it is acknowledged."""
+    def on_download_ahead(self, sender: int, message: msg.DownloadAhead, now: float) -> None:
+        if self._obeys(sender, message.term) and not self.is_stopping:
+            self._effects.append(CacheArchives(message.archives))
+
+    def _give_back(self, key: msg.AttemptKey, now: float, obstacle: ErrorInfo | None = None) -> None:
+        """End an attempt that has not started. It gets a normal outcome, which is resent until it is acknowledged.
+
+        With an `obstacle`, the leader pauses before it sends such a task again.
+        """
         self._run_queue.discard(key)
         self._batch.hurry(now)
-        self._end(msg.AttemptEnded(key, Outcome.PREEMPTED, 0.0, self.utc(now)))
+        if obstacle is None:
+            self._end(msg.AttemptEnded(key, Outcome.PREEMPTED, 0.0, self.utc(now)))
+        else:
+            self._end(msg.AttemptEnded(key, Outcome.RETURNED, 0.0, self.utc(now), encode(Report(error=obstacle))))
 
     def on_acknowledged(self, sender: int, message: msg.Acknowledged, now: float) -> None:
         """These outcomes are recorded: forget them."""
@@ -296,12 +311,17 @@ class Worker:
             was_in_setup = running.is_in_setup
             is_new = not running.started_s and started.started_s > 0
             if started.progress is not None:
-                self._has_progress |= running.advance(started.progress, now)
+                self._advance(started.key, running, started.progress, now)
             elif is_new and running.progress is not None:
                 running.advance(msg.NO_PROGRESS, now)  # The phases before the start are over.
             if is_new:
                 running.started_s = started.started_s
                 self._unreported[started.key] = None
+            if started.copies not in (None, running.copies) or started.memory_bytes not in (0, running.memory_bytes):
+                running.copies = started.copies or running.copies
+                running.memory_bytes = started.memory_bytes or running.memory_bytes
+                if self._registered:
+                    self._send_started([started.key])
             # The shim of a command enforces its time limit, even while the worker is down.
             if not running.spec.timeout_s or running.spec.type == "command" or not running.started_s:
                 continue
@@ -319,12 +339,26 @@ class Worker:
         if event.ended and self.is_stopping and not self._keeps_tasks:  # A delivery can outlast the grace period.
             self._timers.set("stop", max(self._timers.get("stop") or now, now + STOP_ACKNOWLEDGED_S))
 
+    def _advance(self, key: msg.AttemptKey, running: BegunAttempt, progress: msg.AttemptProgress, now: float) -> None:
+        """A delivery frees the slot. The leader hears at once of all that changes which tasks can start here."""
+        was_store_full = running.progress is not None and running.progress.is_store_full
+        self._has_progress |= running.advance(progress, now)
+        if progress.is_delivery and key not in self._deliveries:
+            self._deliveries[key] = running
+            self._run_queue.release(running.allocation)
+            self._unreported[key] = None
+        elif progress.is_store_full != was_store_full:
+            self._unreported[key] = None
+
     def _on_ended(self, ended: msg.AttemptEnded) -> None:
         key = ended.key
         running = self._running.pop(key, None)
         if running is None:
             return
-        self._run_queue.release(running.allocation)
+        if key in self._deliveries:
+            del self._deliveries[key]
+        else:
+            self._run_queue.release(running.allocation)
         if ended.started_s:
             self._run_queue.ran(running.spec.type, ended.ended_s - ended.started_s)
         if self._limits:
@@ -406,10 +440,14 @@ class Worker:
                 calls += 1
                 self._limits.set(("stop", key), now + event.grace_s)
             elif not event.keeps_tasks:
-                self._preempt(key, now, event.grace_s)
+                self._preempt(key, now, running.stop_grace_s(event.grace_s))
         if calls:
             self._log("info", "waiting for running calls", calls=calls, seconds=event.grace_s)
         self._timers.set("stop", now + event.grace_s + (RESTART_S if event.keeps_tasks else STOP_ACKNOWLEDGED_S))
+
+    def longest_stop_grace_s(self, grace_s: float) -> float:
+        """The longest time between TERM and KILL, if the worker were stopped now with this grace period."""
+        return max((running.stop_grace_s(grace_s) for running in self._running.values()), default=grace_s)
 
     def on_stop_hurried(self, event: ev.StopHurried, now: float) -> None:
         """Skip the rest of the grace period, and give up the files that have not arrived by then."""
@@ -507,10 +545,15 @@ class Worker:
             self._send_started(self._unreported)
         self._unreported.clear()
 
-    def _send_started(self, keys: Iterable[msg.AttemptKey]) -> None:
+    def _send_started(self, keys: Iterable[msg.AttemptKey], *, with_copies: bool = True) -> None:
         assert self.leader is not None
         started = [(key, self._running[key]) for key in keys]
-        attempts = tuple(msg.AttemptStarted(key, running.started_s, running.progress) for key, running in started)
+        attempts = tuple(
+            msg.AttemptStarted(
+                key, running.started_s, running.progress, running.copies if with_copies else None, running.memory_bytes
+            )
+            for key, running in started
+        )
         for first in range(0, len(attempts), msg.ATTEMPTS_MAX):
             self._effects.append(Send(self.leader, msg.Started(attempts[first : first + msg.ATTEMPTS_MAX])))
 
@@ -521,8 +564,11 @@ class Worker:
         if self._has_progress and self._registered and self._timers.get("progress") is None:
             self._has_progress = False
             self._timers.set("progress", now + PROGRESS_S)
-            self._send_started([key for key, running in self._running.items() if running.progress is not None])
-        fitting = self._run_queue.take_fitting(len(self._running))
+            keys = [key for key, running in self._running.items() if running.progress is not None]
+            self._send_started(keys, with_copies=False)
+        if self._deliveries and self._run_queue:
+            self._give_back_beyond_bound(now)
+        fitting = self._run_queue.take_fitting(len(self._running) - len(self._deliveries))
         if fitting:
             for key, spec, allocation in fitting:
                 self._running[key] = BegunAttempt(spec, allocation, now)
@@ -539,6 +585,13 @@ class Worker:
         effects = self._effects
         self._effects = []
         return effects
+
+    def _give_back_beyond_bound(self, now: float) -> None:
+        """The leader may have sent these attempts before it heard of the deliveries."""
+        deliveries = ((it.spec.owner, it.progress) for it in self._deliveries.values())
+        if owners := owners_at_bound(deliveries, self.offer.slots):
+            for key in self._run_queue.returning_files(owners):
+                self._give_back(key, now, DELIVERIES_WAIT)
 
     def _report_outcomes(self, now: float) -> None:
         """Send the batch of outcomes if it is due. Otherwise set a timer for it."""
@@ -578,5 +631,6 @@ ON_MESSAGE: dict[type[msg.Message], Callable[[Worker, int, Any, float], None]] =
     msg.Preempt: Worker.on_preempt,
     msg.Signal: Worker.on_signal,
     msg.Enter: Worker.on_enter,
+    msg.DownloadAhead: Worker.on_download_ahead,
     msg.Acknowledged: Worker.on_acknowledged,
 }

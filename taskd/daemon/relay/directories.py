@@ -7,13 +7,12 @@ from contextlib import suppress
 
 import msgspec
 
-from taskd.api.service import ApiRequest, ApiResponse, Caller
-from taskd.api.streams import close_stream
+from taskd.api.service import ApiRequest, ApiResponse
 from taskd.daemon.relay.calls import Calls, PeerLost
-from taskd.daemon.relay.outputs import error_of
+from taskd.daemon.relay.queries import ask_node
 from taskd.daemon.worker.directories import DirectoryAnswers
 from taskd.errors import Forbidden, NotFound, Unavailable
-from taskd.files.directory_query import ANSWER_BYTES_MAX, FileQuery, StateQuery
+from taskd.files.directory_query import FileQuery, StateQuery
 
 PATH = "/internal/directories"
 RECONNECT_S = 3.0  # A worker needs this long to find a scheduler that has just started.
@@ -24,26 +23,9 @@ _decode_query = msgspec.msgpack.Decoder(StateQuery | FileQuery).decode
 
 async def ask(calls: Calls, worker: int, query: StateQuery | FileQuery) -> bytes:
     """The answer of another node, as msgpack. Raises NotFound, Unavailable."""
-    request = ApiRequest("POST", PATH, {}, Caller("", is_admin=False), msgspec.msgpack.encode(query))
-    response = await _when_connected(calls, worker, request)
-    body = bytearray(response.body)
-    if response.stream is not None:
-        try:
-            async for part in response.stream:
-                body += part
-                if len(body) > ANSWER_BYTES_MAX:
-                    raise Unavailable("its answer is too long")
-        finally:
-            await close_stream(response.stream)
-    if response.status != 200:
-        raise error_of(response)
-    return bytes(body)
-
-
-async def _when_connected(calls: Calls, worker: int, request: ApiRequest) -> ApiResponse:
     for _ in range(round(RECONNECT_S / PAUSE_S)):
         with suppress(PeerLost):
-            return await calls.ask(worker, request)
+            return await ask_node(calls, worker, PATH, query)
         await asyncio.sleep(PAUSE_S)
     raise Unavailable("that machine is off or not connected")
 

@@ -35,7 +35,11 @@ SYMPTOMS = {
     "not_begun": _NOT_STARTED,
     "idle": ("a task of {owner} makes no progress", "check the disks and the network of that machine"),
     "returned": ("tasks of {owner} cannot start here", "remove the cause; taskd keeps trying"),
-    "store_full": ("the file store cannot take results of {owner}", "check its disk; the workers keep the results"),
+    "store_full": (
+        "the file store cannot take results of {owner}",
+        "the workers keep them, and start no further task with --fetch for this user. To make room, the user can type "
+        "`taskd clean ID`, and an administrator can look at `taskd cluster files`",
+    ),
 }
 
 Found = tuple[int | None, Problem]  # with the id of the node that has the problem; None for the cluster
@@ -191,6 +195,9 @@ def _deadlocks(leader: Leader, now_s: float) -> Iterator[Found]:
         if deadlock.cap is None:
             cause = f"hold the slots or resources that they need, on {short_list(deadlock.workers, NAMED_MAX)}"
             remedy = "add a worker"
+        elif deadlock.cap[0] == "user":
+            cause = "hold all that user_max allows"
+            remedy = "raise user_max"
         else:
             kind, name = deadlock.cap
             cause = f"fill the {kind} {name}"

@@ -22,7 +22,7 @@ from taskd.core.tasks.worker_refusals import kinds_of
 from taskd.daemon.handler_registry import find_handler
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.machine_view import usage_view
-from taskd.formats.values import format_size
+from taskd.formats.sizes import format_size
 from taskd.net.dial_errors import DialCause
 from taskd.net.mesh import PeerView
 from taskd.protocol.messages import MetadataKind, NodeInfo, Problem
@@ -238,7 +238,7 @@ class ClusterViews:
         if worker is not None and is_connected and worker.drain_reason is not None:
             state = "draining" if worker.assigned else "drained"
         if worker is not None:
-            running = sum(1 for task in worker.assigned.values() if task.state is not TaskState.ASSIGNED)
+            running = sum(1 for task in worker.without_deliveries() if task.state is not TaskState.ASSIGNED)
         offer = worker.offer if worker is not None else None
         seen_s = max(worker.seen_s if worker is not None else 0.0, (replica and replica.seen) or 0.0)
         link = self._link(peer, is_self=is_self)
@@ -252,7 +252,7 @@ class ClusterViews:
             address=link.address,
             slots=offer.slots if offer is not None else 0,
             running=running,
-            waiting=len(worker.assigned) - running if worker is not None else 0,
+            waiting=len(worker.assigned) - len(worker.deliveries) - running if worker is not None else 0,
             capacity=_amounts(offer.full_capacity) if offer is not None else {},
             reserved=_amounts(worker.used) if worker is not None else {},
             usage=usage_view(worker.usage) if worker is not None else None,

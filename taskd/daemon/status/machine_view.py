@@ -22,7 +22,7 @@ def usage_view(usage: Usage | None) -> UsageView | None:
     if usage is None:
         return None
     gpus = [
-        GpuView(gpu.name, gpu.model, gpu.memory_bytes, gpu.memory_used_bytes, gpu.load, gpu.is_used_outside)
+        GpuView(gpu.name, gpu.model, gpu.memory_bytes, gpu.memory_used_bytes, gpu.load, gpu.is_used_outside, gpu.owners)
         for gpu in usage.gpus
     ]
     return UsageView(
@@ -84,4 +84,4 @@ def _running(worker: KnownWorker) -> Iterator[Task]:
 def _in_slots(worker: KnownWorker) -> Iterator[Task]:
     """The tasks that occupy the worker's slots, without its waiting tasks, which can be thousands. A closed worker has
     no slots and no waiting tasks."""
-    return islice(worker.assigned.values(), worker.offer.slots or None)
+    return islice(worker.without_deliveries(), worker.offer.slots or None)

@@ -18,6 +18,7 @@ from pathlib import Path
 from taskd.config.settings import WorkerSection
 from taskd.core.tasks.spec import NOTIFY, units
 from taskd.protocol.messages import HandlerInfo, Offer
+from taskd.system.memory import bytes_for_tasks
 
 PIDS_DEFAULT = 32_768  # The kernel's process limit, used if no lower limit is found.
 GPU_BYTES_MIN = 3 << 30  # A GPU with less memory of its own is taken to be the display GPU that AMD processors contain.
@@ -47,11 +48,11 @@ def usable_cpus(root: Path = Path("/")) -> float:
 
 
 def usable_memory_bytes(root: Path = Path("/")) -> int:
-    """The memory of the machine, or the limit of the control group if that is less."""
+    """The memory of the machine less a reserve, or the limit of the control group if that is less."""
     sizes = [limit for limit in map(_number, _limits(root, "memory.max")) if limit is not None]
     total = re.search(r"^MemTotal:\s+(\d+) kB$", _read(root / "proc/meminfo"), re.MULTILINE)
     if total is not None:
-        sizes.append(int(total[1]) * 1024)
+        sizes.append(bytes_for_tasks(int(total[1]) * 1024))
     return min(sizes, default=0)
 
 
@@ -86,11 +87,13 @@ def amd_gpus(root: Path = Path("/")) -> tuple[str, ...]:
 def default_labels(root: Path = Path("/")) -> dict[str, str]:
     """Labels that every worker has."""
     release = re.search(r'^ID="?([\w.-]+)"?$', _read(root / "etc/os-release"), re.MULTILINE)
+    libc, libc_version = platform.libc_ver()
     labels = {
         "host": socket.gethostname(),
         "os": platform.system().lower(),
         "distro": release[1] if release is not None else "",
         "arch": platform.machine(),
+        "glibc": libc_version if libc == "glibc" else "",
         "python": f"{sys.version_info.major}.{sys.version_info.minor}",
     }
     return {name: value[:255] for name, value in labels.items() if value}

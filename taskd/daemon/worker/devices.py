@@ -30,6 +30,7 @@ class Picked(Struct, frozen=True):
 
     names: tuple[str, ...]
     share: int
+    owner: str
 
 
 class Devices:
@@ -81,7 +82,7 @@ class Devices:
         spec = begin.spec
         if not self._names or spec.http is not None:
             return begin
-        held = self.held.get(begin.key) or self._pick(begin.key, spec.resources)
+        held = self.held.get(begin.key) or self._pick(begin.key, spec.resources, spec.owner)
         numbers = {_variable(name): ",".join(picked.names) for name, picked in held.items()}
         visible: dict[str, str] = {}
         if spec.type in ("command", "python") and "gpus" in self._names:
@@ -95,13 +96,18 @@ class Devices:
         for name in self._names:
             if names := spec.env.get(_variable(name)):
                 share = min(spec.resources.get(name, ONE), ONE)
-                self.held.setdefault(key, {})[name] = Picked(tuple(names.split(",")), share)
+                self.held.setdefault(key, {})[name] = Picked(tuple(names.split(",")), share, spec.owner)
 
     def release(self, key: AttemptKey) -> None:
-        """An attempt has ended."""
+        """The processes of an attempt have ended."""
         self.held.pop(key, None)
 
-    def _pick(self, key: AttemptKey, wanted: dict[str, int]) -> dict[str, Picked]:
+    def owners_of_gpu(self, name: str) -> tuple[str, ...]:
+        """The users whose attempts have this GPU, or a part of it."""
+        picked = (held["gpus"] for held in self.held.values() if "gpus" in held)
+        return tuple(sorted({it.owner for it in picked if name in it.names}))
+
+    def _pick(self, key: AttemptKey, wanted: dict[str, int], owner: str) -> dict[str, Picked]:
         picked: dict[str, Picked] = {}
         for name in self._names.keys() & wanted.keys():
             share = min(wanted[name], ONE)
@@ -110,7 +116,7 @@ class Devices:
             # Prefer the fullest device that has enough free capacity, otherwise the emptiest. The leader counts only
             # totals, so a task can fit although no single device has enough.
             best = sorted(offered, key=lambda device: -used[device] if used[device] + share <= ONE else used[device])
-            picked[name] = Picked(tuple(best[: ceil(wanted[name] / ONE)]), share)
+            picked[name] = Picked(tuple(best[: ceil(wanted[name] / ONE)]), share, owner)
         if picked:
             self.held[key] = picked
         return picked

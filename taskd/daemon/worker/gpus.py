@@ -10,7 +10,7 @@ from collections.abc import Callable
 from taskd.core.tasks.constraints import MIXED
 from taskd.daemon.logs import log
 from taskd.daemon.worker.devices import Devices
-from taskd.protocol.messages import GPUS_MAX, GpuUsage, Problem
+from taskd.protocol.messages import GPU_OWNERS_MAX, GPUS_MAX, GpuUsage, Problem
 from taskd.supervisor.messages import FoundGpu, GpuReport, QueryGpus
 
 PERIOD_S = 5.0
@@ -93,7 +93,9 @@ class GpuMonitor:
     def usage(self) -> tuple[GpuUsage, ...]:
         """The GPUs of this worker that nvidia-smi lists."""
         gpus = [(name, self._find(name)) for name in self._devices.nvidia_gpus]
-        return tuple(_usage(name, gpu) for name, gpu in gpus if gpu is not None)[:GPUS_MAX]
+        return tuple(_usage(name, gpu, self._devices.owners_of_gpu(name)) for name, gpu in gpus if gpu is not None)[
+            :GPUS_MAX
+        ]
 
     async def _ask(self, wait_s: float) -> bool:
         """Returns whether a report came within this time. A later report is used too."""
@@ -137,7 +139,7 @@ def _memory(gpu: FoundGpu | None) -> str:
     return f"{round(gpu.memory_mib / 1024)}GiB"
 
 
-def _usage(name: str, gpu: FoundGpu) -> GpuUsage:
+def _usage(name: str, gpu: FoundGpu, owners: tuple[str, ...]) -> GpuUsage:
     return GpuUsage(
         name=name,
         model=_model(gpu),
@@ -145,6 +147,7 @@ def _usage(name: str, gpu: FoundGpu) -> GpuUsage:
         memory_used_bytes=_bytes(gpu.memory_used_mib),
         load=None if gpu.load_percent is None else min(1.0, gpu.load_percent / 100),
         is_used_outside=gpu.is_used_outside,
+        owners=owners[:GPU_OWNERS_MAX],
     )
 
 

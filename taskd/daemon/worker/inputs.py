@@ -30,8 +30,9 @@ from taskd.daemon.relay.outputs import error_of
 from taskd.daemon.worker.after_files import open_after_files
 from taskd.daemon.worker.checkpoint import open_checkpoint
 from taskd.daemon.worker.task_archives import TaskArchives
+from taskd.daemon.worker.unpacked_data import UnpackedData
 from taskd.errors import DiskFull, NotFound, TaskdError, TooLarge, Unavailable
-from taskd.formats.values import format_size
+from taskd.formats.sizes import format_size
 from taskd.ipc.frames import close_all
 from taskd.protocol.messages import AttemptKey, AttemptProgress, AttemptStarted, id_text
 from taskd.runner.base import EndBuffer, OnProgress, ended, not_started
@@ -53,6 +54,7 @@ class Inputs:
         files: Files,
         secrets: Secrets,
         start_now: Callable[[Begin, list[int]], None],
+        unpacked_data: UnpackedData,
     ) -> None:
         """`start_now` starts an attempt whose files are complete. It gets the descriptors of the archives, and last
         that of the results, if the spec has the variable TASKD_INPUTS."""
@@ -67,7 +69,7 @@ class Inputs:
         self._waiting: dict[AttemptKey, asyncio.Task[None]] = {}
         self._directory = directory
         self._archives = files
-        self.task_archives = TaskArchives(files)
+        self.task_archives = TaskArchives(files, unpacked_data)
         self._on_progress = on_progress
         self._ends = EndBuffer(on_progress)
         self._is_closed = False
@@ -184,6 +186,7 @@ class Inputs:
                         continue
                     target = f"/v1/tasks/{id_text(condition.id)}/results"
                     query = {"with_array": "true"} if with_arrays else {}
+                    query["without_metrics"] = "true"  # They decide nothing.
                     # A retry that was made after the condition had come true must not leave a gap.
                     query["prefer"] = "finished" if condition.allows_failure else "succeeded"
                     await _copy(await ask(ApiRequest("GET", target, query, caller)), file)

@@ -30,6 +30,7 @@ from taskd.daemon.worker.inputs import Inputs
 from taskd.daemon.worker.services import Services
 from taskd.daemon.worker.software import Software
 from taskd.daemon.worker.thread_counts import with_thread_counts
+from taskd.daemon.worker.unpacked_data import UnpackedData
 from taskd.daemon.worker.usage import UsageMeter
 from taskd.errors import ConfigError
 from taskd.formats.limits import HANDLER_ENTRY_POINTS
@@ -52,11 +53,11 @@ from taskd.supervisor.main import SUBMITTER, SupervisorSettings
 from taskd.supervisor.messages import Configure, Connect
 from taskd.supervisor.shim.task_files import INPUTS_VARIABLE
 from taskd.system import paths, user_pool
+from taskd.system.socket_group import USUAL_TASK_USER
 from taskd.system.user_directory import UserDirectory
 from taskd.version import VERSION
 
 SELF = "self"  # A value of task_user: all tasks run as the daemon's own user.
-USUAL_TASK_USER = "taskd-task"
 SWEEP_S = 600.0  # Interval between deletions of old output. Output is kept for days, so minutes do not matter.
 SWEEP_AGAIN_S = 30.0  # after an error
 DISK_CHECK_S = 5.0  # Other files can make the disk short, too.
@@ -118,8 +119,14 @@ class WorkerRunners:
         self.python.path_disk.on_recovered = self.report_offer
         self._secrets = Secrets(Path(settings.secrets_dir or paths.secrets_directory()))
         directory = Path(os.environ.get("CACHE_DIRECTORY", directory))
+        self.unpacked_data = UnpackedData(files, self.supervisor)
         self.inputs = Inputs(
-            directory / f"inputs-{context.worker}", self._progressed, files, self._secrets, self._start_with_inputs
+            directory / f"inputs-{context.worker}",
+            self._progressed,
+            files,
+            self._secrets,
+            self._start_with_inputs,
+            self.unpacked_data,
         )
         calls = CallsAsTaskUser(context, self.supervisor) if self.supervisor.is_for_others else DirectCalls()
         self.services = Services(settings.services, calls, self.report_offer)
@@ -135,6 +142,7 @@ class WorkerRunners:
             self.inputs,
             on_progress=self._progressed,
             steps=(self.services.into, with_thread_counts, self.software.into, self._devices.into),
+            download_ahead=self.inputs.task_archives.download_ahead,
         )
         written = (context.directory, context.directory / "running", directory)
         self.health = WorkerHealth(written, self.supervisor, lambda ended: self._report([], ended))
@@ -164,9 +172,10 @@ class WorkerRunners:
         if self.inputs.lent:
             for attempt in ended:
                 self.inputs.lent.pop(attempt.key, None)
-        if ended and self._devices.held:
-            for attempt in ended:
-                self._devices.release(attempt.key)
+        if self._devices.held:
+            deliveries = [it.key for it in started if it.progress is not None and it.progress.is_delivery]
+            for key in (*deliveries, *(attempt.key for attempt in ended)):
+                self._devices.release(key)
             if self._devices.withheld_amount:
                 self._check_gpus()  # Update the offer before the node can start other attempts in the freed slots.
         self._post_event(ev.Progressed(started, ended))

@@ -8,12 +8,14 @@ functions, which no shim reads.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 from collections.abc import Iterable, Sequence
 from time import monotonic
 
 from taskd.core.tasks.spec import Outcome, TaskSpec, decode_report
 from taskd.daemon.files import Files, OnBytes
+from taskd.daemon.worker.unpacked_data import UnpackedData
 from taskd.ipc.frames import close_all
 from taskd.protocol.messages import AttemptEnded, AttemptKey
 from taskd.supervisor.machine_check import MACHINE_ERROR
@@ -21,26 +23,38 @@ from taskd.supervisor.machine_check import MACHINE_ERROR
 VERIFY_S = 60.0  # A large file of functions is verified at most this often.
 QUICK_BYTES_MAX = 1 << 20  # So few bytes take a few milliseconds, and are verified for each attempt.
 SUSPECTED_MAX = 10_000
+AHEAD_MAX = 1000  # Further archives are downloaded when their task comes.
 DOWNLOADS_AT_ONCE = 2  # For one attempt. One archive arrives while the other is synced to the disk.
 
 
 class TaskArchives:
     """The archives of one worker's attempts."""
 
-    def __init__(self, files: Files) -> None:
+    def __init__(self, files: Files, unpacked_data: UnpackedData) -> None:
         self._files = files
+        self._unpacked_data = unpacked_data
         self._opened: dict[AttemptKey, list[str]] = {}  # for attempts that have not ended
+        self._ahead = asyncio.Queue[str](AHEAD_MAX)
         self._suspected: set[str] = set()
         self._verified_at: dict[str, float] = {}  # for large files of functions; monotonic
 
     async def open(self, names: Sequence[str], key: AttemptKey, spec: TaskSpec, on_bytes: OnBytes) -> list[int]:
-        """Open the archives of an attempt, in this order. Raises as `Files.open` does."""
+        """Open the archives of an attempt, in this order. Raises as `Files.open` does.
+
+        /dev/null stands for a part of data that is only here in unpacked form. If the shim finds that form damaged,
+        the attempt is returned, and the next one downloads the archive.
+        """
+        self._opened[key] = list(names)
+        unpacked = await self._unpacked_data.without_archive(spec)
         opened: dict[int, int] = {}
         waiting = enumerate(names)
 
         async def open_some() -> None:
             for place, name in waiting:
-                opened[place] = await self._open(name, key, spec, on_bytes)
+                if name in unpacked:
+                    opened[place] = os.open(os.devnull, os.O_RDONLY)
+                else:
+                    opened[place] = await self._open(name, spec, on_bytes)
 
         try:
             async with asyncio.TaskGroup() as group:
@@ -50,10 +64,10 @@ class TaskArchives:
         except BaseException as error:
             close_all(opened.values())
             raise (error.exceptions[0] if isinstance(error, ExceptionGroup) else error) from None
+        self._unpacked_data.on_opened(key, spec)
         return [opened[place] for place in range(len(names))]
 
-    async def _open(self, name: str, key: AttemptKey, spec: TaskSpec, on_bytes: OnBytes) -> int:
-        self._opened.setdefault(key, []).append(name)
+    async def _open(self, name: str, spec: TaskSpec, on_bytes: OnBytes) -> int:
         self._verified_at = {known: at for known, at in self._verified_at.items() if monotonic() - at < VERIFY_S}
         is_for_functions = spec.type == "python" and spec.files is not None and name in spec.files.send
         verifies = name in self._suspected or (is_for_functions and name not in self._verified_at)
@@ -64,6 +78,17 @@ class TaskArchives:
                 self._verified_at[name] = monotonic()
         return descriptor
 
+    def download_ahead(self, names: Sequence[str]) -> None:
+        """A task that needs these archives will probably come."""
+        with contextlib.suppress(asyncio.QueueFull):
+            for name in names:
+                self._ahead.put_nowait(name)
+
+    async def keep_downloading_ahead(self) -> None:
+        """Try each archive once, in turn. The task meets any error again. Runs until cancelled."""
+        while True:
+            await self._files.try_download(await self._ahead.get())
+
     def on_ended(self, attempts: Iterable[AttemptEnded]) -> None:
         """Suspect the archives of the attempts that this machine could not start."""
         if not self._opened:
@@ -71,8 +96,10 @@ class TaskArchives:
         if len(self._suspected) > SUSPECTED_MAX:
             self._suspected.clear()  # Shims find the damaged archives again.
         for attempt in attempts:
+            self._unpacked_data.on_ended(attempt.key)
             names = self._opened.pop(attempt.key, ())
             if names and attempt.outcome == Outcome.SPAWN_FAILED:
                 error = decode_report(attempt.report).error
                 if error is not None and error.type == MACHINE_ERROR:
                     self._suspected.update(names)
+                    self._unpacked_data.keep_archives(names)

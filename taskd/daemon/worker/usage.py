@@ -98,7 +98,7 @@ def is_large_change(old: Usage, new: Usage) -> bool:
 
 def _is_large_gpu_change(old: GpuUsage, new: GpuUsage) -> bool:
     return (
-        (old.name, old.is_used_outside) != (new.name, new.is_used_outside)
+        (old.name, old.is_used_outside, old.owners) != (new.name, new.is_used_outside, new.owners)
         or _differs(old.load, new.load, LOAD_STEP)
         or _differs(old.memory_used_bytes, new.memory_used_bytes, MEMORY_STEP * (new.memory_bytes or 0))
     )

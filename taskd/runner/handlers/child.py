@@ -35,7 +35,6 @@ from taskd.runner.handlers.messages import (
 )
 from taskd.runner.handlers.shared_memory import SharedPage
 from taskd.runner.handlers.worker_log import HandlerLog, LoggedOutput
-from taskd.runner.output.capture import read_kept
 from taskd.runner.output.memory_capture import WrittenOutput, read_written
 from taskd.runner.output.output import CHUNK_BYTES
 from taskd.runner.output.retention import Stream
@@ -45,6 +44,7 @@ from taskd.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, S
 from taskd.supervisor.shim.task_files import INPUTS_VARIABLE
 from taskd.system import subprograms
 from taskd.system.hangs import HangDetector
+from taskd.system.sparse_files import read_kept
 
 # Reads the output of one call from an offset on. Returns the offset and the data, or None after the end of the call.
 OutputReader = Callable[[int], tuple[int, bytes] | None]

@@ -30,7 +30,7 @@ from heapq import heapify, heapreplace
 from msgspec.structs import replace
 
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import Outcome, Report, error_info
+from taskd.core.tasks.spec import MEMORY_FULL, Outcome, Report, error_info
 from taskd.handler.declaration import LoadProblem
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, HandlerInfo
 from taskd.runner.base import (
@@ -413,7 +413,8 @@ class HandlerPool:
         outcome = child.outcome
         error = child.report.error
         is_for_other_call = child.killed_for not in (None, number) and not self._is_closing
-        is_for_other_limit = outcome is Outcome.OOM and error != out_of_memory(memory_limit(begin.spec))
+        is_for_limit = outcome is Outcome.OOM and (error is None or error.type != MEMORY_FULL)
+        is_for_other_limit = is_for_limit and error != out_of_memory(memory_limit(begin.spec))
         if is_for_other_call or is_for_other_limit:
             lost = error_info("ProcessKilled", "its process was ended for the sake of a call that had just ended")
             return ended(begin.key, Outcome.LOST, Report(error=lost, **written), started_s)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import os
 
 from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES
@@ -16,6 +15,7 @@ from taskd.ipc.frames import close_all
 from taskd.protocol.messages import AttemptKey
 from taskd.runner.output.memory_capture import WrittenOutput
 from taskd.runner.output.retention import STREAMS, Stream
+from taskd.system.sparse_files import read_kept
 
 
 class Capture:
@@ -80,25 +80,3 @@ def attempt_of(name: str) -> tuple[bytes, int, Stream]:
     """The task id, the number of the attempt and the stream in the name of a file. Raises ValueError."""
     *_, number, task, stream = name.split(".")
     return bytes.fromhex(task), int(number), STREAMS[STREAMS.index(stream)]
-
-
-def read_kept(descriptor: int, offset: int, bytes_max: int) -> tuple[int, bytes]:
-    """The first bytes from `offset` on that were not dropped, and their offset. Raises OSError.
-
-    Dropping leaves a hole at the front of a file, and a hole reads as zeros. The file system is asked about holes only
-    then, so a wrong answer cannot cost any text.
-    """
-    while True:
-        data = os.pread(descriptor, bytes_max, offset)
-        if b"\0" not in data or (first_kept := _first_kept(descriptor)) <= offset:
-            return offset, data
-        offset = first_kept
-
-
-def _first_kept(descriptor: int) -> int:
-    try:
-        return os.lseek(descriptor, 0, os.SEEK_DATA)
-    except OSError as error:
-        if error.errno != errno.ENXIO:
-            raise
-        return os.fstat(descriptor).st_size  # The whole file is one hole.

@@ -10,9 +10,11 @@ import os
 from collections.abc import AsyncGenerator, Collection
 from pathlib import Path
 
+from taskd.curves.queries import StoredStream
 from taskd.protocol.messages import AttemptKey
-from taskd.runner.output.capture import Capture, attempt_of, read_kept
+from taskd.runner.output.capture import Capture, attempt_of
 from taskd.runner.output.retention import STREAMS, OutputRetention, Stream
+from taskd.system.sparse_files import read_kept
 
 CHUNK_BYTES = 64 << 10
 # The polling interval while a reader follows the output. It grows while no output arrives.
@@ -67,6 +69,12 @@ class Output:
             capture.remove(stream)
         if self._captures.get(key) is capture:  # Two leaders can give the same number to different attempts.
             del self._captures[key]
+
+    def locate(self, task_id: bytes, number: int, stream: Stream) -> StoredStream:
+        """Where a stream is, if this worker has it. Its cached points are deleted like old output."""
+        kept = self.archive.path(task_id, number, stream)
+        capture = self._captures.get((task_id, number))
+        return StoredStream(kept if capture is None else capture.paths[stream], f"{kept}.points", capture is None)
 
     async def stream(
         self, task_id: bytes, number: int, stream: Stream, offset: int = 0, follow: bool = False

@@ -21,26 +21,41 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from taskd.core.tasks.spec import ErrorInfo, LeftFiles, Outcome, Report, ReturnedFiles, encodable, error_info
-from taskd.errors import TaskdError
+from taskd.core.tasks.spec import (
+    MEMORY_FULL,
+    NOTABLE_MEMORY_BYTES,
+    ErrorInfo,
+    LeftFiles,
+    Outcome,
+    Report,
+    ReturnedFiles,
+    encodable,
+    error_info,
+)
+from taskd.curves.newest import OutputTails
+from taskd.errors import TaskdError, describe
 from taskd.files.left_files import DirectorySurvey, KnownFiles, survey
 from taskd.files.staging import FileTransfer, Staging, StoredFiles
 from taskd.files.upload import DeliveryProgress, ResultUpload
 from taskd.ipc.frames import close_all
+from taskd.protocol.messages import CopyStatus
 from taskd.supervisor import messages as msg
 from taskd.supervisor import shim_messages as shim_msg
 from taskd.supervisor.children import KILL_POLL_S, KILL_S_MAX
 from taskd.supervisor.machine_check import MACHINE_ERROR, check_space, error_type
 from taskd.supervisor.shim import command, directories
+from taskd.supervisor.shim.copier import CheckpointCopier
 from taskd.supervisor.shim.descendants import Descendants
 from taskd.supervisor.shim.installer import TOOL_S_MAX, ToolEnd, not_built
+from taskd.supervisor.shim.memory_meter import MemoryMeter
 from taskd.supervisor.shim.output import OutputCopier, OutputLost
-from taskd.supervisor.shim.process import SupervisorConnection
+from taskd.supervisor.shim.process import OomScore, SupervisorConnection
 from taskd.supervisor.shim.reader import read_directory
 from taskd.supervisor.shim.sessions import Sessions
 from taskd.supervisor.shim.task_files import INPUTS_VARIABLE, AttemptDirectory
 from taskd.supervisor.shim.task_setup import TaskSetup
-from taskd.supervisor.shim_messages import ProcessEnvironment, out_of_memory
+from taskd.supervisor.shim.termination import Termination
+from taskd.supervisor.shim_messages import ProcessEnvironment, memory_full, out_of_memory
 from taskd.supervisor.workdirs import remove_contents
 from taskd.system import job_processes
 
@@ -52,15 +67,17 @@ LEFTOVERS_S = 2.0  # Time to wait for processes that a command leaves behind, su
 ATTACH_S_MAX = 60.0
 RECORD_AFTER_S = 0.05  # A shorter command needs a record of its known files only if its directory is kept.
 LAST_OUTPUT_S = 10.0  # Time for clients to read the last output of their sessions.
+MEMORY_STEP = 0.03  # The leader hears of a recent peak that has changed by this fraction.
 USER_SIGNALS_MAX = 100
 WARNINGS_MAX = 10
 WARNING_CHARS_MAX = 1000
 STANDARD_STREAMS = (0, 1)  # The positions of stdout and stderr among the open files of StartProcess.
 CALL_OUTPUT_BYTES_MAX = 1 << 20  # For each stream of a process that is not a command. The worker reads only the end.
+PERHAPS_KILLED = "the machine ran out of memory just when a large process of this task ended. It may have been killed"
 NO_FILES = FileTransfer(socket="", key="")
 
 
-def serve(supervisor: SupervisorConnection, directory: str, common: ProcessEnvironment) -> None:
+def serve(supervisor: SupervisorConnection, oom_score: OomScore, directory: str, common: ProcessEnvironment) -> None:
     """Run assignments in turn, until the connection closes or an assignment leaves something behind."""
     while (received := supervisor.next_assignment()) is not None:
         assignment, files = received
@@ -68,7 +85,7 @@ def serve(supervisor: SupervisorConnection, directory: str, common: ProcessEnvir
             supervisor.send(read_directory(supervisor, assignment, files))
         else:
             paths = AttemptDirectory(directory, assignment.private_top)
-            attempt = ShimAttempt(supervisor, paths, common, assignment, files)
+            attempt = ShimAttempt(supervisor, oom_score, paths, common, assignment, files)
             supervisor.send(attempt.run())
             if not remove_contents(directory) or attempt.processes.are_alive:
                 return
@@ -85,6 +102,7 @@ class ShimAttempt:
     def __init__(
         self,
         supervisor: SupervisorConnection,
+        oom_score: OomScore,
         directory: AttemptDirectory,
         common: ProcessEnvironment,
         assignment: shim_msg.Assign,
@@ -97,10 +115,14 @@ class ShimAttempt:
         self._start = assignment.start
         self._line = msg.decode_command_line(assignment.start.command)
         self._memory_bytes_max = assignment.memory_bytes
+        self._oom_score = oom_score
+        self._meter = MemoryMeter(assignment.memory_group)
+        self._reported_bytes = 0
         self._assignment = assignment
         self._cgroup = files[-1] if assignment.has_cgroup else None
         self._open_files = files
         self._outputs: list[OutputCopier] = []
+        self._tails = OutputTails()
         self._transfer = self._line.files or NO_FILES
         given = files[: assignment.start.descriptors]  # see StartProcess
         inherited = 2 if self._start.is_command else len(given) - self._start.stored
@@ -111,7 +133,10 @@ class ShimAttempt:
         self._staging = Staging(self._transfer, directory.work, self._stored.names, self._on_unpacked)
         self._needs_autogroup = common.settings.nice != 0
         self._sessions = Sessions(has_terminal=self._line.has_terminal)
-        self.processes.on_child_ended = self._sessions.on_child_ended
+        self.processes.on_child_ended = self._on_child_ended
+        self._termination: Termination | None = None
+        self._copier: CheckpointCopier | None = None
+        self._reported_copies = CopyStatus()
 
         # Monotonic times at which something is due.
         self._timeout_at = time.monotonic() + (self._start.timeout_s or math.inf)
@@ -128,6 +153,7 @@ class ShimAttempt:
         self._warnings: list[str] = []
         self._notices: set[str] = set()  # notices that were already written to stderr
         self._returned: ReturnedFiles | None = None
+        self._was_killed_while_saving = False
         self._missed_submit_dir = False
         self._may_keep_directory = False  # True: the command has started in a private directory that can be kept.
         self._known = KnownFiles()
@@ -136,6 +162,10 @@ class ShimAttempt:
         self._tools_end_at = math.inf
         self._unpacked_bytes = 0  # by the current step of the setup
         self._activation: dict[str, str] = {}  # the variables that activate the project's environment
+
+    @property
+    def _reserved_bytes(self) -> int | None:
+        return self._start.limits.memory_bytes if self._start.limits is not None else None
 
     def run(self) -> shim_msg.AssignmentEnded:
         """Run the attempt to its end. An exception in any step ends the attempt, and is in its report."""
@@ -146,6 +176,7 @@ class ShimAttempt:
             self._end_sessions()
             self._wait_for_leftovers()
             self._kill_leftovers()
+            self._look_for_oom_kill()
             self._explain_failure()
             self._send_results()
             self._warn_of_private_directory()
@@ -196,8 +227,11 @@ class ShimAttempt:
             if self._start.reuses_directory:
                 earlier = KnownFiles.load(self._directory.top)
                 self._known = replace(earlier, sent=earlier.sent | self._known.sent)
+            if self._transfer.resume:
+                self._copier = CheckpointCopier(self._staging, self._transfer, self._start.name)
+                self._copier.start()
         except (OSError, TaskdError) as error:
-            message = f"its files cannot be put in place: {_describe(error)}"
+            message = f"its files cannot be put in place: {describe(error)}"
             raise command.NotStarted(error_type(error), message, command.SETUP_FAILED_STATUS) from None
         if self._is_in_setup:
             self._timeout_at = time.monotonic() + (self._start.timeout_s or math.inf)
@@ -211,7 +245,7 @@ class ShimAttempt:
             for path in self._assignment.cached.values():
                 os.stat(path)
         except OSError as error:
-            message = f"its user cannot use the worker's directories: {_describe(error)}"
+            message = f"its user cannot use the worker's directories: {describe(error)}"
             raise command.NotStarted(MACHINE_ERROR, message, command.SETUP_FAILED_STATUS) from None
 
     def _on_unpacked(self, size_bytes: int) -> None:
@@ -222,9 +256,11 @@ class ShimAttempt:
             self._raise_if_ending()
 
     def _copier_for(self, position: int) -> OutputCopier:
-        bytes_max: int | None = None  # for answers to the worker
-        if position in STANDARD_STREAMS:
-            bytes_max = self._common.settings.output_bytes_max if self._start.is_command else CALL_OUTPUT_BYTES_MAX
+        if self._start.is_command:
+            kept_bytes = self._common.settings.output_bytes_max
+            tail = self._tails.streams[position]
+            return OutputCopier(self._given[position], kept_bytes, self._wait_a_moment, tail.add)
+        bytes_max = CALL_OUTPUT_BYTES_MAX if position in STANDARD_STREAMS else None  # None: answers to the worker
         return OutputCopier(self._given[position], bytes_max, self._wait_a_moment)
 
     def _set_up(self) -> None:
@@ -238,6 +274,10 @@ class ShimAttempt:
             task_variables=self._line.environment,
         )
         self._activation = setup.run(self._stored)
+        # The worker removes the archives of unpacked data, which frees no space while they are open.
+        archives = {archive for parts in self._stored.data.values() for archive in parts.values()}
+        self._open_files = [file for file in self._open_files if file not in archives]
+        close_all(archives)
 
     def _require_space(self) -> None:
         """Raises NotStarted on a full disk. Empty files can often still be made there, so the command would start and
@@ -297,10 +337,14 @@ class ShimAttempt:
             terminal, environment["TERM"] = self._wait_for_terminal()
             files = [stdin or terminal, terminal, terminal]
         self._raise_if_ending()
-        self.processes.add_first(command.start_process(line, environment, files, self._cgroup))
+        self.processes.add_first(self._spawn(line, environment, files, self._cgroup))
         os.chdir("/")  # A file system cannot be unmounted while it has our working directory.
         self._sessions.on_task_started(self.processes.first_pid)
         self._sessions.start_command = partial(self._start_further, working_directory, environment)
+
+    def _spawn(self, line: msg.CommandLine, variables: dict[str, str], files: Sequence[int], cgroup: int | None) -> int:
+        with self._oom_score.for_children(has_reservation=self._reserved_bytes is not None):
+            return command.start_process(line, variables, files, cgroup)
 
     def _enter_working_directory(self) -> str:
         """Returns its path. Raises NotStarted."""
@@ -341,7 +385,7 @@ class ShimAttempt:
         """Start a process for `taskd exec`, as the command was started. Raises NotStarted."""
         directories.enter_directory(directory)
         try:
-            return command.start_process(replace(self._line, argv=tuple(argv)), environment | more, files, self._cgroup)
+            return self._spawn(replace(self._line, argv=tuple(argv)), environment | more, files, self._cgroup)
         finally:
             os.chdir("/")
 
@@ -383,6 +427,8 @@ class ShimAttempt:
             )
 
     def _kill_leftovers(self) -> None:
+        if self._signal and self.processes.are_alive:
+            self._note_kill()
         self._kill_all(self.processes)
         if self.processes.are_alive:
             self._fail(
@@ -390,6 +436,16 @@ class ShimAttempt:
             )
         for output in self._outputs:
             self._write_output(output.copy_rest)
+
+    def _look_for_oom_kill(self) -> None:
+        status = 0 if self._signal else self.processes.status or 0
+        resident_bytes = self.processes.resident_peak_bytes
+        if self._meter.was_killed(
+            resident_bytes, has_failed=status != 0, has_ended_by_kill=_signal_in(status) == signal.SIGKILL
+        ):
+            self._on_oom_kill()
+        elif self._meter.has_lost_large_process:
+            self.warn(PERHAPS_KILLED)
 
     def _explain_failure(self) -> None:
         """Report a full disk as the cause, because many programs exit without a message when they cannot write."""
@@ -403,17 +459,45 @@ class ShimAttempt:
             return
         self._supervisor.send(shim_msg.DeliveryBegan(self._report(self.processes.status)))
         try:
+            copier = self._copier
+            if copier is not None:
+                self._end_copying(copier)
             if found := self._staging.find_results(self.warn, status=self.processes.status):
-                upload = ResultUpload(self._transfer, found, self._report_delivery, self._wait_for_files)
+                # A success can decide its task at any later time, so its files are never an old copy.
+                is_success = self.processes.status == 0 and not self._signal and self._error is None
+                copy_id = None if copier is None or is_success else copier.last_id
+                upload = ResultUpload(self._transfer, found, self._report_delivery, self._wait_for_files, copy_id)
                 self._returned = upload.run(self.warn)
+                if copier is not None and self._returned is not None and not self._was_killed_while_saving:
+                    copier.add_last(self._returned)
                 self._known = self._staging.known_files(with_results=True)
                 self._results_bytes = sum(member.size for member in found)
         except (OSError, TaskdError, Interrupted) as error:
-            message = f"its results cannot be returned: {_describe(error)}"
+            message = f"its results cannot be returned: {describe(error)}"
             if self.processes.status == 0:
                 self._fail(error_info(error_type(error), message))
             else:
                 self.warn(message)  # The command's own failure is the error.
+
+    def _end_copying(self, copier: CheckpointCopier) -> None:
+        """Decide whether the next attempt may start from the files as they are now. Raises OSError, TaskdError."""
+        copier.stop()
+        self._report_copies()
+        if why := copier.why_incomplete(has_failed=self.processes.status != 0):
+            self._was_killed_while_saving = True
+            self.warn(
+                f"the command was cut short when {why}. No attempt resumes from these files, which may be incomplete"
+            )
+
+    def _report_copies(self) -> None:
+        status = self._copier.status if self._copier is not None else self._reported_copies
+        if status == self._reported_copies or not self._supervisor.is_writable:
+            return
+        is_new_problem = status.problem and not self._reported_copies.problem
+        self._reported_copies = status
+        self._supervisor.send(shim_msg.CopiesChanged(status))
+        if is_new_problem:
+            self._write_notice(status.problem)
 
     def _report_delivery(self, progress: DeliveryProgress) -> None:
         if self._supervisor.is_writable:  # The files must not wait for a supervisor that does not read.
@@ -449,25 +533,35 @@ class ShimAttempt:
 
     def _close(self) -> None:
         os.chdir("/")
+        if self._copier is not None:
+            self._copier.stop()
         self._sessions.close()
+        self._meter.close()
         close_all(self._open_files)
         for output in self._outputs:
             output.close()
 
     def _report(self, status: int | None) -> shim_msg.AssignmentEnded:
         result = b""
+        peak_bytes = max(self._meter.peak_bytes(self.processes.resident_peak_bytes), self.processes.checked_peak_bytes)
         error = self._error
+        if error is not None and error.type == MEMORY_FULL:
+            error = memory_full(peak_bytes)  # The size of the killed process is only known after its end.
         if self._start.is_command and self.processes.status is not None:
             result, own_error = self._directory.read_result(has_failed=status != 0)
             error = error or own_error
+        self._tails.read(has_ended=True)
         report = Report(
             exit_code=status if status is not None and status >= 0 else None,
             signal=-status if status is not None and status < 0 else None,
             result=result,
             error=error,
-            memory_peak_bytes=self.processes.memory_peak_bytes,
+            memory_peak_bytes=peak_bytes,
             cpu_s=self.processes.cpu_s,
             files=self._returned,
+            metrics=self._tails.metrics,
+            copy=self._copier.status.newest if self._copier is not None else None,
+            was_killed_while_saving=self._was_killed_while_saving,
             missed_submit_dir=self._missed_submit_dir,
             warnings=tuple(self._warnings),
         )
@@ -504,7 +598,7 @@ class ShimAttempt:
     ) -> ToolEnd:
         tool = Descendants()
         cgroup = self._cgroup if has_limits else None
-        tool.add_first(command.start_process(msg.CommandLine(tuple(argv), {}), variables, files, cgroup))
+        tool.add_first(self._spawn(msg.CommandLine(tuple(argv), {}), variables, files, cgroup))
         memory_bytes_max = self._memory_bytes_max if has_limits else None
         self._tools_end_at = min(self._tools_end_at, time.monotonic() + TOOL_S_MAX)
         try:
@@ -525,7 +619,10 @@ class ShimAttempt:
 
     def _wait_while(self, condition: Callable[[], bool], until: float = math.inf) -> None:
         while condition() and (now := time.monotonic()) < until:
-            self._handle_events(max(0.0, min(until, self._timeout_at, self._kill_at, self._check_at) - now))
+            term_at = self._termination.due_at if self._termination is not None else math.inf
+            sample_at = self._meter.due_at if self.processes.are_alive else math.inf
+            due_at = min(until, self._timeout_at, term_at, self._kill_at, self._check_at, sample_at)
+            self._handle_events(max(0.0, due_at - now))
 
     def _raise_if_ending(self, wait_s: float = 0.0) -> None:
         """Before the command starts: handle events, and raise Interrupted if the attempt has to end."""
@@ -535,7 +632,10 @@ class ShimAttempt:
 
     def _handle_events(self, timeout_s: float) -> None:
         """Wait for an event, and do everything that is due."""
-        readable = self._supervisor.wait(timeout_s, self._outputs, *self._sessions.descriptors())
+        oom_events = [] if self._meter.events is None else [self._meter.events]
+        readable = self._supervisor.wait(timeout_s, self._outputs, *self._sessions.descriptors(), oom_events)
+        if self._meter.kills():
+            self._on_oom_kill()
         self.processes.reap()
         self._handle_messages()
         if self._sessions:
@@ -544,17 +644,22 @@ class ShimAttempt:
             if output in self._outputs[len(STANDARD_STREAMS) :]:  # An answer must not pass what the call has printed.
                 for printed in self._outputs[: len(STANDARD_STREAMS)]:
                     self._write_output(printed.copy_rest)
-            self._write_output(output.copy)
+            self._write_output(output.copy_some if self._start.is_command else output.copy)
         now = time.monotonic()
         if now >= self._timeout_at:
             self._timeout_at = math.inf
             self._on_timeout(now)
+        if self._termination is not None and now >= self._termination.due_at:
+            self._termination.advance(now)
         if now >= self._kill_at:
             self._kill_at = math.inf
             self._must_hurry = True
             self._send_signal(signal.SIGKILL)
+        if now >= self._meter.due_at and self.processes.are_alive:
+            self._sample_memory()
         if now >= self._check_at:
             self._report_alive(now)
+            self._report_copies()
             self._check()
             self._check_at = time.monotonic() + CHECK_S
 
@@ -578,6 +683,17 @@ class ShimAttempt:
         if self._must_hurry:
             self._send_signal(signal.SIGKILL)
 
+    def _on_child_ended(self, pid: int, status: int) -> None:
+        self._sessions.on_child_ended(pid, status)
+        catchers = self._termination.catchers if self._termination is not None else ()
+        if self._copier is None or pid not in (*catchers, self.processes.first_pid):
+            return
+        if catchers and _signal_in(status) == signal.SIGTERM:
+            if pid in catchers:  # The script above a program is expected to die of TERM.
+                self._copier.on_killed_by_term()
+        elif _signal_in(status):
+            self._copier.on_killed()
+
     def _pass_signal(self, message: msg.SignalProcess) -> None:
         if message.target == "all":
             self.processes.send_signal(message.number)
@@ -597,7 +713,7 @@ class ShimAttempt:
         if reason not in self._notices:
             self._notices.add(reason)
             self._record_known_files()
-            self._write_output(lambda: self._outputs[1].write(f"taskd: files have to wait: {reason}\n".encode()))
+            self._write_notice(f"files have to wait: {reason}")
         self._handle_events(RETRY_S)
         if self._supervisor.is_closed:
             raise Interrupted(f"the task was ended while its files had to wait: {reason}")
@@ -620,17 +736,45 @@ class ShimAttempt:
         if not self.processes.are_alive:
             return
         # The command must not wait for a supervisor that does not read.
-        if self._start.is_command and self._supervisor.is_writable and (found := self._directory.read_progress()):
-            self._supervisor.send(shim_msg.ProgressRead(found.fraction, found.text))
+        if self._start.is_command and self._supervisor.is_writable:
+            self._report_progress()
         if self._memory_bytes_max is not None:
             self._check_memory(self._memory_bytes_max)
         if self._needs_autogroup:
             self._set_autogroup()
 
+    def _report_progress(self) -> None:
+        if found := self._directory.read_progress():
+            self._supervisor.send(shim_msg.ProgressRead(found.fraction, found.text))
+        if self._tails.read():
+            self._supervisor.send(shim_msg.MetricsRead(self._tails.metrics))
+
     def _check_memory(self, limit_bytes: int) -> None:
         if self.processes.exceed(limit_bytes):
             self._ends_as = self._ends_as or Outcome.OOM
             self._fail(out_of_memory(limit_bytes))
+
+    def _sample_memory(self) -> None:
+        self._meter.sample()
+        if self._meter.has_lost_large_process and self._start.is_command and PERHAPS_KILLED not in self._notices:
+            self._notices.add(PERHAPS_KILLED)  # A pool may now wait for ever, so this cannot wait for the end.
+            self._write_notice(PERHAPS_KILLED)
+        size_bytes = max(1, self._meter.recent_peak_bytes)
+        is_notable = self._start.is_command and max(size_bytes, self._reported_bytes) >= NOTABLE_MEMORY_BYTES
+        is_news = not math.isclose(size_bytes, self._reported_bytes, rel_tol=MEMORY_STEP)
+        if is_notable and is_news and self._supervisor.is_writable:
+            self._reported_bytes = size_bytes
+            self._supervisor.send(shim_msg.MemoryChanged(size_bytes))
+
+    def _on_oom_kill(self) -> None:
+        """End all other processes too. A pipeline would succeed without the killed one, and a pool would hang."""
+        if self._error is not None:
+            return
+        self._ends_as = self._ends_as or Outcome.OOM
+        if self._reserved_bytes and self._meter.has_reached_own_limit():
+            self._fail(out_of_memory(self._reserved_bytes))
+        else:
+            self._fail(memory_full(self._meter.peak_bytes()))
 
     def _set_autogroup(self) -> None:
         """Without control groups the kernel shares processors between sessions, and `nice` only counts within each."""
@@ -646,12 +790,23 @@ class ShimAttempt:
         if self.processes.status is not None or self._signal in (number, signal.SIGKILL):
             return
         self._signal = number
-        if number == signal.SIGTERM:
+        if number == signal.SIGKILL:
+            self._note_kill()
+            self.processes.kill()
+        elif self._start.is_command and self.processes.first_pid and not self._line.is_slurm_job:
+            before_round = self._copier.before_term if self._copier is not None else bool
+            self._termination = Termination(before_round, hangs_up=self._line.has_terminal)
+            self._termination.begin(time.monotonic())
+            if self._copier is not None and self._termination.has_killed_work:
+                self._copier.on_killed_by_term()
+        else:
             self.processes.terminate()
             if self._line.has_terminal:
                 self.processes.send_signal(signal.SIGHUP)  # An interactive shell ignores TERM.
-        else:
-            self.processes.kill()
+
+    def _note_kill(self) -> None:
+        if self._copier is not None:
+            self._copier.on_killed()
 
     def _kill_all(self, processes: Descendants) -> None:
         """Kill processes, and wait up to KILL_S_MAX until they are gone."""
@@ -660,6 +815,10 @@ class ShimAttempt:
             processes.kill()
             self._supervisor.wait(KILL_POLL_S)
             processes.reap()
+
+    def _write_notice(self, text: str) -> None:
+        """Add a line of our own to the command's stderr."""
+        self._write_output(lambda: self._outputs[1].write(f"taskd: {text}\n".encode()))
 
     def _write_output(self, write: Callable[[], object]) -> None:
         try:
@@ -670,6 +829,7 @@ class ShimAttempt:
     def _fail(self, error: ErrorInfo) -> None:
         """End the attempt with this error, unless the attempt already has an error."""
         self._error = self._error or error
+        self._note_kill()  # A full disk, for example, ends a save too.
         self._send_signal(signal.SIGKILL)
 
     def warn(self, text: str) -> None:
@@ -678,7 +838,6 @@ class ShimAttempt:
         self._warnings.append(encodable(text[:WARNING_CHARS_MAX]))
 
 
-def _describe(error: Exception) -> str:
-    if isinstance(error, OSError) and error.strerror:
-        return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
-    return error.message if isinstance(error, TaskdError) else str(error)
+def _signal_in(status: int) -> int:
+    """The signal that has killed a process, or 0. Shells and wrappers pass it on as 128 plus its number."""
+    return status - 128 if 128 < status < 128 + signal.NSIG else max(0, -status)

@@ -8,13 +8,18 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import glob
 import os
+import tempfile
 from collections.abc import Callable, Iterator
+from pathlib import Path
 
 from taskd.supervisor.shim.task_files import read_if_possible
 from taskd.system import linux
+from taskd.system.private_files import sync_directory
 
 MARKER = "complete"  # This file has the size of the entry in bytes; 0 for data.
+_FILLING = "filling-"
 _MARKER_BYTES_MAX = 20
 
 
@@ -46,6 +51,43 @@ def try_lock(directory: str) -> int | None:
     return descriptor
 
 
+@contextlib.contextmanager
+def filling(path: str) -> Iterator[None]:
+    """The time in which a tool adds to an entry without syncing. After a power cut, its files may exist and be empty.
+
+    A locked mark is on the disk before the block, and is removed when the additions are there too. Raises OSError.
+    """
+    descriptor, temporary = tempfile.mkstemp(dir=path)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        mark = f"{path}/{_FILLING}{os.path.basename(temporary)}"
+        os.rename(temporary, mark)
+        sync_directory(Path(path))
+        try:
+            yield
+        finally:
+            linux.sync_file_system(descriptor)
+            Path(mark).unlink(missing_ok=True)
+    finally:
+        os.close(descriptor)
+
+
+def distrust(path: str) -> None:
+    """Leave a mark as a power cut would. Raises OSError."""
+    Path(path, f"{_FILLING}failed").touch()
+
+
+def abandoned_marks(path: str) -> list[str]:
+    """The marks of `filling` that no shim holds. If there are any, the content of the entry cannot be trusted."""
+    found = []
+    for mark in glob.glob(f"{glob.escape(path)}/{_FILLING}*"):
+        with contextlib.suppress(OSError), open(mark, "rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            if os.path.exists(mark):
+                found.append(mark)
+    return found
+
+
 def used_bytes(path: str) -> int:
     """The size of an entry's content. Raises OSError."""
     return sum(_share_of(os.path.join(parent, name)) for parent, _, names in os.walk(path) for name in names)
@@ -53,7 +95,7 @@ def used_bytes(path: str) -> int:
 
 def mark_complete(path: str, size_bytes: int) -> None:
     """Write the marker, after the content has reached the disk. Raises OSError."""
-    with open(f"{path}/{MARKER}", "w", encoding="ascii") as marker:
+    with open(f"{path}/{MARKER}", "w", encoding="utf-8") as marker:
         linux.sync_file_system(marker.fileno())
         marker.write(str(size_bytes))
 

@@ -106,7 +106,7 @@ def _spawn(
                 env=environment,
                 process_group=None if has_terminal else 0,
                 start_new_session=has_terminal,
-                preexec_fn=prepare,  # noqa: PLW1509  # a shim has only one thread
+                preexec_fn=prepare,  # noqa: PLW1509  # it takes no lock that another thread could hold
             )
     finally:
         for number in inherited:

@@ -48,7 +48,7 @@ class CopyMaker:
         Raises OSError, TaskdError.
         """
         if others:
-            # The other version may have been changed, or be removed just now. The archives have all that is needed.
+            # The other version may have been changed, or be removed just now.
             with contextlib.suppress(OSError, ValueError, InvalidRequest, ProtocolError):
                 if description := self._fill(copy, others):
                     return description
@@ -72,6 +72,8 @@ class CopyMaker:
         return description if description.files_checksum == files_checksum else None
 
     def _unpack(self, tree: NewTree, archive: int) -> _Listing:
+        if not os.fstat(archive).st_size:  # See TaskArchives.open.
+            raise FilesDamaged("data in the cache was changed or removed, and has to be downloaded again")
         files = []
         checksums = []
         others = []

@@ -20,7 +20,8 @@ class Descendants:
         self.ended_s = 0.0  # when the first process ended, UTC
         self.are_alive = False  # whether any process is left
         self.cpu_s = 0.0  # the CPU time of all processes that have ended
-        self.memory_peak_bytes = 0  # 0: unknown
+        self.resident_peak_bytes = 0  # of the largest process that has ended. 0: unknown
+        self.checked_peak_bytes = 0  # the most that `exceed` has measured
         self.on_child_ended: Callable[[int, int], None] = lambda pid, status: None  # `status` has the form above
 
     def add_first(self, pid: int) -> None:
@@ -66,16 +67,16 @@ class Descendants:
     def exceed(self, memory_bytes: int) -> bool:
         """Whether the processes together use more than `memory_bytes`."""
         pids = process_tree.descendants()
-        if sum(map(process_tree.resident_bytes, pids)) <= memory_bytes:
+        if sum(process_tree.memory_of(pid).own_bytes for pid in pids) <= memory_bytes:
             return False  # The exact figure takes 10 ms for each GiB, and can only be smaller.
         used_bytes = process_tree.used_bytes(pids)
         if used_bytes > memory_bytes:  # A process that ends during the count shifts its share to the others.
             used_bytes = min(used_bytes, process_tree.used_bytes(process_tree.descendants()))
-        self.memory_peak_bytes = max(self.memory_peak_bytes, used_bytes)
+        self.checked_peak_bytes = max(self.checked_peak_bytes, used_bytes)
         return used_bytes > memory_bytes
 
     def _count(self, usage: resource.struct_rusage) -> None:
         self.cpu_s += usage.ru_utime + usage.ru_stime
         # A process inherits the memory peak of its parent. So only a peak above the shim's own belongs to the task.
         if usage.ru_maxrss > resource.getrusage(resource.RUSAGE_SELF).ru_maxrss:
-            self.memory_peak_bytes = max(self.memory_peak_bytes, usage.ru_maxrss * 1024)
+            self.resident_peak_bytes = max(self.resident_peak_bytes, usage.ru_maxrss * 1024)

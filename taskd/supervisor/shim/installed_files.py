@@ -11,8 +11,10 @@ import csv
 import glob
 import hashlib
 import os
+import re
 import stat
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
+from pathlib import Path
 from typing import NamedTuple
 
 from taskd.supervisor.shim.checked_copy import Description, checksum_of
@@ -20,6 +22,8 @@ from taskd.supervisor.shim.task_files import read_if_possible
 
 _TOPS = ("pyvenv.cfg", "bin/*", "lib/*/site-packages/*")  # patterns of the names that decide what a program finds
 _ORIGIN_BYTES_MAX = 1 << 16
+_OF_CONDA = "conda-meta/python-packages"
+_LIST_BYTES_MAX = 1 << 20
 
 
 class _ListedFile(NamedTuple):
@@ -59,10 +63,34 @@ def local_packages(environment: str) -> list[str]:
     return sorted(map(_name_of, _local_infos(environment)))
 
 
+def local_files(environment: str) -> set[str]:
+    """The paths of the files of these packages. Raises OSError."""
+    files = (file for info in _local_infos(environment) for file in _files_of(info))
+    return {os.path.normpath(file.path) for file in files}
+
+
 def _local_infos(environment: str) -> Iterator[str]:
-    for path in glob.glob(f"{glob.escape(environment)}/lib/*/site-packages/*.dist-info/direct_url.json"):
-        if b'"dir_info"' in read_if_possible(path, _ORIGIN_BYTES_MAX):
-            yield os.path.dirname(path)
+    infos = _infos(environment)
+    return (info for info in infos if b'"dir_info"' in read_if_possible(f"{info}/direct_url.json", _ORIGIN_BYTES_MAX))
+
+
+def _infos(environment: str) -> Iterator[str]:
+    """The .dist-info directories that uv has installed here. Those of conda describe the machine that built them."""
+    built = _of_conda(environment)
+    for record in glob.glob(f"{glob.escape(environment)}/lib/*/site-packages/*.dist-info/RECORD"):
+        info = os.path.dirname(record)
+        if os.path.basename(info) not in built and not os.path.islink(info.rpartition("/site-packages/")[0]):
+            yield info
+
+
+def record_conda_packages(environment: str) -> None:
+    """Call this before uv adds packages to a conda environment. Raises OSError."""
+    infos = glob.glob("lib/*/site-packages/*.dist-info", root_dir=environment)
+    Path(environment, _OF_CONDA).write_bytes(b"\n".join(os.fsencode(os.path.basename(info)) for info in infos))
+
+
+def _of_conda(environment: str) -> set[str]:
+    return set(os.fsdecode(read_if_possible(f"{environment}/{_OF_CONDA}", _LIST_BYTES_MAX)).split("\n"))
 
 
 def _name_of(info: str) -> str:
@@ -76,6 +104,17 @@ def damaged_packages(environment: str) -> list[str]:
     # Two packages may install the same file, and then one of them lists another content.
     intact = {file.path for file in files if _is_intact(file, unpacked_ns[file.info])}
     return sorted({_name_of(file.info) for file in files if file.path not in intact})
+
+
+def unrelated_packages(environment: str, modules: Mapping[str, Collection[str]]) -> list[str]:
+    """The packages that have none of the digests that `modules` has for their name. Raises OSError."""
+    found = []
+    for info in _infos(environment):
+        name = re.sub(r"[-_.]+", "-", _name_of(info)).lower()
+        record = Path(info, "RECORD").read_text("utf-8", "replace")
+        if name in modules and not any(digest in record for digest in modules[name]):
+            found.append(name)
+    return found
 
 
 def _modified_ns(path: str) -> int:
@@ -96,18 +135,20 @@ def _is_intact(file: _ListedFile, unpacked_ns: int) -> bool:
 
 
 def _listed_files(environment: str) -> Iterator[_ListedFile]:
-    for record in glob.glob(f"{glob.escape(environment)}/lib/*/site-packages/*.dist-info/RECORD"):
-        info = os.path.dirname(record)
-        site_packages = os.path.dirname(info)
-        with open(record, encoding="utf-8", errors="surrogateescape", newline="") as file:
-            try:
-                rows = [row for row in csv.reader(file) if len(row) == 3 and not row[0].endswith(".pyc")]
-            except csv.Error:
-                continue
-        for name, digest, size in rows:
-            path = f"{site_packages}/{name}"
-            try:
-                status = os.stat(path)
-            except (FileNotFoundError, NotADirectoryError, ValueError):
-                status = None
-            yield _ListedFile(info, path, digest, size, status)
+    return (file for info in _infos(environment) for file in _files_of(info))
+
+
+def _files_of(info: str) -> Iterator[_ListedFile]:
+    site_packages = os.path.dirname(info)
+    with open(f"{info}/RECORD", encoding="utf-8", errors="surrogateescape", newline="") as file:
+        try:
+            rows = [row for row in csv.reader(file) if len(row) == 3 and not row[0].endswith(".pyc")]
+        except csv.Error:
+            return
+    for name, digest, size in rows:
+        path = f"{site_packages}/{name}"
+        try:
+            status = os.stat(path)
+        except (FileNotFoundError, NotADirectoryError, ValueError):
+            status = None
+        yield _ListedFile(info, path, digest, size, status)

@@ -1,4 +1,4 @@
-"""Runs uv for one attempt, in its shim, and turns uv's failures into errors of the attempt.
+"""Runs uv and micromamba for one attempt, in its shim, and turns their failures into errors of the attempt.
 
 uv first tries with what it has downloaded before. Only an attempt that holds the lock of the environments' entry lets
 uv use the network, so attempts that start together download each package once.
@@ -24,17 +24,21 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from taskd.files import environment_archive
+from taskd.formats.urls import without_login
 from taskd.supervisor.machine_check import MACHINE_ERROR, check_disk
 from taskd.supervisor.shim import cache_entry
 from taskd.supervisor.shim.command import SETUP_FAILED_STATUS, NotStarted
 from taskd.supervisor.shim.task_files import AttemptDirectory, read_if_possible
 from taskd.supervisor.shim_messages import SetupStep
+from taskd.system import linux
 from taskd.system.uv_program import uv_variables
 
+_CACHE_TAG = b"Signature: 8a477f597d28d172789f06886806bc55"  # of the Cache Directory Tagging Specification
 TOOL_S_MAX = 2 * 3600.0  # Time limit for all runs of uv in an attempt. The task's own limit does not apply to that.
 FAILURE_KEPT_S = 60.0  # For this time after a failed build, other entries of the same array fail without a new build.
 MESSAGE_BYTES_MAX = 3000  # of uv's output, in an error
 BUILD_BYTES_MAX = 10 << 30  # A build of the project is not expected to fill more of the disk.
+_CONDA_SETTINGS = (".condarc", ".mambarc", ".config", ".netrc", ".mamba", ".continuum")  # in a home, with logins
 # uv searches upwards for settings and for a workspace. It stops at a project that has settings, even empty ones.
 _END_OF_SEARCH = '[project]\nname = "taskd-attempt"\nversion = "0"\n[tool.uv]\n'
 
@@ -83,6 +87,12 @@ class _Run(NamedTuple):
     directory: str
     variables: Mapping[str, str]
     is_own_code: bool = False  # True: the task's limits hold, and a failure says nothing about other tasks.
+    is_uv: bool = True  # False: `arguments` begin with the program.
+    stdout: int | None = None  # a descriptor. None: the log, which becomes the message of a failure
+
+    @property
+    def program(self) -> str:
+        return "uv" if self.is_uv else os.path.basename(self.arguments[0])
 
 
 class _BuildFailure(Struct, frozen=True):
@@ -101,6 +111,7 @@ class Installer:
 
     def __init__(self, host: SetupHost, places: UvPlaces, variables: Mapping[str, str], *, is_offline: bool) -> None:
         self.entry = places.entry
+        self.activation: dict[str, str] = {}  # the variables of a conda environment, whose compilers builds may need
         self.root = places.attempt.work
         self.scratch = places.attempt.path  # for files of ours, which the task does not see
         self._list_directory = os.path.join(self.root, places.list_directory)
@@ -112,13 +123,14 @@ class Installer:
             "UV_LOCK_TIMEOUT": f"{TOOL_S_MAX:.0f}",  # Another attempt may build the same package for a long time.
             "UV_LINK_MODE": "hardlink",  # Symbolic links would break when the cache is cleaned.
             **variables,
-            "UV_CACHE_DIR": self._cache,
+            **_cache_variables(places.downloads),
             "UV_PYTHON_INSTALL_DIR": f"{places.entry}/python",
         }
         self._is_offline = is_offline
         self._log = f"{self.scratch}/uv.log"
         self._inherited: list[int] = []
         self._has_downloaded = False
+        self._had_cache = bool(os.listdir(places.downloads))
         self._started_s = time.time()
 
     @contextlib.contextmanager
@@ -129,15 +141,61 @@ class Installer:
         """
         self._inherited = [lock]
         end_of_search = Path(self._places.attempt.top, "pyproject.toml")
-        end_of_search.write_text(_END_OF_SEARCH, "ascii")
+        end_of_search.write_text(_END_OF_SEARCH, "utf-8")
         try:
+            self._discard_untrusted_cache()
             yield
         finally:
             end_of_search.unlink(missing_ok=True)  # pytest and other tools of the task would find it too.
 
+    def _discard_untrusted_cache(self) -> None:
+        downloads = self._places.downloads
+        if not cache_entry.abandoned_marks(downloads):
+            return
+        step = SetupStep("installing", "removes downloads that were interrupted")
+        with self._lock(downloads, step):
+            if marks := cache_entry.abandoned_marks(downloads):
+                with contextlib.suppress(FileNotFoundError):  # A power cut can empty it, and then uv refuses to clean.
+                    Path(downloads, "uv/CACHEDIR.TAG").write_bytes(_CACHE_TAG)
+                if self._run(_Run(step, ["cache", "clean"], self._places.attempt.top, {})).status:
+                    raise _machine_error(self._output())
+                shutil.rmtree(f"{downloads}/conda", ignore_errors=True)
+                if cache_entry.recorded_bytes(self.entry) is None:
+                    shutil.rmtree(f"{self.entry}/python", ignore_errors=True)
+                for mark in marks:
+                    os.unlink(mark)
+
     def make_venv(self, step: SetupStep, arguments: Sequence[str]) -> None:
         """Run uv without the project's settings. Those about the choice of a Python are for the user's machine."""
         self._run_until_success(_Run(step, arguments, self._places.attempt.top, {}))
+
+    def create_with_conda(self, step: SetupStep, command: Sequence[str]) -> None:
+        """Run `micromamba create`. It needs the network only for what is not cached, and needs its cache for itself."""
+        home = Path(self.scratch, "home")  # micromamba would register each environment in the real one, or fail.
+        home.mkdir()
+        for name in _CONDA_SETTINGS:
+            if os.path.exists(path := os.path.join(self._variables.get("HOME", "/"), name)):
+                (home / name).symlink_to(path)
+        with self._lock(self._places.downloads, step), open(os.devnull, "wb") as nowhere:
+            variables = {"HOME": str(home)}
+            self._run_online(_Run(step, command, self.root, variables, is_uv=False, stdout=nowhere.fileno()))
+
+    def forget_conda_packages(self, step: SetupStep) -> None:
+        """Let micromamba unpack its downloads again. It would not notice that a task has changed a file's mode."""
+        with self._lock(self._places.downloads, step):
+            for parent, directories, _ in os.walk(f"{self._places.downloads}/conda/pkgs"):
+                if os.path.exists(f"{parent}/info/index.json"):
+                    directories.clear()
+                    shutil.rmtree(parent, ignore_errors=True)
+
+    def output_of(self, step: SetupStep, command: Sequence[str]) -> bytes:
+        """The standard output of a program that downloads nothing, within the task's limits."""
+        with open(linux.memfd_create("output"), "w+b") as output:  # It may have secrets.
+            run = _Run(step, command, self._list_directory, {}, is_own_code=True, is_uv=False, stdout=output.fileno())
+            if (end := self._run(run)).status:
+                raise self._failure(run, end)
+            output.seek(0)
+            return output.read()
 
     def install(self, step: SetupStep, arguments: Sequence[str]) -> None:
         """Run uv in the project's copy, for the listed packages."""
@@ -169,27 +227,43 @@ class Installer:
         """Try without the network, and then with it. Returns the CPU seconds of the run that succeeded."""
         end = self._run(run, "--offline")
         if end.status and self._is_offline:
-            raise self._failure(run, end)
+            return self._run_without_cache(run, end, "--offline")
         if end.status == 0:
             return end.cpu_s
-        with self._lock_of_entry(run.step) as has_waited:
+        with self._lock(self.entry, run.step) as has_waited:
             if not has_waited:
                 return self._run_online(run)
         # Another attempt has downloaded something meanwhile. Builds that use it need not wait for each other.
         if (end := self._run(run, "--offline")).status == 0:
             return end.cpu_s
-        with self._lock_of_entry(run.step):
+        with self._lock(self.entry, run.step):
             return self._run_online(run)
 
     def _run_online(self, run: _Run) -> float:
         self._has_downloaded = True
-        end = self._run(run)
+        with cache_entry.filling(self._places.downloads):
+            end = self._run(run)
+            self._host.report_step(replace(run.step, text=f"{run.step.text}: writes to the disk", activity="disk"))
+        return self._run_without_cache(run, end) if end.status else end.cpu_s
+
+    def _run_without_cache(self, run: _Run, failed: ToolEnd, *options: str) -> float:
+        """Repeat a failed run with an empty cache. If that helps, the next installation discards the old cache."""
+        failure = self._failure(run, failed)
+        if failure.error.type == MACHINE_ERROR or not self._had_cache:
+            raise failure
+        empty = f"{self.scratch}/empty-cache"
+        try:
+            end = self._run(run._replace(variables={**run.variables, **_cache_variables(empty)}), *options)
+        finally:
+            shutil.rmtree(empty, ignore_errors=True)
         if end.status:
-            raise self._failure(run, end)
+            raise failure
+        Path(self.entry, "failure").unlink(missing_ok=True)
+        cache_entry.distrust(self._places.downloads)
         return end.cpu_s
 
     @contextlib.contextmanager
-    def _lock_of_entry(self, step: SetupStep) -> Iterator[bool]:
+    def _lock(self, entry: str, step: SetupStep) -> Iterator[bool]:
         """Yields whether another attempt had the lock. Waiting for it does not count as progress."""
         has_waited = False
 
@@ -200,7 +274,7 @@ class Installer:
             has_waited = True
             self._host.pause()
 
-        with cache_entry.locked(self.entry, wait):
+        with cache_entry.locked(entry, wait):
             self._raise_recent_failure()
             yield has_waited
 
@@ -209,14 +283,14 @@ class Installer:
         os.chdir(run.directory)
         with open(self._log, "wb") as log:
             end = self._host.run_tool(
-                [self._places.program, "--quiet", *options, *run.arguments],
-                {**self._variables, **run.variables},
-                [0, log.fileno(), log.fileno(), *self._inherited],
+                [self._places.program, "--quiet", *options, *run.arguments] if run.is_uv else run.arguments,
+                {**self._variables, **self.activation, **run.variables},
+                [0, log.fileno() if run.stdout is None else run.stdout, log.fileno(), *self._inherited],
                 has_limits=run.is_own_code,
             )
         self._host.report_step(run.step)
         if -end.status in (signal.SIGKILL, signal.SIGTERM):  # This says nothing about the project.
-            raise _machine_error(f"uv was killed by the signal {-end.status}")
+            raise _machine_error(f"{run.program} was killed by the signal {-end.status}")
         return end
 
     def _tidy_cache(self, step: SetupStep) -> None:
@@ -242,14 +316,17 @@ class Installer:
 
     def _failure(self, run: _Run, end: ToolEnd) -> NotStarted:
         """The error for a failed run. If the list is at fault, it is recorded for the other entries of the array."""
-        output = self._without_logins(self._output()) or f"uv ended with the status {end.status}"
+        output = self._without_logins(self._output()) or f"{run.program} ended with the status {end.status}"
         problem = check_disk(self.entry, "Python environments", margin=1)
         # A build of the project can print anything. That must not take a worker with a good disk away from others.
         is_credible = not run.is_own_code or shutil.disk_usage(self.entry).free < BUILD_BYTES_MAX
         if cause := (is_credible and _lack_of_space_in(output)) or (problem and problem.text):
             return _machine_error(cause)
         if run.is_own_code:
-            return not_built(f"the project cannot be built:\n{output}")
+            what = "the project cannot be built" if run.is_uv else "the conda environment cannot be activated"
+            if run.is_uv and "No module named" in output:
+                output += "\nIf you build it with --no-build-isolation by hand, add --env UV_NO_BUILD_ISOLATION=1"
+            return not_built(f"{what}:\n{output}")
         message = f"the project's packages cannot be installed:\n{output}"
         failure = _BuildFailure(message, time.time(), self._variables.get("TASKD_ARRAY_ID", ""))
         Path(self.entry, "failure").write_bytes(msgspec.json.encode(failure))
@@ -272,7 +349,7 @@ class Installer:
             if name in in_urls or re.fullmatch(r"UV_\w*(INDEX|URL|LINKS|PASSWORD)", name):
                 for word in value.split():
                     output = output.replace(re.sub(r"^[\w-]+=(?=http)", "", word).rstrip("/") or word, f"${{{name}}}")
-        return output
+        return without_login(output)
 
     def _raise_recent_failure(self) -> None:
         """Raise the error that another entry of the array has met. Other tasks may have other variables."""
@@ -282,6 +359,11 @@ class Installer:
             kept_s = FAILURE_KEPT_S if self._variables.get("TASKD_ATTEMPT") == "1" else 0.0
             if failure.array == self._variables.get("TASKD_ARRAY_ID") and self._started_s < failure.failed_s + kept_s:
                 raise not_built(failure.message)
+
+
+def _cache_variables(directory: str) -> dict[str, str]:
+    conda = f"{directory}/conda"
+    return {"UV_CACHE_DIR": f"{directory}/uv", "MAMBA_ROOT_PREFIX": conda, "CONDA_PKGS_DIRS": f"{conda}/pkgs"}
 
 
 def not_built(message: str) -> NotStarted:

@@ -15,6 +15,8 @@ from collections.abc import Callable
 from taskd.system.linux import drop_before
 
 CHUNK_BYTES = 64 << 10
+CHUNKS_AT_ONCE = 16
+FLOOD_BYTES = 4096  # A chunk of this size comes from a full buffer of the program, so the next one is near.
 # The command is blocked for this long if the disk is full. Meanwhile the disk guard can end the task that fills it.
 DISK_FULL_S_MAX = 10.0
 
@@ -30,15 +32,23 @@ class OutputCopier:
         file: The descriptor to append to. It stays with the caller.
         bytes_max: If the file holds more, its older half is dropped. Offsets stay the same. None for a pipe.
         wait_for_space: Called while the disk is full. It waits a moment, and returns False to give up.
+        on_output: Gets each chunk that the process has written.
     """
 
-    def __init__(self, file: int, bytes_max: int | None, wait_for_space: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        file: int,
+        bytes_max: int | None,
+        wait_for_space: Callable[[], bool],
+        on_output: Callable[[bytes], object] = bool,
+    ) -> None:
         # The write end stays open here too. The shim waits for the end of processes, not for the end of the pipe.
         self._read_end, self.write_end = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(self._read_end, False)
         self._file = file
         self._bytes_max = bytes_max
         self._wait_for_space = wait_for_space
+        self._on_output = on_output
         self._size = 0
         self._dropped = 0
         self._has_failed = False
@@ -53,8 +63,15 @@ class OutputCopier:
             data = os.read(self._read_end, CHUNK_BYTES)
         except BlockingIOError:
             return 0
+        self._on_output(data)
         self.write(data)
         return len(data)
+
+    def copy_some(self) -> None:
+        """Copy a few chunks while more arrive. That is cheaper than a wait for each. Raises OutputLost."""
+        for _ in range(CHUNKS_AT_ONCE):
+            if self.copy() < FLOOD_BYTES:
+                return
 
     def copy_rest(self) -> None:
         """Copy what is in the pipe now, even if a process outside the task keeps writing. Raises OutputLost."""

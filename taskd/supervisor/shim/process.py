@@ -10,18 +10,18 @@ import select
 import signal
 import socket
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from taskd.ipc.frames import FrameStream
 from taskd.supervisor import messages as msg
 from taskd.supervisor import shim_messages as shim_msg
+from taskd.supervisor.cgroups import Cgroups
 from taskd.supervisor.shim.command import INHERITED_DESCRIPTORS
 from taskd.supervisor.shim.output import OutputCopier
 from taskd.supervisor.users import TaskIdentity
 from taskd.system import linux
 
 SHIM_NAME = "taskd-shim"
-OOM_SCORE = 500  # From -1000 to 1000. With 500, the kernel kills a task before any daemon.
 # The usual soft limit. Programs that need more files raise it, and old programs break with a higher limit.
 OPEN_FILES = 1024
 # Signals that programs send to their parent, or people send to all processes of a user. KILL and STOP cannot be caught.
@@ -32,13 +32,15 @@ _HARMLESS_SIGNALS = (
 )
 
 
-def become_shim(connection: socket.socket, user: TaskIdentity, settings: msg.Configure) -> SupervisorConnection:
+def become_shim(
+    connection: socket.socket, user: TaskIdentity, settings: msg.Configure, cgroups: Cgroups | None
+) -> tuple[SupervisorConnection, OomScore]:
     """Give up the supervisor's rights, and set what all processes of tasks inherit. Raises OSError."""
     connection = _reserve_descriptors(connection)
     os.setsid()
-    with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "r+b", buffering=0) as file:
-        if int(file.read()) < OOM_SCORE:
-            file.write(b"%d" % OOM_SCORE)
+    oom_score = OomScore()
+    if cgroups is not None:
+        cgroups.enter_as_shim()
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(OPEN_FILES, hard_limit), hard_limit))
     os.nice(settings.nice)
@@ -49,7 +51,7 @@ def become_shim(connection: socket.socket, user: TaskIdentity, settings: msg.Con
     linux.prctl(linux.PR_SET_NAME, SHIM_NAME.encode())
     for number in _HARMLESS_SIGNALS:  # For example from `pkill -f python`. Not SIG_IGN, which commands would inherit.
         signal.signal(number, lambda *_: None)
-    return SupervisorConnection(connection)
+    return SupervisorConnection(connection), oom_score
 
 
 def _reserve_descriptors(connection: socket.socket) -> socket.socket:
@@ -61,6 +63,35 @@ def _reserve_descriptors(connection: socket.socket) -> socket.socket:
     for number in INHERITED_DESCRIPTORS:
         os.dup2(0, number, inheritable=False)
     return socket.socket(fileno=moved)
+
+
+class OomScore:
+    """Decides whom the kernel kills when memory runs out: see oom_score_adj in proc(5). Make it while the shim still
+    has its rights. The shim and tasks with a reservation have the score of any program, not that of the supervisor."""
+
+    FIRST = 1000  # This outweighs any difference in size.
+
+    def __init__(self) -> None:
+        self._file: int | None = None
+        self._usual = 0
+        with contextlib.suppress(OSError):
+            self._file = os.open("/proc/self/oom_score_adj", os.O_RDWR | os.O_CLOEXEC)
+            self._usual = max(0, int(os.read(self._file, 16)))
+        self._set(self._usual)
+
+    @contextlib.contextmanager
+    def for_children(self, *, has_reservation: bool) -> Iterator[None]:
+        """Processes that start in this block inherit their score. Setting it later would miss their first children."""
+        self._set(self._usual if has_reservation else self.FIRST)
+        try:
+            yield
+        finally:
+            self._set(self._usual)
+
+    def _set(self, score: int) -> None:
+        if self._file is not None:
+            with contextlib.suppress(OSError):
+                os.write(self._file, b"%d" % score)
 
 
 class SupervisorConnection:
@@ -90,13 +121,14 @@ class SupervisorConnection:
         outputs: Sequence[OutputCopier] = (),
         readers: Sequence[int] = (),
         writers: Sequence[int] = (),
+        exceptional: Sequence[int] = (),
     ) -> list[OutputCopier]:
         """Wait for a message, for the end of a child, for output, or until one of the other descriptors is ready.
         Returns the outputs that are readable."""
         sources = [self._wakeup, *(output.fileno() for output in outputs), *readers]
         if not self.is_closed:
             sources.append(self._stream.fileno())
-        readable, _, _ = select.select(sources, writers, [], timeout_s)
+        readable, _, _ = select.select(sources, writers, exceptional, timeout_s)
         if self._wakeup in readable:
             os.read(self._wakeup, 4096)
         if self._stream.fileno() in readable:

@@ -1,4 +1,4 @@
-"""Gives an attempt the virtual environment of its project. This runs in the shim, as the user of the task.
+"""Gives an attempt the environment of its project. This runs in the shim, as the user of the task.
 
 An environment serves one attempt at a time, because the project's own packages are installed from that attempt's
 directory. The next attempt with the same owner and versions uses it again, unless its files have changed. See
@@ -11,7 +11,7 @@ import contextlib
 import itertools
 import os
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import msgspec
@@ -19,7 +19,9 @@ import msgspec
 from taskd.core.tasks.spec import LocalPackage, ProjectSpec
 from taskd.files import environment_archive
 from taskd.supervisor.shim import cache_entry, installed_files
-from taskd.supervisor.shim.installer import Installer, SetupHost
+from taskd.supervisor.shim.command import NotStarted
+from taskd.supervisor.shim.conda_environment import CondaPrefix
+from taskd.supervisor.shim.installer import Installer, SetupHost, not_built
 from taskd.supervisor.shim.task_files import read_if_possible
 from taskd.supervisor.shim_messages import SetupStep
 from taskd.supervisor.workdirs import remove_contents
@@ -37,52 +39,78 @@ _RECORD_BYTES_MAX = 1000
 
 
 class PythonEnvironment:
-    """The environment of one attempt. `provide` raises OSError, NotStarted, and what the host raises.
+    """The environment of one attempt: a virtual environment, one of conda, or both if conda brings no Python.
+
+    It is ours until the attempt ends. Methods raise OSError, NotStarted, and what the host raises.
 
     Args:
         installer: Runs uv in the attempt's copy of the project.
-        python: The path of the Python to use, or a minor version that uv has to download.
+        pythons: The paths of the worker's Pythons, by minor version.
         package_list: The directory with the files of environment_archive.py.
     """
 
     def __init__(
-        self, host: SetupHost, installer: Installer, project: ProjectSpec, python: str, package_list: str
+        self, host: SetupHost, installer: Installer, project: ProjectSpec, pythons: Mapping[str, str], package_list: str
     ) -> None:
         self._host = host
         self._installer = installer
         self._project = project
-        self._python = python
+        self._pythons = pythons
         self._package_list = package_list
+        self._place, self._lock = self._take_free_place()
+        self._venv = f"{self._place}/venv"
+        self._conda = CondaPrefix(installer, self._place, package_list) if project.glibc else None
 
-    def provide(self) -> str:
-        """The path of an environment that has the listed packages, and the project's own. It is ours until the end."""
+    def provide(self, search_path: str) -> dict[str, str]:
+        """Install the listed packages and the project's own. Returns the variables that activate the environment.
+
+        `search_path` is the task's PATH so far.
+        """
         packages = "1 package" if self._project.packages == 1 else f"{self._project.packages} packages"
-        checking = SetupStep("installing", "checks its Python environment")
+        checking = SetupStep("installing", "checks its environment")
         installing = SetupStep("installing", f"installs {packages}") if self._project.packages else checking
         self._host.report_step(checking)
-        place, lock = self._take_free_place()
-        venv = f"{place}/venv"
-        record = Path(place, "record")  # It exists only while uv is not at work.
+        record = Path(self._place, "record")  # It exists only while no tool is at work.
         description = read_if_possible(str(record), _RECORD_BYTES_MAX)
-        is_intact = self._matches(venv, description)
-        if is_intact and not self._project.local_packages:
-            return venv
-        record.unlink(missing_ok=True)
-        with self._installer.session(lock):
-            if not is_intact:
-                description = self._make(place, installing)
-            if self._project.local_packages:
-                self._add_local_packages(venv)
-        record.write_bytes(description)
-        return venv
+        is_intact = self._matches(description)
+        if is_intact and self._conda is not None:
+            self._installer.activation = self._conda.activate(checking)
+        if not is_intact or self._project.local_packages:
+            record.unlink(missing_ok=True)
+            with self._installer.session(self._lock):
+                if description and not is_intact and self._conda is not None:
+                    self._installer.forget_conda_packages(installing)
+                if not is_intact:
+                    description = self._make(installing)
+                if self._project.local_packages:
+                    self._add_local_packages(self._for_uv)
+            record.write_bytes(description)
+        variables = {"PATH": search_path, **self._installer.activation}
+        if self._has_venv:
+            variables |= {"VIRTUAL_ENV": self._venv, "PATH": f"{self._venv}/bin:{variables['PATH']}"}
+        return variables
 
-    def _describe(self, venv: str) -> bytes:
+    @property
+    def _for_uv(self) -> str:
+        """The environment into which uv installs."""
+        conda = self._conda
+        return conda.path if conda is not None and os.path.exists(f"{conda.path}/bin/python") else self._venv
+
+    @property
+    def _has_venv(self) -> bool:
+        return bool(self._project.pythons) and self._for_uv == self._venv
+
+    def _describe(self) -> bytes:
         """The project's own packages do not count, because each attempt replaces them."""
-        return msgspec.json.encode(installed_files.describe(venv, without_local=bool(self._project.local_packages)))
+        has_own = bool(self._project.local_packages)
+        parts: list[object] = [installed_files.describe(self._venv, without_local=has_own)] if self._has_venv else []
+        if self._conda is not None:
+            parts.append(self._conda.checksum(installed_files.local_files(self._conda.path) if has_own else ()))
+        return msgspec.json.encode(parts)
 
-    def _matches(self, venv: str, description: bytes) -> bool:
+    def _matches(self, description: bytes) -> bool:
         with contextlib.suppress(OSError):
-            return bool(description) and description == self._describe(venv)
+            return bool(description) and description == self._describe()
         return False
 
     def _take_free_place(self) -> tuple[str, int]:
@@ -95,23 +123,58 @@ class PythonEnvironment:
                 return place, lock
         raise AssertionError
 
-    def _make(self, place: str, step: SetupStep) -> bytes:
+    def _make(self, step: SetupStep) -> bytes:
         """Make an environment with the listed packages. Returns its description."""
-        venv = f"{place}/venv"
-        remove_contents(place)
+        remove_contents(self._place)
         try:
-            self._installer.make_venv(step, ["venv", "--no-project", "--python", self._python, venv])
-            self._installer.install(step, self._sync_arguments(venv))
-            description = self._describe(venv)  # A task can change shared files at any time, so the check comes second.
-            if damaged := installed_files.damaged_packages(venv):  # uv does not notice damage in its own cache.
+            if self._conda is not None:
+                self._conda.make(step)
+                installed_files.record_conda_packages(self._conda.path)
+                self._installer.activation = self._conda.activate(step)
+            if self._has_venv:
+                self._make_venv(step)
+            target = self._for_uv
+            if self._has_venv or self._lists_packages():
+                self._installer.install(step, self._sync_arguments(target))
+            description = self._describe()  # A task can change shared files at any time, so the check comes second.
+            if damaged := installed_files.damaged_packages(target):  # uv does not notice damage in its own cache.
                 self._installer.forget(step, damaged)
-                self._installer.install(step, [*self._sync_arguments(venv), *_again(damaged)])
-                description = self._describe(venv)
+                self._installer.install(step, [*self._sync_arguments(target), *_again(damaged)])
+                description = self._describe()
+            self._require_same_packages(target)
         except Exception:
-            remove_contents(place)  # Otherwise a disk that these files have filled would stay full.
+            remove_contents(self._place)  # Otherwise a disk that these files have filled would stay full.
             raise
-        self._installer.record_sizes(step, place)
+        self._installer.record_sizes(step, self._place)
         return description
+
+    def _require_same_packages(self, target: str) -> None:
+        path = Path(self._package_list, environment_archive.MODULES)
+        modules = msgspec.json.decode(path.read_bytes(), type=dict[str, list[str]]) if path.exists() else {}
+        if names := installed_files.unrelated_packages(target, modules):
+            raise not_built(
+                f"the index has another program than your environment under the name {', '.join(names)}: "
+                "name the right index in the project, or install the package from its wheel file"
+            )
+
+    def _lists_packages(self) -> bool:
+        lines = Path(self._package_list, environment_archive.PACKAGES).read_bytes().splitlines()
+        return any(not line.startswith((b"#", b"-")) for line in lines)
+
+    def _make_venv(self, step: SetupStep) -> None:
+        """Use the chosen Python if the worker has it or may download it. The others get the same packages."""
+        chosen = self._project.pythons[0]
+        present = next((version for version in self._project.pythons if version in self._pythons), None)
+        arguments = ["venv", "--no-project", "--clear", self._venv, "--python"]
+        if present is None or (present != chosen and self._project.may_download_python):
+            try:
+                self._installer.make_venv(step, [*arguments, chosen])
+                return
+            except NotStarted:
+                if present is None:
+                    raise
+                self._host.warn(f"this worker cannot download Python {chosen}, and uses Python {present}")
+        self._installer.make_venv(step, [*arguments, self._pythons[present]])
 
     def _add_local_packages(self, venv: str) -> None:
         """Build the project's own packages. Those with a version from git need a run of uv for each version."""
@@ -128,7 +191,7 @@ class PythonEnvironment:
             # uv would keep an earlier build from a directory of the same path, unless its `cache-keys` have changed.
             again = _again([*(package.name for package in group if package.name), *earlier])
             earlier = []
-            arguments = [*self._sync_arguments(venv), self._requirements_for(installed), *again]
+            arguments = [*self._sync_arguments(venv, self._requirements_for(installed)), *again]
             cpu_s += self._installer.build(
                 step, arguments, dict.fromkeys(VERSION_VARIABLES, version) if version else {}
             )
@@ -142,18 +205,21 @@ class PythonEnvironment:
     def _requirements_for(self, packages: Sequence[LocalPackage]) -> str:
         """The path of a new requirements file with these packages."""
         path = Path(self._installer.scratch, "local-packages.txt")
-        with path.open("w", encoding="ascii") as file:
+        with path.open("w", encoding="utf-8") as file:
             for package in packages:
                 url = Path(self._installer.root, package.path).as_uri()
                 named = f"{package.name} @ {url}" if package.name else url  # Settings for a build go by the name.
                 print(f"-e {named}" if package.is_editable else named, file=file)
         return str(path)
 
-    def _sync_arguments(self, venv: str) -> list[str]:
+    def _sync_arguments(self, venv: str, *more_files: str) -> list[str]:
         """`uv pip sync` resolves nothing, so the overrides of a lock file hold."""
         names = (environment_archive.PACKAGES, environment_archive.INDEX_PINS)
-        files = filter(os.path.exists, (f"{self._package_list}/{name}" for name in names))
-        arguments = ["pip", "sync", "--python", venv, "--allow-empty-requirements", *files]
+        files = [*filter(os.path.exists, (f"{self._package_list}/{name}" for name in names)), *more_files]
+        if self._has_venv:
+            arguments = ["pip", "sync", "--python", venv, "--allow-empty-requirements", *files]
+        else:  # `sync` would remove the packages of conda.
+            arguments = ["pip", "install", "--python", venv, "--no-deps", *(f"--requirements={file}" for file in files)]
         arguments += ["--verify-hashes", "--no-require-hashes"]  # A directory has no hash.
         if self._project.wheelhouse:
             wheelhouse = os.path.realpath(f"{self._installer.root}/{self._project.wheelhouse}")

@@ -22,12 +22,13 @@ import msgspec
 from taskd.core.tasks.spec import Outcome, Report, encodable, error_info
 from taskd.errors import TaskdError
 from taskd.files.archive import GZIP, INLINE_BYTES_MAX, ArchiveWriter, Member, Sink
-from taskd.files.directory_query import LISTED_MAX, WARNINGS_MAX, FileQuery, FoundFiles
+from taskd.files.directory_query import LISTED_MAX, NEWEST_MAX, WARNINGS_MAX, FileQuery, FoundFiles
 from taskd.files.left_files import BYTES_MAX, WORK, KnownFiles, survey
 from taskd.files.patterns import expand_braces, matches, split_parents
 from taskd.files.results import ResultSearch, SentTree, result_name
 from taskd.files.tar import BLOCK_BYTES, Header
 from taskd.ipc.stream_frames import BUFFER_BYTES_MAX, FrameKind, StreamEnd, request_head
+from taskd.protocol.messages import MOMENT_MAX
 from taskd.supervisor import messages as msg
 from taskd.supervisor import shim_messages as shim_msg
 from taskd.supervisor.shim.process import SupervisorConnection
@@ -60,7 +61,11 @@ def _list(top: str, query: FileQuery) -> FoundFiles:
     found = survey(top, KnownFiles.load(top), query.data_links)
     names = heapq.nsmallest(LISTED_MAX, found.left, key=lambda name: (-found.left[name], name))
     largest = [(_as_pattern(name, query), min(found.left[name], BYTES_MAX)) for name in names]
-    return FoundFiles(len(found.left), found.left_bytes, largest)
+    newest = [
+        (_as_pattern(name, query), min(found.left[name], BYTES_MAX), min(max(0.0, modified_s), MOMENT_MAX))
+        for name, modified_s in heapq.nlargest(NEWEST_MAX, found.modified_s.items(), key=lambda item: item[1])
+    ]
+    return FoundFiles(len(found.left), found.left_bytes, largest, newest)
 
 
 def _as_pattern(name: str, query: FileQuery) -> str:

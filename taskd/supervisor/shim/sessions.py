@@ -8,10 +8,10 @@ import socket
 import termios
 import time
 from collections.abc import Callable, Sequence
-from typing import Literal
+from typing import Annotated, Literal
 
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from taskd.ipc.frames import close_all
 from taskd.ipc.stream_frames import LOOPBACK, TASK_TERMINAL, FrameKind, StreamEnd, request_head, reset_at_close
@@ -39,6 +39,7 @@ class OpenRequest(Struct, frozen=True):
             "describe" only asks for that port, which is 0 until a program listens on it.
         argv: Empty for a shell.
         term: The variable TERM of the client.
+        port: Another port than the one that the task was given.
     """
 
     kind: Literal["terminal", "attach", "process", "port", "describe"]
@@ -47,6 +48,7 @@ class OpenRequest(Struct, frozen=True):
     term: str = ""
     rows: int = 24
     columns: int = 80
+    port: Annotated[int, Meta(ge=0, le=65535)] = 0
 
 
 _decode_request = msgspec.json.Decoder(OpenRequest).decode
@@ -150,15 +152,17 @@ class Sessions:
     def _answer(self, stream: StreamEnd, content: bytes) -> None:
         """A stream that gets no session stays in `_opening`, until the client has read the answer and closed it."""
         try:
-            session = self._open(_decode_request(content))
-            is_described = session is None and self.port and _is_listening(self.port)
+            request = _decode_request(content)
+            session = self._open(request)
+            port = request.port or self.port
+            is_described = session is None and port and _is_listening(port)
         except NotStarted as problem:
             stream.send_json(FrameKind.REFUSED, message=problem.error.message, exit_code=problem.status)
         except (OSError, ValueError, RecursionError) as error:
             message = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
             stream.send_json(FrameKind.REFUSED, message=message, exit_code=SETUP_FAILED_STATUS)
         else:
-            stream.send_json(FrameKind.OPENED, port=self.port if is_described else 0)
+            stream.send_json(FrameKind.OPENED, port=port if is_described else 0)
             if session is not None:
                 del self._opening[stream]
                 session.attach(stream)
@@ -205,16 +209,17 @@ class Sessions:
         return session
 
     def _open_port(self, request: OpenRequest) -> AttemptSession:
-        if not (self.port and _is_listening(self.port)):
+        port = request.port or self.port
+        if not (port and _is_listening(port)):
             raise ValueError("no program of the task's user listens, or another user has the same port")
         connection = socket.socket()
         try:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             reset_at_close(connection, is_wanted=True)
             connection.settimeout(PORT_TIMEOUT_S)
-            connection.connect((LOOPBACK, self.port))
+            connection.connect((LOOPBACK, port))
             # Another user may have listened for only a moment since the check above.
-            if not _users_at(self.port, connection.getsockname()[1]) <= {0, os.geteuid()}:
+            if not _users_at(port, connection.getsockname()[1]) <= {0, os.geteuid()}:
                 raise ValueError("another user has taken the port of the task")
         except (OSError, ValueError):
             connection.close()

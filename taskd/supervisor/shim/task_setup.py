@@ -79,6 +79,7 @@ class TaskSetup:
         self._directory = directory
         self._worker_path = worker_variables.get("PATH", os.defpath)
         self._variables = {**worker_variables, **task_variables}
+        self._own_variables = task_variables.keys() - {"PATH", "VIRTUAL_ENV", "CONDA_PREFIX"}
 
     def run(self, stored: StoredFiles) -> dict[str, str]:
         """Link the data and provide the environment. Returns the variables that activate the environment."""
@@ -92,8 +93,9 @@ class TaskSetup:
         if project is None or stored.environment is None:
             return {}
         with self._staging.changes_as_sent() if project.local_packages else contextlib.nullcontext():
-            environment = self._environment(project, stored.environment)
-        return {"VIRTUAL_ENV": environment, "PATH": f"{environment}/bin:{self._variables.get('PATH', os.defpath)}"}
+            activation = self._environment(project, stored.environment)
+        # As after `conda activate` by hand, the variables of the command come last.
+        return {name: value for name, value in activation.items() if name not in self._own_variables}
 
     def _unpacked(self, what: str, parts: dict[str, int]) -> str:
         """The directory in which these archives are unpacked. It stays until the attempt has ended."""
@@ -121,8 +123,8 @@ class TaskSetup:
             self._host.report_step(replace(step, text="checks its files in the cache"))
             return checked_copy.open_or_make(entry, make)
 
-    def _environment(self, project: ProjectSpec, archive: int) -> str:
-        """The path of the virtual environment."""
+    def _environment(self, project: ProjectSpec, archive: int) -> dict[str, str]:
+        """Provide the environment, and return the variables that activate it."""
         unpacked = self._unpacked("its list of packages", {project.environment: archive})
         package_list = f"{unpacked}/{environment_archive.TOP}"
         if not os.path.exists(f"{package_list}/{environment_archive.PACKAGES}"):
@@ -135,6 +137,5 @@ class TaskSetup:
         places = UvPlaces(self._assignment.uv, entry, cached[DOWNLOADS], self._directory, project.list_directory)
         variables = {**self._variables, environment_archive.TOP_VARIABLE: package_list}
         installer = Installer(self._host, places, variables, is_offline=bool(project.wheelhouse))
-        found = find_pythons(self._worker_path)
-        python = next((found[version] for version in project.pythons if version in found), project.pythons[0])
-        return PythonEnvironment(self._host, installer, project, python, package_list).provide()
+        environment = PythonEnvironment(self._host, installer, project, find_pythons(self._worker_path), package_list)
+        return environment.provide(self._variables.get("PATH", os.defpath))

@@ -2,8 +2,8 @@
 // A file is only ever saved, or drawn by an <img>, which runs no script.
 
 import { html } from "./lib/lit.js";
-import { ask, changed, open } from "./api.js";
-import { command, many, notify, number, saveFile, shortId, size, warning } from "./parts.js";
+import { Stream, ask, changed, open } from "./api.js";
+import { command, many, notify, number, saveFile, shortId, size, warning, when } from "./parts.js";
 
 /** What commands take for this task. The number of a retried task would name its retry. */
 const nameOf = ({ id, array, index, retried_as: retry }) => (array && retry ? id : shortId(array ? `${array}.${index}` : id));
@@ -11,6 +11,9 @@ const nameOf = ({ id, array, index, retried_as: retry }) => (array && retry ? id
 const LISTED_AT_ONCE_BYTES = 64 << 20; // To list the files, the dashboard has to download all of them.
 const PICTURE_BYTES_MAX = 8 << 20;
 const PICTURES_MAX = 12;
+const NEWEST_PICTURES_MAX = 4;
+const REST_MS = 4000;
+const REST_FACTOR = 10; // The page rests this many times as long as it has read, because a directory can be large.
 const PICTURE_TYPES = new Map([["png", "image/png"], ["jpg", "image/jpeg"], ["jpeg", "image/jpeg"], ["gif", "image/gif"],
   ["webp", "image/webp"], ["svg", "image/svg+xml"]]);
 
@@ -23,12 +26,56 @@ const visible = (name) => name.replace(/\p{C}/gu, (it) => (it === "\n" ? "\\n" :
 const dataAddress = (blob) => new Promise((done, fail) =>
   Object.assign(new FileReader(), { onload: (event) => done(event.target.result), onerror: fail }).readAsDataURL(blob));
 
+/** A small SVG file can freeze the page, so such a drawing is shown only when the user asks for it. */
+function kindOf({ name, bytes }) {
+  if (!pictureType(name) || bytes > PICTURE_BYTES_MAX) return "other";
+  return pictureType(name) === PICTURE_TYPES.get("svg") ? "drawing" : "pixels";
+}
+
+/** Files with buttons that save them, and the pictures among them. `pathOf` gives the address of a file's content. */
+class FileList {
+  pictures = new Map(); // by the name of the file
+  saving = new Set();
+
+  constructor(pathOf) {
+    this.content = async (file, query = "") => (await open("GET", pathOf(file) + query)).blob();
+  }
+
+  async show(file, isAsked = false) {
+    const address = await dataAddress(new Blob([await this.content(file, "&picture")], { type: pictureType(file.name) }));
+    changed(this.pictures.set(file.name, { address, modified: file.modified, isAsked }));
+  }
+
+  async save(file) {
+    changed(this.saving.add(file.name));
+    await this.content(file).then((blob) => saveFile(blob, file.name.split("/").at(-1).replace(/\p{C}/gu, "_")), notify);
+    changed(this.saving.delete(file.name));
+  }
+
+  view(files, count) {
+    return html`<ul>${files.map((file) => this.row(file))}</ul>
+      ${count > files.length ? html`<p>and ${number(count - files.length)} more</p>` : ""}
+      <div class="pictures">${files.filter(({ name }) => this.pictures.has(name)).map(({ name }) => html`<figure>
+        <img src=${this.pictures.get(name).address} alt=""><figcaption>${visible(name)}</figcaption></figure>`)}</div>`;
+  }
+
+  row(file) {
+    const { name, bytes, modified } = file;
+    const isSaving = this.saving.has(name);
+    const mayShow = kindOf(file) !== "other" && !this.pictures.has(name);
+    return html`<li><span>${visible(name)} ${mayShow ? html`<button class="quiet" aria-label="show ${visible(name)}"
+        @click=${() => this.show(file, true).catch(notify)}>show</button>` : ""}</span>
+      <span class="calm">${modified ? html`${when(modified)}, ` : ""}${size(bytes)}</span>
+      <button aria-label="download ${visible(name)}" ?disabled=${isSaving} @click=${() => this.save(file)}>
+        ${isSaving ? "getting…" : "download"}</button></li>`;
+  }
+}
+
 export class ReturnedFiles {
   listing = null;
   error = null;
   isAsked = false;
-  pictures = new Map(); // addresses, by the place of the file in the listing
-  saving = new Set();
+  files = new FileList((file) => `/files/${this.id}/${this.listing.files.indexOf(file)}?archive=${this.listing.archive}`);
 
   /** `archive` is the field `files` of the task's result. */
   constructor(task, archive) {
@@ -36,77 +83,53 @@ export class ReturnedFiles {
     if (archive.name && archive.bytes <= LISTED_AT_ONCE_BYTES) this.list();
   }
 
+  close() {
+    this.isClosed = true;
+  }
+
   async list() {
     changed(Object.assign(this, { isAsked: true, error: null }));
     try {
       changed((this.listing = await ask("GET", `/files/${this.id}`)));
-      for (const place of [...this.listing.files.keys()].filter((it) => this.kindOf(it) === "pixels").slice(0, PICTURES_MAX)) {
-        if (!this.isClosed) await this.show(place);
+      for (const file of this.listing.files.filter((it) => kindOf(it) === "pixels").slice(0, PICTURES_MAX)) {
+        if (!this.isClosed) await this.files.show(file);
       }
     } catch (error) {
       changed((this.error = error));
     }
   }
 
-  /** A small SVG file can freeze the page, so such a drawing is shown only when the user asks for it. */
-  kindOf(place) {
-    const { name, bytes } = this.listing.files[place];
-    if (!pictureType(name) || bytes > PICTURE_BYTES_MAX) return "other";
-    return pictureType(name) === PICTURE_TYPES.get("svg") ? "drawing" : "pixels";
-  }
-
-  async show(place) {
-    const picture = new Blob([await this.content(place)], { type: pictureType(this.listing.files[place].name) });
-    changed(this.pictures.set(place, await dataAddress(picture)));
-  }
-
-  content = async (place) => (await open("GET", `/files/${this.id}/${place}?archive=${this.listing.archive}`)).blob();
-
-  async save(place, name) {
-    changed(this.saving.add(place));
-    await this.content(place).then((blob) => saveFile(blob, name.split("/").at(-1).replace(/\p{C}/gu, "_")), notify);
-    changed(this.saving.delete(place));
-  }
-
   view() {
     const { archive, listing, error } = this;
     if (!archive.name) return html`<p class="calm">It has returned files, which only its owner can get.</p>`;
     const again = html`<button @click=${() => this.list()}>${error ? "try again" : `list them (${size(archive.bytes)})`}</button>`;
-    const others = listing ? listing.count - listing.files.length : 0;
     return html`<section class="files" aria-label="Files">
       <div class="tools"><h2>${listing ? many(listing.count, "file") : "Files"}</h2>
         <small class="right">All of them: ${command(["fetch", this.shortName])}</small></div>
       ${error ? warning(error.message, again) : listing ? "" : this.isAsked ? html`<p>Getting the files…</p>` : again}
-      <ul>${listing?.files.map((file, place) => this.row(file, place))}</ul>
-      ${others ? html`<p>and ${number(others)} more</p>` : ""}
-      <div class="pictures">${[...this.pictures].map(([place, address]) => html`<figure>
-        <img src=${address} alt=""><figcaption>${visible(listing.files[place].name)}</figcaption></figure>`)}</div>
-      </section>`;
-  }
-
-  row({ name, bytes }, place) {
-    const isSaving = this.saving.has(place);
-    const mayShow = this.kindOf(place) !== "other" && !this.pictures.has(place);
-    return html`<li><span>${visible(name)} ${mayShow ? html`<button class="quiet" aria-label="show ${visible(name)}"
-        @click=${() => this.show(place).catch(notify)}>show</button>` : ""}</span>
-      <span class="calm">${size(bytes)}</span>
-      <button aria-label="download ${visible(name)}" ?disabled=${isSaving} @click=${() => this.save(place, name)}>
-        ${isSaving ? "getting…" : "download"}</button></li>`;
+      ${listing && this.files.view(listing.files, listing.count)}</section>`;
   }
 }
 
-/** The files in the directory of a command. Only its worker knows them, so they are asked for once, and on request. */
+/** The files in the directory of a command. While it runs, its worker is asked for them again and again. */
 export class LeftFiles {
   listing = null;
   trouble = "";
+  files = new FileList(({ name }) => `/files/${this.id}/left?${new URLSearchParams({ name })}`);
 
   constructor(task) {
     const { id, state, finished, attempts } = task;
     Object.assign(this, { id, state, finished, left: attempts.at(-1).left, shortName: nameOf(task) });
-    if (this.left || state !== "succeeded") this.list();
+    if (this.left || state !== "succeeded") this.reading = new Stream(() => this.list(), () => {});
   }
 
+  close() {
+    this.reading?.close();
+  }
+
+  /** Returns the ms until the next look, or null. */
   async list() {
+    const begun = performance.now();
     try {
       const [place] = (await ask("POST", "/v1/tasks/directories", { ids: [this.id] })).directories;
       const isThere = ["kept", "in_use"].includes(place?.state);
@@ -116,6 +139,20 @@ export class LeftFiles {
       this.trouble = error.message;
     }
     changed();
+    await this.showNewest(this.listing?.newest ?? []);
+    return this.finished ? null : Math.max(REST_MS, REST_FACTOR * (performance.now() - begun));
+  }
+
+  /** Show the newest pictures, and those that the user has asked for, as they are now. */
+  async showNewest(newest) {
+    const { pictures } = this.files;
+    const wanted = new Set(newest.filter((it) => kindOf(it) === "pixels").slice(0, NEWEST_PICTURES_MAX).map((it) => it.name));
+    for (const file of newest) {
+      const old = pictures.get(file.name);
+      if (!(wanted.has(file.name) || old?.isAsked) || old?.modified === file.modified || this.reading.isClosed) continue;
+      await this.files.show(file, old?.isAsked).catch(() => {}); // The task has just removed or replaced the file.
+    }
+    for (const [name, { isAsked }] of pictures) if (!isAsked && !wanted.has(name)) changed(pictures.delete(name));
   }
 
   whyMissing({ state, worker_name: worker }) {
@@ -128,15 +165,12 @@ export class LeftFiles {
   view() {
     const { listing } = this;
     if (this.trouble) return html`<p class="calm">${this.trouble}</p>`;
-    const again = this.finished ? "" : html`<button class="quiet" @click=${() => this.list()}>look for new files</button>`;
-    if (!listing?.count) return again && html`<p>${again}</p>`;
-    const others = listing.count - listing.files.length;
+    if (!listing?.count) return "";
+    const names = new Set(listing.newest.map(({ name }) => name));
+    const files = [...listing.newest, ...listing.files.filter(({ name }) => !names.has(name))];
     return html`<section class="files" aria-label="Left on the worker">
-      <div class="tools"><h2>${many(listing.count, "file")} on ${listing.worker_name}</h2> ${again}
+      <div class="tools"><h2>${many(listing.count, "file")} on ${listing.worker_name}</h2>
         <small class="right">All of them: ${command(["fetch", this.shortName, "."])}</small></div>
-      <ul tabindex="0">${listing.files.map(({ name, bytes }) => html`
-        <li><span>${visible(name)}</span><span class="calm">${size(bytes)}</span></li>`)}</ul>
-      ${others ? html`<p>and ${number(others)} more</p>` : ""}
-      </section>`;
+      ${this.files.view(files, listing.count)}</section>`;
   }
 }

@@ -63,6 +63,7 @@ function card(node) {
       <p><small>${[roles.join(", "), ...offer].join(" · ")}</small></p>
       ${isApart ? html`<p>${stateOf(scheduler.state, `its scheduler is ${scheduler.state}`)}</p>` : ""}
       ${usage ? amounts(keys, asked, used(usage)) : ""}
+      ${holders(gpus)}
       ${outside(gpus.filter((gpu) => gpu.is_used_outside).map((gpu) => gpu.name))}</summary>
     ${tasks(node)}
     ${facts([...gpus.map(gpuFact), ...disk, ["seen", when(node.seen)],
@@ -80,6 +81,13 @@ function used({ cpus, cpu_load: load, memory, memory_available: available, gpus 
   const loads = gpus.map((gpu) => gpu.load).filter((value) => value !== null);
   const busy = loads.reduce((sum, value) => sum + value, 0);
   return { cpus: [load * cpus, cpus], memory: [memory - available, memory], gpus: [busy, loads.length] };
+}
+
+/** A line such as "anna has GPU 0, 1 · ben has GPU 2". */
+function holders(gpus) {
+  const owners = [...new Set(gpus.flatMap((gpu) => gpu.owners))];
+  const names = (owner) => gpus.filter((gpu) => gpu.owners.includes(owner)).map((gpu) => gpu.name).join(", ");
+  return owners.length ? html`<p><small>${owners.map((owner) => `${owner} has GPU ${names(owner)}`).join(" · ")}</small></p>` : "";
 }
 
 function gpuFact({ name, model, load, memory, memory_used: taken }) {

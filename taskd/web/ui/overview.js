@@ -4,7 +4,7 @@ import { html } from "./lib/lit.js";
 import { changed, live, Question } from "./api.js";
 import {
   FAILED, FINAL, PENDING, bar, changeTasks, curve, listOf, load, many, mayChange, naturally, number, outside, percent,
-  ranFor, short, shortId, stateOf, table, titleOf, trouble, when,
+  ranFor, short, shortId, stateOf, table, taskState, titleOf, trouble, when,
 } from "./parts.js";
 import { countText, inDetail, isListed, isSweep, leftText, stateBar } from "./sweeps.js";
 
@@ -68,7 +68,7 @@ function work() {
 
 function workRow(inList) {
   const task = isSweep(inList) ? inDetail(inList) : inList;
-  const { id, state, count, progress, reason, exit_code: exit, finished, submitted, time_left: left_s } = task;
+  const { id, count, progress, reason, exit_code: exit, finished, submitted, time_left: left_s } = task;
   let time = html`submitted ${when(submitted)}`;
   if (finished) time = html`ended ${when(finished)}`;
   else if (left_s) time = html`<b>${leftText(left_s)}</b>`;
@@ -77,7 +77,7 @@ function workRow(inList) {
   const text = count ? countText(task) : short(progress?.text || reason || (exit ? `exit code ${exit}` : ""), 100);
   const fraction = progress?.fraction == null ? "" : bar(progress.fraction, 1, "done");
   return html`<li class="work"><a href="#/task/${id}">${short(titleOf(task), 56)}</a>
-    ${isStuck ? stateOf("never", "stuck") : stateOf(state)}
+    ${isStuck ? stateOf("never", "stuck") : taskState(task)}
     <span class="progress">${count ? stateBar(count) : fraction}<span>${text}</span></span>
     <span class="calm">${time}</span></li>`;
 }

@@ -34,6 +34,10 @@ export const toneOf = (state) => SHAPES[state]?.[0] ?? "calm";
 export const stateOf = (state, word = state.replace("_", " ")) =>
   html`<span class="state ${toneOf(state)}">${icon(state)}${word}</span>`;
 
+/** The state of a task or a sweep. Stopping its bad runs does not make a sweep look like a failure. */
+export const taskState = ({ state, count }) =>
+  state === "failed" && count?.cancelled && !count.failed ? stateOf("stopped", "ended") : stateOf(state);
+
 /** The icon of the tab. */
 export function tabIcon(state) {
   const [tone, path] = SHAPES[state];

@@ -5,12 +5,12 @@ import { Question, changed, glance } from "./api.js";
 import { Output } from "./output.js";
 import {
   FAILED, FINAL, PENDING, amount, bar, changeTasks, doneOf, facts, many, mayChange, naturally, notify, number, ranFor,
-  saveFile, shellLine, short, shortId, size, span, stateOf, table, titleOf, trouble, warning, when,
+  saveFile, shellLine, short, shortId, size, span, stateOf, table, taskState, titleOf, trouble, warning, when,
 } from "./parts.js";
 
 const TIMES = ["submitted", "changed", "started", "finished", "not_before", "deadline"];
 const ELSEWHERE = ["state", "name", "owner", "command", "changed", "attempt", "attempts", "worker", "worker_name", "count",
-  "progress", "reason", "parameters", "index", "array", "send", "sweep", "unfinished_arrays", "newest_retry", "time_left"];
+  "progress", "reason", "parameters", "index", "array", "send", "sweep", "unfinished_arrays", "newest_retry", "time_left", "copied", "metrics"];
 const DEFAULTS = { type: "command", queue: "default", on_lost: "retry", grace: 5 };
 
 let id = "";
@@ -19,7 +19,8 @@ let questions = {};
 let output = null;
 let files = null;
 let leftFiles = null;
-let fileViews = null; // files.js, which is loaded when the first command is shown
+let charts = null;
+let commandViews = null; // the classes for files and curves, which are loaded when the first command is shown
 let sweep = null; // the page of an array, which is loaded when the first array is shown
 let isOpen = false; // An answer can arrive after the user has left the page.
 
@@ -46,7 +47,7 @@ export const page = {
   close() {
     isOpen = false;
     closeOutput();
-    closeFiles();
+    closeCommandViews();
     sweep?.close();
   },
   tick() {
@@ -71,7 +72,7 @@ function arrange() {
   const needed = questions[tab()];
   if (!isOpen || !task?.type) return;
   if (tab() === "results" && task.count) openSweep(task);
-  if (task.type === "command" && task.attempts?.length) openFiles(task);
+  if (task.type === "command" && task.attempts?.length) openCommandViews(task);
   if (!needed) return;
   if (tab() !== "output" && output) closeOutput();
   if (needed.state !== task.state) {
@@ -82,7 +83,7 @@ function arrange() {
 }
 
 function openSweep(task) {
-  if (sweep) return sweep.open(task.id, query);
+  if (sweep) return sweep.open(task, query);
   import("./sweep/view.js").then((loaded) => {
     sweep = loaded.sweep;
     arrange();
@@ -90,26 +91,31 @@ function openSweep(task) {
   }, notify);
 }
 
-function openFiles(task) {
-  if (!fileViews) {
-    import("./files.js").then((loaded) => {
-      fileViews = loaded;
+function openCommandViews(task) {
+  if (!commandViews) {
+    Promise.all([import("./files.js"), import("./sweep/single.js")]).then((loaded) => {
+      commandViews = Object.assign({}, ...loaded);
       arrange();
       changed();
     }, notify);
     return;
   }
-  if (leftFiles?.id !== task.id || leftFiles.state !== task.state) leftFiles = new fileViews.LeftFiles(task);
+  if (!task.exec_of) charts ??= new commandViews.TaskCharts(task);
+  if (leftFiles?.id !== task.id || leftFiles.state !== task.state) {
+    leftFiles?.close();
+    leftFiles = new commandViews.LeftFiles(task);
+  }
   if (!FINAL.includes(task.state) || !task.fetch?.length) return;
   const result = questions.details;
   if (result.state !== task.state) {
     result.state = task.state;
     result.ask(true);
-  } else if (!files && result.value?.files) files = new fileViews.ReturnedFiles(task, result.value.files);
+  } else if (!files && result.value?.files) files = new commandViews.ReturnedFiles(task, result.value.files);
 }
 
-function closeFiles() {
-  if (files) files.isClosed = true;
+function closeCommandViews() {
+  for (const part of [files, leftFiles, charts]) part?.close();
+  charts = null;
   files = null;
   leftFiles = null;
 }
@@ -138,11 +144,12 @@ function view() {
   const tabs = task.count ? ["results", "details"] : ["output", ...(isFinal ? [] : ["why"]), "attempts", "details"];
   const parts = { output: outputView, why, attempts, details, results: sweep?.view };
   return html`<div class="tools"><a href=${task.array ? `#/task/${task.sweep ?? task.array}` : "#/tasks"} title="Back">←</a>
-      <h1>${short(titleOf(task), 90)}</h1> ${stateOf(task.state)} ${task.exit_code ? `exit ${task.exit_code}` : ""}
+      <h1>${short(titleOf(task), 90)}</h1> ${taskState(task)} ${task.exit_code ? `exit ${task.exit_code}` : ""}
       <q ?hidden=${!task.reason || (task.count && task.state !== "cancelled")}>${short(task.reason, 160)}</q>
       <span class="right">${mayChange(task.owner) ? buttons(task, isFinal) : ""}</span></div>
     <p class="facts">${summary(task).filter(Boolean).map((fact) => html`<span>${fact}</span>`)}</p>
-    ${parameters(task)} ${trouble(questions.task)} ${files?.view()} ${leftFiles?.view()}
+    ${task.progress?.copy_problem && warning(task.progress.copy_problem)}
+    ${parameters(task)} ${trouble(questions.task)} ${charts?.view(task)} ${files?.view()} ${leftFiles?.view()}
     ${task.type && html`<nav class="tabs" aria-label="Parts">${tabs.map((name) => html`
         <a href="#/task/${id}?tab=${name}" aria-current=${String(name === tab())}>${name}</a>`)}</nav>
       ${trouble(questions[tab()])} ${parts[tab()]?.(task)}`}`;
@@ -150,9 +157,10 @@ function view() {
 
 function parameters(task) {
   const pairs = Object.entries(task.parameters ?? {});
-  if (!pairs.length) return "";
-  return html`<ul class="parameters" aria-label="Parameters">${pairs.map(([name, value]) => html`
-    <li><span class="calm">${name}</span> <b>${short(value, 80)}</b></li>`)}</ul>`;
+  const printed = Object.entries(task.metrics ?? {}).map(([name, it]) => [name, `${it % 1 ? Number(it.toPrecision(6)) : it}`]);
+  const list = (label, items, kind = "") => !items.length ? "" : html`<ul class="parameters ${kind}" aria-label=${label} title=${label}>
+    ${items.map(([name, value]) => html`<li><span class="calm">${name}</span> <b>${short(value, 80)}</b></li>`)}</ul>`;
+  return html`<div class="head">${list("Parameters", pairs)} ${list("Newest numbers in the output", printed, "printed")}</div>`;
 }
 
 function buttons(task, isFinal) {
@@ -178,7 +186,7 @@ function summary(task) {
     html`by ${short(owner)}`, queue !== "default" && html`in queue ${short(queue)}`, node && html`on ${short(node)}`, html`submitted ${when(submitted)}`,
     started && !count && `waited ${span(started - submitted)}`, ranFor(task) && `ran ${ranFor(task)}`,
     task.project && "runs in a project", data.length && html`reads the data ${short(data.join(", "), 60)}`,
-    task.resume && "resumes from checkpoints",
+    task.resume && (task.copied ? html`checkpoint copied ${when(task.copied)}` : task.count ? "resumes from checkpoints" : "no checkpoint copied"),
     peak && `used ${size(peak)} of memory`, progress && html`${progress.fraction === null ? "" : bar(progress.fraction, 1, "done")} ${progress.text}`,
     retry && !count && html`retried as <a href="#/task/${retry}">${shortId(retry)}</a>`,
     provisional && "may get another result, because a scheduler was away",
@@ -273,7 +281,7 @@ function shown(name, value) {
   if (name !== "params" && Array.isArray(value)) return value.join(", ");
   if (name === "project") return projectText(value);
   if (name === "data") return Object.keys(value).join(", ");
-  if (name === "resume") return "each attempt starts with the newest files that an earlier attempt has returned";
+  if (name === "resume") return "each attempt starts with the newest copy of the fetched files";
   if (typeof value !== "object") return String(value);
   const line = JSON.stringify(value);
   return html`<pre>${line.length < 100 ? line : JSON.stringify(value, null, 2)}</pre>`;

@@ -111,7 +111,10 @@ function note(task) {
   const { id, state, count, progress, retried_as: retry, exit_code: exit, reason } = task;
   if (count) return html`${stateBar(count)} ${countText(task)}`;
   if (retry) return html`retried as <a href="#/task/${retry}">${shortId(retry)}</a>`;
-  if (progress) return html`${bar(progress.fraction ?? 0, 1, "done")} ${short(progress.text, 60)}`;
+  const copy = task.copied && state === "running" ? html`checkpoint ${when(task.copied)}` : "";
+  if (progress?.text || progress?.fraction != null)
+    return html`${bar(progress.fraction ?? 0, 1, "done")} ${short(progress.text, 60)} ${copy}`;
+  if (copy) return copy;
   if (state === "queued") return html`<a href="#/task/${id}?tab=why">why?</a>`;
   return html`${exit ? `exit ${exit}${reason && ": "}` : ""}${short(reason, 120)}`;
 }

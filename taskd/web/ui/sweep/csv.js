@@ -1,7 +1,7 @@
 // The table as CSV, as `taskd results --csv` prints it.
 
 import { lines, open } from "../api.js";
-import { ExactNumber, numberOf, rowOf, sortedBy, textOf } from "./rows.js";
+import { ExactNumber, FROM_OUTPUT, numberOf, rowOf, sortedBy, textOf } from "./rows.js";
 
 const TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|[[\]{}]|[^\s,:[\]{}"]+/g;
 const FORMULA = /^\s*[=+\-@]|^[\t\r]/;
@@ -17,9 +17,9 @@ export async function csvOf(id, sort) {
     for (const column of row.keys()) found.add(column);
     rows.push(row);
   }
-  if (found.delete("reason")) found.add("reason");
+  for (const last of ["worker_name", "reason"]) if (found.delete(last)) found.add(last);
   if (rows.length * found.size > CELLS_MAX) throw new Error("The table is too large. Use: taskd results --json");
-  if (sort) rows = sortedBy(rows, ...sort);
+  if (sort) rows = sortedBy(rows, found.has(sort[0]) ? sort[0] : FROM_OUTPUT + sort[0], sort[1]);
   const columns = [...found];
   const lineOf = (values) => `${values.map(cellOf).join(",")}\n`;
   const body = rows.map((row) => lineOf(columns.map((column) => row.get(column))));

@@ -3,7 +3,7 @@
 import { size, span } from "../parts.js";
 import { parametersText, textOf } from "./rows.js";
 
-const HEADINGS = new Map([["index", "#"], ["seconds", "time"], ["memory_peak", "memory"]]);
+const HEADINGS = new Map([["index", "#"], ["seconds", "time"], ["memory_peak", "memory"], ["worker_name", "machine"]]);
 
 export const clipped = (text, length) => (text.length > length ? `${text.slice(0, length - 1)}…` : text);
 

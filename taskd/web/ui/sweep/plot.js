@@ -3,29 +3,28 @@
 import { html, live, svg } from "../lib/lit.js";
 import { changed } from "../api.js";
 import { many, stateOf } from "../parts.js";
+import { MEASURE } from "./charts.js";
+import { axes, cross, frameOf } from "./frame.js";
 import { clipped, entryAddress, entryName, headingOf, valueText } from "./labels.js";
 import { kindOf } from "./results.js";
 import { numberOf } from "./rows.js";
 import { COLOURS_MAX, categoryAxis, colourScale, isNumeric, numberAxis } from "./scales.js";
 
 const HEIGHT = 250; // All lengths are pixels.
-const TOP = 8;
 const BOTTOM = HEIGHT - 38;
-const CHAR_WIDTH = 7.5;
 const REACH = 24; // A point within this distance of the mouse is described.
 const DENSE_POINTS = 1500; // With more points than this, points are small, and only one is drawn in each GRID square.
 const GRID = 3;
 const LINE_POINTS_MAX = 60;
 const CHOICES_MAX = 100;
-const REPETITION = /seed|^(rep|repeat|repetition|replica|run|trial|fold)$/i;
-const MEASURE = /loss|err|acc|score/i;
+export const REPETITION = /seed|^(rep|repeat|repetition|replica|run|trial|fold)$/i;
 
 let pointed = null; // the row under the mouse
 
 /** The plot and its controls. `query` has the choices of the user, and `choose` gets changes to them. */
 export function plot(results, query, choose, width) {
   const { options, chosen } = choicesOf(results, query);
-  if (chosen.y === undefined) {
+  if (!results.hasSuccess || chosen.y === undefined) {
     return html`<h2>Plot</h2><p class="empty">No task has succeeded yet.</p>`;
   }
   const drawing = results.memo("plot", [chosen, width], () => layOut(results, chosen, width));
@@ -59,7 +58,7 @@ export function extremes(results, query) {
   if (!found) return "";
   return html`<h2>Range of ${headingOf(column, results)}</h2><dl class="extremes">
     ${Object.entries(found).map(([word, row]) => html`<dt>${word}</dt>
-      <dd><b>${clipped(valueText(column, row.get(column)), 20)}</b></dd>
+      <dd><b class=${row.printed.has(column) ? "printed" : ""}>${clipped(valueText(column, row.get(column)), 20)}</b></dd>
       <dd><a href=${entryAddress(row)}>${entryName(row, results)}</a></dd>`)}</dl>`;
 }
 
@@ -67,9 +66,8 @@ export function extremes(results, query) {
 function choicesOf(results, query) {
   const sizeOf = (column) => results.parameters.get(column).size;
   const varied = [...results.parameters.keys()].filter((column) => sizeOf(column) > 1);
-  const measured = results.resultColumns.filter((column) => results.numeric.has(column)).slice(0, CHOICES_MAX);
-  const hasSuccess = results.memo("hasSuccess", [], () => results.rows.some((row) => row.get("state") === "succeeded"));
-  const costs = hasSuccess ? ["seconds", "memory_peak"].filter((it) => results.numeric.has(it)) : [];
+  const measured = results.resultColumns.filter((column) => results.ofSuccesses.has(column)).slice(0, CHOICES_MAX);
+  const costs = ["seconds", "memory_peak"].filter((it) => results.ofSuccesses.has(it));
   const options = { y: [...measured, ...costs], x: [...varied, "index", ...measured, ...costs] };
   const pick = (key, best) => (options[key].includes(query.get(key)) ? query.get(key) : best);
   const settings = varied.filter((column) => !REPETITION.test(column));
@@ -96,9 +94,8 @@ function layOut(results, chosen, width) {
   const y = numberAxis(chosen.y, numbers(chosen.y), null, chosen.logy, 5);
   const x = texts && !isNumeric(texts) ? categoryAxis(texts)
     : numberAxis(chosen.x, texts?.map(Number) ?? numbers(chosen.x), texts, chosen.logx, Math.ceil(width / 110));
-  const left = 28 + CHAR_WIDTH * Math.max(2, ...y.ticks.map((tick) => tick.text.length));
-  const toX = (fraction) => Math.round(10 * (left + fraction * (width - left - 8))) / 10;
-  const toY = (fraction) => Math.round(10 * (BOTTOM - fraction * (BOTTOM - TOP))) / 10;
+  const frame = frameOf(x, y, width, BOTTOM, 28);
+  const { left, toX, toY } = frame;
   const colours = colourScale([...(results.parameters.get(chosen.colour) ?? [""])]);
   const series = colours.legend.map((item) => ({ ...item, points: [], sums: new Map() }));
   // Categories have room to show their series side by side.
@@ -127,8 +124,8 @@ function layOut(results, chosen, width) {
   const missing = succeeded.length - rows.length;
   const failed = results.rows.filter((row) => kindOf(row) === "failed" && hasX(row));
   const failedAt = new Set(failed.map((row) => x.at(row.get(chosen.x))).filter((at) => at >= 0 && at <= 1).map(toX));
-  const crosses = [...failedAt].map((at) => `M${at - 3} ${BOTTOM - 3}l6 6m0-6l-6 6`).join("");
-  return { x, y, toX, toY, left, width, series, points, crosses, isDense, hasMeans, missing, count: rows.length };
+  const crosses = [...failedAt].map((at) => cross(at, BOTTOM)).join("");
+  return { ...frame, series, points, crosses, isDense, hasMeans, missing, count: rows.length };
 }
 
 function addTo(sums, key, value) {
@@ -136,22 +133,8 @@ function addTo(sums, key, value) {
   sums.set(key, { sum: sum + value, count: count + 1 });
 }
 
-/** The ticks of the x axis whose texts do not overlap. */
-function spacedTicks({ x, toX, width }) {
-  const ticks = [];
-  let free = 0;
-  for (const { at, text } of x.ticks) {
-    const half = (CHAR_WIDTH * text.length) / 2;
-    const middle = Math.min(toX(at), width - half);
-    if (middle - half < free) continue;
-    ticks.push({ at: toX(at), middle, text });
-    free = middle + half + 10;
-  }
-  return ticks;
-}
-
 function picture(results, drawing, chosen, name) {
-  const { y, toY, left, width, series, points } = drawing;
+  const { left, width, series, points } = drawing;
   const nearest = (event) => {
     const box = event.currentTarget.getBoundingClientRect();
     const distance = (point) => Math.hypot(point.x + box.left - event.clientX, point.y + box.top - event.clientY);
@@ -165,11 +148,7 @@ function picture(results, drawing, chosen, name) {
   return html`<svg class="plot ${drawing.isDense ? "dense" : ""} ${marked ? "pointing" : ""}" width=${width}
       height=${HEIGHT} role="img" aria-label=${label} @click=${click}
       @mousemove=${(event) => point(nearest(event))} @mouseleave=${() => point(null)}>
-      ${y.ticks.map(({ at, text }) => svg`<path class="grid" d="M${left} ${toY(at)}H${width}" />
-        <text class="y" x=${left - 7} y=${toY(at) + 4}>${text}</text>`)}
-      ${spacedTicks(drawing).map(({ at, middle, text }) => svg`<path class="axis" d="M${at} ${BOTTOM}v4" />
-        <text class="x" x=${middle} y=${BOTTOM + 17}>${text}</text>`)}
-      <path class="axis" d="M${left} ${TOP}V${BOTTOM}H${width}" />
+      ${axes(drawing)}
       <text class="title" x=${(left + width) / 2} y=${HEIGHT - 4}>${name(chosen.x)}</text>
       <text class="title" transform="translate(11 ${BOTTOM / 2}) rotate(-90)">${name(chosen.y)}</text>
       ${series.map(({ tone, line, dots }) => svg`<path class="line ${tone}" d=${line} />

@@ -9,22 +9,24 @@ const RANGES_MAX = 100; // the limit of the API for one request
 const BATCH_MIN = 100;
 const BATCH_MAX = 3200;
 const WAITING_MIN = 50; // Entries start in their order. After this many that have not begun, the rest has not either.
-const REST_MS = 1000;
+const REST_MS = 500;
+const ENDED_REST_MS = 3000;
 const REST_MAX_MS = 5000;
 const REST_FACTOR = 4; // The page rests this many times as long as it has read, which limits the load on the leader.
-const UNCHANGED_MS = 10_000; // Rows are read after this time even if the counts are the same.
+const UNCHANGED_MS = 10_000; // Rows are read after this time even if nothing runs and the counts are the same.
 
 const nextFrame = () => new Promise((done) => requestAnimationFrame(() => setTimeout(done)));
 
 export class Results {
   rows = []; // in the order of their numbers
-  columns = new Set();
   numeric = new Set(); // the columns that have a number
+  ofSuccesses = new Set(); // the columns that have a number in a row that has succeeded
   parameters = new Map(); // the values that occur, by column
   isComplete = false;
   error = null;
   version = 0; // Changes when the page should compute its views again.
 
+  #counts = new Map(); // how many rows have a value, by column
   #places = new Map(); // the place in `rows`, by number
   #unfinished = new Map(); // the id of the array that runs the entry, by number
   #checked = null; // when the unfinished entries were read last, and the counts at that time
@@ -55,7 +57,20 @@ export class Results {
     return this.#memos.get(name).value;
   }
 
-  /** The columns of the keys of results. */
+  rowWith(number) {
+    return this.rows[this.#places.get(number)];
+  }
+
+  get hasSuccess() {
+    return this.ofSuccesses.size > 0;
+  }
+
+  /** The columns that have a value now. Those of a running task may be gone when it has returned a result. */
+  get columns() {
+    return this.memo("columns", [], () => new Set([...this.#counts].filter(([, count]) => count).map(([column]) => column)));
+  }
+
+  /** The columns of the keys of results, and of metrics. */
   get resultColumns() {
     const isResult = (column) => !OWN_COLUMNS.includes(column) && !this.parameters.has(column);
     return this.memo("results", [], () => [...this.columns].filter(isResult));
@@ -69,13 +84,14 @@ export class Results {
     if (this.#next !== null) await this.#readAll(signal);
     const begun = performance.now();
     const counts = JSON.stringify(count);
-    if (this.#checked?.counts !== counts || begun - this.#checked.at >= UNCHANGED_MS || FINAL.includes(state)) {
+    const isOld = this.#checked?.counts !== counts || begun - this.#checked.at >= UNCHANGED_MS;
+    if (isOld || count.running || FINAL.includes(state)) {
       for (const array of new Set(this.#unfinished.values())) await this.#readUnfinished(array, signal);
       this.#checked = { counts, at: begun };
     }
     this.#publish();
     if (this.error) changed((this.error = null));
-    const restMs = this.#unfinished.size ? REST_MS : 3 * REST_MS;
+    const restMs = this.#unfinished.size ? REST_MS : ENDED_REST_MS;
     const earnedMs = Math.min(REST_MAX_MS, REST_FACTOR * (performance.now() - begun));
     return Math.max(restMs, earnedMs, this.#publishAt - performance.now());
   }
@@ -122,8 +138,8 @@ export class Results {
     const old = this.rows[place];
     if (FINAL.includes(entry.state)) this.#unfinished.delete(entry.index);
     else this.#unfinished.set(entry.index, entry.array);
-    if (old?.get("state") === entry.state && old.array === entry.array) return;
-    const row = rowOf(entry);
+    if (old?.get("state") === entry.state && old.array === entry.array && entry.worker_name == null) return;
+    const row = rowOf(entry, "");
     this.#places.set(entry.index, place);
     this.rows[place] = row;
     this.#isDirty = true;
@@ -132,10 +148,13 @@ export class Results {
       if (!this.parameters.has(column)) this.parameters.set(column, new Set());
       this.parameters.get(column).add(entry.parameters[name]);
     }
+    for (const [column, value] of old ?? []) if (value != null) this.#counts.set(column, this.#counts.get(column) - 1);
     for (const [column, value] of row) {
       if (value == null) continue;
-      this.columns.add(column);
-      if (!this.numeric.has(column) && Number.isFinite(numberOf(value))) this.numeric.add(column);
+      this.#counts.set(column, (this.#counts.get(column) ?? 0) + 1);
+      if (this.ofSuccesses.has(column) || !Number.isFinite(numberOf(value))) continue;
+      this.numeric.add(column);
+      if (entry.state === "succeeded") this.ofSuccesses.add(column);
     }
   }
 

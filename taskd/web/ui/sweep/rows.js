@@ -3,11 +3,13 @@
 import { FAILED, UNFINISHED, number } from "../parts.js";
 import { causesOf, ownValues } from "./causes.js";
 
-export const OWN_COLUMNS = ["index", "state", "seconds", "memory_peak", "reason"];
+export const OWN_COLUMNS = ["index", "state", "seconds", "memory_peak", "worker_name", "reason"];
+export const FROM_OUTPUT = "output."; // the prefix of the columns of metrics
 const NOT_FINITE = new Map([["NaN", NaN], ["Infinity", Infinity], ["-Infinity", -Infinity]]);
 const DECIMAL = /^\s*[-+]?(\d+(\.\d*)?|\.\d+)(e[-+]?\d+)?\s*$/i;
 const INTEGER = /^[-+]?\d{1,300}$/;
 const INFINITE = /^\s*[-+]?inf(inity)?\s*$/i;
+const NO_COLUMNS = new Set();
 const NAMED_MAX = 3; // entries in one line about failures
 
 /** A number with its text. JavaScript's own numbers do not tell 1 from 1.0, and round long integers. */
@@ -23,8 +25,8 @@ const asMap = (value) => (value instanceof Map ? value : new Map(Object.entries(
 export const parameterColumn = (name) => (OWN_COLUMNS.includes(name) ? `parameter.${name}` : name);
 
 /** The row for a line of /results. It is a Map, because a key of a result can be any text, such as "__proto__".
- * Its properties `array`, `ownExitCode` and `ownValues` are not columns. */
-export function rowOf(entry) {
+ * Its properties are not columns. The property `printed` has the columns that were read from the output. */
+export function rowOf(entry, metricPrefix = FROM_OUTPUT) {
   const parameters = asMap(entry.parameters);
   const row = new Map([["index", entry.index]]);
   for (const [name, text] of parameters) row.set(parameterColumn(name), text);
@@ -37,10 +39,18 @@ export function rowOf(entry) {
       else if (!isSame(parameters.get(key), value)) row.set(`result.${key}`, value);
     }
   }
+  const metrics = [...asMap(entry.metrics)].filter(([name, value]) => !isSame(parameters.get(name), value));
+  row.printed = metrics.length ? new Set() : NO_COLUMNS;
+  for (const [name, value] of metrics) {
+    const column = (row.has(name) || OWN_COLUMNS.includes(name) ? FROM_OUTPUT : metricPrefix) + name;
+    row.set(column, NOT_FINITE.get(value) ?? value);
+    row.printed.add(column);
+  }
+  if (entry.worker_name != null) row.set("worker_name", entry.worker_name);
   const reason = reasonOf(entry);
   if (reason) row.set("reason", reason);
   if (reason) row.ownValues = entry.reason || entry.error ? ownValues(parameters, entry.index) : new Map();
-  row.array = entry.array;
+  Object.assign(row, { id: entry.id, array: entry.array, attempts: entry.attempts });
   row.ownExitCode = entry.reason && entry.exit_code !== 1 ? entry.exit_code : null;
   return row;
 }

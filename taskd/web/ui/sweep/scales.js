@@ -6,6 +6,7 @@ import { numberOf } from "./rows.js";
 export const COLOURS_MAX = 8;
 const SHADES = 6;
 const MARGIN = 0.04; // of the length of an axis, at both ends
+const ROUNDING = 1e-12; // A smaller relative difference is noise of floating-point numbers.
 const OWN_TICKS_MAX = 12; // A parameter with no more values than this has a tick at each value.
 const TIME_STEPS_S = [15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10_800, 21_600, 43_200, 86_400];
 
@@ -25,7 +26,7 @@ function suitsLog(sorted, ratioMin) {
 export function numberAxis(column, numbers, texts, wantsLog, tickCount) {
   const sorted = Float64Array.from(numbers).sort();
   const low = sorted[0];
-  const high = sorted.at(-1);
+  const high = sorted.at(-1) - low > ROUNDING * Math.abs(low) ? sorted.at(-1) : low;
   const canLog = low > 0 && high > low;
   const isLog = canLog && (wantsLog ?? suitsLog(sorted, texts ? 8 : 100));
   const scaled = isLog ? Math.log10 : (value) => value / 2; // Halved, so that a difference cannot overflow.

@@ -1,10 +1,9 @@
 // The table of results. Only the rows in view are in the page, so its cost does not depend on the size of the array.
 
-import { html, ref, repeat } from "../lib/lit.js";
+import { html, live, ref, repeat } from "../lib/lit.js";
 import { changed } from "../api.js";
 import { icon, many, toneOf } from "../parts.js";
 import { clipped, decimalsOf, entryAddress, headingOf, valueText } from "./labels.js";
-import { sortedBy } from "./rows.js";
 
 const ROW_PX = 28; // as in app.css
 const EXTRA_ROWS = 12; // above and below the view, for scrolling and for the keyboard
@@ -16,21 +15,37 @@ const FIGURE_SPACE = "\u2007"; // as wide as a digit
 /** Set a style from a template. The Content Security Policy forbids the attribute `style`. */
 const styled = (style) => ref((element) => element && Object.assign(element.style, style));
 
-/** `sort` is [column, isDescending] or null. `onSort` gets the next such value. */
-export function resultTable(results, sort, onSort) {
+/** `sort` is [column, isDescending] or null. `onSort` gets the next such value. `tones` has the colour of each row
+ * that has a line in `charts`, by its number. */
+export function resultTable(results, rows, { sort, onSort, selection, charts, tones }) {
   const all = columnsOf(results);
   const columns = all.slice(0, COLUMNS_MAX);
-  const rows = sort ? results.memo("sorted", sort, () => sortedBy(results.rows, ...sort)) : results.rows;
   const { first, count, style } = windowOf(rows.length);
   const shown = rows.slice(first, first + count);
   const decimals = columns.map((it) => Math.max(0, ...shown.map((row) => decimalsOf(valueText(it, row.get(it))))));
-  const rowView = (row, place) => html`<tr aria-rowindex=${first + place + 2}>
-    ${columns.map((column, at) => cell(results, row, column, decimals[at]))}<td></td></tr>`;
+  const rowView = (row, place) => {
+    const number = row.get("index");
+    const isChosen = selection.numbers.has(number);
+    const choose = (event) => (event.shiftKey ? selection.extend(number, rows) : selection.toggle(number));
+    return html`<tr aria-rowindex=${first + place + 2} class=${isChosen || number === charts.pointed?.number ? "marked" : ""}
+        @mouseenter=${() => charts.point({ number })} @mouseleave=${() => charts.point(null)}>
+      <td class="choice"><label><input type="checkbox" aria-label="select ${number}" .checked=${live(isChosen)} @click=${choose}>${
+        tones.has(number) ? html`<i class=${tones.get(number)}></i>` : ""}</label></td>
+      ${columns.map((column, at) => cell(results, row, column, decimals[at]))}<td></td></tr>`;
+  };
+  if (charts.pointed?.name) showRow(rows.findIndex((row) => row.get("index") === charts.pointed.number));
   return html`<div class="scroller" tabindex="0" role="region" aria-label="Table of results" @scroll=${scroll}>
       <div ${styled(style)}><table class="results" aria-rowcount=${rows.length + 1}>
-        <thead><tr aria-rowindex="1">${columns.map((it) => heading(results, it, sort, onSort))}<td></td></tr></thead>
+        <thead><tr aria-rowindex="1"><td class="choice"></td>${columns.map((it) => heading(results, it, sort, onSort))}<td></td></tr></thead>
         <tbody>${repeat(shown, (row) => row.get("index"), rowView)}</tbody></table></div></div>
     ${all.length > COLUMNS_MAX ? html`<p>The CSV file has ${many(all.length - COLUMNS_MAX, "more column")}.</p>` : ""}`;
+}
+
+/** Scroll the table, but not the page, as far as the row at this place needs. */
+function showRow(place) {
+  const scroller = document.querySelector(".scroller");
+  const least = (place + 2) * ROW_PX - scroller.clientHeight;
+  scroller.scrollTop = Math.min(place * ROW_PX, Math.max(least, scroller.scrollTop));
 }
 
 /** Columns keep their width while the rows in view change. */
@@ -42,7 +57,7 @@ function scroll({ currentTarget }) {
 
 /** The columns that have a value. Results come before time and memory, because a narrow screen shows only the first. */
 function columnsOf(results) {
-  const last = ["seconds", "memory_peak", "reason"].filter((column) => results.columns.has(column));
+  const last = ["seconds", "memory_peak", "worker_name", "reason"].filter((column) => results.columns.has(column));
   return ["index", ...results.parameters.keys(), "state", ...results.resultColumns, ...last];
 }
 
@@ -80,7 +95,7 @@ function cell(results, row, column, decimals) {
     return html`<td class="state ${toneOf(value)}">${icon(value)}<span>${value.replace("_", " ")}</span></td>`;
   }
   const text = valueText(column, value);
-  const tone = ["seconds", "memory_peak"].includes(column) ? "calm" : "";
+  const tone = ["seconds", "memory_peak", "worker_name"].includes(column) ? "calm" : row.printed.has(column) ? "printed" : "";
   const title = text.length > CELL_CHARS_MAX ? clipped(text, 1000) : "";
   const isPadded = typeof value === "number" && decimalsOf(text) > 0;
   const padding = isPadded ? FIGURE_SPACE.repeat(decimals - decimalsOf(text)) : "";

@@ -1,4 +1,4 @@
-"""A small cluster in memory that stands behind the API in its tests: tasks move when a test says so."""
+"""A small cluster in memory that stands behind the API in tests: tasks move when a test says so."""
 
 from __future__ import annotations
 
@@ -41,6 +41,8 @@ from taskd.core.tasks.spec import (
     decode_spec,
     encode,
 )
+from taskd.curves.process import Readings
+from taskd.curves.queries import RecordedStream, SeriesQuery
 from taskd.errors import Conflict, InvalidRequest, NoLeader, NotFound, Stopping, TaskdError, Unavailable
 from taskd.files.directory_query import FileQuery, StateQuery
 from taskd.protocol.messages import (
@@ -65,7 +67,6 @@ from taskd.schema.cluster import (
     NodeView,
     OwnWorker,
     PauseRequest,
-    QueueRequest,
     QueueView,
     Ready,
     Reloaded,
@@ -257,7 +258,7 @@ class FakeService:
 
         def change(record: Record) -> TaskState:
             number = len(record.attempts) + 1
-            record.attempts.append(Attempt(number, TERM, 5, worker, self.now, self.now))
+            record.attempts.append(Attempt(number, TERM, 5, worker, self.now_s(), self.now_s()))
             return TaskState.RUNNING
 
         self._change(task_id, change)
@@ -269,16 +270,18 @@ class FakeService:
         outcome: Outcome = Outcome.OK,
         state: TaskState = TaskState.SUCCEEDED,
         reason: str = "",
+        *,
+        worker: int = 8,
     ) -> None:
         """The attempt ends (one begins first, if none has); `state` may be one that lets another follow."""
         row = self.stored[raw_id(task_id)]
         attempts = decode_record(row.record).attempts
         if not attempts or attempts[-1].outcome is not None:
-            self.start(task_id)
+            self.start(task_id, worker)
 
         def change(record: Record) -> TaskState:
             last = record.attempts[-1]
-            last.outcome, last.ended_s, last.reason = outcome, self.now, reason
+            last.outcome, last.ended_s, last.reason = outcome, self.now_s(), reason
             last.report = report if isinstance(report, bytes) else encode(report)
             if is_array(row.id):
                 record.reason = reason
@@ -286,13 +289,27 @@ class FakeService:
 
         self._change(task_id, change)
 
+    def change(self, task_id: str, state: TaskState, **fields: Any) -> None:
+        """The task gets this state, and its record these fields."""
+
+        def change(record: Record) -> TaskState:
+            for name, value in fields.items():
+                setattr(record, name, value)
+            return state
+
+        self._change(task_id, change)
+
+    def change_node(self, node_id: int, **fields: Any) -> None:
+        view = self.nodes_by_id[node_id]
+        self.node_views[self.node_views.index(view)] = self.nodes_by_id[node_id] = replace(view, **fields)
+
     def _change(self, task_id: str, change: Callable[[Record], TaskState]) -> None:
         row = self.stored[raw_id(task_id)]
         record = decode_record(row.record)
         state = change(record)
-        finished_s = self.now if state.is_final else 0.0
+        finished_s = self.now_s() if state.is_final else 0.0
         record.decided = CommitId(TERM, 6) if state.is_final else None
-        changes = {"state": int(state), "changed_s": self.now, "finished_s": finished_s, "record": encode(record)}
+        changes = {"state": int(state), "changed_s": self.now_s(), "finished_s": finished_s, "record": encode(record)}
         row = self.stored[row.id] = msgspec.structs.replace(row, **changes)
         if state.is_final:
             for watch in list(self.watches):
@@ -325,7 +342,7 @@ class FakeService:
 
     def new_task_id(self) -> bytes:
         self._last += 1
-        head = int(self.now * 1000).to_bytes(6) + b"\x70\x00\x80\x00"
+        head = int(self.now_s() * 1000).to_bytes(6) + b"\x70\x00\x80\x00"
         return head + (self._last << 8).to_bytes(6)  # With room for those that count on from it.
 
     def handler(self, type: str) -> tuple[HandlerDefaults, ParamsCheck | None]:
@@ -354,7 +371,7 @@ class FakeService:
         self.named_rows.pop((kind, owner, name), None)
         if value:
             commit_id = CommitId(TERM, self._last)
-            row = MetadataRow(kind, owner, name, value, 0.0, self.now, commit_id, commit_id)
+            row = MetadataRow(kind, owner, name, value, 0.0, self.now_s(), commit_id, commit_id)
             self.named_rows[row.key] = row
 
     def key_ids(self) -> list[str]:
@@ -387,16 +404,14 @@ class FakeService:
             raise self.cancel_error
         unfinished = [task_id for task_id in ids if not TaskState(self.stored[task_id].state).is_final]
         for task_id in unfinished:
-            self._change(id_text(task_id), lambda record: TaskState.CANCELLED)
+            self.change(id_text(task_id), TaskState.CANCELLED)
         return unfinished
 
     async def drain(self, node_id: int, reason: str | None) -> None:
         view = self.nodes_by_id[node_id]
         if "worker" not in view.roles:
             raise NotFound(f"no worker has the node id {node_id}")
-        state = "up" if reason is None else "drained"
-        changed = msgspec.structs.replace(view, state=state, drain_reason=reason or "")
-        self.node_views[self.node_views.index(view)] = self.nodes_by_id[node_id] = changed
+        self.change_node(node_id, state="up" if reason is None else "drained", drain_reason=reason or "")
 
     async def reload(self) -> Reloaded:
         return Reloaded([])
@@ -421,6 +436,9 @@ class FakeService:
 
     def progress(self, array: bytes) -> dict[str, int] | None:
         return self.counts.get(array)
+
+    def with_copy_problems(self) -> dict[bytes, bytes]:
+        return {}
 
     def reported(self, id: bytes, user: str = "") -> ProgressView | None:
         is_hidden = user and id in self.reports and self.stored[id].owner != user
@@ -469,6 +487,15 @@ class FakeService:
     async def ask_directories(self, worker: int, query: StateQuery | FileQuery) -> bytes:
         raise Unavailable("that machine is off")
 
+    async def stored_series(self, worker: int, query: SeriesQuery) -> bytes:
+        raise Unavailable("that machine is off")
+
+    async def recorded_series(self, stream: RecordedStream, points_max: int) -> bytes:
+        return msgspec.msgpack.encode(Readings().answer(stream, points_max))
+
+    def newest_metrics(self, id: bytes) -> dict[str, float]:
+        return {}
+
     async def send_signal(self, keys: list[AttemptKey], number: int, target: SignalTarget) -> list[bytes]:
         return [key.task_id for key in keys]
 
@@ -498,8 +525,8 @@ class FakeService:
         return {row.name: row.value for row in self.named_rows.values() if row.kind == "queue"}
 
     def queues(self) -> list[QueueView]:
-        read = [(name, msgspec.json.decode(settings, type=QueueRequest)) for name, settings in self.settings.items()]
-        return [QueueView(name, it.at_once, it.paused, it.priority, 1, 2) for name, it in read]
+        plain = QueueView("", at_once=None, paused=False, priority=0, running=1, waiting=2)
+        return [replace(plain, name=name, **msgspec.json.decode(fields)) for name, fields in self.settings.items()]
 
     def limits(self) -> list[LimitView]:
         return [LimitView("matlab", 5, {"alice": 2, "bob": 3})]

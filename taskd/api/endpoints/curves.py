@@ -1,0 +1,149 @@
+"""The curves of a task, or of the tasks of a sweep. They are read from stored output at each request."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import aclosing, suppress
+from typing import NamedTuple
+
+import msgspec
+
+from taskd.api.bodies import LINES, encode_lines
+from taskd.api.directories import why_output_forbidden
+from taskd.api.endpoints.checkpoint import retry_chain
+from taskd.api.endpoints.output import recorded_tail
+from taskd.api.endpoints.results import entry_pages, find_selection
+from taskd.api.parameters import WholeNumber
+from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.api.task_views import parameters_of
+from taskd.api.visibility import check_visible
+from taskd.core.tasks.spec import Attempt, TaskState, decode_record, decode_spec
+from taskd.curves.joining import AttemptSeries, curves_of
+from taskd.curves.queries import RecordedStream, SeriesQuery, StreamSeries
+from taskd.curves.series import of_both_streams
+from taskd.errors import Forbidden, NotFound, Unavailable
+from taskd.formats.limits import CURVE_POINTS_MAX
+from taskd.protocol.messages import TaskRow, id_text
+from taskd.schema.curves import CurveGap, TaskCurves
+
+TASKS_AT_ONCE = 8
+ATTEMPTS_MAX = 200
+POINTS_MIN = 10
+WORKER_S_MAX = 10.0
+
+POINTS = WholeNumber(
+    "points", "Thin longer curves to about this many points", POINTS_MIN, CURVE_POINTS_MAX, CURVE_POINTS_MAX
+)
+
+_decode_series = msgspec.msgpack.Decoder(StreamSeries).decode
+
+
+async def curves(request: ApiRequest, service: Service) -> ApiResponse:
+    """A line for the task, or for each current entry of a sweep that the leader has written."""
+    reader = _CurveReader(service, POINTS.read(request.query) or CURVE_POINTS_MAX)
+    selection = await find_selection(request, service)
+    if not isinstance(selection, TaskRow):
+        return ApiResponse(content_type=LINES, stream=reader.lines(entry_pages(selection, (), service)))
+    if why := why_output_forbidden(selection, request):
+        raise Forbidden(why)
+    return ApiResponse(content_type=LINES, body=encode_lines([await reader.read_task(selection)]))
+
+
+class _ReadStream(NamedTuple):
+    found: StreamSeries
+    gap: str = ""  # a reason of CurveGap
+
+
+class _CurveReader:
+    """Answers one request."""
+
+    def __init__(self, service: Service, points_max: int) -> None:
+        self._service = service
+        self._points_max = points_max
+        self._unreachable: set[int] = set()  # Each worker is waited for only once.
+        self._joining = asyncio.Lock()  # Each further thread would take the global lock from the event loop.
+
+    async def lines(self, pages: AsyncIterator[list[bytes]]) -> AsyncIterator[bytes]:
+        async for page in pages:
+            for start in range(0, len(page), TASKS_AT_ONCE):
+                rows = await self._service.tasks.rows(page[start : start + TASKS_AT_ONCE])
+                reads = [
+                    asyncio.create_task(self.read_task(row)) for row in sorted(rows, key=lambda it: page.index(it.id))
+                ]
+                try:
+                    for read in reads:
+                        yield encode_lines([await read])
+                finally:
+                    for read in reads:
+                        read.cancel()
+                    await asyncio.gather(*reads, return_exceptions=True)
+
+    async def read_task(self, row: TaskRow) -> TaskCurves:
+        """Raises Forbidden, Unavailable."""
+        check_visible(row)
+        spec = decode_spec(row.spec)
+        attempts = await self._attempts(row, resumes=spec.resumes) if spec.type == "command" else []
+        gaps = [self._gap(*attempts[-ATTEMPTS_MAX - 1], "too_old")] if len(attempts) > ATTEMPTS_MAX else []
+        # Many attempts share the points, which bounds the work of joining them.
+        points_max = max(POINTS_MIN, self._points_max * 3 // max(3, len(attempts)))
+        parts = []
+        unread_bytes = 0
+        for task_id, attempt in attempts[-ATTEMPTS_MAX:]:
+            stdout = await self._read_stream(attempt, SeriesQuery(task_id, attempt.number, "stdout", points_max))
+            stderr = await self._read_stream(attempt, SeriesQuery(task_id, attempt.number, "stderr", points_max))
+            # A worker keeps no file for an empty stream. An open attempt without files has ended a moment ago.
+            is_gone = not (stdout.found.is_found or stderr.found.is_found) and attempt.outcome is not None
+            if reason := stdout.gap or stderr.gap or ("deleted" if is_gone else ""):
+                gaps.append(self._gap(task_id, attempt, reason))
+            unread_bytes += stdout.found.unread_bytes + stderr.found.unread_bytes
+            series = of_both_streams(stdout.found.series, stderr.found.series)
+            parts.append(AttemptSeries(series, attempt.has_saved, lacks_start=bool(reason)))
+        async with self._joining:
+            found = await asyncio.to_thread(curves_of, parts, self._points_max)
+        index = spec.entry.number if spec.entry is not None else None
+        state = TaskState(row.state).word
+        return TaskCurves(id_text(row.id), state, index, parameters_of(spec), found, gaps, unread_bytes)
+
+    async def _attempts(self, row: TaskRow, *, resumes: bool) -> list[tuple[bytes, Attempt]]:
+        """The attempts that have led to the present state of a task, oldest first, each with the id of its task."""
+        if not resumes:
+            return _started_attempts(row)[-1:]
+        attempts: list[tuple[bytes, Attempt]] = []
+        async with aclosing(retry_chain(row, self._service)) as chain:
+            async for run in chain:
+                attempts[:0] = _started_attempts(run)
+                if len(attempts) > ATTEMPTS_MAX:
+                    break
+        return attempts
+
+    async def _read_stream(self, attempt: Attempt, query: SeriesQuery) -> _ReadStream:
+        """From the attempt's report if that has the whole stream, or if the worker has nothing."""
+        tail, tail_offset = recorded_tail(attempt, query.stream)
+        gap = ""
+        if tail is None or tail_offset:
+            found = await self._ask_worker(attempt.worker, query)
+            if found is not None and (found.is_found or tail is None):
+                return _ReadStream(found, "deleted" if found.has_dropped else "")
+            gap = "unreachable" if found is None else "deleted"
+        if not tail:
+            return _ReadStream(StreamSeries(), gap)
+        answer = await self._service.tasks.recorded_series(RecordedStream(tail, not tail_offset), query.points_max)
+        return _ReadStream(_decode_series(answer), gap)
+
+    async def _ask_worker(self, worker: int, query: SeriesQuery) -> StreamSeries | None:
+        if worker not in self._unreachable:
+            with suppress(Unavailable, NotFound, TimeoutError, ValueError):
+                async with asyncio.timeout(WORKER_S_MAX):
+                    found = _decode_series(await self._service.tasks.stored_series(worker, query))
+                is_thinned = all(len(series.points) <= 2 * query.points_max for series in found.series.values())
+                return found if found.is_readable and is_thinned else None
+            self._unreachable.add(worker)
+        return None
+
+    def _gap(self, task_id: bytes, attempt: Attempt, reason: str) -> CurveGap:
+        return CurveGap(id_text(task_id), attempt.number, self._service.cluster.node_name(attempt.worker), reason)
+
+
+def _started_attempts(row: TaskRow) -> list[tuple[bytes, Attempt]]:
+    return [(row.id, it) for it in decode_record(row.record).attempts if it.started_s and it.may_have_begun]

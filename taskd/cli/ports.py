@@ -1,0 +1,22 @@
+"""Forwards a port of a task while a command runs, for `--port`."""
+
+from __future__ import annotations
+
+from taskd.cli.output import clean, warn
+from taskd.cli.session import Session
+from taskd.client.interactive.port import PortForwarder
+
+
+def forward_port(session: Session, task_id: str, port: int = 0, *, has_terminal: bool = False) -> PortForwarder:
+    """Start to forward in the background, and print the address. Port 0 is the one that the task was given."""
+
+    def say(text: str) -> None:
+        warn(clean(text) + ("\r" if has_terminal else ""))  # A raw terminal needs both line ends.
+
+    def on_listening(local_port: int, worker: str) -> None:
+        which = f"port {port}" if port else "the port"
+        say(f"http://127.0.0.1:{local_port}/ leads to {which} of the task on {worker}")
+
+    forwarder = PortForwarder(session.transport, task_id, on_listening, say, port)
+    forwarder.start()
+    return forwarder

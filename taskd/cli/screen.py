@@ -1,0 +1,28 @@
+"""The whole terminal as a screen that is drawn again and again, for `--watch`."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from taskd.system.standard_streams import unescaped
+
+
+def has_screen() -> bool:
+    return sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
+
+
+@contextmanager
+def open_screen() -> Iterator[Callable[[str], None]]:
+    """Yields a function that draws each frame over the previous frame."""
+    from rich.console import Console
+    from rich.live import Live as LiveDisplay
+    from rich.text import Text
+
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # The terminal must get its cursor back.
+    console = Console(file=unescaped(sys.stdout), highlight=False)
+    with LiveDisplay(console=console, screen=True, auto_refresh=False) as screen:
+        yield lambda text: screen.update(Text.from_ansi(text, no_wrap=True), refresh=True)

@@ -1,0 +1,44 @@
+"""Writes the files of retries as they end, each where its first submission asked for them. This module blocks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from taskd.client.answers import Result
+from taskd.client.arrays import is_array
+from taskd.client.files.fetched_files import FetchedFiles
+
+
+class RetriedFiles:
+    """Methods raise TaskdError and OSError.
+
+    Args:
+        writers: By the id of each retry that has `fetch`. Retries with the same directory share their writer.
+        results_of: Gives the results of a task, or of the whole sweep of an array.
+    """
+
+    def __init__(self, writers: dict[str, FetchedFiles], results_of: Callable[[str], Iterable[Result]]) -> None:
+        self.writers = writers
+        self._results_of = results_of
+        self._seen: set[str] = set()
+
+    def take(self, result: Result) -> None:
+        """Write the files of a task that has ended, if it is one of the retries or an entry of one."""
+        writer = self.writers.get(result.array or result.id)
+        is_new = result.id not in self._seen and not is_array(result.id)
+        if writer is not None and is_new and (result.files or result.is_success):
+            self._seen.add(result.id)
+            writer.take(result)
+
+    def finish(self) -> list[FetchedFiles]:
+        """Write the rest, after a look at the names of the other entries. Returns the writers."""
+        results = {it.id: (it, writer) for task_id, writer in self.writers.items() for it in self._results_of(task_id)}
+        for result, _ in results.values():
+            self.take(result)
+        for result, writer in results.values():
+            if result.id not in self._seen:
+                writer.compare(result)
+        finished = list(dict.fromkeys(self.writers.values()))
+        for writer in finished:
+            writer.close()
+        return finished

@@ -1,0 +1,23 @@
+"""What a submission has to know beside the project itself. Light enough for tasks that have no project."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+
+class WorkerSystems(NamedTuple):
+    """What the workers have between them."""
+
+    pythons: Collection[str] = ()  # minor versions, such as "3.11"
+    processors: Collection[str] = ()  # such as "x86_64"
+
+
+class EnvironmentChoice(NamedTuple):
+    """What is already decided. A retry keeps the choice of its task, even in a shell where nothing is activated."""
+
+    python: str = ""  # a minor version; empty: not decided
+    activated: str | None = None  # the path of the environment to take as activated. None: that of this process
+
+
+NO_CHOICE = EnvironmentChoice()

@@ -1,0 +1,158 @@
+"""Describes a conda environment by its records in conda-meta. That needs neither conda nor a solver."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+from msgspec import Struct
+from packaging.version import Version
+
+from taskd.client.project.micromamba import find_micromamba
+from taskd.client.project.requirements import path_of_url
+from taskd.errors import InvalidRequest
+from taskd.files import environment_archive
+from taskd.files.environment_archive import CondaList
+from taskd.formats.urls import without_login
+
+OLDEST_GLIBC = "2.17"  # micromamba itself needs this version.
+_GLIBC = re.compile(r"__glibc *>= *(2\.[0-9]+)")
+_FILE_BYTES_MAX = 1 << 20
+_Content = TypeVar("_Content")
+_NO_PACKAGE = re.compile(
+    r"#.*|(-r|--requirement)[ =]*(file:)?(\./)?requirements\.txt"
+    r"|([\w-]+::)?\b(python|pip|setuptools|wheel)\b( *[=<>~!0-9][\w.*=<>~!,]*)?"
+)
+
+
+class CondaRecord(Struct):
+    """What taskd reads of one file in conda-meta."""
+
+    name: str
+    url: str | None = None
+    sha256: str | None = None
+    md5: str | None = None
+    subdir: str = "noarch"
+    depends: list[str] = []
+    files: list[str] = []
+
+
+class _CondaState(Struct):
+    env_vars: dict[str, str] = {}
+
+
+class CondaEnvironment:
+    """The environment in a directory. Raises InvalidRequest, OSError."""
+
+    def __init__(self, prefix: Path) -> None:
+        self.prefix = prefix
+        self.records = [_read(path, CondaRecord) for path in sorted(prefix.glob("conda-meta/*.json"))]
+        self._files = {name for record in self.records for name in record.files}
+
+    @property
+    def has_python(self) -> bool:
+        return any(record.name == "python" for record in self.records)
+
+    @property
+    def platform(self) -> str:
+        """Such as "linux-64" or "osx-arm64"; empty if no package depends on it."""
+        return next((record.subdir for record in self.records if record.subdir != "noarch"), "")
+
+    @property
+    def glibc(self) -> str:
+        """The oldest version of the C library with which all packages work."""
+        needs = (_GLIBC.match(need) for record in self.records for need in record.depends)
+        return max([OLDEST_GLIBC, *(found[1] for found in needs if found)], key=Version)
+
+    def has_installed(self, info: Path) -> bool:
+        """Whether the package with this .dist-info or .egg-info is from conda. Its file INSTALLER may say anything."""
+        name = Path(os.path.relpath(info, self.prefix)).as_posix()
+        return not self._files.isdisjoint((name, f"{name}/METADATA", f"{name}/PKG-INFO"))
+
+    def unrecorded_r_packages(self) -> list[str]:
+        """The names of those that `install.packages` has added."""
+        return [path.parent.name for path in self._unrecorded("lib/R/library/*/DESCRIPTION")]
+
+    def contents(self) -> dict[str, bytes | Path]:
+        """Its files in the archive of an environment: see environment_archive.py."""
+        contents: dict[str, bytes | Path] = {environment_archive.MICROMAMBA: find_micromamba()}
+        packages = []
+        for record in self._in_order_of_installation():
+            url = without_login(record.url or "")
+            if url.startswith("file:") and (path := path_of_url(url)).is_file():
+                url = f"channel/{record.subdir}/{path.name}"
+                contents[url] = path
+            elif not url.startswith(("http://", "https://")):
+                raise InvalidRequest(
+                    f"the conda package {record.name} in {self.prefix} comes from no channel that workers can reach: "
+                    "install it again, from a channel or from a file"
+                )
+            packages.append(f"{url}#{record.sha256 or record.md5 or ''}".rstrip("#"))
+        variables = {name: without_login(text) for name, text in self._variables().items()}
+        scripts = {name: without_login(text) for name, text in self._scripts().items()}
+        listed = CondaList(packages, variables, scripts, str(self.prefix))
+        return contents | {environment_archive.CONDA: msgspec.json.encode(listed)}
+
+    def with_logins(self) -> list[str]:
+        """The names of the variables and scripts that lose a password or a token on their way."""
+        return [name for name, text in (self._variables() | self._scripts()).items() if without_login(text) != text]
+
+    def _variables(self) -> dict[str, str]:
+        state = self.prefix / "conda-meta/state"
+        return _read(state, _CondaState).env_vars if state.is_file() and state.stat().st_size else {}
+
+    def _scripts(self) -> dict[str, str]:
+        return {path.name: path.read_text("utf-8", "replace") for path in self._unrecorded("etc/conda/activate.d/*.sh")}
+
+    def _unrecorded(self, pattern: str) -> Iterator[Path]:
+        paths = sorted(self.prefix.glob(pattern))
+        return (path for path in paths if path.relative_to(self.prefix).as_posix() not in self._files)
+
+    def _in_order_of_installation(self) -> list[CondaRecord]:
+        """Each package follows those that it depends on, because its installation may run them."""
+        left = {record.name: record for record in self.records}
+        ordered: list[CondaRecord] = []
+
+        def add(name: str) -> None:
+            if (record := left.pop(name, None)) is not None:
+                for need in (re.split(r"[ =<>!\[]", need)[0] for need in record.depends):
+                    if (name, need) != ("python", "pip"):  # conda adds this cycle to its records.
+                        add(need)
+                ordered.append(record)
+
+        for record in self.records:
+            add(record.name)
+        return ordered
+
+
+def _read(path: Path, kind: type[_Content]) -> _Content:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=kind)
+    except ValueError as error:
+        raise InvalidRequest(f"{path} is damaged ({error}): create that conda environment again") from None
+
+
+def is_base(prefix: Path) -> bool:
+    """Whether this is conda's own environment, which many shells activate without being asked."""
+    if os.environ.get("CONDA_PREFIX") == str(prefix) and (name := os.environ.get("CONDA_DEFAULT_ENV")):
+        return name == "base"
+    return (prefix / "condabin").is_dir()
+
+
+def environment_file(root: Path) -> Path | None:
+    """The environment.yml of a project, under any name; unless it has only Python and a pointer to requirements.txt."""
+    for path in sorted(root.glob("*.y*ml"), key=lambda path: (path.stem != "environment", path)):
+        with contextlib.suppress(OSError):
+            text = (
+                path.read_text("utf-8", "replace") if path.is_file() and path.stat().st_size < _FILE_BYTES_MAX else ""
+            )
+            packages = re.search(r"^dependencies:(.*?)(?=^\w|\Z)", text, re.MULTILINE | re.DOTALL)
+            is_for_conda = re.search("env|conda", path.stem) or re.search("^channels:", text, re.MULTILINE)
+            if packages and is_for_conda and re.search(r"\w", _NO_PACKAGE.sub("", packages[1])):
+                return path
+    return None

@@ -1,0 +1,67 @@
+"""Gets the program micromamba, which travels with a conda environment and builds it on the worker."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import http.client
+import io
+import os
+import platform
+import re
+import shutil
+import subprocess
+import tarfile
+import urllib.request
+from pathlib import Path
+
+from taskd.errors import InvalidRequest
+from taskd.files.tar import Header
+from taskd.files.writing import make_durable, replace_file
+from taskd.system import paths
+
+_URL = "https://conda.anaconda.org/conda-forge/{}/micromamba-2.9.0-0.tar.bz2"
+_BY_PROCESSOR = {  # conda's name for the platform, and the SHA-256 of the package
+    "x86_64": ("linux-64", "8761c382127e6363bd9e0a2451aa3ef90d071a79133f736e2f759a3bf13040dd"),
+    "aarch64": ("linux-aarch64", "e705ffeed90ce0659eb546e4b1e1028c9eaf0bc9cc854867b19ac5ce0ba5852f"),
+}
+SILENCE_S_MAX = 20.0
+
+
+def find_micromamba() -> Path:
+    """The program in the user's cache. It comes from conda-forge, or else from PATH. Raises InvalidRequest, OSError."""
+    path = Path(paths.cache_directory(), f"micromamba-2-{platform.machine()}")
+    if not (path.is_file() and path.stat().st_size):
+        try:
+            content = _download()
+        except (OSError, http.client.HTTPException) as error:
+            content = _installed(why_needed=str(error))
+        os.makedirs(path.parent, 0o700, exist_ok=True)
+        replace_file(str(path), Header(path.name, 0o700), [content])
+        make_durable([str(path)])
+    return path
+
+
+def _download() -> bytes:
+    if platform.machine() not in _BY_PROCESSOR:
+        raise OSError(f"none is known for {platform.machine()}")
+    subdir, sha256 = _BY_PROCESSOR[platform.machine()]
+    with urllib.request.urlopen(_URL.format(subdir), timeout=SILENCE_S_MAX) as response:  # noqa: S310  # a fixed URL
+        package = response.read()
+    if hashlib.sha256(package).hexdigest() != sha256:
+        raise OSError("its checksum is wrong")
+    with tarfile.open(fileobj=io.BytesIO(package)) as archive:
+        program = archive.extractfile("bin/micromamba")
+        assert program is not None
+        return program.read()
+
+
+def _installed(why_needed: str) -> bytes:
+    if program := shutil.which("micromamba"):
+        with contextlib.suppress(OSError, subprocess.SubprocessError):
+            if re.match(rb"[2-9]\.", subprocess.check_output([program, "--version"], timeout=SILENCE_S_MAX)):
+                return Path(program).read_bytes()
+    raise InvalidRequest(
+        f"workers build a conda environment with micromamba, which cannot be downloaded ({why_needed}): "
+        "put it into your PATH once, for example with `conda install 'micromamba>=2'`"
+    )

@@ -1,0 +1,129 @@
+"""Chooses the one Python of a submission, and the other systems that get the same list of packages."""
+
+from __future__ import annotations
+
+import platform
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from packaging.specifiers import InvalidSpecifier, SpecifierSet
+from packaging.version import Version
+
+from taskd.client.project import uv_commands
+from taskd.client.project.choice import WorkerSystems
+from taskd.client.project.discovery import Project
+from taskd.client.project.local_environment import LocalEnvironment
+from taskd.client.project.package_list import PackageLists
+from taskd.client.project.requirements import Pin
+from taskd.client.project.uv_commands import Target, UvFailed
+from taskd.errors import InvalidRequest
+
+
+class Placeable(NamedTuple):
+    """A list of packages, and where it can be installed."""
+
+    pins: list[Pin]
+    pythons: list[str]  # minor versions, the chosen one first
+    processors: list[str]
+    may_download_python: bool = False
+
+
+def wanted_python(project: Project, local: LocalEnvironment) -> str:
+    """The minor version with which the user works; empty if nothing says so. Raises InvalidRequest."""
+    if local.python and (local.gives_packages or _fitting(project, [local.python])):
+        return local.python
+    return project.pinned_python
+
+
+class PythonChooser:
+    """For one project that has a manifest. Methods raise InvalidRequest, OSError."""
+
+    def __init__(
+        self, project: Project, local: LocalEnvironment, lists: PackageLists, workers: WorkerSystems, wheelhouse: str
+    ) -> None:
+        self._project = project
+        self._local = local
+        self._lists = lists
+        self._workers = workers
+        self._wheelhouse = wheelhouse
+        self._of_workers = _fitting(project, workers.pythons)
+        own = platform.machine() if local.gives_packages else "x86_64"
+        self._processor = own if own in workers.processors else min(workers.processors, default=own)
+
+    def choose(self, decided: str) -> Placeable:
+        """`decided` is the minor version that the task must have; empty if it is open."""
+        wanted = wanted_python(self._project, self._local)
+        if self._local.brings_python:
+            pins = self._lists.as_installed(self._target(wanted))
+            return Placeable(pins, [wanted], [self._processor], may_download_python=True)
+        if not (wanted or decided):
+            return self._first_that_resolves(self._of_workers or self._downloadable())
+        wanted = wanted or decided
+        pins = self._lists.as_installed(self._target(wanted))
+        if decided not in ("", wanted):
+            return self._in_place_of(wanted, pins, [decided])
+        if not decided and wanted not in self._workers.pythons:
+            if self._of_workers and (self._wheelhouse or not uv_commands.can_download(self._project, wanted)):
+                return self._in_place_of(wanted, pins, self._of_workers)
+            self._downloadable(wanted)
+        return self._with_others(wanted, pins)
+
+    def _first_that_resolves(self, pythons: list[str]) -> Placeable:
+        """The packages may need a newer Python than the oldest, or the wheelhouse may be for another one."""
+        for python in pythons[:-1]:
+            try:
+                return self._with_others(python, self._lists.as_installed(self._target(python)))
+            except UvFailed as error:
+                if not (self._wheelhouse or error.is_about_python):
+                    raise
+        return self._with_others(pythons[-1], self._lists.as_installed(self._target(pythons[-1])))
+
+    def _in_place_of(self, wanted: str, pins: list[Pin], pythons: list[str]) -> Placeable:
+        """Take the nearest Python that gets the same list, or else simply the nearest. A newer one runs more code."""
+        own = Version(wanted).minor
+        pythons = sorted(pythons, key=lambda it: (Version(it).minor < own, abs(Version(it).minor - own)))
+        for python in pythons:
+            if self._lists.is_same_for(pins, self._target(wanted), self._target(python)):
+                return self._with_others(python, pins)
+        return self._with_others(pythons[0], self._lists.nearest(pins, self._target(pythons[0])))
+
+    def _with_others(self, python: str, pins: list[Pin]) -> Placeable:
+        first = self._target(python)
+        others = [] if self._project.pinned_python == python else [it for it in self._of_workers if it != python]
+        pythons = [python, *(it for it in others if self._lists.is_same_for(pins, first, self._target(it)))]
+        processors = [self._processor]
+        for processor in sorted(set(self._workers.processors) - {self._processor}):
+            targets = (self._target(it)._replace(processor=processor) for it in pythons)
+            if self._local.conda is None and all(self._lists.is_same_for(pins, first, it) for it in targets):
+                processors.append(processor)
+        return Placeable(pins, pythons, processors, may_download_python=python not in self._workers.pythons)
+
+    def _target(self, python: str) -> Target:
+        program = self._local.path / "bin/python" if self._local.path and python == self._local.python else None
+        return Target(python, self._processor, self._wheelhouse, str(program) if program and program.exists() else "")
+
+    def _downloadable(self, wanted: str = "") -> list[str]:
+        """The fitting versions that uv knows. Raises InvalidRequest if workers cannot get the wanted one, or any."""
+        known = uv_commands.downloadable_pythons(self._project)
+        pythons = [it for it in known if it == wanted] if wanted else _fitting(self._project, known)
+        if pythons and not (self._wheelhouse and self._workers.pythons):
+            return pythons
+        have = ", ".join(sorted(self._workers.pythons, key=Version)) or "none"
+        why = "with a wheelhouse they download nothing" if pythons else "uv cannot download such a version"
+        raise InvalidRequest(
+            f"the project needs Python {wanted or self._project.requires_python}. The workers have {have}, and {why}: "
+            "install it on a worker, use a conda environment, or change what the project asks for"
+        )
+
+
+def _fitting(project: Project, pythons: Iterable[str]) -> list[str]:
+    """The minor versions that the project accepts, the oldest first, because old packages have no wheels for new ones.
+
+    The workers' patch versions are not known.
+    """
+    try:
+        accepted = [SpecifierSet(alternative) for alternative in project.requires_python.split("||")]
+    except InvalidSpecifier:
+        raise InvalidRequest(f"requires-python is not valid: {project.requires_python!r}") from None
+    fitting = (it for it in pythons if any(f"{it}.{patch}" in each for each in accepted for patch in range(40)))
+    return sorted(fitting, key=Version)

@@ -1,0 +1,165 @@
+"""What tasks without `--memory` are expected to need, and what follows when the kernel kills one (decision 0119).
+
+An estimate only decides where a task starts. It is never a limit. All sizes are bytes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from taskd.core.leader.array_counts import ArrayCounts
+from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
+from taskd.core.tasks.spec import (
+    MEMORY_FULL,
+    NOTABLE_MEMORY_BYTES,
+    WHOLE_MACHINE,
+    Outcome,
+    decode_report,
+    encode,
+    error_info,
+)
+from taskd.core.tasks.task import Task
+from taskd.formats.sizes import format_size
+from taskd.protocol.messages import AttemptEnded
+
+# A killed entry was still growing. So its sweep counts twice its size for this long, or until an entry has succeeded.
+DOUBLED_S = 600.0
+COMPANY_S = 60.0  # A task that has ended this shortly before a kill may have caused the shortage.
+SETTLED_S = 600.0  # A task that is still small after this time is not expected to grow. It may never end.
+SAME_SIZE = 0.95  # Machines with the same memory modules differ by a few percent.
+
+
+class SweepNeed(Struct):
+    """What is known about the entries of one array."""
+
+    measured: int = 0  # the greatest peak
+    doubled: int = 0
+    killed_s: float = 0.0  # when `doubled` was last set, UTC
+
+
+class MemoryNeeds:
+    """The estimates of one term. A new leader learns them again from the tasks that run."""
+
+    def __init__(self, registry: WorkerRegistry, array_counts: ArrayCounts) -> None:
+        self.sweeps: dict[bytes, SweepNeed] = {}  # by the id of the array
+        self._registry = registry
+        self._array_counts = array_counts
+        self._now_s = 0.0  # the time of the last tick, UTC
+
+    # -- Placement -----------------------------------------------------------------------------------------------------
+
+    def estimate(self, task: Task) -> int:
+        """What a task without a reservation is expected to need; 0 if nothing is known, or if it is small."""
+        own = max(task.record.memory_bytes, task.measured_bytes)
+        sweep = self.sweeps.get(task.spec.entry.array) if task.spec.entry is not None else None
+        return own if sweep is None else max(own, sweep.measured, sweep.doubled)
+
+    def need(self, task: Task, worker: KnownWorker) -> int:
+        """The reservation or the estimate of a task, but no more than the worker has."""
+        return min(task.spec.memory_bytes or self.estimate(task), worker.memory_bytes)
+
+    def fits(self, task: Task, worker: KnownWorker, also: Iterable[Task] = ()) -> bool:
+        """Whether the estimates leave room for a task on this worker, if the tasks `also` were there too."""
+        if worker.sole_task is not None:
+            return False
+        need = self.need(task, worker)
+        if not need:
+            return not any(other.needs_whole_machine for other in also)
+        others = [*worker.at_work, *also]
+        free = worker.memory_bytes - sum(self.need(other, worker) for other in others)
+        if task.needs_whole_machine:
+            have_settled = all(other.key and abs(self._now_s - other.changed_s) >= SETTLED_S for other in others)
+            return have_settled and free >= SAME_SIZE * need
+        if not any(map(self.estimate, (task, *others))):
+            return True  # Reservations alone are counted in the worker's load.
+        if worker.slots_taken >= worker.offer.slots and need * worker.offer.slots > worker.memory_bytes:
+            return False  # It would wait at the worker, which knows no estimates.
+        return need <= free
+
+    def leaves_room(self, task: Task, worker: KnownWorker, holder: Task) -> bool:
+        """Whether a task may pass the holder of this worker's reservation. One of unknown size may not, if tasks of its
+        class are what the holder waits for: it would grow as they have."""
+        if not self.fits(task, worker, [holder]):
+            return False
+        if self.need(task, worker) or self.fits(holder, worker):
+            return True
+        return not any(
+            other.measured_bytes
+            and other.scheduling_class is task.scheduling_class
+            and not _are_siblings(other, holder)
+            for other in worker.at_work
+        )
+
+    def too_small(self, task: Task, barred: frozenset[int]) -> frozenset[int]:
+        """The node ids of the workers that are too small for a task that was killed. The largest one never is."""
+        able = [worker for worker in self._able(task) if worker.node_id not in barred]
+        wanted = min(task.record.memory_bytes, max((worker.memory_bytes for worker in able), default=0))
+        return frozenset(worker.node_id for worker in able if worker.memory_bytes < SAME_SIZE * wanted)
+
+    def _able(self, task: Task) -> list[KnownWorker]:
+        assert task.scheduling_class is not None
+        in_use = (worker for worker in self._registry if worker.is_connected and worker.drain_reason is None)
+        return [worker for worker in in_use if worker.could_run(task.scheduling_class)]
+
+    # -- Learning ------------------------------------------------------------------------------------------------------
+
+    def on_measured(self, task: Task, size: int) -> None:
+        """The open attempt of a task has lately had this size."""
+        task.measured_bytes = size if size >= NOTABLE_MEMORY_BYTES and not task.spec.memory_bytes else 0
+        if task.measured_bytes and task.spec.entry is not None:
+            sweep = self.sweeps.setdefault(task.spec.entry.array, SweepNeed())
+            sweep.measured = max(sweep.measured, size)
+
+    def judge(self, task: Task, worker: KnownWorker, ended: AttemptEnded, now_s: float) -> AttemptEnded:
+        """Learn from the end of a command's attempt, which has left the worker. Returns the end to record: that is
+        `preempted` if the machine's memory was full, and another attempt can have more."""
+        report = decode_report(ended.report)
+        self.on_measured(task, report.memory_peak_bytes)
+        sweep = self.sweeps.get(task.spec.entry.array) if task.spec.entry is not None else None
+        if sweep is not None and ended.outcome == Outcome.OK:
+            sweep.doubled = 0
+        if ended.outcome != Outcome.OOM or report.error is None or report.error.type != MEMORY_FULL:
+            return ended
+        doubled = min(max(2 * report.memory_peak_bytes, NOTABLE_MEMORY_BYTES), worker.memory_bytes)
+        if sweep is not None:
+            sweep.doubled = max(sweep.doubled, doubled)
+            sweep.killed_s = now_s
+        has_company = worker.at_work or worker.deliveries
+        was_alone = not has_company and worker.last_end_s <= max(ended.started_s, ended.ended_s - COMPANY_S)
+        sequel = self._why_it_fails(task, worker, was_alone=was_alone)
+        if not sequel:
+            ended = replace(ended, outcome=Outcome.PREEMPTED)
+            sequel = "It starts again with more room"
+            first_estimate = 2 * worker.memory_bytes if was_alone else doubled
+            task.record.memory_bytes = WHOLE_MACHINE if task.record.memory_bytes else max(1, first_estimate)
+        text = f"{report.error.message}; {worker.name} has {format_size(worker.memory_bytes)} for tasks. {sequel}"
+        return replace(ended, report=encode(replace(report, error=error_info(MEMORY_FULL, text))))
+
+    def _why_it_fails(self, task: Task, worker: KnownWorker, *, was_alone: bool) -> str:
+        """A sentence for the owner of a killed task. Empty if the task is given back."""
+        if task.spec.memory_bytes:
+            return "It had kept to its --memory, so other programs have filled the machine"
+        is_largest = all(SAME_SIZE * other.memory_bytes <= worker.memory_bytes for other in self._able(task))
+        if task.needs_whole_machine or (was_alone and is_largest):
+            return "It had that to itself, and no larger machine could take it"
+        if not task.spec.may_start_again or task.record.cancel_wanted:
+            return f"Reserve what it needs with {'--mem' if task.spec.job_number else '--memory'}"
+        return ""
+
+    def tick(self, now_s: float) -> None:
+        """Forget the arrays that have ended, and old kills."""
+        self._now_s = now_s
+        for array, sweep in list(self.sweeps.items()):
+            if self._array_counts.get(array) is None:
+                del self.sweeps[array]
+            elif abs(now_s - sweep.killed_s) >= DOUBLED_S:
+                sweep.doubled = 0
+
+
+def _are_siblings(one: Task, other: Task) -> bool:
+    return (
+        one.spec.entry is not None and other.spec.entry is not None and one.spec.entry.array == other.spec.entry.array
+    )

@@ -1,0 +1,206 @@
+"""Tasks that can resume give way: to an owner who has less, and when their worker closes (decision 0120).
+
+The decision to stop an attempt is in its row, so the next leader carries it out too. Times are UTC seconds.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from math import inf
+
+from taskd.core.context import LeaderContext
+from taskd.core.effects import Log
+from taskd.core.leader.placement_rules import PlacementRules
+from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
+from taskd.core.tasks.class_queue import ClassQueue, rank_of
+from taskd.core.tasks.ready_queue import ReadyQueue
+from taskd.core.tasks.scheduling_class import SchedulingClass
+from taskd.core.tasks.spec import RUNNING
+from taskd.core.tasks.task import Task
+from taskd.protocol.messages import AttemptKey, Preempt, id_text
+
+SEARCHED_TASKS_MAX = 256  # A search ends with the worker that reaches this number, and the next begins elsewhere.
+
+
+class Preemption:
+    """Chooses the attempts to stop, and tells their workers."""
+
+    def __init__(
+        self, context: LeaderContext, queue: ReadyQueue, registry: WorkerRegistry, rules: PlacementRules
+    ) -> None:
+        self._context = context
+        self._queue = queue
+        self._registry = registry
+        self._policy = registry.policy
+        self._rules = rules
+        self._stopping: list[Task] = []
+        self._told: set[AttemptKey] = set()
+        # A search takes milliseconds, so a tick makes only one. Owners take turns, and so do their class queues.
+        self._searches = 0
+        self._last_search: dict[str | ClassQueue, int] = {}
+
+    def tick(self, now_s: float) -> None:
+        """Once a second, while the leader hands out tasks."""
+        resuming = {
+            worker: tasks
+            for worker in self._registry
+            if worker.is_connected and (tasks := [task for task in worker.at_work if _class_of(task).may_give_way])
+        }
+        self._stopping = [task for tasks in resuming.values() for task in tasks if task.stopped_because]
+        self._rules.reservations.unpin_idle()
+        if resuming and self._context.settings.preemption:
+            savers = {
+                worker: [it for it in tasks if self._is_safe_to_stop(it, now_s)] for worker, tasks in resuming.items()
+            }
+            for worker, tasks in savers.items():
+                if worker.drain_reason is not None:
+                    self._stop(tasks, f"it gave way, because {worker.name} was drained")
+                elif worker.offer.closed_by == "hours":
+                    self._stop(tasks, f"it gave way, because the hours of {worker.name} were over")
+            if self._policy.is_fair:
+                self._make_room(savers, now_s)
+        self._tell_workers()
+
+    def on_registered(self, worker: KnownWorker) -> None:
+        """A request may have been lost with the worker's last connection."""
+        self._told.difference_update(task.key for task in worker.assigned.values())
+
+    def _is_safe_to_stop(self, task: Task, now_s: float) -> bool:
+        """Whether the attempt has had its time, and has shown lately that its program saves."""
+        attempt = task.record.attempts[-1]
+        if task.state is not RUNNING or attempt.stopped_because or (task.progress is not None and task.progress.phase):
+            return False
+        settings = self._context.settings
+        saved_s = attempt.copies[-1].saved_s if attempt.copies else 0.0
+        has_saved_lately = saved_s > 0 and abs(now_s - saved_s) <= settings.checkpoint_age_max_s
+        return has_saved_lately and now_s - task.changed_s >= settings.preemption_exempt_s
+
+    def _stop(self, tasks: list[Task], reason: str) -> None:
+        for task in tasks:
+            task.record.attempts[-1].stopped_because = reason
+            self._context.outbox.amend(task)
+            self._context.outbox.after_durable(
+                Log("info", "task preempted", {"task": id_text(task.id), "reason": reason})
+            )
+        self._stopping += tasks
+
+    def _tell_workers(self) -> None:
+        workers = {task.key: task.record.attempts[-1].worker for task in self._stopping if task.key is not None}
+        for key, node_id in workers.items():
+            if key not in self._told:
+                self._context.outbox.send(node_id, Preempt(self._context.term, key))
+        self._told = set(workers)
+
+    # -- For a task that waits -----------------------------------------------------------------------------------------
+
+    def _make_room(self, savers: dict[KnownWorker, list[Task]], now_s: float) -> None:
+        self._registry.count_totals()
+        class_queue = self._next_to_search(now_s)
+        task = class_queue.first() if class_queue is not None else None
+        if class_queue is None or task is None:
+            return
+        reservations = self._rules.reservations
+        workers = list(reservations.pinnable(task, savers))
+        self._context.common.random.shuffle(workers)
+        choices: dict[KnownWorker, list[Task]] = {}
+        searched = 0
+        workers.sort(key=lambda worker: any(other.stopped_because for other in worker.at_work))  # These come first.
+        while workers and searched < SEARCHED_TASKS_MAX:
+            worker = workers.pop()
+            searched += worker.slots_taken
+            if (victims := self._victims(task, worker, savers[worker])) is not None:
+                choices[worker] = victims
+        if choices:
+            best = min(choices, key=lambda worker: (len(choices[worker]), worker.node_id))
+            reservations.pin(class_queue, best)
+            self._stop(choices[best], f"it gave way to a task of {task.spec.owner}")
+
+    def _next_to_search(self, now_s: float) -> ClassQueue | None:
+        """The class queue whose turn it is, of those whose first task has long lacked nothing but room."""
+        greatest_share = max(map(self._policy.share, self._policy.by_owner), default=0.0)
+        waiting = {
+            class_queue: task
+            for class_queue in self._queue.stuck
+            if (task := class_queue.first()) is not None
+            and now_s - task.changed_s >= self._context.settings.preemption_wait_s
+            and not task.needs_whole_machine
+            and self._policy.share(task.spec.owner) < greatest_share
+            and self._rules.reservations.lacks_only_room(class_queue)
+        }
+        last = {key: self._last_search.get(key, 0) for it in waiting for key in (it, it.scheduling_class.owner)}
+        chosen = min(
+            waiting, key=lambda it: (last[it.scheduling_class.owner], last[it], rank_of(waiting[it])), default=None
+        )
+        if chosen is not None:
+            self._searches += 1
+            last[chosen] = self._searches
+            last[chosen.scheduling_class.owner] = self._searches
+        self._last_search = last
+        return chosen
+
+    def _victims(self, task: Task, worker: KnownWorker, savers: list[Task]) -> list[Task] | None:
+        """The attempts to stop on this worker, so that the task fits. None if there is no such choice.
+
+        The largest go first, which gives the fewest if one resource is short. The list is empty if enough is being
+        stopped already, or if only a reservation is in the way.
+        """
+        allowed = [saver for saver in savers if self._is_fair(task, [saver])]
+        staying = [other for other in worker.at_work if not other.stopped_because]
+        if not allowed and len(staying) == len(worker.at_work):
+            return None
+        lack = self._lack(task, worker, staying)
+        frees = {saver: self._amounts(saver, worker) for saver in allowed}
+
+        def order(saver: Task) -> tuple[float, float]:
+            usefulness = sum(min(1.0, frees[saver][name] / amount) for name, amount in lack.items())
+            return usefulness, saver.record.attempts[-1].copies[-1].saved_s
+
+        victims: list[Task] = []
+        freed = Counter[str]()
+        for saver in sorted(allowed, key=order, reverse=True):
+            if frees[saver] & (lack - freed) and self._is_fair(task, [*victims, saver]):
+                victims.append(saver)
+                freed += frees[saver]
+        for victim in victims[::-1]:  # A later choice can make an earlier one needless.
+            if lack <= freed - frees[victim]:
+                victims.remove(victim)
+                freed -= frees[victim]
+        return victims if lack <= freed else None
+
+    def _lack(self, task: Task, worker: KnownWorker, others: list[Task]) -> Counter[str]:
+        """What the task would lack next to these others. Empty if it would start."""
+        wanted = self._amounts(task, worker)
+        taken = sum((self._amounts(other, worker) for other in worker.one_for_each_slot(others)), Counter[str]())
+        offered = {**worker.offer.capacity, "slots": worker.offer.slots}
+        return +Counter({name: amount + taken[name] - offered.get(name, 0) for name, amount in wanted.items()})
+
+    def _amounts(self, task: Task, worker: KnownWorker) -> Counter[str]:
+        """The slots and resources that a task takes on this worker, with the estimate of its memory."""
+        amounts = Counter(worker.amounts(_class_of(task)))
+        amounts["slots"] = worker.offer.slots if task.needs_whole_machine else 1
+        amounts["memory"] = amounts["memory"] or 1000 * self._rules.memory.need(task, worker)
+        return +amounts
+
+    def _is_fair(self, task: Task, victims: Sequence[Task]) -> bool:
+        """Whether the last of these victims may be stopped for the task, together with the others."""
+        victim = victims[-1]
+        if self._policy.priority(_class_of(victim)) > self._policy.priority(_class_of(task)):
+            return False
+        giver = victim.spec.owner
+        taker = task.spec.owner
+        of_memory = 1000 * self._rules.memory.estimate(task) / (self._policy.totals.get("memory") or inf)
+        taken = max(self._share(taker, plus=[task]), of_memory)
+        # Without the first condition, owners with equal shares could take a lesser resource from each other in turns.
+        return self._share(giver) > self._share(taker) and taken < 1 and taken <= self._share(giver, without=victims)
+
+    def _share(self, owner: str, plus: Sequence[Task] = (), without: Sequence[Task] = ()) -> float:
+        """An owner's share after this change, and after all that are under way."""
+        changes = Counter(map(_class_of, (*plus, *self._rules.reservations.pinned_holders())))
+        changes.subtract(map(_class_of, (*without, *self._stopping)))
+        return self._policy.share_after(owner, changes)
+
+
+def _class_of(task: Task) -> SchedulingClass:
+    assert task.scheduling_class is not None
+    return task.scheduling_class

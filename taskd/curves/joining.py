@@ -1,0 +1,85 @@
+"""Joins the series of the attempts of a task that has resumed, and chooses the x axis of a curve."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections.abc import Sequence
+from operator import attrgetter
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from taskd.curves.lines import Axis
+from taskd.curves.series import Point, Series, shown, thinned
+from taskd.schema.curves import Curve
+
+AXES: tuple[Axis, Axis] = ("epoch", "step")
+
+
+class AttemptSeries(NamedTuple):
+    """What one attempt has printed."""
+
+    series: dict[str, Series]
+    has_saved: bool  # The next attempt has started from a checkpoint of this one.
+    lacks_start: bool  # The start of its output, or all of it, cannot be read.
+
+
+def curves_of(attempts: Sequence[AttemptSeries], points_max: int) -> dict[str, Curve]:
+    """The curves of these attempts, which are given oldest first."""
+    joined: dict[str, Series] = {}
+    saved: set[str] = set()  # the names with points from before a checkpoint
+    broken: set[str] = set()  # the names whose next point follows a gap
+    for attempt in attempts:
+        if attempt.lacks_start:
+            broken.update(joined)
+        for name, later in attempt.series.items():
+            if name in joined:
+                joined[name] = _joined(joined[name], later, has_saved=name in saved, has_gap=name in broken)
+            else:
+                joined[name] = later
+            broken.discard(name)
+        if attempt.has_saved:
+            saved.update(joined)
+    return {name: _curve(series, points_max) for name, series in shown(joined).items()}
+
+
+def _joined(earlier: Series, later: Series, *, has_saved: bool, has_gap: bool) -> Series:
+    """The later series replaces the work that it has repeated since the checkpoint."""
+    axes = [axis for axis in AXES if _has_axis(earlier, axis) and _has_axis(later, axis)]
+    first = later.points[0]
+    kept = []
+    if axes:
+        order = AXES if "epoch" in axes else axes  # A step that restarts still orders the points of one epoch.
+        kept = earlier.points[: bisect_left(earlier.points, _place(first, order), key=lambda it: _place(it, order))]
+    if not kept:
+        if not has_saved:
+            return later  # The program has started from the beginning.
+        kept = list(earlier.points)  # The program has resumed, but its counters do not show where.
+    last = kept[-1]
+    if has_gap:
+        kept.append(replace(last, number=last.number + 1, value=math.nan))
+    before = kept[-1].number
+    kept += [replace(point, number=before + point.number) for point in later.points]
+    unordered = {axis for axis in AXES if axis not in axes or _place(first, [axis]) < _place(last, [axis])}
+    return Series(kept, unordered, earlier.has_varied or later.has_varied)
+
+
+def _has_axis(series: Series, axis: Axis) -> bool:
+    return axis not in series.unordered and getattr(series.points[0], axis) is not None
+
+
+def _place(point: Point, axes: Sequence[Axis]) -> list[float]:
+    return [getattr(point, axis) or 0.0 for axis in axes]
+
+
+def _curve(series: Series, points_max: int) -> Curve:
+    """The best axis is the one that tells the most points apart."""
+    points = thinned(series.points, points_max)
+    named: dict[str, list[float]] = {it: list(map(attrgetter(it), points)) for it in AXES if _has_axis(series, it)}
+    named = {axis: values for axis, values in named.items() if None not in values and all(map(math.isfinite, values))}
+    distinct = {axis: len(set(values)) for axis, values in named.items()}
+    best = max((axis for axis in named if distinct[axis] > 1), key=distinct.__getitem__, default="count")
+    named["count"] = [point.number for point in points]
+    values = [point.value if math.isfinite(point.value) else None for point in points]
+    return Curve(best, named.pop(best), values, series.size, named)

@@ -1,0 +1,60 @@
+"""The newest metrics of a running command. Its shim reads them, so a flood of output costs no daemon any time."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from taskd.curves.series import MetricReader, of_both_streams, shown
+
+TAIL_BYTES = 32 << 10  # Only so much of what a stream has written since the last look is read: about 10 ms of work.
+POINTS_KEPT = 16
+
+
+class StreamTail:
+    """The end of one stream."""
+
+    def __init__(self) -> None:
+        self.reader = MetricReader(POINTS_KEPT)
+        self._unread = deque[bytes]()
+        self._unread_bytes = 0
+
+    def add(self, data: bytes) -> None:
+        """Take the next bytes, without reading or copying them yet."""
+        unread = self._unread
+        unread.append(data)
+        self._unread_bytes += len(data)
+        while self._unread_bytes - len(unread[0]) > TAIL_BYTES:
+            self._unread_bytes -= len(unread.popleft())
+
+    def read(self, *, has_ended: bool) -> None:
+        if self._unread_bytes > TAIL_BYTES:
+            self.reader.skip()
+        if self._unread:
+            self.reader.feed(b"".join(self._unread)[-TAIL_BYTES:])
+            self._unread.clear()
+            self._unread_bytes = 0
+        if has_ended and self.reader.series:
+            self.reader.end()
+
+
+class OutputTails:
+    """The ends of stdout and stderr of one command."""
+
+    def __init__(self) -> None:
+        self.streams = StreamTail(), StreamTail()
+        self.metrics: dict[str, float] = {}  # the epoch and the step if they are known, and each metric's last value
+
+    def read(self, *, has_ended: bool = False) -> bool:
+        """Update `metrics` from the new output. Returns whether they have changed."""
+        stdout, stderr = self.streams
+        stdout.read(has_ended=has_ended)
+        stderr.read(has_ended=has_ended)
+        if not (stdout.reader.series or stderr.reader.series):
+            return False
+        series = shown(of_both_streams(stdout.reader.series, stderr.reader.series))
+        if not series:
+            return False
+        before = self.metrics
+        position = stdout.reader.newest_position or stderr.reader.newest_position
+        self.metrics = dict([*sorted(position.items()), *((name, it.points[-1].value) for name, it in series.items())])
+        return self.metrics != before

@@ -1,0 +1,178 @@
+"""The process that reads curves from stored output. A daemon starts it at the first question, and it ends when idle.
+
+Questions arrive as frames on the standard input, and each is answered after one turn of reading. Between questions,
+the process continues with the long streams that were asked for lately.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import sys
+import time
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from taskd.curves.queries import RecordedStream, StoredStream, StreamSeries
+from taskd.curves.series import MetricReader, Point, Series, most_telling, thinned
+from taskd.ipc.frames import READ_BYTES, framed, take_frames
+from taskd.system.sparse_files import read_kept
+from taskd.version import VERSION
+
+TURN_S = 0.04  # One stream is read for this long at a time.
+CHUNK_BYTES = 8 << 10
+SAVE_EVERY_BYTES = 4 << 20  # The points of a shorter stream are stored only if the memory is full.
+WANTED_S = 15.0  # Reading continues for this long after a question.
+PAUSE_S = 0.003  # The daemon sends its next question within this time, so a series of questions is not interrupted.
+IDLE_S_MAX = 300.0
+STREAMS_MAX = 400  # in memory
+POINTS_MAX = 500_000  # in memory: about 80 MB
+NICE = 5
+
+Source = StoredStream | RecordedStream
+
+
+class Reading(Struct):
+    """How far a stream was read. This is also the content of its cache file."""
+
+    reader: MetricReader
+    version: str = VERSION  # The rule may change.
+    inode: int = 0
+    offset: int = 0
+    saved_offset: int = 0
+    unread_bytes: int = 0
+    has_dropped: bool = False
+
+
+class Readings:
+    """The streams that were asked for lately."""
+
+    def __init__(self) -> None:
+        self._readings: dict[str | RecordedStream, tuple[Reading, int]] = {}  # with their points; the newest is last
+        self._unfinished: dict[StoredStream, float] = {}  # until when each is wanted; monotonic
+
+    @property
+    def has_work(self) -> bool:
+        return bool(self._unfinished)
+
+    def answer(self, source: Source, points_max: int) -> StreamSeries:
+        try:
+            reading = self._read(source, time.monotonic() + WANTED_S)
+        except FileNotFoundError:
+            return StreamSeries(is_found=False)
+        except OSError:
+            return StreamSeries(is_readable=False)
+        series = {name: _for_answer(one, points_max) for name, one in most_telling(reading.reader.series).items()}
+        return StreamSeries(series, reading.unread_bytes, reading.has_dropped)
+
+    def work(self) -> None:
+        """Read the stream whose turn it is."""
+        source = next(iter(self._unfinished))
+        with contextlib.suppress(OSError):  # The next question gets this error.
+            self._read(source, self._unfinished.pop(source))
+
+    def _read(self, source: Source, wanted_until: float) -> Reading:
+        key = source.cache_path if isinstance(source, StoredStream) else source
+        reading, _ = self._readings.pop(key, (None, 0))
+        if isinstance(source, RecordedStream):
+            reading = reading or _read_recorded(source)
+        else:
+            reading = _read_stored(source, reading)
+            if reading.unread_bytes and time.monotonic() < wanted_until:
+                self._unfinished[source] = wanted_until
+        self._readings[key] = reading, sum(len(series.points) for series in reading.reader.series.values())
+        while len(self._readings) > STREAMS_MAX or sum(points for _, points in self._readings.values()) > POINTS_MAX:
+            oldest = next(iter(self._readings))
+            forgotten, _ = self._readings.pop(oldest)
+            if isinstance(oldest, str) and forgotten.offset > forgotten.saved_offset:
+                _save(forgotten, oldest)
+        return reading
+
+
+def _read_recorded(source: RecordedStream) -> Reading:
+    reader = MetricReader(is_skipping=not source.is_whole)
+    reader.feed(source.data)
+    reader.end()
+    return Reading(reader)
+
+
+def _read_stored(source: StoredStream, reading: Reading | None) -> Reading:
+    """Raises OSError."""
+    with open(source.path, "rb", buffering=0) as file:
+        status = os.fstat(file.fileno())
+        reading = reading or _load(source.cache_path)
+        if (
+            reading is None
+            or (reading.version, reading.inode) != (VERSION, status.st_ino)
+            or reading.offset > status.st_size
+        ):
+            reading = Reading(MetricReader(), inode=status.st_ino)
+        until = time.process_time() + TURN_S
+        while reading.offset < status.st_size and time.process_time() < until:
+            start, data = read_kept(file.fileno(), reading.offset, CHUNK_BYTES)
+            if start > reading.offset:
+                reading.has_dropped = True
+                reading.reader.skip()
+            reading.reader.feed(data)
+            reading.offset = start + len(data)
+    reading.unread_bytes = max(0, status.st_size - reading.offset)
+    if source.has_ended and not reading.unread_bytes:
+        reading.reader.end()
+    if reading.offset - reading.saved_offset >= SAVE_EVERY_BYTES:
+        _save(reading, source.cache_path)
+    return reading
+
+
+def _load(path: str) -> Reading | None:
+    try:
+        return msgspec.msgpack.decode(Path(path).read_bytes(), type=Reading)
+    except (OSError, ValueError):
+        return None
+
+
+def _save(reading: Reading, path: str) -> None:
+    """A file that is written only in part cannot be decoded, so its stream is read again."""
+    reading.saved_offset = reading.offset
+    with contextlib.suppress(OSError):
+        Path(path).parent.mkdir(exist_ok=True)
+        Path(path).write_bytes(msgspec.msgpack.encode(reading))
+
+
+def _for_answer(series: Series, points_max: int) -> Series:
+    """The thinned series. Points from before the first epoch or step, such as a first validation, are placed there."""
+    points = thinned(series.points, points_max)
+    epoch = next((point.epoch for point in points if point.epoch is not None), None)
+    step = next((point.step for point in points if point.step is not None), None)
+    for place, point in enumerate(points):
+        if (point.epoch is None) == (epoch is None) and (point.step is None) == (step is None):
+            break
+        points[place] = Point(point.number, _known(point.epoch, epoch), _known(point.step, step), point.value)
+    return replace(series, points=points)
+
+
+def _known(value: float | None, default: float | None) -> float | None:
+    return default if value is None else value
+
+
+def main(arguments: list[str]) -> None:
+    os.umask(0o077)
+    with contextlib.suppress(OSError):
+        os.nice(NICE)
+    decode = msgspec.msgpack.Decoder(tuple[Source, int]).decode
+    readings = Readings()
+    received = bytearray()
+    while True:
+        has_question, _, _ = select.select([sys.stdin], [], [], PAUSE_S if readings.has_work else IDLE_S_MAX)
+        if has_question and (data := os.read(sys.stdin.fileno(), READ_BYTES)):
+            received += data
+            for frame in take_frames(received):
+                sys.stdout.buffer.write(framed(msgspec.msgpack.encode(readings.answer(*decode(frame)))))
+                sys.stdout.buffer.flush()
+        elif readings.has_work and not has_question:
+            readings.work()
+        else:
+            return

@@ -1,0 +1,177 @@
+"""Turns one stream of output into a series of points for each metric. Memory is bounded, whatever the stream has."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Sequence
+from itertools import groupby
+from operator import attrgetter
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from taskd.curves.lines import Axis, read_line
+from taskd.formats.limits import CURVE_POINTS_MAX, METRICS_MAX
+
+POINTS_MIN = 3  # A name with fewer points is not shown: it is usually a setting.
+NAMES_MAX = 200
+LINE_BYTES_MAX = 8 << 10  # Longer lines are skipped.
+BAR_INDENT = " " * 20
+
+_ESCAPES = re.compile(r"\x1b\[[0-9;?]{0,40}[A-Za-z]|\x08+")
+_lines = re.compile(r"[^\r\n]{3,}").finditer
+_has_letter = re.compile(r"[^\W\d]").search
+
+
+class Point(Struct, array_like=True, frozen=True, gc=False):
+    """One value of a metric, with the epoch and the step that the program had printed last."""
+
+    number: Annotated[int, Meta(ge=1, le=1 << 53)]  # counts the points of its series, also those that were thinned out
+    epoch: float | None
+    step: float | None
+    value: float
+
+
+class Series(Struct):
+    """The points of one metric."""
+
+    points: Annotated[list[Point], Meta(min_length=1, max_length=2 * CURVE_POINTS_MAX)]
+    unordered: set[Axis] = set()  # the axes that have gone backwards, such as a step that restarts in each epoch
+    has_varied: bool = False
+    # The newest point only repeats a value: a progress bar has moved on, but may still show the previous result.
+    ends_with_repeat: bool = False
+
+    @property
+    def size(self) -> int:
+        """The number of points before thinning."""
+        return self.points[-1].number
+
+    def add(self, epoch: float | None, step: float | None, value: float, *, is_redrawn: bool) -> None:
+        """A progress bar adds a point when its value changes, and otherwise one for each epoch, or else each step."""
+        last = self.points[-1]
+        is_repeat = value == last.value or (math.isnan(value) and math.isnan(last.value))
+        number = last.number + 1
+        if is_redrawn and (step == last.step if epoch is None else epoch == last.epoch):
+            if is_repeat:
+                return
+            if self.ends_with_repeat:
+                number = self.points.pop().number
+        if epoch is not None and last.epoch is not None and epoch < last.epoch:
+            self.unordered.add("epoch")
+        if step is not None and last.step is not None and step < last.step:
+            self.unordered.add("step")
+        self.has_varied |= not is_repeat
+        self.ends_with_repeat = is_redrawn and is_repeat
+        self.points.append(Point(number, epoch, step, value))
+
+
+class MetricReader(Struct):
+    """The state of reading one stream. It can be stored, and continued later."""
+
+    points_max: int = CURVE_POINTS_MAX  # A series is thinned to this size when it has grown to twice as much.
+    series: dict[str, Series] = {}
+    position: dict[Axis, float] = {}  # what the program has printed last
+    newest_position: dict[Axis, float] = {}  # the position when a metric was last printed again
+    rest: bytes = b""  # the unfinished line, after the character that has ended the line before it
+    is_skipping: bool = False  # The start of the unfinished line is missing.
+    is_in_bar: bool = False  # The last line was redrawn. Indented lines after it belong to the same progress bar.
+
+    def feed(self, data: bytes) -> None:
+        """Read the next bytes of the stream."""
+        if self.is_skipping:
+            ends = [place for place in (data.find(b"\n"), data.find(b"\r")) if place >= 0]
+            if not ends:
+                return
+            data = data[min(ends) :]
+            self.is_skipping = False
+        data = self.rest + data
+        end = max(data.rfind(b"\n"), data.rfind(b"\r"), 0)
+        self.rest = data[end:]
+        # tqdm leaves its line open until it draws again, which may be hours later. Reading a bar twice adds no point.
+        is_whole_bar = self.rest.startswith(b"\r") and self.rest.rstrip().endswith(b"]")
+        self._read(data if is_whole_bar else data[:end])
+        if len(self.rest) > LINE_BYTES_MAX:
+            self.skip()
+
+    def skip(self) -> None:
+        """Some bytes of the stream are left out here."""
+        self.rest = b""
+        self.is_skipping = True
+
+    def end(self) -> None:
+        """The stream has ended."""
+        self.feed(b"\n")
+
+    def _read(self, data: bytes) -> None:
+        text = _ESCAPES.sub("", data.decode(errors="replace"))
+        for match in _lines(text):
+            line = match[0]
+            if len(line) <= LINE_BYTES_MAX and _has_letter(line):
+                self.is_in_bar = text.endswith("\r", 0, match.start()) or (
+                    self.is_in_bar and line.startswith(BAR_INDENT)
+                )
+                self._add_line(line)
+
+    def _add_line(self, line: str) -> None:
+        metrics, position, counter = read_line(line)
+        if position:
+            self.position = self.position | position
+        epoch = self.position.get("epoch")
+        step = self.position.get("step") if counter is None else counter
+        for name, value in metrics.items():
+            series = self.series.get(name)
+            if series is None:
+                self._begin(name, Point(1, epoch, step, value))
+                continue
+            series.add(epoch, step, value, is_redrawn=self.is_in_bar)
+            if len(series.points) > 2 * self.points_max:
+                series.points = thinned(series.points, self.points_max)
+            self.newest_position = self.position if step is None or epoch is not None else {"step": step}
+
+    def _begin(self, name: str, point: Point) -> None:
+        """A new name takes the place of the oldest constant one, so that a long list of settings hides no metric."""
+        if len(self.series) >= NAMES_MAX:
+            constant = next((name for name, series in self.series.items() if not series.has_varied), None)
+            if constant is None:
+                return
+            del self.series[constant]
+        self.series[name] = Series([point])
+
+
+def most_telling(series: dict[str, Series]) -> dict[str, Series]:
+    """At most METRICS_MAX series, in their order. Those that have varied are preferred, and then the longer ones."""
+    ranked = sorted(series, key=lambda name: (not series[name].has_varied, series[name].size < POINTS_MIN))
+    kept = set(ranked[:METRICS_MAX])
+    return {name: one for name, one in series.items() if name in kept}
+
+
+def of_both_streams(stdout: dict[str, Series], stderr: dict[str, Series]) -> dict[str, Series]:
+    """The order between the streams is not stored. So for a name in both, stdout counts once it has enough points."""
+    return stdout | {name: it for name, it in stderr.items() if name not in stdout or stdout[name].size < POINTS_MIN}
+
+
+def shown(series: dict[str, Series]) -> dict[str, Series]:
+    """The series that users see."""
+    return most_telling({name: one for name, one in series.items() if one.size >= POINTS_MIN})
+
+
+def thinned(points: Sequence[Point], points_max: int) -> list[Point]:
+    """About `points_max` points or fewer: both ends, and the extremes and the first NaN or infinity of equal intervals.
+
+    This is min-max decimation. The width of an interval is a power of two, so thinning in several rounds keeps the
+    same extremes as thinning once.
+    """
+    if len(points) <= points_max:
+        return list(points)
+    width = 1 << (2 * points[-1].number // points_max).bit_length()
+    value_of = attrgetter("value")
+    kept = [points[0], points[-1]]
+    for _, group in groupby(points, key=lambda point: point.number // width):
+        interval = list(group)
+        finite = [point for point in interval if math.isfinite(point.value)]
+        if finite:
+            kept += min(finite, key=value_of), max(finite, key=value_of)
+        if len(finite) < len(interval):
+            kept.append(next(point for point in interval if not math.isfinite(point.value)))
+    return sorted({point.number: point for point in kept}.values(), key=attrgetter("number"))

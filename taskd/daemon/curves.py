@@ -1,0 +1,104 @@
+"""Starts and asks the process that reads curves from output (curves/process.py)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from asyncio.subprocess import PIPE, Process
+
+import msgspec
+
+from taskd.api.service import ApiRequest, ApiResponse
+from taskd.curves.queries import RecordedStream, SeriesQuery, StoredStream
+from taskd.errors import Forbidden, Unavailable
+from taskd.ipc.frames import READ_BYTES, framed, take_frames
+from taskd.runner.output.output import Output
+from taskd.system import subprograms
+
+CURVES_PATH = "/internal/curves"
+ANSWER_S_MAX = 20.0
+CLOSE_S_MAX = 1.0
+
+_decode_query = msgspec.msgpack.Decoder(SeriesQuery).decode
+
+
+class CurveProcess:
+    """The reading process of one daemon. Methods return the msgpack of StreamSeries, and raise Unavailable.
+
+    Args:
+        output: None if this node is not a worker.
+    """
+
+    def __init__(self, output: Output | None) -> None:
+        self._output = output
+        self._turn = asyncio.Lock()
+        self._process: Process | None = None
+        self._received = bytearray()
+        self._due_at: float | None = None  # the time limit for the answer that the process owes
+
+    async def answer(self, request: ApiRequest) -> ApiResponse:
+        """Answer the SeriesQuery of a leader. Raises Forbidden."""
+        if request.origin != "scheduler":  # The leader has checked who may see the output.
+            raise Forbidden("only a scheduler may ask for the curves of tasks")
+        body = await self.read_attempt(_decode_query(request.body))
+        return ApiResponse(content_type="application/octet-stream", body=body)
+
+    async def read_attempt(self, query: SeriesQuery) -> bytes:
+        if self._output is None:
+            raise Unavailable("this node is not a worker")
+        return await self.read(self._output.locate(query.task_id, query.attempt, query.stream), query.points_max)
+
+    async def read(self, source: StoredStream | RecordedStream, points_max: int) -> bytes:
+        question = framed(msgspec.msgpack.encode((source, points_max)))
+        async with self._turn:
+            with contextlib.suppress(Unavailable):  # The process may have ended just now, because it was idle.
+                return await self._ask(question)
+            return await self._ask(question)
+
+    async def close(self) -> None:
+        process = self._process
+        self._process = None
+        self._due_at = None
+        self._received.clear()
+        if process is not None:
+            with contextlib.suppress(ProcessLookupError):
+                process.kill()
+            with contextlib.suppress(TimeoutError):  # Its disk hangs.
+                await asyncio.wait_for(process.communicate(), CLOSE_S_MAX)
+
+    async def _ask(self, question: bytes) -> bytes:
+        try:
+            process = self._process = self._process or await _start()
+            if self._due_at is not None:
+                await self._receive(process)  # The request that had asked for this answer was cancelled.
+            assert process.stdin is not None
+            if process.stdin.is_closing():
+                raise EOFError
+            process.stdin.write(question)
+            self._due_at = asyncio.get_running_loop().time() + ANSWER_S_MAX
+            return await self._receive(process)
+        except (OSError, EOFError) as error:
+            await self.close()
+            raise Unavailable(f"the process that reads curves has failed: {error!r}") from None
+
+    async def _receive(self, process: Process) -> bytes:
+        """Raises EOFError, TimeoutError."""
+        assert process.stdout is not None
+        async with asyncio.timeout_at(self._due_at):
+            while not (frames := take_frames(self._received)):
+                if not (data := await process.stdout.read(READ_BYTES)):
+                    raise EOFError
+                self._received += data
+        self._due_at = None
+        return frames[0]
+
+
+async def _start() -> Process:
+    return await asyncio.create_subprocess_exec(
+        *subprograms.command("curves"),
+        stdin=PIPE,
+        stdout=PIPE,
+        env=subprograms.environment(os.environ),
+        start_new_session=True,  # The daemon handles a Ctrl-C at the terminal.
+    )

@@ -1,0 +1,31 @@
+"""Sends a query of the leader to another node, as an internal request."""
+
+from __future__ import annotations
+
+import msgspec
+
+from taskd.api.service import ApiRequest, Caller
+from taskd.api.streams import close_stream
+from taskd.daemon.relay.calls import Calls
+from taskd.daemon.relay.outputs import error_of
+from taskd.errors import Unavailable
+
+ANSWER_BYTES_MAX = 8 << 20
+
+
+async def ask_node(calls: Calls, node_id: int, path: str, query: msgspec.Struct) -> bytes:
+    """The answer as msgpack. Raises NotFound, Unavailable."""
+    request = ApiRequest("POST", path, {}, Caller("", is_admin=False), msgspec.msgpack.encode(query))
+    response = await calls.ask(node_id, request)
+    body = bytearray(response.body)
+    if response.stream is not None:
+        try:
+            async for part in response.stream:
+                body += part
+                if len(body) > ANSWER_BYTES_MAX:
+                    raise Unavailable("its answer is too long")
+        finally:
+            await close_stream(response.stream)
+    if response.status != 200:
+        raise error_of(response)
+    return bytes(body)

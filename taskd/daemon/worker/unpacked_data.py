@@ -1,0 +1,78 @@
+"""Removes the archives of `--data` once they are unpacked, so that a worker holds the data once (decision 0122)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Collection
+
+from msgspec.structs import replace
+
+from taskd.core.tasks.spec import TaskSpec
+from taskd.daemon.files import Files
+from taskd.protocol.messages import AttemptKey
+from taskd.runner.supervisor_client import SupervisorClient
+from taskd.supervisor.messages import DataParts
+
+KEPT_BYTES_MAX = 1 << 20  # A smaller archive stays. Tasks with little data then start without a question.
+CHECK_S = 1.0
+ANSWER_S_MAX = 5.0
+KEPT_MAX = 10_000
+
+
+class UnpackedData:
+    """The parts of data that this worker has only in unpacked form, or soon will."""
+
+    def __init__(self, files: Files, supervisor: SupervisorClient) -> None:
+        self._files = files
+        self._supervisor = supervisor
+        self._unpacking: dict[AttemptKey, DataParts] = {}
+        self._ended: set[DataParts] = set()  # These are asked for one more time.
+        self._kept: set[str] = set()
+        self._has_work = asyncio.Event()
+
+    async def without_archive(self, spec: TaskSpec) -> Collection[str]:
+        """The parts of this task's data that need no download although their archives are missing."""
+        missing = tuple(name for name in self._parts_of(spec) if not self._files.stored_bytes(name))
+        return await self._unpacked(DataParts(spec.owner, spec.origin, missing)) if missing else ()
+
+    def on_opened(self, key: AttemptKey, spec: TaskSpec) -> None:
+        if large := tuple(name for name in self._parts_of(spec) if self._files.stored_bytes(name) > KEPT_BYTES_MAX):
+            self._unpacking[key] = DataParts(spec.owner, spec.origin, large)
+            self._has_work.set()
+
+    def on_ended(self, key: AttemptKey) -> None:
+        if (parts := self._unpacking.pop(key, None)) is not None:
+            self._ended.add(parts)
+
+    def keep_archives(self, names: Collection[str]) -> None:
+        """An attempt could not use these parts. If a task has changed them, the next task will do that again."""
+        if len(self._kept) > KEPT_MAX:
+            self._kept.clear()
+        self._kept.update(name for name in names if not self._files.stored_bytes(name))
+
+    async def keep_removing_archives(self) -> None:
+        """Runs until cancelled."""
+        while await self._has_work.wait():
+            await asyncio.sleep(CHECK_S)
+            for parts in {*self._unpacking.values(), *self._ended}:
+                self._ended.discard(parts)
+                if len(await self._unpacked(parts)) == len(parts.names):
+                    self._unpacking = {key: other for key, other in self._unpacking.items() if other != parts}
+                    with contextlib.suppress(OSError):  # The archives then stay until they are old.
+                        await asyncio.to_thread(self._files.remove_cached, parts.names)
+            if not (self._unpacking or self._ended):
+                self._has_work.clear()
+
+    def _parts_of(self, spec: TaskSpec) -> list[str]:
+        """The processes of functions are started again from the same open archives, so those have to stay."""
+        files = spec.files
+        if files is None or not files.data or spec.type != "command" or not self._files.is_cache:
+            return []
+        return sorted(set(files.needed).difference(replace(files, data={}).needed, self._kept))
+
+    async def _unpacked(self, parts: DataParts) -> list[str]:
+        try:
+            return await asyncio.wait_for(self._supervisor.unpacked_parts(parts), ANSWER_S_MAX)
+        except TimeoutError:
+            return []

@@ -1,0 +1,153 @@
+"""Stops a command as `kill PID` stops its program by hand: the program saves its work while its helpers still run.
+
+A command may be a script, a pipeline or a wrapper, so the program is not known. It is taken to be each topmost process
+that catches TERM and is not a shell. See docs/decisions/0117-term-goes-to-the-program.md.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import re
+import signal
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import NamedTuple
+
+from taskd.supervisor import process_tree
+
+POLL_S = 0.05  # Only a parent is told when a process ends.
+DRAIN_S = 1.0  # After the end of a program, `tee` or `gzip` gets this time to read the rest of its pipe.
+_SHELLS = re.compile(r"((a|ba|da|k|mk|z|c|tc|bsd-c|fi|ya|po)?sh|busybox)(-static|[-.\d]*)")
+# These catch TERM only to clean up, and die of it.
+_FILTERS = frozenset({"gzip", "pigz", "bzip2", "xz", "zstd", "sort", "pv"})
+# These would pass TERM on to all helpers of their program too. They end with it anyway. The last two are torchrun.
+_GROUP_LAUNCHERS = frozenset({"timeout", "script", "torchrun", "pt_elastic"})
+
+
+class LivingProcess(NamedTuple):
+    """A living process of a task."""
+
+    parent: int
+    program: str  # the name of its executable file
+    name: str  # as `ps` shows it
+    has_handler: bool  # for TERM
+
+    @property
+    def catches_term(self) -> bool:
+        return self.has_handler and self.name not in _FILTERS | _GROUP_LAUNCHERS
+
+    @property
+    def is_shell(self) -> bool:
+        return _SHELLS.fullmatch(self.program) is not None
+
+    @property
+    def only_waits(self) -> bool:
+        """Whether no work is interrupted if this process dies."""
+        return self.is_shell or self.program == "sleep"
+
+
+class Termination:
+    """Sends TERM once to each descendant of this process, in rounds.
+
+    Args:
+        before_round: Called immediately before the signals of each round.
+        hangs_up: Whether HUP follows when no program is waited for. An interactive shell ignores TERM.
+    """
+
+    def __init__(self, before_round: Callable[[], object], *, hangs_up: bool) -> None:
+        self.due_at = math.inf  # monotonic; when `advance` has to be called again
+        self.catchers: set[int] = set()  # the processes that got TERM in the first round, and catch it
+        self.has_killed_work = False  # The first round has also hit a process that works, and does not catch TERM.
+        self._before_round = before_round
+        self._hangs_up = hangs_up
+        self._first_processes: set[int] = set()
+        self._signalled: set[int] = set()
+        self._awaited: set[int] = set()
+
+    def begin(self, now: float) -> None:
+        """Send the first round."""
+        processes = _living_processes()
+        self._first_processes = set(processes)
+        self._send_round(processes, now)
+        self.catchers = {pid for pid in self._signalled if processes[pid].catches_term}
+        self.has_killed_work = not all(processes[pid].only_waits for pid in self._signalled - self.catchers)
+
+    def advance(self, now: float) -> None:
+        """Send the next round, a moment after the processes of the last one have ended."""
+        if self._awaited:
+            self._awaited = set(filter(process_tree.is_running, self._awaited))
+            self.due_at = now + (POLL_S if self._awaited else DRAIN_S)
+        else:
+            self._send_round(_living_processes(), now)
+
+    def _send_round(self, processes: Mapping[int, LivingProcess], now: float) -> None:
+        waiting = self._without_signal(processes)
+        programs = _topmost_programs(waiting, processes)
+        launchers = {pid for pid in waiting if processes[pid].name in _GROUP_LAUNCHERS}
+        if programs:
+            ancestors = {ancestor for pid in programs for ancestor in _ancestors(pid, processes)}
+            targets = (waiting - launchers) & (programs | ancestors)
+            self._awaited = programs
+        else:
+            # A shell runs its trap only after its present command has ended. So it can only keep its `| tee`.
+            catchers = {pid for pid, process in processes.items() if process.catches_term}
+            targets = waiting - _readers_of(catchers, waiting - catchers)
+            self._awaited = catchers if targets != waiting else set()
+        self.due_at = now + POLL_S if self._awaited else math.inf
+        self._signalled |= targets
+        self._before_round()
+        if not programs and len(targets) == len(processes):
+            process_tree.signal_groups(processes, signal.SIGTERM)
+        else:
+            for pid in processes:  # Parents come first, so that no script goes on to its next command.
+                if pid in targets:
+                    with contextlib.suppress(ProcessLookupError, PermissionError):
+                        os.kill(pid, signal.SIGTERM)
+        process_tree.signal_groups(processes, signal.SIGCONT)  # A stopped process would not handle TERM.
+        if self._hangs_up and not programs:
+            process_tree.signal_groups(processes, signal.SIGHUP)
+
+    def _without_signal(self, processes: Mapping[int, LivingProcess]) -> set[int]:
+        """The processes that still have to get TERM. Those that a handler of TERM has started do not."""
+        spared = set(self._signalled)
+        for pid, process in processes.items():
+            if pid not in self._first_processes and process.parent in spared:
+                spared.add(pid)
+        return processes.keys() - spared
+
+
+def _living_processes() -> dict[int, LivingProcess]:
+    """By process id. Parents come first."""
+    return {
+        pid: LivingProcess(
+            process_tree.parent_of(pid),
+            process_tree.program_of(pid),
+            process_tree.name_of(pid),
+            process_tree.catches(pid, signal.SIGTERM),
+        )
+        for pid in process_tree.descendants()
+        if process_tree.is_running(pid)
+    }
+
+
+def _topmost_programs(pids: Collection[int], processes: Mapping[int, LivingProcess]) -> set[int]:
+    """Of several programs in one pipeline, only the first counts."""
+    programs = {pid for pid in pids if processes[pid].catches_term and not processes[pid].is_shell}
+    topmost = {pid for pid in programs if programs.isdisjoint(_ancestors(pid, processes))}
+    return topmost - _readers_of(topmost, set(pids)) or topmost
+
+
+def _ancestors(pid: int, processes: Mapping[int, LivingProcess]) -> Iterator[int]:
+    while (pid := processes[pid].parent) in processes:
+        yield pid
+
+
+def _readers_of(writers: Collection[int], others: set[int]) -> set[int]:
+    """Those of `others` that read the stdout or stderr of the writers, directly or further down a pipeline."""
+    readers: set[int] = set()
+    while writers:
+        pipes = {process_tree.pipe_of(pid, descriptor) for pid in writers for descriptor in (1, 2)} - {""}
+        writers = {pid for pid in others - readers if process_tree.pipe_of(pid, 0) in pipes}
+        readers.update(writers)
+    return readers

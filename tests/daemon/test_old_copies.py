@@ -1,0 +1,145 @@
+"""Old copies of checkpoints leave the stores of real file processes, each by the database of its scheduler."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from taskd.config.settings import Config
+from taskd.core.disk.metadata import MetadataTable
+from taskd.core.disk.outbox import Outbox
+from taskd.core.tasks.checkpoints import CopyId, add_copy
+from taskd.core.tasks.spec import Attempt, FilesSpec, Outcome, Record, TaskSpec, TaskState, encode
+from taskd.daemon import old_copies
+from taskd.files.upload import COPY_HEADER
+from taskd.fileserver.blob_store import NAME, ArchiveStore
+from taskd.protocol.messages import CheckpointCopy, TaskRow, Term
+from taskd.store.sqlite.store import SQLiteStore
+from tests.support.file_nodes import TASK, Node, named
+from tests.support.stage import until
+from tests.support.store_samples import commit, task_row
+
+pytestmark = pytest.mark.slow
+
+
+class StoringScheduler:
+    def __init__(self, home: Path, node_id: int) -> None:
+        self.node = Node(home, node_id, "scheduler")
+        self.store = SQLiteStore(home / f"{node_id}.db")
+        self._old_copies = old_copies.OldCopies(asyncio.Lock())
+
+    async def learn(self, *trainings: Training) -> None:
+        for row in (training.row() for training in trainings):
+            is_known = await self.store.existing([row.id])
+            await self.store.commit(commit(updated=[row]) if is_known else commit([row]))
+
+    async def prune(self, rounds: int = 2) -> bytes:
+        """Returns the contents of the archives that are left."""
+        for _ in range(rounds):
+            await self._old_copies.prune(ArchiveStore(self.node.files, Config()), self.store, MetadataTable(Outbox()))
+        return b"".join(sorted(path.read_bytes() for path in self.node.files.iterdir() if NAME.fullmatch(path.name)))
+
+
+class Training:
+    def __init__(self, number: int, leader: StoringScheduler) -> None:
+        self.attempt = Attempt(1, Term(1, 1, 1), 1, 11, 1.0)
+        self.state = TaskState.RUNNING
+        self._number = number
+        self._leader = leader.node
+        self._copies = 0
+
+    def save(self, *contents: bytes) -> None:
+        for content in contents:
+            self._copies += 1
+            copy = CopyId(self.attempt.key(self.row().id).fence, self._copies)
+            assert (
+                self._leader.ask("PUT", named(content), content, at=None, **TASK, **{COPY_HEADER: copy.text})[0] == 200
+            )
+            add_copy([self.attempt], self.attempt, CheckpointCopy(copy.number, named(content), 1, 1, None, 1.0, 1.0))
+
+    def row(self) -> TaskRow:
+        spec = encode(TaskSpec("command", files=FilesSpec(fetch=("ckpt",), resume=True)))
+        row = task_row(self._number, self.state, finished_s=float(self.state.is_final), spec=spec)
+        return replace(row, record=encode(Record([self.attempt])))
+
+
+Pair = tuple[StoringScheduler, StoringScheduler]
+
+
+@pytest.fixture
+async def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Pair]:
+    """A leader and its standby, for which five minutes pass between two rounds."""
+    monkeypatch.setattr(old_copies, "UNUSED_S", 0.0)
+    both = StoringScheduler(tmp_path, 1), StoringScheduler(tmp_path, 2)
+    for each in both:
+        each.node.tell(both[0].node, both[0].node, both[1].node)
+    for each in both:
+        each.node.wait_for_report("")
+    yield both
+    for each in both:
+        each.node.stop()
+    for each in both:
+        each.store.close()
+
+
+async def test_each_scheduler_keeps_what_its_own_database_may_still_need(pair: Pair) -> None:
+    leader, standby = pair
+    training = Training(1, leader)
+    training.save(b"a", b"b", b"c")
+    await standby.learn(training)
+    training.save(b"d")
+    await leader.learn(training)
+    training.save(b"e")  # Its report is still on the way.
+    assert (await leader.prune(), await standby.prune()) == (b"cde", b"bcde")
+
+
+async def test_a_copy_stays_for_five_minutes_after_each_use(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    leader, _ = pair
+    training = Training(1, leader)
+    training.save(b"a", b"b", b"c", b"d")
+    await leader.learn(training)
+    with monkeypatch.context() as at_once:
+        at_once.setattr(old_copies, "UNUSED_S", 300.0)
+        assert await leader.prune() == b"abcd"
+    Training(2, leader).save(b"a")
+    assert await leader.prune(rounds=1) == b"acd"
+
+
+async def test_two_tasks_with_the_same_bytes_both_have_to_release_them(pair: Pair) -> None:
+    leader, _ = pair
+    fast, slow = Training(1, leader), Training(2, leader)
+    fast.save(b"a", b"b", b"c", b"d")
+    slow.save(b"a")
+    await leader.learn(fast, slow)
+    assert await leader.prune() == b"acd"
+    slow.save(b"e", b"f")
+    await leader.learn(slow)
+    assert await leader.prune() == b"cdef"
+
+
+async def test_a_standby_deletes_nothing_until_it_has_the_new_copy(pair: Pair) -> None:
+    leader, standby = pair
+    training = Training(1, leader)
+    training.save(b"a", b"b", b"c")
+    (standby.node.files / named(b"c")).unlink()
+    for each in pair:
+        await each.learn(training)
+    assert (await leader.prune(), await standby.prune()) == (b"bc", b"ab")
+    for each in (standby, leader):  # They compare their files. The leader must not fetch the old copy again.
+        each.node.tell(leader.node, leader.node, standby.node)
+    await until(lambda: standby.node.has(b"c"))
+    assert (await leader.prune(rounds=0), await standby.prune()) == (b"bc", b"bc")
+
+
+async def test_what_a_finished_task_has_returned_stays(pair: Pair) -> None:
+    leader, _ = pair
+    training = Training(1, leader)
+    training.save(b"a", b"b", b"c")
+    training.attempt.outcome = Outcome.OK
+    training.state = TaskState.SUCCEEDED
+    await leader.learn(training)
+    assert await leader.prune() == b"c"

@@ -1,0 +1,87 @@
+"""Power cuts: all processes of a machine end at once, and its disk loses what was not synced."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+
+from tests.faults.fault import Fault
+from tests.faults.installation import PACKAGE, Installing
+from tests.faults.lab import HEALTHY_WORKER, WORKER, Lab, repeating
+from tests.support.power import LoopDisk
+
+
+@dataclass
+class PowerCut(Fault):
+    """These machines lose their power together, and boot at once."""
+
+    victims: tuple[str, ...]
+
+    @property
+    def machines(self) -> tuple[str, ...]:
+        return self.victims
+
+    def prepare(self, lab: Lab) -> None:
+        self._disks = []
+        for machine in self.victims:
+            state = lab.directory / machine / machine.rstrip("0123456789")
+            self._disks.append(lab.cleanup.enter_context(LoopDisk(lab.directory / f"{machine}.disk", state)))
+
+    def strike(self, lab: Lab) -> None:
+        with ExitStack() as stack:
+            for machine in self.victims:
+                stack.enter_context(lab.switched_off(machine))
+            for disk in self._disks:
+                disk.cut_power()
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        self.strike(lab)
+        yield
+
+
+@dataclass
+class PowerCutWhileInstalling(Installing):
+    """WORKER loses its power when uv has unpacked one package, and waits for another."""
+
+    def prepare(self, lab: Lab) -> None:
+        super().prepare(lab)
+        self._cut = PowerCut((WORKER,))
+        self._cut.prepare(lab)
+        for index in self.indexes:
+            index.add("late", "1.0")
+        (lab.directory / "new/requirements.txt").write_text(f"{PACKAGE}\nlate\n")
+        self._index.held_wheels.add("late")
+
+    def has_struck(self) -> bool:
+        return not self._index.held_wheels
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        cache = lab.directory / WORKER / "worker/cache"
+
+        def strike_once() -> None:
+            if not self.has_struck() and any(cache.glob(f"downloads-*/uv/wheels-*/*/*/{PACKAGE}/*.http")):
+                self._cut.strike(lab)
+                self._index.held_wheels.clear()
+
+        with repeating(strike_once, 0.1):
+            yield
+
+
+@dataclass
+class PowerCutAfterFetch(Fault):
+    """The user's disk loses its power when `taskd fetch` has just returned."""
+
+    @property
+    def machines(self) -> tuple[str, ...]:
+        return (HEALTHY_WORKER,)
+
+    def prepare(self, lab: Lab) -> None:
+        self._disk = lab.cleanup.enter_context(LoopDisk(lab.directory / "user.disk", lab.directory / "fetched"))
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        yield
+        self._disk.cut_power()

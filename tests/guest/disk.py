@@ -1,0 +1,48 @@
+"""The disk of a guest with systemd, which runs in_service.py when it has booted."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from pathlib import Path
+
+from taskd.system.uv_program import find_uv
+
+ROOT = Path(__file__).parents[2]
+PYTHON = "/opt/taskd/bin/python3"
+PROGRAM = f"#!{PYTHON}\nimport runpy\nrunpy.run_module('taskd', run_name='__main__')\n"
+UNIT = """[Unit]
+SuccessAction=poweroff-immediate
+FailureAction=poweroff-immediate
+
+[Service]
+Type=simple
+WorkingDirectory=/root
+ExecStart=/bin/sh -c '{python} -m pytest -qs --color=no in_service.py {arguments}; echo "{mark} $$?"; sleep 1'
+StandardOutput=tty
+"""
+
+
+def make_disk(directory: Path, debian: Path, mark: str, arguments: str) -> Path:
+    """An image of ext4 with this Debian and taskd. The guest prints `mark` and the exit code of its tests."""
+    root = directory / "debian"
+    _run("cp", "-a", debian, root)
+    _run("chroot", root, "python3", "-m", "venv", "--without-pip", "/opt/taskd")
+    (packages,) = root.glob("opt/taskd/lib/python*/site-packages")
+    version = packages.parent.name.removeprefix("python")
+    install = (find_uv(), "pip", "install", "--quiet", "--link-mode=copy", "--python-version", version)
+    _run(*install, "--target", packages, "-r", ROOT / "pyproject.toml", "pytest")
+    shutil.copytree(ROOT / "taskd", packages / "taskd")
+    _run("chroot", root, PYTHON, "-m", "compileall", "-q", "/opt/taskd/lib")
+    (root / "opt/taskd/bin/taskd").write_text(PROGRAM)
+    (root / "opt/taskd/bin/taskd").chmod(0o755)
+    (root / "usr/local/bin/taskd").symlink_to("/opt/taskd/bin/taskd")
+    shutil.copy(Path(__file__).with_name("in_service.py"), root / "root")
+    (root / "etc/systemd/system/tests.service").write_text(UNIT.format(python=PYTHON, mark=mark, arguments=arguments))
+    image = directory / "disk.img"
+    _run("mkfs.ext4", "-q", "-d", root, image, "8G")
+    return image
+
+
+def _run(*command: str | Path) -> None:
+    subprocess.run(command, check=True, timeout=600, stdout=subprocess.DEVNULL)

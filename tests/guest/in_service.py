@@ -1,0 +1,122 @@
+"""Full memory under the installed service. This runs as root in a guest with systemd, 1 GiB and four slots."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from taskd import Client
+
+MIB = 1 << 20
+SLOTS = 4
+TOTAL_MIB = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // MIB
+SETTINGS = f"[worker]\nslots = {SLOTS}\n"
+UNITS = "taskd@scheduler taskd@worker taskd-tasks"
+
+
+def run(command: str) -> str:
+    done = subprocess.run(["/bin/sh", "-c", command], capture_output=True, text=True, timeout=900, check=False, cwd="/")
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout.strip()
+
+
+def hold(mib: int, then: str = "time.sleep(3)") -> str:
+    """A shell command that takes so much memory."""
+    return f"""python3 -S -c 'import os, time; kept = b"x" * ({mib} << 20); {then}'"""
+
+
+def attempts_of(task_id: str) -> list[dict[str, Any]]:
+    return list(json.loads(run(f"taskd show --json {task_id}"))["attempts"])
+
+
+@pytest.fixture(scope="module")
+def client() -> Iterator[Client]:
+    Path("/etc/taskd").mkdir()
+    Path("/etc/taskd/taskd.toml").write_text(SETTINGS)
+    run("taskd service install --role scheduler,worker --now && useradd -m -G taskd bert && taskd run -- true")
+    pids = run(f"systemctl show -p MainPID {UNITS}")
+    with Client() as client:
+        yield client
+    assert run(f"systemctl show -p MainPID {UNITS}") == pids
+    assert "worker lost" not in run("journalctl -u taskd@scheduler")
+
+
+@pytest.fixture(params=["no swap", "swap"])
+def swap(request: pytest.FixtureRequest) -> Iterator[None]:
+    if request.param == "swap":
+        run("fallocate -l 256M /swap && chmod 600 /swap && mkswap /swap && swapon /swap")
+    yield
+    run("swapoff -a; rm -f /swap")
+
+
+def finished(client: Client, command: str, **options: Any) -> dict[str, Any]:
+    """The last attempt of a command."""
+    handle = client.submit_command(command, **options)
+    handle.wait()
+    return attempts_of(handle.id)[-1]
+
+
+def test_the_daemons_have_a_minimum(client: Client) -> None:
+    for group in ("taskd_daemons.slice", "taskd_daemons.slice/taskd@worker.service"):
+        assert int(Path("/sys/fs/cgroup", group, "memory.min").read_text()) >= 128 * MIB
+
+
+def test_a_sweep_that_fills_the_memory_succeeds(client: Client, swap: None) -> None:
+    """The colleague's process is the largest, so the kernel would choose it by size."""
+    colleague = run(f"runuser -u bert -- taskd submit --memory 150MiB -- {hold(125, 'time.sleep(9999)')}").split()[0]
+    Path("/entry.sh").write_text(f"for part in 1 2 3; do {hold(TOTAL_MIB // 9)} & done; wait")
+    array = run("taskd submit --array 1-16 -- /bin/sh -c '. /entry.sh' {}").split()[0]
+    run(f"taskd wait {array}")
+    killed = sum(bool(it["started"]) for number in range(1, 17) for it in attempts_of(f"{array}.{number}")[:-1])
+    print(f"\nkilled attempts: {killed}")
+    assert [attempt["outcome"] for attempt in attempts_of(colleague)] == [None]
+    run(f"taskd cancel {colleague}")
+    assert killed <= SLOTS
+
+
+@pytest.mark.parametrize("options", [{}, {"cpus": 1}])
+def test_a_pipeline_with_a_killed_process_does_not_succeed(client: Client, options: dict[str, int]) -> None:
+    last = finished(client, f"{hold(TOTAL_MIB)} | cat; sleep 5; echo survived", **options)
+    print("\n", last["error"])
+    assert (last["outcome"], last["error"]["type"], last["stdout_tail"]) == ("oom", "MemoryFull", "")
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        pytest.param(hold(150), id="one process"),
+        pytest.param(f"{hold(75)} & {hold(75)}; wait", id="two processes"),
+        pytest.param(hold(150, "os.fork(); os.fork(); time.sleep(3)") + " | cat", id="forks that share pages"),
+        pytest.param("head -c 150M /dev/zero >/dev/shm/part; sleep 3; rm /dev/shm/part", id="/dev/shm"),
+        pytest.param(hold(150, 'os.system("head -c 300M /dev/zero >large; sleep 2; rm large")'), id="a large file"),
+    ],
+)
+def test_the_reported_memory_is_the_need(client: Client, command: str) -> None:
+    peak_bytes = finished(client, command)["memory_peak_bytes"]
+    print(f"\n150 MiB are reported as {peak_bytes / MIB:.1f} MiB")
+    assert peak_bytes == pytest.approx(150 * MIB, rel=0.15)
+    limited = finished(client, command, memory=int(1.2 * peak_bytes))
+    assert limited["outcome"] == "ok", limited
+    assert limited["memory_peak_bytes"] == pytest.approx(150 * MIB, rel=0.15)
+
+
+def test_a_program_that_only_writes_needs_little(client: Client) -> None:
+    last = finished(client, "head -c 300M /dev/zero >large; sleep 2; rm large", cpus=1)
+    assert last["memory_peak_bytes"] < 5 * MIB
+
+
+def test_the_cost_of_a_start(client: Client) -> None:
+    """Only a report: the processor is emulated."""
+    cases: dict[str, dict[str, Any]] = {"in the group of its shim": {}, "in a group of its own": {"memory": "50MiB"}}
+    for name, options in cases.items():
+        began = time.monotonic()
+        for handle in [client.submit_command(["true"], **options) for _ in range(50)]:
+            handle.wait()
+        print(f"\na task {name}: {(time.monotonic() - began) / 50 * 1000:.0f} ms")

@@ -1,0 +1,128 @@
+"""Workers with three versions of Python: each one that takes part has what the user has by hand."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from taskd.client import Client
+from taskd.client.project import package_list
+from taskd.system.uv_program import find_uv
+from tests.projects.samples import OBSERVER
+from tests.support.cluster import Cluster, free_port
+from tests.support.conda import conda_python, why_no_conda
+from tests.support.package_index import Index, Taskd, fill, pyproject, running_index, wheel
+
+pytestmark = [
+    pytest.mark.skipif(bool(why_no_conda()), reason=why_no_conda()),
+    pytest.mark.filterwarnings("ignore:taskd. a worker without Python"),
+    pytest.mark.timeout(600),
+]
+OLD, OWN, NEW = ALL = ("3.11", "3.12", "3.13")
+EXTRAS = "[project.optional-dependencies]\nplots = ['plain']\nother = ['backport']\n"
+WITH_EXTRAS = {"pyproject.toml": pyproject("own", "torch", more=EXTRAS)}
+
+
+@pytest.fixture(scope="module")
+def pythons() -> dict[str, Path]:
+    return {version: conda_python(version) / f"bin/python{version}" for version in ALL}
+
+
+@pytest.fixture(scope="module")
+def lab(tmp_path_factory: pytest.TempPathFactory, index: Index, pythons: dict[str, Path]) -> Iterator[Cluster]:
+    for name, version in (("plain", "1.0"), ("plain", "2.0"), ("frames", "1.0"), ("backport", "1.0"), ("torch", "2.0")):
+        index.add(name, version)
+    index.add("frames", "2.0", f"Requires-Python: >={OWN}")
+    index.add("portable", "1.0", f"Requires-Dist: backport ; python_version < '{OWN}'")
+    index.add("strict", "1.0", "Requires-Dist: plain<2")
+    made = Cluster(tmp_path_factory.mktemp("lab"))
+    made.env = {**made.env, "TASKD_NETWORK_MDNS": "false", "UV_DEFAULT_INDEX": index.worker_url}
+    address = f"127.0.0.1:{free_port()}"
+    made.add("head", "scheduler", "--listen", address).start()
+    for version, python in pythons.items():
+        settings = {"PATH": str(python.parent), "TASKD_WORKER_ENVIRONMENT": "PATH,HOME,UV_DEFAULT_INDEX"}
+        made.add(f"has-{version}", "worker", "--join", address, env=settings).start()
+    made.wait_for_workers(len(ALL))
+    yield made
+    made.close()
+
+
+@pytest.fixture(scope="module")
+def cuda() -> Iterator[str]:
+    with running_index() as special:
+        special.add("torch", "2.0+cu118")
+        yield special.url.replace("client", "cu118")
+
+
+CASES = {  # the files, the commands of uv by hand, and the workers that take part
+    "same-list-everywhere": ({"requirements.txt": "plain"}, ["pip install plain==1.0"], ALL),
+    "needs-a-new-python": ({"requirements.txt": "frames"}, ["pip install frames"], (OWN, NEW)),
+    "needs-a-backport": ({}, ["pip install portable"], (OWN, NEW)),
+    "pinned-python": ({".python-version": OWN}, ["pip install plain"], (OWN,)),
+    "stale-list": ({"requirements.txt": "plain==1.0"}, ["pip install plain==2.0"], ALL),
+    "inconsistent": ({"requirements.txt": "strict"}, ["pip install --no-deps strict plain==2.0"], ALL),
+    "local-version": ({"requirements.txt": "--extra-index-url CUDA\ntorch"}, ["pip install -r requirements.txt"], ALL),
+    "no-local-version": ({"requirements.txt": "--extra-index-url CUDA\ntorch"}, ["pip install torch"], ALL),
+    "index-only-in-the-readme": ({"requirements.txt": "torch"}, ["pip install --default-index CUDA torch"], ALL),
+    "extra": (WITH_EXTRAS, ["pip install -r pyproject.toml --extra plots"], ALL),
+    "locked-extra-and-more": (WITH_EXTRAS, ["sync --extra plots", "pip install frames"], (OWN, NEW)),
+    "lock-that-splits": ({"pyproject.toml": pyproject("own", "portable")}, ["sync"], (OWN, NEW)),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_each_worker_that_takes_part_has_the_users_packages(
+    root: Path, client: Client, pythons: dict[str, Path], cuda: str, case: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(package_list, "PYTORCH_INDEX", cuda.removesuffix("cu118"))
+    files, commands, taking_part = CASES[case]
+    fill(root, {"ROOT": "", "observe.py": OBSERVER} | {name: it.replace("CUDA", cuda) for name, it in files.items()})
+    for command in (f"venv --python {pythons[OWN]}", *commands):
+        subprocess.run([find_uv(), "--quiet", *command.replace("CUDA", cuda).split()], check=True)
+    observe = ["observe.py", "plain", "frames", "torch", "backport"]
+    by_hand = subprocess.check_output([".venv/bin/python", *observe])
+    for version in taking_part:
+        task = client.submit_command(["python", *observe], constraints=[f"node=has-{version}"])
+        assert "|".join(f"python.{it}" for it in taking_part) in task.info().constraints
+        task.result()
+        assert task.output() == by_hand
+
+
+def test_an_activated_environment_is_enough_and_what_no_index_has_is_named_once(
+    root: Path, taskd: Taskd, pythons: dict[str, Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("VIRTUAL_ENV", str(root.parent / "elsewhere"))
+    wheels = fill(root.parent / "wheels", dict([wheel("homemade", "1.0"), wheel("asfile", "1.0")]))
+    install = f"pip install --find-links {wheels} plain==1.0 homemade {wheels}/asfile-1.0-py3-none-any.whl"
+    for command in (f"venv --python {pythons[OWN]} ../elsewhere", install):
+        subprocess.run([find_uv(), "--quiet", *command.split()], check=True)
+    runs = [taskd("run", "--project", "--", "python", "-c", "import asfile, plain; print(plain.VERSION)") for _ in "12"]
+    assert [(ran.stdout, "not homemade, which no index has" in ran.stderr) for ran in runs] == [
+        ("1.0\n", True),
+        ("1.0\n", False),
+    ], runs[0].stderr
+
+
+def test_a_damaged_cache_fails_no_installation(root: Path, index: Index, lab: Cluster, client: Client) -> None:
+    index.add("fragile", "1.0")
+    for requirements in ("fragile", "fragile\nplain", "fragile\nbackport"):
+        fill(root, {"requirements.txt": requirements})
+        client.submit_command(["python", "-c", "import fragile"], constraints=[f"node=has-{OWN}"]).result()
+        if requirements == "fragile":
+            (file,) = lab.directory.glob("*/worker/cache/downloads-*/uv/archive-*/*/fragile-*/WHEEL")
+            file.write_text("")
+            (file.parents[3] / "CACHEDIR.TAG").write_text("")
+    assert list(lab.directory.glob("*/worker/cache/downloads-*/filling-*")) == []
+
+
+def test_a_strangers_package_of_the_same_name_and_version_is_never_imported(
+    root: Path, taskd: Taskd, pythons: dict[str, Path]
+) -> None:
+    wheels = fill(root.parent / "wheels", dict([wheel("plain", "1.0", says="private")]))
+    for command in (f"venv --python {pythons[OWN]}", f"pip install --no-index --find-links {wheels} plain"):
+        subprocess.run([find_uv(), "--quiet", *command.split()], check=True)
+    ran = taskd("run", "--project", "--", "python", "-c", "import plain")
+    assert (ran.returncode, "another program than your environment" in ran.stderr) == (125, True), ran.stderr

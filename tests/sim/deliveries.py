@@ -1,0 +1,52 @@
+"""Commands whose files are delivered after their processes have ended, and sweeps whose inputs travel ahead.
+
+Such work comes among the other faults. Invariant 18 counts only the processes, so it sees a slot that is used twice.
+
+42. A worker starts no task with `fetch` while its owner has more than twice as many deliveries there as it has slots.
+43. While results of one user wait for room in the store, the task of another user starts within five seconds.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from taskd.core.tasks.arrays import entry_id
+from taskd.core.tasks.spec import ArraySpec, FilesSpec, TaskSpec
+from tests.sim.sweeps import new_array
+from tests.sim.violation import Violation
+from tests.sim.work import Plan
+
+if TYPE_CHECKING:
+    from tests.sim.world import World
+
+CONVERSION = TaskSpec("command", owner="eve", files=FilesSpec(fetch=("out",)))
+START_S_MAX = 5.0
+
+
+def draw_deliveries(world: World, length_s: float) -> None:
+    """Add a sweep with an input and a result for each entry. It has random numbers of its own."""
+    random = Random(world.seed ^ 0xDE11)
+    duration_s = random.choice((0.05, 1.5))
+    plans = [Plan((duration_s * random.uniform(1, 2),), delivery_s=random.uniform(0.1, 2)) for _ in range(20)]
+    world.engine.at(random.uniform(0, length_s), submit_conversions, world, plans)
+
+
+def submit_conversions(world: World, plans: list[Plan]) -> None:
+    numbers = range(1, len(plans) + 1)
+    archives = {f"{number:064x}": {str(number): 0} for number in numbers}
+    spec = ArraySpec(((1, len(plans)),), send=("{#}",), archives=archives)
+    array = new_array(world, replace(CONVERSION, submitted_s=world.utc_s), spec)
+    world.plans.update({entry_id(array.id, number): plans[number - 1] for number in numbers})
+    world.clients.submit_as([array])
+
+
+def fill_the_store(world: World) -> None:
+    """Eve's results wait for room, and then Bob comes."""
+    submit_conversions(world, [Plan((0.5,), delivery_s=15.0, is_store_full=True)] * 6)
+    world.placement.run_until(lambda: False, 3.0)
+    (task,) = world.placement.submit(TaskSpec("command", owner="bob"), [Plan()])
+    if not world.placement.run_until(lambda: bool(world.checker.begun_count(task)), START_S_MAX):
+        raise Violation("43", "results that wait for room keep the task of another user from starting")

@@ -1,0 +1,26 @@
+"""`python -m taskd`, which also counts the calls of its functions in the file that $CALL_COUNT names."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import sys
+from pathlib import Path
+from types import FrameType
+
+import taskd
+from taskd.cli.main import main
+
+if __name__ == "__main__":
+    PACKAGE = str(Path(taskd.__file__).parent)
+    with open(os.environ["CALL_COUNT"], "r+b") as file:
+        counter = memoryview(mmap.mmap(file.fileno(), 0)).cast("Q")
+
+    def count(frame: FrameType, event: str, argument: object) -> None:
+        """Comprehensions do not count, because they are calls only up to Python 3.11."""
+        code = frame.f_code
+        if event == "call" and code.co_filename.startswith(PACKAGE) and not code.co_name.endswith("comp>"):
+            counter[0] += 1
+
+    sys.setprofile(count)
+    main()
