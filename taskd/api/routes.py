@@ -176,7 +176,7 @@ ROUTES: tuple[Route, ...] = (
     ),
     Route(
         "POST", "/v1/tasks/clean", clean.clean,
-        "Delete the kept directories and the returned files of your own finished tasks",
+        "Delete the kept directories and the stored files of your own finished tasks",
         {JSON: (dt.Cleaned,)}, body=t.Selection, errors=(*_TASK_ERRORS, 413), changes=True,
     ),
     Route(

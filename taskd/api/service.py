@@ -213,10 +213,12 @@ class NodeService(Protocol):
     async def read_stream(self, caller: Caller, name: str, /) -> ApiResponse:
         """The archive that a shim sends to a stream. Raises NotFound, WorkerUnreachable, Unavailable."""
 
-    async def delete_results(self, owner: str, archives: dict[str, float], tasks: set[bytes], /) -> tuple[int, int]:
+    async def delete_archives(
+        self, owner: str, archives: dict[str, float], tasks: set[bytes], /
+    ) -> tuple[int, set[str]]:
         """Delete archives of this owner, unless a task outside `tasks` names them, or they were just stored again.
 
-        `archives` has the time at which the task of each has ended. Returns the freed bytes, and how many archives
+        `archives` has the time at which the task of each has ended. Returns the freed bytes, and the archives that
         stay. Raises like `free_files`."""
 
     async def file_store(self) -> FileStore:

@@ -363,7 +363,7 @@ class Handle(TaskReference["Client"]):
         return {file.name: file.bytes for file in listing.files}
 
     def clean(self) -> bool:
-        """Delete the kept directories and the returned files of a task that has ended, or of an array's ended entries.
+        """Delete the kept directories and the stored files of a task that has ended, or of an array's ended entries.
 
         Returns:
             False if something stays, because another task uses it or its worker is off.

@@ -212,7 +212,7 @@ def exec_after_end(task_id: str, body: bytes) -> HttpRequest:
 
 
 def clean(selection: Json) -> HttpRequest:
-    """Delete the kept directories and the returned files of finished tasks."""
+    """Delete the kept directories and the stored files of finished tasks."""
     return HttpRequest("POST", "/v1/tasks/clean", encode(selection), timeout_s=SEARCH_S)
 
 

@@ -30,7 +30,7 @@ from taskd.api.time_slicing import FairShare
 from taskd.config.settings import Config
 from taskd.core.events import NewTask
 from taskd.core.replication.flaps import STEADY_S, Flaps
-from taskd.core.tasks.spec import FINAL, TaskSpec, TaskState
+from taskd.core.tasks.spec import FINAL, TaskState, sent_archives
 from taskd.daemon.archive_names import names_of_schedules, tasks_that_name
 from taskd.daemon.file_transfers import FileTransfers, no_answer, open_session, read_whole, url_of
 from taskd.daemon.logs import log
@@ -225,7 +225,7 @@ class Files:
         and Unavailable.
         """
         specs = [task.spec for task in tasks if task.spec.files is not None]
-        names = {name for spec in specs for name in _needed_by(spec)}
+        names = {name for spec in specs for name in sent_archives(spec)}
         if not names:
             return True
         owner = specs[0].owner
@@ -573,19 +573,19 @@ class Files:
         names = await asyncio.to_thread(ArchiveStore(self._directory, self.config).sent_by, wanted.owner)
         await self._delete(dict.fromkeys(names, IDLE_S), is_given_up, store, metadata)
 
-    async def delete_results(
+    async def delete_archives(
         self, owner: str, ages_s: dict[str, float], tasks: set[bytes], store: Store, metadata: MetadataRows
-    ) -> tuple[int, int]:
+    ) -> tuple[int, set[str]]:
         """See NodeService. `ages_s` has the time since the end of each archive's task."""
         started = monotonic()
         own = await asyncio.to_thread(ArchiveStore(self._directory, self.config).sent_by, owner) if ages_s else set()
         idle_s = {name: min(IDLE_S, ages_s[name] + monotonic() - started) for name in own & ages_s.keys()}
         sizes = await self._delete(idle_s, lambda row: row.id in tasks, store, metadata)
-        return sum(sizes), len(idle_s) - len(sizes)
+        return sum(sizes.values()), idle_s.keys() - sizes
 
     async def _delete(
         self, idle_s: dict[str, float], is_given_up: Callable[[TaskRow], bool], store: Store, metadata: MetadataRows
-    ) -> list[int]:
+    ) -> dict[str, int]:
         """Delete the archives that were unused for so long, and that only given-up tasks name. Returns their sizes."""
         archives = ArchiveStore(self._directory, self.config)
         started = monotonic()
@@ -593,12 +593,12 @@ class Files:
         async for name, row in tasks_that_name(names, store, Query()):
             if not is_given_up(row):
                 names.discard(name)
-        sizes = []
+        sizes = {}
         async with open_session(self.socket) as session:
             for name in names:
                 async with self._deleting:
                     if archives.is_idle(name, idle_s[name] + monotonic() - started):
-                        sizes.append(archives.path(name).stat().st_size)
+                        sizes[name] = archives.path(name).stat().st_size
                         await self._release(session, name)
                         await asyncio.to_thread(archives.purge, name)
         return sizes
@@ -652,12 +652,6 @@ def _lasting_name(socket_path: Path, node: NodeInfo) -> str:
             link.symlink_to(socket_path.name)
             return str(link)
     return str(socket_path)
-
-
-def _needed_by(spec: TaskSpec) -> tuple[str, ...]:
-    """The archives of a task. Those of an array include the archives of all its entries."""
-    common = spec.files.needed if spec.files is not None else ()
-    return (*common, *spec.array.archives) if spec.array is not None else common
 
 
 def _open_port(addresses: Sequence[str]) -> socket.socket:

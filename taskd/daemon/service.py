@@ -205,9 +205,11 @@ class DaemonService:
     async def read_stream(self, caller: Caller, name: str, /) -> ApiResponse:
         return await self._files.transfers.read_stream(caller, name)
 
-    async def delete_results(self, owner: str, archives: dict[str, float], tasks: set[bytes], /) -> tuple[int, int]:
+    async def delete_archives(
+        self, owner: str, archives: dict[str, float], tasks: set[bytes], /
+    ) -> tuple[int, set[str]]:
         idle_s = {name: self.now_s() - ended_s for name, ended_s in archives.items()}
-        return await self._files.delete_results(owner, idle_s, tasks, self._store, self._scheduler.metadata)
+        return await self._files.delete_archives(owner, idle_s, tasks, self._store, self._scheduler.metadata)
 
     async def file_store(self) -> FileStore:
         return await self._files.usage()

@@ -49,7 +49,7 @@ SENDER_SUFFIX = ".sender"
 RECOUNT_S = 5.0  # How often a full store checks which archives the daemon has purged.
 OWNERS_SHOWN_MAX = 1000  # Owners in the usage report. Limited, because a worker key can invent any number of owners.
 FREE_ADVICE = (
-    "Delete results that you no longer need with `taskd clean ID`, or ask an administrator to raise files_max or to "
+    "Delete the files of finished tasks with `taskd clean ID`, or ask an administrator to raise files_max or to "
     "delete files: taskd cluster files --free OWNER"
 )
 RECOUNT_BYTES = 1 << 20  # A cache that seems too full for a larger archive is always counted again.

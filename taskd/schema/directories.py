@@ -101,6 +101,6 @@ class Cleaned(Answer, frozen=True):
     """What was deleted of finished tasks, and what was not."""
 
     directories: int
-    returned_bytes: int  # freed in the file store
+    stored_bytes: int  # freed in the file store
     in_use: int  # directories, and archives of returned files, that stay because other tasks need them
     unreachable: list[str]  # the workers that did not answer. They still have their directories.

@@ -367,6 +367,24 @@ def test_clean_frees_the_store_but_not_what_a_waiting_task_needs(lab: Replicas, 
     assert (task.clean(), archive.exists()) == (True, False)
 
 
+@pytest.mark.parametrize("options", ["--send input", "--data input", "--each f=input,sent --send {f}"])
+def test_clean_frees_inputs_that_no_other_task_has_and_a_retry_sends_them_again(lab: Replicas, options: str) -> None:
+    def stored() -> set[Path]:
+        return {path for path in (lab.head.home / "scheduler/files").glob("*") if path.stat().st_size > 1 << 20}
+
+    Path("input").write_bytes(os.urandom(2 << 20))
+    earlier = stored()
+    first, second = (taskd(f"submit -q {options} --retries 0 -- false").stdout.strip() for _ in range(2))
+    taskd(f"wait {first} {second}", code=1)
+    inputs = stored() - earlier
+    taskd(f"clean {first}")
+    assert inputs & stored()
+    assert "MiB of sent and returned files" in taskd(f"clean {first} {second}").stdout
+    assert not inputs & stored()
+    assert "exit code 1" in taskd(f"retry {first} --wait", code=1).stderr + taskd(f"show {first}").stdout
+    assert inputs <= stored()
+
+
 # -- Bounds ------------------------------------------------------------------------------------------------------------
 
 

@@ -574,8 +574,8 @@ class FakeService:
     async def read_stream(self, caller: Caller, name: str) -> ApiResponse:
         return await self.get_archive(caller, name)
 
-    async def delete_results(self, owner: str, archives: dict[str, float], tasks: set[bytes]) -> tuple[int, int]:
-        return 0, 0
+    async def delete_archives(self, owner: str, archives: dict[str, float], tasks: set[bytes]) -> tuple[int, set[str]]:
+        return 0, set()
 
     async def get_archive(self, caller: Caller, name: str) -> ApiResponse:
         async def parts() -> AsyncIterator[bytes]:

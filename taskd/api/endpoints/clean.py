@@ -1,4 +1,4 @@
-"""Deletes the kept directories and the returned files of a user's finished tasks. The tasks themselves stay."""
+"""Deletes the kept directories and the stored files of a user's finished tasks. The tasks themselves stay."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.sweeps import Sweeps
 from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.checkpoints import checkpoints
-from taskd.core.tasks.spec import FINAL, Outcome, TaskState, decode_report, decode_spec
+from taskd.core.tasks.spec import FINAL, Outcome, TaskState, decode_report, decode_spec, sent_archives
 from taskd.errors import Conflict, Forbidden
 from taskd.files.directory_query import DirectoryId
 from taskd.formats.natural_order import natural_key
@@ -35,30 +35,38 @@ async def clean(request: ApiRequest, service: Service) -> ApiResponse:
     directories: dict[DirectoryId, int] = {}  # the worker of each
     archives: dict[str, float] = {}  # when the task of each has ended
     given_up: set[bytes] = set()
+    sent: set[str] = set()  # Tasks often share their inputs, so those that stay are not worth a word.
     async for row in _finished_tasks(selection, request, service):
+        spec = decode_spec(row.spec)
+        names = list(sent_archives(spec)) if spec.entry is None else []  # The inputs of an entry go with its array.
+        sent.update(names)
         for place in places_of(row):
             report = decode_report(place.attempt.report)
             is_own = place.directory.fence == place.attempt.key(row.id).fence
             if is_own and (report.left is not None or place.attempt.outcome is not Outcome.OK):
                 directories[place.directory] = place.attempt.worker
             returned = [report.files] if report.files is not None else []
-            for name in (files.name for files in returned + checkpoints([place.attempt]) if files.data is None):
-                archives[name] = max(row.finished_s, archives.get(name, 0.0))
-                is_array_needed = place.spec.entry is not None and place.spec.entry.array in needed
-                if row.id not in needed and not is_array_needed:
-                    given_up.add(row.id)
+            names += (files.name for files in returned + checkpoints([place.attempt]) if files.data is None)
+        for name in names:
+            archives[name] = max(row.finished_s, archives.get(name, 0.0))
+        is_needed = row.id in needed or (spec.entry is not None and spec.entry.array in needed)
+        if spec.files is not None and not is_needed:
+            given_up.add(row.id)
     unneeded = {directory: worker for directory, worker in directories.items() if directory.fence not in entered}
     states = dict.fromkeys(directories, "in_use") | await states_of(unneeded, service, removes=True)
-    freed_bytes, staying = await service.node.delete_results(request.caller.user, archives, given_up)
+    freed_bytes, staying = await service.node.delete_archives(request.caller.user, archives, given_up)
     counts = Counter(states.values())
     silent = {directories[directory] for directory, state in states.items() if state == "unreachable"}
     names = sorted(map(service.cluster.node_name, silent), key=natural_key)
-    did = f"deleted {counts['kept']} directories, and {freed_bytes} bytes of returned files"
-    return answer(Cleaned(counts["kept"], freed_bytes, counts["in_use"] + staying, names), did=did)
+    did = f"deleted {counts['kept']} directories, and {freed_bytes} bytes of stored files"
+    return answer(Cleaned(counts["kept"], freed_bytes, counts["in_use"] + len(staying - sent), names), did=did)
 
 
 async def _finished_tasks(selection: Selection, request: ApiRequest, service: Service) -> AsyncIterator[TaskRow]:
-    """Raises Forbidden, and Conflict for a task that is named and has not ended."""
+    """The tasks to clean, with the ended arrays of a sweep unless a state chooses among its entries.
+
+    Raises Forbidden, and Conflict for a task that is named and has not ended.
+    """
     sweeps = Sweeps(service)
     arrays: dict[bytes, None] = {}
     async with aclosing(selected(selection, TaskState if selection.ids else FINAL, request, service)) as batches:
@@ -79,6 +87,9 @@ async def _finished_tasks(selection: Selection, request: ApiRequest, service: Se
     for array in arrays:
         async for row in _scan(Query(states=tuple(states), array=array), service):
             if not why_forbidden(row, request):
+                yield row
+        for row in await service.tasks.rows([array]):
+            if row.state in FINAL and states == FINAL and not why_forbidden(row, request):
                 yield row
 
 

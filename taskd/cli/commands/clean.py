@@ -1,4 +1,4 @@
-"""taskd clean: delete the kept directories and the returned files of finished tasks."""
+"""taskd clean: delete the kept directories and the stored files of finished tasks."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ The exit code is 1 if a worker does not answer.""",
 @click.option("--json", "as_json", is_flag=True, help="Print what was deleted as JSON.")
 @pass_session
 def clean_tasks(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], as_json: bool) -> int:
-    """Delete the files of your finished tasks: their directories on the workers, and the files of --fetch."""
+    """Delete the files of your finished tasks: their directories on the workers, and what was sent and returned."""
     cleaned = session.read(endpoints.clean(selection(ids, filters)), Cleaned)
     if as_json:
         print_json(cleaned)
     else:
         directories = "1 directory" if cleaned.directories == 1 else f"{cleaned.directories:,} directories"
         in_use = f"; kept {cleaned.in_use:,} that other tasks still use" if cleaned.in_use else ""
-        returned = f", and {size_text(cleaned.returned_bytes)} of returned files" if cleaned.returned_bytes else ""
-        click.echo(f"deleted {directories}{returned}{in_use}")
+        stored = f", and {size_text(cleaned.stored_bytes)} of sent and returned files" if cleaned.stored_bytes else ""
+        click.echo(f"deleted {directories}{stored}{in_use}")
     if cleaned.unreachable:
         warn(clean(f"no answer from {', '.join(cleaned.unreachable)}, so the directories there are not deleted"))
     return int(bool(cleaned.unreachable))

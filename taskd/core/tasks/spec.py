@@ -545,3 +545,9 @@ def is_lost_with_shared_process(report: bytes) -> bool:
 def units(amount: float) -> int:
     """An amount in thousandths, rounded to the nearest."""
     return round(amount * 1000)
+
+
+def sent_archives(spec: TaskSpec) -> tuple[str, ...]:
+    """The archives that were sent with a task. Those of an array include the archives of all its entries."""
+    common = spec.files.needed if spec.files is not None else ()
+    return (*common, *spec.array.archives) if spec.array is not None else common
