@@ -372,6 +372,10 @@ def _version_of(function: Callable[..., Any]) -> str:
     return str(version or "")[:255]
 
 
+_IMPORT_ADVICE = (
+    ". Handlers import from the directories of [worker] handler_path. To put packages there: uv pip install "
+    f"--python-version {sys.version_info.major}.{sys.version_info.minor} --target DIRECTORY -r requirements.txt"
+)
 _registry: dict[str, Handler] = {}
 
 
@@ -538,7 +542,8 @@ def _run_step(
     try:
         action()
     except BaseException as error:  # The user's code can raise anything, even SystemExit.
-        problems.append(LoadProblem(step, f"{error.__class__.__name__}: {error}"))
+        advice = _IMPORT_ADVICE if isinstance(error, ModuleNotFoundError) else ""
+        problems.append(LoadProblem(step, f"{error.__class__.__name__}: {error}{advice}"))
 
 
 def _register_class(kind: type[TaskHandler]) -> None:

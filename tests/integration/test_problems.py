@@ -50,6 +50,7 @@ def test_a_module_that_cannot_be_imported(fresh: Cluster, tmp_path: Path) -> Non
         worker.start(wait=False)
         assert events.wait_for("problem.began")["detail"] == "handlers: problem with handlers: module shop"
         assert_shown(head, "handlers", "No module named 'stripe_is_missing'")
+        assert "--target DIRECTORY" in problems_of(head, "handlers")[0]["detail"]
         (waiting,) = head.submit({"type": "confirm"})
         (problem,) = worker.ok("GET", f"/v1/tasks/{waiting}/explain")["problems"]
         assert (problem["node"], "stripe_is_missing" in problem["detail"]) == ("lab2", True)
@@ -75,6 +76,34 @@ def test_the_next_leader_knows_the_problems_of_workers(tmp_path: Path) -> None:
         leader.start()
         assert_leaves(standby, "one_copy")
         assert_leaves(standby, "node_lost")
+
+
+def test_a_worker_that_is_lost_with_the_leader_is_not_dated_back(tmp_path: Path) -> None:
+    with replicas(tmp_path, 2, 2) as made:
+        leader, standby = made.schedulers
+        first, second = made.workers
+        first.kill()
+        assert_shown(leader, "node_lost", "not connected")  # This takes several checks, while `second` is connected.
+        (earlier,) = problems_of(leader, "node_lost")
+        leader.kill()
+        second.kill()
+        eventually(lambda: len(problems_of(standby, "node_lost")) == 3)
+        since = {problem["node"]: problem["since"] for problem in problems_of(standby, "node_lost")}
+        assert since.pop(earlier["node"]) < min(since.values())
+
+
+def test_the_status_counts_the_tasks_of_a_worker_that_takes_no_more(fresh: Cluster) -> None:
+    head, _ = start_head(fresh)
+    (task,) = head.submit({"argv": ["sleep", "1000"]})
+    eventually(lambda: head.ok("GET", f"/v1/tasks/{task}")["state"] == "running")
+    head.ok("POST", "/v1/node/pause", {})
+    command = [sys.executable, "-m", "taskd", "status", "--socket", str(head.socket)]
+    eventually(
+        lambda: re.search(
+            r"worker +1 .*paused", subprocess.run(command, capture_output=True, text=True, check=False).stdout
+        )
+    )
+    head.ok("POST", "/v1/tasks/cancel", {"ids": [task]})
 
 
 def test_a_lost_worker(fresh: Cluster) -> None:

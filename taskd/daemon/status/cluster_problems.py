@@ -64,6 +64,8 @@ class ClusterProblems:
     def find_slowly(self) -> list[Found]:
         """The problems of tasks and schedules, which take longer to find. To be called every few seconds."""
         scheduler = self._shell.node.scheduler
+        if scheduler is not None:
+            self._views.note_peers()
         if scheduler is None or scheduler.leader is None or not self._shell.leads:
             self._leads_since = None
             return []
@@ -126,7 +128,7 @@ class ClusterProblems:
         if self._leads_since is None or monotonic() < self._leads_since + RECONNECT_S:
             return
         seen_s_by_id = {
-            worker.node_id: worker.seen_s
+            worker.node_id: self._views.seen_s(worker)
             for worker in scheduler.registry
             if not (worker.is_connected or worker.has_stopped or worker.drain_reason is not None)
         }

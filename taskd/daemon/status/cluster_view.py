@@ -78,6 +78,7 @@ class ClusterViews:
         self._supervisor = supervisor
         # Schedulers by id: their names, and when they were last connected, UTC.
         self._noticed: dict[int, tuple[str, float]] = {}
+        self._workers_seen_s: dict[int, float] = {}  # when each worker was last connected to this node, UTC
 
     @property
     def _scheduler(self) -> Scheduler:
@@ -193,6 +194,20 @@ class ClusterViews:
 
     # -- Nodes ---------------------------------------------------------------------------------------------------------
 
+    def note_peers(self) -> None:
+        """Remember which nodes are connected now. To be called every few seconds, also on a standby.
+
+        A leader that dies cannot store when it has last seen them, and the stored times may be a day old.
+        """
+        self.schedulers()
+        known = self._scheduler.nodes
+        seen_s = self._workers_seen_s | {peer.node.node_id: self._shell.utc() for peer in self._peers()}
+        self._workers_seen_s = {node_id: at_s for node_id, at_s in seen_s.items() if node_id in known}
+
+    def seen_s(self, worker: KnownWorker) -> float:
+        """When a worker was last known to be connected, UTC."""
+        return max(worker.seen_s, self._workers_seen_s.get(worker.node_id, 0.0))
+
     def nodes(self) -> list[NodeView]:
         """All known nodes, schedulers first."""
         scheduler = self._node.scheduler
@@ -240,7 +255,7 @@ class ClusterViews:
         if worker is not None:
             running = sum(1 for task in worker.without_deliveries() if task.state is not TaskState.ASSIGNED)
         offer = worker.offer if worker is not None else None
-        seen_s = max(worker.seen_s if worker is not None else 0.0, (replica and replica.seen) or 0.0)
+        seen_s = max(self.seen_s(worker) if worker is not None else 0.0, (replica and replica.seen) or 0.0)
         link = self._link(peer, is_self=is_self)
         return NodeView(
             node_id=node_id,

@@ -59,7 +59,7 @@ def digest(
     capacities["gpus"] += sum(worker.offer.withheld_gpus for worker in workers if worker.is_connected)
     totals = {name: total for name, total in capacities.items() if total and name != "slots"}
     running = sum(node.running for node in nodes if node.state not in ("lost", "stopped"))
-    free = sum(node.slots - node.running for node in nodes if node.state == "up")
+    free = sum(max(node.slots - node.running, 0) for node in nodes if node.state == "up")
     return Live(
         at=round(utc, 3),
         cluster=cluster.cluster,
@@ -96,7 +96,7 @@ def _node(worker: KnownWorker) -> LiveNode:
         name=worker.name,
         state=state,
         slots=slots,
-        running=min(worker.slots_taken, slots),
+        running=min(worker.slots_taken, slots) if slots else worker.slots_taken,  # A closed worker offers no slots.
         note=note,
         used={name: round(used / whole, 2) for name, (used, whole) in used_amounts(worker.usage).items()},
         owners=node_owners(worker),
