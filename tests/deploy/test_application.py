@@ -13,12 +13,13 @@ from taskd.system.uv_program import find_uv
 from taskd.version import VERSION
 from tests.deploy.lab import PACKAGES, Lab, at_login, booted_lab, share_checkout, wait_until_up
 from tests.deploy.mirror import download_wheels
+from tests.deploy.stories import SERVICE
 from tests.support.machine import debian_root, why_impossible
 from tests.support.markdown import fences
 from tests.support.package_index import fill
 
 GUIDE = fences((Path(__file__).parents[2] / "docs/how-to/deploy-an-application.md").read_text())
-COPY, START, TRY, RELEASE, UPGRADE = (fence.text for fence in GUIDE if fence.language == "sh")
+FIRST_RELEASE, NEW_RELEASE, INSTALL_TOGETHER, SWITCH = (fence.text for fence in GUIDE if fence.language == "sh")
 TASKS = """
 from taskd import task
 
@@ -41,7 +42,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
         shutil.copy(find_uv(), made.shared)
         written = {fence.language: fence.text for fence in GUIDE}
         project = {"shop/requirements.txt": "six", "shop/shop/__init__.py": "", "shop/shop/tasks.py": TASKS}
-        fill(made.shared / "home", {**project, "worker.toml": written["toml"], "copy-release.sh": written["bash"]})
+        fill(made.shared / "home", {**project, "worker.toml": written["toml"], "deploy.sh": written["bash"]})
         for number in range(1, 5):
             made[number].run("printf '[global]\\nno-index = true\\nfind-links = /mnt/wheels\\n' > /etc/pip.conf")
         for number in (1, 4):
@@ -61,21 +62,28 @@ def results_of_all(lab: Lab) -> list[list[int | str]]:
 
 
 def test_the_first_release(lab: Lab) -> None:
-    at_login(lab, "anna", COPY)
-    at_login(lab, "anna", START)
+    lab.anna(f"uv tool install --quiet ./taskd && {SERVICE}")
+    at_login(lab, "anna", "taskd node add lab2 lab3")
     wait_until_up(lab, 4)
-    said = at_login(lab, "anna", TRY)
-    assert ("all well" in said, json.loads(said.splitlines()[-1])) == (True, [42, "release 1"]), said
+    for number in (1, 2, 3):
+        lab[number].run(r"sed -i -e '/^\[worker\]$/{r /mnt/home/worker.toml' -e 'd}' /etc/taskd/taskd.toml")
+    said = at_login(lab, "anna", FIRST_RELEASE)
+    assert json.loads(said.splitlines()[-1]) == [42, "release 1"], said
     assert results_of_all(lab) == [[1, "release 1"]] * 3
 
 
 def test_a_new_release(lab: Lab) -> None:
-    at_login(lab, "anna", "sed -i 's/release 1/release 2/' shop/shop/tasks.py", RELEASE)
+    at_login(lab, "anna", "sed -i 's/release 1/release 2/' shop/shop/tasks.py", NEW_RELEASE)
     assert results_of_all(lab) == [[1, "release 2"]] * 3
 
 
-def test_an_upgrade_of_taskd(lab: Lab) -> None:
-    at_login(lab, "anna", f"""sed -i 's/"{VERSION}"/"{VERSION}.1"/' taskd/taskd/version.py""", UPGRADE)
+def test_one_environment_and_its_upgrade(lab: Lab) -> None:
+    for number in (1, 2, 3):
+        lab[number].run("rm -r /srv/shop/current/packages/six*")
+    at_login(lab, "anna", INSTALL_TOGETHER, SWITCH)
+    assert results_of_all(lab) == [[1, "release 2"]] * 3
+    at_login(lab, "anna", f"""sed -i 's/"{VERSION}"/"{VERSION}.1"/' taskd/taskd/version.py""", INSTALL_TOGETHER)
+    at_login(lab, "anna", "/opt/taskd/bin/taskd node upgrade")
     nodes = map(json.loads, lab.anna("taskd node list --json").splitlines())
     assert {node["version"] for node in nodes} == {f"{VERSION}.1"}
     assert results_of_all(lab) == [[1, "release 2"]] * 3

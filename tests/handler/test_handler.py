@@ -315,7 +315,7 @@ def test_a_module_that_fails_half_way_offers_nothing(tmp_path: Path) -> None:
     (tmp_path / "whole.py").write_text("from taskd import task\n@task\ndef whole(): ...\n")
     handlers, problems = load_from(tmp_path, "half", "no_such_module", "whole")
     assert set(handlers) == {"whole"}
-    assert list(map(str, problems)) == [
+    assert [str(problem).partition(". Handlers import from")[0] for problem in problems] == [
         "module half: ImportError: no driver",
         "module no_such_module: ModuleNotFoundError: No module named 'no_such_module'",
     ]
