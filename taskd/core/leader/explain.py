@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from taskd.core.leader.arrays import Arrays
 from taskd.core.leader.avoidance import AVOID_S, avoids_since_s
 from taskd.core.leader.exclusion import entries_at
+from taskd.core.leader.leader import Leader
 from taskd.core.leader.memory_needs import MemoryNeeds
 from taskd.core.leader.placement_rules import PlacementRule, PlacementRules
 from taskd.core.leader.returns import NAMED_MAX
@@ -230,11 +231,13 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
     if why.reason == "Resources" and (outside := _gpus_outside(connected, scheduling_class, no_files)):
         why = replace(why, text=f"{why.text}; {outside}")
     if task is not None and scheduler.leader is not None and why.reason in ("Resources", "Reservation", "Share"):
-        return _with_holders(why, scheduling_class, able, scheduler.leader.rules.now_s)
+        return _with_holders(why, task, scheduling_class, able, scheduler.leader)
     return why
 
 
-def _with_holders(why: WaitReason, wanted: SchedulingClass, able: list[KnownWorker], now_s: float) -> WaitReason:
+def _with_holders(
+    why: WaitReason, waiting: Task, wanted: SchedulingClass, able: list[KnownWorker], leader: Leader
+) -> WaitReason:
     """Name the other users who have long held the resource that is scarcest for a task."""
     able = [worker for worker in able if worker.may_take]
     short = Counter(
@@ -243,12 +246,15 @@ def _with_holders(why: WaitReason, wanted: SchedulingClass, able: list[KnownWork
     name = max(short, key=lambda name: (short[name], name == "gpus"), default="slots")
     held = Counter[str]()
     held_s: dict[str, float] = {}
+    holding: list[Task] = []
+    now_s = leader.rules.now_s
     for worker in able:
         for task in worker.at_work:
             owner = task.spec.owner
             assert task.scheduling_class is not None
             if owner != wanted.owner and (amount := {**worker.amounts(task.scheduling_class), "slots": 1000}.get(name)):
                 held[owner] += amount
+                holding.append(task)
                 held_s[owner] = max(held_s.get(owner, 0.0), now_s - task.record.attempts[-1].dispatched_s)
     holders = [
         f"{owner} holds {_quantity(name, amount)} (for {_rough_time(held_s[owner])})"
@@ -258,6 +264,8 @@ def _with_holders(why: WaitReason, wanted: SchedulingClass, able: list[KnownWork
     if not holders:
         return why
     text = f"{why.text}; {short_list(holders, NAMED_MAX)}"
+    if not_yet := leader.preemption.why_not_yet(waiting, holding, now_s):
+        text += f"; {not_yet}"
     if why.reason == "Reservation" or why.position == 0:
         text += "; this task is next"
     return replace(why, text=text)

@@ -93,7 +93,7 @@ class Leader:
         # These parts decide which tasks start.
         self.dependencies = Dependencies(context, self.lifecycle, self.standbys, self.ensure_loaded)
         self._dispatch = Dispatch(context, self.lifecycle, self.registry, self.rules)
-        self._preemption = Preemption(context, self.task_cache.queue, self.registry, self.rules)
+        self.preemption = Preemption(context, self.task_cache.queue, self.registry, self.rules)
         self._awaited: dict[int, None] = {}  # workers whose report placement waits for
         self.schedules = Schedules(context)
         self._metadata_version = -1  # the version of the metadata whose queue settings are in effect
@@ -232,7 +232,7 @@ class Leader:
             # `run_number` and `is_recalled` refer to the worker's previous connection.
             task.run_number = 0
             task.is_recalled = False
-        self._preemption.on_registered(worker)
+        self.preemption.on_registered(worker)
         lost = [task for task in worker.assigned.values() if task.key not in reported]
         self._lose(worker, lost, "its worker has lost it", "worker_restarted", now)
         self._sort_out(worker, (*message.held, *message.unacknowledged), now)
@@ -614,7 +614,7 @@ class Leader:
             elif timer == "stuck":
                 self._timers.set("stuck", now + STUCK_EVERY_S)
                 if self.is_handing_out:
-                    self._preemption.tick(self.context.utc(now))
+                    self.preemption.tick(self.context.utc(now))
                 self.rules.tick(now, self.context.utc(now))
                 self._dispatch.recall_stuck(self.context.utc(now))
             elif timer == "tidy":

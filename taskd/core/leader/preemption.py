@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from math import inf
+from math import ceil, inf
 
 from taskd.core.context import LeaderContext
 from taskd.core.effects import Log
@@ -65,6 +65,21 @@ class Preemption:
     def on_registered(self, worker: KnownWorker) -> None:
         """A request may have been lost with the worker's last connection."""
         self._told.difference_update(task.key for task in worker.assigned.values())
+
+    def why_not_yet(self, task: Task, holders: Sequence[Task], now_s: float) -> str:
+        """What keeps these running tasks from giving way to a waiting one, if only time or a checkpoint is missing."""
+        settings = self._context.settings
+        if not (settings.preemption and self._policy.is_fair) or task.scheduling_class is None:
+            return ""
+        self._registry.count_totals()
+        resuming = [it for it in holders if _class_of(it).may_give_way][:SEARCHED_TASKS_MAX]
+        allowed = [it for it in resuming if self._is_fair(task, [it])]
+        if not allowed or any(it.stopped_because or self._is_safe_to_stop(it, now_s) for it in allowed):
+            return ""
+        left_s = settings.preemption_exempt_s - (now_s - min(it.changed_s for it in allowed))
+        if left_s > 0:
+            return f"their tasks can give way in {ceil(left_s / 60)} min at the earliest"
+        return "their tasks can give way only after a new checkpoint"
 
     def _is_safe_to_stop(self, task: Task, now_s: float) -> bool:
         """Whether the attempt has had its time, and has shown lately that its program saves."""
