@@ -231,6 +231,9 @@ class NodeService(Protocol):
 class ClusterService(Protocol):
     """The nodes, handlers, queues and schedules. Called only on the leader, or if `own_reads` allows it."""
 
+    def is_away(self, node_id: int, /) -> bool:
+        """Whether this worker is known not to be connected. Only the leader knows that."""
+
     def nodes(self) -> list[NodeView]:
         """All known nodes, without their `tasks`: see `TaskService.running_on`."""
 
@@ -327,8 +330,9 @@ class TaskService(Protocol):
     def progress(self, array: bytes) -> dict[str, int] | None:
         """How many entries an open array has, as in TaskView.count; None if it is not open."""
 
-    def with_copy_problems(self) -> dict[bytes, bytes]:
-        """The ids of the tasks whose progress has a `copy_problem`, each with the id of its array, if it has one."""
+    def held_up(self) -> dict[bytes, bytes]:
+        """The ids of the tasks whose progress has a `copy_problem`, and then of those whose setup takes long. Each
+        comes with the id of its array, if it has one."""
 
     def reported(self, id: bytes, user: str = "") -> ProgressView | None:
         """The progress that a running task has reported, if the task belongs to `user` (empty: to any user)."""

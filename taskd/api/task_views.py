@@ -392,7 +392,11 @@ def result_with_metrics(row: TaskRow, service: Service, caller: Caller) -> TaskR
     if attempt is None or not attempt.started_s:
         return result
     seconds = round(max(0.0, service.node.now_s() - attempt.started_s))
-    return replace(result, seconds=seconds, worker_name=service.cluster.node_name(attempt.worker))
+    progress = service.tasks.reported(row.id)
+    note = progress.text if progress is not None and progress.phase else ""
+    if service.cluster.is_away(attempt.worker):
+        note = "its machine is not connected"
+    return replace(result, seconds=seconds, worker_name=service.cluster.node_name(attempt.worker), note=note)
 
 
 async def results_of(changes: list[Change], service: Service, caller: Caller) -> list[TaskResult]:

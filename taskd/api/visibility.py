@@ -114,8 +114,8 @@ class _OwnTasks:
     def reported(self, id: bytes, user: str = "") -> ProgressView | None:
         return self._service.reported(id, self._user)
 
-    def with_copy_problems(self) -> dict[bytes, bytes]:
-        found = self._service.with_copy_problems()
+    def held_up(self) -> dict[bytes, bytes]:
+        found = self._service.held_up()
         return {task: array for task, array in found.items() if self.reported(task) is not None}
 
     async def explain(self, id: bytes) -> Explanation | None:

@@ -51,13 +51,15 @@ class ProgressLine:
         self._counts: dict[str, Mapping[str, int]] = {}  # the entries of each array by state, keyed by the array's id
         self._is_single = len(ids) == 1 and not is_array(ids[0])
         self._without_copies: set[str] = set()  # the ids of the tasks that have got a warning
+        self._phases: dict[str, str] = {}  # what the worker does for each task that is held up
+        self._has_shown_phase = False
         self._sum = Counter(total=len(ids))
         self._before = 0  # the number of tasks that had run before the first count of their sweep
         self._begun_s = time.monotonic()
         self._shown_s = -inf if self._is_terminal else self._begun_s
 
     def on_news(self, task_id: str, news: Mapping[str, Any]) -> None:
-        """Take in the progress of an array, of the only task, or of a task whose files do not reach the store."""
+        """Take in the progress of an array, of the only task, or of a task that is held up."""
         if news.get("copy_problem") and task_id not in self._without_copies:
             self._without_copies.add(task_id)
             self.clear()
@@ -67,6 +69,12 @@ class ProgressLine:
         elif self._is_single and self._is_terminal and not self._is_quiet:
             bar = "" if news["fraction"] is None else f"{bar_text(news['fraction'])} "
             self._write(bar + _attempt_text(as_answer(news, ProgressView)))
+        elif news.get("phase"):
+            self._phases[task_id] = _attempt_text(as_answer(news, ProgressView))
+            self._show(is_due=self._is_terminal or not self._has_shown_phase)
+            self._has_shown_phase = True
+        elif self._phases.pop(task_id, None):
+            self._show(is_due=self._is_terminal)
 
     def on_count(self, array_id: str, count: Mapping[str, int]) -> None:
         """An array has this many entries in each state."""
@@ -93,11 +101,12 @@ class ProgressLine:
         self.clear()
         click.echo(self._text(), err=True)
 
-    def _show(self) -> None:
+    def _show(self, *, is_due: bool = False) -> None:
         now_s = time.monotonic()
-        if self.is_shown and now_s - self._shown_s >= (0.1 if self._is_terminal else LINE_S):
+        if self.is_shown and (is_due or now_s - self._shown_s >= (0.1 if self._is_terminal else LINE_S)):
             self._shown_s = now_s
-            self._write(self._text())
+            phase = next(iter(self._phases.values()), "")
+            self._write(self._text() + (phase and f"  ({phase})"))
 
     def _write(self, text: str) -> None:
         self.clear()

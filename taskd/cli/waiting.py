@@ -73,6 +73,7 @@ class Waiting:
         self._sweeps: dict[str, TaskDetail] = {}  # those that have ended, by their ids in `ids`
         self._causes: dict[str, list[str]] = {}  # the lines about the failures of each sweep
         self._advice: list[str] = []
+        self._with_files: list[str] = []  # the tasks and sweeps that have returned files
         self._returned = returned
         self._retried = retried
 
@@ -165,6 +166,8 @@ class Waiting:
     def _on_end(self, result: Result) -> None:
         self.results[result.id] = result
         self._progress.on_end(result.id, result.state)
+        if result.files:
+            self._with_files.append(result.id)
         # A sweep is read at once, because it may be purged before the other tasks end.
         if is_array(result.id) and (sweep := self._session.find(endpoints.task(result.id), TaskDetail)):
             self._sweeps[result.id] = sweep
@@ -180,7 +183,13 @@ class Waiting:
         reserved_bytes = sweep.resources.get("memory")
         may_have_left_files = sweep.type == "command" and self._returned is None  # Otherwise we have seen each task.
         is_needed = sweep.state != "succeeded" or reserved_bytes or may_have_left_files
-        entries = [replace(entry, result=None, files=None) for entry in self._entries(sweep.id)] if is_needed else []
+        entries = []
+        has_files = False
+        for entry in self._entries(sweep.id) if is_needed else ():
+            entries.append(replace(entry, result=None, files=None))
+            has_files |= bool(entry.files)
+        if has_files:
+            self._with_files.append(sweep.sweep or sweep.id)
         name = short(sweep.sweep or sweep.id)
         if may_have_left_files:
             self._with_left_files |= {entry.id: entry for entry in entries if has_left_files(entry)}
@@ -235,6 +244,9 @@ class Waiting:
             warn(f"{plural(left, 'task')} of {len(self._ids):,} had not ended in time")
         if any(result.provisional for result in self.results.values()):
             note("provisional: a scheduler that is away may have another result")
+        if self._with_files and not (self._returned or self._retried):
+            which = short(self._with_files[0]) if len(self._with_files) == 1 else "ID"
+            click.echo(f"get the returned files: taskd fetch {which}", err=True)
         if len(self._ids) == 1 and not self._progress.is_shown:
             for result in self.results.values():
                 if self._failures:

@@ -27,7 +27,8 @@ WASTED_BYTES_MIN = 512 << 20
 
 def row_of(result: Result, metric_prefix: str = FROM_OUTPUT) -> Row:
     """The row of one entry: `index`, its parameters, `state`, `seconds`, `memory_peak`, the keys of its result, and
-    `reason` if it has ended without success. An entry without a result has its metrics, and `worker_name` if it runs.
+    `reason` if it is held up or has ended without success. An entry without a result has its metrics, and
+    `worker_name` if it runs.
 
     A result that is not an object is in the column `result`. If a name is taken, it gets the prefix `parameter.` or
     `result.`. A key that only repeats a parameter is left out.
@@ -51,7 +52,7 @@ def row_of(result: Result, metric_prefix: str = FROM_OUTPUT) -> Row:
             row[prefix + name] = float(value)
     if result.worker_name is not None:
         row["worker_name"] = result.worker_name
-    if result.state != "succeeded" and (reason := reason_of(result)):
+    if result.state != "succeeded" and (reason := reason_of(result) or result.note):
         row["reason"] = reason
     return row
 

@@ -58,6 +58,7 @@ ROWS_AT_ONCE = 200  # Rows in memory at once. One row can have several MiB of pa
 # standby.
 PART_TASKS = 500
 WRITTEN_TASKS = 1000  # Tasks that may be written at once, in all lists together.
+LONG_SETUP_S = 5.0  # A wait for a sweep shows the setup of a task after this time.
 
 
 class DaemonTasks:
@@ -260,11 +261,16 @@ class DaemonTasks:
             return None
         return ProgressView(progress.fraction, progress.text, progress.phase or None, progress.idle_s, problem)
 
-    def with_copy_problems(self) -> dict[bytes, bytes]:
+    def held_up(self) -> dict[bytes, bytes]:
         leader = self._scheduler.leader
         tasks = leader.lifecycle.with_copy_problems() if leader is not None else []
         deliveries = (task for worker in self._scheduler.registry for task in worker.deliveries.values())
         tasks += [task for task in deliveries if task.progress is not None and task.progress.is_store_full]
+        long_ago_s = self._shell.utc() - LONG_SETUP_S
+        at_work = (task for worker in self._scheduler.registry if worker.is_connected for task in worker.at_work)
+        tasks += [
+            it for it in at_work if it.progress is not None and it.progress.is_setup and it.changed_s < long_ago_s
+        ]
         return {task.id: task.spec.entry.array if task.spec.entry is not None else b"" for task in tasks}
 
     async def count(self, array: TaskRow) -> dict[str, int]:

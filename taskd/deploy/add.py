@@ -156,7 +156,9 @@ class Addition:
             return
         names = ", ".join(machine.label for machine in machines)
         if not (self._console.is_interactive and self._console.confirm(_TRUST.format(names=names))):
-            self._console.say(f"{names} will run only tasks that are submitted on a scheduler: see `taskd doctor`")
+            self._console.say(
+                f"to protect the cluster key, {names} will not run tasks that are submitted on other workers"
+            )
             return
         self._trusting = machines
         if here in machines:

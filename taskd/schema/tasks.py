@@ -365,6 +365,8 @@ class TaskResult(Answer, frozen=True):
     # Only in `results`, and only without a `result`: the newest numbers in the output of a command.
     metrics: dict[str, float | str] = {}
     worker_name: str | None = None  # Only in `results`: where the task runs now.
+    # Only in `results`: why the command of a running task may not be at work, such as "installs 41 packages".
+    note: str = ""
 
 
 class ProgressView(Answer, frozen=True):

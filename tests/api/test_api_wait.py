@@ -26,7 +26,7 @@ def ended(task: str, **fields: Any) -> dict[str, Any]:
         "id": task, "state": "succeeded", "result": None, "exit_code": None, "signal": None, "error": None,
         "reason": "", "attempts": 1, "provisional": False, "name": "", "index": None, "array": None,
         "files": None, "retried_as": None, "warnings": [], "parameters": {}, "seconds": ANY, "memory_peak": None,
-        "reason_code": "", "left": None, "metrics": {}, "worker_name": None, **fields,
+        "reason_code": "", "left": None, "metrics": {}, "worker_name": None, "note": "", **fields,
     }  # fmt: skip
 
 

@@ -47,6 +47,15 @@ def losses(handle: Handle) -> list[float | None]:
     return task.curves["loss"].y if task.curves else []
 
 
+def test_the_table_says_that_a_machine_is_away(lab: Replicas, client: Client) -> None:
+    (array,) = lab.head.submit({"shell": f"{PRINT}; sleep 1000", "array": {"names": ["n"], "items": [["1"]]}})
+    sweep = client.handle(array)
+    eventually(lambda: sweep.table()[0].get("output.loss"))
+    assert "reason" not in sweep.table()[0]
+    lab.workers[0].kill()
+    eventually(lambda: sweep.table()[0].get("reason") == "its machine is not connected")
+
+
 def test_metrics_fill_the_table_and_decide_nothing(lab: Replicas, client: Client, tmp_path: Path) -> None:
     script = f"""{PRINT}; until test -e {tmp_path}/go; do sleep 0.1; done; test $n = 1 || echo '{{"score": 7}}'"""
     (array,) = lab.head.submit({"shell": script, "array": {"names": ["n"], "items": [["1"], ["2"]]}})

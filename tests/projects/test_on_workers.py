@@ -111,6 +111,22 @@ def test_the_build_is_explained_and_is_not_a_part_of_the_time_limit(root: Path, 
     assert task.outcome().state == "timed_out"
 
 
+def test_a_sweep_shows_its_build_and_the_way_to_its_files(root: Path, index: Index, lab: Cluster, taskd: Taskd) -> None:
+    index.add("large", "1.0")
+    fill(root, {"requirements.txt": "large"})
+    index.is_open_to_workers.clear()
+    sweep = taskd("submit", "--project", "--array", "1-2", "--fetch", "out*", "--", "touch", "out{}").stdout.strip()
+    command = [sys.executable, "-m", "taskd", "wait", "--socket", str(lab.head.socket), "--timeout", "100", sweep]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as waiting:
+        assert waiting.stderr is not None
+        assert any("2 running  (installs 1 package" in line for line in waiting.stderr)
+        assert "installs 1 package" in taskd("results", sweep).stdout
+        index.is_open_to_workers.set()
+        rest = waiting.stderr.read()
+    assert f"get the returned files: taskd fetch {sweep[-8:]}" in rest
+    assert "installs" not in rest.splitlines()[-1] + taskd("results", sweep).stdout
+
+
 @pytest.mark.parametrize("victim", ["shim", "task", "uv"])
 def test_an_interrupted_build_leaves_nothing_broken(
     root: Path, index: Index, lab: Cluster, client: Client, victim: str

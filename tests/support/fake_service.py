@@ -437,7 +437,7 @@ class FakeService:
     def progress(self, array: bytes) -> dict[str, int] | None:
         return self.counts.get(array)
 
-    def with_copy_problems(self) -> dict[bytes, bytes]:
+    def held_up(self) -> dict[bytes, bytes]:
         return {}
 
     def reported(self, id: bytes, user: str = "") -> ProgressView | None:
@@ -536,6 +536,9 @@ class FakeService:
 
     def running_on(self, node_id: int) -> list[NodeTask]:
         return next((view.tasks for view in self.node_views if view.node_id == node_id), [])
+
+    def is_away(self, node_id: int) -> bool:
+        return False
 
     def node_name(self, node_id: int) -> str:
         view = self.nodes_by_id.get(node_id)

@@ -34,7 +34,7 @@ from taskd.schema.tasks import Accepted, AcceptedResults, ProgressView, TaskResu
 SILENCE_S_MAX = 60.0
 RESULTS_BYTES_MAX = 64 << 20  # Total size of the results in one answer. A stream has no limit.
 COUNT_S = 1.0  # Time between two progress lines in a stream, for an array or for the only awaited task.
-PROBLEMS_S = 10.0  # Time between two searches for awaited tasks whose files do not reach the store.
+PROBLEMS_S = 10.0  # Time between two searches for awaited tasks that are held up, while none is.
 COUNTED_MAX = 100  # Arrays in one request that get progress lines.
 RESULTS_AT_ONCE = 256  # Lines in one part of a stream.
 PART_BYTES_MAX = 1 << 20  # The size of their reports. A part stays in memory until the client has read it.
@@ -157,6 +157,7 @@ async def lines(
     next_problems_s = 0.0
     watched = [task_id for task_id in ids if is_array(task_id) or len(ids) == 1][:COUNTED_MAX]
     sent: dict[bytes, dict[str, int] | ProgressView | None] = {}
+    were_held: dict[bytes, ProgressView | None] = {}
     with closing(await watch_all(ids, service)) as watch:
         first = await _first(watch, ids, service)
         yield head
@@ -178,9 +179,13 @@ async def lines(
                 sent = known
                 next_s = clock() + COUNT_S
             if missing and clock() >= next_problems_s:
-                for task_id in await _with_copy_problems(ids, watched, service):
-                    yield encode_lines([{"id": id_text(task_id), "progress": service.tasks.reported(task_id)}])
-                next_problems_s = clock() + PROBLEMS_S
+                held = {task_id: service.tasks.reported(task_id) for task_id in await _held_up(ids, watched, service)}
+                for task_id in held | were_held:
+                    if held.get(task_id) != were_held.get(task_id):
+                        progress = service.tasks.reported(task_id) or ProgressView(None, "")
+                        yield encode_lines([{"id": id_text(task_id), "progress": progress}])
+                were_held = held
+                next_problems_s = clock() + (COUNT_S if held else PROBLEMS_S)
         if missing and not watch.open:
             yield error_line(Stopping(advice="ask again for the tasks that are missing here"))
 
@@ -191,9 +196,9 @@ async def _progress(task_id: bytes, sweeps: Sweeps, service: Service) -> dict[st
     return await sweeps.count(await sweeps.of(task_id))
 
 
-async def _with_copy_problems(ids: list[bytes], watched: list[bytes], service: Service) -> list[bytes]:
-    """Some of these tasks, and of the entries of the watched sweeps, whose files do not reach the store."""
-    if not (found := service.tasks.with_copy_problems()):
+async def _held_up(ids: list[bytes], watched: list[bytes], service: Service) -> list[bytes]:
+    """Some of these tasks, and of the entries of the watched sweeps, that are held up by their files or their setup."""
+    if not (found := service.tasks.held_up()):
         return []
     sweeps = Sweeps(service)
     awaited = set(ids)

@@ -69,8 +69,9 @@ it can print a JSON object as its last line instead. After a retry, each row
 shows the newest result.
 
 \b
-A task without a result shows the newest numbers that it has printed, such as
-loss=0.31, marked with *. In CSV and JSON, that column is output.loss.
+A task without a result shows the newest value of each number that it has
+printed at least three times, such as loss=0.31, marked with *. In CSV and
+JSON, that column is output.loss.
 
 \b
 In CSV, text that a spreadsheet would run as a formula, such as =A1 or --fast,

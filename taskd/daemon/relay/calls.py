@@ -149,7 +149,7 @@ class Calls:
             has_worker_origin=request.origin == "worker",
         )
         if not self._mesh.send(node_id, message):
-            raise PeerLost(f"node {node_id} is not connected")
+            raise PeerLost("that machine is not connected")
         while not is_last:
             await self._mesh.drained(node_id)
             part = body[sent : sent + msg.CHUNK_BYTES_MAX]

@@ -194,6 +194,10 @@ class ClusterViews:
 
     # -- Nodes ---------------------------------------------------------------------------------------------------------
 
+    def is_away(self, node_id: int) -> bool:
+        worker = self._scheduler.registry.get(node_id)
+        return self._shell.leads and (worker is None or not worker.is_connected)
+
     def note_peers(self) -> None:
         """Remember which nodes are connected now. To be called every few seconds, also on a standby.
 

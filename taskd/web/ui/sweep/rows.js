@@ -47,7 +47,7 @@ export function rowOf(entry, metricPrefix = FROM_OUTPUT) {
     row.printed.add(column);
   }
   if (entry.worker_name != null) row.set("worker_name", entry.worker_name);
-  const reason = reasonOf(entry);
+  const reason = reasonOf(entry) || entry.note;
   if (reason) row.set("reason", reason);
   if (reason) row.ownValues = entry.reason || entry.error ? ownValues(parameters, entry.index) : new Map();
   Object.assign(row, { id: entry.id, array: entry.array, attempts: entry.attempts });
