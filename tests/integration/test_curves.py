@@ -56,6 +56,21 @@ def test_the_table_says_that_a_machine_is_away(lab: Replicas, client: Client) ->
     eventually(lambda: sweep.table()[0].get("reason") == "its machine is not connected")
 
 
+def test_output_and_curve_return_with_a_machine_that_has_lost_its_power(lab: Replicas, client: Client) -> None:
+    task = client.submit_command(f"{PRINT}; sleep 1000", on_lost="fail")
+    eventually(lambda: losses(task) == LOSSES)
+    (worker,) = lab.workers
+    assert worker.process is not None
+    processes = [worker.process.pid, *descendants(worker.process.pid)]
+    for number in (signal.SIGSTOP, signal.SIGKILL):
+        for pid in processes:
+            os.kill(pid, number)
+    worker.kill()
+    worker.start()
+    eventually(lambda: "WorkerRestarted" in json.dumps(lab.head.ok("GET", f"/v1/tasks/{task.id}/attempts")))
+    assert (task.output().count(b"loss="), losses(task)) == (3, LOSSES)
+
+
 def test_metrics_fill_the_table_and_decide_nothing(lab: Replicas, client: Client, tmp_path: Path) -> None:
     script = f"""{PRINT}; until test -e {tmp_path}/go; do sleep 0.1; done; test $n = 1 || echo '{{"score": 7}}'"""
     (array,) = lab.head.submit({"shell": script, "array": {"names": ["n"], "items": [["1"], ["2"]]}})

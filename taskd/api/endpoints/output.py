@@ -26,6 +26,7 @@ from taskd.api.unwritten_entries import watch_entries
 from taskd.api.visibility import check_visible
 from taskd.core.tasks.spec import (
     UNREADABLE_REPORT,
+    WORKER_RESTARTED,
     Attempt,
     Outcome,
     Record,
@@ -148,11 +149,11 @@ async def _rest(
 
 
 def recorded_tail(attempt: Attempt, stream: StreamName) -> tuple[bytes | None, int]:
-    """The end of a stream in the report, and the offset where it starts. None if there is no readable report."""
+    """The end of a stream in the report, and the offset where it starts. None if no report describes the output."""
     if attempt.outcome is None or not attempt.report:
         return None, 0
     report = decode_report(attempt.report)
-    if report == UNREADABLE_REPORT:
+    if report == UNREADABLE_REPORT or (report.error is not None and report.error.type == WORKER_RESTARTED):
         return None, 0
     if stream == "stdout":
         return report.stdout_tail, report.stdout_bytes - len(report.stdout_tail)

@@ -32,6 +32,7 @@ from taskd.core.tasks.spec import (
     SUCCEEDED,
     TIMED_OUT,
     WAITING,
+    WORKER_RESTARTED,
     Attempt,
     Outcome,
     ReasonCode,
@@ -427,6 +428,6 @@ def _add_late_copy(task: Task, attempt: Attempt) -> None:
 def _why_lost(attempt: Attempt) -> str:
     """Why a worker reports an attempt as lost: it has restarted itself, or a process between it and the task died."""
     error = decode_report(attempt.report).error
-    if error is None or error.type == "WorkerRestarted":
+    if error is None or error.type == WORKER_RESTARTED:
         return "its worker restarted"
     return error.message[:REASON_CHARS_MAX]

@@ -525,6 +525,8 @@ decode_record = msgspec.msgpack.Decoder(Record).decode
 _decode_report = msgspec.msgpack.Decoder(Report).decode
 
 NO_REPORT = Report()
+# The type of the error in the report that a worker makes after a reboot. That report knows nothing of the output.
+WORKER_RESTARTED = "WorkerRestarted"
 UNREADABLE_REPORT = Report(error=ErrorInfo("UnreadableReport", "the report of the attempt is damaged"))
 
 

@@ -35,7 +35,7 @@ from taskd.core.epochs import is_absurd
 from taskd.core.tasks.bounds import bounded_end, bounded_start
 from taskd.core.tasks.constraints import EXEC_LABEL, EXEC_OFF
 from taskd.core.tasks.deliveries import owners_at_bound
-from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, decode_spec, encode
+from taskd.core.tasks.spec import WORKER_RESTARTED, ErrorInfo, Outcome, Report, decode_spec, encode
 from taskd.core.worker.begun_attempt import BegunAttempt
 from taskd.core.worker.idle_time import IDLE_CHECK_S, IDLE_S_MAX, count_idle_time
 from taskd.core.worker.outcomes import OutcomeBatch, finished_messages
@@ -108,7 +108,7 @@ class Worker:
                     held.spec, self._run_queue.resume(held.spec), now, held.started_s
                 )
                 self._timers.set("idle", now + IDLE_CHECK_S)
-        report = encode(Report(error=ErrorInfo("WorkerRestarted", "the worker ended while the task ran")))
+        report = encode(Report(error=ErrorInfo(WORKER_RESTARTED, "the worker ended while the task ran")))
         for key in event.interrupted:
             if key not in self._unacknowledged and key not in self._running:
                 self._end(msg.AttemptEnded(key, Outcome.LOST, 0.0, self.utc(now), report))
