@@ -1,11 +1,12 @@
-"""`make soak NAME=real`: the Debian package on three machines with a booted systemd, for half an hour.
+"""`make soak NAME=real`: the Debian package on four machines with a booted systemd, for half an hour.
 
 The worker `quiet` runs one long task with progress and files. The worker `busy` has 40 slots on a machine with few
 processors, and two users keep them full of short tasks. On each, a terminal, a forwarded connection and `taskd exec`
 stay open: unused until the end on `quiet`, and used every few seconds on `busy`. The worker `slow` has a slow link: its
-one task gets its data for a third of the time, and sends it back for another third. Checked are: no attempt starts
-twice, every task succeeds at its first attempt with the right result, the progress never stops, the streams answer,
-nothing grows, and no problem is ever listed.
+one task gets its data for a third of the time, and sends it back for another third. On the worker `shared`, long
+trainings save and give way (soak_sharing.py). Checked are: no attempt starts twice, every task has the right result,
+only trainings need a second attempt, the progress never stops, the streams answer, nothing grows, and no problem is
+ever listed.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
+from bench import soak_sharing
 from tests.support.lan import Lan
 from tests.support.machine import Machine, debian_root, why_impossible
 
@@ -77,26 +79,27 @@ class Usage(NamedTuple):
         return cls(*map(int, machine.run(MEASURE, check=False).split()))
 
 
-def install(machine: Machine, name: str, slots: int) -> None:
+def install(machine: Machine, name: str, slots: int, gpus: int = 0) -> None:
     """Install the package, and name the node."""
     machine.run("dpkg -i /mnt/*.deb")
-    settings = {"name": f'"{name}"', "labels": f'{{ {name} = "yes" }}', "slots": slots, "cpus": slots}
+    settings = {"name": f'"{name}"', "labels": f'{{ {name} = "yes" }}', "slots": slots, "cpus": slots, "gpus": gpus}
     for key, value in settings.items():
         machine.run(f"sed -i 's/^#{key} = .*/{key} = {value}/' /etc/taskd/taskd.toml")
 
 
-def start_cluster(quiet: Machine, busy: Machine, slow: Machine) -> None:
+def start_cluster(quiet: Machine, busy: Machine, slow: Machine, shared: Machine) -> None:
     install(quiet, "quiet", 1 + STREAM_TASKS)
     install(busy, "busy", SLOTS + STREAM_TASKS)
     install(slow, "slow", 1)
+    install(shared, "shared", soak_sharing.GPUS + 1, soak_sharing.GPUS)
     quiet.run("systemctl start taskd@scheduler && systemctl start taskd@worker")
     key = quiet.run("taskd key show --role worker | grep ^taskd")
-    for machine in (busy, slow):
+    for machine in (busy, slow, shared):
         machine.run(f"echo '{key}' | taskd key import && systemctl start taskd@worker")
     busy.run(f"install -m 666 /dev/null {STARTS}")
-    for user in USERS:
+    for user in (*USERS, soak_sharing.GIVER, soak_sharing.TAKER):
         quiet.run(f"useradd --create-home --groups taskd {user}")
-    for name in ("quiet", "busy"):  # The processes that move files start now, before anything is counted.
+    for name in ("quiet", "busy", "shared"):  # The processes that move files start now, before anything is counted.
         quiet.run(f"cd /tmp && taskd run --constraint {name} --send /mnt/short.sh --fetch out -- cp /bin/sh out")
 
 
@@ -176,10 +179,10 @@ def problems_so_far(leader: Machine) -> list[str]:
     return leader.run("journalctl -u taskd@scheduler -o cat | grep 'problem began'", check=False).splitlines()
 
 
-def soak(quiet: Machine, busy: Machine, slow: Machine, seconds: int) -> None:
-    start_cluster(quiet, busy, slow)
+def soak(quiet: Machine, busy: Machine, slow: Machine, shared: Machine, seconds: int) -> None:
+    start_cluster(quiet, busy, slow, shared)
     listed_at_start = problems_so_far(quiet)  # It was true that no worker was connected yet.
-    before = [idle_usage(machine) for machine in (quiet, busy)]
+    before = [idle_usage(machine) for machine in (quiet, busy, shared)]
     print("columns:", ", ".join(Usage._fields))
     open_streams(quiet, "quiet", seconds, seconds)
     open_streams(quiet, "busy", SAMPLE_S, seconds)
@@ -187,13 +190,15 @@ def soak(quiet: Machine, busy: Machine, slow: Machine, seconds: int) -> None:
     task = quiet.run(f"taskd submit -q --constraint quiet --send /mnt/long.sh --fetch result -- ./long.sh {seconds}")
     transfer = start_slow_transfer(quiet, seconds // 3)
     stop = threading.Event()
-    with ThreadPoolExecutor(SWEEPS) as pool:
+    with ThreadPoolExecutor(SWEEPS + 1) as pool:
+        sharing = pool.submit(soak_sharing.share_gpus, quiet, shared, stop)
         sweeps = [pool.submit(sweep_until, quiet, USERS[n % 2], f"/srv/sweep{n}", stop) for n in range(SWEEPS)]
         try:
-            watch(quiet, busy, task, sweeps, end)
+            watch(quiet, busy, task, [*sweeps, sharing], end)
         finally:
             stop.set()
         count = sum(sweep.result() for sweep in sweeps)
+        assert sharing.result() or seconds < soak_sharing.GIVES_WAY_WITHIN_S, "no training has given way"
 
     quiet.until(f"taskd wait -q --timeout 60s {task}", timeout_s=seconds)
     check_slow_transfer(quiet, transfer)
@@ -206,7 +211,7 @@ def soak(quiet: Machine, busy: Machine, slow: Machine, seconds: int) -> None:
     starts = Counter(busy.run(f"cat {STARTS}").split())
     assert max(starts.values()) == 1, f"attempts have started twice: {starts.most_common(3)}"
     assert len(starts) == count, f"{count} tasks have needed {len(starts)} attempts"
-    for machine, first in zip((quiet, busy), before, strict=True):
+    for machine, first in zip((quiet, busy, shared), before, strict=True):
         last = idle_usage(machine)
         print(f"before {first}\nafter  {last}")
         assert (last.task_processes, last.task_files) == (0, 0)
@@ -229,20 +234,20 @@ def main() -> None:
         shared = Path(directory, "shared")
         package = ["packaging/deb.py", "--program", "dist/taskd-folder", "--output", str(shared), "--compression=none"]
         subprocess.run([sys.executable, *package], cwd=ROOT, check=True)
-        for name, script in (("long.sh", LONG_TASK), ("short.sh", SHORT_TASK)):
+        for name, script in (("long.sh", LONG_TASK), ("short.sh", SHORT_TASK), ("train.py", soak_sharing.TRAINING)):
             (shared / name).write_text(script)
             (shared / name).chmod(0o755)
         shutil.copy(ROOT / "bench/soak_streams.py", shared)
-        lan = Lan(3)
+        lan = Lan(4)
         stack.callback(lan.down)
         lan.up()
         lan.limit(3, SLOW_BYTES_PER_S)
         lan.limit_download(3, SLOW_BYTES_PER_S)
         machines = []
-        for number, name in enumerate(("quiet", "busy", "slow"), start=1):
+        for number, name in enumerate(("quiet", "busy", "slow", "shared"), start=1):
             machines.append(Machine(root, shared, name, lan.host(number)))
             stack.callback(machines[-1].power_off)
-        soak(machines[0], machines[1], machines[2], round(options.minutes * 60))
+        soak(machines[0], machines[1], machines[2], machines[3], round(options.minutes * 60))
 
 
 if __name__ == "__main__":

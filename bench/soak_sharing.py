@@ -1,0 +1,91 @@
+"""The part of `make soak NAME=real` in which one user's trainings hold all GPUs, and another user keeps asking for one.
+
+Checked are: the copies of the checkpoints stay recent, a training gives way without losing or repeating a step,
+and files that no pattern has named can be fetched from the kept directories at the end.
+"""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from typing import Any
+
+from tests.support.machine import Machine
+
+GPUS = 2
+GIVER = "cleo"
+TAKER = "dave"
+GIVES_WAY_WITHIN_S = 900  # An attempt is protected for ten minutes.
+COPY_AGE_S_MAX = 300
+SAMPLE_S = 15.0
+MAY_END = "/srv/trainings-may-end"
+
+# Its checkpoint has each step so far, and some weights, so that the copies go through the file store.
+TRAINING = f"""#!/usr/bin/python3
+import json, os, pathlib, signal, sys, time
+
+checkpoint = pathlib.Path("checkpoint-" + sys.argv[1])
+steps = json.loads(checkpoint.read_text())["steps"] if checkpoint.exists() else []
+signals = []
+signal.signal(signal.SIGTERM, lambda number, frame: signals.append(number))
+
+def save():
+    checkpoint.write_text(json.dumps(dict(steps=steps, weights=os.urandom(500_000).hex())))
+
+while not signals and not os.path.exists("{MAY_END}"):
+    steps.append(len(steps) + 1)
+    print("step=%d loss=%f" % (steps[-1], 1 / steps[-1]), flush=True)
+    if steps[-1] % 20 == 0:
+        save()
+    time.sleep(1)
+save()
+pathlib.Path("plot-" + sys.argv[1]).write_text(str(len(steps)))
+sys.exit(143 if signals else 0)
+"""
+
+
+def share_gpus(leader: Machine, worker: Machine, stop: threading.Event) -> int:
+    """Run until `stop` is set, and check the results. Returns how often a training has given way."""
+    options = f"--name trainings --array 1-{GPUS} --gpus 1 --resume --send /mnt/train.py --fetch 'checkpoint-*'"
+    _taskd(leader, GIVER, f"submit -q {options} -- ./train.py {{}}")
+    numbers = range(1, GPUS + 1)
+    visits: list[str] = []
+    while not stop.wait(SAMPLE_S):
+        for number in numbers:
+            training = _show(leader, GIVER, f"trainings.{number}")
+            assert time.time() - (training["copied"] or training["submitted"]) < COPY_AGE_S_MAX, training
+        if not visits or _show(leader, TAKER, visits[-1])["state"] == "succeeded":
+            line = f"echo $TASKD_TASK_ID > note-{len(visits)}; sleep 5"
+            visits.append(_taskd(leader, TAKER, f"submit -q --gpus 1 --send /mnt/train.py --shell '{line}'"))
+
+    worker.run(f"touch {MAY_END}")
+    _taskd(leader, GIVER, "wait -q --timeout 2m trainings")
+    for number, visit in enumerate(visits):
+        _taskd(leader, TAKER, f"wait -q --timeout 2m {visit}")
+        _taskd(leader, TAKER, f"fetch {visit} note-{number}")
+        assert leader.run(f"cat /home/{TAKER}/note-{number}") == visit
+    preemptions = sum(_check_training(leader, number) for number in numbers)
+    print(f"shared: trainings gave way {preemptions} times, for {len(visits)} tasks of another user")
+    return preemptions
+
+
+def _check_training(leader: Machine, number: int) -> int:
+    """Returns how often it has given way."""
+    task = f"trainings.{number}"
+    *stopped, _ = attempts = _show(leader, GIVER, task)["attempts"]
+    assert all(attempt["outcome"] == "preempted" for attempt in stopped), attempts
+    _taskd(leader, GIVER, f"fetch {task} checkpoint-{number} plot-{number}")
+    steps = json.loads(leader.run(f"cat /home/{GIVER}/checkpoint-{number}"))["steps"]
+    assert leader.run(f"cat /home/{GIVER}/plot-{number}") == str(len(steps))
+    logs = [_taskd(leader, GIVER, f"logs {task} --attempt {attempt['number']}") for attempt in attempts]
+    assert [line.split()[0] for log in logs for line in log.splitlines()] == [f"step={step}" for step in steps]
+    return len(stopped)
+
+
+def _show(leader: Machine, user: str, task: str) -> Any:
+    return json.loads(_taskd(leader, user, f"show --json {task}"))
+
+
+def _taskd(leader: Machine, user: str, arguments: str) -> str:
+    return leader.run(f"cd /home/{user} && runuser -u {user} -- taskd {arguments}")
