@@ -34,8 +34,8 @@ INLINE_BYTES_MAX = 32 << 10  # A larger input is sent as a file, because each en
 HOSTS_MAX = 64
 HOSTS_CHARS_MAX = 240
 NOT_AS_SUBMITTER = (
-    "the job's files will not appear here, because no worker runs it as you. `taskd logs` has its output; "
-    "see docs/how-to/slurm-scripts.md"
+    "the job will not see this directory, and its files will not appear here, because no worker runs it as you. "
+    "To send the directory, use `taskd submit --project`; to share it, see docs/how-to/slurm-scripts.md"
 )
 # Usual names of partitions with GPUs: general words, and models and architectures of NVIDIA and AMD.
 _GPU_PARTITION = re.compile(

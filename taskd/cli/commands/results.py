@@ -88,7 +88,7 @@ def results(session: Session, task_id: str, *, sort: str | None, watch: bool, as
     if as_csv + as_json + watch > 1:
         raise click.UsageError("--watch, --csv and --json do not go together: give one of them")
     found = _watch(session, task_id, sort) if watch else _read(session, task_id)
-    print_warnings(Counter(warning for result in found for warning in result.warnings))
+    print_warnings(Counter(warning for result in found if result.state != "cancelled" for warning in result.warnings))
     has_result = Counter(result.result is not None for result in found if result.is_success)
     if has_result[True] and has_result[False]:
         warn(f"{plural(has_result[False], 'task')} succeeded without a result")

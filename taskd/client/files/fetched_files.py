@@ -141,7 +141,10 @@ class FetchedFiles:
     def note_no_match(self) -> None:
         """Count one of several tasks that has none of the wanted files."""
         if not self._is_single:
-            self.gaps[f"no file that matches {shlex.join(self.destination.patterns)}"] += 1
+            patterns = self.destination.patterns
+            deeper = [f"**/{pattern}" for pattern in patterns if "/" not in pattern and pattern not in (".", "*", "**")]
+            advice = f". To look in subdirectories too: {shlex.join(deeper)}" if deeper else ""
+            self.gaps[f"no file that matches {shlex.join(patterns)}{advice}"] += 1
 
     def compare(self, result: Result) -> None:
         """Take note of an entry whose files are not wanted. They are downloaded only while another entry is held."""
@@ -231,7 +234,7 @@ class FetchedFiles:
     def _count_gap(self, result: Result) -> None:
         patterns = self.destination.patterns
         name = short_id(result.array or result.id)
-        why = f"not ended: taskd wait {name}" if result.state in UNFINISHED else "not succeeded"
+        why = f"not ended: taskd wait {name}" if result.state in UNFINISHED else "neither succeeded nor returned a file"
         if result.is_success:
             why = f"returned no file that matches --fetch {shlex.join(patterns)}"
         if not (result.is_success and result.warnings):  # Warnings already name the missing patterns.

@@ -291,7 +291,10 @@ def _none_able(workers: list[KnownWorker], scheduling_class: SchedulingClass, no
 
     best = max(workers, key=closeness)
     verb = "may" if is_forbidden(best) else "could ever"
-    return f"no connected worker {verb} run it: {best.name} {_lacks(best, scheduling_class, no_files)}"
+    text = f"no connected worker {verb} run it: {best.name} {_lacks(best, scheduling_class, no_files)}"
+    if scheduling_class.needs_gpus and not any(worker.offer.full_capacity.get("gpus") for worker in workers):
+        text += ". If taskd has not found the GPUs of a machine, set [worker] gpus there"
+    return text
 
 
 def _explain_turn(
