@@ -129,7 +129,11 @@ class FilesMissing(Conflict):
     def __init__(self, archives: Sequence[str]) -> None:
         """`details["archives"]` has the names of the archives to upload."""
         problem = f"the leader lacks files of this task: {short_list(archives, 1)}"
-        super().__init__(problem, advice="submit it again", details={"archives": list(archives)})
+        super().__init__(
+            problem,
+            advice="they may have been deleted, as by `taskd clean`: submit it again",
+            details={"archives": list(archives)},
+        )
 
 
 class TooSlow(TaskdError):

@@ -366,7 +366,8 @@ class Handle(TaskReference["Client"]):
         """Delete the kept directories and the stored files of a task that has ended, or of an array's ended entries.
 
         Returns:
-            False if something stays, because another task uses it or its worker is off.
+            False if a directory or a returned file stays, because another task uses it or its worker is off.
+            Inputs that other tasks share always stay.
 
         Raises:
             ApiError: The task has not ended, or belongs to another user.

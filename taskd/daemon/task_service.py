@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 from collections.abc import AsyncIterator
 
 from msgspec.structs import asdict, replace
@@ -35,7 +36,7 @@ from taskd.daemon.relay.calls import Calls
 from taskd.daemon.relay.executors import ExecutorEnds
 from taskd.daemon.relay.outputs import output_request, read_answer
 from taskd.daemon.relay.queries import ask_node
-from taskd.daemon.shell import Shell
+from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.cluster_view import NO_DATABASE, ClusterViews
 from taskd.daemon.status.machine_view import node_tasks
 from taskd.daemon.subscriptions import TaskWatch
@@ -59,6 +60,7 @@ ROWS_AT_ONCE = 200  # Rows in memory at once. One row can have several MiB of pa
 PART_TASKS = 500
 WRITTEN_TASKS = 1000  # Tasks that may be written at once, in all lists together.
 LONG_SETUP_S = 5.0  # A wait for a sweep shows the setup of a task after this time.
+HELD_UP_CACHE_S = 1.0  # The search reads all running tasks, so the waiting clients share it.
 
 
 class DaemonTasks:
@@ -77,6 +79,8 @@ class DaemonTasks:
         work: WorkerRunners | None,
     ) -> None:
         self._shell = shell
+        self._held_up: dict[bytes, bytes] = {}
+        self._held_up_at = -math.inf
         self._node = shell.node
         self._calls = calls
         self._files = files
@@ -262,6 +266,12 @@ class DaemonTasks:
         return ProgressView(progress.fraction, progress.text, progress.phase or None, progress.idle_s, problem)
 
     def held_up(self) -> dict[bytes, bytes]:
+        if monotonic() >= self._held_up_at + HELD_UP_CACHE_S:
+            self._held_up_at = monotonic()
+            self._held_up = self._find_held_up()
+        return self._held_up
+
+    def _find_held_up(self) -> dict[bytes, bytes]:
         leader = self._scheduler.leader
         tasks = leader.lifecycle.with_copy_problems() if leader is not None else []
         deliveries = (task for worker in self._scheduler.registry for task in worker.deliveries.values())

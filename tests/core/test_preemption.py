@@ -64,9 +64,9 @@ def test_a_waiting_task_is_told_when_others_can_give_way(gpus: int) -> None:
     lab.train("ann", gpus)
     lab.save_after(200.0, only_logs=True)
     (bobs,) = lab.train("bob", files=None)
-    assert ("can give way in 7 min at the earliest" in lab.why(bobs).text) == (gpus > 1)
+    assert ("may give way, in 7 min at the earliest" in lab.why(bobs).text) == (gpus > 1)
     lab.run(450.0)
-    assert ("can give way only after a new checkpoint" in lab.why(bobs).text) == (gpus > 1)
+    assert ("may give way, but only after a new checkpoint" in lab.why(bobs).text) == (gpus > 1)
 
 
 def test_one_task_gives_way_after_a_minute_and_keeps_its_place() -> None:

@@ -77,6 +77,13 @@ def test_a_new_release(lab: Lab) -> None:
     assert results_of_all(lab) == [[1, "release 2"]] * 3
 
 
+def test_a_release_that_lacks_a_package_is_taken_back(lab: Lab) -> None:
+    said = at_login(lab, "anna", "echo import absent >> shop/shop/tasks.py", "! bash deploy.sh 3")
+    assert "No module named 'absent'" in said
+    assert lab[1].run("readlink /srv/shop/current") == "/srv/shop/2"
+    assert results_of_all(lab) == [[1, "release 2"]] * 3
+
+
 def test_one_environment_and_its_upgrade(lab: Lab) -> None:
     for number in (1, 2, 3):
         lab[number].run("rm -r /srv/shop/current/packages/six*")

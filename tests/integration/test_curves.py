@@ -11,6 +11,7 @@ import subprocess
 import sys
 import urllib.request
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -64,7 +65,8 @@ def test_output_and_curve_return_with_a_machine_that_has_lost_its_power(lab: Rep
     processes = [worker.process.pid, *descendants(worker.process.pid)]
     for number in (signal.SIGSTOP, signal.SIGKILL):
         for pid in processes:
-            os.kill(pid, number)
+            with suppress(ProcessLookupError):
+                os.kill(pid, number)
     worker.kill()
     worker.start()
     eventually(lambda: "WorkerRestarted" in json.dumps(lab.head.ok("GET", f"/v1/tasks/{task.id}/attempts")))

@@ -16,7 +16,7 @@ from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.sweeps import Sweeps
 from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.checkpoints import checkpoints
-from taskd.core.tasks.spec import FINAL, Outcome, TaskState, decode_report, decode_spec, sent_archives
+from taskd.core.tasks.spec import FINAL, Outcome, TaskSpec, TaskState, decode_report, decode_spec, sent_archives
 from taskd.errors import Conflict, Forbidden
 from taskd.files.directory_query import DirectoryId
 from taskd.formats.natural_order import natural_key
@@ -38,7 +38,7 @@ async def clean(request: ApiRequest, service: Service) -> ApiResponse:
     sent: set[str] = set()  # Tasks often share their inputs, so those that stay are not worth a word.
     async for row in _finished_tasks(selection, request, service):
         spec = decode_spec(row.spec)
-        names = list(sent_archives(spec)) if spec.entry is None else []  # The inputs of an entry go with its array.
+        names = _replaceable_inputs(spec)
         sent.update(names)
         for place in places_of(row):
             report = decode_report(place.attempt.report)
@@ -57,9 +57,16 @@ async def clean(request: ApiRequest, service: Service) -> ApiResponse:
     freed_bytes, staying = await service.node.delete_archives(request.caller.user, archives, given_up)
     counts = Counter(states.values())
     silent = {directories[directory] for directory, state in states.items() if state == "unreachable"}
-    names = sorted(map(service.cluster.node_name, silent), key=natural_key)
+    unreachable = sorted(map(service.cluster.node_name, silent), key=natural_key)
     did = f"deleted {counts['kept']} directories, and {freed_bytes} bytes of stored files"
-    return answer(Cleaned(counts["kept"], freed_bytes, counts["in_use"] + len(staying - sent), names), did=did)
+    return answer(Cleaned(counts["kept"], freed_bytes, counts["in_use"] + len(staying - sent), unreachable), did=did)
+
+
+def _replaceable_inputs(spec: TaskSpec) -> list[str]:
+    """The archives that a retry would send again. Those of an entry go with its array."""
+    if spec.files is None or spec.entry is not None:
+        return []
+    return [name for name in sent_archives(spec) if name != spec.files.input]  # Nobody has the standard input any more.
 
 
 async def _finished_tasks(selection: Selection, request: ApiRequest, service: Service) -> AsyncIterator[TaskRow]:

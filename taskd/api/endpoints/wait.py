@@ -34,7 +34,7 @@ from taskd.schema.tasks import Accepted, AcceptedResults, ProgressView, TaskResu
 SILENCE_S_MAX = 60.0
 RESULTS_BYTES_MAX = 64 << 20  # Total size of the results in one answer. A stream has no limit.
 COUNT_S = 1.0  # Time between two progress lines in a stream, for an array or for the only awaited task.
-PROBLEMS_S = 10.0  # Time between two searches for awaited tasks that are held up, while none is.
+HELD_UP_S = 10.0  # Time between two searches for awaited tasks that are held up, while none is.
 COUNTED_MAX = 100  # Arrays in one request that get progress lines.
 RESULTS_AT_ONCE = 256  # Lines in one part of a stream.
 PART_BYTES_MAX = 1 << 20  # The size of their reports. A part stays in memory until the client has read it.
@@ -154,14 +154,14 @@ async def lines(
     missing = len(ids)
     clock = asyncio.get_running_loop().time
     next_s = 0.0
-    next_problems_s = 0.0
+    next_search_s = 0.0
     watched = [task_id for task_id in ids if is_array(task_id) or len(ids) == 1][:COUNTED_MAX]
     sent: dict[bytes, dict[str, int] | ProgressView | None] = {}
     were_held: dict[bytes, ProgressView | None] = {}
     with closing(await watch_all(ids, service)) as watch:
         first = await _first(watch, ids, service)
         yield head
-        async for changes in _ended(watch, wait_s, first, COUNT_S if watched else PROBLEMS_S):
+        async for changes in _ended(watch, wait_s, first, COUNT_S if watched else HELD_UP_S):
             missing -= len(changes)
             if watched:
                 ended = {change.id for change in changes}
@@ -178,14 +178,14 @@ async def lines(
                     yield encode_lines([{"id": id_text(task_id), field: known[task_id]}])
                 sent = known
                 next_s = clock() + COUNT_S
-            if missing and clock() >= next_problems_s:
+            if missing and clock() >= next_search_s:
                 held = {task_id: service.tasks.reported(task_id) for task_id in await _held_up(ids, watched, service)}
                 for task_id in held | were_held:
                     if held.get(task_id) != were_held.get(task_id):
-                        progress = service.tasks.reported(task_id) or ProgressView(None, "")
+                        progress = held.get(task_id) or sent.get(task_id) or ProgressView(None, "")
                         yield encode_lines([{"id": id_text(task_id), "progress": progress}])
                 were_held = held
-                next_problems_s = clock() + (COUNT_S if held else PROBLEMS_S)
+                next_search_s = clock() + (COUNT_S if held else HELD_UP_S)
         if missing and not watch.open:
             yield error_line(Stopping(advice="ask again for the tasks that are missing here"))
 

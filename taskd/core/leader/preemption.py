@@ -67,9 +67,13 @@ class Preemption:
         self._told.difference_update(task.key for task in worker.assigned.values())
 
     def why_not_yet(self, task: Task, holders: Sequence[Task], now_s: float) -> str:
-        """What keeps these running tasks from giving way to a waiting one, if only time or a checkpoint is missing."""
+        """The time or checkpoint that these tasks lack to give way to a waiting one. They may still free too little."""
         settings = self._context.settings
-        if not (settings.preemption and self._policy.is_fair) or task.scheduling_class is None:
+        if (
+            not (settings.preemption and self._policy.is_fair)
+            or task.scheduling_class is None
+            or task.needs_whole_machine
+        ):
             return ""
         self._registry.count_totals()
         resuming = [it for it in holders if _class_of(it).may_give_way][:SEARCHED_TASKS_MAX]
@@ -78,8 +82,8 @@ class Preemption:
             return ""
         left_s = settings.preemption_exempt_s - (now_s - min(it.changed_s for it in allowed))
         if left_s > 0:
-            return f"their tasks can give way in {ceil(left_s / 60)} min at the earliest"
-        return "their tasks can give way only after a new checkpoint"
+            return f"their tasks may give way, in {ceil(left_s / 60)} min at the earliest"
+        return "their tasks may give way, but only after a new checkpoint"
 
     def _is_safe_to_stop(self, task: Task, now_s: float) -> bool:
         """Whether the attempt has had its time, and has shown lately that its program saves."""

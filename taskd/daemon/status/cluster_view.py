@@ -78,7 +78,7 @@ class ClusterViews:
         self._supervisor = supervisor
         # Schedulers by id: their names, and when they were last connected, UTC.
         self._noticed: dict[int, tuple[str, float]] = {}
-        self._workers_seen_s: dict[int, float] = {}  # when each worker was last connected to this node, UTC
+        self._peers_seen_s: dict[int, float] = {}  # when each node was last connected to this node, UTC
 
     @property
     def _scheduler(self) -> Scheduler:
@@ -205,12 +205,12 @@ class ClusterViews:
         """
         self.schedulers()
         known = self._scheduler.nodes
-        seen_s = self._workers_seen_s | {peer.node.node_id: self._shell.utc() for peer in self._peers()}
-        self._workers_seen_s = {node_id: at_s for node_id, at_s in seen_s.items() if node_id in known}
+        seen_s = self._peers_seen_s | {peer.node.node_id: self._shell.utc() for peer in self._peers()}
+        self._peers_seen_s = {node_id: at_s for node_id, at_s in seen_s.items() if node_id in known}
 
     def seen_s(self, worker: KnownWorker) -> float:
         """When a worker was last known to be connected, UTC."""
-        return max(worker.seen_s, self._workers_seen_s.get(worker.node_id, 0.0))
+        return max(worker.seen_s, self._peers_seen_s.get(worker.node_id, 0.0))
 
     def nodes(self) -> list[NodeView]:
         """All known nodes, schedulers first."""
