@@ -148,7 +148,8 @@ def test_an_upgrade_under_load_interrupts_nothing_and_later_reaches_a_machine_th
     old = "~/tools/first/*/taskd"
     lab.anna(f"ln -sf {old} .local/bin/taskd")
     long_ids = start_long_commands(lab, ["lab1", "lab2", "lab3", "lab5"])
-    array = lab.anna("taskd submit --each n=1-160 -- sleep 1.{n}").splitlines()[0]
+    # This load outlasts the longest time that a command may take here.
+    array = lab.anna("taskd submit --each n=1-800 --shell '[ -e /var/lib/upgraded ] || sleep 2.$n'").splitlines()[0]
     lab.anna("ln -sf ~/tools/next/*/taskd .local/bin/taskd")
 
     said = lab.anna_fails("taskd node upgrade")
@@ -157,6 +158,8 @@ def test_an_upgrade_under_load_interrupts_nothing_and_later_reaches_a_machine_th
     assert "lab4 failed" in said
     lab.anna("tar -tf .local/share/taskd/taskd-before-*.tar")
     assert "queued" in lab.anna(f"taskd list --in {array} --state queued"), "the load has ended too early"
+    for number in (1, 2, 3, 5):
+        lab[number].run("touch /var/lib/upgraded")
     end_long_commands(lab, [1, 2, 3, 5], long_ids)
     lab.anna(f"taskd wait --quiet {array}")
     program = f"""
@@ -164,7 +167,7 @@ import taskd
 client = taskd.Client()
 tasks = [client.handle(task.id).info() for task in client.tasks(array="{array}")]
 print(len(tasks), {{tuple(it.outcome for it in task.attempts if it.started) for task in tasks}})"""
-    assert lab.anna(f"tools/next/*/bin/python -c {shlex.quote(program)}") == "160 {('ok',)}"
+    assert lab.anna(f"tools/next/*/bin/python -c {shlex.quote(program)}") == "800 {('ok',)}"
 
     lab.boot(4)
     lab.anna_until("taskd status | grep -A1 lab4 | grep 'node upgrade'")

@@ -29,10 +29,10 @@ def test_run_sends_and_fetches_files(windows: WindowsPython, tmp_path: Path) -> 
     data = ALL_BYTES + os.urandom(1 << 20)
     (tmp_path / "in/data").mkdir(parents=True)
     (tmp_path / "in/data/a.bin").write_bytes(data)
-    (tmp_path / "in/job").write_text("#!/bin/sh\nmkdir out; cp data/a.bin out/b.bin; stat -c %a job data/a.bin\n")
+    (tmp_path / "in/job").write_text("#!/bin/sh\nmkdir out; cp data/a.bin out/b.bin; stat -c %a $0 data/a.bin\n")
     directory = windows_path(tmp_path / "in/data") + "\\"  # as PowerShell completes it
     files = ("--send", r".\in\job", "--send", directory, "--fetch", r"out\*.bin")
-    ran = windows.taskd("run", *files, "--", "./job")
+    ran = windows.taskd("run", *files, "--", "in/job")
     assert (ran.returncode, ran.stdout) == (0, b"755\n644\n"), ran.stderr
     assert (tmp_path / "out/b.bin").read_bytes() == data
     for _ in range(2):  # The second time, the file is replaced.
