@@ -54,6 +54,7 @@ from taskd.protocol.messages import NodeInfo, Problem, Role, is_printable
 from taskd.schema.cluster import Reloaded
 from taskd.store.base import Store
 from taskd.system.named_path import NamedPath
+from taskd.system.thread_pool import started_thread_pool
 from taskd.version import VERSION
 
 KEY_POLL_S = 0.2
@@ -139,6 +140,7 @@ class Daemon:
         loop.add_signal_handler(signal.SIGUSR2, self._on_restart)
         loop.add_signal_handler(signal.SIGHUP, self._on_hangup, sys.stderr.isatty())
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # The command line has blocked it until now.
+        asyncio.get_running_loop().set_default_executor(started_thread_pool())
         async with AsyncExitStack() as stack:
             config = self._config
             state = StateDirectory.opened(config.node, self._roles)
