@@ -244,6 +244,8 @@ class Waiting:
             warn(f"{plural(left, 'task')} of {len(self._ids):,} had not ended in time")
         if any(result.provisional for result in self.results.values()):
             note("provisional: a scheduler that is away may have another result")
+        if self._progress.is_shown:
+            self._progress.end()
         if self._with_files and not (self._returned or self._retried):
             which = short(self._with_files[0]) if len(self._with_files) == 1 else "ID"
             click.echo(f"get the returned files: taskd fetch {which}", err=True)
@@ -254,8 +256,6 @@ class Waiting:
                 else:
                     note(text_of(to_builtins(result)))
             return
-        if self._progress.is_shown:
-            self._progress.end()
         for advice in self._advice[:FAILURES_SHOWN_MAX]:
             note(advice)
         if self._failures and self._run:

@@ -124,7 +124,7 @@ def test_a_sweep_shows_its_build_and_the_way_to_its_files(root: Path, index: Ind
         index.is_open_to_workers.set()
         rest = waiting.stderr.read()
     assert f"get the returned files: taskd fetch {sweep[-8:]}" in rest
-    assert "installs" not in rest.splitlines()[-1] + taskd("results", sweep).stdout
+    assert "installs" not in taskd("results", sweep).stdout
 
 
 @pytest.mark.parametrize("victim", ["shim", "task", "uv"])
