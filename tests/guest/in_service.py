@@ -45,7 +45,8 @@ def client() -> Iterator[Client]:
     with Client() as client:
         yield client
     assert run(f"systemctl show -p MainPID {UNITS}") == pids
-    assert "worker lost" not in run("journalctl -u taskd@scheduler")
+    around_losses = run("journalctl | grep -C 15 'worker lost'; true")
+    assert not around_losses, around_losses
 
 
 @pytest.fixture(params=["no swap", "swap"])
