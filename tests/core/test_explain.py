@@ -137,7 +137,8 @@ def test_a_task_needs_more_than_any_worker_has(world: World) -> None:
     assert why(world, task).reason == "NoMatchingNode"
     assert not fit(world, task).ever
     assert fit(world, task).why == "has no GPU (the task needs 1.5), has 4.0 GiB of memory (the task needs 8.0 GiB)"
-    assert why(world, task).text == f"no connected worker could ever run it: node11 {fit(world, task).why}"
+    advice = "If taskd has not found the GPUs of a machine, set [worker] gpus there"
+    assert why(world, task).text == f"no connected worker could ever run it: node11 {fit(world, task).why}. {advice}"
 
 
 def test_the_worker_that_is_named_is_the_one_that_meets_the_constraints(world: World) -> None:
