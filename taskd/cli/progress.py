@@ -105,8 +105,10 @@ class ProgressLine:
         now_s = time.monotonic()
         if self.is_shown and (is_due or now_s - self._shown_s >= (0.1 if self._is_terminal else LINE_S)):
             self._shown_s = now_s
-            phase = next(iter(self._phases.values()), "")
-            self._write(self._text() + (phase and f"  ({phase})"))
+            text = self._text()
+            if phase := next(iter(self._phases.values()), ""):
+                text += f"  ({phase})"
+            self._write(text)
 
     def _write(self, text: str) -> None:
         self.clear()

@@ -183,13 +183,7 @@ class Waiting:
         reserved_bytes = sweep.resources.get("memory")
         may_have_left_files = sweep.type == "command" and self._returned is None  # Otherwise we have seen each task.
         is_needed = sweep.state != "succeeded" or reserved_bytes or may_have_left_files
-        entries = []
-        has_files = False
-        for entry in self._entries(sweep.id) if is_needed else ():
-            entries.append(replace(entry, result=None, files=None))
-            has_files |= bool(entry.files)
-        if has_files:
-            self._with_files.append(sweep.sweep or sweep.id)
+        entries = self._read_outcomes(sweep) if is_needed else []
         name = short(sweep.sweep or sweep.id)
         if may_have_left_files:
             self._with_left_files |= {entry.id: entry for entry in entries if has_left_files(entry)}
@@ -203,6 +197,17 @@ class Waiting:
                 self._advice.append(f"run the failed tasks again: taskd retry {which}{_retry_options(failed)} --wait")
         if "names" in (sweep.array_spec or ()) and not self._run:
             self._advice.append(f"the table of results: taskd results {name}")
+
+    def _read_outcomes(self, sweep: TaskDetail) -> list[Result]:
+        """The entries without their results and files, which can be large. Notes whether there were files."""
+        entries = []
+        has_files = False
+        for entry in self._entries(sweep.id):
+            entries.append(replace(entry, result=None, files=None))
+            has_files |= bool(entry.files)
+        if has_files:
+            self._with_files.append(sweep.sweep or sweep.id)
+        return entries
 
     def _entries(self, array_id: str) -> Iterator[Result]:
         return map(decode_result, self._session.transport.lines(endpoints.results(array_id)))

@@ -35,7 +35,7 @@ async def clean(request: ApiRequest, service: Service) -> ApiResponse:
     directories: dict[DirectoryId, int] = {}  # the worker of each
     archives: dict[str, float] = {}  # when the task of each has ended
     given_up: set[bytes] = set()
-    sent: set[str] = set()  # Tasks often share their inputs, so those that stay are not worth a word.
+    sent: set[str] = set()  # Tasks often share their inputs, so those that stay are not reported.
     async for row in _finished_tasks(selection, request, service):
         spec = decode_spec(row.spec)
         names = _replaceable_inputs(spec)
@@ -66,7 +66,7 @@ def _replaceable_inputs(spec: TaskSpec) -> list[str]:
     """The archives that a retry would send again. Those of an entry go with its array."""
     if spec.files is None or spec.entry is not None:
         return []
-    return [name for name in sent_archives(spec) if name != spec.files.input]  # Nobody has the standard input any more.
+    return [name for name in sent_archives(spec) if name != spec.files.input]  # A retry cannot resend standard input.
 
 
 async def _finished_tasks(selection: Selection, request: ApiRequest, service: Service) -> AsyncIterator[TaskRow]:

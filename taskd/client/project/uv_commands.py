@@ -110,7 +110,7 @@ def resolve(
 
     Args:
         project: Its settings for uv count.
-        more: Requirements beside the project's.
+        more: Requirements in addition to the project's.
         target: Where the packages have to work.
         is_declared: Whether the project's own requirements count.
         preferred: Versions by name, which are kept if they fit.
