@@ -36,10 +36,15 @@ class MemoryLab(Lab):
         self.run(2.0)
 
     def kill_at(self, task_id: bytes, gib: int) -> None:
+        self._end_with(task_id, Outcome.OOM, Report(error=memory_full(gib * GIB), memory_peak_bytes=gib * GIB))
+
+    def succeed_at(self, task_id: bytes, gib: float) -> None:
+        self._end_with(task_id, Outcome.OK, Report(memory_peak_bytes=int(gib * GIB)))
+
+    def _end_with(self, task_id: bytes, outcome: Outcome, report: Report) -> None:
         node_id, key = self.find(task_id)
         del self.hosts[node_id].running[key]
-        report = encode(Report(error=memory_full(gib * GIB), memory_peak_bytes=gib * GIB))
-        self.post(node_id, ev.Progressed([], [AttemptEnded(key, Outcome.OOM, self.utc - 2, self.utc, report)]))
+        self.post(node_id, ev.Progressed([], [AttemptEnded(key, outcome, self.utc - 2, self.utc, encode(report))]))
         self.run(3.0)
 
     def sweep(self, count: int, owner: str = "ann") -> list[bytes]:
@@ -81,8 +86,8 @@ def test_a_killed_task_gets_twice_its_size_then_the_largest_machine_and_then_fai
     lab = MemoryLab(16)
     task, other = lab.submit(2)
     lab.grow(other, 10)
-    lab.kill_at(task, 6)
-    assert "waits for 12.0 GiB" in lab.why(task).text
+    lab.kill_at(task, 5)
+    assert "waits for 10.0 GiB" in lab.why(task).text
     lab.add(12, "worker", offer=offer(4, memory=32 * GIB))
     lab.run(1.0)
     lab.submit(20)
@@ -182,6 +187,36 @@ def test_a_small_service_does_not_keep_a_task_from_running_alone_for_ever() -> N
     lab.kill_at(task, 1)
     lab.run(601.0)
     assert task in lab.running(11)
+
+
+def test_a_small_service_does_not_keep_a_task_from_a_larger_machine_for_ever() -> None:
+    lab = MemoryLab(16)
+    lab.grow(lab.submit()[0], 0.2)
+    lab.add(12, "worker", offer=offer(4, memory=8 * GIB))
+    lab.run(1.0)
+    (task,) = lab.submit()
+    lab.kill_at(task, 8)
+    lab.run(601.0)
+    assert lab.where(task) == [12, 11]
+
+
+def test_a_task_that_was_killed_at_half_a_machine_does_not_wait_for_a_colleague() -> None:
+    lab = MemoryLab(16)
+    lab.submit(owner="bob", resources={"memory": units(3 * GIB)})
+    (task,) = lab.submit()
+    lab.kill_at(task, 8)
+    assert task in lab.running(11)
+
+
+@pytest.mark.parametrize(("sibling_gib", "starts"), [(4.9, True), (7, True), (4, False)])
+def test_a_killed_entry_needs_no_more_than_one_as_large_that_has_succeeded(sibling_gib: float, starts: bool) -> None:
+    lab = MemoryLab(16)
+    lab.submit(owner="bob", resources={"memory": units(7 * GIB)})
+    killed, sibling = lab.sweep(2)
+    lab.kill_at(killed, 5)
+    assert killed not in lab.running(11)
+    lab.succeed_at(sibling, sibling_gib)
+    assert (killed in lab.running(11)) is starts
 
 
 def test_a_killed_task_waits_for_a_larger_machine_that_is_outside_its_hours() -> None:

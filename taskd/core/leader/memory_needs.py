@@ -25,8 +25,8 @@ from taskd.core.tasks.task import Task
 from taskd.formats.sizes import format_size
 from taskd.protocol.messages import AttemptEnded
 
-# A killed entry was still growing. So its sweep counts twice its size for this long, or until an entry has succeeded.
-DOUBLED_S = 600.0
+# A killed entry was still growing. So its sweep counts it with a margin for this long, or until one has succeeded.
+MARGIN_S = 600.0
 COMPANY_S = 60.0  # A task that has ended this shortly before a kill may have caused the shortage.
 SETTLED_S = 600.0  # A task that is still small after this time is not expected to grow. It may never end.
 SAME_SIZE = 0.95  # Machines with the same memory modules differ by a few percent.
@@ -36,8 +36,9 @@ class SweepNeed(Struct):
     """What is known about the entries of one array."""
 
     measured: int = 0  # the greatest peak
-    doubled: int = 0
-    killed_s: float = 0.0  # when `doubled` was last set, UTC
+    killed: int = 0  # the greatest size of a killed entry, with its margin
+    killed_s: float = 0.0  # when that was last set, UTC
+    succeeded: int = 0  # the greatest peak of an entry that has succeeded, with the same margin
 
 
 class MemoryNeeds:
@@ -53,9 +54,13 @@ class MemoryNeeds:
 
     def estimate(self, task: Task) -> int:
         """What a task without a reservation is expected to need; 0 if nothing is known, or if it is small."""
-        own = max(task.record.memory_bytes, task.measured_bytes)
+        after_kill = task.record.memory_bytes
         sweep = self.sweeps.get(task.spec.entry.array) if task.spec.entry is not None else None
-        return own if sweep is None else max(own, sweep.measured, sweep.doubled)
+        if sweep is None:
+            return max(after_kill, task.measured_bytes)
+        if SAME_SIZE * after_kill <= sweep.succeeded:
+            after_kill = 0  # Nothing suggests that it needs more than the entry that has succeeded.
+        return max(after_kill, task.measured_bytes, sweep.measured, sweep.killed)
 
     def need(self, task: Task, worker: KnownWorker) -> int:
         """The reservation or the estimate of a task, but no more than the worker has."""
@@ -70,7 +75,7 @@ class MemoryNeeds:
             return not any(other.needs_whole_machine for other in also)
         others = [*worker.at_work, *also]
         free = worker.memory_bytes - sum(self.need(other, worker) for other in others)
-        if task.needs_whole_machine:
+        if task.needs_whole_machine or free < worker.memory_bytes <= self.estimate(task):
             have_settled = all(other.key and abs(self._now_s - other.changed_s) >= SETTLED_S for other in others)
             return have_settled and free >= SAME_SIZE * need
         if not any(map(self.estimate, (task, *others))):
@@ -119,13 +124,14 @@ class MemoryNeeds:
         report = decode_report(ended.report)
         self.on_measured(task, report.memory_peak_bytes)
         sweep = self.sweeps.get(task.spec.entry.array) if task.spec.entry is not None else None
+        with_margin = _with_margin(report.memory_peak_bytes, worker)
         if sweep is not None and ended.outcome == Outcome.OK:
-            sweep.doubled = 0
+            sweep.killed = 0
+            sweep.succeeded = max(sweep.succeeded, with_margin)
         if ended.outcome != Outcome.OOM or report.error is None or report.error.type != MEMORY_FULL:
             return ended
-        doubled = min(max(2 * report.memory_peak_bytes, NOTABLE_MEMORY_BYTES), worker.memory_bytes)
         if sweep is not None:
-            sweep.doubled = max(sweep.doubled, doubled)
+            sweep.killed = max(sweep.killed, with_margin)
             sweep.killed_s = now_s
         has_company = worker.at_work or worker.deliveries
         was_alone = not has_company and worker.last_end_s <= max(ended.started_s, ended.ended_s - COMPANY_S)
@@ -133,7 +139,7 @@ class MemoryNeeds:
         if not sequel:
             ended = replace(ended, outcome=Outcome.PREEMPTED)
             sequel = "It starts again with more room"
-            first_estimate = 2 * worker.memory_bytes if was_alone else doubled
+            first_estimate = 2 * worker.memory_bytes if was_alone else with_margin
             task.record.memory_bytes = WHOLE_MACHINE if task.record.memory_bytes else max(1, first_estimate)
         text = f"{report.error.message}; {worker.name} has {format_size(worker.memory_bytes)} for tasks. {sequel}"
         return replace(ended, report=encode(replace(report, error=error_info(MEMORY_FULL, text))))
@@ -155,8 +161,13 @@ class MemoryNeeds:
         for array, sweep in list(self.sweeps.items()):
             if self._array_counts.get(array) is None:
                 del self.sweeps[array]
-            elif abs(now_s - sweep.killed_s) >= DOUBLED_S:
-                sweep.doubled = 0
+            elif abs(now_s - sweep.killed_s) >= MARGIN_S:
+                sweep.killed = 0
+
+
+def _with_margin(size: int, worker: KnownWorker) -> int:
+    """Twice a size, but at most halfway to the whole worker: a guess must not wait for each long task there to end."""
+    return min(max(2 * size, NOTABLE_MEMORY_BYTES), (size + worker.memory_bytes) // 2, worker.memory_bytes)
 
 
 def _are_siblings(one: Task, other: Task) -> bool:
