@@ -53,6 +53,7 @@ from taskd.net.tls import SchedulerKey
 from taskd.protocol.messages import NodeInfo, Problem, Role, is_printable
 from taskd.schema.cluster import Reloaded
 from taskd.store.base import Store
+from taskd.system import linux
 from taskd.system.named_path import NamedPath
 from taskd.system.thread_pool import started_thread_pool
 from taskd.version import VERSION
@@ -218,6 +219,7 @@ class Daemon:
         await join_cluster(parts)
         start_background_work(parts)
         self._https = await serve_api(parts)
+        linux.lock_code()  # When memory is full, the kernel evicts code before it kills a task (decision 0119).
         reporter = self._report_started(parts)
         parts.service.problems.watch(self._problems_of_reload, self._settings_check.problems)
         parts.background.start(self._settings_check.run())

@@ -30,6 +30,7 @@ _PIDFD_SEND_SIGNAL = 424
 _PIDFD_OPEN = 434
 _MFD_CLOEXEC = 1
 _MFD_ALLOW_SEALING = 2
+_MLOCK_ONFAULT = 1
 _F_ADD_SEALS = 1033
 _F_SEAL_SEAL = 1
 _F_SEAL_SHRINK = 2
@@ -66,6 +67,22 @@ def release_free_memory() -> None:
     """Give the unused pages inside the heap back to the kernel: see malloc_trim(3). Only glibc needs and has this."""
     if hasattr(_libc, "malloc_trim"):
         _libc.malloc_trim(ctypes.c_size_t(0))
+
+
+def lock_code() -> None:
+    """Keep the pages of this program and its libraries in memory once they have been used: see mlock2(2).
+
+    What exceeds RLIMIT_MEMLOCK stays unlocked, and so does everything with a glibc older than 2.27.
+    """
+    if not hasattr(_libc, "mlock2"):
+        return
+    with open("/proc/self/maps", "rb") as maps:
+        mappings = [line.split()[:5] for line in maps]
+    programs = {(device, inode) for _, rights, _, device, inode in mappings if b"x" in rights and int(inode)}
+    for addresses, _, _, device, inode in mappings:
+        if (device, inode) in programs:
+            start, end = (int(address, 16) for address in addresses.split(b"-"))
+            _libc.mlock2(ctypes.c_void_p(start), ctypes.c_size_t(end - start), _MLOCK_ONFAULT)
 
 
 def share_memory(pid: int, other_pid: int) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import time
 from collections.abc import Iterator
@@ -57,6 +58,13 @@ def swap(request: pytest.FixtureRequest) -> Iterator[None]:
     run("swapoff -a; rm -f /swap")
 
 
+@pytest.fixture(params=[0, 120], ids=["a server", "a desktop"])
+def desktop(request: pytest.FixtureRequest) -> Iterator[None]:
+    """A program outside taskd holds so many MiB. Then the machine is full before the tasks have reached their limit."""
+    with subprocess.Popen(hold(request.param, "os.read(0, 1)"), shell=True, stdin=subprocess.PIPE):
+        yield
+
+
 def finished(client: Client, command: str, **options: Any) -> dict[str, Any]:
     """The last attempt of a command."""
     handle = client.submit_command(command, **options)
@@ -69,13 +77,22 @@ def test_the_daemons_have_a_minimum(client: Client) -> None:
         assert int(Path("/sys/fs/cgroup", group, "memory.min").read_text()) >= 128 * MIB
 
 
-def test_a_sweep_that_fills_the_memory_succeeds(client: Client, swap: None) -> None:
+@pytest.mark.parametrize("role", ["scheduler", "worker"])
+def test_the_code_of_the_daemons_cannot_be_evicted(client: Client, role: str) -> None:
+    mappings = run(f"cat /proc/$(systemctl show --value -p MainPID taskd@{role})/smaps")
+    code = re.findall(r" r-xp .* (/\S+)\n(?:.*\n)*?VmFlags:(.*)", mappings)
+    assert code
+    assert [path for path, flags in code if "lo" not in flags.split()] == []
+
+
+def test_a_sweep_that_fills_the_memory_succeeds(client: Client, swap: None, desktop: None) -> None:
     """The colleague's process is the largest, so the kernel would choose it by size."""
     colleague = run(f"runuser -u bert -- taskd submit --memory 150MiB -- {hold(125, 'time.sleep(9999)')}").split()[0]
     Path("/entry.sh").write_text(f"for part in 1 2 3; do {hold(TOTAL_MIB // 9)} & done; wait")
     array = run("taskd submit --array 1-16 -- /bin/sh -c '. /entry.sh' {}").split()[0]
-    run(f"taskd wait {array}")
-    killed = sum(bool(it["started"]) for number in range(1, 17) for it in attempts_of(f"{array}.{number}")[:-1])
+    run(f"timeout 300 taskd wait {array} || {{ taskd list; taskd explain {array}; false; }}")
+    entries = [client.find(f"{array}.{number}").info() for number in range(1, 17)]
+    killed = sum(bool(attempt.started) for entry in entries for attempt in entry.attempts[:-1])
     print(f"\nkilled attempts: {killed}")
     assert [attempt["outcome"] for attempt in attempts_of(colleague)] == [None]
     run(f"taskd cancel {colleague}")
