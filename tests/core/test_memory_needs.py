@@ -189,14 +189,13 @@ def test_a_small_service_does_not_keep_a_task_from_running_alone_for_ever() -> N
     assert task in lab.running(11)
 
 
-def test_a_small_service_does_not_keep_a_task_from_a_larger_machine_for_ever() -> None:
+def test_a_notebook_does_not_keep_a_task_from_a_machine_of_twice_the_size() -> None:
     lab = MemoryLab(16)
-    lab.grow(lab.submit()[0], 0.2)
+    lab.grow(lab.submit()[0], 1)
     lab.add(12, "worker", offer=offer(4, memory=8 * GIB))
     lab.run(1.0)
     (task,) = lab.submit()
     lab.kill_at(task, 8)
-    lab.run(601.0)
     assert lab.where(task) == [12, 11]
 
 
@@ -217,6 +216,18 @@ def test_a_killed_entry_needs_no_more_than_one_as_large_that_has_succeeded(sibli
     assert killed not in lab.running(11)
     lab.succeed_at(sibling, sibling_gib)
     assert (killed in lab.running(11)) is starts
+
+
+def test_an_entry_that_is_killed_after_a_success_may_take_any_machine_that_fits() -> None:
+    lab = MemoryLab(16)
+    (other,) = lab.submit(owner="bob")
+    killed, sibling = lab.sweep(2)
+    lab.succeed_at(sibling, 5)
+    lab.grow(other, 12)
+    lab.kill_at(killed, 5)
+    lab.add(12, "worker", offer=offer(4, memory=8 * GIB))
+    lab.run(2.0)
+    assert lab.where(killed) == [11, 12]
 
 
 def test_a_killed_task_waits_for_a_larger_machine_that_is_outside_its_hours() -> None:

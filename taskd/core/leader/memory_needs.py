@@ -38,7 +38,11 @@ class SweepNeed(Struct):
     measured: int = 0  # the greatest peak
     killed: int = 0  # the greatest size of a killed entry, with its margin
     killed_s: float = 0.0  # when that was last set, UTC
-    succeeded: int = 0  # the greatest peak of an entry that has succeeded, with the same margin
+    succeeded: int = 0  # the greatest peak of an entry that has succeeded
+
+    def covers(self, size: int) -> bool:
+        """Whether an entry has succeeded that was about this large, or larger. Then this size needs no margin."""
+        return self.succeeded > SAME_SIZE * size
 
 
 class MemoryNeeds:
@@ -54,13 +58,17 @@ class MemoryNeeds:
 
     def estimate(self, task: Task) -> int:
         """What a task without a reservation is expected to need; 0 if nothing is known, or if it is small."""
-        after_kill = task.record.memory_bytes
-        sweep = self.sweeps.get(task.spec.entry.array) if task.spec.entry is not None else None
-        if sweep is None:
-            return max(after_kill, task.measured_bytes)
-        if SAME_SIZE * after_kill <= sweep.succeeded:
-            after_kill = 0  # Nothing suggests that it needs more than the entry that has succeeded.
-        return max(after_kill, task.measured_bytes, sweep.measured, sweep.killed)
+        own = max(self._after_kill(task), task.measured_bytes)
+        sweep = self._sweep_of(task)
+        return own if sweep is None else max(own, sweep.measured, sweep.killed)
+
+    def _after_kill(self, task: Task) -> int:
+        """The room that a task gets because it was killed; 0 if it never was."""
+        room = task.record.memory_bytes
+        if not room or task.needs_whole_machine or (sweep := self._sweep_of(task)) is None:
+            return room
+        peak = max((decode_report(attempt.report).memory_peak_bytes for attempt in task.record.attempts), default=0)
+        return min(room, sweep.succeeded) if sweep.covers(peak) else room
 
     def need(self, task: Task, worker: KnownWorker) -> int:
         """The reservation or the estimate of a task, but no more than the worker has."""
@@ -75,7 +83,7 @@ class MemoryNeeds:
             return not any(other.needs_whole_machine for other in also)
         others = [*worker.at_work, *also]
         free = worker.memory_bytes - sum(self.need(other, worker) for other in others)
-        if task.needs_whole_machine or free < worker.memory_bytes <= self.estimate(task):
+        if task.needs_whole_machine:
             have_settled = all(other.key and abs(self._now_s - other.changed_s) >= SETTLED_S for other in others)
             return have_settled and free >= SAME_SIZE * need
         if not any(map(self.estimate, (task, *others))):
@@ -101,8 +109,14 @@ class MemoryNeeds:
     def too_small(self, task: Task, barred: frozenset[int]) -> frozenset[int]:
         """The node ids of the workers that are too small for a task that was killed. The largest one never is."""
         able = [worker for worker in self._able(task) if worker.node_id not in barred]
-        wanted = min(task.record.memory_bytes, max((worker.memory_bytes for worker in able), default=0))
+        wanted = min(self._after_kill(task), max((worker.memory_bytes for worker in able), default=0))
         return frozenset(worker.node_id for worker in able if worker.memory_bytes < SAME_SIZE * wanted)
+
+    def _largest_bytes(self, task: Task) -> int:
+        return max((worker.memory_bytes for worker in self._able(task)), default=0)
+
+    def _sweep_of(self, task: Task) -> SweepNeed | None:
+        return self.sweeps.get(task.spec.entry.array) if task.spec.entry is not None else None
 
     def _able(self, task: Task) -> list[KnownWorker]:
         assert task.scheduling_class is not None
@@ -122,16 +136,17 @@ class MemoryNeeds:
         """Learn from the end of a command's attempt, which has left the worker. Returns the end to record: that is
         `preempted` if the machine's memory was full, and another attempt can have more."""
         report = decode_report(ended.report)
-        self.on_measured(task, report.memory_peak_bytes)
-        sweep = self.sweeps.get(task.spec.entry.array) if task.spec.entry is not None else None
-        with_margin = _with_margin(report.memory_peak_bytes, worker)
+        peak = report.memory_peak_bytes
+        self.on_measured(task, peak)
+        sweep = self._sweep_of(task)
         if sweep is not None and ended.outcome == Outcome.OK:
             sweep.killed = 0
-            sweep.succeeded = max(sweep.succeeded, with_margin)
+            sweep.succeeded = max(sweep.succeeded, peak)
         if ended.outcome != Outcome.OOM or report.error is None or report.error.type != MEMORY_FULL:
             return ended
-        if sweep is not None:
-            sweep.killed = max(sweep.killed, with_margin)
+        room = _with_margin(peak, worker.memory_bytes)
+        if sweep is not None and not sweep.covers(peak):
+            sweep.killed = max(sweep.killed, room)
             sweep.killed_s = now_s
         has_company = worker.at_work or worker.deliveries
         was_alone = not has_company and worker.last_end_s <= max(ended.started_s, ended.ended_s - COMPANY_S)
@@ -139,8 +154,9 @@ class MemoryNeeds:
         if not sequel:
             ended = replace(ended, outcome=Outcome.PREEMPTED)
             sequel = "It starts again with more room"
-            first_estimate = 2 * worker.memory_bytes if was_alone else with_margin
-            task.record.memory_bytes = WHOLE_MACHINE if task.record.memory_bytes else max(1, first_estimate)
+            if was_alone:  # No machine of this size is enough.
+                room = _with_margin(int(worker.memory_bytes / SAME_SIZE), self._largest_bytes(task))
+            task.record.memory_bytes = WHOLE_MACHINE if task.record.memory_bytes else max(1, room)
         text = f"{report.error.message}; {worker.name} has {format_size(worker.memory_bytes)} for tasks. {sequel}"
         return replace(ended, report=encode(replace(report, error=error_info(MEMORY_FULL, text))))
 
@@ -148,7 +164,7 @@ class MemoryNeeds:
         """A sentence for the owner of a killed task. Empty if the task is given back."""
         if task.spec.memory_bytes:
             return "It had kept to its --memory, so other programs have filled the machine"
-        is_largest = all(SAME_SIZE * other.memory_bytes <= worker.memory_bytes for other in self._able(task))
+        is_largest = SAME_SIZE * self._largest_bytes(task) <= worker.memory_bytes
         if task.needs_whole_machine or (was_alone and is_largest):
             return "It had that to itself, and no larger machine could take it"
         if not task.spec.may_start_again or task.record.cancel_wanted:
@@ -165,9 +181,9 @@ class MemoryNeeds:
                 sweep.killed = 0
 
 
-def _with_margin(size: int, worker: KnownWorker) -> int:
+def _with_margin(size: int, worker_bytes: int) -> int:
     """Twice a size, but at most halfway to the whole worker: a guess must not wait for each long task there to end."""
-    return min(max(2 * size, NOTABLE_MEMORY_BYTES), (size + worker.memory_bytes) // 2, worker.memory_bytes)
+    return min(max(2 * size, NOTABLE_MEMORY_BYTES), (size + worker_bytes) // 2, worker_bytes)
 
 
 def _are_siblings(one: Task, other: Task) -> bool:
