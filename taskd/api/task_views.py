@@ -16,7 +16,7 @@ from taskd.api.service import Caller, Service
 from taskd.core.effects import Change
 from taskd.core.events import NewTask
 from taskd.core.tasks.arrays import Entries, is_entry, number_of
-from taskd.core.tasks.checkpoints import newest_copy, newest_files
+from taskd.core.tasks.checkpoints import earlier_run_s, newest_copy, newest_files
 from taskd.core.tasks.spec import (
     NO_ATTEMPT,
     NO_REPORT,
@@ -120,6 +120,7 @@ def _common(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> d
         "array_job_number": (spec.entry.array_job_number or None) if spec.entry is not None else None,
         "cancelled_by": record.cancelled_by or None,
         "copied": copy.taken_s if copy is not None else None,
+        "earlier_seconds": earlier_run_s(spec, record.attempts),
     }
 
 
@@ -387,11 +388,12 @@ def result_with_metrics(row: TaskRow, service: Service, caller: Caller) -> TaskR
     if result.result is not None or (row.finished_s and _METRICS not in row.record):
         return result
     record = decode_record(row.record)
-    result = replace(result, metrics=_metrics(row, decode_spec(row.spec), record, service))
+    spec = decode_spec(row.spec)
+    result = replace(result, metrics=_metrics(row, spec, record, service))
     attempt = record.open_attempt
     if attempt is None or not attempt.started_s:
         return result
-    seconds = round(max(0.0, service.node.now_s() - attempt.started_s))
+    seconds = round(max(0.0, service.node.now_s() - attempt.started_s) + earlier_run_s(spec, record.attempts))
     progress = service.tasks.reported(row.id)
     note = progress.text if progress is not None and progress.phase else ""
     if service.cluster.is_away(attempt.worker):
@@ -438,7 +440,7 @@ def _result(
         record = decode_record(row.record)
         entry = spec.entry
         parameters = parameters_of(spec)
-        seconds = _seconds(deciding_attempt(record))
+        seconds = _seconds(spec, record)
         if files is None and change.state != SUCCEEDED and spec.resumes:
             files = newest_files(record.attempts)  # A lost attempt does not hide the checkpoint.
     if files is not None and not (caller.is_admin or (row is not None and row.owner == caller.user)):
@@ -514,10 +516,11 @@ def _as_text(value: msgspec.Raw) -> str:
     return msgspec.json.decode(text, type=str) if text.startswith('"') else text
 
 
-def _seconds(attempt: Attempt | None) -> float | None:
+def _seconds(spec: TaskSpec, record: Record) -> float | None:
+    attempt = deciding_attempt(record)
     if attempt is None or not (attempt.started_s and attempt.ended_s):
         return None
-    return round(max(0.0, attempt.ended_s - attempt.started_s), 3)
+    return round(max(0.0, attempt.ended_s - attempt.started_s) + earlier_run_s(spec, record.attempts), 3)
 
 
 def cause_of(result: TaskResult) -> str:

@@ -8,7 +8,8 @@ from statistics import fmean
 from taskd.api.selection import scan_pages
 from taskd.api.service import Service
 from taskd.api.sweeps import Sweeps
-from taskd.core.tasks.spec import RUNNING, SUCCEEDED, Attempt, decode_record
+from taskd.core.tasks.checkpoints import earlier_run_s
+from taskd.core.tasks.spec import RUNNING, SUCCEEDED, decode_record
 from taskd.core.tasks.sweeps import Sweep
 from taskd.store.base import Query
 
@@ -24,17 +25,21 @@ async def time_left_s(sweep: Sweep, sweeps: Sweeps, service: Service) -> float |
     if not count["running"] or count["succeeded"] < max(SUCCESSES_MIN, count["running"]):
         return None
 
-    async def sample(state: int) -> list[Attempt]:
+    async def sample(state: int) -> list[tuple[float, float]]:
+        """The start and the end of some tasks. One that has resumed counts as if it had run in one piece."""
         query = Query(states=(state,), array=sweep.newest.id, limit=SAMPLE_MAX)
-        attempts: list[Attempt] = []
+        runs: list[tuple[float, float]] = []
         async for rows in scan_pages(query, sweeps):
-            attempts += [last for row in rows for last in decode_record(row.record).attempts[-1:] if last.started_s]
-            if len(attempts) >= SAMPLE_MAX:
+            for row in rows:
+                attempts = decode_record(row.record).attempts
+                if attempts and (last := attempts[-1]).started_s:
+                    runs.append((last.started_s - earlier_run_s(sweep.newest.spec, attempts), last.ended_s))
+            if len(runs) >= SAMPLE_MAX:
                 break
-        return attempts
+        return runs
 
-    successes = [(attempt.started_s, attempt.ended_s) for attempt in await sample(SUCCEEDED)]
-    starts = [attempt.started_s for attempt in await sample(RUNNING)]
+    successes = await sample(SUCCEEDED)
+    starts = [start_s for start_s, _ in await sample(RUNNING)]
     return estimate_s(count, successes, starts, service.node.now_s())
 
 

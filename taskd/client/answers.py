@@ -40,7 +40,7 @@ class Result(TaskResult, frozen=True):
         warnings: The warnings of the last attempt.
         parameters: For an entry of an array: its named parameters, its line as "item", or the params of its handler.
             All values are text.
-        seconds: How long the last attempt ran; None if that is not known.
+        seconds: How long the last attempt ran, with those that it resumes; None if that is not known.
         reason_code: Why the task ended, for programs: "dependency", "broken_workers", "administrator" (it was
             cancelled, but not by its owner), or empty.
         memory_peak: The most memory that the last attempt used, in bytes; None if that is not known.

@@ -355,7 +355,8 @@ class TaskResult(Answer, frozen=True):
     warnings: tuple[str, ...] = ()  # the warnings of the last attempt
     # For an entry of an array: its named parameters, its line as `item`, or the params of its handler as text.
     parameters: dict[str, str] = {}
-    seconds: float | None = None  # how long the last attempt has run. In the answers of `wait`, only for entries
+    # How long the last attempt has run, with those that it resumes. In the answers of `wait`, only for entries.
+    seconds: float | None = None
     memory_peak: int | None = None  # bytes; null if unknown
     # `dependency`: a task that it waited for has ended otherwise than it had to. `broken_workers`: all failed entries
     # of an array ran on workers where none succeeded. `administrator`: it was cancelled, but not by its owner.
@@ -418,6 +419,7 @@ class TaskView(Answer, frozen=True):
     cancelled_by: str | None = None  # who has cancelled the task, if that was not its owner
     sweep: str | None = None  # for an array or an entry: the id of the first array, of which the others are retries
     copied: float | None = None  # with `resume`: when the newest copy of its checkpoint was taken
+    earlier_seconds: float = 0.0  # with `resume`: how long the attempts have run whose work the newest one continues
 
     @property
     def is_finished(self) -> bool:

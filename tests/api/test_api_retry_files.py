@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 import pytest
 
+from taskd.cli.commands.list import took_s
 from taskd.core.tasks.spec import FilesSpec, Outcome, ProjectSpec, Report, ReturnedFiles, TaskState
+from taskd.schema.tasks import TaskView
 from tests.support.fake_service import BOB, ROOT, FakeService
 
 OLD = "a" * 64
@@ -18,6 +21,25 @@ async def failed(service: FakeService, task: dict[str, Any], files: ReturnedFile
     task_id = await service.add(task)
     service.end(task_id, Report(exit_code=1, files=files), Outcome.EXIT_NONZERO, TaskState.FAILED)
     return task_id
+
+
+@pytest.mark.parametrize(("resume", "earlier_s"), [(True, 3000), (False, 0)])
+async def test_the_time_includes_the_attempts_that_a_task_continues(
+    service: FakeService, resume: bool, earlier_s: int
+) -> None:
+    task = await service.add({**TASK, "resume": resume})
+    service.start(task)
+    service.now += 3000
+    service.end(task, Report(), Outcome.PREEMPTED, TaskState.QUEUED)
+    service.now += 500
+    service.start(task)
+    service.now += 60
+    _, (running,) = await service.ask("GET", f"/v1/tasks/{task}/results")
+    service.end(task)
+    _, (ended,) = await service.ask("GET", f"/v1/tasks/{task}/results")
+    _, view = await service.ask("GET", f"/v1/tasks/{task}")
+    assert running["seconds"] == ended["seconds"] == earlier_s + 60
+    assert took_s(msgspec.convert(view, TaskView), service.now) == earlier_s + 60
 
 
 async def test_the_constraints_of_a_project_are_replaced_with_its_files(service: FakeService) -> None:

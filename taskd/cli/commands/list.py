@@ -143,12 +143,11 @@ def _row(task: TaskView, now_s: float, stuck: str) -> dict[str, str]:
 
 
 def took_s(task: TaskView, now_s: float) -> float | None:
-    """The duration of the newest attempt."""
-    if task.started is None:
+    """The duration of the newest attempt, and of those that it resumes."""
+    end_s = now_s if task.state in ("running", "cancelling") else task.finished
+    if task.started is None or end_s is None:
         return None
-    if task.finished is not None:
-        return task.finished - task.started
-    return now_s - task.started if task.state in ("running", "cancelling") else None
+    return end_s - task.started + task.earlier_seconds
 
 
 def reason_text(task: TaskView) -> str:

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from taskd.core.tasks.spec import Attempt, Outcome, ReturnedFiles, decode_report, encode
+from taskd.core.tasks.spec import Attempt, Outcome, ReturnedFiles, TaskSpec, decode_report, encode
 from taskd.protocol.messages import CheckpointCopy
 
 COPIES_KEPT = 2  # The scheduler that has the newest copy may be lost before another one has fetched it.
@@ -81,6 +81,14 @@ def newest_files(attempts: Sequence[Attempt]) -> ReturnedFiles | None:
         if attempt.copies:
             return _files_of(attempt.copies[-1])
     return None
+
+
+def earlier_run_s(spec: TaskSpec, attempts: Sequence[Attempt]) -> float:
+    """How long the attempts have run whose work the newest one continues."""
+    if len(attempts) <= 1 or not spec.resumes:
+        return 0.0
+    continued = (it for it in attempts[:-1] if it.started_s and not it.is_surplus)
+    return sum((max(0.0, it.ended_s - it.started_s) for it in continued), 0.0)
 
 
 def is_outdated(copy: CopyId, attempts: Sequence[Attempt]) -> bool:

@@ -73,8 +73,8 @@ export function span(seconds, units = 2) {
 }
 
 /** How long a task ran, or has run so far; empty if it does neither. */
-export const ranFor = ({ started, finished, state }) =>
-  started && (finished || state === "running") ? span((finished ?? Date.now() / 1000) - started) : "";
+export const ranFor = ({ started, finished, state, earlier_seconds: earlier = 0 }) =>
+  started && (finished || state === "running") ? span((finished ?? Date.now() / 1000) - started + earlier) : "";
 
 /** How many entries of an array have ended. */
 export const doneOf = (count) => count.succeeded + count.failed + count.cancelled;

@@ -184,7 +184,8 @@ function summary(task) {
   return [
     task.job_number && `Slurm job ${task.job_number}`,
     html`by ${short(owner)}`, queue !== "default" && html`in queue ${short(queue)}`, node && html`on ${short(node)}`, html`submitted ${when(submitted)}`,
-    started && !count && `waited ${span(started - submitted)}`, ranFor(task) && `ran ${ranFor(task)}`,
+    started && !count && `waited ${span(started - submitted - task.earlier_seconds)}`,
+    ranFor(task) && `ran ${ranFor(task)}`,
     task.project && "runs in a project", data.length && html`reads the data ${short(data.join(", "), 60)}`,
     task.resume && (task.copied ? html`checkpoint copied ${when(task.copied)}` : task.count ? "resumes from checkpoints" : "no checkpoint copied"),
     peak && `used ${size(peak)} of memory`, progress && html`${progress.fraction === null ? "" : bar(progress.fraction, 1, "done")} ${progress.text}`,
