@@ -20,7 +20,7 @@ from taskd.runner.base import WorkerContext
 from taskd.system.user_directory import UserDirectory
 
 MIB = 1 << 20
-FOR_TASKS = (1024 - 256) * MIB - 1024 * MIB // 20
+FOR_TASKS = (1024 - 320) * MIB - 1024 * MIB // 20
 AFFINITY = len(os.sched_getaffinity(0))
 
 

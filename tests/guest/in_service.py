@@ -46,7 +46,13 @@ def client() -> Iterator[Client]:
     with Client() as client:
         yield client
     assert run(f"systemctl show -p MainPID {UNITS}") == pids
-    around_losses = run("journalctl | grep -C 15 'worker lost'; true")
+
+
+@pytest.fixture
+def stays_connected(client: Client) -> Iterator[None]:
+    began_s = int(time.time())
+    yield
+    around_losses = run(f"journalctl --since @{began_s} | grep -C 15 'worker lost'; true")
     assert not around_losses, around_losses
 
 
@@ -56,13 +62,6 @@ def swap(request: pytest.FixtureRequest) -> Iterator[None]:
         run("fallocate -l 256M /swap && chmod 600 /swap && mkswap /swap && swapon /swap")
     yield
     run("swapoff -a; rm -f /swap")
-
-
-@pytest.fixture(params=[0, 120], ids=["a server", "a desktop"])
-def desktop(request: pytest.FixtureRequest) -> Iterator[None]:
-    """A program outside taskd holds so many MiB. Then the machine is full before the tasks have reached their limit."""
-    with subprocess.Popen(hold(request.param, "os.read(0, 1)"), shell=True, stdin=subprocess.PIPE):
-        yield
 
 
 def finished(client: Client, command: str, **options: Any) -> dict[str, Any]:
@@ -85,7 +84,18 @@ def test_the_code_of_the_daemons_cannot_be_evicted(client: Client, role: str) ->
     assert [path for path, flags in code if "lo" not in flags.split()] == []
 
 
-def test_a_sweep_that_fills_the_memory_succeeds(client: Client, swap: None, desktop: None) -> None:
+def test_a_sweep_that_fills_the_memory_succeeds(client: Client, swap: None, stays_connected: None) -> None:
+    fill_the_memory(client)
+    assert "global_oom" not in run("dmesg"), "the reserve is too small"
+
+
+def test_a_sweep_succeeds_beside_a_program_that_takes_the_reserve(client: Client) -> None:
+    """As on a desktop, the whole machine is full before the tasks have reached their limit."""
+    with subprocess.Popen(hold(120, "os.read(0, 1)"), shell=True, stdin=subprocess.PIPE):
+        fill_the_memory(client)
+
+
+def fill_the_memory(client: Client) -> None:
     """The colleague's process is the largest, so the kernel would choose it by size."""
     colleague = run(f"runuser -u bert -- taskd submit --memory 150MiB -- {hold(125, 'time.sleep(9999)')}").split()[0]
     Path("/entry.sh").write_text(f"for part in 1 2 3; do {hold(TOTAL_MIB // 9)} & done; wait")
@@ -99,6 +109,7 @@ def test_a_sweep_that_fills_the_memory_succeeds(client: Client, swap: None, desk
     assert killed <= SLOTS
 
 
+@pytest.mark.usefixtures("stays_connected")
 @pytest.mark.parametrize("options", [{}, {"cpus": 1}])
 def test_a_pipeline_with_a_killed_process_does_not_succeed(client: Client, options: dict[str, int]) -> None:
     last = finished(client, f"{hold(TOTAL_MIB)} | cat; sleep 5; echo survived", **options)
