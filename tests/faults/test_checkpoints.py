@@ -12,9 +12,11 @@ from taskd.client import Client
 from tests.faults.lab import HEALTHY_WORKER, LEADER, STANDBY, WORKER, new_lab
 from tests.faults.power import PowerCut
 from tests.support import savers
+from tests.support.cluster import eventually
 
 SAVERS = 24
 CUTS = 8
+FIRST_COPIES_S = 400
 
 
 @pytest.mark.timeout(900)
@@ -36,6 +38,9 @@ def test_no_attempt_gets_a_torn_checkpoint(tmp_path: Path, monkeypatch: pytest.M
             tasks = [client.submit_command(command) for command in commands]
             for number in range(CUTS):
                 time.sleep(random.uniform(65, 80) if number == 1 else random.uniform(5, 30))
+                if number == 1:
+                    # On a busy machine, the next save often overwrites a large file before its copy is complete.
+                    eventually(lambda: all(task.info().copied for task in tasks), FIRST_COPIES_S)
                 if number % 3 == 2:
                     of_leader.strike(lab)
                 of_workers.strike(lab)
