@@ -10,10 +10,11 @@ import fcntl
 import json
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
+GPU_VARIABLES = ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "ZE_AFFINITY_MASK")
 CHECK_S = 0.05  # The interval at which the first waiting step looks for free resources.
 
 
@@ -25,6 +26,7 @@ class JobAllocation(NamedTuple):
     gpus: list[str]
     memory_bytes: int
     shim_pid: int
+    gpu_variables: Sequence[str] = ()  # by which the worker has named the GPUs. The script may unset them.
 
     @classmethod
     def of_this_job(cls) -> JobAllocation:
@@ -34,7 +36,8 @@ class JobAllocation(NamedTuple):
         gpus = [name for name in environ.get("TASKD_RESOURCE_GPUS", "").split(",") if name]
         factors = {"SLURM_MEM_PER_NODE": 1, "SLURM_MEM_PER_CPU": cpus, "SLURM_MEM_PER_GPU": len(gpus)}
         mebibytes = sum(factor * int(environ.get(name, "0")) for name, factor in factors.items())
-        return cls(os.uname().nodename, cpus, gpus, mebibytes << 20, os.getppid())
+        gpu_variables = [name for name in GPU_VARIABLES if name in environ]
+        return cls(os.uname().nodename, cpus, gpus, mebibytes << 20, os.getppid(), gpu_variables)
 
     def save(self, directory: str) -> None:
         os.mkdir(f"{directory}/shares")

@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 
 from taskd.errors import InvalidRequest
 from taskd.slurm import options as opt
+from taskd.slurm.allocation import GPU_VARIABLES
 from taskd.slurm.parser import GivenOptions, Option
 from taskd.slurm.resources import ResourceRequest
 
-GPU_VARIABLES = ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "ZE_AFFINITY_MASK")
 # A job gets these variables from its worker, even if the submitter has them from another job or task.
 _OF_THE_WORKER = re.compile(r"TASKD_.*|PMI_(FD|RANK|SIZE)|GPU_DEVICE_ORDINAL|" + "|".join(GPU_VARIABLES))
 # These describe the submitting job, its resources and its step. A job from a job gets its own, and would be misled by

@@ -13,8 +13,8 @@ from typing import NamedTuple
 from taskd.errors import InvalidRequest
 from taskd.slurm import mpi
 from taskd.slurm import options as opt
-from taskd.slurm.allocation import JobAllocation, StepDemand, StepShare, acquire
-from taskd.slurm.environment import GPU_VARIABLES, export_of
+from taskd.slurm.allocation import GPU_VARIABLES, JobAllocation, StepDemand, StepShare, acquire
+from taskd.slurm.environment import export_of
 from taskd.slurm.gres import GpuBinding
 from taskd.slurm.parser import GivenOptions, read_variables
 from taskd.slurm.resources import GPU_OPTIONS, gpu_count, resources_of
@@ -63,7 +63,7 @@ def run_step(given: GivenOptions, command: Sequence[str]) -> int:
     environments = [common | {"SLURM_PROCID": str(task), "SLURM_LOCALID": str(task)} for task in range(plan.tasks)]
     if allocation.gpus:
         for task, environment in enumerate(environments):
-            environment.update(_gpu_variables(gpus, plan.binding.of_task(task, gpus)))
+            environment.update(_gpu_variables(allocation, gpus, plan.binding.of_task(task, gpus)))
     if options.get(opt.PTY):
         return _run_at_terminal(program, command, environments)
     code = StepTasks(options, program, command, environments, allocation).run()
@@ -213,7 +213,8 @@ def _step_variables(
     return variables
 
 
-def _gpu_variables(of_step: Sequence[str], of_task: Sequence[str]) -> dict[str, str]:
+def _gpu_variables(allocation: JobAllocation, of_step: Sequence[str], of_task: Sequence[str]) -> dict[str, str]:
     visible = ",".join(of_task)
-    variables = {name: visible or NO_GPU for name in (*GPU_VARIABLES, "GPU_DEVICE_ORDINAL") if name in os.environ}
+    of_script = (name for name in (*GPU_VARIABLES, "GPU_DEVICE_ORDINAL") if name in os.environ)
+    variables = dict.fromkeys((*allocation.gpu_variables, *of_script), visible or NO_GPU)
     return variables | {"SLURM_STEP_GPUS": visible, "SLURM_GPUS_ON_NODE": str(len(of_step))}

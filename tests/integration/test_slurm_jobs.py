@@ -144,6 +144,7 @@ SHOW_GPUS = "sh -c 'echo $CUDA_VISIBLE_DEVICES'"
         ("-n 2 --gpus-per-task=1", f"srun {SHOW_GPUS}", "0 1"),
         ("--gpus=2 --ntasks-per-gpu=1", f"srun {SHOW_GPUS}", "0 1"),
         ("-n 2 --gres=gpu:2", f"srun {SHOW_GPUS}; srun -n1 --gres=none {SHOW_GPUS}", "-1 0,1 0,1"),
+        ("--gres=gpu:2", f"unset CUDA_VISIBLE_DEVICES; srun {SHOW_GPUS}; srun --gres=none {SHOW_GPUS}", "-1 0,1"),
         ("--mincpus=2", "srun --ntasks-per-node=2 echo copy", "copy copy"),
         ("-n 2", "srun -n 1 --export=ALL,COLOUR=red sh -c 'echo $COLOUR'", "red"),
         ("-n 2", "srun -n 1 -c 2 sh -c 'echo $SLURM_CPUS_PER_TASK'", "2"),
