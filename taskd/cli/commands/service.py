@@ -107,8 +107,9 @@ def _last_line(steps: Steps, roles: tuple[Role, ...], *, is_now: bool) -> str:
         return f"installed, but not started. Next: {'sudo ' if is_system else ''}systemctl start {' '.join(units)}"
     needs_login = is_system and os.environ.get("SUDO_UID", "0") != "0"
     following = "taskd run -- hostname" if len(roles) > 1 else "taskd status"
+    verb = "runs" if "worker" in roles else "schedules"
     return (
-        f"ready: {host_name()} runs tasks for {'all users in the group taskd' if is_system else 'you alone'}. "
+        f"ready: {host_name()} {verb} tasks for {'all users in the group taskd' if is_system else 'you alone'}. "
         f"Next: {'log in again, and type ' if needs_login else ''}{following}"
     )
 
