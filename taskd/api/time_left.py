@@ -9,7 +9,7 @@ from taskd.api.selection import scan_pages
 from taskd.api.service import Service
 from taskd.api.sweeps import Sweeps
 from taskd.core.tasks.checkpoints import earlier_run_s
-from taskd.core.tasks.spec import RUNNING, SUCCEEDED, decode_record
+from taskd.core.tasks.spec import RUNNING, SUCCEEDED, deciding_attempt, decode_record
 from taskd.core.tasks.sweeps import Sweep
 from taskd.store.base import Query
 
@@ -31,9 +31,10 @@ async def time_left_s(sweep: Sweep, sweeps: Sweeps, service: Service) -> float |
         runs: list[tuple[float, float]] = []
         async for rows in scan_pages(query, sweeps):
             for row in rows:
-                attempts = decode_record(row.record).attempts
-                if attempts and (last := attempts[-1]).started_s:
-                    runs.append((last.started_s - earlier_run_s(sweep.newest.spec, attempts), last.ended_s))
+                record = decode_record(row.record)
+                last = deciding_attempt(record)
+                if last is not None and last.started_s:
+                    runs.append((last.started_s - earlier_run_s(sweep.newest.spec, record.attempts), last.ended_s))
             if len(runs) >= SAMPLE_MAX:
                 break
         return runs

@@ -419,7 +419,7 @@ class TaskView(Answer, frozen=True):
     cancelled_by: str | None = None  # who has cancelled the task, if that was not its owner
     sweep: str | None = None  # for an array or an entry: the id of the first array, of which the others are retries
     copied: float | None = None  # with `resume`: when the newest copy of its checkpoint was taken
-    earlier_seconds: float = 0.0  # with `resume`: how long the attempts have run whose work the newest one continues
+    earlier_seconds: float = 0.0  # with `resume`: the total run time of the earlier attempts
 
     @property
     def is_finished(self) -> bool:

@@ -26,7 +26,7 @@ class JobAllocation(NamedTuple):
     gpus: list[str]
     memory_bytes: int
     shim_pid: int
-    gpu_variables: Sequence[str] = ()  # by which the worker has named the GPUs. The script may unset them.
+    gpu_variables: Sequence[str] = ()  # those of GPU_VARIABLES that were set when the job started
 
     @classmethod
     def of_this_job(cls) -> JobAllocation:

@@ -84,7 +84,7 @@ def newest_files(attempts: Sequence[Attempt]) -> ReturnedFiles | None:
 
 
 def earlier_run_s(spec: TaskSpec, attempts: Sequence[Attempt]) -> float:
-    """How long the attempts have run whose work the newest one continues."""
+    """The total run time of the earlier attempts of a task that resumes; 0 for any other task."""
     if len(attempts) <= 1 or not spec.resumes:
         return 0.0
     continued = (it for it in attempts[:-1] if it.started_s and not it.is_surplus)
