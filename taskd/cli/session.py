@@ -138,7 +138,8 @@ def as_answer(document: object, kind: type[Kind]) -> Kind:
 def daemon_beside(path: str, role: str) -> Session | None:
     """A session with this machine's daemon of a role, if that is a second daemon next to the one with this socket."""
     socket = os.path.join(os.path.dirname(path), ROLE_SOCKET_NAMES[role])
-    return Session(socket) if os.path.exists(socket) else None
+    is_other = os.path.realpath(socket) != os.path.realpath(path)
+    return Session(socket) if is_other and os.path.exists(socket) else None
 
 
 def completion(find: Callable[[Session], Iterable[tuple[str, str]]]) -> Callable[..., list[Any]]:

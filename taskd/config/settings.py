@@ -8,7 +8,7 @@ with a port.
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, get_args, get_type_hints
 
@@ -231,6 +231,17 @@ def load(
     sources.refuse_open("worker.handler_path", config.worker.handler_path)
     sources.check()
     return config
+
+
+def socket_path(node: NodeSection, roles: Sequence[str]) -> str:
+    """Where a daemon listens: at the configured path, or in the configured state directory, or in the run directory.
+
+    A daemon with one role uses the name of that role, because the other role may run beside it.
+    """
+    if node.socket:
+        return node.socket
+    name = paths.ROLE_SOCKET_NAMES[roles[0]] if len(roles) == 1 else paths.SOCKET_NAME
+    return f"{node.state_dir or paths.places().runtime}/{name}"
 
 
 def key_path(config: Config) -> Path:

@@ -108,15 +108,13 @@ class Files:
         mode = 0o666 if "worker" in node.roles else config.api.socket_mode
         self.socket = paths.files_socket(api_socket)
         self.transfers = FileTransfers(self.socket)
-        if (path := Path(self.socket)).is_socket():
+        path = Path(self.socket)
+        if path.is_socket() or path.is_symlink():
             # The file process of a dead daemon may still listen here. Removal is safe, because we hold the API socket's
             # lock.
             path.unlink()
         self._socket_file = SocketFile(path, mode, gid)
         self._listeners = [self._socket_file.listen()]
-        self.socket_for_tasks = _lasting_name(path, node) if node.roles == ("worker",) else self.socket
-        if self.socket_for_tasks != self.socket:
-            self._socket_file.link = Path(self.socket_for_tasks)
         if "scheduler" in node.roles:
             self._listeners.append(_open_port(config.network.listen))
             self.port = self._listeners[1].getsockname()[1]
@@ -359,9 +357,8 @@ class Files:
 
     def close(self) -> None:
         """End the process and remove the socket."""
-        for path in (self.socket, self.socket_for_tasks):
-            with contextlib.suppress(OSError):
-                os.unlink(path)
+        with contextlib.suppress(OSError):
+            os.unlink(self.socket)
         if self._process is not None:
             self._ended()
         for each in self._listeners:
@@ -638,20 +635,6 @@ async def _is_intact(store: ArchiveStore, name: str, descriptor: int, on_bytes: 
             store.drop_damaged(name, descriptor)
             return False
     return True
-
-
-def _lasting_name(socket_path: Path, node: NodeInfo) -> str:
-    """A link to the socket, whose name is the same at each start. Commands keep that name while their worker restarts.
-
-    The socket's own name depends on whether the scheduler of this machine has started first.
-    """
-    link = socket_path.with_name(f"files-{node.store_id.hex()[:6]}.sock")
-    if len(bytes(link)) <= paths.SOCKET_PATH_BYTES_MAX:
-        with contextlib.suppress(OSError):
-            link.unlink(missing_ok=True)
-            link.symlink_to(socket_path.name)
-            return str(link)
-    return str(socket_path)
 
 
 def _open_port(addresses: Sequence[str]) -> socket.socket:

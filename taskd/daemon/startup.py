@@ -51,6 +51,7 @@ from taskd.daemon.shell import Shell
 from taskd.daemon.state_dir import Identity, StateDirectory
 from taskd.daemon.store_reader import LeaderWatch
 from taskd.daemon.subscriptions import Subscriptions
+from taskd.daemon.usual_socket import UsualSocket
 from taskd.daemon.worker.runners import WorkerRunners, task_user
 from taskd.errors import DirectoryHangs, NoRoom, StoreError, TaskdError
 from taskd.formats.cron import next_after
@@ -531,6 +532,12 @@ async def serve_api(parts: Parts) -> Https | None:
     parts.service.problems.watch(local.file.problems)
     keeping = parts.background.start(local.file.keep(local.use_unix_listener))
     stack.callback(keeping.cancel)  # This runs before `local.close` removes the file.
+    if len(parts.resources.info.roles) == 1 and not config.node.socket:
+        usual = UsualSocket(local.file.path)
+        usual.update()
+        parts.service.problems.watch(usual.problems)
+        stack.callback(usual.leave)
+        stack.callback(parts.background.start(usual.keep()).cancel)
     if not api.listen:
         return None
     https = Https(parts.service.api, config, user_limits)

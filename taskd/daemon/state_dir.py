@@ -18,7 +18,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from taskd.config.settings import NodeSection
+from taskd.config.settings import NodeSection, socket_path
 from taskd.daemon.earlier_state import LOCK_NAME, check_for_earlier_state, mark_as_own
 from taskd.daemon.logs import log
 from taskd.errors import AlreadyRunning, ConfigError
@@ -187,30 +187,20 @@ class SocketPlace:
 
 
 def choose_socket(settings: NodeSection, roles: Sequence[Role]) -> SocketPlace:
-    """Reserve the path for this daemon's socket: the configured path, or `taskd.sock` in the configured state
-    directory, or in the default run directory. If another daemon uses that path, `taskd-<role>.sock` in the same
-    directory.
+    """Reserve the path for this daemon's socket.
 
-    Sockets of dead daemons are removed. Raises AlreadyRunning if all paths are in use, ConfigError if one cannot be
+    The socket of a dead daemon is removed. Raises AlreadyRunning if the path is in use, ConfigError if it cannot be
     used.
     """
-    if settings.socket:
-        wanted = [settings.socket]
-    else:
-        directory = settings.state_dir or paths.places().runtime
+    path = socket_path(settings, roles)
+    if not settings.socket:
+        directory = os.path.dirname(path)
         with _explained(Path(directory)):
             os.makedirs(directory, mode=0o755 if directory == paths.SYSTEM.runtime else 0o700, exist_ok=True)
-        role = "scheduler" if "scheduler" in roles else roles[0]
-        wanted = [f"{directory}/{name}" for name in (paths.SOCKET_NAME, paths.ROLE_SOCKET_NAMES[role])]
-    for path in wanted:
-        place = _claim(paths.checked_socket_path(path))
-        if place is not None:
-            if path != wanted[0]:
-                log("info", "another daemon answers on the usual socket", usual=wanted[0], socket=path)
-            return place
-    raise AlreadyRunning(
-        f"another daemon answers on {' and '.join(wanted)}: stop it first, or choose another place with --socket"
-    )
+    place = _claim(paths.checked_socket_path(path))
+    if place is None:
+        raise AlreadyRunning(f"another daemon answers on {path}: stop it first, or choose another place with --socket")
+    return place
 
 
 def _claim(path: str) -> SocketPlace | None:
@@ -227,7 +217,8 @@ def _claim(path: str) -> SocketPlace | None:
         except PermissionError:
             return None
         if os.path.lexists(path):
-            if not stat.S_ISSOCK(os.lstat(path).st_mode):
+            is_usual_link = os.path.islink(path) and os.readlink(path) in paths.ROLE_SOCKET_NAMES.values()
+            if not is_usual_link and not stat.S_ISSOCK(os.lstat(path).st_mode):
                 raise ConfigError(f"{path} is in the way of the socket: it is another kind of file")
             os.unlink(path)
         stack.pop_all()

@@ -19,7 +19,7 @@ CONFIG_NAME = "taskd.toml"
 CLIENT_SETTINGS_NAME = "client.toml"
 KEY_NAME = "cluster.key"
 IDENTITY_NAME = "node.json"  # in the state directory of a role
-# The socket of the first daemon on a machine. If this name is in use, a daemon uses the socket name of its role.
+# The usual socket. A daemon with one role listens under the name of that role, and the usual name is a link.
 SOCKET_NAME = "taskd.sock"
 ROLE_SOCKET_NAMES = {"scheduler": "taskd-scheduler.sock", "worker": "taskd-worker.sock"}
 SOCKET_NAMES = (SOCKET_NAME, *ROLE_SOCKET_NAMES.values())

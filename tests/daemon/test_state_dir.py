@@ -229,27 +229,21 @@ def test_a_crash_while_writing_leaves_no_half_identity(tmp_path, monkeypatch):
 # -- The socket --------------------------------------------------------------------------------------------------------
 
 
-def test_the_first_daemon_takes_the_usual_socket_and_the_next_that_of_its_role(run_directory, caplog):
-    caplog.set_level("INFO", "taskd")
-    first = choose_socket(NodeSection(), ("scheduler",))
-    assert first.path == f"{run_directory}/taskd.sock"
-    assert not caplog.records
-    second = choose_socket(NodeSection(), ("worker",))
-    assert second.path == f"{run_directory}/taskd-worker.sock"
-    assert caplog.records[0].fields == {"usual": first.path, "socket": second.path}
-    with pytest.raises(AlreadyRunning, match=r"taskd\.sock and .*taskd-worker\.sock: stop it first"):
-        choose_socket(NodeSection(), ("worker",))
-    third = choose_socket(NodeSection(), BOTH)
-    assert third.path == f"{run_directory}/taskd-scheduler.sock"
-    for place in (first, second, third):
-        place.close()
-    again = choose_socket(NodeSection(), ("worker",))
-    assert again.path == first.path
-    again.close()
+@pytest.mark.parametrize(
+    ("roles", "name"),
+    [(("scheduler",), "taskd-scheduler.sock"), (("worker",), "taskd-worker.sock"), (BOTH, "taskd.sock")],
+)
+def test_the_socket_of_a_daemon_follows_from_its_roles(run_directory, roles, name):
+    first = choose_socket(NodeSection(), roles)
+    assert first.path == f"{run_directory}/{name}"
+    with pytest.raises(AlreadyRunning, match=f"{name}: stop it first"):
+        choose_socket(NodeSection(), roles)
+    first.close()
+    choose_socket(NodeSection(), roles).close()
 
 
 def test_a_state_directory_that_is_set_holds_the_socket(tmp_path, run_directory):
-    place = choose_socket(NodeSection(state_dir=str(tmp_path / "mine")), ("worker",))
+    place = choose_socket(NodeSection(state_dir=str(tmp_path / "mine")), BOTH)
     assert place.path == f"{tmp_path}/mine/taskd.sock"
     assert stat.S_IMODE((tmp_path / "mine").stat().st_mode) == 0o700
     place.close()
@@ -267,10 +261,9 @@ def test_the_socket_of_a_dead_daemon_is_removed(tmp_path, listener):
 def test_a_daemon_that_does_not_listen_yet_keeps_its_place(run_directory, listener):
     first = choose_socket(NodeSection(), ("scheduler",))
     listener.bind(first.path)
-    second = choose_socket(NodeSection(), ("worker",))
-    assert second.path != first.path
+    with pytest.raises(AlreadyRunning):
+        choose_socket(NodeSection(), ("scheduler",))
     assert Path(first.path).exists()
-    second.close()
     first.close()
     assert not Path(first.path).exists()
 

@@ -358,8 +358,8 @@ TABLE = {
     "settings_and_key": left_out("they are read only at a start or a reload: see tests/integration/test_problems.py"),
     # -- Sockets, links and ports --------------------------------------------------------------------------------------
     "api_socket": unix_socket("only clients use it, and they say at once that no daemon answers"),
-    "worker_files_socket": unix_socket(MovedAway(WORKER, "files.sock")),
-    "leader_files_socket": unix_socket(MovedAway(LEADER, "files.sock")),
+    "worker_files_socket": unix_socket(MovedAway(WORKER, "files-worker.sock")),
+    "leader_files_socket": unix_socket(MovedAway(LEADER, "files-scheduler.sock")),
     "supervisor_socket": unix_socket(ThenRestarted(Deleted(WORKER, "worker/tasks.sock"))),
     "leader_link": link_of(LEADER, WORKER),
     "standby_link": link_of(STANDBY, LEADER),

@@ -142,8 +142,8 @@ def test_the_caller_of_the_guide_prints_why_a_task_has_failed(made: Cluster) -> 
     assert typed(made, "php wrong.php") == "failed: path must name a JPEG file"
 
 
-def test_the_caller_of_the_guide_finds_the_other_daemon_of_its_machine(made: Cluster, tmp_path: Path) -> None:
-    (tmp_path / "taskd-worker.sock").symlink_to(made.head.socket)
+def test_the_caller_of_the_guide_uses_the_usual_socket(made: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "taskd.sock").symlink_to(made.head.socket)
     (made.directory / "other.php").write_text(blocks("php")[1].replace("/run/taskd", str(tmp_path)))
     assert json.loads(typed(made, "TASKD_SOCKET= php other.php"))["width"] == 640
 

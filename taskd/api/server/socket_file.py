@@ -26,7 +26,6 @@ class SocketFile:
     def __init__(self, path: Path, mode: int, gid: int | None) -> None:
         self.path = path
         self.mode = mode  # after `listen`, the mode that the file has
-        self.link: Path | None = None  # a symbolic link to the socket, in the same directory
         self._gid = gid
         self._inode = 0
         self._error = ""
@@ -65,8 +64,6 @@ class SocketFile:
         """Returns the new socket, if one was needed. Raises OSError, ConfigError."""
         if not os.path.isdir(self.path.parent):  # A new directory would have another owner or mode.
             raise ConfigError("its directory is gone")
-        if self.link is not None and not os.path.lexists(self.link):
-            self.link.symlink_to(self.path.name)
         if not os.path.lexists(self.path):
             return self.listen()
         if self.path.lstat().st_ino != self._inode:  # The file may belong to another daemon.

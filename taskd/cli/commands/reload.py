@@ -23,7 +23,7 @@ def reload(session: Session) -> None:
     answers_by_daemon = [session.ask(endpoints.reload())]
     for role in () if session.transport.is_remote else ROLE_SOCKET_NAMES:
         other = daemon_beside(session.transport.path, role)
-        if other is not None and other.transport.path != session.transport.path and answers(other.transport.path):
+        if other is not None and answers(other.transport.path):
             with other:
                 answers_by_daemon.append(other.ask(endpoints.reload()))
     errors = [error for answer in answers_by_daemon for error in answer["errors"]]

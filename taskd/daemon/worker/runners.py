@@ -90,7 +90,7 @@ class WorkerRunners:
         is_for_submitters = settings.task_user == SUBMITTER
         context = WorkerContext(directory, socket, store_id.hex(), is_for_submitters)
         self.supervisor = _supervisor_client(context, settings, files.bytes_max)
-        self.directories = DirectoryAnswers(context, self.supervisor, (files.socket_for_tasks, files.secret))
+        self.directories = DirectoryAnswers(context, self.supervisor, (files.socket, files.secret))
         files.on_lack_of_space = self.supervisor.make_room
         self._devices = Devices(settings)
         self.software = Software(settings, name)
@@ -133,9 +133,7 @@ class WorkerRunners:
         self.runner = Runner(
             self.output,
             self.supervisor,
-            CommandRunner(
-                context, self._progressed, self.output, self.supervisor, (files.socket_for_tasks, files.secret)
-            ),
+            CommandRunner(context, self._progressed, self.output, self.supervisor, (files.socket, files.secret)),
             HttpRunner(self._progressed, self.services),
             self.python,
             self.pool,

@@ -1,0 +1,90 @@
+"""Keeps `taskd.sock` answering on a machine whose roles run as separate daemons.
+
+Each such daemon listens under the name of its role. The usual names are symbolic links: to the scheduler's sockets
+while it answers, and otherwise to the worker's. Both daemons apply this one rule, so they need no lock: if they act
+at the same moment, the next check corrects the links.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import threading
+from pathlib import Path
+
+from taskd.protocol.messages import Problem
+from taskd.system import paths
+from taskd.system.own_thread import in_own_thread
+
+CHECK_S = 1.0  # After a crash of the scheduler, the usual path is silent for at most this long.
+
+
+class UsualSocket:
+    """The links next to `own`, the socket at which this daemon already listens."""
+
+    def __init__(self, own: Path) -> None:
+        self._own = own
+        self._usual = own.with_name(paths.SOCKET_NAME)
+        self._is_leaving = False
+        self._error = ""
+
+    def problems(self) -> list[Problem]:
+        """The problem to report while the links cannot be set."""
+        if not self._error:
+            return []
+        text = f"the usual socket cannot be linked to this daemon: {self._error}"
+        return [Problem("socket", text, "repair that path", subject=str(self._usual))]
+
+    async def keep(self) -> None:
+        """Update the links until cancelled."""
+        while True:
+            await asyncio.sleep(CHECK_S)
+            with contextlib.suppress(OSError):  # No thread can be started now.
+                await asyncio.wrap_future(in_own_thread(self.update))  # The file system may hang.
+
+    def leave(self) -> None:
+        """Pass the links to the other daemon, or remove them. Call this before the own socket closes."""
+        self._is_leaving = True
+        self.update()
+
+    def update(self) -> None:
+        """Point the links at the first daemon that answers. After an error, the next check tries again."""
+        try:
+            target = self._first_that_answers()
+            files_target = paths.files_socket(target) if target is not None else None
+            _set_link(Path(paths.files_socket(str(self._usual))), files_target)
+            _set_link(self._usual, target)
+        except OSError as error:
+            self._error = str(error)
+        else:
+            self._error = ""
+
+    def _first_that_answers(self) -> str | None:
+        for role in ("scheduler", "worker"):
+            path = self._own.with_name(paths.ROLE_SOCKET_NAMES[role])
+            if path == self._own:
+                if not self._is_leaving:
+                    return str(path)
+            elif paths.answers(str(path)):
+                return str(path)
+        return None
+
+
+def _set_link(link: Path, target: str | None) -> None:
+    """Replace a link or a dead socket in one step; None removes it. Any other file stays. Raises OSError."""
+    if link.exists() and not link.is_symlink():
+        if not link.is_socket():
+            raise FileExistsError(f"{link} is in the way")
+        if paths.answers(str(link)):
+            return  # A daemon with both roles, or with this path in its settings, listens there.
+    if target is None:
+        link.unlink(missing_ok=True)
+        return
+    name = os.path.basename(target)  # Relative, so that the link also works where a container mounts the directory.
+    if link.is_symlink() and os.readlink(link) == name:
+        return
+    temporary = link.with_name(f".{link.name}.{threading.get_native_id()}")
+    temporary.unlink(missing_ok=True)
+    temporary.symlink_to(name)
+    temporary.replace(link)
