@@ -55,23 +55,22 @@ def frame(live: Live, failures: list[Failure], width: int, height: int | None) -
 
 
 def _head(live: Live, machine_count: int, width: int) -> list[str]:
-    """The first line: the health of the cluster. The leader matters only when something is wrong."""
+    """The first line: the health of the cluster, and its leader."""
     words = [""] if live.cluster == "default" else ["", f"cluster {clean(live.cluster)}"]
     if live.health != "down":
         words.append(plural(machine_count, "machine"))
     if stuck := sum(wait.count for wait in live.waits if wait.never):
         words.append(f"{plural(stuck, 'task')} stuck")
-    if live.health != "ok":
-        words.append(f"{clean(live.leader)} leads" if live.leader else "nobody leads")
+    words.append(f"{clean(live.leader)} leads" if live.leader else "nobody leads")
     words.append(time.strftime("%H:%M:%S", time.localtime(live.at)))
     return [_line([_HEALTH[live.health], ("   ".join(words), None)], width)]
 
 
 def _machines(live: Live) -> list[_Machine]:
-    """A scheduler and a worker of one name are one machine."""
-    machines = [
-        _Machine(node, "scheduler, worker" if node.name in live.schedulers else "worker") for node in live.nodes
-    ]
+    """A scheduler and a worker of one name are one machine. A stopped worker that has a successor is left out."""
+    connected = {node.name for node in live.nodes if node.state not in ("stopped", "lost")}
+    workers = [node for node in live.nodes if node.state != "stopped" or node.name not in connected]
+    machines = [_Machine(node, "scheduler, worker" if node.name in live.schedulers else "worker") for node in workers]
     for name in live.schedulers.keys() - {node.name for node in live.nodes}:
         machines.append(_Machine(LiveNode(0, name, "up" if live.schedulers[name] else "lost", 0, 0, ""), "scheduler"))
     return sorted(machines, key=lambda machine: natural_key(machine.node.name))

@@ -121,13 +121,19 @@ def test_schedules_in_short_and_why_a_run_was_skipped(taskd: Taskd, daemon: Fake
 # -- Nodes -------------------------------------------------------------------------------------------------------------
 
 
+def test_a_machine_that_has_given_up_a_role_is_listed_once(taskd: Taskd, daemon: FakeDaemon) -> None:
+    daemon.service.change_node(HEAD, name="arm", roles=["scheduler", "worker"], state="stopped", is_leader=False)
+    (line,) = taskd("node", "list").out.splitlines()[1:]
+    assert (line.split()[:2], line.endswith("its scheduler is stopped")) == (["arm", "up"], True)
+
+
 def test_nodes_are_listed_and_shown(taskd: Taskd, daemon: FakeDaemon) -> None:
     daemon.service.change_node(ARM, clock_offset_s=-90.0)
     lines = taskd("node", "list").out.splitlines()
     assert [" ".join(line.split()) for line in lines] == [
         "MACHINE STATE ROLES RUNNING CPU MEMORY HAS NOTE",
         "arm up worker 1 - - cpus 4, memory 8GiB clock -1m30s",
-        "head up scheduler - - - -",
+        "head up scheduler - - - - leader",
     ]
     daemon.service.change_node(HEAD, name="arm")
     (line,) = taskd("node", "list").out.splitlines()[1:]

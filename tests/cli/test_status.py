@@ -62,10 +62,14 @@ def drawn(live: Live, failures: list[Failure] = FAILURES, width: int = 80, heigh
     return [click.unstyle(line) for line in lines]
 
 
+def test_a_machine_whose_worker_has_a_new_id_is_shown_once() -> None:
+    assert drawn(replace(LIVE, nodes=[LiveNode(9, "ada", "stopped", 16, 0, ""), *LIVE.nodes])) == drawn(LIVE)
+
+
 def test_the_picture_answers_all_questions_on_80_columns() -> None:
     at = time.strftime("%H:%M:%S", time.localtime(AT_S))
     assert drawn(LIVE) == drawn(LIVE, height=None) == [
-        f"● all well   cluster lab   7 machines   4 tasks stuck   {at}",
+        f"● all well   cluster lab   7 machines   4 tasks stuck   ada leads   {at}",
         "tasks: 25 running, 812,004 waiting, 1,203 ending per second",
         "reserved  cpus ████████░░ 78%   memory █░░░░░░░░░ 0%    gpus ██████████ 100%",
         "used      cpus █░░░░░░░░░ 10%   memory ████░░░░░░ 40%   gpus █████░░░░░ 50%",
@@ -125,7 +129,7 @@ def test_texts_of_other_people_cannot_control_the_terminal() -> None:
     )  # fmt: skip
     text = "".join(drawn(live, [Failure(1, evil, evil, evil, evil, "failed", [evil], "ann", AT_S, [])], 500))
     assert text.isprintable()
-    assert text.count("owned") == 14
+    assert text.count("owned") == 15
 
 
 def test_without_a_leader_the_own_node_says_why(taskd: Taskd, daemon: FakeDaemon) -> None:

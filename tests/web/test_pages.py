@@ -180,6 +180,12 @@ def test_a_problem_is_on_every_page_until_its_cause_is_gone(visit: Visit, lab: R
     assert problems.count() == 0
 
 
+def test_the_leader_is_marked_while_all_is_well(visit: Visit) -> None:
+    page = visit("/nodes").page
+    page.get_by_role("status").filter(has_text="all well").get_by_text("scheduler1 leads").wait_for()
+    assert "scheduler1" in page.locator("summary").filter(has_text="leader").inner_text()
+
+
 def test_the_page_is_live_again_after_the_leader_was_killed(visit: Visit, lab: Replicas) -> None:
     visitor = visit()
     lab.schedulers[0].kill()

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import click
+from msgspec.structs import replace
 
 from taskd.cli.commands import node_deploy
 from taskd.cli.output import (
@@ -83,7 +84,8 @@ def _machines(nodes: list[NodeView]) -> list[list[NodeView]]:
 def _row(machine: list[NodeView], now_s: float) -> list[str]:
     first, *others = machine
     usage = first.usage
-    notes = [_note_text(first, now_s)]
+    notes = ["leader"] if any(node.is_leader for node in machine) else []
+    notes.append(_note_text(first, now_s))
     notes += [f"its scheduler is {other.state}" for other in others if other.state not in ("up", first.state)]
     if abs(first.clock_offset_s or 0) >= CLOCK_OFFSET_S_MAX:
         notes.append(f"clock {_clock_text(first)}")
@@ -101,14 +103,15 @@ def _row(machine: list[NodeView], now_s: float) -> list[str]:
 
 
 def present(nodes: list[NodeView]) -> list[NodeView]:
-    """The nodes, without stopped nodes whose machine got a new id when it was given more roles."""
-    live = [node for node in nodes if node.state not in ("stopped", "lost")]
-    return [
-        node
-        for node in nodes
-        if node.state != "stopped"
-        or not any(other.name == node.name and set(node.roles) <= set(other.roles) for other in live)
-    ]
+    """The nodes to show. A change of roles can give a machine a new id, so a stopped node loses the roles that a
+    connected node of its name has. A node that has no role left is not shown."""
+    taken = {(node.name, role) for node in nodes if node.state not in ("stopped", "lost") for role in node.roles}
+    shown = []
+    for node in nodes:
+        roles = [role for role in node.roles if node.state != "stopped" or (node.name, role) not in taken]
+        if roles:
+            shown.append(replace(node, roles=roles))
+    return shown
 
 
 def outside_text(gpus: list[str]) -> str:

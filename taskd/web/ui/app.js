@@ -54,13 +54,13 @@ const frame = () => html`<header class="top"><a class="brand" href="#/">${LOGO} 
     ${live.me && html`<span class="right">You are ${live.me.user}</span>`}</footer>
   ${overlay()}`;
 
-/** The state of the cluster, or of the connection to it. The leader matters only when something is wrong. */
+/** The state of the cluster and its leader, or the state of the connection to it. */
 function health() {
   if (live.state !== "live") return stateOf("retrying", live.state);
   const { health: state, cluster, leader } = live.digest;
   return html`<b>${stateOf(state, state === "ok" ? "all well" : state)}</b>
     ${cluster === "default" ? "" : html`<span>cluster ${short(cluster, 24)}</span>`}
-    ${leader && state !== "ok" ? html`<span>${short(leader, 24)} leads</span>` : ""}`;
+    ${leader ? html`<span>${short(leader, 24)} leads</span>` : ""}`;
 }
 
 function find(event) {

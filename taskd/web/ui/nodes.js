@@ -17,12 +17,14 @@ export const page = {
   view,
 };
 
-/** A scheduler and a worker of one name are one machine. A stopped node whose roles another one has taken is left out. */
+/** A scheduler and a worker of one name are one machine. A stopped node loses the roles that a successor has taken. */
 function machinesOf(all) {
-  const isReplaced = (node) => node.state === "stopped" && all.some((other) => other.name === node.name
-    && !["stopped", "lost"].includes(other.state) && node.roles.every((role) => other.roles.includes(role)));
-  const nodes = all.filter((node) => !isReplaced(node));
-  const machines = nodes.filter((node) => node.roles.includes("worker")).map((node) => ({ ...node }));
+  const connected = all.filter((node) => !["stopped", "lost"].includes(node.state));
+  const isTaken = (node, role) => node.state === "stopped"
+    && connected.some((other) => other.name === node.name && other.roles.includes(role));
+  const nodes = all.map((node) => ({ ...node, roles: node.roles.filter((role) => !isTaken(node, role)) }))
+    .filter((node) => node.roles.length);
+  const machines = nodes.filter((node) => node.roles.includes("worker"));
   for (const scheduler of nodes.filter((node) => !node.roles.includes("worker"))) {
     const worker = machines.find((it) => it.name === scheduler.name && !it.roles.includes("scheduler"));
     if (worker) Object.assign(worker, { roles: ["scheduler", "worker"], scheduler });
@@ -51,14 +53,15 @@ function card(node) {
   const offer = keys.slice(0, 3).map((key) => offerText(key, capacity[key]));
   const { scheduler = node } = node;
   const state = [node.state === "up" ? "" : node.state, node.drain_reason || node.closed].filter(Boolean).join(": ");
-  const more = { leader: scheduler.is_leader && "yes", address: node.address, version: node.version, handlers: types.join(", "), ...labels };
+  const more = { address: node.address, version: node.version, handlers: types.join(", "), ...labels };
   const gpus = usage?.gpus ?? [];
   const asked = Object.fromEntries(keys.map((key) => [key, [reserved[key] ?? 0, capacity[key]]]));
   const disk = usage?.disk_free == null ? [] : [["disk", `${size(usage.disk_free)} free`]];
   const word = node.state.startsWith("drain") ? "resume" : "drain";
   const mayAct = live.me?.is_admin && roles.includes("worker");
   const isApart = !["up", node.state].includes(scheduler.state);
-  return html`<details><summary><p class="head"><b>${name}</b> ${state && stateOf(node.state, state)}
+  return html`<details><summary><p class="head"><b>${name}</b> ${scheduler.is_leader ? stateOf("ok", "leader") : ""}
+        ${state && stateOf(node.state, state)}
         ${node.running ? html`<span class="busy">${number(node.running)} running</span>` : ""}</p>
       <p><small>${[roles.join(", "), ...offer].join(" · ")}</small></p>
       ${isApart ? html`<p>${stateOf(scheduler.state, `its scheduler is ${scheduler.state}`)}</p>` : ""}
