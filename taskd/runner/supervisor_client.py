@@ -96,6 +96,7 @@ class SupervisorClient:
         self._lost = asyncio.Event()
         self._dismiss_again_at = -math.inf  # monotonic
         self._protocol = 0  # the supervisor's protocol version
+        self._is_outdated = False  # True: the supervisor runs other code than this worker.
         # start tickets (start_ticket.py) of the processes that are not known to have started
         self._tickets: dict[str, int] = {}
         self._check: asyncio.Future[list[Problem]] | None = None  # the check that the supervisor has not yet answered
@@ -143,7 +144,7 @@ class SupervisorClient:
             say(logging.INFO, "tasks run as another user", user=self.user)
         if why := self.no_groups_because:
             say(logging.INFO, "tasks can take more memory and CPU time than they reserved", reason=why)
-        if not self._is_current(welcome.version, welcome.protocol):
+        if not self._is_current(welcome):
             say(logging.WARNING, "the supervisor of tasks is from before the upgrade; it is replaced when it is idle")
         if welcome.killed:
             say(logging.WARNING, "processes of an earlier supervisor were ended", killed=welcome.killed)
@@ -320,7 +321,7 @@ class SupervisorClient:
                 await asyncio.sleep(RETRY_S)
                 continue  # The supervisor of the previous worker was just exiting.
             if isinstance(answer, msg.Welcome):
-                if not (self._is_current(answer.version, answer.protocol) or answer.held or self._has_dismissed):
+                if not (self._is_current(answer) or answer.held or self._has_dismissed):
                     await self._dismiss(stream, answer.protocol)
                     continue
                 break
@@ -334,6 +335,7 @@ class SupervisorClient:
         self.trouble = ""
         self.no_groups_because = answer.no_groups_because
         self._protocol = answer.protocol
+        self._is_outdated = not self._is_current(answer)
         self._channel = FrameChannel(AsyncioWatcher(), stream, self._on_frames, self._on_gone)
         if not self._has_other_protocol:
             self._send(self._configure_message)
@@ -341,8 +343,9 @@ class SupervisorClient:
             self._loop.call_soon(self._on_message, message)
         return answer
 
-    def _is_current(self, version: str, protocol: int) -> bool:
-        return (version, protocol) == (self._connect_message.version, msg.PROTOCOL)
+    def _is_current(self, welcome: msg.Welcome) -> bool:
+        own = (self._connect_message.version, msg.PROTOCOL, subprograms.CODE_DIRECTORY)
+        return (welcome.version, welcome.protocol, welcome.code_directory) == own
 
     async def _dismiss(self, stream: FrameStream, protocol: int) -> None:
         """Replace a supervisor of another version that has nothing to do, as after an upgrade."""
@@ -505,7 +508,7 @@ class SupervisorClient:
             if self._lost.is_set():
                 say(logging.ERROR, "the connection to the supervisor of tasks is lost", reason=self.trouble)
                 await self._connect_again()
-            elif not (self._is_current(self.version, self._protocol) or self._owners or self._has_dismissed):
+            elif self._is_outdated and not self._owners and not self._has_dismissed:
                 self._disconnect()
                 await self._connect_again()  # The supervisor of another version is idle now, so it is replaced.
             else:

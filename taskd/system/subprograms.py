@@ -18,6 +18,8 @@ from collections.abc import Mapping, MutableMapping
 from pathlib import Path
 
 INTERNAL_OPTION = "--internal-process"
+# Resolved at the start, because an upgrade can change the links on the way.
+CODE_DIRECTORY = os.path.realpath(Path(__file__).parents[1])
 
 # The internal programs. Each of these modules has `main(arguments)`.
 PROGRAMS = {
@@ -74,7 +76,13 @@ def command(program: str, *arguments: object) -> list[str]:
 
 def isolated_command() -> list[str]:
     """The command that starts this Python's taskd without `.pth` files: see taskd/isolated.py."""
-    return [sys.executable, "-I", "-S", str(Path(__file__).parents[1] / "isolated.py")]
+    return [own_python(), "-I", "-S", str(Path(__file__).parents[1] / "isolated.py")]
+
+
+def own_python() -> str:
+    """The path of this Python. A virtual environment has several names for it, and this is always the same one."""
+    usual = Path(sys.prefix, "bin/python")
+    return str(usual) if sys.prefix != sys.base_prefix and usual.exists() else sys.executable
 
 
 def environment(base: Mapping[str, str]) -> dict[str, str]:

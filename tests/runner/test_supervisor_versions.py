@@ -30,7 +30,7 @@ FIELDS = {
     msg.TerminateProcess: "name",
     msg.KillProcess: "name",
     msg.Forget: "names",
-    msg.Welcome: "version pid user no_groups_because held killed submitters protocol",
+    msg.Welcome: "version pid user no_groups_because held killed submitters protocol code_directory",
     msg.HeldProcess: "name note started_s",
     msg.ProcessBegan: "name started_s progress copies memory_bytes",
     msg.ProcessEnded: "name outcome started_s ended_s report",
