@@ -79,7 +79,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.forwarder": (*COMMON, "taskd.client", "taskd.schema"),
     "taskd.notify": (*COMMON, "taskd.client", "taskd.core.tasks"),
     "taskd.slurm": (*COMMON, "taskd.client"),
-    "taskd.install": (*COMMON, "taskd.client", "taskd.config", "taskd.net"),
+    "taskd.install": (*COMMON, "taskd.client", "taskd.config", "taskd.net", "taskd.schema"),
     "taskd.deploy": (*COMMON, "taskd.config", "taskd.install", "taskd.net"),
     "taskd.cli": (
         *COMMON,

@@ -194,9 +194,6 @@ class Addition:
         key = self._keys[self._key_role(machine)]
         machine.install(command, self._roles_of(machine), *options, "--key-from-stdin", "--now", stdin=key)
         self._installed.add(machine)
-        if self._program.name in machine.facts.program and not machine.runs(self._program):
-            # An interrupted run has written the units, and may have left older daemons running.
-            machine.systemctl("restart", machine.roles)
 
     def _have_all_joined(self, nodes: list[Node]) -> bool:
         machines = self._fleet.machines

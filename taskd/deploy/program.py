@@ -227,7 +227,9 @@ def _digest(files: dict[str, Path]) -> str:
     """Covers the names of all files, and so the versions of all packages, and the content of taskd's own files."""
     digest = hashlib.sha256()
     for name, path in sorted(files.items()):
-        if not name.endswith(".pyc"):
+        # pip and uv each leave files of their own in a .dist-info directory.
+        is_of_installer = ".dist-info/" in name and not name.endswith("/METADATA")
+        if not name.endswith(".pyc") and not is_of_installer:
             digest.update(os.fsencode(name))
             if "taskd" in name.split("/"):
                 digest.update(path.read_bytes())

@@ -21,6 +21,22 @@ def check_same_cluster(path: Path, keys: Keys) -> None:
         )
 
 
+def check_scheduler_key(path: Path, keys: Keys | None, *, is_system: bool) -> None:
+    """Raises ConfigError if a scheduler could not start, with the key in this file and the `keys` to be stored."""
+    roles = {found.role for found in (load_keys(path), keys) if found is not None}
+    if roles == {"worker"}:
+        install = f"{'sudo ' if is_system else ''}taskd service install --role scheduler --key-from-stdin --now"
+        raise ConfigError(
+            "a scheduler needs the scheduler key, and this machine has only the worker key",
+            advice=f"{show_command('scheduler', is_system=is_system)} | {install}",
+        )
+
+
+def show_command(role: str, *, is_system: bool) -> str:
+    """The command that prints the key of a role, if the machine SCHEDULER has the same kind of service."""
+    return f"ssh SCHEDULER {'sudo taskd' if is_system else '.local/bin/taskd'} key show --role {role}"
+
+
 def store_key(path: Path, keys: Keys) -> bool:
     """Store the key, or the next key of the same cluster. Returns whether the file has changed. Raises ConfigError.
 

@@ -1,55 +1,74 @@
-"""The copies of taskd from which services run. Each version has a directory of its own, because a running program
-reads its files at any time. taskd/deploy/program.py makes them."""
+"""The copies of taskd from which services run, and the command `taskd` that leads to the program of a service.
+
+Each version has a directory of its own, because a running program reads its files at any time.
+taskd/deploy/program.py makes them. The command is a link to `current`, a second link next to the copies. That tells
+it from a command that somebody else has installed, such as uv.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import re
-from collections.abc import Sequence
 from pathlib import Path
 
 from taskd.install.steps import Steps
 
 SYSTEM_PROGRAMS = Path("/usr/local/lib/taskd")
 SYSTEM_COMMAND = Path("/usr/local/bin/taskd")
+CURRENT = "current"
 _NAME_OF_COPY = re.compile(r"[0-9].*-[0-9a-f]{8}|partial\..*")
 
 
-def use_copy(steps: Steps, programs: Path, program: Sequence[str], command: Path | None) -> None:
-    """If the program is a copy, link the `command` to it, and remove the other copies that no process uses."""
-    path = Path(program[0])
-    if steps.is_image or not path.is_relative_to(programs):
+def user_command() -> Path:
+    """The place of the command `taskd` for the service of this user."""
+    return Path.home() / ".local/bin/taskd"
+
+
+def copy_with(path: str, programs: Path) -> Path | None:
+    """The directory of the copy to which a file belongs, if any."""
+    return next((copy for copy in _copies_in(programs) if Path(path).resolve().is_relative_to(copy.resolve())), None)
+
+
+def link_command(steps: Steps, programs: Path, command: Path, executable: str | None) -> None:
+    """Let the command start this executable. None removes the command. A command of somebody else stays."""
+    if steps.is_image:
         return
-    if command is not None and (not os.path.lexists(command) or _links_into(command, programs)):
-        steps.report("link", f"{command} to {path}")
-        if not steps.is_dry:
-            command.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-            command.unlink(missing_ok=True)
-            command.symlink_to(path)
+    is_ours = command.is_symlink() and command.readlink().is_relative_to(programs)
+    if executable is None:
+        if is_ours:
+            steps.remove(str(command))
+        steps.remove(str(programs / CURRENT))
+        return
+    steps.link(programs / CURRENT, Path(executable))
+    if is_ours or not command.exists():
+        steps.link(command, programs / CURRENT)
+
+
+def remove_unused_copies(steps: Steps, programs: Path, executable: str) -> None:
+    """Remove the copies that no process uses, except the one with the executable of the service."""
     in_use = _programs_of_processes()
-    for other in _copies_in(programs):
-        if not path.is_relative_to(other) and f"{other}/" not in in_use:
-            steps.remove(str(other))
+    current = copy_with(executable, programs)
+    _remove(steps, programs, [copy for copy in _copies_in(programs) if copy != current and f"{copy}/" not in in_use])
 
 
 def remove_copies(steps: Steps, programs: Path, command: Path) -> None:
     """Call this last, because this process may run from a copy."""
-    if not steps.is_image:
-        if _links_into(command, programs):
-            steps.remove(str(command))
-        for copy in _copies_in(programs):
-            steps.remove(str(copy))
-        if programs.is_dir() and not any(programs.iterdir()):
-            steps.remove(str(programs))
+    link_command(steps, programs, command, None)
+    _remove(steps, programs, _copies_in(programs))
+
+
+def _remove(steps: Steps, programs: Path, copies: list[Path]) -> None:
+    if steps.is_image:
+        return
+    for copy in copies:
+        steps.remove(str(copy))
+    if programs.is_dir() and not any(programs.iterdir()):
+        steps.remove(str(programs))
 
 
 def _copies_in(programs: Path) -> list[Path]:
     return sorted(path for path in programs.glob("*") if _NAME_OF_COPY.fullmatch(path.name))
-
-
-def _links_into(link: Path, directory: Path) -> bool:
-    return link.is_symlink() and link.readlink().is_relative_to(directory)
 
 
 def _programs_of_processes() -> str:

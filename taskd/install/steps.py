@@ -63,6 +63,22 @@ class Steps:
         self.report("write" if before is None else "replace", _shown(name))
         return True
 
+    def link(self, path: Path, target: Path) -> None:
+        """Create or replace a symbolic link, in one step."""
+        if path.is_symlink() and path.readlink() == target:
+            self.report("keep", f"{path}: unchanged")
+            return
+        if not self.is_dry:
+            temporary = path.with_name(f".{path.name}.new")
+            try:
+                path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+                temporary.unlink(missing_ok=True)
+                temporary.symlink_to(target)
+                temporary.replace(path)
+            except OSError as error:
+                raise StepFailed(f"{path} cannot be written: {error.strerror}") from None
+        self.report("link", f"{path} to {target}")
+
     def remove(self, name: str) -> bool:
         """Remove a file, a link or a directory. Returns whether it was there."""
         path = self._path(name)

@@ -10,21 +10,32 @@ from pathlib import Path
 from taskd.config import settings
 from taskd.errors import ConfigError
 from taskd.install import takeover
-from taskd.install.key_file import check_same_cluster, store_key
-from taskd.install.program_copies import SYSTEM_COMMAND, SYSTEM_PROGRAMS, remove_copies, use_copy
+from taskd.install.daemons import ServiceDaemons, file_of_program
+from taskd.install.installed import system_roles
+from taskd.install.key_file import check_same_cluster, check_scheduler_key, store_key
+from taskd.install.own_program import executable_of
+from taskd.install.program_copies import (
+    SYSTEM_COMMAND,
+    SYSTEM_PROGRAMS,
+    link_command,
+    remove_copies,
+    remove_unused_copies,
+)
 from taskd.install.request import InstallRequest
 from taskd.install.settings_file import change_settings
-from taskd.install.steps import Steps, is_active
+from taskd.install.steps import Steps
 from taskd.install.unit_files import (
     CONFIG,
     KEY,
     NEEDRESTART,
+    PROGRAM,
     ROLES,
     STATE,
     STOP_ORDER,
     USERS,
     File,
     files,
+    program_in_unit,
     settings_file,
     unit,
     user_unit,
@@ -36,6 +47,8 @@ from taskd.system import paths, user_pool
 GROUPS = ("taskd", "taskd-admin")  # of the user who installs the service
 _UNITS = "etc/systemd/system"
 _VENDOR_UNITS = "usr/lib/systemd/system"
+_TEMPLATE = f"{_UNITS}/taskd@.service"
+_KEY_OF_ROOT = f"etc/taskd/{paths.KEY_NAME}"
 _TASKS = ("taskd-tasks.socket", "taskd-tasks.service", "taskd.slice")
 _SETTINGS_OF_THE_CLUSTER = ("node.cluster", "node.name", "network.listen", "network.join")
 
@@ -46,12 +59,16 @@ class SystemService:
     def __init__(self, steps: Steps, sudo_user: pwd.struct_passwd | None = None) -> None:
         self._steps = steps
         self._sudo_user = sudo_user
+        self.programs = SYSTEM_PROGRAMS
+        self.daemons = ServiceDaemons(is_system=True)
 
     def check(self, request: InstallRequest) -> None:
         """Raise the TaskdError that `install` would raise before its first change. The program need not exist yet."""
         self._check_permitted()
         by_hand = self._cluster_to_take_over(request)
-        self._checked_keys(request, by_hand)
+        keys = self._checked_keys(request, by_hand)
+        if request.is_now and "scheduler" in request.roles:
+            check_scheduler_key(self.key_path(), keys, is_system=True)
         user_roles = self._roles_of_user_service()
         if user_roles and by_hand is None:
             raise ConfigError(
@@ -76,39 +93,53 @@ class SystemService:
         os.umask(0o022)  # sudo keeps a stricter umask of its user, and the service must read what is made here.
         by_hand = self._cluster_to_take_over(request)
         keys = self._checked_keys(request, by_hand)
+        is_key_of_root = request.keys is None and by_hand is None and keys is not None
         if user_roles := self._roles_of_user_service():  # After an interruption, a reboot must not start it again.
             units = [user_unit(paths.host_name(), role) for role in STOP_ORDER if role in user_roles]
             self._run_as_user("systemctl", "--user", "disable", "--now", "--quiet", *units)
         if by_hand is not None:
             takeover.stop_daemons(steps, by_hand)
-        written = [self._put(file) for file in files(request.program, is_package=False)]
-        self._put(settings_file())
+        has_new_units = self._put_units(request.program)
+        self._put_settings()
         root = [f"--root={steps.root}"] if steps.is_image else []
         steps.run("systemd-sysusers", *root, "taskd.conf")
         self._take_homes_from_pool()
         steps.run("systemd-tmpfiles", *root, "--create", "taskd.conf")
         if by_hand is not None:
             self._take_over(by_hand, request.roles)
-        has_changed = change_settings(steps, CONFIG, {**self._missing_settings(), **request.settings}) or any(written)
+        has_changed = change_settings(steps, CONFIG, {**self._missing_settings(), **request.settings}) or has_new_units
         if keys is not None:
-            steps.report("store", f"the key of cluster {keys.current.fingerprint} in {self._key_path()}")
-            has_changed |= not steps.is_dry and store_key(self._key_path(), keys)
+            steps.report("store", f"the key of cluster {keys.current.fingerprint} in {self.key_path()}")
+            has_changed |= not steps.is_dry and store_key(self.key_path(), keys)
+            if is_key_of_root:
+                steps.remove(_KEY_OF_ROOT)
         if self._sudo_user is not None:
             for group in GROUPS:
                 steps.run("gpasswd", "--add", self._sudo_user.pw_name, group)
-        use_copy(steps, SYSTEM_PROGRAMS, request.program, SYSTEM_COMMAND)
+        link_command(steps, self.programs, SYSTEM_COMMAND, executable_of(request.program))
         if not steps.is_image:
             steps.run("systemctl", "daemon-reload")
+        if has_new_units and self._is_package() and (enabled := self.enabled_roles()):
+            steps.run("systemctl", *root, "reenable", "--quiet", *map(unit, enabled))  # The template may have moved.
+        links = list((steps.root / _UNITS).glob("*.wants/taskd@*.service")) if self._is_package() else []
         units = [unit(role) for role in request.roles]
         steps.run("systemctl", *root, "enable", "--quiet", *units)
         if by_hand is not None and self._sudo_user is not None and not steps.is_image:
-            takeover.delete_key(steps, self._sudo_user, self._key_path())
+            takeover.delete_key(steps, self._sudo_user, self.key_path())
         if request.is_now and not steps.is_image:
-            # The supervisor is not restarted here: the worker replaces an old supervisor when no task is running.
-            for name in units:  # In one call, the worker would be away for as long as the scheduler restarts.
-                steps.run("systemctl", "restart" if has_changed else "start", name)
+            read = [
+                steps.root / _TEMPLATE,
+                *links,
+                steps.root / CONFIG,
+                self.key_path(),
+                file_of_program(request.program),
+            ]
+            self.daemons.start(steps, request.roles, read, has_changed=has_changed)
+
+    def clean_up(self, request: InstallRequest) -> None:
+        """Remove what the installation has replaced. Call this last, because this process may run from such a copy."""
+        remove_unused_copies(self._steps, self.programs, request.program[0])
         if self._sudo_user is not None and os.path.isfile(takeover.user_template(takeover.places_of(self._sudo_user))):
-            # Last, because this process may run from that service's copy of taskd.
             self._run_as_user(*request.program, "service", "remove", "--role", ",".join(ROLES))
 
     def remove(self, roles: Sequence[str], is_purge: bool) -> None:
@@ -116,7 +147,7 @@ class SystemService:
         self._check_permitted()
         steps = self._steps
         rest = [role for role in ROLES if role not in roles]
-        others = [other for other in rest if self._is_enabled(other) or self._is_active(other)]
+        others = [other for other in rest if other in self.enabled_roles() or self._is_active(other)]
         if others and is_purge:
             raise ConfigError(
                 f"{unit(others[0])} is installed or runs too, and uses the same settings and key: remove it first, "
@@ -124,7 +155,7 @@ class SystemService:
             )
         kept = [other for other in rest if (steps.root / STATE[0] / other).exists()]
         own = files(["/usr/bin/taskd"], is_package=False)
-        has_units = (steps.root / _UNITS / "taskd@.service").exists()
+        has_units = (steps.root / _TEMPLATE).exists()
         if has_units or self._is_package():
             self._disable(*(unit(role) for role in STOP_ORDER if role in roles))
         else:
@@ -132,7 +163,7 @@ class SystemService:
         if others:
             steps.report("keep", f"the units, which {unit(others[0])} needs")
             return
-        if has_units:
+        if has_units or self._is_package():
             forwards = (steps.root / _UNITS).glob("*.wants/taskd-forward@*.service")
             self._disable(*_TASKS, "taskd_daemons.slice", *(path.name for path in forwards))
         has_removed = [steps.remove(file.path) for file in own if file.path != NEEDRESTART or not self._is_package()]
@@ -150,6 +181,20 @@ class SystemService:
             steps.report("keep", f"/{CONFIG} and /{STATE[0]}; --purge removes them")
         remove_copies(steps, SYSTEM_PROGRAMS, SYSTEM_COMMAND)
 
+    def enabled_roles(self) -> list[str]:
+        """The roles that start with the machine."""
+        return system_roles(self._steps.root)
+
+    def config(self) -> settings.Config:
+        """The settings of the installed service. Raises ConfigError."""
+        return settings.load(self._steps.root / CONFIG, {})
+
+    def key_path(self) -> Path:
+        """Where the service reads the cluster key, or will read it. Raises ConfigError."""
+        is_usual = not (self._steps.root / CONFIG).exists() or self._missing_settings()
+        path = Path("/", KEY) if is_usual else settings.key_path(self.config())
+        return self._steps.root / path.relative_to("/")
+
     def _check_permitted(self) -> None:
         if os.geteuid() != 0 and not self._steps.is_dry:
             raise ConfigError("installing the system's service takes root; --dry-run shows what would be done")
@@ -159,7 +204,7 @@ class SystemService:
 
     def _cluster_to_take_over(self, request: InstallRequest) -> paths.Places | None:
         """The directories of the user who has typed sudo, if that user has a key and the service has never run."""
-        if self._sudo_user is None or any(self._is_enabled(role) for role in ROLES):
+        if self._sudo_user is None or self.enabled_roles():
             return None
         places = takeover.places_of(self._sudo_user)
         if not os.access(Path(places.config, paths.KEY_NAME), os.R_OK):  # On NFS, root may not read it.
@@ -190,8 +235,15 @@ class SystemService:
                 check_same_cluster(own, keys)
             keys = keys or load_keys(own)
         if keys is not None:
-            check_same_cluster(self._key_path(), keys)
+            check_same_cluster(self.key_path(), keys)
+        elif (imported := self._key_of_root()) is not None:
+            keys = load_keys(imported)
         return keys
+
+    def _key_of_root(self) -> Path | None:
+        """The file that `sudo taskd key import` has written before the service had settings, if it lacks a key."""
+        path = self._steps.root / _KEY_OF_ROOT
+        return path if os.access(path, os.R_OK) and not os.path.exists(self.key_path()) else None
 
     def _take_over(self, by_hand: paths.Places, roles: Sequence[str]) -> None:
         steps = self._steps
@@ -224,12 +276,6 @@ class SystemService:
                 # With a prefix other than "/", usermod also changes a user whose tasks are running.
                 steps.run("usermod", "--prefix", os.path.join(steps.root, "."), "--home", "/", name)
 
-    def _key_path(self) -> Path:
-        config = self._steps.root / CONFIG
-        is_usual = not config.exists() or self._missing_settings()
-        path = Path("/", KEY) if is_usual else settings.key_path(settings.load(config, {}))
-        return self._steps.root / path.relative_to("/")
-
     def _missing_settings(self) -> dict[str, str]:
         """What a file lacks that the user has written. The service cannot write a key next to its settings."""
         config = self._steps.root / CONFIG
@@ -237,26 +283,41 @@ class SystemService:
             return {}
         return {} if settings.load(config, {}).node.key_file else {"node.key_file": f"/{KEY}"}
 
-    def _put(self, file: File) -> bool:
-        """Write the file. Returns whether it is new or has changed."""
+    def _put_units(self, program: Sequence[str]) -> bool:
+        """Write the files of the service, unless the program's package has them. Returns whether any has changed."""
         steps = self._steps
-        if file.path == CONFIG and (steps.root / file.path).exists():
-            steps.report("keep", f"/{file.path}: these are your settings")
-        elif steps.read(file.path.replace("etc/", "usr/lib/", 1)) == file.text:
-            steps.report("keep", f"/{file.path}: the system's package has it")
+        wanted = files(program, is_package=False)
+        if self._is_package() and list(program) == [PROGRAM]:
+            return self._use_units_of_package([file for file in wanted if file.path != NEEDRESTART])
+        if self._is_package():
+            steps.report("skip", f"the Debian package. To run the service from it, type this command with {PROGRAM}")
+        written = [steps.write(file.path, file.text) for file in wanted]
+        return any(written)
+
+    def _use_units_of_package(self, own: list[File]) -> bool:
+        """Remove the files of an installation from another program, which hide those of the package."""
+        steps = self._steps
+        is_hidden = program_in_unit(steps.read(_TEMPLATE) or "") not in ([], [PROGRAM])
+        # The template goes last, so that a command that was interrupted here can be repeated.
+        for file in sorted(own, key=lambda file: file.path == _TEMPLATE):
+            if is_hidden:
+                steps.remove(file.path)
+            else:
+                steps.report("keep", f"/{file.path}: the system's package has it")
+        return is_hidden
+
+    def _put_settings(self) -> None:
+        if (self._steps.root / CONFIG).exists():
+            self._steps.report("keep", f"/{CONFIG}: these are your settings")
         else:
-            return steps.write(file.path, file.text)
-        return False
+            self._steps.write(CONFIG, settings_file().text)
 
     def _disable(self, *units: str) -> None:
         root = [f"--root={self._steps.root}"] if self._steps.is_image else ["--now"]
         self._steps.run("systemctl", *root, "disable", "--quiet", *units)
 
-    def _is_enabled(self, role: str) -> bool:
-        return any((wants / unit(role)).is_symlink() for wants in (self._steps.root / _UNITS).glob("*.wants"))
-
     def _is_active(self, role: str) -> bool:
-        return not self._steps.is_image and is_active(unit(role))
+        return not self._steps.is_image and self.daemons.is_running(role)
 
     def _is_package(self) -> bool:
         return (self._steps.root / _VENDOR_UNITS / "taskd@.service").exists()

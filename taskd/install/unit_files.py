@@ -6,6 +6,7 @@ The sources are in taskd/systemd. They name the program /usr/bin/taskd, which is
 from __future__ import annotations
 
 import re
+import shlex
 import stat
 import sys
 from collections.abc import Iterable, Sequence
@@ -94,6 +95,15 @@ def state_in_user_unit(text: str) -> str:
     """The state directory that `user_unit_text` has written into a template; empty if it names none."""
     found = re.search(r'^Environment="?STATE_DIRECTORY=(.*?)"?$', text, re.MULTILINE)
     return re.sub(r"\\(.)|%(%)|\$(\$)", r"\1\2\3", found[1]) if found else ""
+
+
+def program_in_unit(text: str) -> list[str]:
+    """The command that starts taskd in the template of the daemons; empty if it cannot be read."""
+    found = re.search(r"^ExecStart=(.*) start --role", text, re.MULTILINE)
+    try:
+        return shlex.split(found[1].replace("%%", "%").replace("$$", "$")) if found else []
+    except ValueError:
+        return []
 
 
 def check_reachable(words: Sequence[str]) -> None:

@@ -15,11 +15,13 @@ from pathlib import Path
 from taskd.config import settings
 from taskd.errors import ConfigError
 from taskd.install import takeover
-from taskd.install.key_file import check_same_cluster, store_key
-from taskd.install.program_copies import remove_copies, use_copy
+from taskd.install.daemons import ServiceDaemons, file_of_program
+from taskd.install.key_file import check_same_cluster, check_scheduler_key, store_key
+from taskd.install.own_program import executable_of
+from taskd.install.program_copies import link_command, remove_copies, remove_unused_copies, user_command
 from taskd.install.request import InstallRequest
 from taskd.install.settings_file import change_settings
-from taskd.install.steps import Steps, is_active, run_program
+from taskd.install.steps import Steps, run_program
 from taskd.install.unit_files import ROLES, STOP_ORDER, user_unit, user_unit_text
 from taskd.system import paths
 
@@ -51,7 +53,8 @@ class UserService:
         self._xdg_config = Path(self._places.config).parent
         self._template = str(self._xdg_config / "systemd/user" / _unit(""))
         self._worker_drop_ins = str(self._xdg_config / "systemd/user" / f"{_unit('worker')}.d")
-        self._command = Path.home() / ".local/bin/taskd"
+        self.programs = directory / "programs"
+        self.daemons = ServiceDaemons(is_system=False)
 
     def check(self, request: InstallRequest) -> None:
         """Raise the TaskdError that `install` would raise before its first change. The program need not exist yet.
@@ -59,9 +62,11 @@ class UserService:
         This turns lingering on, because nothing else shows whether the user may have it.
         """
         self._steps.check_systemd()
-        key_path = settings.key_path(settings.load())
+        key_path = self.key_path()
         if request.keys is not None:
             check_same_cluster(key_path, request.keys)
+        if request.is_now and "scheduler" in request.roles:
+            check_scheduler_key(key_path, request.keys, is_system=False)
         self._enable_lingering()
         if not self._is_running():
             by_hand = Path(self._places.state)
@@ -76,7 +81,7 @@ class UserService:
         """Start roles with the machine. Raises TaskdError."""
         self.check(request)
         steps = self._steps
-        key_path = settings.key_path(settings.load())
+        key_path = self.key_path()
         self._make_directory()
         if not self._is_running():
             self._take_over()
@@ -87,13 +92,18 @@ class UserService:
         if request.keys is not None:
             steps.report("store", f"the key of cluster {request.keys.current.fingerprint} in {key_path}")
             has_changed |= not steps.is_dry and store_key(key_path, request.keys)
-        use_copy(steps, self._directory / "programs", request.program, None if self._is_home_shared else self._command)
+        if not self._is_home_shared:
+            link_command(steps, self.programs, user_command(), executable_of(request.program))
         units = [_unit(role) for role in request.roles]
         steps.run("systemctl", "--user", "daemon-reload")
         steps.run("systemctl", "--user", "enable", "--quiet", *units)
         if request.is_now:
-            for name in units:  # In one call, the worker would be away for as long as the scheduler restarts.
-                steps.run("systemctl", "--user", "restart" if has_changed else "start", name)
+            read = [Path(self._template), Path(paths.config_file()), key_path, file_of_program(request.program)]
+            self.daemons.start(steps, request.roles, read, has_changed=has_changed)
+
+    def clean_up(self, request: InstallRequest) -> None:
+        """Remove what the installation has replaced."""
+        remove_unused_copies(self._steps, self.programs, request.program[0])
 
     def remove(self, roles: Sequence[str], is_purge: bool) -> None:
         """Remove the service. State, settings and key stay, unless `is_purge`. Raises StepFailed, ConfigError."""
@@ -116,7 +126,20 @@ class UserService:
             self._purge(roles)
         else:
             steps.report("keep", f"{self._places.config} and {self._state}; --purge removes them")
-        remove_copies(steps, self._directory / "programs", self._command)
+        remove_copies(steps, self.programs, user_command())
+
+    def enabled_roles(self) -> list[str]:
+        """The roles that start with the machine."""
+        return enabled_roles(self._xdg_config)
+
+    def config(self) -> settings.Config:
+        """The settings of the service, which does not get the variables of this shell. Raises ConfigError."""
+        environ = {name: value for name, value in os.environ.items() if not name.startswith("TASKD_")}
+        return settings.load(None, environ)
+
+    def key_path(self) -> Path:
+        """Where the service reads the cluster key. Raises ConfigError."""
+        return settings.key_path(self.config())
 
     def _purge(self, roles: Sequence[str]) -> None:
         steps = self._steps
@@ -159,7 +182,7 @@ class UserService:
             time.sleep(POLL_S)
 
     def _is_running(self) -> bool:
-        return any(is_active("--user", _unit(role)) for role in ROLES)
+        return any(self.daemons.is_running(role) for role in ROLES)
 
     def _take_over(self) -> None:
         by_hand = Path(self._places.state)

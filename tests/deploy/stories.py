@@ -394,7 +394,7 @@ SERVICE = 'sudo "$(which taskd)" service install --role scheduler,worker --now'
 PACKAGE = "sudo dpkg -i /mnt/dist/*.deb"
 IN_OPT = (
     "sudo apt-get purge -y taskd-cluster && sudo python3 -m venv /opt/taskd && sudo /opt/taskd/bin/pip install ~/taskd"
-    " && sudo ln -s /opt/taskd/bin/taskd /usr/local/bin && sudo taskd service install --role scheduler,worker --now"
+    " && sudo /opt/taskd/bin/taskd service install --role scheduler,worker --now"
 )
 IN_THE_CHECKOUT = "cp -r /mnt/taskd/. /mnt/dist ."
 REFUSED_TASK = """SELECT taskd_outbox.submit('{"type": "confirm"}')"""

@@ -12,7 +12,6 @@ import json
 import re
 import shutil
 import sys
-import zlib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,7 +19,7 @@ import pytest
 
 from taskd.version import VERSION
 from tests.support.machine import Machine, debian_root
-from tests.support.package import PROGRAM, ran, why_not
+from tests.support.package import PROGRAM, raise_version, ran, why_not
 from tests.support.package_index import fill, source_files, wheel
 
 UNITS = ("taskd@scheduler", "taskd@worker")
@@ -75,7 +74,7 @@ def make_repository(directory: Path, package: Path) -> None:
     ran("dpkg-deb", "--raw-extract", package, ours)
     control = ours / "DEBIAN/control"
     control.write_text(re.sub(r"^Version: .*", f"Version: {NEWER}", control.read_text(), flags=re.MULTILINE))
-    raise_version(ours / "usr/lib/taskd/program/taskd")
+    raise_version(ours / "usr/lib/taskd/program/taskd", NEWER)
     (foreign / "DEBIAN").mkdir(parents=True)
     (foreign / "usr/bin").mkdir(parents=True)
     (foreign / "usr/bin/taskd").write_text("#!/bin/sh\necho another program\n")
@@ -92,20 +91,6 @@ def make_repository(directory: Path, package: Path) -> None:
         fields = ran("dpkg-deb", "--field", built)
         index.append(f"{fields}Filename: ./{built.name}\nSize: {built.stat().st_size}\nSHA256: {digest}\n")
     (directory / "Packages").write_text("\n".join(index))
-
-
-def raise_version(program: Path) -> None:
-    """Change VERSION inside an executable, because building a second one takes a minute."""
-    from PyInstaller.archive.readers import CArchiveReader
-
-    modules = CArchiveReader(str(program)).open_embedded_archive("PYZ.pyz")
-    _, offset, length = modules.toc["taskd.version"]
-    start = modules._start_offset + offset
-    content = program.read_bytes()
-    code = zlib.decompress(content[start : start + length]).replace(VERSION.encode(), NEWER.encode())
-    changed = zlib.compress(code, 9)
-    assert len(changed) <= length
-    program.write_bytes(content[:start] + changed + content[start + len(changed) :])
 
 
 def shown(machine: Machine, unit: str, name: str) -> str:
@@ -460,10 +445,10 @@ def test_without_the_package_a_command_installs_and_removes_the_same(machine: Ma
     for unit in UNITS:
         role = unit.partition("@")[2]
         said = machine.run(f"{taskd} service install --role {role} --now --verbose").splitlines()
-        assert said[-2] in (f"run      systemctl {verb} {unit}.service" for verb in ("start", "restart"))
+        assert {f"run      systemctl {verb} {unit}.service" for verb in ("start", "restart")} & set(said)
     assert machine.run(f"{taskd} run -- echo installed") == "installed"
     again = machine.run(f"{taskd} service install --role worker --now --verbose").splitlines()
-    assert {line.split()[0] for line in again} == {"keep", "run", "ready:"}
+    assert {line.split()[0] for line in again} == {"keep", "run", "the", "ready:"}
     machine.run(f"{taskd} service remove --role worker")
     assert machine.run("systemctl is-active taskd@scheduler") == "active"
     machine.run(f"{taskd} service remove --role scheduler --purge")

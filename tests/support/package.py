@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import subprocess
+import zlib
 from pathlib import Path
 
+from taskd.version import VERSION
 from tests.support.machine import why_impossible
 
 ROOT = Path(__file__).parents[2]
@@ -19,6 +21,20 @@ def why_not() -> str:
     if (PROGRAM / "taskd").stat().st_mtime < max(path.stat().st_mtime for path in sources):
         return "dist/taskd-folder is older than the code: make binary"
     return why_impossible()
+
+
+def raise_version(program: Path, newer: str) -> None:
+    """Give an executable another VERSION of the same length, because building a second one takes a minute."""
+    from PyInstaller.archive.readers import CArchiveReader
+
+    modules = CArchiveReader(str(program)).open_embedded_archive("PYZ.pyz")
+    _, offset, length = modules.toc["taskd.version"]
+    start = modules._start_offset + offset
+    content = program.read_bytes()
+    code = zlib.decompress(content[start : start + length]).replace(VERSION.encode(), newer.encode())
+    changed = zlib.compress(code, 9)
+    assert len(changed) <= length
+    program.write_bytes(content[:start] + changed + content[start + len(changed) :])
 
 
 def ran(*command: object) -> str:

@@ -7,9 +7,10 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
-from taskd.cli.commands.doctor_machine import FAIL, WARN, Finding, Installation, look_at_machine
+from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK, WARN, Finding, Installation, look_at_machine
 from taskd.errors import ConfigError
 from taskd.system import paths
+from taskd.system.subprograms import own_command
 
 
 def look_at_installation(state_dir: str, *, is_system: bool | None, root: Path = Path("/")) -> Iterator[Finding]:
@@ -26,29 +27,53 @@ def look_at_installation(state_dir: str, *, is_system: bool | None, root: Path =
     if is_system is not False and (system := installed.system_service(root)):
         service = Installation(system, {}, key_file=str(root / unit_files.KEY), needs_sudo=os.geteuid() != 0)
         yield from look_at_machine(None, state_dir, service, has_daemon=has_daemon)
-        yield from _linked_code(root)
+        program = installed.system_program(root)
+        yield from _linked_code(program)
+        if root == Path("/"):
+            yield _command(program, installed.system_roles(root), is_system=True)
     elif not has_daemon and (user := _sudo_user_with_service()):
         text = f"this machine has the service of the user {user}, and not the system's"
         yield Finding(WARN, "service", text, "type it without sudo: taskd doctor")
     else:
-        places = installed.user_service(paths.places()) or paths.places()
-        yield from look_at_machine(None, state_dir, Installation(places, os.environ), has_daemon=has_daemon)
+        own = installed.user_service(paths.places())
+        installation = Installation(own or paths.places(), os.environ)
+        yield from look_at_machine(None, state_dir, installation, has_daemon=has_daemon)
+        if own is not None:
+            yield _command(installed.user_program(own), installed.user_roles(own), is_system=False)
 
 
-def _linked_code(root: Path) -> Iterator[Finding]:
+def _linked_code(program: list[str]) -> Iterator[Finding]:
     """Whether the system's service imports code that others than root can change."""
     from taskd.install.linked_code import check_linked_code
 
     try:
-        lines = (root / "etc/systemd/system/taskd@.service").read_text().splitlines()
-    except OSError:
-        return  # The unit of the Debian package is elsewhere, and its program imports nothing from outside.
-    try:
-        for line in lines:
-            if line.startswith(("ExecStart=/", 'ExecStart="')):
-                check_linked_code(shlex.split(line.removeprefix("ExecStart="))[0])
+        if program:
+            check_linked_code(program[0])
     except ConfigError as error:
         yield Finding(FAIL, "program", error.problem, error.advice)
+
+
+def _command(program: list[str], roles: list[str], *, is_system: bool) -> Finding:
+    """Whether the command `taskd` of a new login is the taskd of the service."""
+    from taskd.install.command_check import fault_of_command, installed_command
+
+    sudo = "sudo " if is_system else ""
+    install = f"service install --role {','.join(roles)} --now"
+    if not program or not os.path.exists(program[0]):
+        advice = f"{sudo}{shlex.join(own_command())} {install}"
+        return Finding(FAIL, "command", "the program of the service is gone, so it cannot start again", advice)
+    repair = f"{sudo}{shlex.join(program)} {install}"
+    command = installed_command(is_system=is_system)
+    if command is None:
+        if is_system:
+            return Finding(FAIL, "command", "other users have no command taskd", repair)
+        return Finding(NOTE, "command", f"there is no ~/.local/bin/taskd. The service runs {shlex.join(program)}")
+    fault = fault_of_command(command, program, is_system=is_system)
+    if not fault:
+        return Finding(OK, "command", command)
+    if is_system:
+        return Finding(FAIL, "command", fault, f"sudo rm {command} && {repair}")
+    return Finding(FAIL, "command", fault, "in your clone of taskd: uv tool install --force . && taskd node upgrade")
 
 
 def _sudo_user_with_service() -> str:

@@ -13,7 +13,7 @@ import click
 from taskd.cli.commands.start import ROLE, Role
 from taskd.cli.output import clean, note, print_json, print_table
 from taskd.errors import ConfigError
-from taskd.system.paths import host_name, places
+from taskd.system.paths import places
 
 if TYPE_CHECKING:
     from taskd.deploy.program import Program
@@ -51,7 +51,8 @@ Examples:
   taskd service install --role worker --dry-run
 
 The service takes over the key and the tasks of your user service, or of a daemon that you started by hand.
-You can safely repeat this command.""",
+You can safely repeat this command. It adds roles, and `taskd service remove` takes one away.
+The last line says "ready", or what is missing and what to type next.""",
 )
 @_roles
 @click.option("--now", "is_now", is_flag=True, help="Start the service now, and wait until it is ready.")
@@ -77,6 +78,7 @@ def install(
     root: str,
 ) -> None:
     """Install a service that starts taskd at boot: a system service as root, otherwise a user service."""
+    from taskd.cli.commands.service_report import lines_after_install
     from taskd.config import settings
     from taskd.install.request import InstallRequest
     from taskd.install.steps import Steps
@@ -90,28 +92,17 @@ def install(
     installed = _service_for(steps)
     request = InstallRequest(roles, (), is_now, keys, values)
     installed.check(request)
-    installed.install(dataclasses.replace(request, program=_program_for(steps, program, roles)))
-    if not is_dry:
-        click.echo(_last_line(steps, roles, is_now=is_now))
-
-
-def _last_line(steps: Steps, roles: tuple[Role, ...], *, is_now: bool) -> str:
-    """What the user has now, and what to type next."""
-    from taskd.install.unit_files import unit, user_unit
-
-    if steps.is_image:
-        return f"installed: taskd starts when {steps.root} is booted"
-    is_system = _is_for_system(steps)
-    if not is_now:
-        units = map(unit, roles) if is_system else ["--user", *(user_unit(host_name(), role) for role in roles)]
-        return f"installed, but not started. Next: {'sudo ' if is_system else ''}systemctl start {' '.join(units)}"
-    needs_login = is_system and os.environ.get("SUDO_UID", "0") != "0"
-    following = "taskd run -- hostname" if len(roles) > 1 else "taskd status"
-    verb = "runs" if "worker" in roles else "schedules"
-    return (
-        f"ready: {host_name()} {verb} tasks for {'all users in the group taskd' if is_system else 'you alone'}. "
-        f"Next: {'log in again, and type ' if needs_login else ''}{following}"
-    )
+    request = dataclasses.replace(request, program=_program_for(steps, installed.programs, program, roles))
+    installed.install(request)
+    if is_dry:
+        lines = []
+    elif steps.is_image:
+        lines = [f"installed: taskd starts when {steps.root} is booted"]
+    else:
+        lines = lines_after_install(installed, request)
+    installed.clean_up(request)
+    for line in lines:
+        click.echo(line)
 
 
 @service.command("remove")
@@ -121,9 +112,16 @@ def _last_line(steps: Steps, roles: tuple[Role, ...], *, is_now: bool) -> str:
 @_root
 def remove(roles: tuple[Role, ...], is_purge: bool, is_dry: bool, root: str) -> None:
     """Stop and uninstall the service. Tasks, settings and the key are kept."""
+    from taskd.cli.commands.service_report import lines_after_removal
     from taskd.install.steps import Steps
 
-    _service_for(Steps(Path(root), is_dry, click.echo), is_removal=True).remove(roles, is_purge)
+    steps = Steps(Path(root), is_dry, click.echo)
+    installed = _service_for(steps, is_removal=True)
+    roles_before = installed.enabled_roles()
+    installed.remove(roles, is_purge)
+    if not is_dry and not steps.is_image:
+        for line in lines_after_removal(roles_before, installed.enabled_roles()):
+            click.echo(line)
 
 
 def _is_for_system(steps: Steps) -> bool:
@@ -149,22 +147,27 @@ def _service_for(steps: Steps, *, is_removal: bool = False) -> SystemService | U
     return UserService(steps, Path(facts.user_directory), is_home_shared=facts.is_home_shared)
 
 
-def _program_for(steps: Steps, given: str | None, roles: tuple[Role, ...]) -> list[str]:
+def _program_for(steps: Steps, programs: Path, given: str | None, roles: tuple[Role, ...]) -> list[str]:
     """The command that starts the daemons. A taskd that a user can change or move is copied first."""
     from taskd.deploy.machine import ManagedMachine
     from taskd.deploy.program import Program
     from taskd.deploy.shell import MachineShell
     from taskd.install.linked_code import check_linked_code
-    from taskd.system.subprograms import own_command
+    from taskd.install.own_program import given_program, own_program
+    from taskd.install.program_copies import copy_with
 
     if given is not None:
         if not given.startswith("/"):
             raise ConfigError(f"--program {given}: give the whole path", field="program")
+        if not steps.is_image:
+            given = given_program(given, programs)
         if _is_for_system(steps):
             _check_for_system([given])
             check_linked_code(given)
         return [given]
-    own = own_command()
+    own = own_program(programs)
+    if not _is_for_system(steps) and copy_with(own[0], programs) is not None:
+        return own
     try:
         _check_for_system([own[0], os.path.realpath(own[0]), str(Path(__file__).parents[2])])
     except ConfigError:

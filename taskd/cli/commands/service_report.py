@@ -1,0 +1,73 @@
+"""What `taskd service` prints at its end: what the machine does now, and what to type next."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import sys
+from collections.abc import Sequence
+
+from taskd.cli.output import clean, note
+from taskd.install.own_program import executable_of
+from taskd.install.readiness import WAIT_S, Missing, Readiness
+from taskd.install.request import InstallRequest
+from taskd.install.system_service import SystemService
+from taskd.install.user_service import UserService
+from taskd.system import socket_group
+from taskd.system.paths import host_name
+
+
+def lines_after_install(service: SystemService | UserService, request: InstallRequest) -> list[str]:
+    """Wait until the service works, or until it is clear what it lacks. Raises TaskdError."""
+    is_system = service.daemons.is_system
+    taskd = _as_typed(request.program)
+    as_owner = f"sudo {taskd}" if is_system else taskd
+    enabled = service.enabled_roles()
+    lines = [
+        f"the role {role} stays enabled. To remove it: {as_owner} service remove --role {role}"
+        for role in enabled
+        if role not in request.roles
+    ]
+    readiness = Readiness(request, service.daemons, enabled, service.config(), service.key_path(), as_owner)
+    if (missing := readiness.wait(_announce_wait)) is not None:
+        return [*lines, clean(f"installed, but {missing.what}. Next: {missing.next_step}")]
+    verb = "runs" if "worker" in request.roles else "schedules"
+    if not is_system:
+        return [*lines, f"ready: {host_name()} {verb} tasks for you alone. Next: {taskd} run -- hostname"]
+    return [*lines, f"ready: {host_name()} {verb} tasks for all users in the group taskd. Next: {_first_use()}"]
+
+
+def lines_after_removal(roles_before: Sequence[str], roles_left: Sequence[str]) -> list[str]:
+    removed = [role for role in roles_before if role not in roles_left]
+    if not removed:
+        return []
+    host = host_name()
+    if roles_left:
+        result = f"{host} is only a {roles_left[0]} now, so tasks need a {removed[0]} on another machine"
+    else:
+        result = f"{host} has no service of taskd now"
+    return [f"removed: {result}", f"if the cluster goes on, let it forget what was removed: taskd node forget {host}"]
+
+
+def _as_typed(program: Sequence[str]) -> str:
+    """The word `taskd` if that starts this program, and otherwise a path. Under sudo, PATH is that of sudo."""
+    executable = executable_of(program)
+    found = shutil.which("taskd")
+    same = {os.path.realpath(path) for path in (executable, program[0], sys.argv[0]) if path is not None}
+    if found is not None and os.path.realpath(found) in same:
+        return "taskd"
+    return shlex.join(program if executable is None else [executable])
+
+
+def _announce_wait(missing: Missing) -> None:
+    if sys.stderr.isatty():
+        note(clean(f"waiting for up to {WAIT_S:.0f} s: {missing.what}"))
+
+
+def _first_use() -> str:
+    if os.environ.get("SUDO_UID", "0") != "0":
+        return "log in again, and type taskd run -- hostname"
+    if not socket_group.members():
+        return socket_group.command_to_add(["USER"])
+    return "taskd run -- hostname"

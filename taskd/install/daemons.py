@@ -1,0 +1,76 @@
+"""The daemons of an installed service: starts them, and asks systemd about them."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from taskd import version
+from taskd.install.steps import StepFailed, Steps, is_active, run_program
+from taskd.install.unit_files import ROLES, unit, user_unit
+from taskd.system import paths
+
+
+class ServiceDaemons:
+    """The units of both roles, of the system's service or of this user's. All methods can raise StepFailed."""
+
+    def __init__(self, *, is_system: bool) -> None:
+        self.is_system = is_system
+        self._scope = [] if is_system else ["--user"]
+
+    def start(self, steps: Steps, roles: Sequence[str], read_at_start: Sequence[Path], *, has_changed: bool) -> None:
+        """Start these roles, and restart each daemon that runs with an older program, unit, key or settings.
+
+        The supervisor is not restarted here: the worker replaces an old supervisor when no task is running.
+
+        Args:
+            read_at_start: The files whose change needs a restart. An earlier command may have changed them.
+            has_changed: Whether this command has changed one of them.
+        """
+        for role in ROLES:  # In one call, the worker would be away for as long as the scheduler restarts.
+            is_running = self.is_running(role)
+            if role not in roles and not is_running:
+                continue
+            is_outdated = has_changed or (is_running and self._is_older_than(role, read_at_start))
+            try:
+                steps.run("systemctl", *self._scope, "restart" if is_outdated else "start", self._unit(role))
+            except StepFailed as error:
+                reason = self._last_logged(role) or error.message
+                raise StepFailed(f"the {role} does not start: {reason}", advice=self.log_command(role)) from None
+
+    def is_running(self, role: str) -> bool:
+        return is_active(*self._scope, self._unit(role))
+
+    def status_text(self, role: str) -> str:
+        """What the daemon has last reported to systemd, such as what it waits for."""
+        return self._property(role, "StatusText")
+
+    def log_command(self, role: str) -> str:
+        """What a person types to read the log of a daemon."""
+        return f"{'sudo journalctl' if self.is_system else 'journalctl --user'} -e -u {self._unit(role)}"
+
+    def _is_older_than(self, role: str, files: Sequence[Path]) -> bool:
+        started_us = self._property(role, "ActiveEnterTimestampMonotonic")
+        if not started_us.isdecimal():
+            return False
+        age_s = time.monotonic() - int(started_us) / 1e6
+        return any(0 <= time.time() - file.lstat().st_mtime < age_s for file in files if os.path.lexists(file))
+
+    def _last_logged(self, role: str) -> str:
+        """The last line that the daemon has logged since its last start; empty if it cannot be read."""
+        invocation = f"_SYSTEMD_INVOCATION_ID={self._property(role, 'InvocationID')}"
+        return run_program("journalctl", "--quiet", "--output=cat", "--lines=1", invocation).stdout.strip()
+
+    def _property(self, role: str, name: str) -> str:
+        shown = run_program("systemctl", *self._scope, "show", "--value", f"--property={name}", self._unit(role))
+        return shown.stdout.strip()
+
+    def _unit(self, role: str) -> str:
+        return unit(role) if self.is_system else user_unit(paths.host_name(), role)
+
+
+def file_of_program(program: Sequence[str]) -> Path:
+    """A file that is written anew when this program is upgraded in its place."""
+    return Path(program[0] if len(program) == 1 else version.__file__)

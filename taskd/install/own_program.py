@@ -1,0 +1,48 @@
+"""Gives each installed taskd one name, through whichever link, script or Python it was started."""
+
+from __future__ import annotations
+
+import os
+import sys
+import sysconfig
+from collections.abc import Sequence
+from pathlib import Path
+
+from taskd.install.program_copies import CURRENT, copy_with
+from taskd.install.unit_files import PROGRAM
+from taskd.system import subprograms
+
+_PACKAGE_DIRECTORY = "/usr/lib/taskd"
+
+
+def own_program(programs: Path) -> list[str]:
+    """The command that starts the running taskd. `programs` is the directory with the copies of the service."""
+    if subprograms.is_self_contained():
+        return [given_program(os.path.realpath(sys.executable), programs)]
+    if (copy := copy_with(__file__, programs)) is not None:
+        return [str(copy / "taskd")]
+    return [subprograms.own_python(), *subprograms.own_command()[1:]]
+
+
+def given_program(path: str, programs: Path) -> str:
+    """The name for a unit of the executable at `path`. It is never a link that an installation changes."""
+    real = Path(os.path.realpath(path))
+    current = programs / CURRENT
+    if real.is_relative_to(_PACKAGE_DIRECTORY):
+        return PROGRAM
+    if (copy := copy_with(path, programs)) is not None:
+        return str(copy / "taskd")
+    if current.is_symlink() and real == Path(os.path.realpath(current)):
+        return str(current.readlink())
+    return path
+
+
+def executable_of(program: Sequence[str]) -> str | None:
+    """The file to which the command `taskd` has to lead, for a program that one of the functions above has named.
+
+    None for the Debian package, which brings its own command, and for a Python environment without taskd's script.
+    """
+    if len(program) == 1:
+        return None if program[0] == PROGRAM else program[0]
+    script = Path(sysconfig.get_path("scripts"), "taskd")
+    return str(script) if script.is_file() and not script.is_symlink() else None

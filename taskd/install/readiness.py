@@ -1,0 +1,151 @@
+"""Finds the first thing that an installed service lacks before it can run a task."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from taskd.client import endpoints
+from taskd.client.request import Deadline
+from taskd.client.transport import Transport
+from taskd.config import settings
+from taskd.errors import TaskdError
+from taskd.install.command_check import fault_of_command, installed_command
+from taskd.install.daemons import ServiceDaemons
+from taskd.install.key_file import show_command
+from taskd.install.request import InstallRequest
+from taskd.install.unit_files import ROLES
+from taskd.net.keyring import load_keys
+from taskd.schema.cluster import ClusterView, Nodes, NodeView
+from taskd.schema.problems import NO_LEADER
+
+WAIT_S = 20.0  # Longer than a round of mDNS queries (14 s), and than an election.
+QUIET_S = 3.0  # A longer wait is announced.
+ANSWER_S = 5.0
+POLL_S = 0.2
+
+
+class Missing(NamedTuple):
+    """What keeps a service from working, and what to do next. `may_pass`: waiting can be enough."""
+
+    what: str
+    next_step: str
+    may_pass: bool = False
+
+
+@dataclass(frozen=True)
+class Readiness:
+    """The checks of a service that `request` has just installed.
+
+    Attributes:
+        enabled_roles: All roles of the service, also those of earlier installations.
+        config: The settings of the service.
+        taskd: What its owner types to start taskd, such as "sudo taskd".
+    """
+
+    request: InstallRequest
+    daemons: ServiceDaemons
+    enabled_roles: Sequence[str]
+    config: settings.Config
+    key_path: Path
+    taskd: str
+
+    def wait(self, on_long_wait: Callable[[Missing], None]) -> Missing | None:
+        """What is missing after at most WAIT_S; None as soon as the service works. Raises TaskdError."""
+        if (missing := self._check_command() or self._check_key()) is not None:
+            return missing
+        if not self.request.is_now:
+            return Missing("this command has not started or restarted it", self._install_command(self.request.roles))
+        began = time.monotonic()
+        is_announced = False
+        while (missing := self._check_daemons()) is not None:
+            waited_s = time.monotonic() - began
+            if not missing.may_pass or waited_s > WAIT_S:
+                break
+            if waited_s > QUIET_S and not is_announced:
+                is_announced = True
+                on_long_wait(missing)
+            time.sleep(POLL_S)
+        return missing
+
+    def _check_command(self) -> Missing | None:
+        if not self.daemons.is_system:
+            return None  # The only user has just typed a command that works.
+        command = installed_command(is_system=True)
+        if command is None:
+            return Missing("other users have no command taskd", "install taskd into this environment with pip")
+        if fault := fault_of_command(command, self.request.program, is_system=True):
+            install = f"{shlex.join(self.request.program)} service install --role {','.join(self.request.roles)} --now"
+            return Missing(fault, f"sudo rm {command} && sudo {install}")
+        return None
+
+    def _check_key(self) -> Missing | None:
+        if "scheduler" in self.enabled_roles or load_keys(self.key_path) is not None:
+            return None
+        command = f"{show_command('worker', is_system=self.daemons.is_system)} | {self.taskd} key import"
+        if not self.request.is_now:
+            command += f" && {self._install_command(self.request.roles)}"
+        return Missing("this machine does not have the cluster key", command)
+
+    def _check_daemons(self) -> Missing | None:
+        for role in self.request.roles:
+            try:
+                with closing(Transport(settings.socket_path(self.config.node, [role]))) as daemon:
+                    missing = self._check_daemon(daemon, role)
+            except (TaskdError, OSError, msgspec.DecodeError) as error:
+                reason = self.daemons.status_text(role) or getattr(error, "problem", str(error))
+                missing = Missing(f"the {role} does not answer ({reason})", self.daemons.log_command(role), True)
+            if missing is not None:
+                return self._stopped_role() or missing
+        return None
+
+    def _check_daemon(self, daemon: Transport, role: str) -> Missing | None:
+        cluster = msgspec.json.decode(daemon.request(endpoints.cluster(), Deadline(ANSWER_S)), type=ClusterView)
+        status = f"{self.taskd} status"
+        for problem in cluster.problems:
+            if problem.kind == NO_LEADER and problem.node_id is None:
+                next_step = problem.advice
+                if "scheduler" not in self.enabled_roles:
+                    next_step += f". If mDNS cannot reach it: {self._install_command([role])} --join SCHEDULER"
+                return Missing(problem.text, next_step, may_pass=True)
+        if not cluster.by_leader:
+            return Missing("the leader does not answer", status, may_pass=True)
+        if cluster.refuses:
+            return Missing(cluster.refuses, status, may_pass=True)
+        if role == "worker":
+            answer = daemon.request(endpoints.node(str(cluster.node_id)), Deadline(ANSWER_S))
+            return self._check_worker(msgspec.json.decode(answer, type=NodeView))
+        if "worker" not in self.request.roles and cluster.workers == cluster.workers_drained:
+            nodes = msgspec.json.decode(daemon.request(endpoints.nodes(), Deadline(ANSWER_S)), type=Nodes).nodes
+            may_return = any("worker" in node.roles and node.state == "lost" for node in nodes)
+            next_step = f"{self._install_command(['worker'])}, here or on another machine"
+            return Missing("no worker takes tasks", next_step, may_return or "worker" in self.enabled_roles)
+        return None
+
+    def _check_worker(self, worker: NodeView) -> Missing | None:
+        if worker.state in ("draining", "drained"):
+            return Missing("the worker is drained", f"{self.taskd} node resume {shlex.quote(worker.name)}")
+        if worker.state != "up":
+            return Missing("the worker has not joined the leader", f"{self.taskd} status", may_pass=True)
+        if worker.closed:
+            command = "resume" if worker.closed_by == "pause" else "status"
+            may_pass = worker.closed_by in ("fault", "restart")
+            return Missing(f"the worker takes no tasks ({worker.closed})", f"{self.taskd} {command}", may_pass)
+        return None
+
+    def _stopped_role(self) -> Missing | None:
+        """The other role of this machine, if it is enabled and does not run."""
+        for role in self.enabled_roles:
+            if role not in self.request.roles and not self.daemons.is_running(role):
+                return Missing(f"the {role} of this machine is stopped", self._install_command(ROLES), may_pass=True)
+        return None
+
+    def _install_command(self, roles: Sequence[str]) -> str:
+        return f"{self.taskd} service install --role {','.join(roles)} --now"
