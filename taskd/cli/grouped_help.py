@@ -58,7 +58,7 @@ class GroupedCommand(click.Command):
     table names the options that are not TaskOptions."""
 
     COMMON: ClassVar[tuple[str, ...]] = (
-        *("each", "name", "project", "send", "data", "fetch", "to"),
+        *("each", "name", "project", "send", "data", "fetch", "to", "resume"),
         *("shell", "type", "params"),
         *("cpus", "memory", "gpus", "env", "tty", "port", "wait"),
     )

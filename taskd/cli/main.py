@@ -79,7 +79,7 @@ SECTIONS: dict[str, dict[str, CommandEntry]] = {
 DAILY = (
     *("run", "submit", "exec", "cancel", "retry", "fetch"),
     *("status", "dashboard", "list", "results", "logs", "explain"),
-    *("node", "service", "doctor"),
+    *("start", "reload", "node", "key", "service", "doctor"),
 )
 # In these commands, a value that is dropped would select or submit other tasks than the user means.
 ABOUT_TASKS = ("run", "submit", "cancel", "retry", "wait", "list")

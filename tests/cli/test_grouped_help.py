@@ -18,8 +18,9 @@ def test_the_help_begins_with_few_options_and_hides_none(name):
     command = cli.get_command(click.Context(cli), name)
     assert isinstance(command, GroupedCommand)
     first, whole = (CliRunner().invoke(cli, [name, option]).output for option in ("--help", "--help-all"))
-    assert len(re.findall(r"^  -", first, re.MULTILINE)) <= 17
+    assert len(re.findall(r"^  -", first, re.MULTILINE)) <= 18
     assert "--gpus" in first
+    assert "\n  --resume" in first
     for parameter in command.params:
         if isinstance(parameter, click.Option):
             assert re.search(rf"^  .*{parameter.opts[-1]}\b", whole, re.MULTILINE), parameter.opts

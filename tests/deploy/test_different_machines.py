@@ -56,8 +56,10 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
 
 
 def test_the_lines_of_the_readme_make_a_shared_cluster_and_none_is_undone(lab: Lab) -> None:
-    section = (ROOT / "README.md").read_text().partition("## Install")[2].partition("\n## ")[0]
-    *own, shared, add = (step.command for step in steps_of(section))
+    top, *sections = (ROOT / "README.md").read_text().split("\n## ")
+    (section,) = (text for text in sections if text.startswith("Share a machine"))
+    own = [step.command for step in steps_of(top)]
+    (shared,) = (step.command for step in steps_of(section))
     clone = "cp -r /mnt/taskd . && cd taskd"
 
     said = at_login(lab, "anna", clone, *own, "taskd run --name earlier -- true", "taskd key fingerprint")
@@ -92,7 +94,6 @@ def test_the_lines_of_the_readme_make_a_shared_cluster_and_none_is_undone(lab: L
     lab[1].run("useradd --create-home --shell /bin/bash bert")
     at_login(lab, "anna", colleague)
     assert at_login(lab, "bert", "taskd run -- whoami 2>/dev/null").startswith("taskd-task-")
-    assert add == "taskd node add lab2 lab3"
 
 
 def test_without_the_internet_only_the_machine_that_is_alike_is_added(lab: Lab) -> None:

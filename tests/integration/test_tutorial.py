@@ -146,9 +146,9 @@ def read(page: str, replacements: Mapping[str, str]) -> str:
 def test_the_readme(lab: Lab) -> None:
     shutil.copytree(ROOT / "examples/sweep", lab.work / "examples/sweep", ignore=shutil.ignore_patterns("model-*"))
     text = read("README.md", {})
-    first_job, installation = text.split("\n## Install\n")
-    for step in steps_of(installation) + steps_of(first_job):
-        lab.follow(step)
+    for step in steps_of(text):
+        if not step.command.startswith(("curl ", "ssh ")):  # tests/deploy/test_installations.py types these.
+            lab.follow(step)
 
     (program,) = (fence.text for fence in fences(text) if fence.language == "python")
     (lab.work / "squares.py").write_text(program)
