@@ -17,7 +17,7 @@ from tests.support.lan import Lan, lan
 from tests.support.machine import Machine
 from tests.support.package_index import fill
 
-PACKAGES = "systemd,systemd-sysv,dbus,python3,openssh-server,sudo,libpam-systemd,polkitd"
+PACKAGES = "systemd,systemd-sysv,dbus,python3,openssh-server,sudo,libpam-systemd,polkitd,curl"
 COUNT = 5
 IN_OTHER_SUBNET = (4, 5)
 WITHOUT_SUDO = (5,)
@@ -118,22 +118,23 @@ def end_long_commands(lab: Lab, numbers: list[int], ids: list[str]) -> None:
 
 @contextmanager
 def booted_lab(roots: Sequence[Path], directory: Path) -> Iterator[Lab]:
-    """`roots` are the systems of the COUNT machines. None has taskd yet."""
+    """`roots` are the systems of the machines, usually COUNT. None has taskd yet."""
     with ExitStack() as stack:
-        network = stack.enter_context(lan(COUNT))
-        network.route(IN_OTHER_SUBNET)
+        network = stack.enter_context(lan(len(roots)))
+        if len(roots) == COUNT:
+            network.route(IN_OTHER_SUBNET)
         lab = Lab(directory, network)
         lab.shared.mkdir()
         for number, base in enumerate(roots, 1):
             stack.enter_context(_own_root(base, directory / f"lab{number}"))
         stack.callback(lab.kill_all)
-        for number in range(1, COUNT + 1):
+        for number in range(1, len(roots) + 1):
             _configure(directory / f"lab{number}/root", number)
             lab.boot(number)
             lab[number].run("useradd --create-home --shell /bin/bash --password '*' anna")
         lab.anna("mkdir -m 700 .ssh && ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519")
         key = lab.anna("cat .ssh/id_ed25519.pub")
-        for number in range(2, COUNT + 1):
+        for number in range(2, len(roots) + 1):
             lab.anna(f"mkdir -m 700 .ssh && echo {key} > .ssh/authorized_keys", number=number)
             lab.anna(f"printf 'Host lab{number}\\n HostName {address(number)}\\n' >> .ssh/config")
             lab.anna(f"ssh-keyscan -t ed25519 {address(number)} >> .ssh/known_hosts")

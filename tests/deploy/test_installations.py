@@ -1,0 +1,167 @@
+"""`service install` on booted machines, from each form of taskd and in any order. This needs `make binary`."""
+
+from __future__ import annotations
+
+import os
+import platform
+import random
+import re
+import shlex
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from taskd.deploy.machine_facts import PYTHON_VERSION
+from taskd.system.uv_program import find_uv
+from tests.deploy.installations import BOTH, SOURCES, Installations
+from tests.deploy.lab import PACKAGES, Lab, at_login, booted_lab, share_checkout
+from tests.deploy.mirror import download_wheels
+from tests.integration.terminal import steps_of
+from tests.support.machine import debian_root
+from tests.support.markdown import fences
+from tests.support.package import PROGRAM, ROOT, why_not
+
+FIRST_SEED = int(os.environ.get("SEED", "0"))  # `make test-deploy SEED=10` tries other sequences.
+SEQUENCES = 10
+STEPS = 9
+GREETER = """
+import http.server, json
+class Greeter(http.server.BaseHTTPRequestHandler):
+    def do_POST(self):
+        params = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(f"Hello, {params['name']}".encode())
+http.server.HTTPServer(("127.0.0.1", 8765), Greeter).serve_forever()
+"""
+WHY_NOT = why_not() or ("" if PYTHON_VERSION == "3.11" else "the machines have Python 3.11")
+pytestmark = [pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT), pytest.mark.timeout(1200)]
+
+
+@pytest.fixture(scope="module")
+def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("mirror") / "wheels"
+    download_wheels(directory, platform.machine())
+    return directory
+
+
+@pytest.fixture
+def lab(tmp_path: Path) -> Iterator[Lab]:
+    """Two machines without taskd, which see the executable in /mnt/folder."""
+    base = debian_root(PACKAGES)
+    if isinstance(base, str):
+        pytest.skip(base)
+    with booted_lab([base] * 2, tmp_path) as made:
+        shutil.copytree(PROGRAM, made.shared / "folder", symlinks=True)
+        yield made
+    shutil.rmtree(made.shared)
+
+
+@pytest.fixture
+def installations(lab: Lab, wheels: Path) -> Installations:
+    shutil.copytree(wheels, lab.shared / "wheels")
+    shutil.copy(find_uv(), lab.shared)
+    (lab.shared / "uv.toml").write_text("no-index = true\nfind-links = ['/mnt/wheels']\n")
+    share_checkout(lab)
+    return Installations(lab)
+
+
+def next_step(said: str) -> str:
+    """The command that the last line advises."""
+    assert said.splitlines()[-1].startswith("installed, but "), said
+    return said.rpartition("Next: ")[2]
+
+
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEQUENCES))
+def test_after_each_step_a_task_runs_or_the_step_says_what_is_missing(installations: Installations, seed: int) -> None:
+    chance = random.Random(seed)
+    # Ten seeds in a row begin with each form of taskd, for each kind of service.
+    installations.install(list(SOURCES)[seed % len(SOURCES)], BOTH, is_system=seed % 2 == 0)
+    for _ in range(STEPS):
+        installations.take_random_step(chance)
+
+
+def test_the_readme_leads_to_a_service_that_answers_when_the_leader_has_stopped(lab: Lab) -> None:
+    """Here lab2 is the first machine, because anna can log in there from lab1."""
+    readme = (ROOT / "README.md").read_text()
+    commands = [step.command for step in steps_of(readme)]
+    (join,) = (command.replace("lab1", "lab2") for command in commands if command.startswith("ssh "))
+    run_command, call_service = (command for command in commands if command.startswith("curl "))
+    (settings,) = (fence.text for fence in fences(readme) if fence.language == "toml")
+    (stop,) = re.findall("`(systemctl --user stop .*?)`", readme)
+
+    lab[2].run("loginctl enable-linger anna")
+    assert lab.anna(f"/mnt/folder/{commands[1]}", number=2).startswith("ready: lab2")
+    assert '"succeeded"' in lab.anna(run_command, number=2)
+    for role in ("worker", "scheduler"):
+        assert "ready: lab1" in lab.anna(f"PATH=$PATH:/mnt/folder; {join.replace('worker', role)}")
+    (lab.shared / "greet.py").write_text(GREETER)
+    lab[1].run("systemd-run python3 /mnt/greet.py")
+    lab.anna(f"echo {shlex.quote(settings)} > .config/taskd/taskd.toml && taskd reload")
+    lab.anna_until("taskd status | grep 'all well.*lab2 leads'")
+    assert "Hello, Anna" in lab.anna(call_service, number=2)
+
+    lab.anna(stop, number=2)
+    assert "Hello, Anna" in lab.anna(call_service, number=2)
+    assert "lab1 leads" in lab.anna("taskd status")
+
+
+def test_a_second_installation_changes_nothing_and_mends_the_command(installations: Installations, lab: Lab) -> None:
+    installations.install("uv tool", BOTH, is_system=True)
+    installations.install_again()
+
+    lab[1].run("ln -sf /usr/bin/python3 /usr/local/bin/taskd")
+    assert "/usr/local/bin/taskd does not start taskd" in lab.anna_fails("taskd doctor")
+    said = lab.anna(f'sudo "$(which taskd)" service install --role {BOTH} --now')
+    assert lab.anna(next_step(said)).startswith("ready: ")
+    at_login(lab, "bert", "taskd run -- true")
+
+
+def test_a_machine_goes_from_the_package_to_a_copy_and_back(installations: Installations, lab: Lab) -> None:
+    files = "find /etc /usr/local/bin -path '*taskd*' -printf '%p %l\\n' | sort"
+    installations.install("package", BOTH, is_system=True)
+    before = lab[1].run(files)
+    installations.install("executable", "worker", is_system=True)
+    lab[1].until("! ls -l /proc/[0-9]*/exe | grep /usr/lib/taskd/")
+    installations.remove_unused_package()
+    installations.install("package", "scheduler", is_system=True)
+    assert lab[1].run(files) == before
+
+
+def test_the_advice_leads_from_a_worker_without_a_key_to_a_second_scheduler(lab: Lab) -> None:
+    install = "sudo /mnt/folder/taskd service install"
+    assert "but no worker takes tasks" in lab.anna(f"{install} --role scheduler --now", number=2)
+
+    said = lab.anna(f"{install} --role worker --now")
+    assert "does not have the cluster key" in said
+    lab.anna(next_step(said).replace("SCHEDULER", "lab2"))
+    lab.anna_until("taskd run -- true")
+
+    (advice,) = re.findall("ssh SCHEDULER .*", lab.anna_fails(f"{install} --role scheduler --now"))
+    said = lab.anna(advice.replace("SCHEDULER", "lab2"))
+    assert "the role worker stays enabled. To remove it: sudo taskd service remove --role worker\nready: " in said
+
+    for command, reason in (("node drain lab1", "drained"), ("pause", "paused")):
+        lab.anna(f"sudo taskd {command}")
+        said = lab.anna(f"{install} --role worker --now")
+        assert reason in said
+        lab.anna(next_step(said))
+        lab.anna("timeout 60 taskd run -- true")
+
+
+def test_a_key_that_root_has_imported_before_the_installation_is_used(lab: Lab) -> None:
+    lab.anna("/mnt/folder/taskd key create --key-file key && sudo /mnt/folder/taskd key import < key")
+    lab.anna(f"sudo /mnt/folder/taskd service install --role {BOTH} --now")
+    assert lab.anna("sudo taskd key fingerprint") == lab.anna("taskd key fingerprint --key-file key")
+
+
+def test_settings_of_an_earlier_command_apply_and_a_failed_start_gives_its_reason(lab: Lab) -> None:
+    install = f"sudo /mnt/folder/taskd service install --role {BOTH}"
+    lab.anna(f"{install} --now")
+    assert lab.anna(next_step(lab.anna(f"{install} --cluster other"))).startswith("ready: ")
+    assert "cluster other" in lab.anna("taskd status")
+
+    lab[1].run("systemctl stop taskd@worker && echo '{' > /var/lib/taskd/worker/node.json")
+    assert re.search("the worker does not start: .*node.json is damaged", lab.anna_fails(f"{install} --now"))
