@@ -19,7 +19,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from taskd.install.unit_files import CONFIG, NEEDRESTART, PROGRAM, files, settings_file
+from taskd.install.unit_files import NEEDRESTART, PROGRAM, files, settings_file
 from taskd.version import VERSION
 
 HERE = Path(__file__).parent
@@ -87,8 +87,10 @@ def _fill(tree: Path, program: Path) -> None:
     link = tree / PROGRAM.lstrip("/")
     link.parent.mkdir(parents=True)
     link.symlink_to("../lib/taskd/current/taskd")  # debian/postinst makes `current`.
-    for file in (*files([PROGRAM], is_package=True), settings_file()):
+    for file in files([PROGRAM], is_package=True):
         _write(tree / file.path, file.text)
+    # debian/postinst copies the settings. They are not a conffile, because `taskd service install` writes them too.
+    _write(tree / "usr/share/taskd/taskd.toml", settings_file().text)
     for shell, path in COMPLETIONS.items():
         _write(tree / path, _said(str(program / "taskd"), "completion", shell))
     manuals = tree / "usr/share/man/man1"
@@ -113,7 +115,7 @@ def _control(tree: Path, version: str, architecture: str) -> None:
     directory = tree / "DEBIAN"
     fields = {"version": version, "architecture": architecture, "glibc": glibc, "size_kib": size_kib}
     _write(directory / "control", CONTROL.format(**fields))
-    _write(directory / "conffiles", f"/{CONFIG}\n/{NEEDRESTART}\n")
+    _write(directory / "conffiles", f"/{NEEDRESTART}\n")
     for script in ("postinst", "prerm", "postrm"):
         _write(directory / script, (HERE / "debian" / script).read_text())
         (directory / script).chmod(0o755)

@@ -27,7 +27,7 @@ SOURCES = {
     "venv": ("~/venv/bin/taskd", _INTO_VENV.format(uv=UV, path="~/venv")),
     "venv of root": ("/opt/taskd/bin/taskd", _INTO_VENV.format(uv=f"sudo {UV}", path="/opt/taskd")),
     "executable": ("~/folder/taskd", "rm -rf folder && cp -r /mnt/folder ."),
-    "package": ("/usr/bin/taskd", "sudo SYSTEMD_LOG_LEVEL=warning dpkg --force-confold -i /mnt/*.deb"),
+    "package": ("/usr/bin/taskd", "sudo SYSTEMD_LOG_LEVEL=warning dpkg -i /mnt/*.deb"),
 }
 RUN_IN_PLACE = ("venv of root", "package")
 # All that an installation writes, and the processes of the daemons.
@@ -150,7 +150,13 @@ class Installations:
             self._is_system = False
 
     def remove_unused_package(self) -> None:
-        self._type("sudo dpkg --remove taskd-cluster")
+        """Even a purge must leave a service alone that runs another program."""
+        if self._roles and self._is_system:
+            assert "sudo taskd service install" in self._type("sudo dpkg --purge taskd-cluster")
+            self._check()
+            self._type(f"sudo taskd service install --now --role {','.join(sorted(self._roles))}")
+        else:
+            self._type("sudo dpkg --remove taskd-cluster")
         del self._source_versions["package"]
         if self._roles:
             self._check()
