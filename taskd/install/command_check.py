@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import os
+import re
+import shlex
 import shutil
+import subprocess
 from collections.abc import Sequence
-from pathlib import Path
 
 from taskd.install.program_copies import SYSTEM_COMMAND, user_command
-from taskd.install.steps import StepFailed, run_program
-from taskd.install.unit_files import untrusted_part
 
+NOBODY = 65534
+TIMEOUT_S = 60.0
 _SYSTEM_PATH = f"{SYSTEM_COMMAND.parent}:/usr/bin"  # Every user has these directories in PATH.
 
 
@@ -19,24 +21,44 @@ def installed_command(*, is_system: bool) -> str | None:
     return shutil.which("taskd", path=_SYSTEM_PATH if is_system else f"{user_command().parent}:{_SYSTEM_PATH}")
 
 
-def fault_of_command(command: str, program: Sequence[str], *, is_system: bool) -> str:
+def fault_of_command(command: str, program: Sequence[str]) -> str:
     """Why a command is not the same taskd as the program of the service; empty if it is."""
-    for path in (command, os.path.realpath(command)):
-        if is_system and (part := untrusted_part(Path(path))) is not None:  # Root must not run it, even for a check.
-            return f"the command {command} leads into {part}, which others than root can change"
     found = _version_of([command])
     if not found:
-        return f"the command {command} does not start taskd"
+        return f"the command {command} does not start taskd for an ordinary user"
     wanted = _version_of(program)
     if wanted and found != wanted:
         return f"the command {command} is {found}, but the service is {wanted}"
     return ""
 
 
+def repair_of_system_command(command: str, program: Sequence[str], roles: Sequence[str]) -> str:
+    """What an administrator does about a command that has a fault."""
+    if os.path.realpath(command) == os.path.realpath(program[0]) or not _version_of(program):
+        return f"install {program[0]} again, so that all users can run it"
+    return f"sudo rm {command} && sudo {shlex.join(program)} service install --role {','.join(roles)} --now"
+
+
 def _version_of(command: Sequence[str]) -> str:
-    """Such as "taskd 1.0.0"; empty if the command fails, or is another program."""
+    """Such as "taskd 1.0.0"; empty if the command fails, or is another program.
+
+    Root asks as the user nobody, because the command may lead to code of any user.
+    """
+    is_root = os.geteuid() == 0
     try:
-        done = run_program(*command, "--version")
-    except (StepFailed, OSError, UnicodeDecodeError):
+        done = subprocess.run(
+            [*command, "--version"],
+            user=NOBODY if is_root else None,
+            group=NOBODY if is_root else None,
+            extra_groups=[] if is_root else None,
+            env={"PATH": _SYSTEM_PATH} if is_root else None,
+            cwd="/",
+            start_new_session=True,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=TIMEOUT_S,
+            check=True,
+        )
+    except (subprocess.SubprocessError, OSError):
         return ""
-    return done.stdout.strip() if done.returncode == 0 and done.stdout.startswith("taskd") else ""
+    return done.stdout.decode().strip() if re.fullmatch(rb"taskd[ -~]*\n", done.stdout) else ""

@@ -56,7 +56,9 @@ class ServiceDaemons:
         if not started_us.isdecimal():
             return False
         age_s = time.monotonic() - int(started_us) / 1e6
-        return any(0 <= time.time() - file.lstat().st_mtime < age_s for file in files if os.path.lexists(file))
+        # The time of the inode, because tar and rsync keep the old time of the content.
+        change_times_s = [max(file.lstat().st_ctime, file.stat().st_ctime) for file in files if os.path.exists(file)]
+        return any(0 <= time.time() - changed_s < age_s for changed_s in change_times_s)
 
     def _last_logged(self, role: str) -> str:
         """The last line that the daemon has logged since its last start; empty if it cannot be read."""

@@ -25,16 +25,16 @@ def check_scheduler_key(path: Path, keys: Keys | None, *, is_system: bool) -> No
     """Raises ConfigError if a scheduler could not start, with the key in this file and the `keys` to be stored."""
     roles = {found.role for found in (load_keys(path), keys) if found is not None}
     if roles == {"worker"}:
-        install = f"{'sudo ' if is_system else ''}taskd service install --role scheduler --key-from-stdin --now"
+        show = show_command("scheduler", is_system=is_system)
         raise ConfigError(
-            "a scheduler needs the scheduler key, and this machine has only the worker key",
-            advice=f"{show_command('scheduler', is_system=is_system)} | {install}",
+            f"this machine has the worker key, and a scheduler needs the key that `{show}` prints on a scheduler",
+            advice=f"store that key with `{'sudo ' if is_system else ''}taskd key import`, and repeat this command",
         )
 
 
 def show_command(role: str, *, is_system: bool) -> str:
-    """The command that prints the key of a role, if the machine SCHEDULER has the same kind of service."""
-    return f"ssh SCHEDULER {'sudo taskd' if is_system else '.local/bin/taskd'} key show --role {role}"
+    """The command that prints the key of a role, on a machine with the same kind of service."""
+    return f"{'sudo ' if is_system else ''}taskd key show --role {role}"
 
 
 def store_key(path: Path, keys: Keys) -> bool:
@@ -43,9 +43,11 @@ def store_key(path: Path, keys: Keys) -> bool:
     A scheduler key is never replaced by a worker key: machines that share a home directory share this file.
     """
     before = load_keys(path)
+    if before is not None and before.text == keys.text:
+        return False
     if before is not None and (before.role, keys.role) == ("scheduler", "worker"):
         if before.current.fingerprint == keys.current.fingerprint:
             return False
         raise ConfigError(f"{path} holds a scheduler key, and this is a worker key; use --force to replace it")
     keys.save(path, force=before is not None and before.current.fingerprint in keys.lineage)
-    return before is None or before.text != keys.text
+    return True

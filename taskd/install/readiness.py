@@ -17,7 +17,7 @@ from taskd.client.request import Deadline
 from taskd.client.transport import Transport
 from taskd.config import settings
 from taskd.errors import TaskdError
-from taskd.install.command_check import fault_of_command, installed_command
+from taskd.install.command_check import fault_of_command, installed_command, repair_of_system_command
 from taskd.install.daemons import ServiceDaemons
 from taskd.install.key_file import show_command
 from taskd.install.request import InstallRequest
@@ -81,18 +81,18 @@ class Readiness:
         command = installed_command(is_system=True)
         if command is None:
             return Missing("other users have no command taskd", "install taskd into this environment with pip")
-        if fault := fault_of_command(command, self.request.program, is_system=True):
-            install = f"{shlex.join(self.request.program)} service install --role {','.join(self.request.roles)} --now"
-            return Missing(fault, f"sudo rm {command} && sudo {install}")
+        if fault := fault_of_command(command, self.request.program):
+            return Missing(fault, repair_of_system_command(command, self.request.program, self.request.roles))
         return None
 
     def _check_key(self) -> Missing | None:
         if "scheduler" in self.enabled_roles or load_keys(self.key_path) is not None:
             return None
-        command = f"{show_command('worker', is_system=self.daemons.is_system)} | {self.taskd} key import"
+        command = f"{self.taskd} key import"
         if not self.request.is_now:
             command += f" && {self._install_command(self.request.roles)}"
-        return Missing("this machine does not have the cluster key", command)
+        show = show_command("worker", is_system=self.daemons.is_system)
+        return Missing(f"the cluster key is missing, which `{show}` prints on a scheduler", command)
 
     def _check_daemons(self) -> Missing | None:
         for role in self.request.roles:
@@ -111,10 +111,7 @@ class Readiness:
         status = f"{self.taskd} status"
         for problem in cluster.problems:
             if problem.kind == NO_LEADER and problem.node_id is None:
-                next_step = problem.advice
-                if "scheduler" not in self.enabled_roles:
-                    next_step += f". If mDNS cannot reach it: {self._install_command([role])} --join SCHEDULER"
-                return Missing(problem.text, next_step, may_pass=True)
+                return Missing(problem.text, self._way_to_a_leader(problem.advice), may_pass=True)
         if not cluster.by_leader:
             return Missing("the leader does not answer", status, may_pass=True)
         if cluster.refuses:
@@ -128,6 +125,14 @@ class Readiness:
             next_step = f"{self._install_command(['worker'])}, here or on another machine"
             return Missing("no worker takes tasks", next_step, may_return or "worker" in self.enabled_roles)
         return None
+
+    def _way_to_a_leader(self, advice_of_daemon: str) -> str:
+        if "scheduler" in self.enabled_roles:
+            return advice_of_daemon
+        keys = load_keys(self.key_path)
+        if keys is not None and keys.role == "scheduler":
+            return f"{advice_of_daemon}. For a scheduler on this machine: {self._install_command(['scheduler'])}"
+        return f"{advice_of_daemon}. If mDNS cannot reach it: {self._install_command(['worker'])} --join SCHEDULER"
 
     def _check_worker(self, worker: NodeView) -> Missing | None:
         if worker.state in ("draining", "drained"):

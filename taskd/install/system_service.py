@@ -134,6 +134,8 @@ class SystemService:
                 self.key_path(),
                 file_of_program(request.program),
             ]
+            if has_new_units:
+                steps.run("systemctl", "try-restart", "--no-block", "taskd-forward@*.service")
             self.daemons.start(steps, request.roles, read, has_changed=has_changed)
 
     def clean_up(self, request: InstallRequest) -> None:
@@ -279,7 +281,9 @@ class SystemService:
     def _missing_settings(self) -> dict[str, str]:
         """What a file lacks that the user has written. The service cannot write a key next to its settings."""
         config = self._steps.root / CONFIG
-        if not config.exists() or config.with_name(paths.KEY_NAME).exists():
+        key = config.with_name(paths.KEY_NAME)
+        has_usable_key = key.exists() and not _is_private_to_root(key)
+        if not config.exists() or has_usable_key:
             return {}
         return {} if settings.load(config, {}).node.key_file else {"node.key_file": f"/{KEY}"}
 
@@ -321,3 +325,8 @@ class SystemService:
 
     def _is_package(self) -> bool:
         return (self._steps.root / _VENDOR_UNITS / "taskd@.service").exists()
+
+
+def _is_private_to_root(path: Path) -> bool:
+    status = path.stat()
+    return status.st_uid == 0 and not status.st_mode & 0o044

@@ -135,13 +135,17 @@ def test_the_advice_leads_from_a_worker_without_a_key_to_a_second_scheduler(lab:
     assert "but no worker takes tasks" in lab.anna(f"{install} --role scheduler --now", number=2)
 
     said = lab.anna(f"{install} --role worker --now")
-    assert "does not have the cluster key" in said
-    lab.anna(next_step(said).replace("SCHEDULER", "lab2"))
+    (show,) = re.findall("`(.*?)`", said)
+    lab.anna(f"ssh lab2 {show} | {next_step(said)}")
     lab.anna_until("taskd run -- true")
 
-    (advice,) = re.findall("ssh SCHEDULER .*", lab.anna_fails(f"{install} --role scheduler --now"))
-    said = lab.anna(advice.replace("SCHEDULER", "lab2"))
+    show, store = re.findall("`(.*?)`", lab.anna_fails(f"{install} --role scheduler --now"))
+    lab.anna(f"ssh lab2 {show} | {store}")
+    said = lab.anna(f"{install} --role scheduler --now")
     assert "the role worker stays enabled. To remove it: sudo taskd service remove --role worker\nready: " in said
+
+    assert " restart " not in lab.anna(f"ssh lab2 {show} | {install} --role {BOTH} --key-from-stdin --now --verbose")
+    assert "no such program" in lab.anna_fails(f"{install} --role worker --program /usr/local/bin/tskd")
 
     for command, reason in (("node drain lab1", "drained"), ("pause", "paused")):
         lab.anna(f"sudo taskd {command}")
@@ -151,7 +155,10 @@ def test_the_advice_leads_from_a_worker_without_a_key_to_a_second_scheduler(lab:
         lab.anna("timeout 60 taskd run -- true")
 
 
-def test_a_key_that_root_has_imported_before_the_installation_is_used(lab: Lab) -> None:
+@pytest.mark.parametrize("has_settings", [False, True])
+def test_a_key_that_root_has_imported_before_the_installation_is_used(lab: Lab, has_settings: bool) -> None:
+    if has_settings:
+        lab[1].run("mkdir /etc/taskd && echo '[worker]' > /etc/taskd/taskd.toml")
     lab.anna("/mnt/folder/taskd key create --key-file key && sudo /mnt/folder/taskd key import < key")
     lab.anna(f"sudo /mnt/folder/taskd service install --role {BOTH} --now")
     assert lab.anna("sudo taskd key fingerprint") == lab.anna("taskd key fingerprint --key-file key")

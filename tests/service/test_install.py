@@ -156,8 +156,9 @@ def test_an_upgrade_restarts_both_roles(tmp_path: Path, monkeypatch: pytest.Monk
     monkeypatch.setattr(system_service, "files", lambda program, is_package: [File("etc/none/taskd.conf", "new")])
     said: list[str] = []
     SystemService(Steps(Path("/"), True, said.append)).install(InstallRequest(["scheduler", "worker"], [PROGRAM], True))
-    assert said[-3:] == [
+    assert said[-4:] == [
         "run      systemctl enable --quiet taskd@scheduler.service taskd@worker.service",
+        "run      systemctl try-restart --no-block taskd-forward@*.service",
         "run      systemctl restart taskd@scheduler.service",
         "run      systemctl restart taskd@worker.service",
     ], "the supervisor is not restarted"

@@ -55,7 +55,7 @@ def _linked_code(program: list[str]) -> Iterator[Finding]:
 
 def _command(program: list[str], roles: list[str], *, is_system: bool) -> Finding:
     """Whether the command `taskd` of a new login is the taskd of the service."""
-    from taskd.install.command_check import fault_of_command, installed_command
+    from taskd.install.command_check import fault_of_command, installed_command, repair_of_system_command
 
     sudo = "sudo " if is_system else ""
     install = f"service install --role {','.join(roles)} --now"
@@ -68,11 +68,11 @@ def _command(program: list[str], roles: list[str], *, is_system: bool) -> Findin
         if is_system:
             return Finding(FAIL, "command", "other users have no command taskd", repair)
         return Finding(NOTE, "command", f"there is no ~/.local/bin/taskd. The service runs {shlex.join(program)}")
-    fault = fault_of_command(command, program, is_system=is_system)
+    fault = fault_of_command(command, program)
     if not fault:
         return Finding(OK, "command", command)
     if is_system:
-        return Finding(FAIL, "command", fault, f"sudo rm {command} && {repair}")
+        return Finding(FAIL, "command", fault, repair_of_system_command(command, program, roles))
     return Finding(FAIL, "command", fault, "in your clone of taskd: uv tool install --force . && taskd node upgrade")
 
 

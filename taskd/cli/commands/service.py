@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import shutil
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -160,6 +161,8 @@ def _program_for(steps: Steps, programs: Path, given: str | None, roles: tuple[R
         if not given.startswith("/"):
             raise ConfigError(f"--program {given}: give the whole path", field="program")
         if not steps.is_image:
+            if not steps.is_dry and shutil.which(given) is None:
+                raise ConfigError(f"--program {given}: there is no such program", field="program")
             given = given_program(given, programs)
         if _is_for_system(steps):
             _check_for_system([given])
