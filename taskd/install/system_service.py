@@ -42,7 +42,7 @@ from taskd.install.unit_files import (
 )
 from taskd.install.user_service import enabled_roles
 from taskd.net.keyring import Keys, load_keys
-from taskd.system import paths, user_pool
+from taskd.system import paths
 
 GROUPS = ("taskd", "taskd-admin")  # of the user who installs the service
 _UNITS = "etc/systemd/system"
@@ -103,7 +103,6 @@ class SystemService:
         self._put_settings()
         root = [f"--root={steps.root}"] if steps.is_image else []
         steps.run("systemd-sysusers", *root, "taskd.conf")
-        self._take_homes_from_pool()
         steps.run("systemd-tmpfiles", *root, "--create", "taskd.conf")
         if by_hand is not None:
             self._take_over(by_hand, request.roles)
@@ -268,15 +267,6 @@ class SystemService:
                 steps.report("skip", f"{', '.join(sorted(others))} of {path}: if needed, copy them to /{CONFIG}")
 
     # -- Steps and checks ----------------------------------------------------------------------------------------------
-
-    def _take_homes_from_pool(self) -> None:
-        """Earlier versions named the HOME of tasks in the accounts of the pool, and sysusers changes no account."""
-        steps = self._steps
-        for line in (steps.read("etc/passwd") or "").splitlines():
-            name = line.partition(":")[0]
-            if name in user_pool.NAMES and f":{user_pool.DIRECTORY}/" in line:
-                # With a prefix other than "/", usermod also changes a user whose tasks are running.
-                steps.run("usermod", "--prefix", os.path.join(steps.root, "."), "--home", "/", name)
 
     def _missing_settings(self) -> dict[str, str]:
         """What a file lacks that the user has written. The service cannot write a key next to its settings."""

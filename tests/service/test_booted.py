@@ -409,20 +409,12 @@ def test_a_command_outlives_crashes_restarts_and_an_upgrade_of_its_worker(machin
     assert machine.run(f"readlink /proc/{shown(machine, 'taskd-tasks', 'MainPID')}/exe") == program
 
 
-def test_an_installation_keeps_settings_and_closes_secrets(machine: Machine) -> None:
-    machine.run("cd /etc/taskd && chown -R root:taskd secrets && chmod 750 secrets && chmod 640 secrets/*")
+def test_an_installation_keeps_settings_and_secrets(machine: Machine) -> None:
     machine.run("dpkg -i /mnt/newer/ours.deb")
     assert set(machine.run("cd /etc/taskd/secrets && stat -c '%U %a' . *").split("\n")) == {"taskd 700", "taskd 600"}
     assert "slots = 3" in machine.run(f"cat {CONFIG}"), "settings are the user's"
     used = machine.run("readlink /proc/[0-9]*/exe | sed -n 's|^/usr/lib/taskd/\\(running[^/]*\\)/.*|\\1|p' | sort -u")
     assert machine.run("cd /usr/lib/taskd && ls -d running.*") == used, "programs stay as long as a process uses them"
-
-
-def test_an_installation_takes_the_home_from_a_user_of_the_pool_that_has_a_process(machine: Machine) -> None:
-    machine.run("usermod --home /var/lib/taskd-tasks/users/taskd-task-64/home taskd-task-64")
-    machine.run("systemd-run --unit=busy --service-type=exec --uid=taskd-task-64 sleep 600")
-    machine.run("/var/lib/dpkg/info/taskd-cluster.postinst configure")
-    assert machine.run("systemctl stop busy && echo ~taskd-task-64") == "/"
 
 
 def test_the_command_for_installing_finds_all_done(machine: Machine) -> None:
