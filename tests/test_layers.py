@@ -115,6 +115,7 @@ EXCEPTIONS: dict[tuple[str, str], str] = {
     ("taskd.cli", "taskd.api.server.https"): "`taskd token` says which certificate the daemon shows, without a daemon",
     ("taskd.cli", "taskd.daemon.admin.restore"): "`taskd restore` puts a state directory in place, without a daemon",
     ("taskd.cli", "taskd.daemon.admin.migrate"): "`taskd store` moves the tasks of a scheduler, without a daemon",
+    ("taskd.cli", "taskd.daemon.obsolete_state"): "`taskd doctor` says why a daemon refuses its state directory",
     ("taskd.cli", "taskd.net.tls"): "`taskd key` shows and imports keys, without a daemon",
     ("taskd.cli", "taskd.net.keyring"): "`taskd key` replaces keys, without a daemon",
     ("taskd.cli", "taskd.net.discovery"): "`taskd doctor` says which addresses mDNS would use, without a daemon",

@@ -53,6 +53,7 @@ from taskd.net.tls import SchedulerKey
 from taskd.protocol.messages import NodeInfo, Problem, Role, is_printable
 from taskd.schema.cluster import Reloaded
 from taskd.store.base import Store
+from taskd.store.migrations import ObsoleteFormat
 from taskd.system import linux
 from taskd.system.named_path import NamedPath
 from taskd.system.thread_pool import started_thread_pool
@@ -90,7 +91,7 @@ def run(roles: tuple[Role, ...], config_path: Path | None, overrides: dict[str, 
             raise _first_known(group) or group from None
     except TaskdError as error:
         print(f"taskd: {error.message}", file=sys.stderr)  # noqa: T201  # the log may not be set up yet
-        return 1
+        return WRONG_SETTINGS if isinstance(error, ObsoleteFormat) else 1  # A restart would find the same state.
 
 
 def _first_known(group: BaseExceptionGroup[BaseException]) -> TaskdError | None:

@@ -21,6 +21,7 @@ from msgspec import Meta, Struct
 from taskd.config.settings import NodeSection, socket_path
 from taskd.daemon.earlier_state import LOCK_NAME, check_for_earlier_state, mark_as_own
 from taskd.daemon.logs import log
+from taskd.daemon.obsolete_state import refuse_obsolete_state
 from taskd.errors import AlreadyRunning, ConfigError
 from taskd.formats.values import format_instant, instant_s
 from taskd.protocol.messages import Role
@@ -33,9 +34,10 @@ NODE_ID_MAX = (1 << 63) - 1
 
 class StateDirectory:
     """The locked directories of this process's roles. Raises ConfigError if they cannot be used, AlreadyRunning if
-    another daemon uses them."""
+    another daemon uses them, ObsoleteFormat if their state is too old."""
 
     def __init__(self, path: Path, roles: Sequence[Role]) -> None:
+        refuse_obsolete_state(path)
         self.path = path
         self.roles = tuple(roles)
         self._locks: list[int] = []
@@ -109,6 +111,7 @@ class Identity(Struct, frozen=True, forbid_unknown_fields=True):
     node_id: Annotated[int, Meta(ge=1, le=NODE_ID_MAX)]
     first_start: str  # ISO 8601, UTC
     store_id: Annotated[str, Meta(pattern="^([0-9a-f]{32})?$")] = ""
+    format: int = 1  # of the state directory: see obsolete_state.py
 
 
 def identify(state: StateDirectory, wanted_id: int, now_s: float) -> Identity:

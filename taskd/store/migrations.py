@@ -7,11 +7,28 @@ from importlib.resources import files
 from taskd.errors import StoreError
 
 
+class ObsoleteFormat(StoreError):
+    """A database, a backup or a state directory is older than the first format that taskd can read."""
+
+
+def obsolete_format(name: str, advice: str) -> ObsoleteFormat:
+    """The refusal of `name`. It names no version, because builds with different formats can have the same version."""
+    return ObsoleteFormat(
+        f"{name} was written by an earlier development build of taskd, whose format this taskd cannot read or convert. "
+        "It was not changed",
+        advice=advice,
+    )
+
+
 class Migrations:
     """The files in the folder `sql` of a package. NNNN.sql leads to version NNNN: the first file from an empty
-    database, each other file from the version before it."""
+    database, each other file from the version before it.
 
-    def __init__(self, package: str) -> None:
+    `obsolete_advice` is the next step for a user whose database is older than the first file.
+    """
+
+    def __init__(self, package: str, obsolete_advice: str) -> None:
+        self._obsolete_advice = obsolete_advice
         found = (file for file in files(package).joinpath("sql").iterdir() if file.name.endswith(".sql"))
         self.steps = dict(sorted((int(file.name[:4]), file.read_text(encoding="utf-8")) for file in found))
 
@@ -20,20 +37,22 @@ class Migrations:
         """The version that this taskd writes."""
         return max(self.steps)
 
+    def is_obsolete(self, version: int) -> bool:
+        """Whether a database of this version is older than the first step. An empty database is not."""
+        return version != 0 and version < min(self.steps)
+
     def after(self, version: int, name: str) -> list[str]:
         """The SQL that brings a database of this version up to date. An empty database has the version 0.
 
         Raises:
-            StoreError: The database is too new or too old. The message calls it `name`.
+            ObsoleteFormat: The database is too old. The message calls it `name`.
+            StoreError: The database is too new.
         """
         if version > self.newest:
             raise StoreError(
                 f"{name} was written by a newer taskd (version {version} of the schema, this one knows {self.newest})",
                 advice="upgrade taskd on this machine, or restore a backup made before the upgrade",
             )
-        if version and version not in self.steps:
-            raise StoreError(
-                f"{name} was written by a build of taskd that was never released (version {version} of the schema)",
-                advice="move it away to start with an empty one",
-            )
+        if self.is_obsolete(version):
+            raise obsolete_format(name, self._obsolete_advice)
         return [step for number, step in self.steps.items() if number > version]

@@ -16,6 +16,7 @@ from taskd.daemon.admin.restore import restore
 from taskd.daemon.state_dir import StateDirectory, identify
 from taskd.errors import AlreadyRunning, Conflict, StoreError
 from taskd.formats.backup_file import FORMAT, BackupFile, Manifest, head, tail
+from taskd.store.migrations import ObsoleteFormat
 from taskd.store.sqlite import schema
 from taskd.store.sqlite.online_backup import snapshot
 from taskd.store.sqlite.store import SQLiteStore
@@ -168,6 +169,14 @@ async def test_a_newer_schema_is_refused(tmp_path):
     with pytest.raises(StoreError, match="newer taskd"):
         restore(backup, tmp_path / "new", is_forced=False, is_new_node=False)
     assert set(files_of(tmp_path / "new" / "scheduler")) == {"lock"}
+
+
+async def test_an_obsolete_backup_is_refused_before_a_directory_is_made(tmp_path):
+    with contextlib.closing(await store_with(tmp_path / "old" / "taskd.db", 1)) as store:
+        backup = backup_of(store.path, tmp_path / "backup.tar", schema=11)
+    with pytest.raises(ObsoleteFormat, match="the build that made it"):
+        restore(backup, tmp_path / "new", is_forced=True, is_new_node=False)
+    assert not (tmp_path / "new").exists()
 
 
 async def test_a_file_that_is_not_there(tmp_path):

@@ -201,7 +201,7 @@ def test_a_clock_that_was_never_set_makes_no_id(tmp_path):
         b'{"node_id": 0, "first_start": "2026-01-01T00:00:00Z"}',
         b'{"node_id": "5", "first_start": "2026-01-01T00:00:00Z"}',
         b'{"node_id": 5, "first_start": "yesterday-ish"}',
-        b'{"node_id": 5, "first_start": "2026-01-01T00:00:00Z", "store_id": "xyz"}',
+        b'{"node_id": 5, "first_start": "2026-01-01T00:00:00Z", "store_id": "xyz", "format": 1}',
         b'{"node_id": 5, "first_start": "2026-01-01T00:00:00Z", "role": "king"}',
     ],
 )

@@ -9,21 +9,15 @@ import pytest
 
 from taskd.core.effects import Commit
 from taskd.errors import StoreError
-from taskd.protocol.messages import CommitId, NodeRow, Term, decode_node
+from taskd.protocol.messages import CommitId, Term
 from taskd.store.base import Query
+from taskd.store.migrations import ObsoleteFormat
 from taskd.store.postgres.schema import MIGRATIONS
 from taskd.store.postgres.store import PostgresStore
 from tests.support.postgres_server import ADMIN, Server, programs
 from tests.support.store_samples import commit, task_id, task_row
 
-OLD_TASK = f"""INSERT INTO taskd.tasks VALUES
-    ('\\x{task_id(1).hex()}', 0, 0, 'default', 'noop', 'old', 'ann', 1, 1, 0, 1, 1, 1, 1, '', '', '')"""
-
-OLD_STATE = """UPDATE taskd.leadership SET epoch = 1, node_id = 5, boot = 1, lsn = 7, heartbeats = 40;
-    INSERT INTO taskd.version_vector VALUES (1, 6, 1, 3);
-    INSERT INTO taskd.metadata VALUES ('queue', '', 'gpu', '\\x01', 0, 5, 1, 5, 1, 4),
-        ('queue', '', 'removed', '', 0, 5, 1, 5, 1, 4);
-    INSERT INTO taskd.nodes VALUES (7, 'lab1', 'scheduler,worker', 'fan', 1.5, true), (8, 'gone', '', NULL, 2, false)"""
+LAST_OBSOLETE_VERSION = 6
 
 
 @pytest.fixture(scope="module")
@@ -49,34 +43,36 @@ async def stores(server: Server) -> AsyncIterator[list[PostgresStore]]:
         store.close()
 
 
-async def test_schedulers_that_start_at_once_upgrade_the_database(server: Server, stores: list[PostgresStore]) -> None:
-    server.psql(MIGRATIONS.steps[min(MIGRATIONS.steps)])
-    server.psql(OLD_TASK)
-    server.psql(OLD_STATE)
-    await asyncio.gather(*(store.open() for store in stores))
-    loaded = await stores[1].load()
-    assert loaded.version_vector == [CommitId(Term(1, 6, 1), 3), CommitId(Term(1, 5, 1), 7)]
-    *nodes, queue = sorted(loaded.metadata, key=lambda row: row.key)
-    assert (queue.key, queue.value, queue.created) == (("queue", "", "gpu"), b"\x01", queue.commit_id)
-    assert [decode_node(row.value) for row in nodes] == [
-        NodeRow(7, "lab1", ("scheduler", "worker"), "fan", 1.5, True),
-        NodeRow(8, "gone", (), None, 2.0),
-    ]
-    assert (await stores[1].look(None)).heartbeats == 40
-    leader, term = stores[0], Term(2, 5, 1)
-    await leader.commit(Commit(0, commit_id=CommitId(term, 1)))
-    await leader.commit(commit([task_row(2, job_number=10, labels={"a": "b"})], commit_id=CommitId(term, 2)))
-    assert [(row.id, row.job_number) for row in await leader.list(Query())] == [(task_id(2), 10), (task_id(1), 0)]
-    assert await leader.jobs(10, 5) == [task_id(2)]
-    assert server.psql("SELECT count(*) FROM taskd.tasks WHERE is_labelled") == "1"
+async def test_schedulers_that_start_at_once_run_each_step_once(
+    server: Server, stores: list[PostgresStore], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, *upgraded = stores
+    term = Term(1, 5, 1)
+    await old.open()
+    await old.commit(Commit(0, commit_id=CommitId(term, 1)))
+    await old.commit(commit([task_row(1)], commit_id=CommitId(term, 2)))
+    for step in ("CREATE TABLE taskd.later (id bytea)", "INSERT INTO taskd.later SELECT id FROM taskd.tasks"):
+        monkeypatch.setitem(MIGRATIONS.steps, MIGRATIONS.newest + 1, step)
+    await asyncio.gather(*(store.open() for store in upgraded))
+    assert [row.id for row in await upgraded[0].list(Query())] == [task_id(1)]
+    assert server.psql("SELECT count(*) FROM taskd.later") == "1"
     assert server.psql("SELECT number FROM taskd.version") == str(MIGRATIONS.newest)
 
 
-@pytest.mark.parametrize(("version", "words"), [(99, "upgrade taskd on this machine"), (2, "never released")])
-async def test_a_database_that_is_too_new_or_too_old_is_refused(
-    server: Server, stores: list[PostgresStore], version: int, words: str
-) -> None:
+async def test_a_newer_database_is_refused(server: Server, stores: list[PostgresStore]) -> None:
     await asyncio.gather(*(store.open() for store in stores))
-    server.psql(f"UPDATE taskd.version SET number = {version}")
-    with pytest.raises(StoreError, match=words):
+    server.psql("UPDATE taskd.version SET number = number + 1")
+    with pytest.raises(StoreError, match="upgrade taskd on this machine"):
         await stores[0].open()
+
+
+async def test_an_obsolete_database_is_refused_with_a_statement_that_helps(
+    server: Server, stores: list[PostgresStore]
+) -> None:
+    await stores[0].open()
+    server.psql(f"UPDATE taskd.version SET number = {LAST_OBSOLETE_VERSION}")
+    with pytest.raises(ObsoleteFormat) as refused:
+        await stores[1].open()
+    server.psql(refused.value.advice.splitlines()[-1])
+    await stores[2].open()
+    assert server.psql("SELECT number FROM taskd_obsolete.version") == str(LAST_OBSOLETE_VERSION)

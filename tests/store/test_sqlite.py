@@ -197,9 +197,6 @@ def test_fifty_thousand_entries_are_passed_over_in_one_step(
     assert sum(each["stmt_status"]["SQLITE_STMTSTATUS_VM_STEP"] for each in made) < len(failed)
 
 
-# -- Migrations --------------------------------------------------------------------------------------------------------
-
-
 # -- Damage ------------------------------------------------------------------------------------------------------------
 
 

@@ -152,11 +152,17 @@ def _existing(path: Path) -> Path:
 
 
 def _state(settings: Config) -> Finding:
+    from taskd.daemon.obsolete_state import refuse_obsolete_state
+
     directory = _state_dir(settings)
     if not os.path.exists(directory):
         if not os.access(_existing(directory), os.X_OK, effective_ids=True):
             return Finding(WARN, "state", f"{directory} cannot be reached by this user", SUDO_ADVICE)
         return Finding(OK, "state", f"{directory} will be created at the first start")
+    try:
+        refuse_obsolete_state(directory)
+    except TaskdError as error:
+        return Finding(FAIL, "state", error.problem, error.advice)
     for path in (directory, *(directory / role for role in ("scheduler", "worker"))):
         try:
             mode = path.stat().st_mode

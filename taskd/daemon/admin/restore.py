@@ -18,7 +18,9 @@ from taskd.errors import Conflict, StoreError
 from taskd.formats.backup_file import BackupFile, Manifest
 from taskd.net.keyring import load_keys
 from taskd.net.tls import SchedulerKey
+from taskd.store.migrations import obsolete_format
 from taskd.store.sqlite.online_backup import adopt, checkpoint
+from taskd.store.sqlite.schema import MIGRATIONS
 
 DATABASE = "taskd.db"
 _PARTS = ("", "-wal", "-shm", "-journal")  # The files of one SQLite database.
@@ -40,9 +42,13 @@ def restore(backup: Path, state_dir: Path, *, is_forced: bool, is_new_node: bool
     `is_new_node`: the node gets a new id at its next start, because the node of the backup is still in use. Raises
     AlreadyRunning, Conflict if there is a database and `is_forced` is not set, StoreError, ConfigError.
     """
-    with BackupFile(backup) as source, contextlib.closing(StateDirectory(state_dir, ["scheduler"])) as state:
-        directory = state.main
+    with BackupFile(backup) as source, contextlib.ExitStack() as stack:
         manifest = source.manifest
+        if MIGRATIONS.is_obsolete(manifest.schema):
+            advice = "restore it with the build that made it, or start this scheduler without a backup"
+            raise obsolete_format(f"the backup {backup}", advice)
+        state = stack.enter_context(contextlib.closing(StateDirectory(state_dir, ["scheduler"])))
+        directory = state.main
         database = directory / DATABASE
         is_there = database.exists()
         identity = known_identity(state, time.time())

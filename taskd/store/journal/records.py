@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from enum import Enum
 from typing import BinaryIO
 
-MAGIC = b"TASKDJ1\n"  # The first bytes of a file. The digit is the version of the format.
+MAGIC = b"TASKDJ2\n"  # The first bytes of a file. The digit is the version of the format.
 
 _HEADER = struct.Struct(">III")  # bytes of the body, its CRC-32, CRC-32 of these eight bytes
 _LENGTH_AND_SUM = struct.Struct(">II")

@@ -8,7 +8,11 @@ from typing import Any
 from taskd.errors import StoreError
 from taskd.store.migrations import Migrations
 
-MIGRATIONS = Migrations("taskd.store.postgres")
+MIGRATIONS = Migrations(
+    "taskd.store.postgres",
+    "to go on without its tasks, results and schedules, stop all schedulers, "
+    "run this in that database with psql, and try again:\n  ALTER SCHEMA taskd RENAME TO taskd_obsolete;",
+)
 # Not to_regclass: its cache may be older than the commit of the scheduler that we have waited for.
 _HAS_TABLE = "SELECT EXISTS (SELECT FROM pg_tables WHERE schemaname = $1 AND tablename = $2)"
 

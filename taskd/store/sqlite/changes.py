@@ -66,7 +66,7 @@ def apply(connection: apsw.Connection, write: wire.Write) -> None:
     if write.last_purge is not None:
         execute(_META, ("purged", write.last_purge))
     if write.has_unreplicated is not None:
-        execute(_META, ("strays", bytes([write.has_unreplicated])))  # "strays" is the old name for unreplicated rows.
+        execute(_META, ("unreplicated", bytes([write.has_unreplicated])))
 
 
 def _update(connection: apsw.Connection, updated: list[list[apsw.SQLiteValue]]) -> None:

@@ -92,7 +92,9 @@ def load(connection: apsw.Connection) -> Loaded:
     """What a scheduler needs at start, except tasks. Also raises msgspec.DecodeError if the database is damaged."""
     with connection:  # The transaction gives all reads the same snapshot.
         meta = dict(
-            connection.execute("SELECT key, value FROM meta WHERE key IN ('term', 'purged', 'strays', 'restored')")
+            connection.execute(
+                "SELECT key, value FROM meta WHERE key IN ('term', 'purged', 'unreplicated', 'restored')"
+            )
         )
         version_vector = [
             CommitId(Term(epoch, node_id, boot), lsn)
@@ -102,7 +104,7 @@ def load(connection: apsw.Connection) -> Loaded:
         metadata = [read_metadata(values) for values in connection.execute("SELECT * FROM metadata")]
     term = _decode_term(meta["term"]) if "term" in meta else None
     purged = _decode_commit_id(meta["purged"]) if "purged" in meta else None
-    has_unreplicated = meta.get("strays") == b"\x01"
+    has_unreplicated = meta.get("unreplicated") == b"\x01"
     is_empty = (not version_vector and (has_unreplicated or newest_id is None)) or "restored" in meta
     assert newest_id is None or isinstance(newest_id, bytes)
     return Loaded(

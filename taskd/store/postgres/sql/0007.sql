@@ -1,9 +1,10 @@
--- Version 3: the oldest version that taskd can open, made from an empty database.
+-- Version 7: the oldest version that taskd can open, made from an empty database.
+-- Development builds have used the lower numbers, so never use them again.
 -- Columns and states are those of the embedded store (store/sqlite/sql).
 CREATE SCHEMA IF NOT EXISTS taskd;
 
 CREATE TABLE taskd.version (number int NOT NULL);  -- One row.
-INSERT INTO taskd.version VALUES (3);
+INSERT INTO taskd.version VALUES (7);
 
 CREATE TABLE taskd.tasks (
     id          bytea PRIMARY KEY,
@@ -23,25 +24,26 @@ CREATE TABLE taskd.tasks (
     spec        bytea NOT NULL,
     record      bytea NOT NULL,
     retried_as  bytea NOT NULL,
-    -- With these two instead of the state, an index is written only when a task ends.
+    -- With is_open and is_unwell instead of the state, an index is written only when a task ends.
     is_open     bool GENERATED ALWAYS AS (state < 20) STORED,
-    is_unwell   bool GENERATED ALWAYS AS (state IN (21, 23, 24) AND retried_as = '') STORED,
     -- These bytes are "labels" in msgpack. A spec without labels has no such field.
     is_labelled bool GENERATED ALWAYS AS (position('\xa66c6162656c73'::bytea IN spec) > 0) STORED,
-    job_number  int8 NOT NULL DEFAULT 0  -- 0: the task is not a Slurm job
+    job_number  int8 NOT NULL DEFAULT 0,  -- 0: the task is not a Slurm job
+    -- A failed array stays unwell after a retry, which may have left out some of its entries.
+    is_unwell   bool GENERATED ALWAYS AS (
+        state IN (21, 23, 24) AND (retried_as = '' OR get_byte(id, 6) BETWEEN 128 AND 135)
+    ) STORED
 ) WITH (fillfactor = 60, autovacuum_vacuum_scale_factor = 0.05);
 CREATE INDEX tasks_open ON taskd.tasks (id) WHERE is_open;
 CREATE INDEX tasks_unwell ON taskd.tasks (id) WHERE is_unwell;
 CREATE INDEX tasks_labelled ON taskd.tasks (id) WHERE is_labelled;
 CREATE INDEX tasks_job_number ON taskd.tasks (job_number) WHERE job_number > 0;
 
-CREATE TABLE taskd.nodes (
-    node_id int8 PRIMARY KEY, name text NOT NULL, roles text NOT NULL, drain_reason text, seen_s float8 NOT NULL,
-    has_stopped bool NOT NULL
-);
 CREATE TABLE taskd.metadata (
     kind text, owner text, name text, value bytea NOT NULL, number float8 NOT NULL, changed_s float8 NOT NULL,
-    epoch int8 NOT NULL, node_id int8 NOT NULL, boot int8 NOT NULL, lsn int8 NOT NULL, PRIMARY KEY (kind, owner, name)
+    epoch int8 NOT NULL, node_id int8 NOT NULL, boot int8 NOT NULL, lsn int8 NOT NULL,
+    created_epoch int8 NOT NULL, created_node_id int8 NOT NULL, created_boot int8 NOT NULL, created_lsn int8 NOT NULL,
+    PRIMARY KEY (kind, owner, name)
 );
 
 -- One row: who may write, how many commits of this term are here, and a number that changes while its leader lives.

@@ -1,4 +1,5 @@
--- Version 8: the oldest version that taskd can open, made from an empty file.
+-- Version 12: the oldest version that taskd can open, made from an empty file.
+-- Development builds have used the lower numbers, so never use them again.
 
 -- What describes only this database file.
 CREATE TABLE meta (
@@ -34,24 +35,16 @@ CREATE TABLE tasks (
 -- What a starting scheduler loads and what people list most, whatever the number of finished tasks.
 CREATE INDEX tasks_unfinished ON tasks (id) WHERE state < 20;
 
--- Failed, timed out or expired, and not retried. For `state IN (21, 23, 24)`, SQLite would build a temporary table at
--- each change of a task.
-CREATE INDEX tasks_unwell ON tasks (id) WHERE state > 20 AND state != 22 AND retried_as = x'';
+-- Failed, timed out or expired, and not retried. An array stays after a retry, which may have left out some of its entries.
+-- For `state IN (21, 23, 24)`, SQLite would build a temporary table at each change of a task.
+CREATE INDEX tasks_unwell ON tasks (id)
+WHERE state > 20 AND state != 22 AND (retried_as = x'' OR substr(id, 7, 1) BETWEEN x'80' AND x'87');
 
 -- These bytes are "labels" in msgpack. A spec without labels has no such field.
 CREATE INDEX tasks_labelled ON tasks (id) WHERE instr(spec, x'a66c6162656c73');
 
 -- Not unique: two leaders may have given the same number, and both jobs must be kept.
 CREATE INDEX tasks_job_number ON tasks (job_number) WHERE job_number > 0;
-
-CREATE TABLE nodes (
-    node_id      INTEGER PRIMARY KEY,
-    name         TEXT NOT NULL,
-    roles        TEXT NOT NULL,  -- separated by commas
-    drain_reason TEXT,           -- NULL: not drained
-    seen_s       REAL NOT NULL,
-    has_stopped  INTEGER NOT NULL DEFAULT 0
-) STRICT;
 
 -- How much of each leader's commits is here, so that schedulers can tell each other what they lack.
 CREATE TABLE version_vector (
@@ -62,7 +55,7 @@ CREATE TABLE version_vector (
     PRIMARY KEY (epoch, node_id, boot)
 ) STRICT, WITHOUT ROWID;
 
--- Queues, schedules and watermarks: see protocol.messages.MetadataRow.
+-- Nodes, queues, schedules and watermarks: see protocol.messages.MetadataRow.
 CREATE TABLE metadata (
     kind      TEXT NOT NULL,
     owner     TEXT NOT NULL,
@@ -74,5 +67,10 @@ CREATE TABLE metadata (
     node_id   INTEGER NOT NULL,
     boot      INTEGER NOT NULL,
     lsn       INTEGER NOT NULL,
+    -- The commit that created the row.
+    created_epoch   INTEGER NOT NULL DEFAULT 0,
+    created_node_id INTEGER NOT NULL DEFAULT 0,
+    created_boot    INTEGER NOT NULL DEFAULT 0,
+    created_lsn     INTEGER NOT NULL DEFAULT 0,
     PRIMARY KEY (kind, owner, name)
 ) WITHOUT ROWID;

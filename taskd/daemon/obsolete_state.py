@@ -1,0 +1,80 @@
+"""Refuses a state directory whose format is older than the first one that taskd can read (decision 0123).
+
+The check only reads plain files, and comes before the locks. SQLite would write beside a database even to read it.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+from itertools import count
+from pathlib import Path
+from typing import get_args
+
+import msgspec
+
+from taskd.protocol.messages import Role
+from taskd.store.migrations import obsolete_format
+from taskd.store.sqlite.schema import APPLICATION_ID, MIGRATIONS
+from taskd.system import paths
+
+_HEAD_BYTES = 4096
+_OBSOLETE_IDENTITY_KEYS = {"node_id", "first_start", "store_id"}  # It has no `format`.
+_OBSOLETE_JOURNAL_MAGIC = b"TASKDJ1\n"
+# In the header of a database: https://sqlite.org/fileformat.html
+_USER_VERSION_FIELD = slice(60, 64)
+_APPLICATION_ID_FIELD = slice(68, 72)
+
+
+def refuse_obsolete_state(state_dir: Path) -> None:
+    """Raise ObsoleteFormat if the directory of any role is obsolete. Files beside these, such as a key, do not count.
+
+    A file that is damaged or cannot be read is left to the code that opens it.
+    """
+    state_dir = state_dir.absolute()
+    obsolete = [state_dir / role for role in get_args(Role) if _is_obsolete(state_dir / role)]
+    if obsolete:
+        sudo = ["sudo"] if state_dir == Path(paths.SYSTEM.state) else []
+        moves = [shlex.join([*sudo, "mv", str(directory), _unused_name(directory)]) for directory in obsolete]
+        raise obsolete_format(
+            f"the state in {state_dir}",
+            "to go on without its tasks, results and schedules, stop any daemon that uses it, "
+            f"type this, and try again:\n  {' && '.join(moves)}",
+        )
+
+
+def _is_obsolete(directory: Path) -> bool:
+    return (
+        _is_obsolete_identity(_head(directory / paths.IDENTITY_NAME))
+        or _is_obsolete_database(_head(directory / "taskd.db"))
+        or _head(directory / "journal").startswith(_OBSOLETE_JOURNAL_MAGIC)
+    )
+
+
+def _is_obsolete_identity(content: bytes) -> bool:
+    try:
+        return msgspec.json.decode(content, type=dict).keys() == _OBSOLETE_IDENTITY_KEYS
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return False
+
+
+def _is_obsolete_database(header: bytes) -> bool:
+    if int.from_bytes(header[_APPLICATION_ID_FIELD]) != APPLICATION_ID:
+        return False
+    return MIGRATIONS.is_obsolete(int.from_bytes(header[_USER_VERSION_FIELD]))
+
+
+def _head(path: Path) -> bytes:
+    """The first bytes of a regular file. Empty if there is none, or it cannot be read."""
+    if not os.path.isfile(path):
+        return b""
+    try:
+        with path.open("rb") as file:
+            return file.read(_HEAD_BYTES)
+    except OSError:
+        return b""
+
+
+def _unused_name(directory: Path) -> str:
+    names = (f"{directory}.obsolete-{number}" for number in count(1))
+    return next(name for name in names if not os.path.lexists(name))

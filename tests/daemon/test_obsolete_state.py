@@ -1,0 +1,94 @@
+"""A state directory of a development build with an older format is refused, and stays exactly as it is."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import apsw
+import pytest
+
+from taskd.cli.commands.doctor_machine import FAIL, _state
+from taskd.config.settings import Config, NodeSection
+from taskd.daemon.state_dir import StateDirectory, identify
+from taskd.protocol.messages import Role
+from taskd.store.journal.journal import Journal
+from taskd.store.migrations import ObsoleteFormat
+from taskd.store.sqlite import schema
+
+NOW_S = 1_770_000_000.0
+
+
+def write(path: Path, content: bytes) -> None:
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    path.write_bytes(content)
+
+
+def old_identity(state: Path) -> None:
+    write(state / "scheduler/node.json", b'{"node_id": 5, "first_start": "2026-01-01T00:00:00Z", "store_id": ""}')
+
+
+def old_journal(state: Path) -> None:
+    write(state / "worker/journal", b"TASKDJ1\ntorn")
+
+
+def old_database(state: Path) -> None:
+    """As after a kill: the last commit is only in the write-ahead log."""
+    source = state.with_name("source.db")
+    with contextlib.closing(apsw.Connection(str(source))) as connection:
+        connection.pragma("application_id", schema.APPLICATION_ID)
+        connection.pragma("user_version", 11)
+        connection.pragma("journal_mode", "wal")
+        connection.execute("CREATE TABLE tasks (id)")
+        for part in ("", "-wal"):
+            write(state / f"scheduler/taskd.db{part}", Path(f"{source}{part}").read_bytes())
+
+
+def tree(top: Path) -> dict[Path, tuple[int, int, bytes]]:
+    return {
+        path: (path.stat().st_mode, path.stat().st_ctime_ns, path.read_bytes() if path.is_file() else b"")
+        for path in (top, *top.rglob("*"))
+    }
+
+
+@pytest.mark.parametrize("role", ["scheduler", "worker"])
+@pytest.mark.parametrize("make", [old_identity, old_journal, old_database])
+def test_one_old_file_is_enough(tmp_path: Path, make: Callable[[Path], None], role: Role) -> None:
+    state = tmp_path / "state"
+    make(state)
+    before = tree(state)
+    with pytest.raises(ObsoleteFormat):
+        StateDirectory(state, [role])
+    assert tree(state) == before
+    assert FAIL in _state(Config(node=NodeSection(state_dir=str(state))))
+
+
+def test_a_daemon_exits_for_good_with_a_command_that_helps(tmp_path: Path) -> None:
+    state = tmp_path / "my state"
+    for make in (old_identity, old_journal, old_database):
+        make(state)
+    (state / "worker.obsolete-1").mkdir()
+    before = tree(state)
+    options = ["--role", "scheduler,worker", "--state-dir", str(state), "--key-file", str(state / "key")]
+    command = [sys.executable, "-m", "taskd", "start", *options]
+    refused = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert refused.returncode == 2, "the units have RestartPreventExitStatus=2"
+    assert "an earlier development build" in refused.stderr
+    assert tree(state) == before
+    subprocess.run(["sh", "-c", refused.stderr.splitlines()[-1]], check=True)
+    assert sorted(os.listdir(state)) == ["scheduler.obsolete-1", "worker.obsolete-1", "worker.obsolete-2"]
+    StateDirectory(state, ["scheduler", "worker"]).close()
+
+
+async def test_other_files_and_the_state_of_this_version_are_accepted(tmp_path: Path) -> None:
+    for name in ("cluster.key", "scheduler/cluster.key", "worker/notes.txt"):
+        write(tmp_path / name, b"put here before the first start")
+    for _ in range(2):
+        with contextlib.closing(StateDirectory(tmp_path, ["scheduler", "worker"])) as state:
+            identify(state, 0, NOW_S)
+            schema.prepare(tmp_path / "scheduler/taskd.db")
+            Journal.open(tmp_path / "worker/journal").close()
