@@ -8,7 +8,8 @@ import msgspec
 import pytest
 
 from taskd.cli.commands.list import took_s
-from taskd.core.tasks.spec import FilesSpec, Outcome, ProjectSpec, Report, ReturnedFiles, TaskState
+from taskd.core.tasks.spec import FilesSpec, Outcome, ProjectSpec, Report, TaskState
+from taskd.protocol.messages import CheckpointCopy
 from taskd.schema.tasks import TaskView
 from tests.support.fake_service import BOB, ROOT, FakeService
 
@@ -17,9 +18,9 @@ NEW = "b" * 64
 TASK = {"argv": ["./sim"], "send": [OLD], "fetch": ["out"], "resume": True}
 
 
-async def failed(service: FakeService, task: dict[str, Any], files: ReturnedFiles | None = None) -> str:
+async def failed(service: FakeService, task: dict[str, Any], copy: CheckpointCopy | None = None) -> str:
     task_id = await service.add(task)
-    service.end(task_id, Report(exit_code=1, files=files), Outcome.EXIT_NONZERO, TaskState.FAILED)
+    service.end(task_id, Report(exit_code=1, copy=copy), Outcome.EXIT_NONZERO, TaskState.FAILED)
     return task_id
 
 
@@ -86,7 +87,7 @@ async def test_other_files_are_checked_like_a_submission(
 async def test_a_checkpoint_is_an_archive_that_only_its_owner_sees(
     service: FakeService, name: str, is_used: bool
 ) -> None:
-    task = await failed(service, TASK, ReturnedFiles(name, 10240, 1))
+    task = await failed(service, TASK, CheckpointCopy(1, name, 10240, 1, None, 1.0, 1.0))
     (again,) = (await service.ask("POST", f"/v1/tasks/{task}/retry"))[1]["ids"]
     _, answer = await service.ask("GET", f"/v1/tasks/{again}/checkpoint")
     assert (answer["files"] is not None) == is_used

@@ -45,6 +45,7 @@ from tests.support.core_world import Host, World, offer
 
 LARGEST = (1 << 63) - 1
 TERM = msg.Term((1 << 48) - 1, LARGEST, LARGEST)
+ROW_BYTES_MAX = 15 << 20  # Spec and record. The rest of a frame is for the row's columns and the message around it.
 COMMIT = msg.CommitId(TERM, LARGEST)
 WIDE = "\U0001f600"  # four bytes
 AT_ONCE = Backoff(0.0)
@@ -103,18 +104,18 @@ def world() -> WiredWorld:
 def test_the_largest_row_fits_into_a_frame() -> None:
     growth_bytes = 1 << 10  # The leader adds a job number to a spec, and a count of restarts.
     without_attempts = encode(Record([], True, 1.0, WIDE * 4096, COMMIT, COMMIT))
-    assert bounds.SPEC_BYTES_MAX + growth_bytes + bounds.RECORD_BYTES_MAX <= bounds.ROW_BYTES_MAX
-    assert bounds.ARRAY_SPEC_BYTES_MAX + growth_bytes + len(without_attempts) <= bounds.ROW_BYTES_MAX
+    assert bounds.SPEC_BYTES_MAX + growth_bytes + bounds.RECORD_BYTES_MAX <= ROW_BYTES_MAX
+    assert bounds.ARRAY_SPEC_BYTES_MAX + growth_bytes + len(without_attempts) <= ROW_BYTES_MAX
     name = WIDE * 255
     row = msg.TaskRow(
         bytes(16), 255, -LARGEST, name, name, WIDE * 4096, name, 1.0, 1.0, 1.0, TERM.epoch, LARGEST, LARGEST, LARGEST,
-        bytes(bounds.ROW_BYTES_MAX), b"", bytes(16), (1 << 31) - 1,
+        bytes(ROW_BYTES_MAX), b"", bytes(16), (1 << 31) - 1,
     )  # fmt: skip
     terms = (COMMIT,) * 25_000  # A change of leaders in every hour of three years.
     frames.encode(msg.Page(TERM, LARGEST, (row,), terms, is_last=False))
     frames.encode(msg.Replicate(TERM, LARGEST, (row,), (), terms, is_last=True))
-    assert PAGE_BYTES + bounds.SPEC_BYTES_MAX + growth_bytes < bounds.ROW_BYTES_MAX  # any batch, also in Run
-    assert FINISHED_BYTES_MAX + bounds.REPORT_BYTES_MAX < bounds.ROW_BYTES_MAX
+    assert PAGE_BYTES + bounds.SPEC_BYTES_MAX + growth_bytes < ROW_BYTES_MAX  # any batch, also in Run
+    assert FINISHED_BYTES_MAX + bounds.REPORT_BYTES_MAX < ROW_BYTES_MAX
 
 
 def test_the_largest_lawful_report_is_kept() -> None:
@@ -195,17 +196,6 @@ def test_numbers_that_no_leader_accepts_are_not_sent(world: WiredWorld, outcome:
     assert world.state(task).is_final
 
 
-def test_a_report_that_is_too_large_and_in_the_journal_is_not_sent(world: WiredWorld) -> None:
-    (task,) = world.submit()
-    (key,) = world.hosts[11].running
-    world.crash(11)
-    ended = msg.AttemptEnded(key, Outcome.OK, 1.0, 2.0, BAD_REPORTS["frame"][0])
-    world.hosts[11].journal.append(fx.WriteJournal(None, [], [ended], []))
-    world.restart(11)
-    world.run(1.0)
-    assert (world.state(task), world.error(task)) == (TaskState.FAILED, "ResultTooLarge")
-
-
 # -- Rows --------------------------------------------------------------------------------------------------------------
 
 
@@ -234,8 +224,8 @@ def test_a_task_that_is_given_back_without_end_forgets_its_oldest_attempts(
     assert [attempt.number for attempt in world.record(task).attempts][-3:] == [49, 50, 51]
 
 
-def failed_row(task_id: bytes, term: msg.Term, reports: list[bytes], **fields: object) -> msg.TaskRow:
-    spec = TaskSpec("command", **fields)  # type: ignore[arg-type]
+def failed_row(task_id: bytes, term: msg.Term, reports: list[bytes]) -> msg.TaskRow:
+    spec = TaskSpec("command")
     attempts = [
         Attempt(number, term, 1, 11, 1.0, outcome=Outcome.EXCEPTION, report=report)
         for number, report in enumerate(reports, 1)
@@ -248,23 +238,6 @@ def test_a_join_of_two_full_records_is_bounded() -> None:
     reports = [encode(Report(stdout_tail=bytes(bounds.REPORT_BYTES_MAX - 200)))] * 3
     one, other = (failed_row(bytes(16), msg.Term(1, node_id, 1), reports) for node_id in (1, 2))
     assert len(join(one, other, COMMIT).record) <= bounds.RECORD_BYTES_MAX
-
-
-def test_rows_that_are_too_large_and_in_the_database_do_not_stop_replication(world: WiredWorld) -> None:
-    term = world.scheduler.outbox.term
-    long_record = failed_row(world.fresh_id(), term, [BAD_REPORTS["output"][0]] * 2)
-    long_name = failed_row(world.fresh_id(), term, [], name="x" * 5000)
-    long_spec = failed_row(world.fresh_id(), term, [], input=bytes(frames.FRAME_BYTES_MAX))
-    (task,) = world.submit()
-    world.crash(1)
-    world.crash(2)
-    world.hosts[1].rows |= {row.id: row for row in (long_record, long_name, long_spec)}
-    world.restart(1)
-    world.wipe(2)
-    world.run(15.0)
-    assert world.scheduler.durability == "replicated"
-    assert world.hosts[2].rows.keys() == {long_record.id, long_name.id, task}
-    assert "a task is too large to be replicated" in [log.event for log in world.logs]
 
 
 @pytest.mark.parametrize("is_array", [False, True])

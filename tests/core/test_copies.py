@@ -82,7 +82,7 @@ def test_only_the_open_attempt_reports_copies_and_only_with_its_signature(world:
 def test_the_files_of_a_killed_save_are_only_for_the_user(world: World) -> None:
     world.cluster()
     (task,) = world.submit(files=RESUMING)
-    report = Report(files=ReturnedFiles("7" * 64, 1, 1), was_killed_while_saving=True)
+    report = Report(files=ReturnedFiles("7" * 64, 1, 1))
     ended = msg.AttemptEnded(open_key(world, task), Outcome.SIGNAL, 1.0, 2.0, encode(report))
     world.post(11, ev.Progressed([], [ended]))
     world.run(1)

@@ -26,7 +26,7 @@ from taskd.runner.secrets import Secrets
 from taskd.supervisor.machine_check import MACHINE_ERROR
 from tests.support.stage import Audience, new_key, until
 
-ONE, TWO, SLOW, GONE, BROKEN, PART = (bytes([number]) * 16 for number in range(1, 7))
+ONE, TWO, SLOW, GONE, BROKEN = (bytes([number]) * 16 for number in range(1, 6))
 SENT, LOST = "a" * 64, "b" * 64
 
 
@@ -82,7 +82,7 @@ class Stage(Audience):
         yield b"two.2\n"
 
     def start(self, *upstream: bytes, owner: str = "ann") -> Begin:
-        after = tuple(Condition(task_id, is_part=task_id == PART) for task_id in upstream)
+        after = tuple(Condition(task_id) for task_id in upstream)
         begin = Begin(new_key(), TaskSpec("command", owner=owner, after=after, env={"A": "b"}))
         self.inputs.start([begin])
         return begin
@@ -107,10 +107,16 @@ async def stage(tmp_path: Path) -> AsyncIterator[Stage]:
 
 
 async def test_results_are_there_in_the_order_of_after(stage: Stage) -> None:
-    file = await stage.file_of(stage.start(TWO, PART, ONE))
+    file = await stage.file_of(stage.start(TWO, ONE))
     assert file.read_text() == "two.1\ntwo.2\none\n"
     assert (file.stat().st_mode & 0o777, stage.directory.stat().st_mode & 0o777) == (0o444, 0o700)
     assert stage.asked == [("ann", id_text(TWO)), ("ann", id_text(ONE))]
+
+
+async def test_the_files_of_an_earlier_daemon_are_removed(stage: Stage) -> None:
+    (stage.directory / "left").touch()
+    await stage.inputs.open()
+    assert list(stage.directory.iterdir()) == []
 
 
 async def test_entries_of_an_array_share_a_file_for_as_long_as_one_needs_it(stage: Stage) -> None:

@@ -9,15 +9,21 @@ import signal
 import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any, NamedTuple
+from uuid import UUID
 
 import pytest
 
 from taskd.client import endpoints
+from taskd.core.tasks.checkpoints import newest_files
+from taskd.core.tasks.spec import decode_record
 from taskd.files.archive import read_members
+from taskd.store.sqlite.schema import open_reader
 from tests.support.cluster import Cluster, UnixConnection, eventually, supervisor_pid
 from tests.support.lan import Lan, lan, why_not
+from tests.support.replicas import store_of
 
 REASON = why_not()
 pytestmark = [pytest.mark.namespaces, pytest.mark.skipif(REASON is not None, reason=str(REASON))]
@@ -85,12 +91,15 @@ class Machine:
 
     def has_delivered(self) -> bool:
         """Whether the leader has the file, with the right bytes."""
-        files = self.head.ok("GET", f"/v1/tasks/{self.task}/checkpoint").get("files")
-        if not files:
+        # No request names the files of a task that is queued again and does not resume.
+        with closing(open_reader(store_of(self.head))) as database:
+            record = database.execute("SELECT record FROM tasks WHERE id = ?", (UUID(self.task).bytes,)).get
+        files = newest_files(decode_record(record).attempts)
+        if files is None:
             return False
         connection = UnixConnection(self.head.socket, WAIT_S)
         try:
-            connection.request("GET", f"/v1/files/{files['name']}")
+            connection.request("GET", f"/v1/files/{files.name}")
             members = read_members(connection.getresponse())  # type: ignore[arg-type]
             return {member.name: b"".join(content) for member, content in members} == {"saved": self.content}
         finally:

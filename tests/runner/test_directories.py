@@ -13,8 +13,6 @@ from taskd.core.tasks.spec import (
     PROGRAM_NOT_FOUND,
     ErrorInfo,
     SubmitDir,
-    decode_spec,
-    encode,
 )
 from taskd.supervisor.messages import CommandLine
 from taskd.supervisor.shim import directories
@@ -101,8 +99,3 @@ def test_a_missing_home_is_waited_for_unless_the_account_has_none(tmp_path: Path
     assert (error.type, f"{tmp_path}/anna" in error.message) == (NOT_MOUNTED, True)
     directories.require_home(str(tmp_path))
     directories.require_home("/nonexistent")
-
-
-def test_the_submit_directory_of_a_stored_task_of_version_0_9_is_read() -> None:
-    stored = encode({"type": "command", "submit_dir": ["/home/anna", 7]})
-    assert decode_spec(stored).submit_dir == SubmitDir("/home/anna", 7, None, is_required=False)

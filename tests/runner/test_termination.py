@@ -67,8 +67,9 @@ async def stopped(stage: Stage, script: str, **fields: Any) -> End:
 
 def is_resumable(end: End) -> bool:
     assert end.report.files is not None, end.report
-    assert bool(end.report.warnings) == end.report.was_killed_while_saving
-    return end.report.copy is not None and end.report.copy.name == end.report.files.name
+    is_copy = end.report.copy is not None and end.report.copy.name == end.report.files.name
+    assert bool(end.report.warnings) != is_copy
+    return is_copy
 
 
 @pytest.mark.parametrize(

@@ -375,9 +375,9 @@ def streams_half_of_a_commit(patch: Patch) -> None:
     """Standbys get one row less than a commit has."""
     parts = standbys_module._parts
 
-    def half(term: msg.Term, commit: fx.Commit, lsn: int, outbox: Outbox) -> list[msg.Replicate]:
+    def half(term: msg.Term, commit: fx.Commit, lsn: int) -> list[msg.Replicate]:
         updated = commit.updated[:-1] if len(commit.updated) > 1 else commit.updated
-        return parts(term, replace(commit, updated=updated), lsn, outbox)
+        return parts(term, replace(commit, updated=updated), lsn)
 
     patch.set(standbys_module, "_parts", half)
 
@@ -387,8 +387,8 @@ def streams_no_purges(patch: Patch) -> None:
     """Standbys are not told what was purged."""
     parts = standbys_module._parts
 
-    def keeping(term: msg.Term, commit: fx.Commit, lsn: int, outbox: Outbox) -> list[msg.Replicate]:
-        return [replace(part, purged=()) for part in parts(term, commit, lsn, outbox)]
+    def keeping(term: msg.Term, commit: fx.Commit, lsn: int) -> list[msg.Replicate]:
+        return [replace(part, purged=()) for part in parts(term, commit, lsn)]
 
     patch.set(standbys_module, "_parts", keeping)
 

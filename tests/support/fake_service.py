@@ -29,6 +29,7 @@ from taskd.core.events import NewTask
 from taskd.core.leader.arrays import progress_of
 from taskd.core.signing import Signer
 from taskd.core.tasks.arrays import Entries, array_prefix_of, entry_id, is_array, is_entry
+from taskd.core.tasks.checkpoints import add_copy
 from taskd.core.tasks.schedule import Access, ScheduledRun, watermark_name
 from taskd.core.tasks.spec import (
     Attempt,
@@ -38,6 +39,7 @@ from taskd.core.tasks.spec import (
     TaskSpec,
     TaskState,
     decode_record,
+    decode_report,
     decode_spec,
     encode,
 )
@@ -283,6 +285,7 @@ class FakeService:
             last = record.attempts[-1]
             last.outcome, last.ended_s, last.reason = outcome, self.now_s(), reason
             last.report = report if isinstance(report, bytes) else encode(report)
+            add_copy(record.attempts, last, decode_report(last.report).copy)
             if is_array(row.id):
                 record.reason = reason
             return state

@@ -14,7 +14,7 @@ from taskd.core.leader.task_cache import TaskCache
 from taskd.core.tasks import retry
 from taskd.core.tasks.arrays import array_prefix_of, is_entry
 from taskd.core.tasks.backlog import Backlog
-from taskd.core.tasks.checkpoints import add_copy, checkpoints, newest_copy
+from taskd.core.tasks.checkpoints import add_copy
 from taskd.core.tasks.spec import (
     ASSIGNED,
     CANCELLED,
@@ -355,10 +355,7 @@ class TaskLifecycle:
             return
         if outcome is _RETURNED and len(attempts) > RETURNS_KEPT:
             _drop_oldest_return(attempts, attempt.worker)
-        old = attempts[-1 - REPORTS_KEPT]
-        is_only_checkpoint = task.spec.resumes and not newest_copy(attempts) and checkpoints([old])  # of version 0.9.0
-        if not is_only_checkpoint:
-            old.report = b""
+        attempts[-1 - REPORTS_KEPT].report = b""
 
     def _requeue(self, task: Task, now_s: float) -> None:
         self.task_cache.move(task, QUEUED if task.spec.array is None else OPEN, now_s)

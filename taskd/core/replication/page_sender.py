@@ -7,7 +7,7 @@ is sent only when the previous page is durable at the receiver, so that pages do
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
 from msgspec import Struct
@@ -16,11 +16,10 @@ from taskd.core.batches import batches
 from taskd.core.disk.outbox import Outbox
 from taskd.core.disk.reads import ReadEffect, Reads
 from taskd.core.disk.version_vector import VersionVector
-from taskd.core.effects import Log, ReadIds, ReadLacking, ReadRows
+from taskd.core.effects import ReadIds, ReadLacking, ReadRows
 from taskd.core.events import IdsRead, RowsRead
-from taskd.core.tasks.bounds import bounded_row
 from taskd.core.tasks.spec import encode
-from taskd.protocol.messages import CommitId, MetadataRow, Page, PageTaken, TaskRow, Term, id_text
+from taskd.protocol.messages import CommitId, MetadataRow, Page, PageTaken, TaskRow, Term
 
 PAGE_ROWS = 500
 # Bytes of rows of one kind in one message, unless a single row is larger. Far below the size limit of a frame.
@@ -99,7 +98,7 @@ class PageSender:
         self._reads.ask(make, answered)
 
     def _on_rows(self, stream: _Stream, event: RowsRead) -> None:
-        stream.rows = sendable(event.rows, self._outbox)
+        stream.rows = list(event.rows)
         stream.after = event.after
         self._go_on(stream)
 
@@ -166,18 +165,6 @@ class _Stream(Struct, eq=False):
         taken = next(batches(self.metadata, encoded_bytes, PAGE_BYTES, PAGE_ROWS), ())
         self.metadata = self.metadata[len(taken) :]
         return taken
-
-
-def sendable(rows: Iterable[TaskRow], outbox: Outbox) -> list[TaskRow]:
-    """The rows in a form that fits into messages. A row that cannot fit is logged and left out, so that the other rows
-    arrive."""
-    fitting = []
-    for row in rows:
-        if (bounded := bounded_row(row)) is not None:
-            fitting.append(bounded)
-        else:
-            outbox.at_once(Log("error", "a task is too large to be replicated", {"task": id_text(row.id)}))
-    return fitting
 
 
 def task_bytes(row: TaskRow) -> int:

@@ -19,11 +19,10 @@ from msgspec.structs import replace
 from taskd.core.batches import batches
 from taskd.core.context import LeaderContext
 from taskd.core.deadlines import earliest
-from taskd.core.disk.outbox import Outbox
 from taskd.core.disk.version_vector import VersionVector
 from taskd.core.effects import AnnounceNode, Commit, Log, Reply
 from taskd.core.replication.merger import Merger
-from taskd.core.replication.page_sender import PAGE_BYTES, encoded_bytes, sendable, task_bytes
+from taskd.core.replication.page_sender import PAGE_BYTES, encoded_bytes, task_bytes
 from taskd.protocol import messages as msg
 
 PUT_OFF_S = 10.0
@@ -132,7 +131,7 @@ class StandbyTracker:
         # Pages do not contain the commit in flight, and that commit was streamed before this standby attached.
         if self._in_flight is not None:
             standby.unconfirmed.append((self.last_lsn, self._in_flight.version_vector))
-            for part in _parts(self._term, self._in_flight, self.last_lsn, self._outbox):
+            for part in _parts(self._term, self._in_flight, self.last_lsn):
                 self._outbox.send(node_id, part)
         self._sender.start(node_id, self._term, standby.version_vector)
 
@@ -216,7 +215,7 @@ class StandbyTracker:
             for node_id, standby in self._standbys.items()
             if standby.stage is not StandbyStage.MERGING
         ]
-        parts = _parts(self._term, commit, lsn, self._outbox) if receivers else []
+        parts = _parts(self._term, commit, lsn) if receivers else []
         for node_id, standby in receivers:
             for part in parts:
                 self._outbox.send(node_id, part)
@@ -351,9 +350,9 @@ class StandbyTracker:
         self._outbox.at_once(Log(level, event, fields))
 
 
-def _parts(term: msg.Term, commit: Commit, lsn: int, outbox: Outbox) -> list[msg.Replicate]:
+def _parts(term: msg.Term, commit: Commit, lsn: int) -> list[msg.Replicate]:
     """Split a commit into messages that fit into frames. Most commits are one message."""
-    rows = sendable((*commit.inserted, *commit.updated), outbox)
+    rows = [*commit.inserted, *commit.updated]
     tasks = list(batches(rows, task_bytes, PAGE_BYTES, PART_ROWS))
     purged = list(batches(commit.purged, len, PAGE_BYTES, PAGE_BYTES))
     metadata = list(batches(commit.metadata, encoded_bytes, PAGE_BYTES, PART_ROWS))

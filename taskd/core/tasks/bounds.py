@@ -18,19 +18,17 @@ from taskd.core.tasks.spec import (
     Record,
     Report,
     TaskSpec,
-    decode_record,
     decode_report,
     encode,
 )
 from taskd.errors import TooLarge
-from taskd.protocol.messages import MOMENT_MAX, TEXT_CHARS_MAX, AttemptEnded, AttemptStarted, TaskRow
+from taskd.protocol.messages import MOMENT_MAX, AttemptEnded, AttemptStarted
 
 SPEC_BYTES_MAX = 4 << 20
 ARRAY_SPEC_BYTES_MAX = 14 << 20  # An array has the items of its entries, but no attempts.
 REPORT_BYTES_MAX = 2 << 20  # More than a result, an error, two tails and inline files of the largest size.
 RESULT_DEPTH_MAX = 200  # Nested lists and objects. Python's JSON readers fail at 1000, less the depth of their caller.
 RECORD_BYTES_MAX = 8 << 20
-ROW_BYTES_MAX = 15 << 20  # Spec and record. The rest of a frame is for the row's columns and the message around it.
 
 _OUTCOMES = frozenset(Outcome)
 _STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")  # As signed bytes: one level down, one level up.
@@ -114,10 +112,8 @@ def encode_record(record: Record) -> bytes:
     data = encode(record)
     if len(data) <= RECORD_BYTES_MAX:
         return data
-    for attempt in record.attempts:  # Earlier versions have stored reports of any size.
-        attempt.report = _substitute(attempt.report) or attempt.report
     old = record.attempts[:-1]
-    excess_bytes = len(encode(record)) - RECORD_BYTES_MAX
+    excess_bytes = len(data) - RECORD_BYTES_MAX
     for attempt in old:
         if excess_bytes > 0:
             excess_bytes -= len(attempt.report)
@@ -129,13 +125,3 @@ def encode_record(record: Record) -> bytes:
             dropped.add(id(attempt))
     record.attempts = [attempt for attempt in record.attempts if id(attempt) not in dropped]
     return encode(record)
-
-
-def bounded_row(row: TaskRow) -> TaskRow | None:
-    """A stored row in a form that fits into a message; None if its spec is too large for that. Only earlier versions
-    have written rows that do not fit."""
-    if len(row.name) > TEXT_CHARS_MAX:
-        row = replace(row, name=row.name[:TEXT_CHARS_MAX])
-    if len(row.spec) + len(row.record) > ROW_BYTES_MAX:
-        row = replace(row, record=encode_record(decode_record(row.record)))
-    return row if len(row.spec) + len(row.record) <= ROW_BYTES_MAX else None

@@ -14,7 +14,6 @@ from taskd.protocol.messages import CheckpointCopy
 
 COPIES_KEPT = 2  # The scheduler that has the newest copy may be lost before another one has fetched it.
 
-_ARCHIVE_NAME = re.compile("[0-9a-f]{64}")
 _COPY_ID = re.compile(r"((?:[0-9]{1,19}\.){5}[0-9a-f]{32})/([0-9]{1,18})")
 
 
@@ -64,13 +63,7 @@ def newest_copy(attempts: Sequence[Attempt]) -> CheckpointCopy | None:
 
 def checkpoints(attempts: Sequence[Attempt]) -> list[ReturnedFiles]:
     """The archives from which the next attempt can start, newest first."""
-    if found := [_files_of(copy) for attempt in reversed(attempts) for copy in reversed(attempt.copies)]:
-        return found[:COPIES_KEPT]
-    # Attempts of version 0.9.0 have no copies.
-    reports = (decode_report(attempt.report) for attempt in reversed(attempts))
-    returned = (report.files for report in reports if not report.was_killed_while_saving)
-    # A worker has written the name, and another worker makes a path of it.
-    return [files for files in returned if files is not None and _ARCHIVE_NAME.fullmatch(files.name)][:COPIES_KEPT]
+    return [_files_of(copy) for attempt in reversed(attempts) for copy in reversed(attempt.copies)][:COPIES_KEPT]
 
 
 def newest_files(attempts: Sequence[Attempt]) -> ReturnedFiles | None:

@@ -135,8 +135,6 @@ class Condition(Struct, frozen=True, array_like=True, gc=False):
 
     id: bytes
     allows_failure: bool = False  # A failure is any end but success, also a cancellation.
-    # Only in tasks that version 0.9.0 has stored: another condition names the same sweep.
-    is_part: bool = False
     allows_success: bool = True
 
     def holds(self, has_succeeded: bool | None) -> bool:
@@ -422,7 +420,6 @@ class Report(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True
     copy: CheckpointCopy | None = (
         None  # the newest. It has the same archive as `files`, if the task can resume from it.
     )
-    was_killed_while_saving: bool = False  # No attempt may resume from `files`.
     # None if there was nothing to keep. Also if the attempt has lost its shim: then only its worker knows.
     left: LeftFiles | None = None
     # The task started in its private directory, because the worker lacks the spec's submit_dir or runs the task as

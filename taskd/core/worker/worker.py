@@ -100,7 +100,7 @@ class Worker:
         self.term = event.term
         self._proof = event.proof
         self._newest = event.newest
-        for ended in map(bounded_end, event.unacknowledged):  # Earlier versions have written reports of any size.
+        for ended in event.unacknowledged:
             self._unacknowledged[ended.key] = ended
         for held in event.held:
             if held.key not in self._unacknowledged:

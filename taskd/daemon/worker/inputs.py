@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import os
 import weakref
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from pathlib import Path
 from secrets import token_hex
 from typing import BinaryIO
@@ -72,26 +72,16 @@ class Inputs:
         self.task_archives = TaskArchives(files, unpacked_data)
         self._on_progress = on_progress
         self._ends = EndBuffer(on_progress)
-        self._is_closed = False
 
     async def open(self) -> None:
-        """Create the directory. Raises OSError."""
+        """Create the directory, and remove the files of an earlier daemon: its commands have copies. Raises OSError."""
         self._directory.mkdir(0o700, parents=True, exist_ok=True)
+        for name in os.listdir(self._directory):
+            _unlink(f"{self._directory}/{name}")
 
     def connect(self, api: Answer) -> None:
         """Fetch the results of earlier tasks from this API. Attempts that need results wait for this call."""
         self._api.set_result(api)
-
-    def keep_only(self, paths: Collection[str]) -> None:
-        """Remove the files of an earlier daemon, except those that running commands still read by their path.
-
-        Only commands that version 0.9.0 has started do that.
-        """
-        with contextlib.suppress(OSError):  # The worker's check of its disk reports this.
-            self._directory.chmod(0o711 if paths else 0o700)
-        for name in os.listdir(self._directory):
-            if (path := f"{self._directory}/{name}") not in paths:
-                _unlink(path)
 
     def start(self, begins: list[Begin]) -> None:
         """Start these attempts as soon as their files are complete."""
@@ -101,7 +91,7 @@ class Inputs:
             if begin.spec.after and (file is None or (file.done() and file.exception() is not None)):
                 path = f"{self._directory}/{token_hex(16)}"
                 file = self._files[wanted] = asyncio.create_task(self._fetch(path, *wanted), name=path)
-                weakref.finalize(file, self._remove, path)
+                weakref.finalize(file, _unlink, path)
             if file is not None:
                 self._newest = self.lent[begin.key] = file
             self._waiting[begin.key] = asyncio.create_task(self._start_when_ready(begin, file))
@@ -120,17 +110,12 @@ class Inputs:
             self.terminate(key)
 
     async def close(self) -> None:
-        """Give back the attempts that have not started. The files stay, because tasks may continue."""
-        self._is_closed = True
+        """Give back the attempts that have not started."""
         self.give_back()
         self._ends.close()
         for file in (files := tuple(self._files.values())):
             file.cancel()
         await asyncio.gather(*files, return_exceptions=True)
-
-    def _remove(self, path: str) -> None:
-        if not self._is_closed:
-            _unlink(path)
 
     async def _start_when_ready(self, begin: Begin, file: asyncio.Task[str] | None) -> None:
         key = begin.key
@@ -182,8 +167,6 @@ class Inputs:
         try:
             with open(path, "xb") as file:  # noqa: ASYNC230  # it takes no time to make a new file
                 for condition in after:
-                    if condition.is_part:
-                        continue
                     target = f"/v1/tasks/{id_text(condition.id)}/results"
                     query = {"with_array": "true"} if with_arrays else {}
                     query["without_metrics"] = "true"  # They decide nothing.

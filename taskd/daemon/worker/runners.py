@@ -51,7 +51,6 @@ from taskd.store.journal.journal import Journal
 from taskd.supervisor.cgroups import delegated
 from taskd.supervisor.main import SUBMITTER, SupervisorSettings
 from taskd.supervisor.messages import Configure, Connect
-from taskd.supervisor.shim.task_files import INPUTS_VARIABLE
 from taskd.system import paths, user_pool
 from taskd.system.socket_group import USUAL_TASK_USER
 from taskd.system.user_directory import UserDirectory
@@ -191,7 +190,6 @@ class WorkerRunners:
             log("info", "tasks continue", tasks=len(held))
         for attempt in held:
             self._devices.hold(attempt.key, attempt.spec)
-        self.inputs.keep_only({path for attempt in held if (path := attempt.spec.env.get(INPUTS_VARIABLE))})
         return replace(self.journal.load(), held=held)
 
     def change(self, settings: WorkerSection) -> None:

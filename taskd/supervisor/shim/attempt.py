@@ -561,7 +561,6 @@ class ShimAttempt:
             files=self._returned,
             metrics=self._tails.metrics,
             copy=self._copier.status.newest if self._copier is not None else None,
-            was_killed_while_saving=self._was_killed_while_saving,
             missed_submit_dir=self._missed_submit_dir,
             warnings=tuple(self._warnings),
         )
