@@ -14,7 +14,6 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from importlib.util import find_spec
 from pathlib import Path
 
 from taskd import Client
@@ -22,8 +21,6 @@ from taskd import Client
 TASKD = str(Path(sys.executable).with_name("taskd"))
 WORKERS = 2  # With one slot for each processor.
 START_S_MAX = 60.0
-# This file also runs with older versions of taskd. Those with a launcher do not know the value "self".
-OWN_USER = "" if find_spec("taskd.runner.launcher") else "self"
 HANDLER = "from taskd import task\n\n\n@task\ndef noop() -> int:\n    return 1\n"
 # Each result is different, because the file store keeps equal files only once.
 SCRIPT = '#!/bin/sh\necho "$1 squared is $(($1 * $1)), says process $$" > "result-$1.txt"\n'
@@ -103,7 +100,7 @@ def started(directory: Path, slots: int = 0) -> Iterator[Workloads]:
     environment = {
         **os.environ,
         "TASKD_NETWORK_MDNS": "false",
-        "TASKD_WORKER_TASK_USER": OWN_USER,
+        "TASKD_WORKER_TASK_USER": "self",
         "TASKD_WORKER_SLOTS": str(slots),
         "TASKD_WORKER_OUTPUT_BYTES_MAX": "100MiB",
         "TASKD_WORKER_HANDLERS": "noops",

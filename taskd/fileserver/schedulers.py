@@ -28,8 +28,8 @@ class FilesPort(Struct, frozen=True):
     host: str
     port: int
     fingerprint: str
-    # New at each start of that scheduler, so that even a quick restart changes the Cluster. 0 from an older daemon.
-    boot: int = 0
+    # New at each start of that scheduler, so that even a quick restart changes the Cluster.
+    boot: int
 
     def error(self, problem: str) -> Unavailable:
         """An error that this other scheduler has caused, or the network on the way to it."""

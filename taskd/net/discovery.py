@@ -50,7 +50,7 @@ GUARD_S = 1.0
 HEARD_PER_S_MAX = 1000  # New or changed mDNS records per second. A LAN full of printers has a few hundred in total.
 HEARD_KEPT_MAX = 20_000  # Names of any service that the mDNS library remembers.
 _NAME = re.compile(r"[0-9a-f]{32}")  # A node announces itself under its store id.
-_CLUSTER_NAME = re.compile(r"[\w.-]{1,63}", re.ASCII)  # Version 0.9.0 announces none.
+_CLUSTER_NAME = re.compile(r"[\w.-]{1,63}", re.ASCII)  # Anybody can announce a name, and users see it.
 # Bridges and tunnels of containers and virtual machines. No other machine of the LAN is behind them.
 _VIRTUAL = re.compile(r"(docker|veth|br-|virbr|vnet|cni|flannel|cali|podman|lxc|lxd|incus|kube|vmnet|vboxnet|tap|zt)")
 

@@ -281,6 +281,6 @@ def test_the_firewall_is_not_blamed_when_local_ports_are_used_up(
         raise OSError(number, os.strerror(number))
 
     monkeypatch.setattr(socket, "create_connection", fail)
-    problem = files_module._probe(FilesPort(1, "head", "127.0.0.1", 7712, ""))
+    problem = files_module._probe(FilesPort(1, "head", "127.0.0.1", 7712, "", boot=1))
     assert problem is not None
     assert ("firewall" in problem.advice) == is_blamed

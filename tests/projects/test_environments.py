@@ -233,10 +233,10 @@ def test_a_project_is_built_from_its_wheelhouse(root: Path, index: Index, client
     assert output_of(client, "python -c 'import own'") == b"1\n"
 
 
-def test_a_task_in_the_form_of_an_older_version_fails_with_a_sentence(
+def test_an_environment_without_a_list_of_packages_fails_with_a_sentence(
     root: Path, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fill(root, {"requirements.txt": ""})
     monkeypatch.setattr(environment, "_contents", lambda *_: {"requirements.txt": b"numpy==2.0\n"})
     outcome = client.submit_command(["true"]).outcome()
-    assert "submit the task, or add the schedule, again" in outcome.reason
+    assert "lacks environment/packages.txt" in outcome.reason

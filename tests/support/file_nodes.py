@@ -88,7 +88,7 @@ class Node:
     def tell(self, leader: Node | None, *schedulers: Node) -> None:
         """The daemon says who leads and which schedulers it is connected to."""
         ports = (
-            FilesPort(it.node_id, f"n{it.node_id}", "127.0.0.1", it.port, KEY.fingerprint)
+            FilesPort(it.node_id, f"n{it.node_id}", "127.0.0.1", it.port, KEY.fingerprint, boot=1)
             for it in schedulers
             if it is not self
         )

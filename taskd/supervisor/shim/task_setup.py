@@ -129,8 +129,7 @@ class TaskSetup:
         package_list = f"{unpacked}/{environment_archive.TOP}"
         if not os.path.exists(f"{package_list}/{environment_archive.PACKAGES}"):
             raise not_built(
-                "an older taskd has described the packages of this project in a form that is no longer read: "
-                "submit the task, or add the schedule, again"
+                f"the archive of its environment lacks {environment_archive.TOP}/{environment_archive.PACKAGES}"
             )
         cached = self._assignment.cached
         entry = cached[_environment_key(self._transfer, project)]
