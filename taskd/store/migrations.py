@@ -24,13 +24,16 @@ class Migrations:
     """The files in the folder `sql` of a package. NNNN.sql leads to version NNNN: the first file from an empty
     database, each other file from the version before it.
 
-    `obsolete_advice` is the next step for a user whose database is older than the first file.
+    `first` is the number of the first file. `obsolete_advice` is the next step for a user whose database is older.
     """
 
-    def __init__(self, package: str, obsolete_advice: str) -> None:
+    def __init__(self, package: str, first: int, obsolete_advice: str) -> None:
         self._obsolete_advice = obsolete_advice
         found = (file for file in files(package).joinpath("sql").iterdir() if file.name.endswith(".sql"))
-        self.steps = dict(sorted((int(file.name[:4]), file.read_text(encoding="utf-8")) for file in found))
+        steps = sorted((int(file.name[:4]), file.read_text(encoding="utf-8")) for file in found)
+        # An installation from a checkout also gets deleted files, which setuptools keeps in build/lib.
+        self.steps = {number: step for number, step in steps if number >= first}
+        assert first in self.steps, package
 
     @property
     def newest(self) -> int:

@@ -10,6 +10,7 @@ import pytest
 
 from taskd.errors import StoreError
 from taskd.store.base import Query
+from taskd.store.migrations import Migrations
 from taskd.store.sqlite import schema
 from taskd.store.sqlite.online_backup import adopt
 from taskd.store.sqlite.store import SQLiteStore
@@ -43,6 +44,18 @@ async def test_an_upgrade_is_logged_because_it_can_take_long(path, caplog):
     caplog.set_level("INFO", "taskd")
     schema.prepare(path)
     assert "brought up to date" in caplog.text
+
+
+def test_steps_that_an_earlier_build_has_left_in_the_package_are_ignored(tmp_path, monkeypatch):
+    folder = tmp_path / "rebuilt_store/sql"
+    folder.mkdir(parents=True)
+    folder.with_name("__init__.py").touch()
+    for number in (11, 12, 13):
+        (folder / f"{number:04}.sql").write_text(f"step {number}")
+    monkeypatch.syspath_prepend(tmp_path)
+    migrations = Migrations("rebuilt_store", first=12, obsolete_advice="")
+    assert migrations.after(0, "a database") == ["step 12", "step 13"]
+    assert migrations.is_obsolete(11)
 
 
 def test_no_step_has_the_number_of_a_development_build():

@@ -10,7 +10,8 @@ from taskd.store.migrations import Migrations
 
 MIGRATIONS = Migrations(
     "taskd.store.postgres",
-    "to go on without its tasks, results and schedules, stop all schedulers, "
+    first=7,
+    obsolete_advice="to go on without its tasks, results and schedules, stop all schedulers, "
     "run this in that database with psql, and try again:\n  ALTER SCHEMA taskd RENAME TO taskd_obsolete;",
 )
 # Not to_regclass: its cache may be older than the commit of the scheduler that we have waited for.
