@@ -21,10 +21,10 @@ from msgspec import Meta, Struct
 from taskd.config.settings import NodeSection, socket_path
 from taskd.daemon.earlier_state import LOCK_NAME, check_for_earlier_state, mark_as_own
 from taskd.daemon.logs import log
-from taskd.daemon.obsolete_state import refuse_obsolete_state
 from taskd.errors import AlreadyRunning, ConfigError
 from taskd.formats.values import format_instant, instant_s
 from taskd.protocol.messages import Role
+from taskd.store.obsolete_state import refuse_obsolete_state
 from taskd.system import paths
 from taskd.system.private_files import save_private, try_lock
 

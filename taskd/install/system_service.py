@@ -42,6 +42,7 @@ from taskd.install.unit_files import (
 )
 from taskd.install.user_service import enabled_roles
 from taskd.net.keyring import Keys, load_keys
+from taskd.store.obsolete_state import refuse_obsolete_state
 from taskd.system import paths
 
 GROUPS = ("taskd", "taskd-admin")  # of the user who installs the service
@@ -65,6 +66,7 @@ class SystemService:
     def check(self, request: InstallRequest) -> None:
         """Raise the TaskdError that `install` would raise before its first change. The program need not exist yet."""
         self._check_permitted()
+        refuse_obsolete_state(self._steps.root / STATE[0])
         by_hand = self._cluster_to_take_over(request)
         keys = self._checked_keys(request, by_hand)
         if request.is_now and "scheduler" in request.roles:
@@ -79,6 +81,7 @@ class SystemService:
         if missing := [role for role in user_roles if role not in request.roles]:
             raise ConfigError(f"your own service has the role {missing[0]}, and ends now: use --role scheduler,worker")
         if by_hand is not None:
+            refuse_obsolete_state(Path(by_hand.state))
             takeover.check_idle(by_hand)
             old, new = (Path(places.state, "scheduler") for places in (by_hand, paths.SYSTEM))
             if os.path.isdir(old) and os.path.isdir(new):

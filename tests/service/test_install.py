@@ -208,6 +208,16 @@ def test_files_of_the_system_package_are_not_written_again(image: Path) -> None:
     assert sum("the system's package has it" in line for line in said) == 9
 
 
+@needs_root
+def test_the_state_of_an_earlier_build_is_refused_before_anything_changes(image: Path) -> None:
+    (image / "var/lib/taskd/worker").mkdir(parents=True)
+    (image / "var/lib/taskd/worker/node.json").write_text('{"node_id": 1, "first_start": "", "store_id": ""}')
+    before = tree(image)
+    said = taskd("install", "--role", "worker", "--root", str(image), "--program", PROGRAM, code=1)
+    assert "earlier development build" in " ".join(said)
+    assert tree(image) == before
+
+
 def test_a_program_without_its_path_is_a_wrong_call(image: Path) -> None:
     (said,) = taskd("install", "--role", "worker", "--dry-run", "--root", str(image), "--program", "taskd", code=1)
     assert "give the whole path" in said

@@ -152,7 +152,7 @@ def _existing(path: Path) -> Path:
 
 
 def _state(settings: Config) -> Finding:
-    from taskd.daemon.obsolete_state import refuse_obsolete_state
+    from taskd.store.obsolete_state import refuse_obsolete_state
 
     directory = _state_dir(settings)
     if not os.path.exists(directory):
