@@ -15,7 +15,10 @@ N ?= 50000
 NAME =
 BIN := $(VENV)/bin
 WEB := packaging/web
-PIP := $(BIN)/python -m pip --disable-pip-version-check --quiet
+PIP_INSTALL := -m pip install --disable-pip-version-check --quiet --constraint constraints.txt
+# Copies, not hard links: a test that changes an installed file or its owner must not change uv's cache.
+INSTALL := $(BIN)/uv pip install --quiet --system-certs --python $(BIN)/python --link-mode copy --compile-bytecode \
+	--constraints constraints.txt --build-constraints constraints.txt
 # Set in some containers. It would have each of a thousand processes compile taskd anew.
 export PYTHONDONTWRITEBYTECODE :=
 # So is this. It would hide the faults that buffered output has on the machines of users.
@@ -67,7 +70,11 @@ demo: $(VENV)/.runs ## Two schedulers and three workers find each other and do r
 sim: $(VENV)/.develops ## Whole clusters in simulated time, with every kind of fault: SEEDS of them, from SEED on
 	$(BIN)/python -m tests.sim --seed $(SEED) --seeds $(SEEDS) --jobs $(JOBS) $(ARGS)
 
-venv: $(VENV)/.develops ## The virtual environment, anew where pyproject.toml has changed
+venv: $(VENV)/.develops ## The virtual environment, anew where pyproject.toml or constraints.txt has changed
+
+.PHONY: pins
+pins: | $(BIN)/uv ## Renew constraints.txt after a change to pyproject.toml. ARGS=--upgrade: the newest versions of all packages
+	$(BIN)/python packaging/pins.py $(ARGS)
 
 clean: ## Remove what was made here, the virtual environment too
 	rm -rf $(VENV) .demo build dist *.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis
@@ -154,61 +161,70 @@ PACKAGED := $(shell find taskd systemd config packaging -name node_modules -prun
 executables: | $(VENV)/bin/pip
 	@$(MAKE) --silent dist/taskd $$($(BIN)/python packaging/binary/python.py)
 
-dist/taskd: $(PACKAGED) pyproject.toml | $(VENV)/.builds
+dist/taskd: $(PACKAGED) pyproject.toml constraints.txt | $(VENV)/.builds
 	@echo "building dist/taskd and dist/taskd-folder; a minute"
 	@rm -rf dist/taskd-folder
 	$(BIN)/pyinstaller --noconfirm --log-level ERROR --distpath dist --workpath build/binary packaging/binary/taskd.spec
 	@touch $@
 
 # The stamps say what is installed: what the program needs to run, and on top of that what developing needs.
-$(VENV)/.runs: pyproject.toml | $(VENV)/bin/pip
+$(VENV)/.runs: $(VENV)/.pinned | $(BIN)/uv
 	@echo "installing taskd and what it needs into $(VENV)"
-	$(PIP) install --editable .
+	@$(INSTALL) --editable .
 	@touch $@
 
-$(VENV)/.develops: pyproject.toml | $(VENV)/bin/pip
+$(VENV)/.develops: $(VENV)/.pinned | $(BIN)/uv
 	@echo "installing taskd and what developing it needs into $(VENV)"
-	$(PIP) install --editable '.[dev]'
+	@$(INSTALL) --editable '.[dev]'
 	@touch $(VENV)/.runs $@
 
-$(VENV)/.browses: pyproject.toml | $(VENV)/.develops
+$(VENV)/.browses: $(VENV)/.pinned | $(VENV)/.develops
 	@echo "installing what drives a browser into $(VENV)"
-	$(PIP) install --editable '.[web]'
+	@$(INSTALL) --editable '.[web]'
 	@touch $(VENV)/.runs $(VENV)/.develops $@
 
-$(VENV)/.documents: pyproject.toml | $(VENV)/.develops
+$(VENV)/.documents: $(VENV)/.pinned | $(VENV)/.develops
 	@echo "installing what builds the manual into $(VENV)"
-	$(PIP) install --editable '.[docs]'
+	@$(INSTALL) --editable '.[docs]'
 	@touch $(VENV)/.runs $(VENV)/.develops $@
 
-$(VENV)/.applications: pyproject.toml | $(VENV)/.develops
+$(VENV)/.applications: $(VENV)/.pinned | $(VENV)/.develops
 	@echo "installing web frameworks and Celery into $(VENV)"
-	$(PIP) install --editable '.[applications]'
+	@$(INSTALL) --editable '.[applications]'
 	@touch $(VENV)/.runs $(VENV)/.develops $@
 
-build/trainings/.complete: | $(VENV)/.develops
+# With pip, whose settings may name a smaller build of PyTorch than that on PyPI.
+build/trainings/.complete: constraints.txt | $(VENV)/.develops
 	$(BIN)/python -m venv $(@D)
-	$(@D)/bin/pip install --quiet torch==2.13.0 lightning numpy
+	$(@D)/bin/python $(PIP_INSTALL) torch lightning numpy
 	@touch $@
 
-$(VENV)/.others: pyproject.toml | $(VENV)/.develops
+$(VENV)/.others: $(VENV)/.pinned | $(VENV)/.develops
 	@echo "installing the projects whose tests are run into $(VENV)"
-	$(PIP) install --editable '.[others]'
+	@$(INSTALL) --editable '.[others]'
 	@touch $(VENV)/.runs $(VENV)/.develops $@
 
 # Without npm there is no axe-core, which the tests then name as the reason why they are skipped.
 $(WEB)/node_modules: $(WEB)/package-lock.json
 	@if command -v npm >/dev/null; then cd $(WEB) && npm ci --no-audit --no-fund --silent && touch node_modules; fi
 
-$(VENV)/.benches: pyproject.toml | $(VENV)/.develops
+$(VENV)/.benches: $(VENV)/.pinned | $(VENV)/.develops
 	@echo "installing what plots are drawn with into $(VENV)"
-	$(PIP) install --editable '.[bench]'
+	@$(INSTALL) --editable '.[bench]'
 	@touch $(VENV)/.runs $(VENV)/.develops $@
 
-$(VENV)/.builds: pyproject.toml | $(VENV)/bin/pip
+$(VENV)/.builds: $(VENV)/.pinned | $(BIN)/uv
 	@echo "installing PyInstaller and what taskd needs into $(VENV)"
-	$(PIP) install --editable '.[binary]'
+	@$(INSTALL) --editable '.[binary]'
 	@touch $(VENV)/.runs $@
+
+# Nothing is installed from stale pins.
+$(VENV)/.pinned: pyproject.toml constraints.txt | $(VENV)/bin/pip
+	@$(BIN)/python packaging/pins.py --check
+	@touch $@
+
+$(BIN)/uv: | $(VENV)/bin/pip
+	$(BIN)/python $(PIP_INSTALL) uv
 
 $(VENV)/bin/pip:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \

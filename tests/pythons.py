@@ -13,6 +13,7 @@ from pathlib import Path
 
 from taskd.system.uv_program import find_uv, uv_variables
 from tests.support.conda import conda_python, why_no_conda
+from tests.support.pins import UV_PINS
 
 PYTHONS = ("3.11", "3.12", "3.13", "3.14", "debian")
 TESTS = (
@@ -30,7 +31,7 @@ def passes(name: str, arguments: list[str]) -> bool:
     venv = ENVIRONMENTS / name
     for command in (
         ["venv", "--allow-existing", "--python", str(python), str(venv)],
-        ["pip", "install", "--compile-bytecode", "--python", str(venv), "--editable", ".[dev]"],
+        ["pip", "install", *UV_PINS, "--compile-bytecode", "--python", str(venv), "--editable", ".[dev]"],
     ):
         subprocess.run([find_uv(), "--quiet", *command], env={**uv_variables(), **os.environ}, check=True)
     print(f"== {name}: {python}", flush=True)

@@ -14,6 +14,7 @@ from pathlib import Path
 from taskd.deploy.machine_facts import PYTHON_VERSION
 from taskd.deploy.program import pinned_dependencies
 from tests.support.conda import TIMEOUT_S, conda_python
+from tests.support.pins import PIP_PINS
 
 RELEASES = "https://github.com/astral-sh/python-build-standalone/releases/download"
 
@@ -40,6 +41,7 @@ def download_wheels(directory: Path, processor: str, *others: str) -> None:
     tags = ["manylinux_2_28", "manylinux_2_27", "manylinux_2_26", "manylinux_2_24", "manylinux2014", "manylinux1"]
     platforms = [f"--platform={tag}_{processor}" for tag in tags]
     options = ["--quiet", "--quiet", "--only-binary=:all:", "--no-deps", f"--dest={directory}", *platforms]
+    options += PIP_PINS
     wanted = ["setuptools", *pinned_dependencies(), *others]
     subprocess.run([sys.executable, "-m", "pip", "download", *options, *wanted], timeout=TIMEOUT_S, check=True)
 

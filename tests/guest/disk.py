@@ -7,6 +7,7 @@ import subprocess
 from pathlib import Path
 
 from taskd.system.uv_program import find_uv
+from tests.support.pins import UV_PINS
 
 ROOT = Path(__file__).parents[2]
 PYTHON = "/opt/taskd/bin/python3"
@@ -31,7 +32,7 @@ def make_disk(directory: Path, debian: Path, mark: str, arguments: str) -> Path:
     (packages,) = root.glob("opt/taskd/lib/python*/site-packages")
     version = packages.parent.name.removeprefix("python")
     install = (find_uv(), "pip", "install", "--quiet", "--link-mode=copy", "--python-version", version)
-    _run(*install, "--target", packages, "-r", ROOT / "pyproject.toml", "pytest")
+    _run(*install, *UV_PINS, "--target", packages, "-r", ROOT / "pyproject.toml", "pytest")
     shutil.copytree(ROOT / "taskd", packages / "taskd")
     _run("chroot", root, PYTHON, "-m", "compileall", "-q", "/opt/taskd/lib")
     (root / "opt/taskd/bin/taskd").write_text(PROGRAM)

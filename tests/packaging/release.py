@@ -15,6 +15,7 @@ import pytest
 
 from taskd.version import VERSION
 from tests.support.machine import Machine, debian_root, why_impossible
+from tests.support.pins import PIP_PINS
 
 RELEASE = Path(__file__).parents[2] / "build/release"
 DEBIAN_PYTHON = "3.11"
@@ -49,6 +50,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Path:
     shutil.copytree(RELEASE, directory / "release")
     (wheel,) = RELEASE.glob("*.whl")
     options = ["--quiet", "--only-binary=:all:", f"--python-version={DEBIAN_PYTHON}", f"--dest={directory}/wheels"]
+    options += PIP_PINS
     subprocess.run([sys.executable, "-m", "pip", "download", *options, str(wheel), "pip", "setuptools"], check=True)
     (directory / "wheels" / wheel.name).unlink()
     return directory

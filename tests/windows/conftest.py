@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import LOOPBACK, Daemon, free_port
+from tests.support.pins import UV_PINS
 
 ROOT = Path(__file__).parent.parent.parent
 KEPT = Path(sys.prefix) / "windows"
@@ -103,7 +104,7 @@ def wine() -> Iterator[None]:
 @pytest.fixture(scope="session")
 def packages(wine: None) -> Path:
     """The dependencies in pyproject.toml, as Windows gets them. pip would evaluate their markers for Linux."""
-    install = [sys.executable, "-m", "uv", "pip", "install", "--quiet", "--only-binary", ":all:"]
+    install = [sys.executable, "-m", "uv", "pip", "install", "--quiet", "--only-binary", ":all:", *UV_PINS]
     for_windows = ["--python-platform", "windows", "--python-version", "3.11"]
     subprocess.run([*install, *for_windows, "--target", KEPT / "packages", "-r", ROOT / "pyproject.toml"], check=True)
     return KEPT / "packages"

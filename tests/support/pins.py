@@ -1,0 +1,9 @@
+"""The options with which tests install the pinned versions of packages."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+PINS = Path(__file__).parents[2] / "constraints.txt"
+PIP_PINS = (f"--constraint={PINS}",)
+UV_PINS = (f"--constraints={PINS}", f"--build-constraints={PINS}")
