@@ -29,8 +29,13 @@ SILENCE_S_MAX = 20.0
 
 
 def find_micromamba() -> Path:
-    """The program in the user's cache. It comes from conda-forge, or else from PATH. Raises InvalidRequest, OSError."""
-    path = Path(paths.cache_directory(), f"micromamba-2-{platform.machine()}")
+    """The program in the user's cache. Raises InvalidRequest, OSError.
+
+    It comes from conda-forge, and from PATH only if nothing can be downloaded. A wrong checksum is an error.
+    """
+    # The name has the checksum, so that a new pin also reaches users who have an older program in their cache.
+    _, sha256 = _BY_PROCESSOR.get(platform.machine(), ("", "unpinned"))
+    path = Path(paths.cache_directory(), f"micromamba-{platform.machine()}-{sha256[:16]}")
     if not (path.is_file() and path.stat().st_size):
         try:
             content = _download()
@@ -46,10 +51,14 @@ def _download() -> bytes:
     if platform.machine() not in _BY_PROCESSOR:
         raise OSError(f"none is known for {platform.machine()}")
     subdir, sha256 = _BY_PROCESSOR[platform.machine()]
-    with urllib.request.urlopen(_URL.format(subdir), timeout=SILENCE_S_MAX) as response:  # noqa: S310  # a fixed URL
+    url = _URL.format(subdir)
+    with urllib.request.urlopen(url, timeout=SILENCE_S_MAX) as response:  # noqa: S310  # a fixed URL
         package = response.read()
     if hashlib.sha256(package).hexdigest() != sha256:
-        raise OSError("its checksum is wrong")
+        raise InvalidRequest(
+            f"the download of {url} has a wrong checksum, so it is not used: "
+            "check whether a proxy or a login page changes downloads in this network, and try again"
+        )
     with tarfile.open(fileobj=io.BytesIO(package)) as archive:
         program = archive.extractfile("bin/micromamba")
         assert program is not None

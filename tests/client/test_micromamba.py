@@ -1,0 +1,55 @@
+"""micromamba runs on workers, so only a download with the pinned checksum is used."""
+
+from __future__ import annotations
+
+import hashlib
+import platform
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from taskd.client.project import micromamba
+from taskd.errors import InvalidRequest
+
+INSTALLED = "#!/bin/sh\necho 2.0.0\n"
+
+
+@pytest.fixture
+def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The file that stands in for the package on conda-forge. Another micromamba is in PATH."""
+    (tmp_path / "micromamba").write_text(INSTALLED)
+    (tmp_path / "micromamba").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setattr(micromamba, "_URL", (tmp_path / "package").as_uri())
+    return tmp_path / "package"
+
+
+def publish_and_pin(package: Path, content: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    program = package.with_name("program")
+    program.write_text(content)
+    with tarfile.open(package, "w:bz2") as archive:
+        archive.add(program, "bin/micromamba")
+    sha256 = hashlib.sha256(package.read_bytes()).hexdigest()
+    monkeypatch.setitem(micromamba._BY_PROCESSOR, platform.machine(), ("linux", sha256))
+
+
+def test_a_wrong_checksum_is_an_error_and_nothing_is_kept(package: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    publish_and_pin(package, "genuine", monkeypatch)
+    package.write_text("forged")
+    with pytest.raises(InvalidRequest, match="wrong checksum"):
+        micromamba.find_micromamba()
+    assert not package.with_name("cache").exists()
+
+
+def test_a_new_pin_is_downloaded_once(package: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for content in ("old", "new"):
+        publish_and_pin(package, content, monkeypatch)
+        assert micromamba.find_micromamba().read_text() == content
+    package.unlink()
+    assert micromamba.find_micromamba().read_text() == "new"
+
+
+def test_a_machine_without_internet_uses_its_own_program(package: Path) -> None:
+    assert micromamba.find_micromamba().read_text() == INSTALLED
