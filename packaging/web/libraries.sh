@@ -11,9 +11,15 @@ bundle() { # bundle NAME EXPORTS
 bundle lit 'export { html, render, svg } from "lit/html.js"; export { live } from "lit/directives/live.js";
     export { ref } from "lit/directives/ref.js"; export { repeat } from "lit/directives/repeat.js";'
 bundle anser 'export { default } from "anser";'
-for package in lit anser; do
-    node -p "p = require('./node_modules/$package/package.json'), '$package.js: ' + p.name + ' ' + p.version + ', ' + p.license"
+licence() { # licence NAME PACKAGE
+    node -p "p = require('./node_modules/$2/package.json'), '$1.js: ' + p.name + ' ' + p.version + ', ' + p.license"
     echo
-    cat "node_modules/$package/LICENSE"
+    cat "node_modules/$2/LICENSE"
     echo
-done >"$lib/LICENSES"
+}
+{
+    licence lit lit-html # All the code is from lit-html. The package lit only exports it again.
+    licence anser anser
+} >"$lib/LICENSES"
+# With these checksums, `make check` notices stale libraries without npm.
+sha256sum libraries.sh package.json package-lock.json "$lib/LICENSES" "$lib/anser.js" "$lib/lit.js" >libraries.sha256
