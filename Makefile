@@ -46,11 +46,16 @@ help:
 
 ##@ Every day
 
-check: $(VENV)/.develops ## Lint, format, types, import directions and names, in seconds
+check: $(VENV)/.develops ## Lint, format, types, import directions, names and stale generated files, in seconds
 	$(BIN)/ruff check .
 	@$(BIN)/ruff format --check --quiet . || { echo "run: make format"; exit 1; }
 	$(BIN)/mypy
-	$(BIN)/pytest tests/test_layers.py tests/test_messages.py tests/test_names.py
+	$(BIN)/python packaging/pins.py --check
+	@cd $(WEB) && sha256sum --check --quiet libraries.sha256 || { echo "run: make web-libs"; exit 1; }
+	$(BIN)/pytest tests/test_layers.py tests/test_messages.py tests/test_names.py \
+		tests/test_docs.py::test_generated_pages_are_not_stale tests/interface tests/scenarios
+	@PATH="$$PATH:$(CURDIR)/build/tools/bin"; \
+		if command -v actionlint >/dev/null; then actionlint .github/workflows/*.yml; else echo "actionlint is not installed: skipped"; fi
 
 test: $(VENV)/.develops ## The tests that need no daemon, the simulator, and the main path on a real cluster; three minutes
 	$(PYTEST_IN_PARALLEL) -m 'not slow' $(ARGS)

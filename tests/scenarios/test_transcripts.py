@@ -133,7 +133,7 @@ def test_the_story_goes_as_written(story: Callable[[Scribe], None]) -> None:
     path = HERE / f"{story.__name__}.txt"
     if os.environ.get("TASKD_WRITE_SCENARIOS"):
         path.write_text(text, encoding="utf-8")
-    assert path.read_text(encoding="utf-8") == text
+    assert path.read_text(encoding="utf-8") == text, "run: TASKD_WRITE_SCENARIOS=1 .venv/bin/pytest tests/scenarios"
 
 
 def test_every_transcript_has_its_story() -> None:
