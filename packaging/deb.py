@@ -98,7 +98,8 @@ def _fill(tree: Path, program: Path) -> None:
     for page in manuals.iterdir():
         _compress(page)
     documents = tree / "usr/share/doc/taskd-cluster"
-    _write(documents / "copyright", (HERE / "debian/copyright").read_text())
+    licences = (program / "_internal/LICENSES.txt").read_text()
+    _write(documents / "copyright", (HERE / "debian/copyright").read_text() + licences)
     _write(documents / "changelog", (ROOT / "CHANGELOG.md").read_text())
     _compress(documents / "changelog")
     for directory, _, names in os.walk(tree):

@@ -4,15 +4,17 @@ The whole package, because commands are imported by name; and the whole standard
 modules, which are read from `handler_path`, may want any of it.
 """
 
-# ruff: noqa: F821  # Analysis, PYZ, EXE, COLLECT, SPECPATH: given by PyInstaller
+# ruff: noqa: F821  # Analysis, PYZ, EXE, COLLECT, SPECPATH, workpath: given by PyInstaller
 import os
 import pkgutil
 import platform
+import runpy
 import sys
 import sysconfig
 
+import PyInstaller
 import uv
-from PyInstaller.utils.hooks import collect_data_files, collect_submodules, copy_metadata
+from PyInstaller.utils.hooks import collect_data_files, collect_submodules
 
 # No use without a screen or a keyboard, or only for Python's own development.
 WITHOUT = {"_tkinter", "antigravity", "ensurepip", "idlelib", "lib2to3", "pydoc_data", "this", "tkinter", "turtle", "turtledemo"}
@@ -51,17 +53,26 @@ analysis = Analysis(
     datas=[
         *collect_data_files("taskd"),
         *collect_data_files("tzdata"),
-        *copy_metadata("uv"),  # for the licences
-        *copy_metadata("pathspec"),
+        *collect_data_files("zeroconf", include_py_files=True),  # The source of its compiled modules, for the LGPL.
         # Apprise finds its plugins by listing their directory, so their source files must be there too.
         *collect_data_files("apprise", include_py_files=True, includes=["plugins/**/*.py"]),
         (os.path.join(root, "taskd/runner/python_program.py"), "taskd/runner"),  # Read as text, for another Python.
     ],
     hiddenimports=["tzdata", *collect_submodules("taskd"), *collect_submodules("asyncpg"), *collect_submodules("apprise"), *standard_library()],
     excludes=[*WITHOUT, "pytest", "hypothesis", "mypy", "ruff", "pip", "setuptools", "pkg_resources", "uv", "wheel"],
+    module_collection_mode={"zeroconf": "py"},  # As plain files, because the LGPL lets users replace this library.
     noarchive=False,
     optimize=0,  # Handlers' asserts mean something.
 )
+
+collected = [*analysis.scripts, *analysis.pure, *analysis.binaries, *analysis.datas]
+sources = [source for _, source, kind in collected if kind != "SYMLINK" and source != "-"]  # "-": a namespace package
+sources.append(PyInstaller.__file__)  # EXE adds its loader.
+licence_text = runpy.run_path(os.path.join(SPECPATH, "licences.py"))["licence_text"]
+with open(os.path.join(workpath, "LICENSES.txt"), "w", encoding="utf-8") as licences:
+    licences.write(licence_text(sources))
+analysis.datas.append(("LICENSES.txt", licences.name, "DATA"))
+
 modules = PYZ(analysis.pure)
 common = {"name": "taskd", "console": True, "strip": True, "upx": False, "bootloader_ignore_signals": False}
 one_file = EXE(modules, analysis.scripts, analysis.binaries, analysis.datas, [], **common)

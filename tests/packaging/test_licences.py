@@ -1,0 +1,93 @@
+"""The executable, the Debian package and the copies of `taskd node add` carry the licences of what they contain."""
+
+from __future__ import annotations
+
+import io
+import os
+import re
+import runpy
+import shutil
+import subprocess
+import sys
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from taskd.deploy.program import Program
+
+ROOT = Path(__file__).parents[2]
+FOLDER = ROOT / "dist/taskd-folder"
+LICENCES = FOLDER / "_internal/LICENSES.txt"
+LGPL = "GNU LESSER GENERAL PUBLIC LICENSE"
+
+needs_executable = pytest.mark.skipif(not FOLDER.exists(), reason="there is no dist/taskd-folder: make binary")
+needs_debian = pytest.mark.skipif(not shutil.which("dpkg-deb"), reason="there is no dpkg")
+
+
+def licence_text(file: str | Path) -> str:
+    return runpy.run_path(str(ROOT / "packaging/binary/licences.py"))["licence_text"]([file])
+
+
+def test_a_file_of_unknown_origin_stops_the_build(tmp_path: Path) -> None:
+    with pytest.raises(SystemExit, match=r"no licence is known for .*libstray\.so"):
+        licence_text(tmp_path / "libstray.so")
+
+
+def test_a_package_without_a_licence_stops_the_build(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    metadata = tmp_path / "bare-1.0.dist-info"
+    metadata.mkdir()
+    (metadata / "METADATA").write_text("Name: bare\nVersion: 1.0\n")
+    (metadata / "RECORD").write_text("bare.py,,\n")
+    (tmp_path / "bare.py").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(SystemExit, match=r"bare 1\.0 has no licence text"):
+        licence_text(tmp_path / "bare.py")
+
+
+@needs_debian
+def test_a_file_of_debian_brings_the_licence_that_its_package_refers_to() -> None:
+    text = licence_text("/bin/bash")
+    assert "\n- bash " in text
+    assert Path("/usr/share/common-licenses/GPL-3").read_text() in text
+
+
+@needs_executable
+def test_the_folder_has_the_licences_of_each_kind_of_component() -> None:
+    text = LICENCES.read_text()
+    for name in ("Python", "pyinstaller", "uv", "zeroconf", "certifi", "tzdata"):
+        assert f"\n- {name} " in text
+    for words in (LGPL, "PYTHON SOFTWARE FOUNDATION LICENSE", "Bootloader Exception", "lit-html"):
+        assert words in text
+
+
+@needs_executable
+def test_the_single_file_has_the_same_licences() -> None:
+    readers = pytest.importorskip("PyInstaller.archive.readers")
+    assert readers.CArchiveReader(str(ROOT / "dist/taskd")).extract(LICENCES.name) == LICENCES.read_bytes()
+
+
+@needs_executable
+def test_a_user_can_replace_zeroconf(tmp_path: Path) -> None:
+    copy = shutil.copytree(FOLDER, tmp_path / "folder", symlinks=True)
+    (copy / "_internal/zeroconf/__init__.py").write_text("import os; os._exit(42)")
+    start = [copy / "taskd", "start", "--role=scheduler", f"--state-dir={tmp_path}/state", f"--key-file={tmp_path}/key"]
+    assert subprocess.call(start, env={**os.environ, "TASKD_NETWORK_MDNS": "1"}, timeout=60) == 42
+
+
+@needs_executable
+@needs_debian
+def test_the_copyright_file_of_the_debian_package_has_all_licences(tmp_path: Path) -> None:
+    options = ["--program", FOLDER, "--output", tmp_path, "--compression=none"]
+    package = subprocess.check_output([sys.executable, ROOT / "packaging/deb.py", *options], text=True).strip()
+    subprocess.run(["dpkg-deb", "--extract", package, tmp_path / "root"], check=True)
+    assert LICENCES.read_text() in (tmp_path / "root/usr/share/doc/taskd-cluster/copyright").read_text()
+
+
+def test_each_package_in_a_copy_for_another_machine_has_its_licence() -> None:
+    with tarfile.open(fileobj=io.BytesIO(Program().archive())) as archive:
+        names = "\n".join(archive.getnames())
+    packages = set(re.findall(r"([^/]+)\.dist-info/METADATA", names))
+    assert any(package.startswith("zeroconf-") for package in packages)
+    assert packages == set(re.findall(r"([^/]+)\.dist-info/.*(?:LICENSE|COPYING)", names))
+    assert "taskd/web/ui/lib/LICENSES" in names
