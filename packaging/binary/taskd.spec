@@ -5,6 +5,7 @@ modules, which are read from `handler_path`, may want any of it.
 """
 
 # ruff: noqa: F821  # Analysis, PYZ, EXE, COLLECT, SPECPATH, workpath: given by PyInstaller
+import importlib.metadata
 import os
 import pkgutil
 import platform
@@ -16,6 +17,8 @@ import PyInstaller
 import uv
 from PyInstaller.utils.hooks import collect_data_files, collect_submodules
 
+from taskd.deploy.program import Program
+
 # No use without a screen or a keyboard, or only for Python's own development.
 WITHOUT = {"_tkinter", "antigravity", "ensurepip", "idlelib", "lib2to3", "pydoc_data", "this", "tkinter", "turtle", "turtledemo"}
 # For other systems.
@@ -24,8 +27,9 @@ WITHOUT |= {"_msi", "msilib", "winsound", "_dbm"}
 WITHOUT |= {"_gdbm", "dbm.gnu", "readline", "rlcompleter"}
 # Only for programs that import taskd. With joblib would come Dask, pandas and SciPy, where they are installed.
 WITHOUT |= {"joblib", "taskd.joblib"}
-# Our dependencies can use these. They are installed for development, and would be packaged only by that accident.
-WITHOUT |= {"numpy", "PIL", "pydantic", "pydantic_core"}
+# All that is installed and that taskd does not depend on. Our dependencies can use numpy or IPython, for example, so
+# the executable would otherwise differ with the tests that have run in this environment.
+WITHOUT |= importlib.metadata.packages_distributions().keys() - Program().modules - sys.stdlib_module_names
 
 
 def standard_library():
@@ -59,7 +63,7 @@ analysis = Analysis(
         (os.path.join(root, "taskd/runner/python_program.py"), "taskd/runner"),  # Read as text, for another Python.
     ],
     hiddenimports=["tzdata", *collect_submodules("taskd"), *collect_submodules("asyncpg"), *collect_submodules("apprise"), *standard_library()],
-    excludes=[*WITHOUT, "pytest", "hypothesis", "mypy", "ruff", "pip", "setuptools", "pkg_resources", "uv", "wheel"],
+    excludes=[*WITHOUT, "uv"],
     module_collection_mode={"zeroconf": "py"},  # As plain files, because the LGPL lets users replace this library.
     noarchive=False,
     optimize=0,  # Handlers' asserts mean something.
