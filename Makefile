@@ -27,7 +27,7 @@ PYTEST_IN_PARALLEL = $(BIN)/pytest -n $(TESTS_AT_ONCE) --dist loadfile --no-load
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help executables check test format docs demo sim venv clean test-slow test-postgres test-faults test-applications test-web test-guest test-deploy test-pythons test-container test-windows test-others test-workflows test-trainings fuzz bench soak binary deb release picture web-pictures web-libs
+.PHONY: help executables check test format docs demo sim venv clean test-all test-sample test-slow test-postgres test-faults test-applications test-web test-guest test-deploy test-pythons test-container test-windows test-others test-workflows test-trainings fuzz bench soak binary deb release picture web-pictures web-libs
 
 # What a benchmark or a soak test needs beyond the tools for developing.
 NEEDS_celery := $(VENV)/.applications
@@ -36,6 +36,27 @@ NEEDS_dashboard := $(VENV)/.browses
 NEEDS_depth := $(VENV)/.benches
 NEEDS_executor := $(VENV)/.others
 NEEDS_real := executables
+
+# What `make test-all` runs. The executables come early, because several suites skip tests without them.
+SUITES = check docs executables test demo sim fuzz test-slow test-postgres test-applications test-web test-faults \
+	test-deploy test-guest test-pythons test-container test-windows test-others test-workflows test-trainings
+
+# What `make test-sample` runs: always the same tests, so that a failure points at the change. The longest come first.
+SAMPLE = \
+	tests/service/test_booted.py \
+	tests/deploy/test_installations.py::test_a_second_installation_changes_nothing_and_mends_the_command \
+	tests/deploy/test_installations.py::test_the_readme_leads_to_a_service_that_answers_when_the_leader_has_stopped \
+	tests/web/test_pages.py \
+	tests/packaging/test_binary.py \
+	tests/integration/test_every_option.py \
+	tests/integration/test_tutorial.py \
+	tests/integration/test_takeover.py \
+	tests/integration/test_services.py \
+	tests/integration/test_files.py \
+	tests/attacks/test_tasks.py \
+	tests/postgres/test_store.py \
+	tests/runner/test_command.py \
+	tests/store/test_conformance.py
 
 help:
 	@awk -F ':.*## ' '/^##@ / { printf "\n%s\n", substr($$0, 5) } /^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -87,6 +108,12 @@ clean: ## Remove what was made here, the virtual environment too
 
 ##@ Slower tests; some need root or other programs
 
+test-sample: executables | $(VENV)/.browses $(WEB)/node_modules ## A fixed sample of the slow suites, with the executable, the installed service and the browser; five minutes
+	$(PYTEST_IN_PARALLEL) -m slow $(SAMPLE) $(ARGS)
+
+test-all: ## Every suite in turn, also after a failure, and a table at the end; several hours. SUITES="…" chooses some
+	@$(PYTHON) tests/suites.py $(SUITES)
+
 test-slow: $(VENV)/.develops ## All other tests: real daemons and tasks, attacks, projects, the installed service, all mutants; half an hour
 	$(PYTEST_IN_PARALLEL) -m 'slow and not browser' tests $(ARGS)
 
@@ -105,7 +132,7 @@ test-web: $(VENV)/.browses $(WEB)/node_modules ## The dashboard in a real browse
 test-guest: $(VENV)/.develops ## Limits of tasks in a real cgroup v2, and the installed service with full memory: guests of QEMU, in ten minutes; skipped where there is none
 	@$(BIN)/python -m tests.guest $(ARGS); code=$$?; [ $$code = 77 ] || exit $$code
 
-test-deploy: executables | $(VENV)/.develops ## The how-to guides, and node add, upgrade, remove and key rotate, on booted machines with sshd; needs root and micromamba; 40 minutes
+test-deploy: executables | $(VENV)/.develops ## The how-to guides, installations, and node add, upgrade, remove and key rotate, on booted machines with sshd; needs root and micromamba; an hour
 	$(BIN)/pytest -r sEf -x tests/deploy $(ARGS)
 
 test-pythons: $(VENV)/.develops ## The tests of the worker on Python 3.11 to 3.14 from conda-forge, and on Debian's; needs root and micromamba; half an hour
