@@ -115,6 +115,7 @@ INSTEAD = {
     "why": "explain",
     "rm": "remove",
     "delete": "remove",
+    "uninstall": "remove",
     "edit": "add",
     "create": "add",
 }

@@ -34,7 +34,7 @@ class UsualSocket:
         if not self._error:
             return []
         text = f"the usual socket cannot be linked to this daemon: {self._error}"
-        return [Problem("socket", text, "repair that path", subject=str(self._usual))]
+        return [Problem("socket", text, "move that file away, or repair its directory", subject=str(self._usual))]
 
     async def keep(self) -> None:
         """Update the links until cancelled."""

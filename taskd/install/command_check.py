@@ -23,10 +23,10 @@ def installed_command(*, is_system: bool) -> str | None:
 
 def fault_of_command(command: str, program: Sequence[str]) -> str:
     """Why a command is not the same taskd as the program of the service; empty if it is."""
-    found = _version_of([command])
+    found = version_of([command])
     if not found:
         return f"the command {command} does not start taskd for an ordinary user"
-    wanted = _version_of(program)
+    wanted = version_of(program)
     if wanted and found != wanted:
         return f"the command {command} is {found}, but the service is {wanted}"
     return ""
@@ -34,12 +34,12 @@ def fault_of_command(command: str, program: Sequence[str]) -> str:
 
 def repair_of_system_command(command: str, program: Sequence[str], roles: Sequence[str]) -> str:
     """What an administrator does about a command that has a fault."""
-    if os.path.realpath(command) == os.path.realpath(program[0]) or not _version_of(program):
+    if os.path.realpath(command) == os.path.realpath(program[0]) or not version_of(program):
         return f"install {program[0]} again, so that all users can run it"
     return f"sudo rm {command} && sudo {shlex.join(program)} service install --role {','.join(roles)} --now"
 
 
-def _version_of(command: Sequence[str]) -> str:
+def version_of(command: Sequence[str]) -> str:
     """Such as "taskd 1.0.0"; empty if the command fails, or is another program.
 
     Root asks as the user nobody, because the command may lead to code of any user.

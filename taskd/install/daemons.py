@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from taskd import version
+from taskd.errors import ConfigError
 from taskd.install.steps import StepFailed, Steps, is_active, run_program
 from taskd.install.unit_files import ROLES, unit, user_unit
 from taskd.system import paths
@@ -19,6 +20,15 @@ class ServiceDaemons:
     def __init__(self, *, is_system: bool) -> None:
         self.is_system = is_system
         self._scope = [] if is_system else ["--user"]
+
+    def check_unmasked(self, steps: Steps, roles: Sequence[str]) -> None:
+        """Raises ConfigError if systemd would refuse to enable one of these roles."""
+        if steps.is_dry or steps.is_image:
+            return
+        for role in roles:
+            if self._property(role, "LoadState") == "masked":
+                systemctl = "sudo systemctl" if self.is_system else "systemctl --user"
+                raise ConfigError(f"the {role} is masked", advice=f"first type `{systemctl} unmask {self._unit(role)}`")
 
     def start(self, steps: Steps, roles: Sequence[str], read_at_start: Sequence[Path], *, has_changed: bool) -> None:
         """Start these roles, and restart each daemon that runs with an older program, unit, key or settings.

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import time
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
 from taskd.client import endpoints
-from taskd.client.request import Deadline
+from taskd.client.request import Deadline, HttpRequest
 from taskd.client.transport import Transport
 from taskd.config import settings
 from taskd.errors import TaskdError
@@ -25,11 +26,15 @@ from taskd.install.unit_files import ROLES
 from taskd.net.keyring import load_keys
 from taskd.schema.cluster import ClusterView, Nodes, NodeView
 from taskd.schema.problems import NO_LEADER
+from taskd.system import paths
 
 WAIT_S = 20.0  # Longer than a round of mDNS queries (14 s), and than an election.
 QUIET_S = 3.0  # A longer wait is announced.
 ANSWER_S = 5.0
 POLL_S = 0.2
+_NO_ANSWER = (TaskdError, OSError, msgspec.DecodeError)
+
+View = TypeVar("View")
 
 
 class Missing(NamedTuple):
@@ -75,6 +80,14 @@ class Readiness:
             time.sleep(POLL_S)
         return missing
 
+    def leader_elsewhere(self) -> str | None:
+        """The name of the leader, if it is known to be another machine."""
+        with suppress(*_NO_ANSWER), self._connect(self.request.roles[0]) as daemon:
+            cluster = _ask(daemon, endpoints.cluster(), ClusterView)
+            if cluster.leader_name != cluster.name:
+                return cluster.leader_name
+        return None
+
     def _check_command(self) -> Missing | None:
         if not self.daemons.is_system:
             return None  # The only user has just typed a command that works.
@@ -97,17 +110,24 @@ class Readiness:
     def _check_daemons(self) -> Missing | None:
         for role in self.request.roles:
             try:
-                with closing(Transport(settings.socket_path(self.config.node, [role]))) as daemon:
+                with self._connect(role) as daemon:
                     missing = self._check_daemon(daemon, role)
-            except (TaskdError, OSError, msgspec.DecodeError) as error:
+            except _NO_ANSWER as error:
                 reason = self.daemons.status_text(role) or getattr(error, "problem", str(error))
-                missing = Missing(f"the {role} does not answer ({reason})", self.daemons.log_command(role), True)
+                missing = Missing(
+                    f"the {role} does not answer ({reason})", self.daemons.log_command(role), may_pass=True
+                )
             if missing is not None:
                 return self._stopped_role() or missing
+        usual = settings.socket_path(self.config.node, ROLES)
+        if not paths.answers(usual):
+            move = f"{'sudo ' if self.daemons.is_system else ''}{shlex.join(['mv', usual, f'{usual}.away'])}"
+            next_step = move if os.path.lexists(usual) else f"{self.taskd} status"
+            return Missing(f"{usual} does not lead to a daemon", next_step, may_pass=os.path.islink(usual))
         return None
 
     def _check_daemon(self, daemon: Transport, role: str) -> Missing | None:
-        cluster = msgspec.json.decode(daemon.request(endpoints.cluster(), Deadline(ANSWER_S)), type=ClusterView)
+        cluster = _ask(daemon, endpoints.cluster(), ClusterView)
         status = f"{self.taskd} status"
         for problem in cluster.problems:
             if problem.kind == NO_LEADER and problem.node_id is None:
@@ -117,10 +137,9 @@ class Readiness:
         if cluster.refuses:
             return Missing(cluster.refuses, status, may_pass=True)
         if role == "worker":
-            answer = daemon.request(endpoints.node(str(cluster.node_id)), Deadline(ANSWER_S))
-            return self._check_worker(msgspec.json.decode(answer, type=NodeView))
+            return self._check_worker(_ask(daemon, endpoints.node(str(cluster.node_id)), NodeView))
         if "worker" not in self.request.roles and cluster.workers == cluster.workers_drained:
-            nodes = msgspec.json.decode(daemon.request(endpoints.nodes(), Deadline(ANSWER_S)), type=Nodes).nodes
+            nodes = _ask(daemon, endpoints.nodes(), Nodes).nodes
             may_return = any("worker" in node.roles and node.state == "lost" for node in nodes)
             next_step = f"{self._install_command(['worker'])}, here or on another machine"
             return Missing("no worker takes tasks", next_step, may_return or "worker" in self.enabled_roles)
@@ -154,3 +173,10 @@ class Readiness:
 
     def _install_command(self, roles: Sequence[str]) -> str:
         return f"{self.taskd} service install --role {','.join(roles)} --now"
+
+    def _connect(self, role: str) -> closing[Transport]:
+        return closing(Transport(settings.socket_path(self.config.node, [role])))
+
+
+def _ask(daemon: Transport, request: HttpRequest, kind: type[View]) -> View:
+    return msgspec.json.decode(daemon.request(request, Deadline(ANSWER_S)), type=kind)

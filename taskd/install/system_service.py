@@ -66,6 +66,7 @@ class SystemService:
     def check(self, request: InstallRequest) -> None:
         """Raise the TaskdError that `install` would raise before its first change. The program need not exist yet."""
         self._check_permitted()
+        self.daemons.check_unmasked(self._steps, request.roles)
         refuse_obsolete_state(self._steps.root / STATE[0])
         by_hand = self._cluster_to_take_over(request)
         keys = self._checked_keys(request, by_hand)

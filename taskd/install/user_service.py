@@ -50,6 +50,7 @@ class UserService:
         self._directory = directory
         self._is_home_shared = is_home_shared
         self._places = paths.places()
+        _use_own_session()
         self._state = directory / "state" if is_home_shared else Path(self._places.state)
         self._xdg_config = Path(self._places.config).parent
         self._template = str(self._xdg_config / "systemd/user" / _unit(""))
@@ -71,6 +72,7 @@ class UserService:
         if request.is_now and "scheduler" in request.roles:
             check_scheduler_key(key_path, request.keys, is_system=False)
         self._enable_lingering()
+        self.daemons.check_unmasked(self._steps, request.roles)
         if not self._is_running():
             by_hand = Path(self._places.state)
             if (by_hand / "scheduler").exists() and "scheduler" not in (
@@ -168,7 +170,6 @@ class UserService:
     def _enable_lingering(self) -> None:
         """Without lingering, systemd stops the service when the user logs out. Raises ConfigError."""
         user = pwd.getpwuid(os.geteuid()).pw_name
-        os.environ.setdefault("XDG_RUNTIME_DIR", f"/run/user/{os.geteuid()}")
         if self._steps.is_dry:
             return
         if not Path("/var/lib/systemd/linger", user).exists():
@@ -197,6 +198,13 @@ class UserService:
 def enabled_roles(xdg_config: Path) -> list[str]:
     """The roles of a user's service on this machine. `xdg_config` is that user's ~/.config."""
     return [role for role in ROLES if (xdg_config / "systemd/user/default.target.wants" / _unit(role)).is_symlink()]
+
+
+def _use_own_session() -> None:
+    """Let systemctl find this user's systemd. After `su`, the variable is missing, or belongs to the earlier user."""
+    directory = os.environ.get("XDG_RUNTIME_DIR", "")
+    if not os.path.isdir(directory) or os.stat(directory).st_uid != os.geteuid():
+        os.environ["XDG_RUNTIME_DIR"] = f"/run/user/{os.geteuid()}"
 
 
 def _unit(role: str) -> str:

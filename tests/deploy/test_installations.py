@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import platform
 import random
@@ -96,7 +97,9 @@ def test_the_readme_leads_to_a_service_that_answers_when_the_leader_has_stopped(
     assert lab.anna(f"/mnt/folder/{commands[1]}", number=2).startswith("ready: lab2")
     assert '"succeeded"' in lab.anna(run_command, number=2)
     for role in ("worker", "scheduler"):
-        assert "ready: lab1" in lab.anna(f"PATH=$PATH:/mnt/folder; {join.replace('worker', role)}")
+        assert "joined the cluster that lab2 leads" in lab.anna(
+            f"PATH=$PATH:/mnt/folder; {join.replace('worker', role)}"
+        )
     (lab.shared / "greet.py").write_text(GREETER)
     lab[1].run("systemd-run python3 /mnt/greet.py")
     lab.anna(f"echo {shlex.quote(settings)} > .config/taskd/taskd.toml && taskd reload")
@@ -172,3 +175,27 @@ def test_settings_of_an_earlier_command_apply_and_a_failed_start_gives_its_reaso
 
     lab[1].run("systemctl stop taskd@worker && echo '{' > /var/lib/taskd/worker/node.json")
     assert re.search("the worker does not start: .*node.json is damaged", lab.anna_fails(f"{install} --now"))
+
+
+@pytest.mark.parametrize("is_system", [True, False])
+def test_each_damage_is_found_and_its_advice_mends_it(lab: Lab, is_system: bool) -> None:
+    sudo = "sudo " if is_system else ""
+    systemctl = "sudo systemctl" if is_system else "systemctl --user"
+    worker = "taskd@worker" if is_system else "taskd-lab1@worker"
+    socket = "/run/taskd/taskd.sock" if is_system else "/run/user/1000/taskd/taskd.sock"
+    programs = "/usr/local/lib/taskd" if is_system else ".local/share/taskd/programs"
+    install = f"{sudo}folder/taskd service install --role {BOTH} --now"
+    lab.anna("cp -r /mnt/folder .")
+    assert lab.anna(f"XDG_RUNTIME_DIR=/run/user/0 {install}").startswith("ready: ")  # as after `su`
+
+    lab.anna(f"{systemctl} stop 'taskd*@*' && {systemctl} mask {worker} && {sudo}mkdir {socket}")
+    (unmask,) = re.findall("`(.*?)`", lab.anna_fails(install))
+    lab.anna(unmask)
+    lab.anna(next_step(lab.anna(install)))
+    lab.anna_until(f"taskd run --socket {socket} -- true")
+
+    lab.anna(f"{sudo}rm {programs}/*-*/_internal/base_library.zip")
+    findings = json.loads(lab.anna_fails("folder/taskd doctor --json"))
+    (advice,) = (finding["advice"] for finding in findings if finding["what"] == "command")
+    assert lab.anna(advice).startswith("ready: ")
+    lab.anna("timeout 60 taskd run -- true")

@@ -55,13 +55,13 @@ def _linked_code(program: list[str]) -> Iterator[Finding]:
 
 def _command(program: list[str], roles: list[str], *, is_system: bool) -> Finding:
     """Whether the command `taskd` of a new login is the taskd of the service."""
-    from taskd.install.command_check import fault_of_command, installed_command, repair_of_system_command
+    from taskd.install.command_check import fault_of_command, installed_command, repair_of_system_command, version_of
 
     sudo = "sudo " if is_system else ""
     install = f"service install --role {','.join(roles)} --now"
-    if not program or not os.path.exists(program[0]):
+    if not program or not version_of(program):
         advice = f"{sudo}{shlex.join(own_command())} {install}"
-        return Finding(FAIL, "command", "the program of the service is gone, so it cannot start again", advice)
+        return Finding(FAIL, "command", "the program of the service is gone, or does not start", advice)
     repair = f"{sudo}{shlex.join(program)} {install}"
     command = installed_command(is_system=is_system)
     if command is None:

@@ -32,6 +32,8 @@ def lines_after_install(service: SystemService | UserService, request: InstallRe
     readiness = Readiness(request, service.daemons, enabled, service.config(), service.key_path(), as_owner)
     if (missing := readiness.wait(_announce_wait)) is not None:
         return [*lines, clean(f"installed, but {missing.what}. Next: {missing.next_step}")]
+    if leader := readiness.leader_elsewhere():
+        lines.insert(0, f"joined the cluster that {clean(leader)} leads")
     verb = "runs" if "worker" in request.roles else "schedules"
     if not is_system:
         return [*lines, f"ready: {host_name()} {verb} tasks for you alone. Next: {taskd} run -- hostname"]
