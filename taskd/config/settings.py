@@ -236,12 +236,16 @@ def load(
 def socket_path(node: NodeSection, roles: Sequence[str]) -> str:
     """Where a daemon listens: at the configured path, or in the configured state directory, or in the run directory.
 
-    A daemon with one role uses the name of that role, because the other role may run beside it.
+    A daemon with one role uses the name of that role, because the other role may run beside it. If that longer
+    name does not fit into the path of a socket, it uses the usual name.
     """
     if node.socket:
         return node.socket
-    name = paths.ROLE_SOCKET_NAMES[roles[0]] if len(roles) == 1 else paths.SOCKET_NAME
-    return f"{node.state_dir or paths.places().runtime}/{name}"
+    directory = os.path.abspath(node.state_dir or paths.places().runtime)
+    of_role = f"{directory}/{paths.ROLE_SOCKET_NAMES[roles[0]]}"
+    if len(roles) == 1 and len(os.fsencode(of_role)) <= paths.SOCKET_PATH_BYTES_MAX:
+        return of_role
+    return f"{directory}/{paths.SOCKET_NAME}"
 
 
 def key_path(config: Config) -> Path:

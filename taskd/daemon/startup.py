@@ -65,6 +65,7 @@ from taskd.runner.output.output import RUNNING_NAME
 from taskd.store.base import Store, StoreUnavailable
 from taskd.store.journal.journal import Journal
 from taskd.store.sqlite.store import SQLiteStore
+from taskd.system.paths import SOCKET_NAME
 from taskd.system.user_directory import UserDirectory
 
 RETRY_S = 0.5
@@ -532,7 +533,7 @@ async def serve_api(parts: Parts) -> Https | None:
     parts.service.problems.watch(local.file.problems)
     keeping = parts.background.start(local.file.keep(local.use_unix_listener))
     stack.callback(keeping.cancel)  # This runs before `local.close` removes the file.
-    if len(parts.resources.info.roles) == 1 and not config.node.socket:
+    if local.file.path.name != SOCKET_NAME and not config.node.socket:
         usual = UsualSocket(local.file.path)
         usual.update()
         parts.service.problems.watch(usual.problems)

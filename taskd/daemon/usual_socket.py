@@ -33,7 +33,7 @@ class UsualSocket:
         """The problem to report while the links cannot be set."""
         if not self._error:
             return []
-        text = f"the usual socket cannot be linked to this daemon: {self._error}"
+        text = f"the socket {self._usual} is lost: {self._error}"
         return [Problem("socket", text, "move that file away, or repair its directory", subject=str(self._usual))]
 
     async def keep(self) -> None:
@@ -75,7 +75,7 @@ def _set_link(link: Path, target: str | None) -> None:
     """Replace a link or a dead socket in one step; None removes it. Any other file stays. Raises OSError."""
     if link.exists() and not link.is_symlink():
         if not link.is_socket():
-            raise FileExistsError(f"{link} is in the way")
+            raise FileExistsError(f"another file has taken its place ({link.name})")
         if paths.answers(str(link)):
             return  # A daemon with both roles, or with this path in its settings, listens there.
     if target is None:

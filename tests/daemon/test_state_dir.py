@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from taskd.config.settings import NodeSection
+from taskd.config.settings import NodeSection, socket_path
 from taskd.daemon.state_dir import SocketPlace, StateDirectory, choose_socket, identify
 from taskd.errors import AlreadyRunning, ConfigError
 from taskd.system import paths
@@ -240,6 +240,11 @@ def test_the_socket_of_a_daemon_follows_from_its_roles(run_directory, roles, nam
         choose_socket(NodeSection(), roles)
     first.close()
     choose_socket(NodeSection(), roles).close()
+
+
+def test_a_directory_that_is_too_long_for_the_name_of_the_role_gets_the_usual_name():
+    directory = "/" + "d" * 95
+    assert socket_path(NodeSection(state_dir=directory), ("worker",)) == f"{directory}/taskd.sock"
 
 
 def test_a_state_directory_that_is_set_holds_the_socket(tmp_path, run_directory):

@@ -153,7 +153,7 @@ def shut_down(machine: Machine) -> None:
 
 def block_files(machine: Machine) -> None:
     """Put a file in the place of the socket, so that the worker cannot repair it."""
-    (machine.directory / "begun").replace(machine.worker.home / "files-worker.sock")
+    (machine.directory / "begun").replace((machine.worker.home / "files.sock").resolve())
 
 
 delivering = Machine.wait_for_delivery
