@@ -418,7 +418,7 @@ ON_NEW_MACHINES = {
             " && uv tool uninstall taskd-cluster",
             "scp": "ssh lab2 rm -r taskd",
             "sudo python3 -m venv": "sudo apt-get purge -y taskd-cluster",
-            "sudo systemctl enable": "sudo taskd service remove --role worker --purge && sudo rm /usr/local/bin/taskd"
+            "sudo systemctl enable": "sudo taskd service remove --role worker --purge"
             f" && {ROOT_LOGINS} && {PACKAGE} && ssh lab2 '{PACKAGE}' && sudo gpasswd -a anna taskd-admin",
             "taskd node drain": until("taskd node list | grep -q 'lab2.*worker'"),
             "taskd start --role scheduler": "for host in lab4 lab5; do ssh $host uv tool install ./taskd; done",
