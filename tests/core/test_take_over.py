@@ -487,6 +487,7 @@ def test_results_that_a_lost_standby_had_not_acknowledged_are_provisional(world:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)  # Two simulated days take half a minute of CPU time.
 def test_the_last_seen_time_of_connected_schedulers_is_refreshed(world: World) -> None:
     cluster(world)
     begun_s = world.utc

@@ -79,6 +79,7 @@ def test_a_seed_replays_the_same_world_whatever_the_order_of_hashes(seed: int) -
 
 @pytest.mark.parametrize("name", [name for name in MUTANTS if name not in SCRIPTED_CASES])
 @pytest.mark.sampled
+@pytest.mark.timeout(600)  # The rarest mutant needs 74 worlds, which take about a minute of CPU time.
 def test_each_mutant_is_detected(name: str) -> None:
     result = catch(name)
     assert result is not None, f"{COMMON_SEEDS} worlds do not notice it: write one that does, in scripted_cases.py"
