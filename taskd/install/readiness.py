@@ -62,7 +62,7 @@ class Readiness:
     key_path: Path
     taskd: str
 
-    def wait(self, on_long_wait: Callable[[Missing], None]) -> Missing | None:
+    def wait(self, on_long_wait: Callable[[str], None]) -> Missing | None:
         """What is missing after at most WAIT_S; None as soon as the service works. Raises TaskdError."""
         if (missing := self._check_command() or self._check_key()) is not None:
             return missing
@@ -76,7 +76,7 @@ class Readiness:
                 break
             if waited_s > QUIET_S and not is_announced:
                 is_announced = True
-                on_long_wait(missing)
+                on_long_wait(f"waiting for up to {WAIT_S:.0f} s: {missing.what}")
             time.sleep(POLL_S)
         return missing
 

@@ -79,8 +79,8 @@ def install(
     root: str,
 ) -> None:
     """Install a service that starts taskd at boot: a system service as root, otherwise a user service."""
-    from taskd.cli.commands.service_report import lines_after_install
     from taskd.config import settings
+    from taskd.install.report import lines_after_install
     from taskd.install.request import InstallRequest
     from taskd.install.steps import Steps
     from taskd.net.keyring import parse_keys
@@ -100,10 +100,10 @@ def install(
     elif steps.is_image:
         lines = [f"installed: taskd starts when {steps.root} is booted"]
     else:
-        lines = lines_after_install(installed, request)
+        lines = lines_after_install(installed, request, on_long_wait=lambda text: note(clean(text)))
     installed.clean_up(request)
     for line in lines:
-        click.echo(line)
+        click.echo(clean(line))
 
 
 @service.command("remove")
@@ -113,7 +113,7 @@ def install(
 @_root
 def remove(roles: tuple[Role, ...], is_purge: bool, is_dry: bool, root: str) -> None:
     """Stop and uninstall the service. Tasks, settings and the key are kept."""
-    from taskd.cli.commands.service_report import lines_after_removal
+    from taskd.install.report import lines_after_removal
     from taskd.install.steps import Steps
 
     steps = Steps(Path(root), is_dry, click.echo)

@@ -6,11 +6,10 @@ import os
 import shlex
 import shutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
-from taskd.cli.output import clean, note
 from taskd.install.own_program import executable_of
-from taskd.install.readiness import WAIT_S, Missing, Readiness
+from taskd.install.readiness import Readiness
 from taskd.install.request import InstallRequest
 from taskd.install.system_service import SystemService
 from taskd.install.user_service import UserService
@@ -18,7 +17,9 @@ from taskd.system import socket_group
 from taskd.system.paths import host_name
 
 
-def lines_after_install(service: SystemService | UserService, request: InstallRequest) -> list[str]:
+def lines_after_install(
+    service: SystemService | UserService, request: InstallRequest, on_long_wait: Callable[[str], None]
+) -> list[str]:
     """Wait until the service works, or until it is clear what it lacks. Raises TaskdError."""
     is_system = service.daemons.is_system
     taskd = _as_typed(request.program)
@@ -30,10 +31,10 @@ def lines_after_install(service: SystemService | UserService, request: InstallRe
         if role not in request.roles
     ]
     readiness = Readiness(request, service.daemons, enabled, service.config(), service.key_path(), as_owner)
-    if (missing := readiness.wait(_announce_wait)) is not None:
-        return [*lines, clean(f"installed, but {missing.what}. Next: {missing.next_step}")]
+    if (missing := readiness.wait(on_long_wait)) is not None:
+        return [*lines, f"installed, but {missing.what}. Next: {missing.next_step}"]
     if leader := readiness.leader_elsewhere():
-        lines.insert(0, f"joined the cluster that {clean(leader)} leads")
+        lines.insert(0, f"joined the cluster that {leader} leads")
     verb = "runs" if "worker" in request.roles else "schedules"
     if not is_system:
         return [*lines, f"ready: {host_name()} {verb} tasks for you alone. Next: {taskd} run -- hostname"]
@@ -60,11 +61,6 @@ def _as_typed(program: Sequence[str]) -> str:
     if found is not None and os.path.realpath(found) in same:
         return "taskd"
     return shlex.join(program if executable is None else [executable])
-
-
-def _announce_wait(missing: Missing) -> None:
-    if sys.stderr.isatty():
-        note(clean(f"waiting for up to {WAIT_S:.0f} s: {missing.what}"))
 
 
 def _first_use() -> str:
