@@ -41,22 +41,19 @@ NEEDS_real := executables
 SUITES = check docs executables test demo sim fuzz test-slow test-postgres test-applications test-web test-faults \
 	test-deploy test-guest test-pythons test-container test-windows test-others test-workflows test-trainings
 
-# What `make test-sample` runs: always the same tests, so that a failure points at the change. The longest come first.
+# What `make test-sample` runs: always the same tests, so that a failure points at the change.
 SAMPLE = \
-	tests/service/test_booted.py \
 	tests/deploy/test_installations.py::test_a_second_installation_changes_nothing_and_mends_the_command \
 	tests/deploy/test_installations.py::test_the_readme_leads_to_a_service_that_answers_when_the_leader_has_stopped \
-	tests/web/test_pages.py \
+	tests/service/test_booted.py::test_nothing_runs_before_somebody_starts_it \
+	tests/service/test_booted.py::test_a_service_starts_at_once_and_says_what_it_waits_for \
+	tests/service/test_booted.py::test_a_task_runs_as_an_unprivileged_user \
+	tests/web/test_pages.py::test_the_leader_is_marked_while_all_is_well \
+	tests/web/test_pages.py::test_the_page_is_live_again_after_the_leader_was_killed \
 	tests/packaging/test_binary.py \
 	tests/integration/test_every_option.py \
-	tests/integration/test_tutorial.py \
-	tests/integration/test_takeover.py \
 	tests/integration/test_services.py \
-	tests/integration/test_files.py \
-	tests/attacks/test_tasks.py \
-	tests/postgres/test_store.py \
-	tests/runner/test_command.py \
-	tests/store/test_conformance.py
+	tests/runner/test_command.py
 
 help:
 	@awk -F ':.*## ' '/^##@ / { printf "\n%s\n", substr($$0, 5) } /^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -108,7 +105,7 @@ clean: ## Remove what was made here, the virtual environment too
 
 ##@ Slower tests; some need root or other programs
 
-test-sample: executables | $(VENV)/.browses $(WEB)/node_modules ## A fixed sample of the slow suites, with the executable, the installed service and the browser; five minutes
+test-sample: executables | $(VENV)/.browses $(WEB)/node_modules ## A fixed sample of the slow suites, with the executable, the installed service and the browser; three minutes
 	$(PYTEST_IN_PARALLEL) -m slow $(SAMPLE) $(ARGS)
 
 test-all: ## Every suite in turn, also after a failure, and a table at the end; several hours. SUITES="…" chooses some
