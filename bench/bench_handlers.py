@@ -12,7 +12,7 @@ def noop() -> None:
     """Nothing: what is measured is everything around it."""
 
 
-@task(concurrency=100)
+@task("wait_one_second", concurrency=100)
 async def wait_one_second() -> None:
     """Stands for a request to a slow service."""
     await asyncio.sleep(1)

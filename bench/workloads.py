@@ -21,7 +21,7 @@ from taskd import Client
 TASKD = str(Path(sys.executable).with_name("taskd"))
 WORKERS = 2  # With one slot for each processor.
 START_S_MAX = 60.0
-HANDLER = "from taskd import task\n\n\n@task\ndef noop() -> int:\n    return 1\n"
+HANDLER = "from taskd import task\n\n\n@task('noop')\ndef noop() -> int:\n    return 1\n"
 # Each result is different, because the file store keeps equal files only once.
 SCRIPT = '#!/bin/sh\necho "$1 squared is $(($1 * $1)), says process $$" > "result-$1.txt"\n'
 

@@ -29,6 +29,7 @@ import msgspec
 from taskd.formats.limits import BUILT_IN_TYPES, CONCURRENCY_MAX, DURATION_S_MAX, HANDLER_ENTRY_POINTS, RETRIES_MAX
 from taskd.formats.values import duration_s, retry_after_s
 from taskd.handler import django_support
+from taskd.handler.default_type import default_type
 from taskd.handler.hints import Parameters
 from taskd.handler.task_function import TaskFunction, add_submitting
 from taskd.system.running_task import handler_call
@@ -388,7 +389,8 @@ def register(handler: Handler) -> None:
     handler.is_ambiguous = other is not None and "<locals>" in _origin(handler.function)[1]
     is_name = 0 < len(handler.type) <= 255 and handler.type.isprintable()
     if not is_name or handler.type in BUILT_IN_TYPES:
-        raise HandlerError(f"{handler.type!r} cannot be the type of a handler")
+        rule = "choose a name of 1 to 255 printable characters that is not a built-in type"
+        raise HandlerError(f"{handler.type!r} cannot be the type of a handler: {rule}")
     _registry[handler.type] = handler
 
 
@@ -416,7 +418,8 @@ def task(type: Any = None, /, **options: Unpack[HandlerOptions]) -> Any:
         send_mail.submit(order.id)
 
     Args:
-        type: The name under which clients submit tasks. The default is the name of the function.
+        type: The name under which clients submit tasks. The default is the module and the name of the function, such
+            as "shop.tasks.send_mail". A script uses the name under which a worker imports it.
         **options: See `taskd.handler.HandlerOptions`.
 
     Returns:
@@ -431,7 +434,7 @@ def task(type: Any = None, /, **options: Unpack[HandlerOptions]) -> Any:
         return task(None, **options)(type)
 
     def declare(function: Callable[Arguments, Returned]) -> TaskFunction[Arguments, Returned]:
-        handler = Handler(type or function.__name__, function, takes_params=False, **options)
+        handler = Handler(type or default_type(function), function, takes_params=False, **options)
         register(handler)
         return add_submitting(function, handler.type, handler.task_options)
 

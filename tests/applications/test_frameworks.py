@@ -152,7 +152,7 @@ def test_each_async_call_has_its_own_connection_and_tests_have_that_of_the_test(
     variables = {"DATABASE_URL": database.url(ADMIN), "DJANGO_SETTINGS_MODULE": "shop.settings"}
     with worker_in(directory, "queries", variables) as daemon, Client(daemon.socket) as client:
         run("django-admin migrate --pythonpath . --run-syncdb", directory, variables)
-        handles = client.submit_many("export", [{"pause_s": 0.1}, {"pause_s": 0.01}])
+        handles = client.submit_many("queries.export", [{"pause_s": 0.1}, {"pause_s": 0.01}])
         assert [handle.result() for handle in handles] == [10, 10]
         run("python -m django test queries", directory, variables)
 
@@ -236,9 +236,9 @@ def test_the_recipes_deliver_exceptions_to_sentry_and_one_joined_trace(tmp_path:
         with worker_in(directory, "tasks", variables):
             run("python request.py", directory, variables)
             eventually(lambda: len(spans()) == 3 and len(errors()) == 2)
-    assert errors() == {"divide": "ZeroDivisionError", "look_up": "KeyError"}
+    assert errors() == {"tasks.divide": "ZeroDivisionError", "tasks.look_up": "KeyError"}
     request = spans()["request"]
-    for span in (spans()["divide"], spans()["look_up"]):
+    for span in (spans()["tasks.divide"], spans()["tasks.look_up"]):
         assert (span.trace_id, span.parent_span_id) == (request.trace_id, request.span_id)
         assert [event.name for event in span.events] == ["exception"]
 
@@ -256,7 +256,7 @@ def test_watchfiles_reloads_the_handlers(tmp_path: Path) -> None:
     ):
         eventually(lambda: "handlers reloaded" in daemon.log.read_text())  # watchfiles runs the command at its start.
         (directory / "tasks.py").write_text(module.format("newer"))
-        eventually(lambda: client.submit("version").result() == "newer")
+        eventually(lambda: client.submit("tasks.version").result() == "newer")
 
 
 @pytest.mark.parametrize("marker", [Depends(bool), Security(bool), Query(False)], ids=lambda it: type(it).__name__)

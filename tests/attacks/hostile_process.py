@@ -234,17 +234,17 @@ def misbehave(seed: int) -> None:
         time.sleep(1000)
 
 
-@task
+@task("hostile")
 def hostile(seed: int) -> None:
     misbehave(seed)
 
 
-@task(concurrency=4)
+@task("hostile_at_once", concurrency=4)
 async def hostile_at_once(seed: int) -> None:
     misbehave(seed)
 
 
-@task
+@task("harmless")
 def harmless() -> str:
     return "well"
 

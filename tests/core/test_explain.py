@@ -125,6 +125,13 @@ def test_a_type_that_no_worker_runs(world: World) -> None:
     assert fit(world, task) == WorkerFit(11, "node11", False, False, "does not run type 'resize'")
 
 
+@pytest.mark.parametrize("type", ["total", "tasks.total"])
+def test_a_function_without_its_module_suggests_the_full_types(world: World, type: str) -> None:
+    world.cluster(offer=replace(offer(), types=("totals", "shop.tasks.total", "payroll.tasks.total")))
+    (task,) = world.submit(type=type)
+    assert why(world, task).text.endswith("; did you mean 'payroll.tasks.total' or 'shop.tasks.total'?")
+
+
 def test_a_type_with_a_typing_error_suggests_the_right_one(world: World) -> None:
     world.cluster(offer=replace(offer(), types=("command", "resize")))
     (task,) = world.submit(type="resise")

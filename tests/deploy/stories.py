@@ -95,7 +95,7 @@ IN_THE_CLUSTER = {
     "coming-from-celery.md": Story(
         files={"shop/tasks.py": block("coming-from-celery.md", "def send_mail")},
         running={"taskd start": READY},
-        check="""taskd submit --type send_mail --params '{"order_id": 1}' --wait""",
+        check="""taskd submit --type shop.tasks.send_mail --params '{"order_id": 1}' --wait""",
         machine="lab4",
     ),
     "conda-and-containers.md": Story(
@@ -280,7 +280,7 @@ IN_THE_CLUSTER = {
         check="ls wheelhouse/numpy* && grep numpy /tmp/requirements.txt",
     ),
     "python-tasks.md": Story(
-        files={"tasks.py": block("python-tasks.md", "def resize")},
+        files={"gallery/__init__.py": "", "gallery/tasks.py": block("python-tasks.md", "def resize")},
         changes={"cd /srv/app": "cd ."},
         running={"taskd start": READY},
         machine="lab4",
@@ -358,7 +358,7 @@ IN_THE_CLUSTER = {
         files={"shop/__init__.py": HANDLER, "shop/tasks.py": HANDLER.replace("confirm", "bill")},
         changes={"export DJANGO_SETTINGS_MODULE": "export OTHER_SETTINGS_MODULE"},
         running={"taskd start": READY},
-        check="taskd submit --type confirm --wait",
+        check="taskd submit --type shop.confirm --wait",
         machine="lab4",
     ),
     "windows-and-macos.md": Story(

@@ -55,7 +55,8 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
 
 def results_of_all(lab: Lab) -> list[list[int | str]]:
     lines = [
-        f"""taskd submit --type confirm --params '{{"order": 1}}' --constraint node=lab{number} --wait 2>/dev/null"""
+        f"""taskd submit --type shop.tasks.confirm --params '{{"order": 1}}' """
+        f"--constraint node=lab{number} --wait 2>/dev/null"
         for number in (1, 2, 3)
     ]
     return [json.loads(at_login(lab, "anna", line).splitlines()[-1]) for line in lines]
@@ -108,4 +109,5 @@ def test_a_copy_without_the_packages_is_refused_and_the_advice_works(lab: Lab, s
     assert "the handlers need six" in said
     lab[4].fails("test -e /usr/local/lib/taskd -o -e /home/anna/.local/share/taskd/programs")
     typed(said.splitlines()[-1])
-    assert "release 1" in typed(""".venv/bin/taskd submit --type confirm --params '{"order": 1}' --wait""")
+    submit = """.venv/bin/taskd submit --type shop.tasks.confirm --params '{"order": 1}' --wait"""
+    assert "release 1" in typed(submit)

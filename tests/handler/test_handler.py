@@ -197,9 +197,9 @@ def test_the_decorator_leaves_the_function_as_it_is(registry: dict[str, Handler]
 
     assert add(1, 2) == 3
     assert add.task_type == "sum"  # type: ignore[attr-defined]
-    assert set(registry) == {"sum", "bare", "named_by_itself"}
+    assert set(registry) == {"sum", f"{__name__}.bare", f"{__name__}.named_by_itself"}
     assert (registry["sum"].retries, registry["sum"].timeout_s) == (3, 90.0)
-    assert registry["named_by_itself"].is_async
+    assert registry[f"{__name__}.named_by_itself"].is_async
 
 
 @pytest.mark.parametrize(
@@ -314,7 +314,7 @@ def test_a_module_that_fails_half_way_offers_nothing(tmp_path: Path) -> None:
     )
     (tmp_path / "whole.py").write_text("from taskd import task\n@task\ndef whole(): ...\n")
     handlers, problems = load_from(tmp_path, "half", "no_such_module", "whole")
-    assert set(handlers) == {"whole"}
+    assert set(handlers) == {"whole.whole"}
     assert [str(problem).partition(". Handlers import from")[0] for problem in problems] == [
         "module half: ImportError: no driver",
         "module no_such_module: ModuleNotFoundError: No module named 'no_such_module'",
@@ -340,10 +340,10 @@ def test_a_hint_that_cannot_be_used_removes_only_its_own_handler(tmp_path: Path)
         "@dataclasses.dataclass\nclass DefinedLater:\n    size: int\n"
     )
     handlers, problems = load_from(tmp_path, "hinted")
-    assert set(handlers) == {"size"}
-    assert called(handlers["size"], {"job": {"size": 3}}) == 3
+    assert set(handlers) == {"hinted.size"}
+    assert called(handlers["hinted.size"], {"job": {"size": 3}}) == 3
     assert list(map(str, problems)) == [
-        "handler twice: UnusableHint: `amount: Decimal` cannot be used: name 'Decimal' is not defined. "
+        "handler hinted.twice: UnusableHint: `amount: Decimal` cannot be used: name 'Decimal' is not defined. "
         "Import or define it at the top of the module, not under `if TYPE_CHECKING:`"
     ]
 

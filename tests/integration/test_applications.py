@@ -39,29 +39,29 @@ def hook(call):
     except Exception as error:
         print("hook saw", call.type, type(error).__name__, dict(call.labels))
 
-@task
+@task("surroundings")
 def surroundings():
     return [os.environ.get(name) for name in ("DATABASE_URL", "TASKD_NETWORK_MDNS", "INVOCATION_ID")] + [os.getcwd()]
 
-@task(retry_on=(ConnectionError,), retries=2, backoff=0.01, queue="mail")
+@task("fail", retry_on=(ConnectionError,), retries=2, backoff=0.01, queue="mail")
 def fail(kind: str):
     raise {{"connection": ConnectionError(), "value": ValueError(), "later": Retry(after="1h")}}[kind]
 
-@task
+@task("hold")
 def hold(until: str):
     log.info("holding")
     while not os.path.exists(until):
         time.sleep(0.02)
     return VERSION
 
-@task(concurrency=20)
+@task("wait", concurrency=20)
 async def wait(until: str, blocks: bool = False):
     log.info("waiting in %s", current().task_id)
     while not os.path.exists(until):
         time.sleep(0.02) if blocks else await asyncio.sleep(0.02)
     return [VERSION, os.getpid()]
 
-@task(concurrency=20, retry_on=ConnectionError, retries=1, backoff=0.01)
+@task("misbehave", concurrency=20, retry_on=ConnectionError, retries=1, backoff=0.01)
 async def misbehave(how: str):
     async def inner():
         raise {{"exit": SystemExit(3), "group": ConnectionError(), "date": Retry(after=PAST)}}[how]
@@ -72,7 +72,7 @@ async def misbehave(how: str):
             group.create_task(inner())
     await asyncio.gather(inner())
 
-@task(concurrency=100)
+@task("convert", concurrency=100)
 async def convert(number: int, until: str, fault: str = ""):
     print("converting", number)
     while not os.path.exists(until):
@@ -87,7 +87,7 @@ async def convert(number: int, until: str, fault: str = ""):
         await asyncio.sleep(0.02)
     return number
 
-@task
+@task("crash")
 def crash():
     os._exit(1)
 """

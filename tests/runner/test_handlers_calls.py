@@ -58,7 +58,7 @@ async def test_a_process_stays_in_its_release_when_a_link_is_switched(tmp_path: 
         await stage.pool.reload(["jobs"], [str(current)])
         current.unlink()
         current.symlink_to("2")
-        assert await stage.result("release") == 1
+        assert await stage.result("jobs.release") == 1
 
 
 async def test_functions_and_classes_sync_and_async(stage: HandlerStage) -> None:

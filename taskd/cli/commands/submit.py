@@ -142,7 +142,7 @@ def _tasks_of_toml(toml: str, options: Json) -> list[Json]:
 Examples:
   taskd submit --cpus 4 --retries 3 -- make -j4 world
   taskd submit --shell 'zcat big.gz | wc -l'
-  taskd submit --type resize --params '{"path": "a.jpg", "width": 640}'
+  taskd submit --type gallery.tasks.resize --params '{"path": "a.jpg"}'
   taskd submit --project --each lr=0.1,0.01 --each seed=1-4 \\
       -- python train.py --lr {lr} --seed {seed}
   taskd submit --each 'video=in/*.avi' --send {video} --fetch '*.mp4' \\

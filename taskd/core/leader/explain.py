@@ -203,10 +203,7 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
     if not connected:
         return WaitReason("NoMatchingNode", _none_connected(fits), position, fits=fits)
     if not any(scheduling_class.type in worker.types for worker in connected):
-        close = get_close_matches(
-            scheduling_class.type, sorted({type for worker in connected for type in worker.types}), 1
-        )
-        hint = f"; did you mean {close[0]!r}?" if close else ""
+        hint = _suggest_type(scheduling_class.type, connected)
         text = f"no connected worker has a handler for {scheduling_class.type!r}{hint}"
         return WaitReason("NoHandler", text, position, fits=fits)
     able = [worker for worker in connected if worker.could_run(scheduling_class)]
@@ -553,3 +550,11 @@ def _quantity(name: str, units: int) -> str:
 
 def _amount(name: str, units: int) -> str:
     return f"{round(units / 1000 / (1 << 30), 2):,} GiB" if name == "memory" else f"{units / 1000:g}"
+
+
+def _suggest_type(wanted: str, workers: list[KnownWorker]) -> str:
+    """A hint with the offered types that differ only in their module, or else with the most similar type."""
+    offered = sorted({type for worker in workers for type in worker.types})
+    function = wanted.rpartition(".")[2]
+    close = [type for type in offered if type.rpartition(".")[2] == function] or get_close_matches(wanted, offered, 1)
+    return f"; did you mean {' or '.join(map(repr, close[:NAMED_MAX]))}?" if close else ""

@@ -11,19 +11,19 @@ from pathlib import Path
 from taskd import task
 
 
-@task
+@task("alone")
 def alone(seconds: int) -> int:
     ctypes.PyDLL(None).sleep(seconds)  # This call holds the interpreter lock.
     return os.getpid()
 
 
-@task(concurrency=10)
+@task("together", concurrency=10)
 async def together(seconds: int) -> int:
     ctypes.PyDLL(None).sleep(seconds)
     return os.getpid()
 
 
-@task(concurrency=10)
+@task("in_thread", concurrency=10)
 async def in_thread(begun: str) -> None:
     def hang() -> None:
         Path(begun).touch()
@@ -32,14 +32,14 @@ async def in_thread(begun: str) -> None:
     await asyncio.to_thread(hang)
 
 
-@task(concurrency=10)
+@task("neighbour", concurrency=10)
 async def neighbour(until: str) -> int:
     while not await asyncio.to_thread(os.path.exists, until):  # noqa: ASYNC110  # another process makes the file
         await asyncio.sleep(0.01)
     return os.getpid()
 
 
-@task(concurrency=10)
+@task("shut_down", concurrency=10)
 async def shut_down(how: str) -> None:
     if how == "stop":
         asyncio.get_running_loop().stop()

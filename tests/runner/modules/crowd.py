@@ -11,7 +11,7 @@ CALLS = 600
 _arrived = asyncio.Barrier(CALLS)
 
 
-@task(concurrency=CALLS)
+@task("gather", concurrency=CALLS)
 async def gather() -> None:
     try:
         descriptor = os.open(os.devnull, os.O_RDONLY)

@@ -3,7 +3,7 @@
 from taskd import task
 
 
-@task
+@task("half")
 def half() -> None:
     raise AssertionError("never offered")
 

@@ -8,11 +8,11 @@ if os.path.exists(os.environ["TASKD_SOCKET"] + ".bad"):
     os._exit(9)
 
 
-@task
+@task("mood")
 def mood() -> str:
     return "good"
 
 
-@task
+@task("crash")
 def crash() -> None:
     os._exit(1)

@@ -26,35 +26,35 @@ from taskd import TaskHandler, current, task
 print("printed while the module was loaded")
 
 
-@task
+@task("noop")
 def noop() -> None:
     return None
 
 
-@task
+@task("report")
 def report() -> None:
     for done in range(11):
         current().progress(done / 10, f"step {done} \udcff")
     time.sleep(99)
 
 
-@task
+@task("add")
 def add(left: int, right: int = 1) -> int:
     return left + right
 
 
-@task
+@task("add_async")
 async def add_async(left: int, right: int) -> int:
     await asyncio.sleep(0)
     return left + right
 
 
-@task
+@task("others")
 def others(first: int, **more: int) -> dict[str, int]:
     return {"first": first, **more}
 
 
-@task
+@task("keyword_only")
 def keyword_only(*, factor: float = 2.0, items: list[float] = []) -> list[float]:  # noqa: B006  # as users write it
     return [factor * item for item in items]
 
@@ -67,7 +67,7 @@ def _doubled(function: Any) -> Any:
     return wrapper
 
 
-@task
+@task("wrapped")
 @_doubled
 def wrapped(number: int) -> int:
     return number
@@ -107,7 +107,7 @@ class Even:
             raise ValueError("it is odd")
 
 
-@task
+@task("values")
 def values(kind: str) -> Any:
     return {
         "dataclass": Even(2),
@@ -130,7 +130,7 @@ def _circle() -> list[Any]:
     return circle
 
 
-@task
+@task("even")
 def even(number: Even) -> int:
     return number.number
 
@@ -143,7 +143,7 @@ class Choosy:
         raise KeyError("choosy")
 
 
-@task
+@task("choosy")
 def choosy(choice: Choosy) -> None: ...
 
 
@@ -154,19 +154,19 @@ class Buffer:
 _buffers = weakref.WeakSet[Buffer]()
 
 
-@task
+@task("fail_with_buffer")
 def fail_with_buffer() -> None:
     buffer = Buffer()
     _buffers.add(buffer)
     raise ValueError(len(_buffers))
 
 
-@task
+@task("large")
 def large(size: int) -> str:
     return "x" * size
 
 
-@task
+@task("boom")
 def boom(message: str) -> None:
     try:
         raise KeyError("first")
@@ -183,7 +183,7 @@ class Unspeakable(Exception):
         raise RuntimeError("no")
 
 
-@task
+@task("leave")
 def leave(how: str) -> None:
     match how:
         case "system_exit":
@@ -200,13 +200,13 @@ def leave(how: str) -> None:
             raise OSError("cannot read " + os.fsdecode(b"\xff"))
 
 
-@task
+@task("leave_async")
 async def leave_async(how: str) -> None:
     await asyncio.sleep(0)
     leave(how)
 
 
-@task
+@task("vanish")
 def vanish(how: str = "", status: int = 0, mark: str = "") -> None:
     if mark:
         append(mark)
@@ -227,7 +227,7 @@ def append(mark: str) -> None:
     os.close(descriptor)
 
 
-@task
+@task("spin")
 def spin(mark: str = "", begun: str = "") -> None:
     try:
         if begun:
@@ -239,7 +239,7 @@ def spin(mark: str = "", begun: str = "") -> None:
             append(mark)
 
 
-@task
+@task("stubborn")
 def stubborn(mark: str) -> None:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     append(mark)
@@ -247,7 +247,7 @@ def stubborn(mark: str) -> None:
         pass
 
 
-@task
+@task("catch_everything")
 def catch_everything(begun: str) -> str:
     try:
         append(begun)
@@ -257,7 +257,7 @@ def catch_everything(begun: str) -> str:
     return "done"
 
 
-@task
+@task("wait_for")
 def wait_for(path: str = "") -> str:
     """Returns when somebody writes to a pipe."""
     if path:
@@ -266,7 +266,7 @@ def wait_for(path: str = "") -> str:
     return ""
 
 
-@task
+@task("sleep_async")
 async def sleep_async(mark: str, begun: str = "", stubborn: bool = False) -> str:
     try:
         if begun:
@@ -279,7 +279,7 @@ async def sleep_async(mark: str, begun: str = "", stubborn: bool = False) -> str
     return "woken"
 
 
-@task
+@task("process")
 def process() -> dict[str, Any]:
     return {
         "pid": os.getpid(),
@@ -301,24 +301,24 @@ def _is_inheritable(descriptor: int) -> bool:
     return False
 
 
-@task
+@task("who")
 def who() -> list[Any]:
     return [current().task_id, current().attempt, current().fence]
 
 
-@task
+@task("surroundings")
 def surroundings() -> list[Any]:
     it = current()
     return [it.index, it.item, [[before.name, before.index, before.result] for before in it.inputs()]]
 
 
-@task
+@task("who_async")
 async def who_async() -> list[Any]:
     await asyncio.sleep(0)
     return who()
 
 
-@task
+@task("say")
 def say(out: str = "", err: str = "", raw: str = "", child: str = "") -> None:
     print(out, end="")
     print(err, end="", file=sys.stderr)
@@ -327,14 +327,14 @@ def say(out: str = "", err: str = "", raw: str = "", child: str = "") -> None:
         subprocess.run(["echo", child], check=True)
 
 
-@task
+@task("chatter")
 def chatter() -> None:
     line = "x" * 65536
     while True:
         print(line)
 
 
-@task
+@task("grow")
 def grow(size: int) -> int:
     global _held
     _held = b"x" * size
@@ -344,7 +344,7 @@ def grow(size: int) -> int:
 _held = b""
 
 
-@task
+@task("fork")
 def fork(how: str) -> int:
     """What the child does must not be taken for what this process does."""
     child = os.fork()
@@ -357,7 +357,7 @@ def fork(how: str) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
 
-@task
+@task("spoil_stdout")
 def spoil_stdout(how: str) -> None:
     print("before")
     match how:
@@ -375,14 +375,14 @@ def spoil_stdout(how: str) -> None:
             os.close(1)
 
 
-@task
+@task("redirect_stdout")
 def redirect_stdout(path: str, size: int) -> None:
     with open(path, "wb") as file:
         os.dup2(file.fileno(), 1)
     os.write(1, b"x" * size)
 
 
-@task
+@task("start_others")
 def start_others(path: str) -> None:
     """Leaves a process in the group and one in a session of its own, and does not end."""
     inside = subprocess.Popen(["sleep", "1000"])
@@ -391,7 +391,7 @@ def start_others(path: str) -> None:
     time.sleep(1000)
 
 
-@task
+@task("scribble")
 def scribble() -> None:
     """Writes to pipes that are not its own."""
     for name in os.listdir("/proc/self/fd"):
@@ -401,13 +401,13 @@ def scribble() -> None:
     time.sleep(1000)
 
 
-@task
+@task("tell_secret")
 def tell_secret(name: str) -> list[Any]:
     value = current().secret(name)
     return [value, value in os.environ.values(), value in repr(current())]
 
 
-@task
+@task("cut_off_page")
 def cut_off_page() -> str:
     """Try to make the memory that is shared with the daemon smaller, which would end the daemon when it reads it."""
     for name in os.listdir("/proc/self/fd"):
@@ -421,14 +421,14 @@ def cut_off_page() -> str:
     return "not found"
 
 
-@task
+@task("make_temporary_file")
 def make_temporary_file() -> tuple[str, int]:
     descriptor, path = tempfile.mkstemp()
     os.close(descriptor)
     return path, os.stat(os.path.dirname(path)).st_mode & 0o777
 
 
-@task
+@task("identity")
 def identity() -> dict[str, Any]:
     """Who a call is, and where."""
     status = dict(line.split(":\t", 1) for line in Path("/proc/self/status").read_text().splitlines() if ":\t" in line)

@@ -21,13 +21,13 @@ HELPER = subprocess.Popen(["sleep", "1000"])
 EXECUTOR = ProcessPoolExecutor(1)  # Its process starts during the first call.
 
 
-@task
+@task("use_helper")
 def use_helper() -> int:
     assert HELPER.poll() is None
     return HELPER.pid
 
 
-@task
+@task("use_executor")
 def use_executor() -> int:
     return EXECUTOR.submit(os.getpid).result()
 
@@ -37,36 +37,36 @@ def _pool() -> multiprocessing.pool.Pool:
     return multiprocessing.Pool(1)
 
 
-@task
+@task("use_pool")
 def use_pool() -> int:
     return _pool().apply(os.getpid)
 
 
-@task
+@task("use_resource_tracker")
 def use_resource_tracker() -> None:
     memory = shared_memory.SharedMemory(create=True, size=1)
     memory.close()
     memory.unlink()
 
 
-@task
+@task("wait_for_thread")
 def wait_for_thread(begun: Path) -> None:
     threading.Thread(target=time.sleep, args=(1000,)).start()
     begun.touch()
     time.sleep(1000)
 
 
-@task
+@task("leave_child")
 def leave_child() -> int:
     return subprocess.Popen(["sleep", "1000"]).pid
 
 
-@task
+@task("leave_orphan")
 def leave_orphan() -> int:
     return int(subprocess.check_output("sleep 1000 >/dev/null & echo $!", shell=True))
 
 
-@task
+@task("wait_for_child")
 async def wait_for_child(begun: Path) -> None:
     child = await asyncio.create_subprocess_exec("sleep", "1000")
     begun.write_text(str(child.pid))  # noqa: ASYNC240  # it takes no time
@@ -84,7 +84,7 @@ async def _wait(mark: Path) -> None:
         mark.touch()  # noqa: ASYNC240  # it takes no time
 
 
-@task
+@task("fail_in_gather")
 async def fail_in_gather(mark: Path) -> None:
     await asyncio.gather(_wait(mark), _fail())
 
@@ -98,7 +98,7 @@ async def _rows(mark: Path) -> AsyncIterator[int]:
         mark.touch()  # noqa: ASYNC240  # it takes no time
 
 
-@task
+@task("leave_generator")
 async def leave_generator(mark: Path, fails: bool) -> None:
     rows = _rows(mark)
     await anext(rows)
@@ -106,7 +106,7 @@ async def leave_generator(mark: Path, fails: bool) -> None:
         raise ValueError("failed")
 
 
-@task
+@task("take_memory")
 def take_memory(size_bytes: int, seconds: float) -> int:
     taken = b"x" * size_bytes
     time.sleep(seconds)
