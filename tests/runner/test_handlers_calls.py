@@ -181,7 +181,6 @@ async def test_an_exception_is_reported_with_the_frames_of_the_handler(stage: Ha
 @pytest.mark.parametrize(
     ("how", "name"),
     [
-        ("system_exit", "SystemExit"),
         ("keyboard_interrupt", "KeyboardInterrupt"),
         ("unspeakable", "Unspeakable"),
         ("recursion", "RecursionError"),

@@ -21,7 +21,15 @@ from taskd.runner.handlers.forks import ForkGuard
 from taskd.runner.handlers.hooks import awaited, entered_hooks, fresh_connections, has_hooks
 from taskd.runner.handlers.leftovers import LeftoverProcesses, LeftoverTasks, processes_warning, tasks_warning
 from taskd.runner.handlers.messages import Call
-from taskd.runner.handlers.outcomes import Terminated, UnusableResult, error_of, failure_of, result_json, within_limit
+from taskd.runner.handlers.outcomes import (
+    Terminated,
+    UnusableResult,
+    asks_to_exit,
+    error_of,
+    failure_of,
+    result_json,
+    within_limit,
+)
 from taskd.runner.handlers.streams import StandardStreams
 from taskd.runner.handlers.task_log import TaskLog
 from taskd.runner.output.memory_capture import MemoryCapture
@@ -30,6 +38,7 @@ if TYPE_CHECKING:
     import asyncio
 
 SPAWN_S_MIN = 50e-6  # A shorter call cannot have started a process, so no-op calls need no check for leftovers.
+_NOT_CALLED = ErrorInfo("NotCalled", "an earlier call of its chunk has ended the process with SystemExit")
 
 _decode_list = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _encode_calls = msgspec.json.Encoder().encode
@@ -48,7 +57,8 @@ class CallRunner:
     ) -> None:
         self.running = 0  # The number of the current call while handler code runs, otherwise 0.
         self.terminated_call = 0  # The number of the last call that was asked to end while it ran.
-        # True: the process must exit, because a call was interrupted, left something running or closed a stream.
+        # True: the process must exit, because a call was interrupted, raised SystemExit, left something running or
+        # closed a stream.
         self.must_leave = False
         self.processes = LeftoverProcesses()
         self._handlers = handlers
@@ -87,9 +97,9 @@ class CallRunner:
             else:
                 value = self._call(handler, call.params)
             self.running = 0
-        except BaseException as error:  # SystemExit and KeyboardInterrupt also end only this call.
+        except BaseException as error:  # SystemExit and KeyboardInterrupt also fail only this call.
             self.running = 0
-            self.must_leave |= self.terminated_call == call.number
+            self.must_leave |= self.terminated_call == call.number or asks_to_exit(error)
             return self._raised(error, handler)
         if self.terminated_call == call.number:  # The handler has caught the exception, and its work is not complete.
             return self._raised(Terminated(), handler)
@@ -123,6 +133,9 @@ class CallRunner:
         for each in _decode_list(params):
             if self.terminated_call == self.running:  # The last call has caught the exception.
                 raise Terminated
+            if self.must_leave:
+                ended.append((False, _NOT_CALLED))
+                continue
             try:
                 result = to_json(self._call(handler, bytes(each)), "result", is_result=True)
                 ended.append((True, msgspec.Raw(result)))
@@ -131,6 +144,7 @@ class CallRunner:
             except BaseException as error:
                 if self.terminated_call == self.running:
                     raise
+                self.must_leave |= asks_to_exit(error)
                 info = error_of(error)
                 failed = failed or info
                 ended.append((False, info))

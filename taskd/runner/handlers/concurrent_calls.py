@@ -194,7 +194,7 @@ class ConcurrentCalls:
         self._send_waiting()
 
     def on_taken(self, child: Child, begins: list[Begin]) -> None:
-        """Only a handler that writes to our pipe can cause this, because a concurrent process gives nothing back."""
+        """Only a handler that writes to our pipe can cause this, because a concurrent process never sends Taken."""
         for begin in begins:
             child.outstanding[self._sent[begin.key].number] = begin
         child.kill()

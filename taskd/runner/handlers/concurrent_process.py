@@ -39,7 +39,7 @@ from taskd.runner.handlers.messages import (
     decode_to_process,
     encode,
 )
-from taskd.runner.handlers.outcomes import Terminated, UnusableResult, failure_of, result_json
+from taskd.runner.handlers.outcomes import Terminated, UnusableResult, asks_to_exit, failure_of, result_json
 from taskd.runner.handlers.pool_connection import PoolConnection
 from taskd.runner.handlers.shared_memory import SharedPage
 from taskd.runner.handlers.streams import StandardStreams
@@ -72,12 +72,15 @@ def serve_concurrently(pool: PoolConnection, page: SharedPage, setup: Setup) -> 
     pool.send_results(framed(encode(Ready(described(handlers), tuple(problems), os.getpid(), bool(problems)))))
     with new_runner() as runner:
         loop = runner.get_loop()
-        serving = loop.create_task(ConcurrentProcess(pool, page, handlers, setup, fork_guard, streams).serve())
+        process = ConcurrentProcess(pool, page, handlers, setup, fork_guard, streams)
+        serving = loop.create_task(process.serve())
         while not serving.done():
             try:
-                # If an asyncio task of a call raises one of these, the loop stops. Only that call is to fail.
-                with contextlib.suppress(SystemExit, KeyboardInterrupt), fork_guard:
+                with fork_guard:
                     loop.run_until_complete(serving)
+            except (SystemExit, KeyboardInterrupt) as error:
+                # If an asyncio task of a call raises one of these, the loop stops. Only that call is to fail.
+                process.is_exiting |= asks_to_exit(error)
             except (RuntimeError, asyncio.CancelledError) as error:  # A call has stopped the loop, or cancelled us.
                 _crash(error)
 
@@ -94,6 +97,7 @@ class ConcurrentProcess:
         fork_guard: ForkGuard,
         streams: StandardStreams,
     ) -> None:
+        self.is_exiting = False  # True after SystemExit: the running calls finish, and no other call starts.
         self._pool = pool
         self._fork_guard = fork_guard
         self._page = page
@@ -155,6 +159,9 @@ class ConcurrentProcess:
 
     async def _make(self, running: RunningCall) -> None:
         call = running.call
+        if self.is_exiting:  # The pool has sent this call before it knew. The task runs again, without using a retry.
+            self._report_end(call, Outcome.PREEMPTED, Report(), started_s=0.0)
+            return
         handler = self._handlers.get(call.type)  # A reload may have removed it a moment ago.
         running.task = asyncio.current_task()
         enter(call.current)
@@ -162,7 +169,8 @@ class ConcurrentProcess:
         started_s = time.time()
         try:
             outcome, report = Outcome.OK, Report(result=result_json(await self._call(handler, running)))
-        except BaseException as error:  # SystemExit and KeyboardInterrupt also end only this call.
+        except BaseException as error:  # SystemExit and KeyboardInterrupt also fail only this call.
+            self.is_exiting |= asks_to_exit(error)
             if self._serving is not None and self._serving.cancelling():  # Some call has cancelled all asyncio tasks.
                 _crash(error)
             # Only `error` is deleted after this block. Under another name, the exception would keep the call's frames.
@@ -175,9 +183,13 @@ class ConcurrentProcess:
                 why = "the process that it shared with other calls was blocked"
                 outcome, report = Outcome.LOST, Report(error=error_info(SHARED_PROCESS_FAILED, why))
             self._log.report_failure(report)
+        self._report_end(call, outcome, report, started_s)
+
+    def _report_end(self, call: Call, outcome: Outcome, report: Report, started_s: float) -> None:
         del self._running[call.number]
         self._flush_streams()
-        done = Done(call.number, outcome, started_s, time.time(), encode_report(report), self._has_abandoned_work)
+        must_leave = self.is_exiting or self._has_abandoned_work
+        done = Done(call.number, outcome, started_s, time.time(), encode_report(report), must_leave)
         self._pool.send_results(framed(encode([done])))
 
     async def _call(self, handler: Handler | None, running: RunningCall) -> Any:

@@ -66,6 +66,11 @@ def failure_of(error: BaseException, handler: Handler | None) -> tuple[Outcome, 
     return Outcome.EXCEPTION, replace(report, is_final=is_final)
 
 
+def asks_to_exit(error: BaseException) -> bool:
+    """Whether a handler has called `sys.exit`. It may have left its process in a state that no later call expects."""
+    return any(isinstance(cause, SystemExit) for cause in _ungrouped(error))
+
+
 def _ungrouped(error: BaseException) -> Iterator[BaseException]:
     """An exception and all that it contains, such as the errors of an `asyncio.TaskGroup`."""
     pending = [error]  # No recursion, because groups can be nested to any depth.

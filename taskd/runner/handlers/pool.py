@@ -7,7 +7,8 @@ calls back. When a process dies, only its current call loses an attempt: finishe
 
 The outcome of a call whose handler misbehaves:
 - It raises, or returns a value that is not JSON: `exception`.
-- It exits the process: `exit_nonzero`.
+- It raises SystemExit: `exception`. The process exits, and its queued calls go to other processes.
+- It calls `os._exit`: `exit_nonzero`.
 - It crashes the process: `signal`, with the traceback in stderr.
 - It exceeds its `--memory`: `oom`.
 - It does not end: TERM interrupts or cancels the call, and then the process exits. KILL ends the process at once.
