@@ -205,7 +205,7 @@ class DiskFull(TaskdError):
 class NoDaemon(TaskdError):
     """No taskd daemon answers on this machine."""
 
-    code = "no_daemon"
+    code = "no_daemon"  # details: `is_denied`, if the socket is forbidden or the certificate is not the expected one
     status = 503
     default_advice = "start one with `taskd start --role scheduler,worker`"
 

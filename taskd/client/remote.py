@@ -75,7 +75,8 @@ class Remote:
         """The error to raise if connecting failed."""
         if isinstance(error, ssl.SSLCertVerificationError):
             return NoDaemon(
-                f"the certificate of {self.url} is not trusted ({error.verify_message}): add its fingerprint"
+                f"the certificate of {self.url} is not trusted ({error.verify_message}): add its fingerprint",
+                details={"is_denied": True},
             )
         reason = error.strerror or str(error) or "the connection was closed"
         return trouble_connecting(error, NoDaemon(f"no daemon answers at {self.url} ({reason})"))
@@ -84,7 +85,8 @@ class Remote:
         """The error for a certificate that does not match the fingerprint."""
         return NoDaemon(
             f"the certificate of {self.url} does not match the fingerprint in the access file. If the daemon has a "
-            "new certificate, ask its administrator for the new fingerprint"
+            "new certificate, ask its administrator for the new fingerprint",
+            details={"is_denied": True},
         )
 
 

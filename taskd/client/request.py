@@ -101,6 +101,7 @@ class RetryBudget:
 
     def __init__(self, budget_s: float) -> None:
         self._budget_s = budget_s
+        self._was_denied = False
         self._end_s: float | None = None
         self._delay_s = DELAY_FIRST_S
 
@@ -122,6 +123,11 @@ class RetryBudget:
 
         Raises the error if a retry cannot help or the budget is used up, and TimeoutError after the deadline.
         """
+        # Waiting cures no denial. One more attempt is made, because a new socket is private for an instant.
+        is_denied = bool(error.details.get("is_denied"))
+        if is_denied and self._was_denied:
+            raise error
+        self._was_denied = is_denied
         is_worth_it = is_worth_repeating(error, is_repeatable, has_answered)
         delay_s = self.next_delay_s(time.monotonic()) if is_worth_it else None
         if delay_s is None:
@@ -130,6 +136,7 @@ class RetryBudget:
 
     def restore(self) -> None:
         """The daemon answered: the next failure gets the whole budget again."""
+        self._was_denied = False
         self._end_s = None
         self._delay_s = DELAY_FIRST_S
 

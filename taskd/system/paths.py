@@ -167,7 +167,7 @@ def find_socket(explicit: str | None = None) -> str:
         except PermissionError:
             refused.append(path)
     if refused:
-        raise NoDaemon(_why_refused(refused[0]))
+        raise NoDaemon(_why_refused(refused[0]), details={"is_denied": True})
     hint = "start one: taskd start --role scheduler,worker, or --role worker to join a cluster"
     if len(candidates) == 1:
         missing = "there is no such file" if not os.path.exists(candidates[0]) else "nothing listens on it"

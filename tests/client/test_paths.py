@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from taskd.client.transport import connect_in_turn
-from taskd.errors import ConfigError, NoDaemon
+from taskd.client.request import HttpRequest
+from taskd.client.transport import Transport, connect_in_turn
+from taskd.errors import ConfigError, NoDaemon, TaskdError
 from taskd.system import paths
 
 
@@ -105,6 +106,19 @@ def test_a_daemon_too_busy_to_accept_is_alive(tmp_path: Path, monkeypatch: pytes
         with socket.socket(socket.AF_UNIX) as waiting:
             waiting.connect(str(tmp_path / "s"))
             assert paths.answers(str(tmp_path / "s"))
+
+
+def test_a_client_does_not_wait_for_a_forbidden_socket(user: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(path: str) -> bool:
+        raise PermissionError(path)
+
+    monkeypatch.setattr(paths, "answers", refuse)
+    repeated: list[TaskdError] = []
+    with Transport(retry_timeout_s=5, on_trouble=repeated.append) as transport:
+        transport.expect_daemon()
+        with pytest.raises(NoDaemon, match="private daemon"):
+            transport.request(HttpRequest("GET", "/v1/cluster"))
+    assert len(repeated) == 1
 
 
 def test_a_forbidden_socket_says_how_to_get_access(user: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -249,3 +249,15 @@ async def test_the_dashboard_of_a_cluster_elsewhere(taskd: Taskd, home: Path, ac
         async with browser.get("/v1/tasks") as answer:
             assert answer.status == 502, "401 would mean that the page needs a new secret"
     await gateway.close()
+
+
+@pytest.mark.parametrize("script", ['s/fingerprint = "..../fingerprint = "0000/', "/fingerprint/d"])
+def test_a_client_does_not_wait_for_another_certificate(script: str, taskd: Taskd, access: Path) -> None:
+    change(access, script)
+    repeated: list[TaskdError] = []
+    with Client(access=access) as client:
+        client.transport.expect_daemon()
+        client.transport.on_trouble = repeated.append
+        with pytest.raises(NoDaemon, match="certificate"):
+            client.cluster()
+    assert len(repeated) == 1
