@@ -341,7 +341,8 @@ class AsyncClient(AnyClient[AsyncTransport]):
             task: The type of the handler, or a function declared with @task, or a TaskHandler class.
             params: The arguments of each call, by name. The iterable is read as tasks are submitted.
             chunk: The number of calls in one task. A value such as 100 is much faster for short calls. The calls of a
-                task share one timeout, 1 MiB for params and 1 MiB for results, and a retry repeats them all.
+                task share 1 MiB for params and 1 MiB for results, and a retry repeats them all. The task gets the
+                handler's timeout once for each call. A timeout from `with_options` is for the whole task.
             ordered: True gives the results in the order of `params`, False in the order in which tasks end.
             return_exceptions: Yield the error of a call that did not succeed, instead of raising it.
             timeout: Seconds for all results together, from the start of the iteration. None waits for ever.

@@ -128,6 +128,12 @@ async def test_params_may_be_any_json_and_are_an_empty_object_by_default(service
     assert (await spec_of(service, type="resize")).params == b"{}"
 
 
+async def test_many_calls_get_the_timeout_of_their_handler_for_each_call(service: FakeService) -> None:
+    service.defaults["resize"] = HandlerDefaults(timeout_s=2.0)
+    assert (await spec_of(service, type="resize", params=[{}] * 8, many=True)).timeout_s == 16
+    assert (await spec_of(service, type="resize", params=[{}] * 8, many=True, timeout=5)).timeout_s == 5
+
+
 async def test_many_calls_have_a_list_of_params(service: FakeService) -> None:
     assert (await spec_of(service, type="resize", params=[{}], many=True)).many
     service.submissions.clear()

@@ -139,8 +139,8 @@ def shell_code(argv: Sequence[str]) -> Iterator[str]:
             has_option_c = False
 
 
-def check_each(task: Submission, check: ParamsCheck | None) -> None:
-    """Check the params of a task with many calls. Raises InvalidRequest."""
+def check_each(task: Submission, check: ParamsCheck | None) -> int:
+    """Check the params of a task with many calls, and return the number of calls. Raises InvalidRequest."""
     if task.array is not None:
         raise InvalidRequest("give either `many` or `array`", field="many")
     field = "params"
@@ -153,6 +153,7 @@ def check_each(task: Submission, check: ParamsCheck | None) -> None:
     except InvalidRequest as error:
         error.field = field
         raise
+    return len(parts)
 
 
 async def _read_numbers(text: str, service: Service) -> ArraySpec:

@@ -38,6 +38,7 @@ from taskd.core.tasks.spec import (
     units,
 )
 from taskd.errors import InvalidRequest, TaskdError, TooLarge
+from taskd.formats.limits import DURATION_S_MAX
 from taskd.formats.notify_address import check_form
 from taskd.formats.urls import is_http_url, without_password
 from taskd.formats.values import duration_s, instant_s, require_zone, size_bytes
@@ -160,7 +161,9 @@ class SubmissionValidator:
         if submission.many:
             if submission.type in _BUILT_IN:
                 raise InvalidRequest("only a handler can be called many times", field="many")
-            check_each(submission, kind[1])
+            calls = check_each(submission, kind[1])
+            if calls > 1 and spec.timeout_s and submission.timeout is _UNSET:  # A handler's timeout is for one call.
+                spec = replace(spec, timeout_s=min(calls * spec.timeout_s, DURATION_S_MAX))
         elif kind[1] is not None and submission.array is None:
             kind[1](spec.params)
         if submission.id:
