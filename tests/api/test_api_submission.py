@@ -580,3 +580,12 @@ async def test_no_answer_shows_the_password_in_the_url_of_a_service(service: Fak
         await service.ask("POST", "/v1/tasks", {"type": "http", "http": {"url": "https://ann:hunter2/@shop"}})
     )
     assert "'https://ann:***@shop' is not the URL" in mistyped
+
+
+@pytest.mark.parametrize("body", [b'{"command": "ls"}', b'[{"cmd": ["ls"]}]'])
+async def test_a_guessed_field_for_the_command_is_answered_with_the_right_ones(
+    service: FakeService, body: bytes
+) -> None:
+    status, answer = await service.ask("POST", "/v1/tasks", body)
+    assert status == 400
+    assert "`argv`, or as one line in `shell`" in answer["error"]["advice"]

@@ -135,13 +135,22 @@ class SubmissionValidator:
     def new_task(self, part: msgspec.Raw) -> NewTask:
         """Check and convert the next task. Raises InvalidRequest, TooLarge."""
         try:
-            task = self._new_task((decode_part if self._is_list else decode)(_task, part))
+            task = self._new_task(self._decode(part))
         except TaskdError as error:
             if self._is_list:
                 locate(error, self._place)
             raise
         self._place += 1
         return task
+
+    def _decode(self, part: msgspec.Raw) -> Submission:
+        try:
+            return decode_part(_task, part) if self._is_list else decode(_task, part)
+        except InvalidRequest as error:
+            if error.field not in ("command", "cmd"):
+                raise
+            advice = "give the command as a list of words in `argv`, or as one line in `shell`"
+            raise InvalidRequest(error.problem, field=error.field, advice=advice) from None
 
     def _new_task(self, submission: Submission) -> NewTask:
         service = self._service
