@@ -8,6 +8,7 @@ from statistics import median
 # The target duration of a task: long enough to hide the round trip to the worker, and short enough that all slots
 # finish together.
 TASK_S = 0.2
+TASK_STDERR_BYTES = 64 << 10  # The target size of a task's stderr: far below the size at which a worker cuts it.
 RECENT = 8
 GROWTH_MAX = 8
 SHRINKAGE_MAX = 4
@@ -57,7 +58,8 @@ class BatchSizer:
         period, rest = divmod(self._submit_tasks, max(self.tasks_max, TASKS_BETWEEN_PAUSES))
         return PAUSE_S if rest == 0 and period <= PAUSES else 0.0
 
-    def on_ended(self, size: int, took_s: float) -> None:
+    def on_ended(self, size: int, took_s: float, stderr_bytes: int = 0) -> None:
         """Record that a task with `size` calls took `took_s` seconds."""
+        took_s = max(took_s, TASK_S * stderr_bytes / TASK_STDERR_BYTES)  # Calls that write much count as long ones.
         self._size = size
         self._call_s.append(took_s / size)

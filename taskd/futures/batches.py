@@ -121,7 +121,7 @@ class CallBatch(futures.Future[Outcomes]):
         if ending is None:
             futures.Future.cancel(self)
         elif isinstance(ending, Outcomes):
-            self.sizer.on_ended(len(ending), ending.took_s)
+            self.sizer.on_ended(len(ending), ending.took_s, ending.stderr_bytes)
         if self.set_running_or_notify_cancel():
             if isinstance(ending, Outcomes):
                 self.set_result(ending)

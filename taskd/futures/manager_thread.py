@@ -22,6 +22,7 @@ from taskd.client.result_stream import ResultStream
 from taskd.client.streams import readable
 from taskd.client.submission import groups_of
 from taskd.futures.batches import CallBatch
+from taskd.futures.call_stderr import print_stderr
 from taskd.futures.outcomes import InitializerRaised, Outcomes, error_of_task
 from taskd.futures.task_codec import TaskCodec
 
@@ -267,7 +268,9 @@ class ManagerThread:
         # Another program has cancelled the task, or `shutdown` did before the task had started.
         if result.state == "cancelled":
             self._finish(batch, None)
-        elif result.result is not None:
+            return
+        print_stderr(result, self._client)
+        if result.result is not None:
             self._on_outcomes(batch, result)
         elif result.error is not None and result.error.type == "NoInputs":
             self._codec.on_files_lost(None)

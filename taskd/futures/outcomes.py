@@ -44,8 +44,9 @@ class InitializerRaised(BrokenProcessPool):
 class Outcomes:
     """How the calls of one task have ended, in their order. They took `took_s` seconds together."""
 
-    def __init__(self, task_id: str, took_s: float, calls: Iterable[WireOutcome]) -> None:
+    def __init__(self, task_id: str, took_s: float, calls: Iterable[WireOutcome], stderr_bytes: int = 0) -> None:
         self.took_s = took_s
+        self.stderr_bytes = stderr_bytes
         self._task_id = task_id
         self._calls = deque(calls)
 

@@ -114,7 +114,8 @@ class TaskCodec:
         """The outcomes in the result of a task. Large results are downloaded."""
         text = result.result["calls"]
         data = self._download(text) if FILE_NAME.fullmatch(text) else b64decode(text)
-        return Outcomes(result.id, result.result["took"], pickle.loads(data))  # noqa: S301  # see docs/explanation/security.md
+        calls = pickle.loads(data)  # noqa: S301  # see docs/explanation/security.md
+        return Outcomes(result.id, result.result["took"], calls, result.result.get("stderr_bytes", 0))
 
     def _download(self, name: str, tries: int = DOWNLOADS_MAX) -> bytes:
         file = BytesIO()

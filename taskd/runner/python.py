@@ -22,7 +22,16 @@ import msgspec
 from msgspec import Struct, structs
 
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import ErrorInfo, FilesSpec, Outcome, Report, TaskSpec, decode_report, error_info
+from taskd.core.tasks.spec import (
+    OUTPUT_TAIL_BYTES,
+    ErrorInfo,
+    FilesSpec,
+    Outcome,
+    Report,
+    TaskSpec,
+    decode_report,
+    error_info,
+)
 from taskd.errors import DiskHangs
 from taskd.files.keys import task_key
 from taskd.files.staging import FileTransfer
@@ -48,6 +57,9 @@ IDLE_S = 60.0
 RESERVED_IDLE_S = 5.0
 LEAVE_S_MAX = 5.0  # Time for the exit hooks of libraries.
 CLOSE_S_MAX = 15.0
+# So much of a task's stderr goes to the client. In base64 it fits into one result, beside 256 KiB of outcomes.
+# The shim keeps at least as much: half of CALL_OUTPUT_BYTES_MAX.
+STDERR_BYTES_MAX = 512 << 10
 UNREADABLE_ANSWER = ErrorInfo(
     "UnreadableAnswer", "the function has written to descriptor 3, through which its process answers the worker"
 )
@@ -286,12 +298,11 @@ class PythonProcess:
             return
         answer = _decode_answer(frame)
         self._answer_count += 1
-        result = _encode_json({"took": answer.took, "calls": answer.calls}) if answer.calls else b""
         error = answer.error and error_info(answer.error.type, answer.error.message, answer.error.traceback)
         if self._was_signalled:  # The function has handled the signal, and its work is not complete.
             self._finish(Outcome.PREEMPTED, Report())
         else:
-            self._finish(Outcome.OK if error is None else Outcome.EXCEPTION, Report(result=result, error=error))
+            self._finish(Outcome.OK if error is None else Outcome.EXCEPTION, Report(error=error), answer)
         if self.is_leaving or not answer.calls:
             self.leave()
         else:
@@ -302,11 +313,18 @@ class PythonProcess:
         self._answers.close()
         self.signal(signal.SIGKILL)
 
-    def _finish(self, outcome: Outcome, report: Report) -> None:
+    def _finish(self, outcome: Outcome, report: Report, answer: CallsReply | None = None) -> None:
         assert self.begin is not None
         key = self.begin.key
         self.begin = None
-        report = structs.replace(report, **self._printed.take()._asdict())
+        written = self._printed.take(STDERR_BYTES_MAX)
+        if answer is not None and answer.calls:
+            result: dict[str, object] = {"took": answer.took, "calls": answer.calls}
+            if written.stderr_bytes:
+                result |= {"stderr": written.stderr_tail, "stderr_bytes": written.stderr_bytes}
+            report = structs.replace(report, result=_encode_json(result))
+        written = written._replace(stderr_tail=written.stderr_tail[-OUTPUT_TAIL_BYTES:])
+        report = structs.replace(report, **written._asdict())
         self._owner.ends.add(ended(key, outcome, report, self.started_s))
 
     # -- Exit ----------------------------------------------------------------------------------------------------------

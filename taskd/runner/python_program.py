@@ -315,6 +315,7 @@ class WarningRecorder:
         self._id = os.getpid()
         self._recorded: dict[tuple[str, str, int], tuple[Any, ...]] | None = None
         self._modules: dict[str, str] = {}  # module names, by file name
+        self._printed: set[tuple[str, str, int]] = set()
         self._print = warnings.showwarning
         warnings.showwarning = self._show
         warnings.simplefilter("always")
@@ -335,10 +336,14 @@ class WarningRecorder:
         self, message: Any, category: Any, filename: str, lineno: int, file: Any = None, line: Any = None
     ) -> None:
         recorded = self._recorded
-        if recorded is None or os.getpid() != self._id:
-            self._print(message, category, filename, lineno, file, line)
-            return
         text = f"{category.__name__}: {message}"
+        if recorded is None or os.getpid() != self._id:
+            # An import, the initializer or a child process has warned. Print only what Python prints by default.
+            is_deprecation = issubclass(category, (DeprecationWarning, PendingDeprecationWarning))
+            if not is_deprecation and (text, filename, lineno) not in self._printed:
+                self._printed.add((text, filename, lineno))
+                self._print(message, category, filename, lineno, file, line)
+            return
         if (text, filename, lineno) not in recorded and len(recorded) < WARNINGS_MAX:
             recorded[text, filename, lineno] = _dumps_or_empty(message), text, filename, lineno, self._module(filename)
 

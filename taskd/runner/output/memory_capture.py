@@ -20,7 +20,7 @@ STDERR = 2
 
 
 class WrittenOutput(NamedTuple):
-    """What an attempt wrote: sizes, and the last OUTPUT_TAIL_BYTES of each stream. `_asdict` is for a Report."""
+    """What an attempt wrote: sizes, and the end of each stream. `_asdict` is for a Report."""
 
     stdout_bytes: int = 0
     stderr_bytes: int = 0
@@ -35,10 +35,12 @@ def make_file(name: str) -> int:
     return descriptor
 
 
-def read_written(stdout_fd: int, stderr_fd: int, stdout_from: int, stderr_from: int) -> WrittenOutput:
+def read_written(
+    stdout_fd: int, stderr_fd: int, stdout_from: int, stderr_from: int, stderr_bytes_max: int = OUTPUT_TAIL_BYTES
+) -> WrittenOutput:
     """What was written to these files from these offsets on."""
-    stdout_bytes, stdout_tail = _size_and_tail(stdout_fd, stdout_from)
-    stderr_bytes, stderr_tail = _size_and_tail(stderr_fd, stderr_from)
+    stdout_bytes, stdout_tail = _size_and_tail(stdout_fd, stdout_from, OUTPUT_TAIL_BYTES)
+    stderr_bytes, stderr_tail = _size_and_tail(stderr_fd, stderr_from, stderr_bytes_max)
     return WrittenOutput(stdout_bytes, stderr_bytes, stdout_tail, stderr_tail)
 
 
@@ -52,7 +54,7 @@ class MemoryCapture:
         # Copies, because a handler may open a file of its own as descriptor 1, and that file must never be trimmed.
         self._stdout_fd, self._stderr_fd = descriptors or (os.dup(STDOUT), os.dup(STDERR))
 
-    def take(self) -> WrittenOutput:
+    def take(self, stderr_bytes_max: int = OUTPUT_TAIL_BYTES) -> WrittenOutput:
         """The output since the previous call of this method."""
         stdout_fd = self._stdout_fd
         stderr_fd = self._stderr_fd
@@ -63,7 +65,7 @@ class MemoryCapture:
             return WrittenOutput()
         if stdout_to == self.stdout_from and stderr_to == self.stderr_from:
             return WrittenOutput()
-        written = read_written(stdout_fd, stderr_fd, self.stdout_from, self.stderr_from)
+        written = read_written(stdout_fd, stderr_fd, self.stdout_from, self.stderr_from, stderr_bytes_max)
         self.stdout_from = _trimmed(stdout_fd, stdout_to)
         self.stderr_from = _trimmed(stderr_fd, stderr_to)
         return written
@@ -77,13 +79,13 @@ class MemoryCapture:
                     drop_before(descriptor, size - OUTPUT_TAIL_BYTES)
 
 
-def _size_and_tail(descriptor: int, start: int) -> tuple[int, bytes]:
+def _size_and_tail(descriptor: int, start: int, bytes_max: int) -> tuple[int, bytes]:
     """The number of bytes from `start` on, and their tail."""
     try:
         size = os.lseek(descriptor, 0, os.SEEK_END)
         if size < start:  # The file was truncated.
             start = 0
-        tail_from = max(start, size - OUTPUT_TAIL_BYTES)
+        tail_from = max(start, size - bytes_max)
         return size - start, os.pread(descriptor, size - tail_from, tail_from)
     except (OSError, OverflowError):  # The process chooses the offset, and the size of the file.
         return 0, b""

@@ -1,0 +1,47 @@
+"""Writes the stderr of calls to the stderr of this program, where that of a process pool appears too."""
+
+from __future__ import annotations
+
+import sys
+from base64 import b64decode
+from contextlib import suppress
+
+from taskd.client import Client
+from taskd.client.answers import Result
+from taskd.client.errors import TaskdError
+
+
+def print_stderr(result: Result, client: Client) -> None:
+    """Print what the attempts of a task have written. Only a crash, a timeout or a retry makes a request necessary."""
+    if result.result is None or result.attempts > 1:
+        _print_recorded(result, client)
+    if result.result is not None and "stderr" in result.result:
+        data = b64decode(result.result["stderr"])
+        _print_end(result.id, data.decode(errors="replace"), result.result["stderr_bytes"] - len(data))
+
+
+def _print_recorded(result: Result, client: Client) -> None:
+    """Print the stderr of the attempts that the result does not cover."""
+    try:
+        attempts = client.handle(result.id).info().attempts
+    except TaskdError as error:
+        _write(f"[taskd: the stderr of task {result.id[-8:]} cannot be read: {error}]\n")
+        return
+    for attempt in attempts:
+        if result.result is None or attempt.number != result.attempts:
+            # The daemon has put a character of three bytes in the place of each byte that is not UTF-8.
+            kept_bytes = len(attempt.stderr_tail.replace("\N{REPLACEMENT CHARACTER}", "?").encode())
+            _print_end(result.id, attempt.stderr_tail, attempt.stderr_bytes - kept_bytes)
+
+
+def _print_end(task_id: str, text: str, missing_bytes: int) -> None:
+    if missing_bytes > 0:
+        _write(f"[taskd: the first {missing_bytes} bytes that task {task_id[-8:]} wrote to stderr were not kept]\n")
+    if text:
+        _write(text)
+
+
+def _write(text: str) -> None:
+    with suppress(Exception):  # The program may have closed or replaced its stderr, which must not fail a call.
+        sys.stderr.write(text)
+        sys.stderr.flush()
