@@ -121,6 +121,7 @@ def _common(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> d
         "cancelled_by": record.cancelled_by or None,
         "copied": copy.taken_s if copy is not None else None,
         "earlier_seconds": earlier_run_s(spec, record.attempts),
+        "attempts_begun": sum(attempt.has_begun for attempt in record.attempts),
     }
 
 

@@ -30,7 +30,7 @@ class Result(TaskResult, frozen=True):
         signal: The number of the signal that ended the process.
         error: The type, message and traceback of the exception.
         reason: Why the task ended like this. For a failed command, its last line on stderr.
-        attempts: The number of attempts.
+        attempts: The number of the last attempt. Attempts that never began have numbers too.
         provisional: A scheduler is not known to have this result, and may bring another result.
         name: The name of the task.
         index: For an entry of an array, its number.

@@ -397,7 +397,7 @@ class TaskView(Answer, frozen=True):
     submitted: float
     changed: float
     finished: float | None
-    attempt: int  # number of attempts so far
+    attempt: int  # the number of the last attempt; 0 if there is none
     worker: int | None  # the node id of the newest attempt's worker
     worker_name: str | None
     started: float | None
@@ -420,6 +420,7 @@ class TaskView(Answer, frozen=True):
     sweep: str | None = None  # for an array or an entry: the id of the first array, of which the others are retries
     copied: float | None = None  # with `resume`: when the newest copy of its checkpoint was taken
     earlier_seconds: float = 0.0  # with `resume`: the total run time of the earlier attempts
+    attempts_begun: int = 0  # how many attempts have begun. Unlike `attempt`, without those that were taken back.
 
     @property
     def is_finished(self) -> bool:

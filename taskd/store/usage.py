@@ -104,7 +104,7 @@ def add_up(rows: Iterable[UsageColumns], query: UsageQuery) -> UsageSlice:
         sums = None
         for attempt in decode_record(record).attempts:
             ended_s = attempt.ended_s or finished_s or query.until_s
-            if 0 < attempt.started_s < query.until_s and ended_s >= query.since_s:
+            if 0 < attempt.started_s < query.until_s and ended_s >= query.since_s and attempt.has_begun:
                 sums = groups[attempt.worker if query.by == "machine" else name]
                 seconds = max(0.0, min(ended_s, query.until_s) - max(attempt.started_s, query.since_s))
                 sums.attempts += 1

@@ -164,7 +164,7 @@ def _note(task: TaskView, now_s: float) -> str:
         return reason_text(task) or _how_far(task)
     retried = task.retried_as
     parts = [
-        f"attempt {task.attempt}" if task.attempt > 1 else "",
+        f"{task.attempts_begun} attempts" if task.attempts_begun > 1 else "",
         f"retried as {short(retried)}" if retried else "",
         _how_far(task),
         _checkpoint_note(task, now_s),

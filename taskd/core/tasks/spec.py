@@ -462,6 +462,11 @@ class Attempt(Struct, array_like=True, gc=False):
         return cls(key.number, key.term, key.lsn, worker, dispatched_s, signature=key.signature)
 
     @property
+    def has_begun(self) -> bool:
+        """Whether the attempt is known to have started, or has failed in its start."""
+        return self.outcome is Outcome.SPAWN_FAILED or (self.started_s > 0 and self.may_have_begun)
+
+    @property
     def may_have_begun(self) -> bool:
         """Whether the attempt has started or may have started. False if it was given back without starting."""
         if self.outcome is Outcome.RETURNED:
