@@ -246,6 +246,12 @@ class SendSignal(Effect, frozen=True):
     target: SignalTarget
 
 
+class TakeBack(Effect, frozen=True):
+    """End those of these calls that are still queued in a handler's process, with the outcome `preempted`."""
+
+    keys: list[AttemptKey]
+
+
 class CacheArchives(Effect, frozen=True):
     """Download these archives into the worker's cache, if that is possible."""
 

@@ -154,6 +154,7 @@ class Shell:
             handlers[fx.EndDelivery] = runner.end_delivery
             handlers[fx.SendSignal] = runner.send_signal
             handlers[fx.ConnectStream] = runner.connect_stream
+            handlers[fx.TakeBack] = runner.take_back
             handlers[fx.CacheArchives] = runner.cache_archives
             handlers[fx.WriteJournal] = partial(self._write_journal, self.journal, runner)
         return handlers
@@ -464,7 +465,7 @@ def _effects_of(node: Node) -> set[type[fx.Effect]]:
         effects -= {fx.Commit, *reads}
     if node.worker is None:
         effects -= {fx.Start, fx.Terminate, fx.Kill, fx.EndDelivery, fx.SendSignal, fx.ConnectStream}
-        effects -= {fx.CacheArchives, fx.WriteJournal}
+        effects -= {fx.TakeBack, fx.CacheArchives, fx.WriteJournal}
     return effects
 
 

@@ -7,12 +7,13 @@ from contextlib import AsyncExitStack
 
 from msgspec.structs import replace
 
-from taskd.core.effects import Begin, CacheArchives, ConnectStream, EndDelivery, SendSignal
+from taskd.core.effects import Begin, CacheArchives, ConnectStream, EndDelivery, SendSignal, TakeBack
 from taskd.core.events import RunningAttempt
 from taskd.core.tasks.spec import NOTIFY, ErrorInfo
 from taskd.protocol.messages import AttemptEnded, AttemptKey
 from taskd.runner.base import EndBuffer, OnProgress, TaskRunner, not_started
 from taskd.runner.commands import CommandRunner, held_notes
+from taskd.runner.handlers.pool import HandlerPool
 from taskd.runner.notify import as_command
 from taskd.runner.output.output import Output
 from taskd.runner.python import PythonRunner
@@ -35,7 +36,7 @@ class Runner:
         command: CommandRunner,
         http: TaskRunner,
         python: PythonRunner,
-        handlers: TaskRunner,
+        handlers: HandlerPool,
         inputs: TaskRunner,
         *,
         on_progress: OnProgress,
@@ -126,6 +127,10 @@ class Runner:
                     passed.append(prepared)
             begins = passed
         return begins
+
+    def take_back(self, effect: TakeBack) -> None:
+        """Give back calls that wait in the processes of handlers. Any other attempt is ignored."""
+        self._handlers.take_back(set(effect.keys))
 
     def terminate(self, key: AttemptKey) -> None:
         """Ask an attempt to end. An unknown attempt is ignored."""

@@ -104,6 +104,16 @@ async def test_calls_waiting_behind_a_long_call_are_recalled(tmp_path: Path) -> 
         stage.pool.kill(long.key)
 
 
+async def test_the_leader_can_take_back_queued_calls_but_not_a_running_one(stage: HandlerStage) -> None:
+    running, recalled, kept = stage.start_all(stage.begin("spin"), *(stage.begin("add", left=1) for _ in range(2)))
+    await stage.until(lambda: running in stage.started)
+    stage.pool.take_back({running, recalled})
+    assert (await stage.end_of(recalled)).outcome is Outcome.PREEMPTED
+    assert running not in stage.ended
+    stage.pool.kill(running)
+    assert result_of(await stage.end_of(kept)) == 2
+
+
 async def test_a_recalled_call_does_not_run_twice(tmp_path: Path) -> None:
     """Not even what a process had not read yet, when it was asked for it."""
     pipes = [str(tmp_path / "first"), str(tmp_path / "second")]

@@ -108,7 +108,7 @@ class Host:
             fx.Start: self._start, fx.Terminate: self._terminate, fx.Kill: self._kill, fx.EndDelivery: self._kill,
             fx.WriteJournal: self._journal,
             fx.StartRun: lambda effect: world.schedules.start_run(self, effect.run),
-            fx.SendSignal: self._ignore, fx.ConnectStream: self._ignore,
+            fx.SendSignal: self._ignore, fx.ConnectStream: self._ignore, fx.TakeBack: self._ignore,
             fx.CacheArchives: lambda effect: world.count_fault("download_ahead"),
             fx.Log: self._log, fx.Follow: self._follow, fx.Exit: self._exit,
         }  # fmt: skip

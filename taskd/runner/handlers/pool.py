@@ -24,7 +24,7 @@ import asyncio
 import logging
 import signal
 import time
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from functools import partial
 from heapq import heapify, heapreplace
 
@@ -101,7 +101,7 @@ class HandlerPool:
         self._offered: tuple[HandlerInfo, ...] = ()
         self._children_started = 0
         self._waiting: list[Begin] = []  # calls that wait until a process is ready
-        # Calls that were sent to a process and have to end. The value is True if the call is to be killed.
+        # Calls that were sent to a process and must not start in another. True: the call is to be killed.
         self._unwanted: dict[AttemptKey, bool] = {}
         self._checker: asyncio.TimerHandle | None = None
         self._is_loading = True
@@ -294,6 +294,19 @@ class HandlerPool:
             if begin is not None and (begin.key.task_id, begin.key.number) == (task_id, attempt):
                 return partial(child.read_output, number, stream)
         return None
+
+    def take_back(self, keys: Collection[AttemptKey]) -> None:
+        """Give back those of these calls that are still queued. A call that has started continues."""
+        for child in self._process_manager.children:
+            found = [begin.key for begin in child.outstanding.values() if begin.key in keys]
+            for key in found:
+                self._unwanted.setdefault(key, False)
+            if found:
+                child.take_back()
+        for begin in self._waiting:
+            if begin.key in keys:
+                self._end_unstarted(begin)
+        self._waiting = [begin for begin in self._waiting if begin.key not in keys]
 
     def terminate(self, key: AttemptKey) -> None:
         """Interrupt a call. A queued call is dropped."""
