@@ -22,6 +22,7 @@ import string
 import time
 import zlib
 from functools import partial
+from http import HTTPStatus
 from typing import Annotated, Any, Protocol
 from urllib.parse import quote, urljoin, urlsplit
 
@@ -64,6 +65,7 @@ _BODYLESS = ("GET", "HEAD", "DELETE")  # These methods have a body only if the t
 _HOST_NAME_CODECS = ("idna", "punycode")  # They are no charsets, and take minutes for a megabyte.
 _COMPRESSIONS = ("gzip", "deflate", "br", "zstd", "compress")
 _UNAVAILABLE = (502, 503)  # What a proxy answers while the application behind it is down.
+_BAD_REQUEST = (400, 422)  # The same request would fail again.
 # A machine that loses its power closes no connection. These options end a call to it after a minute.
 _KEEPALIVE = ((socket.TCP_KEEPIDLE, 30), (socket.TCP_KEEPINTVL, 10), (socket.TCP_KEEPCNT, 3))
 
@@ -79,6 +81,7 @@ class CallResult(Struct, frozen=True):
         is_sent: False if the service has certainly not got the request.
         has_answered: Whether the whole answer has arrived, with any status.
         is_unavailable: Whether the cause is the service or the way to it, and not this request.
+        status: The HTTP status of a failed answer; otherwise 0.
     """
 
     result: bytes = b""
@@ -88,6 +91,7 @@ class CallResult(Struct, frozen=True):
     is_sent: bool = True
     has_answered: bool = False
     is_unavailable: bool = False
+    status: int = 0
 
 
 class _FaultAnswer(Struct):
@@ -202,7 +206,14 @@ class HttpRunner:
         if running.is_in_grace and call.error is None:
             call = msgspec.structs.replace(call, error=FINISHED_LATE)
         warnings = (call.warning,) if call.warning else ()
-        report = Report(result=call.result, error=call.error, warnings=warnings, retry_after_s=call.retry_after_s)
+        report = Report(
+            result=call.result,
+            error=call.error,
+            warnings=warnings,
+            retry_after_s=call.retry_after_s,
+            is_unavailable=call.is_unavailable and running.is_by_type,
+            is_final=call.status in _BAD_REQUEST,
+        )
         outcome = _outcome_of(call, is_by_type=running.is_by_type)
         self._ends.add(ended(key, outcome, report, 0.0 if outcome is Outcome.RETURNED else running.started_s))
 
@@ -215,6 +226,8 @@ def unexpected_failure(error: BaseException) -> CallResult:
 def _outcome_of(call: CallResult, *, is_by_type: bool) -> Outcome:
     if call.error is None:
         return Outcome.OK
+    if is_by_type and call.status == HTTPStatus.SERVICE_UNAVAILABLE:
+        return Outcome.UNAVAILABLE
     if call.is_sent:
         return Outcome.EXCEPTION
     if not call.is_unavailable:
@@ -364,6 +377,7 @@ async def _failure(named: str, response: aiohttp.ClientResponse) -> CallResult:
         retry_after_s=_wanted_wait_s(response),
         has_answered=True,
         is_unavailable=response.status in _UNAVAILABLE,
+        status=response.status,
     )
 
 

@@ -21,7 +21,7 @@ from taskd.files.directory_query import DirectoryState, FileQuery, StateQuery
 from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import AttemptProgress, CopyStatus, Problem, SignalTarget
 
-PROTOCOL = 14
+PROTOCOL = 15
 UMASK_DEFAULT = 0o022
 
 Kind = TypeVar("Kind")

@@ -41,5 +41,9 @@ class Lab(World):
     def starts_on(self, node_id: int) -> int:
         return sum(where == node_id for where, _ in self.started)
 
+    def failing(self) -> list[int]:
+        """The node ids of the workers that the status lists as failing."""
+        return [it.node_id for it in self.leader.failing_workers.listed()]
+
     def why(self, task_id: bytes) -> WaitReason:
         return explain(self.scheduler, self.scheduler.task_cache.tasks[task_id])

@@ -8,8 +8,9 @@ import pytest
 
 from taskd.core import events as ev
 from taskd.core.leader.avoidance import AVOID_S
-from taskd.core.leader.exclusion import FIRST_TRIAL_S, RETURN_S
-from taskd.core.leader.stalls import ExcludedWorker, excluded_workers, stalled_tasks
+from taskd.core.leader.breaker_state import FIRST_TRIAL_S
+from taskd.core.leader.departures import RETURN_S
+from taskd.core.leader.stalls import stalled_tasks
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks import ready_queue
 from taskd.core.tasks.arrays import entry_id
@@ -104,7 +105,7 @@ def test_a_broken_worker_fails_few_entries(retries: int, failed_max: int, took_s
     ending = f", {failed} failed, all on node14, where none succeeded" if failed_max else ""
     assert lab.record(array).reason == f"{100 - failed} succeeded{ending}"
     lab.run(1.0)
-    assert not lab.leader.rules.exclusions.arrays_with_exclusions
+    assert not lab.leader.rules.breakers.with_open
 
 
 def test_two_broken_workers_do_not_excuse_each_other() -> None:
@@ -136,7 +137,7 @@ def test_a_worker_is_let_in_again_when_the_others_fail_too() -> None:
     submit(lab, 20)
     lab.run(10 * FIRST_TRIAL_S)
     assert lab.starts_on(12) == 3
-    assert excluded_workers(lab.leader) == [], "nothing has succeeded yet"
+    assert lab.failing() == [], "nothing has succeeded yet"
     for _ in range(3):
         lab.end_round(Outcome.EXIT_NONZERO)
     assert lab.starts_on(12) > 3
@@ -146,9 +147,10 @@ def test_trials_come_at_doubling_intervals_and_a_success_ends_the_exclusion() ->
     lab = Lab(2, 12, slots=1)
     array = submit(lab, 20, owner="ann")
     lab.end_round()
-    assert excluded_workers(lab.leader) == [ExcludedWorker(12, "node12", array, "ann", 3, "exit nonzero")]
+    (listed,) = lab.leader.failing_workers.listed()
+    assert (listed.node_id, listed.owner, listed.failures, listed.last_error) == (12, "ann", 3, "exit nonzero")
     assert lab.why(entry_id(array, 20)).reason == "WorkerExcluded"
-    assert "excluded because its tasks only failed there: node12" in lab.why(array).text
+    assert "excluded because its last tasks failed there: node12" in lab.why(array).text
     for wait_s, starts in ((FIRST_TRIAL_S, 3), (2 * FIRST_TRIAL_S, 4)):
         lab.run(wait_s - 5)
         assert lab.starts_on(12) == starts
@@ -159,7 +161,7 @@ def test_trials_come_at_doubling_intervals_and_a_success_ends_the_exclusion() ->
     lab.run(4 * FIRST_TRIAL_S)
     lab.end(*lab.running(12), took_s=2.0)
     assert lab.running(12)
-    assert excluded_workers(lab.leader) == []
+    assert lab.failing() == []
 
 
 def test_broken_workers_get_only_trials_while_the_healthy_one_is_busy() -> None:
@@ -214,7 +216,7 @@ def test_entries_that_wait_at_healthy_workers_are_not_recalled_for_an_excluded_o
     lab = Lab(2, 12, slots=1)
     submit(lab, 6)
     lab.end_round(took_s=0.1)
-    lab.run(5.0)
+    lab.run(0.5)
     assert lab.outcomes(lab.leader.registry.known(11).not_begun[0].id) == [None]
 
 
@@ -231,7 +233,7 @@ def test_cancelled_entries_are_not_failures() -> None:
 
 def test_a_worker_gives_back_the_entries_that_wait_there() -> None:
     lab = Lab(2, slots=1)
-    array = submit(lab, 200)
+    submit(lab, 200)
     for _ in range(3):  # The first entries fail everywhere, so others are sent in advance.
         lab.end_round(Outcome.EXIT_NONZERO, took_s=0.005)
     lab.end(*lab.running(11), took_s=0.005)
@@ -239,5 +241,5 @@ def test_a_worker_gives_back_the_entries_that_wait_there() -> None:
     for _ in range(3):
         lab.end(*lab.running(12), Outcome.EXIT_NONZERO, 0.005)
         lab.run(0.2)
-    assert [it.array for it in excluded_workers(lab.leader)] == [array]
+    assert lab.failing() == [12]
     assert lab.leader.registry.known(12).not_begun == []

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from math import inf
 from random import Random
 
 import pytest
@@ -10,8 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from taskd.core.context import LeaderContext, SchedulerContext
-from taskd.core.leader.placement import RECALL_TASK_S_MIN, RECALL_WAITED_S, misplaced, place
+from taskd.core.leader.placement import place
 from taskd.core.leader.placement_rules import PlacementRules
+from taskd.core.leader.prefetch import RECALL_TASK_S_MIN, misplaced
 from taskd.core.leader.task_cache import TaskCache
 from taskd.core.leader.worker_registry import PREFETCH_TASK_S_MAX, KnownWorker, WorkerRegistry
 from taskd.core.settings import SchedulerSettings
@@ -340,20 +340,16 @@ def test_waiting_work_goes_to_idle_slots_and_no_more_than_there_are() -> None:
     for task in tasks:
         task.record.attempts.append(Attempt(1, Term(1, 1, 1), 1, 1, NOW_S))
     tasks[0].state = TaskState.RUNNING
-    assert list(misplaced(floor.registry, floor.rules, NOW_S)) == []
+    assert list(misplaced(floor.registry, floor.rules)) == []
     floor.arrive(2, Offer(2, {"cpus": 2000}, {}, ("command",)))
-    assert list(misplaced(floor.registry, floor.rules, NOW_S)) == [(crowded, tasks[-2:])]
+    assert list(misplaced(floor.registry, floor.rules)) == [(crowded, tasks[-2:])]
     tasks[-1].is_recalled = True
-    assert list(misplaced(floor.registry, floor.rules, NOW_S)) == [(crowded, tasks[2:4])]
-    assert list(misplaced(floor.registry, floor.rules, NOW_S, inf)) == []
+    assert list(misplaced(floor.registry, floor.rules)) == [(crowded, tasks[2:4])]
     scheduling_class.mean_s = RECALL_TASK_S_MIN / 2
-    assert list(misplaced(floor.registry, floor.rules, NOW_S)) == []
-    assert list(misplaced(floor.registry, floor.rules, NOW_S + RECALL_WAITED_S)) == [(crowded, tasks[2:4])], (
-        "behind a long one"
-    )
+    assert list(misplaced(floor.registry, floor.rules)) == []
     scheduling_class.mean_s = 1.0
     floor.registry.known(2).drain("upkeep")
-    assert list(misplaced(floor.registry, floor.rules, NOW_S)) == []
+    assert list(misplaced(floor.registry, floor.rules)) == []
 
 
 def test_the_worker_registry_survives_a_restart() -> None:

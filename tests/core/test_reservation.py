@@ -316,6 +316,7 @@ def test_parents_that_hold_all_slots_are_a_deadlock(is_sent_in_advance: bool) ->
     first, second = lab.submit(2)
     if is_sent_in_advance:
         lab.scheduler.task_cache.queue.class_of(TaskSpec("command", parent=first)).ran(0.01)
+        lab.scheduler.task_cache.queue.class_of(TaskSpec("command")).ran(0.01)
     (child,) = lab.submit(parent=first)
     assert not find_deadlocks(lab.leader), "the second task will end"
     lab.submit(parent=second)

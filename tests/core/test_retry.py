@@ -63,7 +63,7 @@ def test_no_wait_stays_none_where_the_factor_overflows() -> None:
 
 
 def test_only_failures_of_the_task_itself_count_against_retries() -> None:
-    assert retry.failures(record(*Outcome, None)) == len(Outcome) - 4
+    assert retry.failures(record(*Outcome, None)) == len(Outcome) - 5
     assert retry.failures(record(Outcome.OK, Outcome.LOST, Outcome.PREEMPTED, None)) == 0
 
 

@@ -9,7 +9,8 @@ import pytest
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.leader.returns import AWAITED_S, MISSES_MAX, PAUSE_S_MAX, STREAK_GAP_S
+from taskd.core.leader.breaker_state import PAUSE_S_MAX
+from taskd.core.leader.returns import AWAITED_S, MISSES_MAX, STREAK_GAP_S
 from taskd.core.leader.stalls import stalled_tasks
 from taskd.core.tasks.arrays import array_id, entry_id
 from taskd.core.tasks.spec import (

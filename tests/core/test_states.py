@@ -77,7 +77,7 @@ def test_states_and_outcomes_keep_the_numbers_they_are_stored_by() -> None:
     }  # fmt: skip
     assert {outcome.word: int(outcome) for outcome in Outcome} == {
         "ok": 0, "exit_nonzero": 1, "exception": 2, "signal": 3, "oom": 4, "timeout": 5, "lost": 6, "spawn_failed": 7,
-        "preempted": 8, "returned": 9,
+        "preempted": 8, "returned": 9, "unavailable": 10,
     }  # fmt: skip
 
 

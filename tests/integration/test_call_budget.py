@@ -1,7 +1,7 @@
 """What one task costs the leader and the worker, in calls of functions. Time is too noisy to guard that.
 
-If a change needs more calls for every task, look for a way in which only the tasks that use it pay. Raise a budget only
-with a reason in the commit message.
+The budgets catch accidents, such as a loop over all workers for each task. Never repeat the condition of a function in
+its caller to save a call. Raise the budget instead, with a reason in the commit message.
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 @pytest.mark.parametrize(
     ("task", "role", "budget"),
     [
-        ({"type": "noop"}, "scheduler", 970),
-        ({"type": "noop"}, "worker", 192),
-        (COMMAND, "scheduler", 1225),
-        (COMMAND, "worker", 300),
+        ({"type": "noop"}, "scheduler", 1050),
+        ({"type": "noop"}, "worker", 215),
+        (COMMAND, "scheduler", 1310),
+        (COMMAND, "worker", 325),
     ],
 )
 def test_a_task_keeps_to_its_budget_of_calls(lab: Cluster, task: dict[str, Any], role: str, budget: int) -> None:

@@ -129,16 +129,34 @@ def test_a_task_waits_without_a_retry_while_the_service_is_down(made: Cluster, s
     eventually(lambda: not problems_of(made.head))
 
 
-@pytest.mark.parametrize("status", [502, 503, 0])
+@pytest.mark.parametrize(("status", "on_lost"), [(502, "retry"), (503, "fail"), (0, "retry")])
 def test_an_unavailable_service_costs_a_retry_and_is_a_problem_until_a_call_works(
-    made: Cluster, service: Service, status: int
+    made: Cluster, service: Service, status: int, on_lost: str
 ) -> None:
     service.status = status
-    assert run(made)["state"] == "failed"
+    assert run(made, on_lost=on_lost)["state"] == "failed"
     eventually(lambda: problems_of(made.head) == [("service", "the service 'resize' was unavailable at its last call")])
     service.status = 200
     assert (run(made)["state"], service.calls) == ("succeeded", 2)
     eventually(lambda: not problems_of(made.head))
+
+
+def test_a_503_uses_no_retry(made: Cluster, service: Service) -> None:
+    service.status = 503
+    (task,) = made.head.submit({"type": "resize"})
+    eventually(lambda: problems_of(made.head))
+    service.status = 200
+    assert made.head.wait([task])[task]["state"] == "succeeded"
+    shown = made.head.ok("GET", f"/v1/tasks/{task}")
+    assert (shown["attempts"][0]["outcome"], shown["attempts_begun"]) == ("unavailable", service.calls)
+    eventually(lambda: not problems_of(made.head))
+
+
+@pytest.mark.parametrize(("status", "calls"), [(400, 1), (422, 1), (404, 2), (429, 2), (503, 2)])
+def test_which_answers_to_a_call_by_url_are_retried(made: Cluster, service: Service, status: int, calls: int) -> None:
+    service.status = status
+    result = run(made, type="http", http={"url": service.url}, retries=1, backoff={"initial": 0.01})
+    assert (result["state"], service.calls) == ("failed", calls)
 
 
 @pytest.mark.parametrize(("status", "outcomes"), [(200, ["ok"]), (500, ["timeout", "exception"])])

@@ -40,8 +40,8 @@ from taskd.core.leader import worker_registry as registry_module
 from taskd.core.leader.array_counts import ArrayCount, ArrayCounts
 from taskd.core.leader.arrays import Arrays
 from taskd.core.leader.at_most_once import AtMostOnceGuard
+from taskd.core.leader.breakers import Breakers
 from taskd.core.leader.dependencies import Dependencies
-from taskd.core.leader.exclusion import Exclusions
 from taskd.core.leader.late_results import LateResults
 from taskd.core.leader.leader import Leader
 from taskd.core.leader.lifecycle import TaskLifecycle
@@ -81,6 +81,7 @@ from taskd.core.tasks.worker_refusals import refused_by
 from taskd.core.worker import run_queue as run_queue_module
 from taskd.core.worker import worker as worker_module
 from taskd.core.worker.begun_attempt import BegunAttempt
+from taskd.core.worker.failing_works import FailingWorks
 from taskd.core.worker.run_queue import Allocation, RunQueue
 from taskd.core.worker.worker import Worker
 from taskd.protocol import messages as msg
@@ -1502,20 +1503,21 @@ def forgets_a_worker_that_was_reserved(patch: Patch) -> None:
 @mutant
 def excludes_no_worker(patch: Patch) -> None:
     """A worker gets entries of an array however many have failed there."""
-    patch.set(Exclusions, "_exclude", _nothing)
+    patch.set(Breakers, "on_failure", _nothing)
 
 
 @mutant
 def excludes_the_last_worker(patch: Patch) -> None:
     """A worker is excluded for an array that no other worker could run."""
-    patch.set(Exclusions, "_fails_everywhere", _nothing)
+    patch.set(Breakers, "_count_common_failures", _nothing)
     patch.set(PlacementRules, "_has_other_worker", lambda *_: True)
 
 
 @mutant
 def prefetches_before_the_first_success(patch: Patch) -> None:
     """Entries wait at a worker on which none has succeeded, so a broken worker fails them all at once."""
-    patch.set(Exclusions, "may_prefetch", lambda *_: True)
+    patch.set(Breakers, "may_prefetch", lambda *_: True)
+    patch.set(FailingWorks, "on_ended", _nothing)
 
 
 @mutant

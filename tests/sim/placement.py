@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from taskd.core import events as ev
-from taskd.core.leader.exclusion import FAILURES_MAX
 from taskd.core.leader.stalls import stalled_tasks
 from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, ArraySpec, Backoff, TaskSpec, TaskState, encode, units
+from taskd.core.tasks.work import FAILURES_MAX
 from tests.sim.sweeps import new_array
 from tests.sim.trace_format import short
 from tests.sim.violation import Violation
@@ -98,10 +98,10 @@ class Placement:
         self.broken.clear()
         if self.random.random() < 0.5:
             self.stream(is_short=self.random.random() < 0.3)
-        elif not self._awaits_retired_worker():
+        elif not self.awaits_retired_worker():
             self.sweep(retries=self.random.choice((0, 1)))
 
-    def _awaits_retired_worker(self) -> bool:
+    def awaits_retired_worker(self) -> bool:
         """Whether a leader knows a worker only from another scheduler, and that worker will never come. An array waits
         five minutes for such a worker before it uses a broken one."""
         retired = {host.node_id for host in self.world.hosts if host.is_retired}

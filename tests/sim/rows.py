@@ -24,6 +24,9 @@ OPEN = (_S.ASSIGNED, _S.RUNNING, _S.CANCELLING)
 
 Token = tuple[int, Term, int]
 
+# For a missing program or a 503, one leader may decide to move on while another decides to fail.
+_DIFFERENT_VERDICTS = ((Outcome.RETURNED, Outcome.SPAWN_FAILED), (Outcome.UNAVAILABLE, Outcome.EXCEPTION))
+
 
 @lru_cache(maxsize=4096)
 def record_of(encoded: bytes) -> Record:
@@ -88,10 +91,8 @@ def missing_in(newer: TaskRow, older: TaskRow) -> str:
             return f"that attempt {attempt.number} began"
         if attempt.outcome is not None and twin.outcome is None:
             return f"that attempt {attempt.number} ended"
-        # For a missing program, one leader may decide to move on while another decides to fail.
-        is_real = attempt.outcome not in (None, Outcome.LOST) and not (
-            attempt.outcome is Outcome.RETURNED and twin.outcome is Outcome.SPAWN_FAILED
-        )
+        is_judged_otherwise = (attempt.outcome, twin.outcome) in _DIFFERENT_VERDICTS
+        is_real = attempt.outcome not in (None, Outcome.LOST) and not is_judged_otherwise
         if is_real and twin.outcome is not attempt.outcome:
             return f"that attempt {attempt.number} ended with {attempt.outcome!r}"
     return ""

@@ -11,7 +11,7 @@ from random import Random
 
 from msgspec import Struct
 
-from taskd.core.leader.returns import PAUSE_S_MAX
+from taskd.core.leader.breaker_state import PAUSE_S_MAX
 from taskd.core.settings import SchedulerSettings
 from taskd.core.worker.idle_time import IDLE_S_MAX
 from tests.sim.disk import Database

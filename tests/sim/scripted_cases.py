@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.leader.returns import PAUSE_S_MAX
+from taskd.core.leader.breaker_state import PAUSE_S_MAX
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.job_numbers import SLURM_JOB

@@ -49,7 +49,7 @@ DIVIDED = "two leaders that could not reach each other both started it"
 CAME_BACK = "a worker that had been given up came back with a result"
 TOO_OFTEN = "it ran more often than its retries allow, because a worker or scheduler was out of reach"
 ELSEWHERE = "a new one, because this worker does not have yours or runs tasks as another user"
-UNCOUNTED = (None, "lost", "preempted", "returned")  # Attempts with these outcomes do not count as retries.
+UNCOUNTED = (None, "lost", "preempted", "returned", "unavailable")  # These outcomes do not count as retries.
 
 
 @click.command("show", epilog="\b\nExamples:\n  taskd show last\n  taskd show 5b3f2a1c --json | jq .attempts")

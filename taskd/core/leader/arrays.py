@@ -15,7 +15,7 @@ from taskd.core.context import LeaderContext
 from taskd.core.effects import Log, ReadEntries, ReadIds
 from taskd.core.events import EntriesRead, IdsRead, NewTask
 from taskd.core.leader.array_counts import ArrayCount
-from taskd.core.leader.exclusion import Exclusions
+from taskd.core.leader.failing_workers import FailingWorkers
 from taskd.core.leader.lifecycle import TaskLifecycle
 from taskd.core.tasks.arrays import count_of, entry_id, has_number, is_entry, number_of, numbers_from
 from taskd.core.tasks.spec import CANCELLED, CANCELLING, FAILED, RUNNING, SUCCEEDED, TaskSpec, encode
@@ -47,14 +47,14 @@ class Arrays:
         self,
         context: LeaderContext,
         lifecycle: TaskLifecycle,
-        exclusions: Exclusions,
+        failing_workers: FailingWorkers,
         room: Callable[[str], int | None],
         cancel: Callable[[list[bytes], str, Callable[[list[bytes], float], None], float], None],
     ) -> None:
         self._context = context
         self._lifecycle = lifecycle
         self._array_counts = lifecycle.task_cache.array_counts
-        self._exclusions = exclusions
+        self._failing_workers = failing_workers
         self._room = room
         self._cancel = cancel
 
@@ -69,8 +69,8 @@ class Arrays:
         if progress is None:
             return "its tasks are being counted"
         text = running_text(progress.running, progress.to_come + progress.queued)
-        if names := self._exclusions.names_for(array):
-            text += f"; excluded because its tasks only failed there: {names}"
+        if names := self._failing_workers.names_for(array):
+            text += f"; excluded because its last tasks failed there: {names}"
         return text
 
     def first_waiting(self, array: bytes) -> bytes | None:
@@ -285,7 +285,7 @@ class Arrays:
             "never started": progress.to_come,
         }
         parts = {word: f"{count} {word}" for word, count in counts.items() if count}
-        if where := self._exclusions.where_failed(array.id, progress.succeeded, progress.failed):
+        if where := self._failing_workers.where_failed(array.id, progress.succeeded, progress.failed):
             parts["failed"] += f", {where}"
         reason = ", ".join(parts.values())
         self._lifecycle.finish(array, state, self._context.utc(now), reason, "broken_workers" if where else "")

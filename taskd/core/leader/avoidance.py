@@ -16,6 +16,8 @@ AVOID_S = 60.0
 
 def avoided_by(task: Task, now_s: float) -> frozenset[int]:
     """The node ids of the workers that a task avoids at UTC `now_s`."""
+    if not task.record.attempts:
+        return frozenset()
     if abs(now_s - avoids_since_s(task)) >= AVOID_S:  # The clock may have been set back.
         return frozenset()
     return frozenset(attempt.worker for attempt in task.record.attempts if _went_wrong(attempt))
@@ -33,4 +35,4 @@ def avoids_since_s(task: Task) -> float:
 
 
 def _went_wrong(attempt: Attempt) -> bool:
-    return is_failure(attempt.outcome) or attempt.outcome is Outcome.RETURNED
+    return is_failure(attempt.outcome) or attempt.outcome in (Outcome.RETURNED, Outcome.UNAVAILABLE)

@@ -7,20 +7,17 @@ from math import inf
 from msgspec.structs import replace
 
 from taskd.core.context import LeaderContext
-from taskd.core.leader.exclusion import entries_at
 from taskd.core.leader.lifecycle import TaskLifecycle
-from taskd.core.leader.placement import RECALL_WAITED_S, misplaced, place
+from taskd.core.leader.placement import place
 from taskd.core.leader.placement_rules import PlacementRules
+from taskd.core.leader.prefetch import misplaced, patience_s, prefetched
 from taskd.core.leader.reservation import Reservation
 from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.core.tasks.spec import ASSIGNED, encode
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import Assignment, Recall, Run
 
-STUCK_EVERY_S = RECALL_WAITED_S  # The time between two searches for tasks that have waited at a worker for long.
-# A task that has waited this long at a worker for resources is recalled. Tasks are only prefetched behind tasks that
-# take less time than this.
-SHORT_OF_RESOURCES_S = 2 * RECALL_WAITED_S
+RECALL_GAP_S = 0.1  # The shortest time between two searches for overdue tasks.
 # Bytes of specs in one Run message. This is far below a frame, so that a worker gets its first task soon.
 RUN_BYTES_MAX = 1 << 20
 
@@ -39,52 +36,35 @@ class Dispatch:
     def hand_out(self, now_s: float) -> None:
         rules = self._rules
         rules.review(now_s)
-        for to_recall in (rules.exclusions.to_recall, rules.returns.to_recall):
-            while to_recall:
-                worker, array = to_recall.pop()
-                self.recall(worker, [task for task in entries_at(worker, array) if task.state is ASSIGNED])
+        for worker, tasks in rules.breakers.take_unwanted():
+            self.recall(worker, tasks)
         self._place(now_s)
         rules.review(now_s)
         for reservation in rules.reservations.by_worker.values():
             self._recall_from_reserved(reservation)
         if not self._lifecycle.queue.stuck:
             # No task is ready, so recall prefetched tasks that another worker could start.
-            for worker, tasks in misplaced(self._registry, self._rules, now_s):
+            for worker, tasks in misplaced(self._registry, self._rules):
                 self.recall(worker, tasks)
 
-    def recall_stuck(self, now_s: float) -> None:
-        """Recall tasks that have waited at a worker for long, if another worker could start them: no queued task can be
-        meant for that free worker. Also recall them while queued tasks wait for a free slot, because those may go
-        first."""
-        for worker, tasks in misplaced(self._registry, self._rules, now_s, inf):
-            self.recall(worker, tasks)
-        if self._lifecycle.queue.limit_behind <= 1:
-            sent_s = now_s - RECALL_WAITED_S
-            for worker in self._registry:
-                waiting = [task for task in worker.not_begun if task.record.attempts[-1].dispatched_s <= sent_s]
-                self.recall(worker, [task for task in waiting if not task.is_recalled])
-        for worker in self._registry:
-            if worker.is_overcommitted:
-                self._recall_short_of_resources(worker, now_s)
+    def recall_overdue(self, now_s: float) -> float | None:
+        """Recall the tasks that have waited at a worker for too long. Their class is not prefetched until it has run
+        again, so they wait at the leader, in the right order.
 
-    def _recall_short_of_resources(self, worker: KnownWorker, now_s: float) -> None:
-        """Recall tasks that wait at a worker for resources, because smaller tasks could pass them there for ever. Their
-        class is not prefetched until it has run again, so they wait at the leader, where they can reserve a worker, and
-        where others can give way for them."""
-        has_free_slots = worker.slots_taken <= worker.offer.slots
-        long_runners = {task.spec.owner for task in worker.at_work if task.spec.resumes}
-        tasks = []
-        for task in worker.not_begun:
-            assert task.scheduling_class is not None
-            is_overdue = now_s - task.record.attempts[-1].dispatched_s >= SHORT_OF_RESOURCES_S
-            if (
-                is_overdue
-                and not task.is_recalled
-                and (task.scheduling_class.needs or has_free_slots or long_runners - {task.spec.owner})
-            ):
-                task.scheduling_class.mean_s = None
-                tasks.append(task)
-        self.recall(worker, tasks)
+        Returns the seconds until the next task is overdue, or None if no task waits at a worker.
+        """
+        next_s = inf
+        for worker in self._registry:
+            overdue = []
+            for task in prefetched(worker) if worker.is_connected else ():
+                assert task.scheduling_class is not None
+                if (left_s := patience_s(task, now_s)) > 0:
+                    next_s = min(next_s, left_s)
+                else:
+                    task.scheduling_class.mean_s = None
+                    overdue.append(task)
+            self.recall(worker, overdue)
+        return None if next_s == inf else max(next_s, RECALL_GAP_S)
 
     def _recall_from_reserved(self, reservation: Reservation) -> None:
         """Recall tasks that wait for a slot at the reserved worker, unless the reservation is for a short task."""

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from taskd.core.leader.arrays import Arrays
 from taskd.core.leader.avoidance import AVOID_S, avoids_since_s
-from taskd.core.leader.exclusion import entries_at
 from taskd.core.leader.leader import Leader
 from taskd.core.leader.memory_needs import MemoryNeeds
 from taskd.core.leader.placement_rules import PlacementRule, PlacementRules
@@ -36,12 +35,13 @@ _ENDINGS = {
     Outcome.TIMEOUT: "took too long",
     Outcome.LOST: "was lost with its worker",
     Outcome.SPAWN_FAILED: "could not start",
+    Outcome.UNAVAILABLE: "was answered with 503, which uses no retry",
 }
 _KEPT_AWAY = {
     PlacementRule.AVOIDANCE: "has room, but the task has failed there",
-    PlacementRule.RETURN: "has room, but could not start it, and is tried again after a pause",
+    PlacementRule.OBSTACLE: "has room, but could not start or serve such a task, and is tried again after a pause",
     PlacementRule.MISS: "has room, but lacks its program",
-    PlacementRule.EXCLUSION: "has room, but is excluded: tasks of this sweep have only failed there",
+    PlacementRule.FAILURES: "has room, but gets only trials: several such tasks in a row have failed there",
     PlacementRule.MEMORY: "has a free slot, but too little memory",
     PlacementRule.DELIVERIES: "has room, but earlier results of this user are not stored yet",
     PlacementRule.RESERVATION: "is being emptied for a larger task",
@@ -107,7 +107,7 @@ def _with_last_return(scheduler: Scheduler, task: Task, why: WaitReason) -> Wait
     if last is None or last.outcome is not Outcome.RETURNED or (error := decode_report(last.report).error) is None:
         return why
     text = f"{scheduler.registry.name_of(last.worker)} could not start it: {error.message}"
-    if why.reason == PlacementRule.RETURN.value:
+    if why.reason == PlacementRule.OBSTACLE.value:
         return replace(why, text=f"{text}. It is tried again after a pause")
     if why.reason == "Assigned" and attempts[-1].worker == last.worker:
         return replace(why, text=f"{text}. It was sent there again")
@@ -379,7 +379,7 @@ def _memory_text(memory: MemoryNeeds, task: Task, full: list[KnownWorker]) -> st
         return f"other tasks need the memory of {short_list([worker.name for worker in full], NAMED_MAX)}"
     if task.spec.entry is None or estimate == task.record.memory_bytes:
         return f"it was killed for lack of memory, and waits for {size}, or for a whole machine"
-    rooms = [f"{worker.name} has room for {len([*entries_at(worker, task.spec.entry.array)])}" for worker in full]
+    rooms = [f"{worker.name} has room for {len(worker.entries_of(task.spec.entry.array))}" for worker in full]
     return f"tasks of this sweep need about {size}; {short_list(rooms, NAMED_MAX)}"
 
 

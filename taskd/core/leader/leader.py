@@ -19,14 +19,15 @@ from taskd.core.leader.admission import Admission
 from taskd.core.leader.arrays import Arrays
 from taskd.core.leader.at_most_once import AtMostOnceGuard
 from taskd.core.leader.dependencies import Dependencies
-from taskd.core.leader.dispatch import STUCK_EVERY_S, Dispatch
-from taskd.core.leader.exclusion import entries_at
+from taskd.core.leader.dispatch import Dispatch
+from taskd.core.leader.failing_workers import FailingWorkers
 from taskd.core.leader.job_counter import with_job_number
 from taskd.core.leader.late_results import LateResults
 from taskd.core.leader.lifecycle import TaskLifecycle
 from taskd.core.leader.placement_rules import PlacementRules
 from taskd.core.leader.policy import SchedulingPolicy
 from taskd.core.leader.preemption import Preemption
+from taskd.core.leader.prefetch import RECALL_WAITED_S
 from taskd.core.leader.purge import Purger
 from taskd.core.leader.reconcile import Reconciler
 from taskd.core.leader.retention import Retention
@@ -39,13 +40,13 @@ from taskd.core.replication.standby_tracker import StandbyTracker
 from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.bounds import bounded_end, check_spec_size
-from taskd.core.tasks.spec import CANCELLING, RUNNING, Outcome, TaskState
+from taskd.core.tasks.spec import CANCELLING, RUNNING, TaskState
 from taskd.core.tasks.task import Task
 from taskd.errors import Conflict, DiskFull, InvalidRequest, NoLeader, NotFound, TooLarge
 from taskd.protocol import messages as msg
 
 AWAIT_WORKERS_S = 2.0  # A new leader waits this long for connected workers to report what they already run.
-_OK = Outcome.OK  # Looked up once, because that is slow.
+REVIEW_S = RECALL_WAITED_S  # So a review sees each prefetched task before it is overdue.
 
 
 class Leader:
@@ -76,7 +77,8 @@ class Leader:
         self.standbys = StandbyTracker(context, self.merger, self._merged)
         # These parts process results.
         self._retention = Retention(context)
-        self.arrays = Arrays(context, self.lifecycle, self.rules.exclusions, self._room_for_entries, self._cancel)
+        self.failing_workers = FailingWorkers(self.rules.breakers, self.task_cache, self.registry)
+        self.arrays = Arrays(context, self.lifecycle, self.failing_workers, self._room_for_entries, self._cancel)
         # The attempts to acknowledge in this turn, by worker.
         self._acknowledged: defaultdict[int, list[msg.AttemptKey]] = defaultdict(list)
         self._late = LateResults(
@@ -150,7 +152,7 @@ class Leader:
                 self._await(node_id, now)
         self._retention.begin(now)
         self._timers.set("purge", now + self.context.settings.purge_wait_s)
-        self._timers.set("stuck", now + STUCK_EVERY_S)
+        self._timers.set("review", now + REVIEW_S)
         self._timers.set("tidy", now + PRUNE_S)
 
     def close(self) -> None:
@@ -233,6 +235,7 @@ class Leader:
             task.run_number = 0
             task.is_recalled = False
         self.preemption.on_registered(worker)
+        self.rules.breakers.on_resumed(worker)
         lost = [task for task in worker.assigned.values() if task.key not in reported]
         self._lose(worker, lost, "its worker has lost it", "worker_restarted", now)
         self._sort_out(worker, (*message.held, *message.unacknowledged), now)
@@ -306,7 +309,6 @@ class Leader:
         now_s = self.context.utc(now)
         worker.reported_s = now_s
         acknowledged = self._acknowledged[sender]
-        returns = self.rules.returns
         late: list[msg.AttemptEnded] = []
         for ended in map(bounded_end, message.attempts):
             task = self.lifecycle.current(ended.key)
@@ -316,13 +318,12 @@ class Leader:
             # The attempt's worker is the sender, unless the worker came back under another node id.
             self.registry.known(task.record.attempts[-1].worker).release(task)
             judged = self.rules.memory.judge(task, worker, ended, now_s) if task.spec.type == "command" else ended
-            if judged.outcome != _OK or returns.works:  # The usual case has to be quick.
-                judged = returns.judge(task, judged, now, now_s)
+            judged = self.rules.returns.judge(task, judged, now, now_s)
             self.lifecycle.ended(task, judged, now_s)
-            if ended.started_s and ended.ended_s > worker.last_end_s:
-                worker.last_end_s = ended.ended_s
-            if task.spec.entry is not None:
-                self.rules.exclusions.on_ended(task, task.spec.entry.array, now)
+            self.rules.on_ended(task, now)
+            if ended.started_s:
+                worker.advanced_s = now_s
+                worker.last_end_s = max(worker.last_end_s, ended.ended_s)
             acknowledged.append(ended.key)
         if late:
             self._late.take(sender, late, now)
@@ -424,7 +425,7 @@ class Leader:
         for task in cancelled:
             meant = [task]
             if task.spec.array is not None:
-                meant = [entry for worker in self.registry for entry in entries_at(worker, task.id)]
+                meant = [entry for worker in self.registry for entry in worker.entries_of(task.id)]
             for each in meant:
                 if each.key is not None:
                     by_worker.setdefault(each.record.attempts[-1].worker, {})[each.key] = each
@@ -487,7 +488,9 @@ class Leader:
             return
         worker.drain(event.reason)
         self.worker_expiry.remember(worker, now)
-        if event.reason is not None:
+        if event.reason is None:
+            self.rules.breakers.on_resumed(worker)
+        else:
             self._dispatch.recall(worker, worker.not_begun)
         self.outbox.after_durable(Reply(event.call, None))
         kind = "node.resumed" if event.reason is None else "node.drained"
@@ -579,8 +582,7 @@ class Leader:
         if self.policy.queues:
             self.lifecycle.queue.unpark([("rate", queue) for queue in self.policy.rates.take_due(now)])
         self.schedules.end_turn(now)
-        if self.rules.reservations.by_worker:
-            self.rules.reservations.review()  # A holder may have been cancelled, or a worker lost.
+        self.rules.reservations.review()  # A holder may have been cancelled, or a worker lost.
         queue = self.lifecycle.queue
         may_hand_out = not (self.is_stopping or self._awaited or is_behind)
         self.is_handing_out = may_hand_out
@@ -611,12 +613,14 @@ class Leader:
         for timer in self._timers.pop_due(now):
             if timer == "await":
                 self._awaited.clear()
-            elif timer == "stuck":
-                self._timers.set("stuck", now + STUCK_EVERY_S)
+            elif timer == "review":
+                self._timers.set("review", now + REVIEW_S)
                 if self.is_handing_out:
                     self.preemption.tick(self.context.utc(now))
                 self.rules.tick(now, self.context.utc(now))
-                self._dispatch.recall_stuck(self.context.utc(now))
+                self._recall_overdue(now)
+            elif timer == "overdue":
+                self._recall_overdue(now)
             elif timer == "tidy":
                 self._timers.set("tidy", now + PRUNE_S)
                 self._remember_schedulers(now)
@@ -636,6 +640,10 @@ class Leader:
             if lost or not spares_long_tasks:
                 self._log("warning", "worker given up", worker=worker.name, open=len(lost))
             self._lose(worker, lost, "its worker is gone", "worker_lost", now)
+
+    def _recall_overdue(self, now: float) -> None:
+        if (next_s := self._dispatch.recall_overdue(self.context.utc(now))) is not None:
+            self._timers.set("overdue", now + next_s)
 
     def _purge(self, now: float) -> None:
         self._timers.set("purge", now + self.context.settings.purge_wait_s)

@@ -53,6 +53,7 @@ _EXCEPTION = Outcome.EXCEPTION
 _LOST = Outcome.LOST
 _PREEMPTED = Outcome.PREEMPTED
 _RETURNED = Outcome.RETURNED
+_UNAVAILABLE = Outcome.UNAVAILABLE
 
 
 class TaskLifecycle:
@@ -245,9 +246,11 @@ class TaskLifecycle:
         if attempt.stopped_because and outcome is not _OK and outcome is not _LOST:
             outcome = _PREEMPTED  # A worker that has restarted meanwhile takes the signal for a failure.
             attempt.reason = attempt.stopped_because
+        if outcome is _UNAVAILABLE and not retry.forgives_unavailable(task.spec, task.record, now_s):
+            outcome = _EXCEPTION
         if task.spec.files is not None and task.spec.files.resume:
             add_copy(task.record.attempts, attempt, decode_report(ended.report).copy)
-        if ended.started_s and outcome is not _PREEMPTED and outcome is not _RETURNED:
+        if ended.started_s and outcome not in (_PREEMPTED, _RETURNED, _UNAVAILABLE):
             duration_s = ended.ended_s - ended.started_s if ended.ended_s > ended.started_s else 0.0
             self._stats.duration.observe(duration_s)
             assert task.scheduling_class is not None
@@ -267,6 +270,8 @@ class TaskLifecycle:
             self.finish(task, CANCELLED, now_s)
         elif outcome is _RETURNED:
             self._requeue(task, now_s)
+        elif outcome is _UNAVAILABLE:
+            self._retry_after(task, retry.unavailable_delay_s(task.record, now_s), now_s)
         elif outcome is _PREEMPTED:
             if ended.started_s and task.spec.on_lost == "fail":
                 self.finish(task, FAILED, now_s, "its worker stopped while it ran, and on_lost is fail")
@@ -339,7 +344,10 @@ class TaskLifecycle:
             return
         self._stats.retries += 1
         delay_s = retry.delay_s(task.spec.backoff, count, self._random)
-        task.record.due_s = now_s + (delay_s if wishes.retry_after_s is None else wishes.retry_after_s)
+        self._retry_after(task, delay_s if wishes.retry_after_s is None else wishes.retry_after_s, now_s)
+
+    def _retry_after(self, task: Task, delay_s: float, now_s: float) -> None:
+        task.record.due_s = now_s + delay_s
         self.task_cache.move(task, RETRYING, now_s)
         self._outbox.update(task)
 

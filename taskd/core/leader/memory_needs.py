@@ -5,7 +5,7 @@ An estimate only decides where a task starts. It is never a limit. All sizes are
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -74,10 +74,12 @@ class MemoryNeeds:
         """The reservation or the estimate of a task, but no more than the worker has."""
         return min(task.spec.memory_bytes or self.estimate(task), worker.memory_bytes)
 
-    def fits(self, task: Task, worker: KnownWorker, also: Iterable[Task] = ()) -> bool:
+    def fits(self, task: Task, worker: KnownWorker, also: Sequence[Task] = ()) -> bool:
         """Whether the estimates leave room for a task on this worker, if the tasks `also` were there too."""
         if worker.sole_task is not None:
             return False
+        if not (self.sweeps or task.record.memory_bytes or task.spec.resources or also):
+            return True  # The usual case: nothing is known about the task's memory.
         need = self.need(task, worker)
         if not need:
             return not any(other.needs_whole_machine for other in also)
@@ -106,11 +108,13 @@ class MemoryNeeds:
             for other in worker.at_work
         )
 
-    def too_small(self, task: Task, barred: frozenset[int]) -> frozenset[int]:
+    def too_small(self, task: Task, barred: Container[int]) -> list[int]:
         """The node ids of the workers that are too small for a task that was killed. The largest one never is."""
+        if not task.record.memory_bytes:
+            return []
         able = [worker for worker in self._able(task) if worker.node_id not in barred]
         wanted = min(self._after_kill(task), max((worker.memory_bytes for worker in able), default=0))
-        return frozenset(worker.node_id for worker in able if worker.memory_bytes < SAME_SIZE * wanted)
+        return [worker.node_id for worker in able if worker.memory_bytes < SAME_SIZE * wanted]
 
     def _largest_bytes(self, task: Task) -> int:
         return max((worker.memory_bytes for worker in self._able(task)), default=0)

@@ -17,6 +17,7 @@ from taskd.core.leader.queue_rates import RateLimits
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
 from taskd.core.tasks.spec import TaskSpec, units
+from taskd.core.tasks.task import Task
 from taskd.errors import InvalidRequest
 from taskd.formats.sizes import format_size
 from taskd.protocol.messages import MetadataRow
@@ -129,7 +130,8 @@ class SchedulingPolicy:
         return self._owners
 
     def share(self, owner: str) -> float:
-        """The largest fraction of any resource, of the slots or of the workers, that this owner's open attempts use."""
+        """The largest fraction of any resource, of the slots or of the workers, that this owner's open attempts use.
+        Dominant resource fairness calls this the dominant share."""
         used = self.by_owner.get(owner)
         return 0.0 if used is None else self._share_of(used, self._whole_workers[owner])
 
@@ -166,6 +168,8 @@ class SchedulingPolicy:
 
     def stopped_by(self, scheduling_class: SchedulingClass) -> Cap | None:
         """The queue or limit that stops tasks of this class now, if any."""
+        if not (scheduling_class.limits or self.queues or self.user_max):
+            return None
         settings = self.queues.get(scheduling_class.queue, NORMAL)
         cap = ("queue", scheduling_class.queue)
         if settings.paused or (settings.at_once is not None and self.in_use[cap] >= settings.at_once):
@@ -217,6 +221,17 @@ class SchedulingPolicy:
     def priority(self, scheduling_class: SchedulingClass) -> int:
         """The priority of the queue of this class."""
         return self.queues.get(scheduling_class.queue, NORMAL).priority
+
+    def has_higher_priority(self, task: Task, other: Task) -> bool:
+        """Whether a task goes before another, whatever their ages and the shares of their owners are."""
+        spec = task.spec
+        if spec.queue != other.spec.queue:
+            lead = self.queues.get(spec.queue, NORMAL).priority - self.queues.get(other.spec.queue, NORMAL).priority
+            if lead:
+                return lead > 0
+        if self.is_fair and spec.owner != other.spec.owner:
+            return False
+        return spec.priority > other.spec.priority
 
 
 def _add(used: Counter[str], scheduling_class: SchedulingClass, count: int) -> None:

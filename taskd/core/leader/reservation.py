@@ -7,7 +7,7 @@ reservation, and so has a class queue. Times are UTC seconds.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 
 from taskd.core.leader.memory_needs import MemoryNeeds
 from taskd.core.leader.parents import Parents
@@ -69,7 +69,7 @@ class Reservations:
         registry: WorkerRegistry,
         parents: Parents,
         memory: MemoryNeeds,
-        barred: Callable[[Task], frozenset[int]],
+        barred: Callable[[Task, list[KnownWorker]], Container[int]],
     ) -> None:
         self.by_worker: dict[KnownWorker, Reservation] = {}
         self.by_class_queue: dict[ClassQueue, Reservation] = {}
@@ -259,8 +259,8 @@ class Reservations:
     def _able(self, task: Task, workers: Iterable[KnownWorker]) -> list[KnownWorker]:
         """The workers that could run the task when they are empty."""
         assert task.scheduling_class is not None
-        barred = self._barred(task)
-        able = (worker for worker in workers if worker.may_take and worker.could_run(task.scheduling_class))
+        able = [worker for worker in workers if worker.may_take and worker.could_run(task.scheduling_class)]
+        barred = self._barred(task, able)
         return [worker for worker in able if worker.node_id not in barred]
 
     def _candidates(self, task: Task, workers: Iterable[KnownWorker]) -> list[KnownWorker]:

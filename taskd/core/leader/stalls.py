@@ -8,8 +8,8 @@ from typing import Literal
 
 from msgspec import Struct
 
+from taskd.core.leader.breaker_state import PAUSE_S_MAX
 from taskd.core.leader.leader import Leader
-from taskd.core.leader.returns import PAUSE_S_MAX
 from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
 from taskd.core.tasks.spec import RUNNING
@@ -59,17 +59,6 @@ class IdleReservation(Struct, frozen=True):
     since_s: float
     node_id: int
     idle_slots: int
-
-
-class ExcludedWorker(Struct, frozen=True):
-    """A worker on which the entries of an array fail, while they succeed on others."""
-
-    node_id: int
-    worker: str
-    array: bytes
-    owner: str
-    failures: int
-    last_error: str  # may contain output of the task, so it is only for users who may read the task
 
 
 # -- Deadlocks ---------------------------------------------------------------------------------------------------------
@@ -259,19 +248,3 @@ def idle_reservations(leader: Leader, now_s: float) -> Iterator[IdleReservation]
         idle_slots = worker.offer.slots - worker.slots_taken
         if holder is not None and since_s is not None and idle_slots > 0 and now_s - since_s >= IDLE_RESERVATION_S:
             yield IdleReservation(holder.id, holder.spec.owner, since_s, worker.node_id, idle_slots)
-
-
-# -- Workers that are broken for an array ------------------------------------------------------------------------------
-
-
-def excluded_workers(leader: Leader) -> list[ExcludedWorker]:
-    """The workers that are excluded for an unfinished array whose entries succeed on other workers."""
-    found = []
-    for array, results in leader.rules.exclusions.arrays_with_exclusions.items():
-        if not results.successes or leader.task_cache.array_counts.get(array) is None:
-            continue
-        for node_id, exclusion in results.excluded.items():
-            name = leader.registry.name_of(node_id)
-            failures = results.failures[node_id]
-            found.append(ExcludedWorker(node_id, name, array, results.owner, failures, last_error=exclusion.last_error))
-    return found

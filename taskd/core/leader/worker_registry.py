@@ -59,6 +59,7 @@ class KnownWorker:
         self.runs_sent = 0  # Run messages sent since the worker registered
         self.seen_s = 0.0  # when the worker was last connected, UTC
         self.reported_s = 0.0  # when the worker last reported the end of attempts, UTC
+        self.advanced_s = 0.0  # when a task last took a free slot there, or left a slot, UTC
         self.last_end_s = 0.0  # when the last attempt that has run there ended, by the worker's clock
         self.sole_task: Task | None = None  # an assigned task that needs the whole machine
         self.has_stopped = False  # whether the worker disconnected in an orderly way
@@ -167,8 +168,14 @@ class KnownWorker:
         """The assigned tasks that run, or are still to run."""
         return (task for task in self.assigned.values() if task.id not in self.deliveries)
 
+    def entries_of(self, array: bytes) -> list[Task]:
+        """The assigned tasks that are entries of this array."""
+        return [it for it in self.assigned.values() if it.spec.entry is not None and it.spec.entry.array == array]
+
     def is_at_delivery_bound(self, owner: str) -> bool:
         """Whether this owner has to wait for results to be stored, before another task with `fetch` starts here."""
+        if not self.deliveries:
+            return False
         deliveries = ((task.spec.owner, task.progress) for task in self.deliveries.values())
         return owner in owners_at_bound(deliveries, self.offer.slots)
 

@@ -27,14 +27,22 @@ Rank = tuple[int, bytes]  # (-priority, entry): smaller goes first.
 GARBAGE_MIN = 64  # The heap is not rebuilt for fewer stale entries (of removed tasks) than this.
 
 
+class History(NamedTuple):
+    """The node ids of the workers on which a task has gone wrong. The rules end at different times, so each has its own
+    set."""
+
+    avoided: frozenset[int]
+    lacking: frozenset[int] = frozenset()
+    paused: frozenset[int] = frozenset()
+    failing: frozenset[int] = frozenset()
+
+
 class Restriction(NamedTuple):
     """What the tasks of a side queue have in common, in addition to their scheduling class: see
     leader/placement_rules.py."""
 
-    array: bytes  # the array for which workers are excluded, or whose need of memory is known; or empty
-    # The node ids of the workers where the tasks have failed, that lack their program, and that pause. These end at
-    # different times, so they are kept apart. Empty if there are none.
-    avoided: tuple[frozenset[int], ...]
+    array: bytes  # the array that has an open breaker, or whose need of memory is known; or empty
+    history: History | None
     ancestor_workers: frozenset[int]  # the node ids of the workers where the tasks' ancestors run
     has_estimate: bool = False  # of the memory that they need
     memory_digits: int = 0  # the binary digits of `Record.memory_bytes`, so that similar needs share a queue

@@ -43,7 +43,7 @@ class ReadyQueue:
         self.parked: dict[Cap, dict[ClassQueue, None]] = {}
         # The lowest load limit at which a class queue found no capacity. That queue would starve if other classes were
         # always prefetched at all workers. So beyond this load they only go to workers where it left a slot free.
-        self.limit_behind = inf
+        self.prefetch_load_max = inf
         self._window = window
         self._scheduling_classes: dict[SchedulingClassKey, SchedulingClass] = {}
         self._class_queues: dict[SchedulingClass, ClassQueue] = {}
@@ -218,8 +218,8 @@ class ReadyQueue:
     def found_no_room(self, class_queue: ClassQueue, limit: float) -> None:
         """No worker has capacity for this class queue, up to this load. From now on only workers that get more capacity
         need to be asked."""
-        if 0 < limit < self.limit_behind:
-            self.limit_behind = limit
+        if 0 < limit < self.prefetch_load_max:
+            self.prefetch_load_max = limit
         if self.fresh.pop(class_queue, self) is None:
             self.stuck[class_queue] = None
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from random import Random
 
-from taskd.core.tasks.spec import Attempt, Backoff, Outcome, Record
+from taskd.core.tasks.spec import Attempt, Backoff, Outcome, Record, TaskSpec, decode_report
 
 UNSTARTED_PER_LOSS = 10
 LOSSES_MAX = 20  # Also for a task that saves a checkpoint between its losses, unless `crash_limit` is higher.
+UNAVAILABLE_S_MAX = 600.0  # From this long after a task's first 503, each further 503 is a failure.
+UNAVAILABLE_DELAY_S_MAX = 30.0
 
-_UNCOUNTED = frozenset({Outcome.LOST, Outcome.PREEMPTED, Outcome.RETURNED, Outcome.OK})
+_UNCOUNTED = frozenset({Outcome.LOST, Outcome.PREEMPTED, Outcome.RETURNED, Outcome.UNAVAILABLE, Outcome.OK})
 
 
 def is_failure(outcome: Outcome | None) -> bool:
@@ -21,6 +23,28 @@ def is_failure(outcome: Outcome | None) -> bool:
 def failures(record: Record) -> int:
     """Attempts that count against `retries`."""
     return sum(1 for attempt in record.attempts if is_failure(attempt.outcome))
+
+
+def forgives_unavailable(spec: TaskSpec, record: Record, now_s: float) -> bool:
+    """Whether a 503 gives this task back without using a retry."""
+    return spec.on_lost != "fail" and _unavailable_for_s(record, now_s) < UNAVAILABLE_S_MAX
+
+
+def unavailable_delay_s(record: Record, now_s: float) -> float:
+    """Seconds to wait after a 503: as long as the task has been getting 503, so the delays double. A longer
+    `Retry-After` wins, up to the end of UNAVAILABLE_S_MAX."""
+    elapsed_s = _unavailable_for_s(record, now_s)
+    wanted_s = decode_report(record.attempts[-1].report).retry_after_s or 0.0
+    delay_s = max(wanted_s, min(elapsed_s, UNAVAILABLE_DELAY_S_MAX))
+    return min(delay_s, UNAVAILABLE_S_MAX - elapsed_s)
+
+
+def _unavailable_for_s(record: Record, now_s: float) -> float:
+    """The time since the first attempt that got a 503 was handed out; 0 if there is none."""
+    for attempt in record.attempts:
+        if attempt.outcome is Outcome.UNAVAILABLE:
+            return max(0.0, now_s - attempt.dispatched_s)
+    return 0.0
 
 
 def is_lost_too_often(record: Record, crash_limit: int) -> bool:

@@ -102,6 +102,7 @@ class Outcome(IntEnum):
     SPAWN_FAILED = 7  # could not be started
     PREEMPTED = 8  # taken back by the leader, or ended because its worker stops
     RETURNED = 9  # Its worker could not start it, and none of its code has run.
+    UNAVAILABLE = 10  # Its service answered 503. That uses no retry, but the work may have begun.
 
     @property
     def word(self) -> str:
@@ -427,7 +428,8 @@ class Report(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True
     missed_submit_dir: bool = False
     warnings: tuple[str, ...] = ()  # messages for the task's user that are not errors
     metrics: NewestMetrics = {}
-    is_final: bool = False  # The handler does not want a retry after this error.
+    is_unavailable: bool = False  # The cause of the error is this worker's service, and not the task.
+    is_final: bool = False  # The handler or the service does not want a retry after this error.
     retry_after_s: Annotated[float, Meta(ge=0, le=1e9)] | None = (
         None  # The handler asks for this wait, not the backoff.
     )

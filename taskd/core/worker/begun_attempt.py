@@ -18,6 +18,7 @@ from taskd.core.tasks.spec import (
     is_lost_with_shared_process,
 )
 from taskd.core.worker.run_queue import Allocation
+from taskd.formats.limits import BUILT_IN_TYPES
 from taskd.protocol.messages import AttemptEnded, AttemptProgress, CopyStatus, Phase
 
 
@@ -45,6 +46,11 @@ class BegunAttempt(Struct, eq=False):
         if self.progress is not None:
             return self.progress.phase
         return "" if self.started_s else "starting"
+
+    @property
+    def may_be_queued(self) -> bool:
+        """Whether this may be a call that waits behind others in a handler's process."""
+        return not self.started_s and self.spec.type not in BUILT_IN_TYPES
 
     @property
     def is_in_setup(self) -> bool:

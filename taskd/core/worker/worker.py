@@ -28,6 +28,7 @@ from taskd.core.effects import (
     Send,
     SendSignal,
     Start,
+    TakeBack,
     Terminate,
     WriteJournal,
 )
@@ -37,6 +38,7 @@ from taskd.core.tasks.constraints import EXEC_LABEL, EXEC_OFF
 from taskd.core.tasks.deliveries import owners_at_bound
 from taskd.core.tasks.spec import WORKER_RESTARTED, ErrorInfo, Outcome, Report, decode_spec, encode
 from taskd.core.worker.begun_attempt import BegunAttempt
+from taskd.core.worker.failing_works import FailingWorks
 from taskd.core.worker.idle_time import IDLE_CHECK_S, IDLE_S_MAX, count_idle_time
 from taskd.core.worker.outcomes import OutcomeBatch, finished_messages
 from taskd.core.worker.run_queue import RunQueue
@@ -77,6 +79,7 @@ class Worker:
         # The outcomes that were unacknowledged when the last inventory was sent.
         self._unacknowledged_before: dict[msg.AttemptKey, None] = {}
         self._run_queue = RunQueue(self.offer)
+        self._failing_works = FailingWorks()
         self._running: dict[msg.AttemptKey, BegunAttempt] = {}
         self._deliveries: dict[msg.AttemptKey, BegunAttempt] = {}  # those of `_running` that have left their slots
         self._unacknowledged: dict[msg.AttemptKey, msg.AttemptEnded] = {}
@@ -260,9 +263,14 @@ class Worker:
         """Give back the attempts that have not started."""
         if not self._obeys(sender, message.term):
             return
+        with_runners = []
         for key in message.keys:
             if key in self._run_queue:
                 self._give_back(key, now)
+            elif key in self._running and self._running[key].may_be_queued:
+                with_runners.append(key)
+        if with_runners:
+            self._effects.append(TakeBack(with_runners))
 
     def on_preempt(self, sender: int, message: msg.Preempt, now: float) -> None:
         running = self._running.get(message.key)
@@ -297,6 +305,7 @@ class Worker:
 
     def on_acknowledged(self, sender: int, message: msg.Acknowledged, now: float) -> None:
         """These outcomes are recorded: forget them."""
+        self._give_back_failing(now)  # The leader has sent all waiting attempts before it knew these outcomes.
         for key in message.keys:
             if self._unacknowledged.pop(key, None) is not None:
                 self._forgotten.append(key)
@@ -366,7 +375,9 @@ class Worker:
             self._limits.clear(("stop", key))
             self._limits.clear(("grace", key))
         self._unreported.pop(key, None)
-        self._end(running.reported_end(ended))
+        reported = running.reported_end(ended)
+        self._failing_works.on_ended(reported, running.spec, self.offer.slots)
+        self._end(reported)
 
     def _end(self, ended: msg.AttemptEnded) -> None:
         self._unacknowledged[ended.key] = ended
@@ -568,6 +579,7 @@ class Worker:
             self._send_started(keys, with_copies=False)
         if self._deliveries and self._run_queue:
             self._give_back_beyond_bound(now)
+        self._give_back_failing(now)
         fitting = self._run_queue.take_fitting(len(self._running) - len(self._deliveries))
         if fitting:
             for key, spec, allocation in fitting:
@@ -585,6 +597,11 @@ class Worker:
         effects = self._effects
         self._effects = []
         return effects
+
+    def _give_back_failing(self, now: float) -> None:
+        if works := self._failing_works.stopped(self._unacknowledged, self.term):
+            for key in self._run_queue.of_works(works):
+                self._give_back(key, now)
 
     def _give_back_beyond_bound(self, now: float) -> None:
         """The leader may have sent these attempts before it heard of the deliveries."""

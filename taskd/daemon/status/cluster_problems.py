@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from taskd.core.leader.leader import Leader
 from taskd.core.leader.schedules import StuckSchedule
-from taskd.core.leader.stalls import excluded_workers, find_deadlocks, idle_reservations, stalled_tasks
+from taskd.core.leader.stalls import find_deadlocks, idle_reservations, stalled_tasks
 from taskd.core.scheduler import Scheduler
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.cluster_view import ClusterViews
@@ -29,6 +29,7 @@ NAMED_MAX = 5
 STAGES = {"catching_up": "catching up"}
 ONE_DISK = "no standby is in sync, so accepted tasks are on one disk only"
 _NOT_STARTED = ("a task of {owner} does not start, although this worker has a free slot", "see the log of the worker")
+FAILING = {"sweep": "tasks of a sweep", "task": "the attempts of a task", "calls": "calls"}
 # The text and the advice for each symptom of a StalledTask.
 SYMPTOMS = {
     "not_sent": _NOT_STARTED,
@@ -237,17 +238,18 @@ def _stalled_tasks(leader: Leader, now_s: float) -> Iterator[Found]:
 
 
 def _failing_workers(leader: Leader) -> Iterator[Found]:
-    """One problem for each worker and owner. The error may contain output of a task, so it is private."""
-    for excluded in excluded_workers(leader):
-        problem = Problem(
-            "failing_worker",
-            f"tasks of a sweep of {excluded.owner} fail here, and succeed on other workers",
-            f"repair that machine; it gets a trial task now and then. See: taskd show {id_text(excluded.array)}",
-            subject=excluded.owner,
-            detail=excluded.last_error,
-            owner=excluded.owner,
+    """One problem for each worker and owner. The type and the error belong to a task, so they are private."""
+    for failing in leader.failing_workers.listed():
+        text = f"{FAILING[failing.kind]} of {failing.owner} fail here"
+        if failing.succeeds_elsewhere:
+            text += ", and succeed on other workers"
+        advice = (
+            f"see the error: taskd show {id_text(failing.last_task)}. That machine gets a trial task now and then. "
+            f"After a repair, this allows one at once: taskd node resume {leader.registry.name_of(failing.node_id)}"
         )
-        yield excluded.node_id, problem
+        detail = f"{failing.type}: {failing.last_error}" if failing.kind == "calls" else failing.last_error
+        problem = Problem("failing_worker", text, advice, subject=failing.owner, detail=detail, owner=failing.owner)
+        yield failing.node_id, problem
 
 
 def _unknown_tasks(leader: Leader) -> Iterator[Found]:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from taskd.api.bodies import encode
 from taskd.api.service import Caller
 from taskd.core.scheduler import Scheduler
+from taskd.core.tasks.retry import is_failure
 from taskd.core.tasks.spec import Outcome
 from taskd.daemon.shell import Shell
 from taskd.daemon.status.summary import digest, why_tasks_wait
@@ -129,7 +130,7 @@ class LiveFeed:
             return
         finished = scheduler.stats.finished.items()
         ended = sum(count for _, count in finished)
-        failed = sum(count for (*_, outcome), count in finished if outcome not in (Outcome.OK, Outcome.PREEMPTED))
+        failed = sum(count for (*_, outcome), count in finished if is_failure(outcome) or outcome is Outcome.LOST)
         self._ended = (now_s, ended, failed)
         took_s = now_s - before_s
         self._rates = (round((ended - ended_before) / took_s, 1), round((failed - failed_before) / took_s, 1))

@@ -1,4 +1,6 @@
-"""The HTTP services of [worker.services]. A worker offers the type of each service while that service works.
+"""The HTTP services of [worker.services]. A worker offers the type of each service while it accepts connections.
+
+Failed calls are only listed here. The leader's circuit breakers keep further calls away (core/leader/breakers.py).
 
 The reasons for this design are in docs/decisions/0102-services-by-type.md.
 """
@@ -27,8 +29,6 @@ TICK_S = 0.5
 CHECK_S = 5.0  # The time between two checks of a service that accepts connections. Some servers log each check.
 CONNECT_S_MAX = 10.0
 ANSWER_WAIT_S = 1.0  # How long a start or a reload waits for a check. A slower check continues.
-FIRST_PAUSE_S = 2.0
-PAUSE_S_MAX = 30.0  # So a repaired service gets work again well within a minute.
 FAILED_CALL_S = 600.0  # An older failure says nothing about a service that has had no call since.
 
 
@@ -42,18 +42,13 @@ class _Service:
         self.call_error = ""  # of the last call that has shown whether the service works
         self.running_calls = 0
         self.failed_at = 0.0
-        self.pause_s = 0.0
         self.check: asyncio.Future[str] | None = None  # the check that runs now
         self.check_due_at = 0.0
 
     @property
-    def is_offered(self) -> bool:
-        return self.accepts_connections and monotonic() >= self.failed_at + self.pause_s
-
-    @property
     def needs_check(self) -> bool:
         # A server with one thread accepts nothing during a call, and checks would fill its queue of connections.
-        is_busy = self.running_calls > 0 and self.is_offered
+        is_busy = self.running_calls > 0 and self.accepts_connections and not self.call_error
         return self.check is None and not is_busy and monotonic() >= self.check_due_at
 
     def on_checked(self, error: str) -> None:
@@ -69,11 +64,9 @@ class _Service:
         if result.is_unavailable and result.error is not None:
             self.call_error = result.error.message
             self.failed_at = monotonic()
-            self.pause_s = min(max(FIRST_PAUSE_S, 2 * self.pause_s), PAUSE_S_MAX)
             self.check_due_at = 0.0
         elif result.has_answered:
             self.call_error = ""
-            self.pause_s = 0.0
 
 
 class Services:
@@ -102,7 +95,7 @@ class Services:
         }
         for service in self._services.values():
             service.call_error = ""
-            service.pause_s = service.check_due_at = 0.0
+            service.check_due_at = 0.0
         self._update()
 
     # -- Checks --------------------------------------------------------------------------------------------------------
@@ -113,7 +106,7 @@ class Services:
             await asyncio.wait(checks, timeout=ANSWER_WAIT_S)
 
     async def watch(self) -> None:
-        """Check the services and end their pauses, until cancelled."""
+        """Check the services, until cancelled."""
         while True:
             await asyncio.sleep(TICK_S if self._services else CHECK_S)
             self._start_checks()
@@ -145,7 +138,9 @@ class Services:
                 log("warning", "a service does not work", type=problem.subject, reason=problem.detail)
         for type in reported - {problem.subject for problem in self.problems}:
             log("info", "the problem of a service is gone", type=type)
-        handlers = tuple(HandlerInfo(type, b"{}") for type, service in self._services.items() if service.is_offered)
+        handlers = tuple(
+            HandlerInfo(type, b"{}") for type, service in self._services.items() if service.accepts_connections
+        )
         if handlers != self.handlers:
             self.handlers = handlers
             self._on_change()
@@ -169,7 +164,7 @@ class Services:
         await self._calls.open()
 
     async def call(self, key: AttemptKey, spec: TaskSpec) -> CallResult:
-        """See HttpCalls. A type is withdrawn before its failed attempt ends, so the next attempt does not start."""
+        """See HttpCalls."""
         service = self._services.get(spec.type)
         if service is None:
             return await self._calls.call(key, spec)

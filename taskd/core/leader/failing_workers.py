@@ -1,0 +1,92 @@
+"""Describes the breakers that are open after failures, for the status and for the summary of a sweep."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from taskd.core.leader.breaker_state import CALLS_PAUSE_S_MAX, Breaker, Work
+from taskd.core.leader.breakers import Breakers
+from taskd.core.leader.returns import NAMED_MAX
+from taskd.core.leader.task_cache import TaskCache
+from taskd.core.leader.worker_registry import WorkerRegistry
+from taskd.core.tasks.work import WorkKind
+from taskd.formats.natural_order import natural_key
+
+CALLS_LISTED_S = 2 * CALLS_PAUSE_S_MAX  # Calls have no end, so they count as over after this time without a result.
+
+
+class FailingWorker(Struct, frozen=True):
+    """A worker that gets only trials of one work."""
+
+    node_id: int
+    kind: WorkKind
+    owner: str
+    type: str
+    failures: int  # in a row
+    succeeds_elsewhere: bool
+    last_task: bytes
+    last_error: str  # may contain output of the task, so it is only for users who may read the task
+
+
+class FailingWorkers:
+    """Queries about `Breakers`. They change nothing."""
+
+    def __init__(self, breakers: Breakers, task_cache: TaskCache, registry: WorkerRegistry) -> None:
+        self._breakers = breakers
+        self._task_cache = task_cache
+        self._registry = registry
+
+    def listed(self) -> list[FailingWorker]:
+        """The open breakers of connected workers, for works that go on."""
+        found = []
+        for work in self._breakers.with_open.values():
+            if not self._goes_on(work) or self._breakers.awaits_first_results(work):
+                continue
+            for node_id, breaker in work.open.items():
+                worker = self._registry.get(node_id)
+                if breaker.is_failing and worker is not None and worker.is_connected:
+                    found.append(_describe(work, node_id, breaker))
+        return found
+
+    def _goes_on(self, work: Work) -> bool:
+        if work.kind == "calls":
+            return self._breakers.now < work.used_at + CALLS_LISTED_S
+        return work.key in self._task_cache.tasks
+
+    def names_for(self, array: bytes) -> str:
+        """The workers that get only trials of this array; empty if there are none."""
+        work = self._breakers.with_open.get(array)
+        if work is None:
+            return ""
+        return self._names([node_id for node_id, breaker in work.open.items() if breaker.is_failing])
+
+    def where_failed(self, array: bytes, succeeded: int, failed: int) -> str:
+        """For example "all on lab4, where none succeeded". Empty unless that is true of all failed entries, and this
+        leader has seen all results."""
+        work = self._breakers.with_open.get(array)
+        if work is None or not succeeded or not failed:
+            return ""
+        broken = {node_id: it for node_id, it in work.open.items() if it.is_failing and not it.successes}
+        seen_successes = sum(breaker.successes for breaker in work.breakers.values())
+        failed_there = sum(breaker.failed_tasks for breaker in broken.values())
+        if (seen_successes, failed_there) != (succeeded, failed):
+            return ""
+        names = self._names([node_id for node_id, breaker in broken.items() if breaker.failed_tasks])
+        return f"all on {names}, where none succeeded"
+
+    def _names(self, node_ids: list[int]) -> str:
+        names = sorted(map(self._registry.name_of, node_ids), key=natural_key)
+        return " and ".join(names) if len(names) <= NAMED_MAX else f"{len(names)} workers"
+
+
+def _describe(work: Work, node_id: int, breaker: Breaker) -> FailingWorker:
+    return FailingWorker(
+        node_id,
+        work.kind,
+        work.owner,
+        work.type,
+        breaker.failures,
+        breaker.is_confirmed,
+        breaker.last_failed_task,
+        breaker.last_error,
+    )
