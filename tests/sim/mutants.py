@@ -40,8 +40,10 @@ from taskd.core.leader import worker_registry as registry_module
 from taskd.core.leader.array_counts import ArrayCount, ArrayCounts
 from taskd.core.leader.arrays import Arrays
 from taskd.core.leader.at_most_once import AtMostOnceGuard
+from taskd.core.leader.breaker_state import Work
 from taskd.core.leader.breakers import Breakers
 from taskd.core.leader.dependencies import Dependencies
+from taskd.core.leader.dispatch import Dispatch
 from taskd.core.leader.late_results import LateResults
 from taskd.core.leader.leader import Leader
 from taskd.core.leader.lifecycle import TaskLifecycle
@@ -1524,6 +1526,51 @@ def prefetches_before_the_first_success(patch: Patch) -> None:
 def retries_where_it_has_failed(patch: Patch) -> None:
     """A retry goes to the worker where its task has just failed, because that worker is free."""
     patch.set(rules_module, "avoided_by", lambda *_: frozenset())
+
+
+@mutant
+def recalls_nothing_that_is_overdue(patch: Patch) -> None:
+    """Calls that were sent ahead stay at their worker, however long they turn out to be."""
+    patch.set(Dispatch, "recall_overdue", _nothing)
+
+
+@mutant
+def trusts_a_worker_after_one_success(patch: Patch) -> None:
+    """No breaker opens for a worker on which the work has once succeeded."""
+    failures_max = Work.failures_max
+    patch.set(Work, "failures_max", lambda work, breaker: 10**9 if breaker.successes else failures_max(work, breaker))
+
+
+@mutant
+def fails_all_that_was_sent_ahead(patch: Patch) -> None:
+    """A broken worker keeps starting prefetched calls until the leader recalls them."""
+    patch.set(FailingWorks, "on_ended", _nothing)
+
+
+@mutant
+def allows_no_trial(patch: Patch) -> None:
+    """An open breaker never lets a trial through, so it stays open after the repair."""
+    patch.set(Breakers, "_is_worth_a_trial", _nothing)
+    patch.set(Breakers, "_allow_early_trial", _nothing)
+
+
+@mutant
+def blames_all_workers_for_bad_inputs(patch: Patch) -> None:
+    """A row of bad inputs opens the breakers of all workers, and the sweep advances only by trials."""
+    patch.set(Breakers, "_count_common_failures", _nothing)
+    patch.set(PlacementRules, "_has_other_worker", lambda *_: True)
+
+
+@mutant
+def forgives_503_for_ever(patch: Patch) -> None:
+    """A call is given back after each 503, without a limit."""
+    patch.set(retry, "forgives_unavailable", lambda *_: True)
+
+
+@mutant
+def spends_a_retry_on_503(patch: Patch) -> None:
+    """A 503 is a failure like any other."""
+    patch.set(retry, "forgives_unavailable", _nothing)
 
 
 @mutant

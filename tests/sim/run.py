@@ -94,7 +94,7 @@ def play_out(world: World, misfortune: Callable[[], None]) -> Result:
 def _heal_and_judge(world: World) -> None:
     world.heal()
     _finish_all(world, RESUMED_S)
-    for scenes in (world.placement, world.shortages):
+    for scenes in (world.placement, world.shortages, world.services):
         if scenes.is_connected:
             scenes.judge()
             _finish_all(world, 0.0)
@@ -120,7 +120,7 @@ def _finish_all(world: World, least_s: float) -> None:
         since = started if is_about_who_leads else progressed
         # What a clock that was ahead has put off comes that much later.
         patience_s = (POISONED_S if world.poison else HEALING_S) + min(world.clock_error_s, PUT_OFF_S_MAX)
-        if world.faults["obstacle"]:
+        if world.faults["obstacle"] or world.faults["broken_service"]:
             patience_s += IDLE_S_MAX + PAUSE_S_MAX
         if problem and now - since > (HAND_OVER_S if is_about_who_leads else patience_s):
             raise Violation(problem.split()[0], f"{now - started:.0f} s after healing {problem.split(maxsplit=1)[1]}")
@@ -192,6 +192,8 @@ def draw_world(seed: int, *, is_traced: bool = False) -> World:
         world.tenants.draw(length_s)
     if seed % 7 == 5:
         world.placement.draw(length_s)
+    if seed % 7 == 6:
+        world.services.draw(length_s)
     if seed % 7 == 3:
         world.shortages.draw(length_s)
     if seed % 6 == 4:  # Databases are far away.

@@ -1103,6 +1103,55 @@ def retries_where_it_has_failed(world: World) -> None:
         raise Violation("25", f"a task with a retry fails because {broken.name} is broken")
 
 
+@scripted_case("44")
+def recalls_nothing_that_is_overdue(world: World) -> None:
+    """Instant calls become long, and an urgent call comes."""
+    _lab(world, 2)
+    world.services.jump(urgent_after_s=0.3, long_s=2.0)
+
+
+@scripted_case("45")
+def trusts_a_worker_after_one_success(world: World) -> None:
+    """One of two workers breaks in the middle of a sweep."""
+    _lab(world, 2)
+    world.services.breakdown(is_sweep=True, bad_inputs=0)
+
+
+@scripted_case("45")
+def fails_all_that_was_sent_ahead(world: World) -> None:
+    """One of two workers breaks while many tasks wait there."""
+    _lab(world, 2)
+    world.services.breakdown(is_sweep=True, bad_inputs=0)
+
+
+@scripted_case("46")
+def allows_no_trial(world: World) -> None:
+    """One of two services breaks, and heals."""
+    _lab(world, 2)
+    world.services.breakdown(is_sweep=False, bad_inputs=0)
+
+
+@scripted_case("46")
+def blames_all_workers_for_bad_inputs(world: World) -> None:
+    """The middle third of a sweep fails on any worker."""
+    _lab(world, 2)
+    world.services.bad_row()
+
+
+@scripted_case("46")
+def forgives_503_for_ever(world: World) -> None:
+    """All services answer 503 for an hour."""
+    _lab(world, 2)
+    world.services.maintenance(3600.0)
+
+
+@scripted_case("47")
+def spends_a_retry_on_503(world: World) -> None:
+    """All services answer 503 for a minute."""
+    _lab(world, 2)
+    world.services.maintenance(60.0)
+
+
 @scripted_case("26")
 def forgets_a_worker_that_was_reserved(world: World) -> None:
     """A large task is cancelled while a small task waits for the slots that are reserved for the large one."""

@@ -163,6 +163,9 @@ class Supervisor:
         if self._host.node_id in world.placement.broken:
             duration_s = 0.001
             outcome = Outcome.SPAWN_FAILED
+        if (answer := world.services.on_begun(self._host, begin)) is not None:
+            duration_s = 0.001
+            outcome = answer
         self.running[key] = Process(begin, self._host.node_id, outcome, world.engine.now, self._host.utc())
         later = world.engine.after
         if number < plan.kills_worker:
@@ -237,6 +240,8 @@ class Supervisor:
         if process.copy is not None and not ended.report:
             last = self._world.copies.take(key, process.copy, self._host.utc())
             ended = replace(ended, report=encode(Report(copy=last)))
+        if outcome is Outcome.UNAVAILABLE:
+            ended = replace(ended, report=encode(Report(is_unavailable=True)))
         if process.memory_bytes:
             error = ErrorInfo(MEMORY_FULL) if outcome is Outcome.OOM else None
             ended = replace(ended, report=encode(Report(error=error, memory_peak_bytes=process.memory_bytes)))

@@ -25,6 +25,7 @@ from tests.sim.network import Way
 from tests.sim.placement import MEMORY, Placement
 from tests.sim.results import Results
 from tests.sim.schedules import SimulatedSchedules
+from tests.sim.services import Services
 from tests.sim.shared import SharedDatabase
 from tests.sim.shortages import Shortages
 from tests.sim.tenants import Tenants
@@ -48,6 +49,7 @@ class World:
         self.schedules = SimulatedSchedules(self)
         self.tenants = Tenants(self)
         self.placement = Placement(self)
+        self.services = Services(self)
         self.clocks = Clocks(self)
         self.absences = Absences(self)
         self.results = Results(self)
