@@ -18,7 +18,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from random import uniform
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import ifaddr
 from zeroconf import Error as ZeroconfError
@@ -46,6 +46,7 @@ RESOLVE_TIMEOUT_MS = 3000
 RESOLVING_MAX = 64  # Names that are being looked up. Any machine on the LAN can announce any number.
 NAMES_MAX = 256  # Announcements that are remembered.
 ADDRESSES_PER_NAME_MAX = 8
+IGNORED_LOGGED_MAX = 16  # Ignored addresses that are logged in the life of the process.
 GUARD_S = 1.0
 HEARD_PER_S_MAX = 1000  # New or changed mDNS records per second. A LAN full of printers has a few hundred in total.
 HEARD_KEPT_MAX = 20_000  # Names of any service that the mDNS library remembers.
@@ -72,12 +73,23 @@ Adapters = Iterable[ifaddr.Adapter]
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
+class _OwnAddress(NamedTuple):
+    """An address of this machine, with its interface."""
+
+    text: str
+    prefix_bits: int
+    interface: str
+    # A socket joins a multicast group on the interface with this index. An interface that is made again has a new
+    # index, even if its name and address are the same.
+    interface_index: int | None
+
+
 def lan_addresses(wanted: Sequence[str] = (), adapters: Adapters | None = None) -> list[str]:
     """The addresses to use: those of the interfaces in `wanted`, or of all interfaces that lead to other machines. If
     there are none, those of the loopback interface."""
     found: list[str] = []
     loopback: list[str] = []
-    for interface, text, _ in _own_addresses(adapters):
+    for text, _, interface, _ in _own_addresses(adapters):
         address = ipaddress.ip_address(text)
         if wanted:
             if interface in wanted or text in wanted:
@@ -92,17 +104,24 @@ def lan_addresses(wanted: Sequence[str] = (), adapters: Adapters | None = None) 
 def networks(addresses: Sequence[str], adapters: Adapters | None = None) -> list[Network]:
     """The networks of these local addresses."""
     return [
-        ipaddress.ip_network(f"{text}/{prefix_bits}", strict=False)
-        for _, text, prefix_bits in _own_addresses(adapters)
-        if text in addresses
+        ipaddress.ip_network(f"{own.text}/{own.prefix_bits}", strict=False)
+        for own in _own_addresses(adapters)
+        if own.text in addresses
     ]
 
 
-def _own_addresses(adapters: Adapters | None) -> Iterator[tuple[str, str, int]]:
-    """Each interface of this machine with each of its addresses, and with the length of the network's prefix."""
+def _addresses_in_use(wanted: Sequence[str]) -> set[_OwnAddress]:
+    """`lan_addresses` with their interfaces. mDNS must start again when anything in this set changes."""
+    adapters = list(ifaddr.get_adapters())
+    addresses = lan_addresses(wanted, adapters)
+    return {own for own in _own_addresses(adapters) if own.text in addresses}
+
+
+def _own_addresses(adapters: Adapters | None) -> Iterator[_OwnAddress]:
     for adapter in ifaddr.get_adapters() if adapters is None else adapters:
         for ip in adapter.ips:
-            yield adapter.name, ip.ip if isinstance(ip.ip, str) else ip.ip[0], ip.network_prefix
+            text = ip.ip if isinstance(ip.ip, str) else ip.ip[0]
+            yield _OwnAddress(text, ip.network_prefix, adapter.name, adapter.index)
 
 
 def may_dial(address: str, ours: Iterable[Network]) -> bool:
@@ -149,15 +168,16 @@ class Discovery:
         self._resolving: set[asyncio.Task[None]] = set()
         self._ids_by_name: dict[str, int] = {}
         self._networks: list[Network] = []
+        self._logged_as_ignored: set[str] = set()
         self._problem = ""
         self._has_other = False  # a cluster with another key or name was found
 
     async def run(self) -> None:
-        """Announce and listen, and start again whenever the machine's addresses change. Runs until cancelled."""
+        """Announce and listen, and start again whenever addresses or interfaces change. Runs until cancelled."""
         retry_s = RESCAN_S
         while True:
             try:
-                await self._serve(lan_addresses(self._interfaces))
+                await self._serve(_addresses_in_use(self._interfaces))
                 retry_s = RESCAN_S
             except (OSError, ZeroconfError, AssertionError, RuntimeError) as error:
                 if str(error) != self._problem:
@@ -170,8 +190,9 @@ class Discovery:
                 await asyncio.sleep(retry_s)
                 retry_s = min(retry_s * 2, RETRY_S_MAX)
 
-    async def _serve(self, addresses: list[str]) -> None:
-        """Return when the machine's addresses have changed."""
+    async def _serve(self, in_use: set[_OwnAddress]) -> None:
+        """Announce and listen until mDNS must start again."""
+        addresses = sorted({own.text for own in in_use})
         if not addresses:
             raise OSError("no network interface has an address")
         self._networks = networks(addresses)
@@ -184,7 +205,7 @@ class Discovery:
             if self._problem:
                 self._problem = ""
                 self._log("info", "mDNS works again")
-            await self._until_changed(zeroconf.zeroconf, addresses)
+            await self._until_changed(zeroconf.zeroconf, in_use)
         finally:
             for task in self._resolving:
                 task.cancel()
@@ -204,9 +225,9 @@ class Discovery:
         if before is not None:
             await before.async_cancel()
 
-    async def _until_changed(self, zeroconf: Zeroconf, addresses: list[str]) -> None:
-        """Return when the machine's addresses or the cluster key have changed. Raises OSError if there are too many
-        announcements."""
+    async def _until_changed(self, zeroconf: Zeroconf, in_use: set[_OwnAddress]) -> None:
+        """Return when the machine's addresses, their interfaces or the cluster key have changed. Raises OSError if
+        there are too many announcements."""
         records = _RecordCounter()
         fingerprints = self._fingerprints()
         zeroconf.add_listener(records, None)
@@ -226,8 +247,8 @@ class Discovery:
                 await self._ask(zeroconf)
             if now - looked_at >= RESCAN_S:
                 looked_at = now
-                if lan_addresses(self._interfaces) != addresses:
-                    self._log("info", "the machine's addresses have changed")
+                if _addresses_in_use(self._interfaces) != in_use:
+                    self._log("info", "the machine's addresses or interfaces have changed")
                     return
 
     def _record(self, addresses: list[str]) -> ServiceInfo:
@@ -291,7 +312,11 @@ class Discovery:
         except ValueError:
             return
         addresses = info.parsed_scoped_addresses(IPVersion.All)[:ADDRESSES_PER_NAME_MAX]
-        texts = [address_text(address, info.port) for address in addresses if may_dial(address, self._networks)]
+        ignored = [address for address in addresses if not may_dial(address, self._networks)]
+        texts = [address_text(address, info.port) for address in addresses if address not in ignored]
+        if node_id != self._node.node_id:
+            for address in ignored:
+                self._log_ignored(address_text(address, info.port), has_other_address=bool(texts))
         if not 0 < node_id < 1 << 63 or not texts:
             return
         if node_id == self._node.node_id:
@@ -304,6 +329,17 @@ class Discovery:
             self._mesh.remove_hint(before, _label(name))
         self._ids_by_name[name] = node_id
         self._mesh.add_hint(node_id, texts, _label(name))
+
+    def _log_ignored(self, address: str, *, has_other_address: bool) -> None:
+        if address in self._logged_as_ignored or len(self._logged_as_ignored) >= IGNORED_LOGGED_MAX:
+            return
+        self._logged_as_ignored.add(address)
+        self._log(
+            "info" if has_other_address else "warning",
+            "an announced address is ignored, because it is outside this machine's networks",
+            address=address,
+            advice="if this scheduler is yours and is not found, name it with --join or in [network] join",
+        )
 
 
 class _RecordCounter(RecordUpdateListener):

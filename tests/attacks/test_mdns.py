@@ -181,7 +181,8 @@ async def test_hostile_announcements_give_the_expected_hints(
 ) -> None:
     async with asyncio.timeout(WAIT_S):
         assert list(dict.fromkeys(await lan.heard(*attack()))) == expected
-    assert lan.lines == []
+    assert [line for line in lan.lines if not line.startswith("an announced address is ignored")] == []
+    lan.lines.clear()
 
 
 @on_one_loop

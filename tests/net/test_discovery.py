@@ -211,7 +211,7 @@ async def test_a_lack_of_file_descriptors_is_not_fatal(monkeypatch: pytest.Monke
 
 
 async def test_a_machine_without_network_waits_for_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(discovery_module, "lan_addresses", lambda _: [])
+    monkeypatch.setattr(discovery_module, "lan_addresses", lambda *_: [])
     log = Log()
     async with asyncio.timeout(WAIT_S), discovering(HEAD, Listener(), "f" * 16, log):
         level, _, fields = await log.lines.get()
@@ -230,3 +230,26 @@ async def test_a_cluster_with_our_key_and_another_name_is_not_dialled() -> None:
     ):
         assert await heard.strangers.get() == "test"
     assert heard.address_book.empty()
+
+
+@pytest.mark.parametrize(("logged_max", "expected"), [(16, 3), (2, 2)])
+async def test_ignored_addresses_are_logged_once_and_up_to_a_limit(
+    monkeypatch: pytest.MonkeyPatch, logged_max: int, expected: int
+) -> None:
+    monkeypatch.setattr(discovery_module, "GUARD_S", 0.01)
+    monkeypatch.setattr(discovery_module, "HEARD_PER_S_MAX", 1e9)
+    monkeypatch.setattr(discovery_module, "ASK_ALONE_S", 0.0)
+    monkeypatch.setattr(discovery_module, "IGNORED_LOGGED_MAX", logged_max)
+    fingerprint = "00000000000000dd"
+    campus = Listener(7711, ("127.0.0.1", "131.159.1.1", "131.159.1.2", "131.159.1.3"))
+    heard, log = Listener(), Log()
+    async with (
+        asyncio.timeout(WAIT_S),
+        discovering(HEAD, campus, fingerprint, log),
+        discovering(HAND, heard, fingerprint, log),
+    ):
+        for _ in range(5):
+            assert await heard.address_book.get() == (1, ["127.0.0.1:7711"])
+    lines = [log.lines.get_nowait() for _ in range(log.lines.qsize())]
+    ignored = [fields["address"] for _, text, fields in lines if "is ignored" in text]
+    assert len(ignored) == len(set(ignored)) == expected
