@@ -37,6 +37,8 @@ def seconds(work: Callable[..., object], *arguments: object) -> float:
 
 
 def text(value: float) -> str:
+    if isinstance(value, int):
+        return f"{value:,}"
     return f"{value:,.0f}" if abs(value) >= 100 else f"{value:,.1f}" if abs(value) >= 10 else f"{value:,.2f}"
 
 
@@ -48,7 +50,9 @@ def show(title: str, figures: list[Figure]) -> None:
     table.add_column("in the same run", no_wrap=True)
     for it in figures:
         beside = ""
-        if it.ceiling is not None:
+        if it.ceiling == 0:
+            beside = f"{it.ceiling_name} 0"
+        elif it.ceiling is not None:
             times = it.value / it.ceiling
             share = f", {100 * times:.0f} % of it" if it.unit == "/s" else f", {text(times)} times that"
             beside = f"{it.ceiling_name} {text(it.ceiling)}{share}"

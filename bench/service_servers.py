@@ -1,0 +1,126 @@
+"""The servers of `make bench NAME=services`: instances of a PHP service, and HAProxy in front of them."""
+
+from __future__ import annotations
+
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from tests.support.cluster import eventually, free_port, is_listening
+
+SLOTS = 4  # PHP processes of one instance
+SCRIPT = Path(__file__).with_name("service.php")
+
+PHP_FPM = """
+[global]
+error_log = {directory}/php.log
+[service]
+listen = {directory}/php.sock
+listen.mode = 0666
+pm = static
+pm.max_children = {slots}
+"""
+NGINX = """
+daemon off;
+user root;  # Ignored unless root runs the benchmark, whose directory is closed to other users.
+pid nginx.pid;
+events {{}}
+http {{
+    access_log off;
+    client_body_temp_path temporary;
+    fastcgi_temp_path temporary;
+    proxy_temp_path temporary;
+    scgi_temp_path temporary;
+    uwsgi_temp_path temporary;
+    server {{
+        listen 127.0.0.1:{port};
+        location / {{
+            include /etc/nginx/fastcgi_params;
+            fastcgi_param SCRIPT_FILENAME {script};
+            fastcgi_param INSTANCE_DIRECTORY {directory};
+            fastcgi_pass unix:{directory}/php.sock;
+        }}
+    }}
+}}
+"""
+# Three failed calls in a row take an instance out. The check that brings it back only connects, as that of a worker
+# does. `observe` never counts 404 as a failure. The callers limit the calls at once, and not `maxconn`: with that, the
+# only free place for a retry would be at the broken instance.
+HAPROXY = """
+defaults
+    mode http
+    timeout connect 5s
+    timeout client 60s
+    timeout server 60s
+listen service
+    bind 127.0.0.1:{port}
+    balance leastconn
+    option http-buffer-request
+    option redispatch 1
+    retries 1
+    retry-on {retry_on}
+    default-server check inter 2s observe layer7 error-limit 3 on-error mark-down
+"""
+
+
+class PhpInstance:
+    """PHP-FPM behind an nginx of its own. Both run until `stack` closes."""
+
+    def __init__(self, stack: ExitStack, directory: Path) -> None:
+        self.port = free_port()
+        self.url = f"http://127.0.0.1:{self.port}/"
+        self._directory = directory
+        directory.mkdir()
+        (directory / "fault").touch()
+        (directory / "calls").touch()
+        (directory / "php.conf").write_text(PHP_FPM.format(directory=directory, slots=SLOTS))
+        (directory / "nginx.conf").write_text(NGINX.format(directory=directory, port=self.port, script=SCRIPT))
+        php_options = ("--nodaemonize", "--allow-to-run-as-root", "--fpm-config", directory / "php.conf")
+        stack.enter_context(_running("php-fpm", *php_options))
+        self._nginx = stack.enter_context(_running("nginx", "-p", directory, "-c", "nginx.conf", "-e", "nginx.log"))
+        eventually(lambda: is_listening(directory / "php.sock") and _accepts(self.port))
+
+    def calls(self) -> int:
+        """How many calls have reached PHP."""
+        return (self._directory / "calls").stat().st_size
+
+    def set_fault(self, fault: str) -> None:
+        """`fault` is a status, `slow`, `flaps`, or empty for none. `closed` is final, and lets running calls end."""
+        if fault == "closed":
+            self._nginx.send_signal(signal.SIGQUIT)
+        else:
+            (self._directory / "fault").write_text(fault)
+
+
+@contextmanager
+def haproxy(directory: Path, instances: Sequence[PhpInstance], *, has_retry: bool) -> Iterator[str]:
+    """Yields the URL of the proxy. A refused connection is always tried elsewhere, because taskd does that too."""
+    port = free_port()
+    retry_on = "all-retryable-errors 404" if has_retry else "conn-failure"
+    servers = "".join(f"    server php{it.port} 127.0.0.1:{it.port}\n" for it in instances)
+    config = directory / "haproxy.cfg"
+    config.write_text(HAPROXY.format(port=port, retry_on=retry_on) + servers)
+    with _running("haproxy", "-q", "-db", "-f", config):
+        eventually(lambda: _accepts(port))
+        yield f"http://127.0.0.1:{port}/"
+
+
+@contextmanager
+def _running(name: str, *arguments: str | Path) -> Iterator[subprocess.Popen[bytes]]:
+    program = min(Path("/usr/sbin").glob(f"{name}*"), default=None)  # The name of PHP-FPM ends with its version.
+    if program is None:
+        sys.exit(f"{name} is missing: install it with `sudo .ci/setup --all`")
+    with subprocess.Popen([program, *arguments]) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+
+
+def _accepts(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0

@@ -1,0 +1,188 @@
+"""`make bench NAME=services`: three PHP instances of which one breaks, behind taskd and behind HAProxy.
+
+Each instance has four processes, and a worker with four slots. HAProxy gets twelve calls at once. A row has 1,000
+separate calls of 20 ms, and its own instances and cluster or proxy. The fault begins while the calls run. The times of
+taskd include the submission, and its usual pause before a retry. `.ci/setup --all` installs the servers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from functools import partial
+from pathlib import Path
+from statistics import median
+
+import aiohttp
+
+from bench import figures
+from bench.figures import Figure, seconds
+from bench.service_servers import SLOTS, PhpInstance, haproxy
+from tests.support.cluster import Cluster, eventually, free_port
+
+INSTANCES = 3
+CALLS = 1000
+CALL_MS = 20
+WARM_CALLS = 120  # Afterwards the leader knows that the calls are short, and sends work ahead.
+SHARE_BEFORE_FAULT = 0.1
+OUTAGE_S = 60.0
+TURNS = 7
+TIMEOUT_S = 900.0
+
+Caller = Callable[[int, int], int]  # Makes this many calls of this many milliseconds, and returns how many have failed.
+Balancer = Callable[[Path, Sequence[PhpInstance], int], AbstractContextManager[Caller]]
+
+
+def answers_500(directory: Path, scale: float) -> Iterator[Figure]:
+    return _one_breaks(directory, scale, "500", "one answers 500")
+
+
+def answers_404(directory: Path, scale: float) -> Iterator[Figure]:
+    return _one_breaks(directory, scale, "404", "one answers 404")
+
+
+def answers_503(directory: Path, scale: float) -> Iterator[Figure]:
+    return _one_breaks(directory, scale, "503", "one answers 503")
+
+
+def closed(directory: Path, scale: float) -> Iterator[Figure]:
+    return _one_breaks(directory, scale, "closed", "one is closed")
+
+
+def slow(directory: Path, scale: float) -> Iterator[Figure]:
+    return _one_breaks(directory, scale, "slow", "one is ten times slower")
+
+
+def flaps(directory: Path, scale: float) -> Iterator[Figure]:
+    """One instance answers 500 for a quarter of a second, works for as long, and so on."""
+    return _one_breaks(directory, scale, "flaps", "one flaps")
+
+
+def outage(directory: Path, scale: float) -> Iterator[Figure]:
+    """All instances answer 503 for a minute. A proxy cannot keep calls for later, so it is expected to fail them."""
+    name = f"all answer 503 for {OUTAGE_S:.0f} s, no retry"
+    return _compare(name, partial(_measure, directory, scale, "503", retries=0, is_everywhere=True))
+
+
+def healthy(directory: Path, scale: float) -> Iterator[Figure]:
+    """Tasks and direct calls take turns, so that both meet the same load of the machine."""
+    with _instances(directory) as (home, instances), _behind_taskd(home, instances, 0) as tasks:
+        direct = partial(_call_urls, [instance.url for instance in instances] * SLOTS)
+        for name, calls, wait_ms in ((f"calls of {CALL_MS} ms", CALLS, CALL_MS), ("instant calls", 2 * CALLS, 0)):
+            count = round(calls * scale)
+            _call_healthy(tasks, count, wait_ms)
+            ours_s: list[float] = []
+            direct_s: list[float] = []
+            for _ in range(TURNS):
+                ours_s.append(seconds(_call_healthy, tasks, count, wait_ms))
+                direct_s.append(seconds(_call_healthy, direct, count, wait_ms))
+            ratio = median(ours / theirs for ours, theirs in zip(ours_s, direct_s, strict=True))
+            yield Figure(f"healthy, {count:,} {name}", median(ours_s), "s", median(direct_s), "directly")
+            yield Figure(f"healthy, {name}: median of neighbouring turns", ratio, "times as long")
+
+
+def _one_breaks(directory: Path, scale: float, fault: str, name: str) -> Iterator[Figure]:
+    for retries, words in enumerate(("no retry", "one retry")):
+        yield from _compare(f"{name}, {words}", partial(_measure, directory, scale, fault, retries=retries))
+
+
+def _compare(name: str, measure: Callable[[Balancer], tuple[int, float]]) -> Iterator[Figure]:
+    proxy_failed, proxy_s = measure(_behind_haproxy)
+    failed, total_s = measure(_behind_taskd)
+    yield Figure(f"{name}: failed", failed, "calls", proxy_failed, "HAProxy")
+    yield Figure(f"{name}: time", total_s, "s", proxy_s, "HAProxy")
+
+
+def _measure(
+    directory: Path, scale: float, fault: str, balancer: Balancer, *, retries: int, is_everywhere: bool = False
+) -> tuple[int, float]:
+    """The number of failed calls, and the seconds until all calls have ended."""
+    count = round(CALLS * scale)
+    with (
+        _instances(directory) as (home, instances),
+        balancer(home, instances, retries) as call,
+        ThreadPoolExecutor(1) as thread,
+    ):
+        while not all(instance.calls() for instance in instances):
+            _call_healthy(call, WARM_CALLS, CALL_MS)
+        calls_at_fault = sum(instance.calls() for instance in instances) + count * SHARE_BEFORE_FAULT
+        begun_s = time.perf_counter()
+        failed = thread.submit(call, count, CALL_MS)
+        eventually(lambda: sum(instance.calls() for instance in instances) >= calls_at_fault)
+        if is_everywhere:
+            for instance in instances:
+                instance.set_fault(fault)
+            wait([failed], OUTAGE_S)
+            for instance in instances:
+                instance.set_fault("")
+        else:
+            instances[0].set_fault(fault)
+        return failed.result(), time.perf_counter() - begun_s
+
+
+def _call_healthy(call: Caller, count: int, wait_ms: int) -> None:
+    failed = call(count, wait_ms)
+    assert failed == 0, f"{failed} calls of healthy instances have failed"
+
+
+@contextmanager
+def _instances(directory: Path) -> Iterator[tuple[Path, list[PhpInstance]]]:
+    """A new directory, and new instances in it."""
+    home = Path(tempfile.mkdtemp(dir=directory))
+    with ExitStack() as stack:
+        yield home, [PhpInstance(stack, home / f"php{number}") for number in range(INSTANCES)]
+
+
+@contextmanager
+def _behind_taskd(home: Path, instances: Sequence[PhpInstance], retries: int) -> Iterator[Caller]:
+    address = f"127.0.0.1:{free_port()}"
+    with closing(Cluster(home)) as cluster:
+        cluster.env = {**cluster.env, "TASKD_NETWORK_MDNS": "false"}
+        head = cluster.add("head", "scheduler", "--listen", address).start()
+        for number, instance in enumerate(instances, start=1):
+            config = home / f"worker{number}.toml"
+            config.write_text(f'[worker]\nslots = {SLOTS}\ntask_user = "self"\nservices.work = "{instance.url}"\n')
+            options = ("--join", address, "--config", str(config), "--node-id", str(number))
+            cluster.add(f"worker{number}", "worker", *options).start(wait=False)
+        cluster.wait_for_workers(len(instances))
+
+        def call(count: int, wait_ms: int) -> int:
+            task = {"type": "work", "params": {"wait_ms": wait_ms}, "retries": retries}
+            results = head.wait(head.submit(*[task] * count), TIMEOUT_S)
+            return sum(result["state"] != "succeeded" for result in results.values())
+
+        yield call
+
+
+@contextmanager
+def _behind_haproxy(home: Path, instances: Sequence[PhpInstance], retries: int) -> Iterator[Caller]:
+    with haproxy(home, instances, has_retry=retries > 0) as url:
+        yield partial(_call_urls, [url] * len(instances) * SLOTS)
+
+
+def _call_urls(urls: Sequence[str], count: int, wait_ms: int) -> int:
+    """One caller for each item of `urls`. Each call has a connection of its own, as the call of a worker has."""
+    remaining = iter(range(count))
+
+    async def caller(session: aiohttp.ClientSession, url: str) -> int:
+        failed = 0
+        for _ in remaining:
+            async with session.post(url, json={"wait_ms": wait_ms}) as answer:
+                await answer.read()
+                if not answer.ok:
+                    failed += 1
+        return failed
+
+    async def all_callers() -> int:
+        async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True)) as session:
+            return sum(await asyncio.gather(*(caller(session, url) for url in urls)))
+
+    return asyncio.run(all_callers())
+
+
+if __name__ == "__main__":
+    figures.main("services", __doc__, [answers_500, answers_404, answers_503, closed, slow, flaps, outage, healthy])
