@@ -53,6 +53,7 @@ from taskd.net.tls import SchedulerKey
 from taskd.protocol.messages import NodeInfo, Problem, Role, is_printable
 from taskd.schema.cluster import Reloaded
 from taskd.store.base import Store
+from taskd.store.cluster_name import StateOfOtherCluster
 from taskd.store.migrations import ObsoleteFormat
 from taskd.system import linux
 from taskd.system.named_path import NamedPath
@@ -91,7 +92,8 @@ def run(roles: tuple[Role, ...], config_path: Path | None, overrides: dict[str, 
             raise _first_known(group) or group from None
     except TaskdError as error:
         print(f"taskd: {error.message}", file=sys.stderr)  # noqa: T201  # the log may not be set up yet
-        return WRONG_SETTINGS if isinstance(error, ObsoleteFormat) else 1  # A restart would find the same state.
+        would_fail_again = isinstance(error, ObsoleteFormat | StateOfOtherCluster)
+        return WRONG_SETTINGS if would_fail_again else 1
 
 
 def _first_known(group: BaseExceptionGroup[BaseException]) -> TaskdError | None:
@@ -247,12 +249,11 @@ class Daemon:
         store: Store | None = None
         loaded: ev.Loaded | None = None
         if "scheduler" in roles:
-            opened = await open_store(
-                stack, state, self._stop_wanted, config.store.url, identity, startup=self._startup
-            )
+            opened = await open_store(stack, state, self._stop_wanted, config, identity, startup=self._startup)
             if opened is None:
                 return None
             store, loaded = opened
+        state.claim_for(config.node.cluster)  # Only now, because a shared database may have refused the name.
         store_id = store.store_id if store is not None else bytes.fromhex(identity.store_id)
         info = NodeInfo(identity.node_id, name, roles, store_id, secrets.randbits(63), VERSION)
         socket_gid = await users.group_id(config.api.socket_group)

@@ -154,20 +154,20 @@ async def open_store(
     stack: AsyncExitStack,
     state: StateDirectory,
     stop_wanted: asyncio.Event,
-    url: str,
+    config: Config,
     identity: Identity,
     *,
     startup: Startup,
 ) -> tuple[Store, ev.Loaded] | None:
     """Open the database as soon as its disk has enough space, or its server answers, and read what a scheduler needs
-    at start. Returns None if the daemon is stopped first. Raises StoreError."""
+    at start. Returns None if the daemon is stopped first. Raises StoreError, StateOfOtherCluster."""
     is_logged = False
     while not stop_wanted.is_set():
         try:
             async with AsyncExitStack() as opened:
                 store: Store
-                if url:
-                    store = await _open_shared(opened, url, identity)
+                if config.store.url:
+                    store = await _open_shared(opened, config, identity)
                 else:
                     store = SQLiteStore(state.of("scheduler") / "taskd.db")
                     opened.callback(store.close)
@@ -185,17 +185,18 @@ async def open_store(
     return None
 
 
-async def _open_shared(stack: AsyncExitStack, url: str, identity: Identity) -> Store:
-    """The PostgreSQL database of all schedulers. Raises StoreUnavailable, StoreError."""
+async def _open_shared(stack: AsyncExitStack, config: Config, identity: Identity) -> Store:
+    """The PostgreSQL database of all schedulers. Raises StoreUnavailable, StoreError, StateOfOtherCluster."""
     try:
         from taskd.store.postgres.store import PostgresStore  # noqa: PLC0415  # asyncpg is optional
     except ModuleNotFoundError as error:
         raise StoreError(f"{error.name} is missing: {sys.executable} -m pip install {error.name}") from None
     # This store id is the same at each start, and differs from that of every other node, even in other clusters.
     own = blake2b(f"{identity.node_id} {identity.first_start}".encode(), digest_size=16)
-    store = PostgresStore(url, own.digest())
+    store = PostgresStore(config.store.url, own.digest())
     stack.callback(store.close)
     await store.open()
+    await store.claim_for(config.node.cluster)
     return store
 
 

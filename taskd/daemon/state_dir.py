@@ -24,6 +24,7 @@ from taskd.daemon.logs import log
 from taskd.errors import AlreadyRunning, ConfigError
 from taskd.formats.values import format_instant, instant_s
 from taskd.protocol.messages import Role
+from taskd.store import cluster_name
 from taskd.store.obsolete_state import refuse_obsolete_state
 from taskd.system import paths
 from taskd.system.private_files import save_private, try_lock
@@ -55,8 +56,9 @@ class StateDirectory:
     @classmethod
     def opened(cls, settings: NodeSection, roles: Sequence[Role]) -> StateDirectory:
         """The directory in the settings, or the default one. Also raises ConfigError if the default one is new, and
-        the state of this machine may be in another."""
+        the state of this machine may be in another; StateOfOtherCluster if the settings name another cluster."""
         path = Path(settings.state_dir or paths.places().state)
+        cluster_name.refuse_other_cluster(path, settings.cluster)
         if settings.state_dir or not paths.is_of_host(str(path)):
             return cls(path, roles)
         with _explained(path):
@@ -65,6 +67,19 @@ class StateDirectory:
         state = cls(path, roles)
         mark_as_own(path)
         return state
+
+    def claim_for(self, cluster: str) -> None:
+        """Let the directories belong to this cluster from now on. Raises StateOfOtherCluster, ConfigError."""
+        cluster_name.refuse_other_cluster(self.path, cluster)
+        for directory in map(self.of, self.roles):
+            path = directory / cluster_name.FILE_NAME
+            if not os.path.lexists(path):
+                cluster_name.record_cluster(directory, cluster)
+            elif cluster_name.recorded_cluster(directory) is None:
+                raise ConfigError(
+                    f"{path} is empty or cannot be read: if this state belongs to the cluster {cluster!r}, "
+                    "remove the file and try again"
+                )
 
     def of(self, role: Role) -> Path:
         """The directory of a role."""

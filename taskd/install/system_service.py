@@ -42,6 +42,7 @@ from taskd.install.unit_files import (
 )
 from taskd.install.user_service import enabled_roles
 from taskd.net.keyring import Keys, load_keys
+from taskd.store.cluster_name import refuse_other_cluster
 from taskd.store.obsolete_state import refuse_obsolete_state
 from taskd.system import paths
 
@@ -87,8 +88,7 @@ class SystemService:
             old, new = (Path(places.state, "scheduler") for places in (by_hand, paths.SYSTEM))
             if os.path.isdir(old) and os.path.isdir(new):
                 raise ConfigError(f"both {old} and {new} have tasks: move the one away that you do not want")
-            if (config := Path(by_hand.config, paths.CONFIG_NAME)).exists():
-                settings.load(config, {})
+        self._check_cluster_name(request, by_hand)
 
     def install(self, request: InstallRequest) -> None:
         """Start roles with the machine. Raises TaskdError."""
@@ -271,6 +271,20 @@ class SystemService:
                 steps.report("skip", f"{', '.join(sorted(others))} of {path}: if needed, copy them to /{CONFIG}")
 
     # -- Steps and checks ----------------------------------------------------------------------------------------------
+
+    def _check_cluster_name(self, request: InstallRequest, by_hand: paths.Places | None) -> None:
+        """Raise ConfigError if the daemons would refuse their state under the name that they are going to have."""
+        usual = settings.Config().node
+        node = self.config().node if (self._steps.root / CONFIG).exists() else usual
+        cluster = node.cluster
+        if by_hand is not None and (config := Path(by_hand.config, paths.CONFIG_NAME)).exists():
+            taken_over = settings.load(config, {}).node.cluster
+            if taken_over != usual.cluster:
+                cluster = taken_over
+        cluster = str(request.settings.get("node.cluster", cluster))
+        refuse_other_cluster(self._steps.root / (node.state_dir.lstrip("/") or STATE[0]), cluster)
+        if by_hand is not None:
+            refuse_other_cluster(Path(by_hand.state), cluster)
 
     def _missing_settings(self) -> dict[str, str]:
         """What a file lacks that the user has written. The service cannot write a key next to its settings."""

@@ -23,6 +23,7 @@ from taskd.install.request import InstallRequest
 from taskd.install.settings_file import change_settings
 from taskd.install.steps import Steps, run_program
 from taskd.install.unit_files import ROLES, STOP_ORDER, user_unit, user_unit_text
+from taskd.store.cluster_name import refuse_other_cluster
 from taskd.store.obsolete_state import refuse_obsolete_state
 from taskd.system import paths
 
@@ -64,8 +65,10 @@ class UserService:
         This turns lingering on, because nothing else shows whether the user may have it.
         """
         self._steps.check_systemd()
+        cluster = str(request.settings.get("node.cluster", self.config().node.cluster))
         for state in (self._state, Path(self._places.state)):
             refuse_obsolete_state(state)
+            refuse_other_cluster(state, cluster)
         key_path = self.key_path()
         if request.keys is not None:
             check_same_cluster(key_path, request.keys)

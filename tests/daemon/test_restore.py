@@ -10,12 +10,14 @@ from pathlib import Path
 import apsw
 import pytest
 
+from taskd.config.settings import Config, NodeSection
 from taskd.core.tasks.job_numbers import COUNTER
 from taskd.core.tasks.spec import TaskState
-from taskd.daemon.admin.restore import restore
+from taskd.daemon.admin.restore import not_restored, restore
 from taskd.daemon.state_dir import StateDirectory, identify
 from taskd.errors import AlreadyRunning, Conflict, StoreError
 from taskd.formats.backup_file import FORMAT, BackupFile, Manifest, head, tail
+from taskd.store.cluster_name import StateOfOtherCluster
 from taskd.store.migrations import ObsoleteFormat
 from taskd.store.sqlite import schema
 from taskd.store.sqlite.online_backup import snapshot
@@ -112,6 +114,16 @@ async def test_the_existing_database_is_moved_aside_with_its_log(backup, tmp_pat
         assert connection.execute("SELECT count(*) FROM tasks").get == 2
     again = restore(backup, tmp_path / "state", is_forced=True, is_new_node=False)
     assert again.moved_to not in (None, done.moved_to)
+
+
+@pytest.mark.parametrize("is_new_node", [False, True])
+async def test_restored_state_belongs_to_the_cluster_of_the_backup(backup, tmp_path, is_new_node):
+    done = restore(backup, tmp_path / "new", is_forced=False, is_new_node=is_new_node)
+    other = NodeSection(state_dir=str(tmp_path / "new"), cluster="test")
+    assert "belongs to the cluster 'default'" in not_restored(done.directory, Config(node=other))[0]
+    with pytest.raises(StateOfOtherCluster):
+        StateDirectory.opened(other, ["scheduler"])
+    StateDirectory.opened(NodeSection(state_dir=other.state_dir), ["scheduler"]).close()
 
 
 async def test_a_running_daemon_is_left_alone(backup, tmp_path):

@@ -170,6 +170,9 @@ def test_a_key_that_root_has_imported_before_the_installation_is_used(lab: Lab, 
 def test_settings_of_an_earlier_command_apply_and_a_failed_start_gives_its_reason(lab: Lab) -> None:
     install = f"sudo /mnt/folder/taskd service install --role {BOTH}"
     lab.anna(f"{install} --now")
+    refusal = lab.anna_fails(f"{install} --cluster other")
+    assert "belongs to the cluster 'default'" in refusal
+    lab.anna(refusal.strip().splitlines()[-1])
     assert lab.anna(next_step(lab.anna(f"{install} --cluster other"))).startswith("ready: ")
     assert "cluster other" in lab.anna("taskd status")
 

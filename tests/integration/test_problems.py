@@ -289,6 +289,7 @@ def test_a_worker_of_another_cluster_and_a_cluster_without_workers(fresh: Cluste
     assert_shown(head, "other_cluster", "belongs to the cluster 'other'")
     assert_shown(head, "no_worker", "no worker is connected")
     worker.stop()
+    (worker.home / "worker/cluster-name").unlink()
     worker.start()
     assert_all_well(head)
 

@@ -12,9 +12,10 @@ from uuid import UUID
 import apsw
 import pytest
 
-from taskd.daemon.admin.migrate import move_back
+from taskd.daemon.admin.migrate import move, move_back
 from taskd.daemon.lost_state import LOST
 from taskd.errors import StoreError
+from taskd.store.cluster_name import StateOfOtherCluster, recorded_cluster
 from tests.support.cluster import Cluster, cluster
 from tests.support.postgres_server import ADMIN, Server
 from tests.support.problems import problems_of
@@ -133,3 +134,24 @@ def test_schedulers_move_in_any_order(durable: Server, tmp_path: Path) -> None:
         second.start()
         made.wait_in_sync(2)
         assert LOST not in first.log.read_text() + second.log.read_text()
+
+
+def test_a_database_belongs_to_one_cluster_until_that_is_renamed(durable: Server, tmp_path: Path) -> None:
+    url = durable.url(ADMIN)
+    with cluster(tmp_path, 0) as made:
+        (task,) = made.head.submit({"argv": ["true"]})
+        made.head.stop()
+        move(made.head.home, url)
+        lab = made.add("lab", "scheduler", "--cluster", "lab", env={"TASKD_STORE_URL": url})
+        assert lab.start(wait=False).wait_exit() == 2
+        assert "the shared database belongs to the cluster 'default', not to 'lab'" in lab.log.read_text()
+        assert recorded_cluster(lab.home / "scheduler") is None, "the name may have been a typing error"
+
+        durable.psql(lab.log.read_text().splitlines()[-1])
+        assert lab.start().ok("GET", f"/v1/tasks/{task}")["id"] == task
+        lab.stop()
+        for direction in (move, move_back):
+            with pytest.raises(StateOfOtherCluster):
+                direction(made.head.home, url)
+        assert move_back(tmp_path / "new", url) == 1
+        assert recorded_cluster(tmp_path / "new/scheduler") == "lab"

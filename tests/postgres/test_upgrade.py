@@ -17,7 +17,7 @@ from taskd.store.postgres.store import PostgresStore
 from tests.support.postgres_server import ADMIN, Server, programs
 from tests.support.store_samples import commit, task_id, task_row
 
-LAST_OBSOLETE_VERSION = 6
+LAST_OBSOLETE_VERSION = 7
 
 
 @pytest.fixture(scope="module")

@@ -218,6 +218,22 @@ def test_the_state_of_an_earlier_build_is_refused_before_anything_changes(image:
     assert tree(image) == before
 
 
+@needs_root
+@needs_systemd
+def test_the_state_of_another_cluster_is_refused_before_anything_changes(image: Path) -> None:
+    (image / "var/lib/taskd/worker").mkdir(parents=True)
+    (image / "var/lib/taskd/worker/cluster-name").write_text("lab\n")
+    install = ("install", "--role", "worker", "--root", str(image), "--program", PROGRAM)
+    before = tree(image)
+    assert "belongs to the cluster 'lab', not to 'default'" in taskd(*install, code=1)[0]
+    assert tree(image) == before
+    taskd(*install, "--cluster", "lab")
+    taskd(*install)  # Now the settings have the name.
+    *_, rename = taskd(*install, "--cluster", "test", code=1)
+    subprocess.run(["sh", "-c", rename], check=True)
+    taskd(*install, "--cluster", "test")
+
+
 def test_a_program_without_its_path_is_a_wrong_call(image: Path) -> None:
     (said,) = taskd("install", "--role", "worker", "--dry-run", "--root", str(image), "--program", "taskd", code=1)
     assert "give the whole path" in said

@@ -152,6 +152,7 @@ def _existing(path: Path) -> Path:
 
 
 def _state(settings: Config) -> Finding:
+    from taskd.store.cluster_name import StateOfOtherCluster, refuse_other_cluster
     from taskd.store.obsolete_state import refuse_obsolete_state
 
     directory = _state_dir(settings)
@@ -176,6 +177,12 @@ def _state(settings: Config) -> Finding:
     if is_in_memory(str(directory)):
         advice = "choose a directory on a disk: [node] state_dir, or --state-dir"
         return Finding(WARN, "state", f"{directory} is in memory (tmpfs): a reboot deletes it", advice)
+    try:
+        refuse_other_cluster(directory, settings.node.cluster)
+    except StateOfOtherCluster as error:  # Only a note, because the daemon may get its name from --cluster.
+        return Finding(
+            NOTE, "state", error.problem, "a daemon needs the name of its state in --cluster or [node] cluster"
+        )
     return Finding(OK, "state", f"{directory} is private")
 
 

@@ -40,7 +40,11 @@ also a setting: see `taskd config show`.""",
     "--node-id", "id", type=click.IntRange(min=1), metavar="N", help="The live scheduler with the lowest id leads."
 )
 @click.option("--name", help="Name shown in lists and logs. Default: the host name.")
-@click.option("--cluster", metavar="NAME", help="Name of the cluster. Only nodes with the same name connect.")
+@click.option(
+    "--cluster",
+    metavar="NAME",
+    help="Name of the cluster. Only nodes with the same name connect. A state directory belongs to one name.",
+)
 @click.option("--config", metavar="F", type=click.Path(dir_okay=False), help="The configuration file.")
 @click.option(
     "--state-dir", metavar="D", type=click.Path(file_okay=False), help="Directory for tasks and their output."

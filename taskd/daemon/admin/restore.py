@@ -18,6 +18,7 @@ from taskd.errors import Conflict, StoreError
 from taskd.formats.backup_file import BackupFile, Manifest
 from taskd.net.keyring import load_keys
 from taskd.net.tls import SchedulerKey
+from taskd.store.cluster_name import record_cluster, recorded_cluster
 from taskd.store.migrations import obsolete_format
 from taskd.store.sqlite.online_backup import adopt, checkpoint
 from taskd.store.sqlite.schema import MIGRATIONS
@@ -70,6 +71,7 @@ def restore(backup: Path, state_dir: Path, *, is_forced: bool, is_new_node: bool
         except OSError as error:
             copy.unlink(missing_ok=True)
             raise StoreError(f"{error.filename or copy} cannot be put in place: {error.strerror}") from None
+        record_cluster(directory, manifest.cluster)
         node_id = 0 if is_new_node else manifest.node_id
         write_identity(state, None if is_new_node else Identity(node_id, manifest.made))
         make_durable(directory, state_dir)
@@ -90,6 +92,11 @@ def require_key(path: Path) -> None:
 def not_restored(directory: Path, config: Config) -> list[str]:
     """What a backup does not contain and this scheduler lacks, as sentences."""
     missing = []
+    if (cluster := recorded_cluster(directory)) != config.node.cluster:
+        missing.append(
+            f"the backup belongs to the cluster {cluster!r}, and [node] cluster is {config.node.cluster!r}: "
+            "change the setting, or the scheduler refuses to start and prints how to rename the cluster"
+        )
     if not any(directory.glob("files/*")):
         missing.append("files of tasks are not in a backup: add schedules with --send again, and repeat such tasks")
     if config.api.listen and not tokens_path(config).exists():

@@ -17,6 +17,7 @@ from taskd.core.events import Loaded
 from taskd.errors import Conflict, StoreError
 from taskd.protocol.messages import CommitId, Term
 from taskd.store.base import metadata_values
+from taskd.store.cluster_name import record_cluster, recorded_cluster
 from taskd.store.postgres.queries import (
     COMMIT_ID_COLUMNS,
     EARLIER_TERMS,
@@ -47,6 +48,7 @@ async def move(database: Path, url: str, *, is_running: bool) -> int | None:
 
     Raises:
         Conflict: Each database has tasks that the other one lacks.
+        StateOfOtherCluster: The two databases belong to different clusters.
         StoreError, StoreUnavailable: One of the databases cannot be used.
     """
     if not is_running:
@@ -54,6 +56,8 @@ async def move(database: Path, url: str, *, is_running: bool) -> int | None:
     store = PostgresStore(url, bytes(16))
     try:
         await store.open(is_moving=True)
+        if cluster := recorded_cluster(database.parent):
+            await store.claim_for(cluster)
         with contextlib.closing(open_reader(database)) as source:
             if source.pragma("user_version") != MIGRATIONS.newest:
                 raise StoreError(f"{database} is in use by another version of taskd: restart the scheduler first")
@@ -133,7 +137,7 @@ async def _copy_state(ours: Loaded, target: Any, *, is_running: bool) -> None:
 
 async def move_back(copy: Path, url: str, replace: Callable[[], None]) -> int:
     """Write everything into a new database at `copy`, which `replace` then puts into its final place. Returns how many
-    tasks there are. Raises MovedBack, Conflict, StoreError, StoreUnavailable."""
+    tasks there are. Raises MovedBack, Conflict, StateOfOtherCluster, StoreError, StoreUnavailable."""
     store = PostgresStore(url, bytes(16))
     try:
         await store.open()
@@ -145,6 +149,8 @@ async def move_back(copy: Path, url: str, replace: Callable[[], None]) -> int:
         loaded = await store.load()
         if loaded.term is None:
             raise StoreError(f"{_place(url)} has no tasks")
+        if cluster := recorded_cluster(copy.parent):
+            await store.claim_for(cluster)
         prepare(copy)
         with contextlib.closing(open_writer(copy)) as target:
             target.execute("BEGIN")
@@ -161,6 +167,8 @@ async def move_back(copy: Path, url: str, replace: Callable[[], None]) -> int:
             )
             target.execute("COMMIT")
             target.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+        if cluster := await store.cluster():
+            record_cluster(copy.parent, cluster)
         replace()
         async with store.writing() as connection:
             await connection.execute("ALTER SCHEMA taskd RENAME TO taskd_moved_back")

@@ -27,6 +27,7 @@ from taskd.core.tasks.backlog import Backlog, BacklogLoader
 from taskd.errors import StoreError
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Deposed, LeaderHeartbeat, Query, StoreUnavailable, read_metadata
+from taskd.store.cluster_name import StateOfOtherCluster
 from taskd.store.postgres import queries
 from taskd.store.postgres.connection_watch import ConnectionWatch
 from taskd.store.postgres.queries import commit_id_values, read_commit_id
@@ -164,6 +165,29 @@ class PostgresStore:
             if not is_moving and await connection.fetchval("SELECT lsn FROM taskd.leadership") == UNFINISHED:
                 raise StoreError(MOVING)
         return int(version)
+
+    async def cluster(self) -> str | None:
+        """The cluster that the database belongs to, if any. Raises StoreUnavailable, StoreError."""
+        (row,) = await self._fetch("SELECT name FROM taskd.cluster")
+        name: str | None = row["name"]
+        return name
+
+    async def claim_for(self, cluster: str) -> None:
+        """Let the database belong to this cluster. Raises StateOfOtherCluster, StoreUnavailable, StoreError."""
+        owner = await self.cluster()  # Read first, because a write may have to wait for a replica.
+        if owner is None:
+            async with self.writing() as connection:
+                claim = "UPDATE taskd.cluster SET name = coalesce(name, $1) RETURNING name"
+                owner = await connection.fetchval(claim, cluster)
+        if owner != cluster:
+            raise StateOfOtherCluster(
+                f"the shared database belongs to the cluster {owner!r}, not to {cluster!r}",
+                field="node.cluster",
+                advice=f"give {cluster!r} a database of its own in [store] url, or give the name {owner!r} "
+                "in --cluster, TASKD_NODE_CLUSTER or [node] cluster.\n"
+                "To rename the whole cluster and keep everything, stop the daemons of all its machines, "
+                "run this in that database with psql, and try again:\n  UPDATE taskd.cluster SET name = NULL;",
+            )
 
     @asynccontextmanager
     async def writing(self) -> AsyncIterator[Any]:

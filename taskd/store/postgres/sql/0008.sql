@@ -1,10 +1,14 @@
--- Version 7: the oldest version that taskd can open, made from an empty database.
+-- Version 8: the oldest version that taskd can open, made from an empty database.
 -- Development builds have used the lower numbers, so never use them again.
 -- Columns and states are those of the embedded store (store/sqlite/sql).
 CREATE SCHEMA IF NOT EXISTS taskd;
 
 CREATE TABLE taskd.version (number int NOT NULL);  -- One row.
-INSERT INTO taskd.version VALUES (7);
+INSERT INTO taskd.version VALUES (8);
+
+-- One row: the cluster that this database belongs to. NULL until a scheduler uses the database.
+CREATE TABLE taskd.cluster (name text);
+INSERT INTO taskd.cluster VALUES (NULL);
 
 CREATE TABLE taskd.tasks (
     id          bytea PRIMARY KEY,

@@ -1,0 +1,67 @@
+"""Keeps the state of one cluster from being used under the name of another (decision 0128).
+
+The directory of each role has a file with the name, so the name follows a directory that is moved or copied.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+from itertools import count
+from pathlib import Path
+from typing import get_args
+
+from taskd.errors import ConfigError
+from taskd.protocol.messages import Role
+from taskd.system import paths
+from taskd.system.private_files import save_private
+
+FILE_NAME = "cluster-name"
+
+
+class StateOfOtherCluster(ConfigError):
+    """The state belongs to a cluster with another name."""
+
+
+def refuse_other_cluster(state_dir: Path, cluster: str) -> None:
+    """Raise StateOfOtherCluster if the directory of any role belongs to another cluster. Changes nothing."""
+    state_dir = state_dir.absolute()
+    recorded = {state_dir / role: recorded_cluster(state_dir / role) for role in get_args(Role)}
+    others = [directory for directory, name in recorded.items() if name not in (None, cluster)]
+    if not others:
+        return
+    owner = recorded[others[0]]
+    sudo = ["sudo"] if state_dir == Path(paths.SYSTEM.state) else []
+    move = " && ".join(shlex.join([*sudo, "mv", str(directory), _unused_name(directory)]) for directory in others)
+    forget = shlex.join([*sudo, "rm", *(str(directory / FILE_NAME) for directory in others)])
+    raise StateOfOtherCluster(
+        f"the state in {state_dir} belongs to the cluster {owner!r}, not to {cluster!r}",
+        field="node.cluster",
+        advice=f"to stay in {owner!r}, give that name in --cluster, TASKD_NODE_CLUSTER or [node] cluster.\n"
+        f"To run {cluster!r} beside it, give `taskd start` another directory with --state-dir.\n"
+        f"To move this machine to {cluster!r} without its tasks, results and schedules, "
+        f"stop its daemons, type this, and try again:\n  {move}\n"
+        "To rename the whole cluster and keep everything, stop the daemons of all its machines, "
+        f"type this, and try again:\n  {forget}",
+    )
+
+
+def recorded_cluster(directory: Path) -> str | None:
+    """The cluster that the directory of a role belongs to. None if it has no name, or this user cannot read it."""
+    path = directory / FILE_NAME
+    if not os.path.isfile(path):
+        return None
+    try:
+        return path.read_text(errors="replace").strip() or None
+    except OSError:
+        return None
+
+
+def record_cluster(directory: Path, cluster: str) -> None:
+    """Write the name of the cluster into the directory of a role. Raises ConfigError."""
+    save_private(directory / FILE_NAME, cluster, force=True)
+
+
+def _unused_name(directory: Path) -> str:
+    names = (f"{directory}.other-cluster-{number}" for number in count(1))
+    return next(name for name in names if not os.path.lexists(name))

@@ -1,0 +1,92 @@
+"""A state directory belongs to one cluster name. Each advice of the refusal is followed as it is printed."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from taskd.cli.commands.doctor_machine import NOTE, _state
+from taskd.config.settings import Config, NodeSection
+from tests.support.cluster import Cluster, Daemon
+
+BOTH = "scheduler,worker"
+LAB = {"TASKD_NODE_CLUSTER": "lab"}
+
+
+def refusal(daemon: Daemon) -> str:
+    """What a daemon prints when it is started in the cluster `lab`."""
+    daemon.log.write_text("")
+    assert daemon.start(wait=False, env=LAB).wait_exit() == 2, "the units have RestartPreventExitStatus=2"
+    return daemon.log.read_text()
+
+
+def follow(message: str, advice: str) -> None:
+    """Type the command below the line that begins with `advice`."""
+    subprocess.run(["sh", "-c", message.partition(advice)[2].splitlines()[1]], check=True)
+
+
+def changed_at(top: Path) -> dict[Path, int]:
+    return {path: path.lstat().st_ctime_ns for path in top.rglob("*")}
+
+
+@pytest.mark.parametrize("source", ["option", "setting", "environment"])
+def test_another_name_is_refused_for_each_role_and_nothing_changes(
+    fresh: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str
+) -> None:
+    head = fresh.add("head", "scheduler").start()
+    head.stop()
+    config = tmp_path / "lab.toml"
+    config.write_text('[node]\ncluster = "lab"\n')
+    options = {"option": ["--cluster", "lab"], "setting": ["--config", str(config)], "environment": []}[source]
+    if source == "environment":
+        monkeypatch.setenv("TASKD_NODE_CLUSTER", "lab")
+    start = [sys.executable, "-m", "taskd", "start", "--state-dir", str(head.home), "--key-file", str(fresh.key)]
+    before = changed_at(head.home)
+    for role in ("scheduler", "worker"):
+        command = [*start, "--role", role, *options]
+        refused = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+        assert refused.returncode == 2
+        assert "belongs to the cluster 'default', not to 'lab'" in refused.stderr
+    assert changed_at(head.home) == before
+    assert _state(Config(node=NodeSection(state_dir=str(head.home), cluster="lab"))).level == NOTE
+    head.start(env={"TASKD_NODE_CLUSTER": "default"})
+
+
+def test_a_renamed_cluster_keeps_its_tasks_and_nodes(fresh: Cluster) -> None:
+    head, worker = fresh.start().daemons
+    earlier = head.submit({"argv": ["true"]})
+    head.wait(earlier)
+    worker.stop()
+    head.stop()
+    for daemon in (head, worker):
+        follow(refusal(daemon), "To rename")
+        daemon.start(env=LAB)
+    results = head.wait(earlier + head.submit({"argv": ["true"]}))
+    assert [result["state"] for result in results.values()] == ["succeeded"] * 2
+    assert len(head.ok("GET", "/v1/nodes")["nodes"]) == 2
+    head.stop()
+    assert head.start(wait=False).wait_exit() == 2, "now the old name is refused"
+
+
+def test_a_machine_moves_to_another_cluster_without_its_tasks(fresh: Cluster) -> None:
+    lab = fresh.add("lab", "scheduler", env=LAB).start()
+    moving = fresh.add("moving", BOTH).start()
+    (earlier,) = moving.wait(moving.submit({"argv": ["true"]}))
+    moving.stop()
+    follow(refusal(moving), "To move")
+    moving.start(env=LAB)
+    (result,) = lab.wait(lab.submit({"argv": ["true"]})).values()
+    assert result["state"] == "succeeded"
+    assert lab.ask("GET", f"/v1/tasks/{earlier}")[0] == 404
+    assert (moving.home / "scheduler.other-cluster-1/taskd.db").exists()
+
+
+def test_a_damaged_name_is_not_replaced_silently(fresh: Cluster) -> None:
+    head = fresh.add("head", "scheduler").start()
+    head.stop()
+    (head.home / "scheduler/cluster-name").write_text("")
+    assert head.start(wait=False, env=LAB).wait_exit() == 1
+    assert "cluster-name is empty or cannot be read" in head.log.read_text()
