@@ -8,6 +8,7 @@ taskd include the submission, and its usual pause before a retry. `.ci/setup --a
 from __future__ import annotations
 
 import asyncio
+import signal
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -22,7 +23,7 @@ import aiohttp
 from bench import figures
 from bench.figures import Figure, seconds
 from bench.service_servers import SLOTS, PhpInstance, haproxy
-from tests.support.cluster import Cluster, eventually, free_port
+from tests.support.cluster import Cluster, Daemon, eventually, free_port
 
 INSTANCES = 3
 CALLS = 1000
@@ -30,7 +31,7 @@ CALL_MS = 20
 WARM_CALLS = 120  # Afterwards the leader knows that the calls are short, and sends work ahead.
 SHARE_BEFORE_FAULT = 0.1
 OUTAGE_S = 60.0
-TURNS = 7
+TURNS = 5
 TIMEOUT_S = 900.0
 
 Caller = Callable[[int, int], int]  # Makes this many calls of this many milliseconds, and returns how many have failed.
@@ -185,4 +186,6 @@ def _call_urls(urls: Sequence[str], count: int, wait_ms: int) -> int:
 
 
 if __name__ == "__main__":
+    Daemon.is_forked = True  # Each row starts four daemons.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # PHP-FPM leaves our process group, so we must stop it.
     figures.main("services", __doc__, [answers_500, answers_404, answers_503, closed, slow, flaps, outage, healthy])
