@@ -129,7 +129,8 @@ class Breakers:
         work.success_s = attempt.ended_s - attempt.started_s
         breaker.successes += 1
         breaker.succeeded_class = task.scheduling_class
-        if breaker.has_opened and _order_of(attempt) < breaker.first_failure:
+        is_older = breaker.failures and attempt.started_s < breaker.first_failure_s and task.id not in breaker.trials
+        if is_older and (breaker.has_opened or not work.bad_inputs.count):
             return  # The attempt may have started before the worker broke.
         breaker.goes_well = True
         work.bad_inputs.add_success(breaker.failures)
@@ -161,7 +162,7 @@ class Breakers:
         if task.state.is_final:
             breaker.failed_tasks += 1
         if not breaker.failures:
-            breaker.first_failure = _order_of(attempt)
+            breaker.first_failure_s = attempt.started_s or attempt.ended_s
         breaker.last_failure = _order_of(attempt)
         breaker.failures += 1
         breaker.trials.discard(task.id)
@@ -282,7 +283,8 @@ class Breakers:
         breaker.is_trial_due = False
         breaker.trials.clear()
         self.with_open[work.key] = work
-        self._newly_open.append((work, node_id))
+        if not work.is_hopeless:  # Otherwise the tasks that wait there would only fail elsewhere.
+            self._newly_open.append((work, node_id))
 
     def _close_if_well(self, work: Work, node_id: int) -> None:
         self.has_changed = True
@@ -301,12 +303,14 @@ class Breakers:
                 self._allow_early_trial(work.open[worker.node_id])
 
     def on_given_back(self, task: Task) -> None:
-        """The last attempt of this task has ended without a result. If it was a trial, allow another one."""
+        """The last attempt of this task has ended without a result. If it was a trial, it does not count."""
         node_id = task.record.attempts[-1].worker
         for key in (task.id, work_of(task.id, task.spec)):
             breaker = self.with_open[key].open.get(node_id) if key in self.with_open else None
             if breaker is not None and task.id in breaker.trials:
                 breaker.trials.remove(task.id)
+                breaker.trial_count -= 1
+                breaker.pause_s /= 2
                 breaker.is_trial_due = True
                 self.has_changed = True
 

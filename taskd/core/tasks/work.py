@@ -45,8 +45,12 @@ class BadInputs:
             self._has_failed.extend([True] * min(failures_before, RECENT_RESULTS))
         self._has_failed.append(False)
 
+    @property
+    def count(self) -> int:
+        return self._has_failed.count(True)
+
     def failures_max(self, slots: int) -> int:
         """The number of failures in a row that these bad inputs do not explain, on a worker with so many slots. Bad
         inputs often end sooner than good ones, so those of all slots can come in a row."""
-        explained = min(self._has_failed.count(True) + 1, slots + UNLIKELY_ROW)
+        explained = min(self.count + 1, slots + UNLIKELY_ROW)
         return max(FAILURES_MAX, explained + 1)

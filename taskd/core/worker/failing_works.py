@@ -20,7 +20,19 @@ _OK = Outcome.OK  # Looked up once, because that is slow.
 class _Failures:
     def __init__(self) -> None:
         self.in_a_row = 0
+        self.first_s = 0.0  # when the first of that row started, UTC
         self.bad_inputs = BadInputs()
+
+    def add_failure(self, ended: AttemptEnded) -> None:
+        if not self.in_a_row:
+            self.first_s = ended.started_s or ended.ended_s
+        self.in_a_row += 1
+
+    def add_success(self, ended: AttemptEnded) -> None:
+        if self.in_a_row and ended.started_s < self.first_s and not self.bad_inputs.count:
+            return  # The attempt may have started before the worker broke.
+        self.bad_inputs.add_success(self.in_a_row)
+        self.in_a_row = 0
 
 
 class FailingWorks:
@@ -36,8 +48,7 @@ class FailingWorks:
         work = work_of(ended.key.task_id, spec)
         if ended.outcome == _OK:
             if (failures := self._failures.get(work)) is not None:
-                failures.bad_inputs.add_success(failures.in_a_row)
-                failures.in_a_row = 0
+                failures.add_success(ended)
         elif work == ended.key.task_id:
             pass  # No other task belongs to this work.
         elif decode_report(ended.report).is_unavailable:
@@ -47,7 +58,7 @@ class FailingWorks:
             self._failures[work] = failures
             if len(self._failures) > WORKS_MAX:
                 del self._failures[next(iter(self._failures))]
-            failures.in_a_row += 1
+            failures.add_failure(ended)
             if failures.in_a_row == failures.bad_inputs.failures_max(slots):
                 self._stopped_by[work] = ended.key
 
