@@ -172,6 +172,16 @@ def test_a_worker_that_breaks_in_a_sweep_is_not_excused_by_the_tasks_that_starte
     assert lab.record(array).reason == "56 succeeded, 4 failed"
 
 
+def test_failed_trials_do_not_hide_that_long_tasks_succeed_elsewhere() -> None:
+    lab = Lab(2, slots=1)
+    submit(lab, 60)
+    lab.broken.add(12)
+    for _ in range(3):
+        lab.run(200.0)
+        lab.end_round(took_s=200.0)
+    assert [it.succeeds_elsewhere for it in lab.leader.failing_workers.listed()] == [True]
+
+
 @pytest.mark.parametrize("row", [1, 4, 10, 40])
 def test_a_third_of_bad_inputs_keeps_healthy_workers_busy(row: int) -> None:
     lab = Lab(2)

@@ -35,7 +35,7 @@ class Breaker:
         # The failures since the last success:
         self.failures = 0
         self.first_failure_s = 0.0  # when that attempt started, UTC by the worker's clock
-        self.last_failure: DispatchOrder = (0, 0)
+        self.opened_by: DispatchOrder = (0, 0)  # the attempt whose failure first opened the breaker
         self.last_failed_task = b""
         self.last_error = ""
         self.has_opened = False  # These failures have opened the breaker, even if it was closed again.

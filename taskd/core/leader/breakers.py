@@ -148,7 +148,7 @@ class Breakers:
                 continue
             if not breaker.successes:
                 breaker.is_confirmed = True
-            elif _order_of(success) > breaker.last_failure:
+            elif _order_of(success) > breaker.opened_by:
                 breaker.is_confirmed = True
                 self._allow_early_trial(breaker)  # If a row of bad inputs has opened the breaker, that row is over.
 
@@ -163,7 +163,8 @@ class Breakers:
             breaker.failed_tasks += 1
         if not breaker.failures:
             breaker.first_failure_s = attempt.started_s or attempt.ended_s
-        breaker.last_failure = _order_of(attempt)
+        if not breaker.has_opened:
+            breaker.opened_by = _order_of(attempt)
         breaker.failures += 1
         breaker.trials.discard(task.id)
         breaker.successes_elsewhere = 0
