@@ -112,6 +112,7 @@ def test_calls_that_fail_everywhere_are_not_delayed_and_blame_no_worker() -> Non
     lab = ServiceLab(3)
     lab.call(30)
     assert (lab.failed(lab.call(300, name="500")), lab.failing()) == (300, [])
+    lab.call()
     assert {lab.where(task)[0] for task in lab.call(6)} == {11, 12, 13}
 
 

@@ -44,7 +44,12 @@ class FailingWorkers:
                 continue
             for node_id, breaker in work.open.items():
                 worker = self._registry.get(node_id)
-                if breaker.is_failing and worker is not None and worker.is_connected:
+                if not breaker.is_failing or worker is None or not worker.is_connected:
+                    continue
+                # In a work that fails everywhere, a worker that is only ahead of the others is not to blame. It is listed
+                # if they take so long to catch up that it gets a trial.
+                is_only_ahead = work.is_hopeless and not breaker.is_confirmed and not breaker.trial_count
+                if not is_only_ahead:
                     found.append(_describe(work, node_id, breaker))
         return found
 
