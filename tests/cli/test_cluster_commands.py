@@ -50,9 +50,10 @@ def stdin(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
 
 def test_a_queue_keeps_the_settings_that_are_not_named(taskd: Taskd, daemon: FakeDaemon) -> None:
     assert (
-        taskd("queue", "set", "gpu", "--at-once", "8").out == "gpu: at most 8 at once; no task names this queue yet\n"
+        taskd("queue", "set", "gpu", "--at-once", "8").out
+        == "gpu: at most 8 at once; no unfinished task names this queue\n"
     )
-    assert taskd("queue", "pause", "gup").out == "gup: paused; no task names this queue yet; did you mean gpu?\n"
+    assert taskd("queue", "pause", "gup").out == "gup: paused; no unfinished task names this queue; did you mean gpu?\n"
     assert taskd("queue", "remove", "gup").out == "gup has no settings any more; 2 waiting tasks may start now\n"
     assert taskd("queue", "pause", "gpu").out == "gpu: paused; 1 running, 2 tasks waiting\n"
     assert taskd("queue", "set", "gpu", "--priority", "3").code == 0

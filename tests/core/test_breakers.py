@@ -116,6 +116,13 @@ def test_calls_that_fail_everywhere_are_not_delayed_and_blame_no_worker() -> Non
     assert {lab.where(task)[0] for task in lab.call(6)} == {11, 12, 13}
 
 
+def test_good_calls_clear_a_worker_that_has_only_had_bad_ones() -> None:
+    lab = ServiceLab(2)
+    for status in ("500", "500", "500", "200", "200"):
+        lab.call(name=status)
+    assert lab.failing() == []
+
+
 def test_old_failures_everywhere_do_not_excuse_the_worker_that_was_not_repaired() -> None:
     lab = ServiceLab(2, slots=1)
     lab.call(60, name="500")
@@ -241,6 +248,16 @@ def test_retry_after_delays_only_its_own_call() -> None:
     assert lab.why(delayed).text == "attempt 1 was answered with 503, which uses no retry; it will be tried again"
     lab.run(5.0)
     assert lab.have_succeeded([delayed])
+
+
+def test_a_call_returns_to_its_worker_soon_after_a_brief_503() -> None:
+    lab = ServiceLab(2, slots=1)
+    lab.submit()  # keeps the other worker busy
+    lab.status[12] = 503
+    calls = lab.call()
+    lab.status.clear()
+    lab.run(FIRST_PAUSE_S + 1)
+    assert lab.have_succeeded(calls)
 
 
 def test_retry_after_ends_with_the_ten_minutes() -> None:

@@ -127,7 +127,7 @@ def _change(session: Session, name: str, changes: Json, as_json: bool) -> None:
     if now is None:
         from difflib import get_close_matches
 
-        tasks = "no task names this queue yet"
+        tasks = "no unfinished task names this queue"
         tasks += "".join(f"; did you mean {clean(other)}?" for other in get_close_matches(name, names, 1))
     click.echo(f"{clean(name)}: {', '.join(parts)}; {tasks}")
     if found.paused:

@@ -18,9 +18,18 @@ def avoided_by(task: Task, now_s: float) -> frozenset[int]:
     """The node ids of the workers that a task avoids at UTC `now_s`."""
     if not task.record.attempts:
         return frozenset()
-    if abs(now_s - avoids_since_s(task)) >= AVOID_S:  # The clock may have been set back.
+    if abs(now_s - avoids_since_s(task)) >= avoids_for_s(task):  # The clock may have been set back.
         return frozenset()
     return frozenset(attempt.worker for attempt in task.record.attempts if _went_wrong(attempt))
+
+
+def avoids_for_s(task: Task) -> float:
+    """How long a retry avoids workers. A 503 is often brief, so after nothing but 503 this is as long as the task has
+    been getting that answer."""
+    wrong = [attempt for attempt in task.record.attempts if _went_wrong(attempt)]
+    if wrong and all(attempt.outcome is Outcome.UNAVAILABLE for attempt in wrong):
+        return min(avoids_since_s(task) - wrong[0].dispatched_s, AVOID_S)
+    return AVOID_S
 
 
 def avoids_since_s(task: Task) -> float:

@@ -146,7 +146,7 @@ class Breakers:
             breaker.successes_elsewhere += 1
             if not breaker.is_failing or breaker.is_confirmed:
                 continue
-            if not breaker.successes:
+            if work.kind == "sweep" and not breaker.successes:
                 breaker.is_confirmed = True
             elif _order_of(success) > breaker.opened_by:
                 breaker.is_confirmed = True
@@ -378,7 +378,9 @@ def _error_of(attempt: Attempt) -> str:
     """How an attempt failed, in one line."""
     outcome = (attempt.outcome or Outcome.EXCEPTION).word.replace("_", " ")
     report = decode_report(attempt.report)
-    if report.error is not None:
+    if attempt.outcome is Outcome.TIMEOUT:
+        text = "it ran longer than its timeout"
+    elif report.error is not None:
         text = report.error.message or report.error.type
     else:
         text = f"exit code {report.exit_code}" if report.exit_code else outcome

@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from taskd.core.leader.arrays import Arrays
-from taskd.core.leader.avoidance import AVOID_S, avoids_since_s
+from taskd.core.leader.avoidance import avoids_for_s, avoids_since_s
 from taskd.core.leader.leader import Leader
 from taskd.core.leader.memory_needs import MemoryNeeds
 from taskd.core.leader.placement_rules import PlacementRule, PlacementRules
@@ -39,7 +39,7 @@ _ENDINGS = {
 }
 _KEPT_AWAY = {
     PlacementRule.AVOIDANCE: "has room, but the task has failed there",
-    PlacementRule.OBSTACLE: "has room, but could not start or serve such a task, and is tried again after a pause",
+    PlacementRule.OBSTACLE: "has room, but could not start or serve such a task",
     PlacementRule.MISS: "has room, but lacks its program",
     PlacementRule.FAILURES: "has room, but gets only trials: several such tasks in a row have failed there",
     PlacementRule.MEMORY: "has a free slot, but too little memory",
@@ -356,10 +356,9 @@ def _explain_rules(
     if not against:
         return None
     rule = next(iter(against.values()))
-    until_s = avoids_since_s(task) + AVOID_S if rule is PlacementRule.AVOIDANCE else None
-    return WaitReason(
-        rule.value, f"it waits for another worker: {'; '.join(_in_words(against))}", position, until_s, fits
-    )
+    until_s = avoids_since_s(task) + avoids_for_s(task) if rule is PlacementRule.AVOIDANCE else None
+    awaited = "the end of a pause" if rule is PlacementRule.OBSTACLE else "another worker"
+    return WaitReason(rule.value, f"it waits for {awaited}: {'; '.join(_in_words(against))}", position, until_s, fits)
 
 
 def _deliveries_text(owner: str, workers: list[KnownWorker]) -> str:

@@ -46,8 +46,8 @@ class FailingWorkers:
                 worker = self._registry.get(node_id)
                 if not breaker.is_failing or worker is None or not worker.is_connected:
                     continue
-                # In a work that fails everywhere, a worker that is only ahead of the others is not to blame. It is listed
-                # if they take so long to catch up that it gets a trial.
+                # In a work that fails everywhere, a worker that is only ahead of the others is not to blame. It is
+                # listed if they take so long to catch up that it gets a trial.
                 is_only_ahead = work.is_hopeless and not breaker.is_confirmed and not breaker.trial_count
                 if not is_only_ahead:
                     found.append(_describe(work, node_id, breaker))

@@ -244,8 +244,8 @@ def _failing_workers(leader: Leader) -> Iterator[Found]:
         if failing.succeeds_elsewhere:
             text += ", and succeed on other workers"
         advice = (
-            f"see the error: taskd show {id_text(failing.last_task)}. That machine gets a trial task now and then. "
-            f"After a repair, this allows one at once: taskd node resume {leader.registry.name_of(failing.node_id)}"
+            f"see the error: taskd show {id_text(failing.last_task)}. This ends when a trial task succeeds there. "
+            f"After a repair, make the next task a trial: taskd node resume {leader.registry.name_of(failing.node_id)}"
         )
         detail = f"{failing.type}: {failing.last_error}" if failing.kind == "calls" else failing.last_error
         problem = Problem("failing_worker", text, advice, subject=failing.owner, detail=detail, owner=failing.owner)

@@ -25,7 +25,7 @@ UNFIT = "no worker can run it now: `taskd explain` shows its owner why"
 NOT_READY = {
     "waiting": ("Dependency", "they wait for other tasks"),
     "scheduled": ("BeginTime", "their start time has not come yet"),
-    "retrying": ("Backoff", "they failed and will be tried again"),
+    "retrying": ("Backoff", "they will be tried again after a pause"),
     "to_come": ("Entries", "their sweep runs only some of its tasks at once"),
 }
 
