@@ -760,7 +760,7 @@ def leaves_the_time_limit_of_a_call_to_a_shim(world: World) -> None:
 def counts_held_tasks_as_free_room(world: World) -> None:
     """A worker that starts again with a large task has been sent small ones, for later."""
     s1 = world.add(1, "scheduler", settings=replace(settings(), prefetch_s=5.0, prefetch_max=4))
-    w11 = world.add(11, "worker")
+    w11 = world.add(11, "worker", slots=3)
     s1.start()
     w11.start()
     wait_for_lead(world, s1)
@@ -770,8 +770,8 @@ def counts_held_tasks_as_free_room(world: World) -> None:
     w11.kill()
     w11.start()
     until(world, lambda: w11.leader == 1, "the worker is back")
-    small = submit(world, [s1], [Plan()], cpus=1)
-    wait_for_attempts(world, s1, small[0], 1)
+    small = submit(world, [s1], [Plan()] * 2, cpus=1)
+    wait_for_attempts(world, s1, small[1], 1)
     wait(world, 1.0)
 
 
