@@ -8,7 +8,8 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import aiohttp
@@ -21,6 +22,7 @@ from taskd.errors import ConfigError, NoDaemon, TaskdError
 from taskd.web.gateway import Gateway
 from tests.support.cluster import LOOPBACK, Daemon, eventually, free_port
 from tests.support.notes import without_wait_notes
+from tests.support.stage import until
 
 Taskd = Callable[..., subprocess.CompletedProcess[str]]
 _numbers = itertools.count(1)
@@ -154,6 +156,27 @@ def test_the_python_client_works_from_elsewhere(access: Path) -> None:
         assert {task.owner for task in client.tasks()} == {"ana"}
 
 
+def open_sockets() -> set[int]:
+    """The inodes of this process's sockets."""
+    found = set()
+    for path in Path("/proc/self/fd").iterdir():
+        with suppress(FileNotFoundError):
+            if path.is_socket():
+                found.add(path.stat().st_ino)
+    return found
+
+
+@asynccontextmanager
+async def until_connections_close() -> AsyncIterator[None]:
+    """aiohttp does not wait for the TLS shutdown of a connection that it does not reuse. If the event loop ended before
+    that, a later test would get the warning about an unclosed socket."""
+    before = open_sockets()
+    try:
+        yield
+    finally:
+        await until(lambda: open_sockets() <= before)
+
+
 async def test_the_asyncio_client_works_from_elsewhere(access: Path) -> None:
     client = AsyncClient(access=access)
     try:
@@ -227,13 +250,14 @@ def test_a_token_file_that_does_not_work_says_why(
         client.cluster()
 
     async def ask() -> None:
-        async with AsyncClient(access=access) as client:
+        async with until_connections_close(), AsyncClient(access=access) as client:
             await client.cluster()
 
     with pytest.raises(error, match=says):
         asyncio.run(ask())
 
 
+@until_connections_close()
 async def test_the_dashboard_of_a_cluster_elsewhere(taskd: Taskd, home: Path, access: Path) -> None:
     with Session(None, str(access)) as session:
         gateway = Gateway(session.for_asyncio(), TaskFiles(session.transport), print)
