@@ -107,7 +107,9 @@ def _finish_all(world: World, least_s: float) -> None:
     started = progressed = world.engine.now
     decided, problem = 0, "?"
     while problem or world.engine.now < started + least_s:
-        world.engine.run_until(world.engine.now + 1.0)
+        # An idle leader may commit once a second, so a look at the same pace can meet each of those commits.
+        may_be_in_step = problem.startswith("11") and world.engine.now > progressed + HEALING_S / 2
+        world.engine.run_until(world.engine.now + (0.7 if may_be_in_step else 1.0))
         world.clocks.cancel_postponed()
         problem = unfinished(world)
         now = world.engine.now
