@@ -107,7 +107,8 @@ def test_a_copy_without_the_packages_is_refused_and_the_advice_works(lab: Lab, s
     typed(f"{sudo}install -D -m 644 worker.toml {settings}/taskd.toml")
     said = lab.anna_fails(f"{sudo}.venv/bin/taskd service install --role scheduler,worker --now", number=4)
     assert "the handlers need six" in said
-    lab[4].fails("test -e /usr/local/lib/taskd -o -e /home/anna/.local/share/taskd/programs")
+    programs = "/usr/local/lib/taskd" if sudo else "/home/anna/.local/share/taskd/programs"
+    lab[4].fails(f"test -e {programs}")
     typed(said.splitlines()[-1])
     submit = """.venv/bin/taskd submit --type shop.tasks.confirm --params '{"order": 1}' --wait"""
     assert "release 1" in typed(submit)
