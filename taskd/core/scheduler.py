@@ -316,8 +316,9 @@ class Scheduler:
             for effect in released:
                 if type(effect) is Commit:
                     leader.standbys.stream(effect, lsn, now)
-        leadership.end_turn(now)
-        return self.outbox.take_at_once() + released
+        at_once = self.outbox.take_at_once()
+        leadership.end_turn(at_once + released, now)
+        return at_once + self.outbox.take_at_once() + released
 
     def next_deadline(self, now: float, utc_offset_s: float) -> float | None:
         """When on_ticked has something to do, monotonic."""

@@ -33,6 +33,7 @@ def test_every_invariant_holds_in_random_worlds(first: int) -> None:
     [
         pytest.param(840, id="a standby has taken a change of a purged task from another leader"),
         pytest.param(1043, id="the checker looks just when an idle leader commits"),
+        pytest.param(2418, id="a merge ends in the turn of a hand-over"),
         pytest.param(3034, id="a retry comes twice while its rows are read"),
         pytest.param(3470, id="an array waits for a worker that only the other side has met"),
         pytest.param(3897, id="a shared database loses the last commits of two leaders"),

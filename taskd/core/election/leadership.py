@@ -14,7 +14,7 @@ from taskd.core.context import LeaderContext, SchedulerContext
 from taskd.core.deadlines import earliest
 from taskd.core.disk.outbox import Continue
 from taskd.core.disk.version_vector import VersionVector
-from taskd.core.effects import AnnounceNode, Disconnect, Exit, Follow, Log, Reply
+from taskd.core.effects import AnnounceNode, Disconnect, Effect, Exit, Follow, Log, Reply
 from taskd.core.election.candidate import Candidate
 from taskd.core.election.election import JOIN_S, Election
 from taskd.core.election.quiesce import HAND_OVER_S, SUCCESSOR_WAIT_S, Quiesce, QuiesceReason
@@ -362,8 +362,12 @@ class Leadership:
         self._log("info", "handing over", to=successor)
         self.quiesce.begin(QuiesceReason.FINISHING, now + HAND_OVER_S, successor)
 
-    def end_turn(self, now: float) -> None:
-        """As the last step of a turn, continue a hand-over, and report a change of leaders to the other nodes."""
+    def end_turn(self, effects: list[Effect], now: float) -> None:
+        """As the last step of a turn, continue a hand-over, and report a change of leaders to the other nodes.
+
+        `effects` are those of this round. A `Continue` among them may still write, as the end of a merge does.
+        The hand-over then waits for the next round.
+        """
         if self.leader is not None:
             standbys = self.leader.standbys
             if self.quiesce.why is QuiesceReason.AWAITING_SUCCESSOR:
@@ -371,7 +375,7 @@ class Leadership:
                     self._hand_over(standbys.in_sync[0], now)
                 elif not any(self.election.schedulers()):
                     self._outbox.at_once(Continue(self.quiesce.end))  # The quiesce ends in the next round of this turn.
-            if self.quiesce.why is QuiesceReason.FINISHING:
+            if self.quiesce.why is QuiesceReason.FINISHING and not any(type(it) is Continue for it in effects):
                 self._notify_successor(self.leader, now)
         self._broadcast_change(now)
 
