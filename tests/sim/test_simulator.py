@@ -35,6 +35,7 @@ def test_every_invariant_holds_in_random_worlds(first: int) -> None:
         pytest.param(1043, id="the checker looks just when an idle leader commits"),
         pytest.param(2418, id="a merge ends in the turn of a hand-over"),
         pytest.param(3034, id="a retry comes twice while its rows are read"),
+        pytest.param(3082, id="an attempt that the leader does not know takes a slot"),
         pytest.param(3470, id="an array waits for a worker that only the other side has met"),
         pytest.param(3897, id="a shared database loses the last commits of two leaders"),
         pytest.param(5591, id="a merge purges a task that counted for its queue"),

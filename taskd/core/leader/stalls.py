@@ -228,6 +228,8 @@ def _not_started(workers: list[KnownWorker], now_s: float) -> Iterator[StalledTa
     for worker in workers:
         if now_s - max(worker.reported_s, worker.seen_s) < QUIET_S:
             continue
+        if worker.foreign:
+            continue  # Attempts of another leader may fill the slots. They are a problem of their own.
         # The oldest assigned task, because a worker starts tasks in order.
         task = next(iter(worker.not_begun), None)
         if task is None or now_s - task.changed_s < STALLED_S:
