@@ -50,7 +50,7 @@ async def test_a_list_is_newest_first_and_shows_what_matters(service: FakeServic
         "worker_name": "worker-a", "started": NOW_S, "exit_code": 3, "reason": "it broke", "labels": {"team": "x"},
         "command": "echo 'a b'", "provisional": False, "retried_as": None, "count": None, "array": None, "index": None,
         "retry_of": None, "cancelled_by": None,
-        "copied": None, "earlier_seconds": 0.0, "sweep": None,
+        "copied": None, "earlier_seconds": 0.0, "attempts_begun": 1, "sweep": None,
         "progress": None, "job_number": None, "array_job_number": None,
     }  # fmt: skip
     waiting = answer["tasks"][0]

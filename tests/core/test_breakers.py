@@ -116,11 +116,12 @@ def test_calls_that_fail_everywhere_are_not_delayed_and_blame_no_worker() -> Non
     assert {lab.where(task)[0] for task in lab.call(6)} == {11, 12, 13}
 
 
-def test_good_calls_clear_a_worker_that_has_only_had_bad_ones() -> None:
+def test_a_few_bad_calls_do_not_get_a_healthy_worker_listed() -> None:
     lab = ServiceLab(2)
     for status in ("500", "500", "500", "200", "200"):
         lab.call(name=status)
-    assert lab.failing() == []
+        assert lab.failing() == []
+    assert not lab.leader.rules.breakers.with_open
 
 
 def test_old_failures_everywhere_do_not_excuse_the_worker_that_was_not_repaired() -> None:

@@ -9,7 +9,7 @@ from taskd.core.leader.breakers import Breakers
 from taskd.core.leader.returns import NAMED_MAX
 from taskd.core.leader.task_cache import TaskCache
 from taskd.core.leader.worker_registry import WorkerRegistry
-from taskd.core.tasks.work import WorkKind
+from taskd.core.tasks.work import FAILURES_MAX, WorkKind
 from taskd.formats.natural_order import natural_key
 
 CALLS_LISTED_S = 2 * CALLS_PAUSE_S_MAX  # Calls have no end, so they count as over after this time without a result.
@@ -38,6 +38,9 @@ class FailingWorkers:
 
     def listed(self) -> list[FailingWorker]:
         """The open breakers of connected workers, for works that go on."""
+        if not self._breakers.with_open:
+            return []
+        waiting = {(it.owner, it.type) for it in self._task_cache.queue.waiting()}
         found = []
         for work in self._breakers.with_open.values():
             if not self._goes_on(work) or self._breakers.awaits_first_results(work):
@@ -46,10 +49,7 @@ class FailingWorkers:
                 worker = self._registry.get(node_id)
                 if not breaker.is_failing or worker is None or not worker.is_connected:
                     continue
-                # In a work that fails everywhere, a worker that is only ahead of the others is not to blame. It is
-                # listed if they take so long to catch up that it gets a trial.
-                is_only_ahead = work.is_hopeless and not breaker.is_confirmed and not breaker.trial_count
-                if not is_only_ahead:
+                if _is_worth_listing(work, breaker, has_waiting_tasks=(work.owner, work.type) in waiting):
                     found.append(_describe(work, node_id, breaker))
         return found
 
@@ -82,6 +82,15 @@ class FailingWorkers:
     def _names(self, node_ids: list[int]) -> str:
         names = sorted(map(self._registry.name_of, node_ids), key=natural_key)
         return " and ".join(names) if len(names) <= NAMED_MAX else f"{len(names)} workers"
+
+
+def _is_worth_listing(work: Work, breaker: Breaker, *, has_waiting_tasks: bool) -> bool:
+    """Without a trial or several successes elsewhere, an open breaker may only mean a few bad inputs."""
+    if breaker.trial_count or breaker.successes_elsewhere >= FAILURES_MAX:
+        return True
+    if work.is_hopeless and not breaker.is_confirmed:
+        return False  # The work fails everywhere, and this worker is only ahead of the others.
+    return work.kind != "calls" or has_waiting_tasks
 
 
 def _describe(work: Work, node_id: int, breaker: Breaker) -> FailingWorker:
