@@ -57,7 +57,7 @@ IDLE_S = 60.0
 RESERVED_IDLE_S = 5.0
 LEAVE_S_MAX = 5.0  # Time for the exit hooks of libraries.
 CLOSE_S_MAX = 15.0
-# So much of a task's stderr goes to the client. In base64 it fits into one result, beside 256 KiB of outcomes.
+# The most stderr that a task sends to the client. In base64, this and 256 KiB of outcomes fit into one result.
 # The shim keeps at least as much: half of CALL_OUTPUT_BYTES_MAX.
 STDERR_BYTES_MAX = 512 << 10
 UNREADABLE_ANSWER = ErrorInfo(

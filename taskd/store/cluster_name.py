@@ -38,7 +38,7 @@ def refuse_other_cluster(state_dir: Path, cluster: str) -> None:
         f"the state in {state_dir} belongs to the cluster {owner!r}, not to {cluster!r}",
         field="node.cluster",
         advice=f"to stay in {owner!r}, give that name in --cluster, TASKD_NODE_CLUSTER or [node] cluster.\n"
-        f"To run {cluster!r} beside it, give `taskd start` another directory with --state-dir.\n"
+        f"To run {cluster!r} as well, give `taskd start` another directory with --state-dir.\n"
         f"To move this machine to {cluster!r} without its tasks, results and schedules, "
         f"stop its daemons, type this, and try again:\n  {move}\n"
         "To rename the whole cluster and keep everything, stop the daemons of all its machines, "

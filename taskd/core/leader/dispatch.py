@@ -55,8 +55,10 @@ class Dispatch:
         """
         next_s = inf
         for worker in self._registry:
+            if not worker.is_connected:
+                continue
             overdue = []
-            for task in prefetched(worker) if worker.is_connected else ():
+            for task in prefetched(worker):
                 assert task.scheduling_class is not None
                 if (left_s := patience_s(task, now_s)) > 0:
                     next_s = min(next_s, left_s)
