@@ -21,30 +21,26 @@ class AttemptSeries(NamedTuple):
     """What one attempt has printed."""
 
     series: dict[str, Series]
-    has_saved: bool  # The next attempt has started from a checkpoint of this one.
     lacks_start: bool  # The start of its output, or all of it, cannot be read.
 
 
 def curves_of(attempts: Sequence[AttemptSeries], points_max: int) -> dict[str, Curve]:
     """The curves of these attempts, which are given oldest first."""
     joined: dict[str, Series] = {}
-    saved: set[str] = set()  # the names with points from before a checkpoint
     broken: set[str] = set()  # the names whose next point follows a gap
     for attempt in attempts:
         if attempt.lacks_start:
             broken.update(joined)
         for name, later in attempt.series.items():
             if name in joined:
-                joined[name] = _joined(joined[name], later, has_saved=name in saved, has_gap=name in broken)
+                joined[name] = _joined(joined[name], later, has_gap=name in broken)
             else:
                 joined[name] = later
             broken.discard(name)
-        if attempt.has_saved:
-            saved.update(joined)
     return {name: _curve(series, points_max) for name, series in shown(joined).items()}
 
 
-def _joined(earlier: Series, later: Series, *, has_saved: bool, has_gap: bool) -> Series:
+def _joined(earlier: Series, later: Series, *, has_gap: bool) -> Series:
     """The later series replaces the work that it has repeated since the checkpoint."""
     axes = [axis for axis in AXES if _has_axis(earlier, axis) and _has_axis(later, axis)]
     first = later.points[0]
@@ -53,9 +49,8 @@ def _joined(earlier: Series, later: Series, *, has_saved: bool, has_gap: bool) -
         order = AXES if "epoch" in axes else axes  # A step that restarts still orders the points of one epoch.
         kept = earlier.points[: bisect_left(earlier.points, _place(first, order), key=lambda it: _place(it, order))]
     if not kept:
-        if not has_saved:
-            return later  # The program has started from the beginning.
-        kept = list(earlier.points)  # The program has resumed, but its counters do not show where.
+        # The counters do not show where the program has resumed, or whether it has. So no point is dropped.
+        kept = list(earlier.points)
     last = kept[-1]
     if has_gap:
         kept.append(replace(last, number=last.number + 1, value=math.nan))

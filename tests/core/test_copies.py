@@ -6,8 +6,7 @@ import pytest
 
 from taskd.core import events as ev
 from taskd.core.tasks.checkpoints import checkpoints, newest_files
-from taskd.core.tasks.retry import LOSSES_MAX
-from taskd.core.tasks.spec import FilesSpec, Outcome, Report, ReturnedFiles, TaskState, decode_record, encode
+from taskd.core.tasks.spec import FilesSpec, Outcome, Report, ReturnedFiles, decode_record, encode
 from taskd.protocol import messages as msg
 from tests.core.schedulers import cluster
 from tests.support.core_world import World
@@ -24,13 +23,13 @@ def open_key(world: World, task: bytes) -> msg.AttemptKey:
     return world.record(task).attempts[-1].key(task)
 
 
-def report_of(key: msg.AttemptKey, number: int, *, has_saved: bool = True) -> msg.AttemptStarted:
-    copy = msg.CheckpointCopy(number, f"{key.number * 100 + number:064}", 1, 1, None, 5.0, 5.0 if has_saved else 0.0)
+def report_of(key: msg.AttemptKey, number: int) -> msg.AttemptStarted:
+    copy = msg.CheckpointCopy(number, f"{key.number * 100 + number:064}", 1, 1, None, 5.0, 5.0)
     return msg.AttemptStarted(key, 1.0, copies=msg.CopyStatus(copy))
 
 
-def take_copy(world: World, key: msg.AttemptKey, number: int, *, has_saved: bool = True) -> None:
-    world.post(11, ev.Progressed([report_of(key, number, has_saved=has_saved)], []))
+def take_copy(world: World, key: msg.AttemptKey, number: int) -> None:
+    world.post(11, ev.Progressed([report_of(key, number)], []))
     world.run(0.1)
 
 
@@ -87,14 +86,3 @@ def test_the_files_of_a_killed_save_are_only_for_the_user(world: World) -> None:
     world.post(11, ev.Progressed([], [ended]))
     world.run(1)
     assert (named(world, task), newest_files(world.record(task).attempts)) == ([], report.files)
-
-
-@pytest.mark.parametrize(("saving_attempts", "losses"), [(0, 3), (5, 7), (99, LOSSES_MAX)])
-def test_a_new_checkpoint_forgives_losses_and_a_log_does_not(world: World, saving_attempts: int, losses: int) -> None:
-    world.cluster()
-    (task,) = world.submit(files=RESUMING)
-    while world.state(task) is not TaskState.FAILED:
-        key = open_key(world, task)
-        take_copy(world, key, 1, has_saved=key.number <= saving_attempts)
-        cut_power(world)
-    assert world.outcomes(task) == [Outcome.LOST] * losses

@@ -37,7 +37,7 @@ def series_of(text: str) -> dict[str, Series]:
 
 
 def curves(stdout: str, stderr: str = "") -> dict[str, Curve]:
-    return curves_of([AttemptSeries(of_both_streams(series_of(stdout), series_of(stderr)), False, False)], 1000)
+    return curves_of([AttemptSeries(of_both_streams(series_of(stdout), series_of(stderr)), False)], 1000)
 
 
 def newest(*outputs: str) -> dict[str, float]:
@@ -159,16 +159,15 @@ def test_any_output_gives_what_other_nodes_accept(line: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("later", "has_saved", "axis", "x", "y"),
+    ("later", "axis", "x", "y"),
     [
-        (epochs(3, 5, 2), True, "epoch", [1, 2, 3, 4, 5], [1, 1, 2, 2, 2]),
-        (epochs(1, 3, 2), False, "epoch", [1, 2, 3], [2, 2, 2]),
-        (epochs(1, 1, 2), True, "count", [1, 2, 3, 4, 5], [1, 1, 1, 1, 2]),
-        ("", True, "epoch", [1, 2, 3, 4], [1, 1, 1, 1]),
+        (epochs(3, 5, 2), "epoch", [1, 2, 3, 4, 5], [1, 1, 2, 2, 2]),
+        (epochs(1, 1, 2), "count", [1, 2, 3, 4, 5], [1, 1, 1, 1, 2]),
+        ("", "epoch", [1, 2, 3, 4], [1, 1, 1, 1]),
     ],
 )
-def test_attempts_are_joined(later: str, has_saved: bool, axis: str, x: list[float], y: list[float]) -> None:
-    attempts = [AttemptSeries(series_of(text), has_saved, False) for text in (epochs(1, 4), later)]
+def test_attempts_are_joined(later: str, axis: str, x: list[float], y: list[float]) -> None:
+    attempts = [AttemptSeries(series_of(text), False) for text in (epochs(1, 4), later)]
     curve = curves_of(attempts, 1000)["loss"]
     assert (curve.axis, curve.x, curve.y) == (axis, x, y)
 
@@ -176,7 +175,7 @@ def test_attempts_are_joined(later: str, has_saved: bool, axis: str, x: list[flo
 @pytest.mark.parametrize("resumed_at", [3, 5, 9])
 def test_a_checkpoint_within_an_epoch_leaves_each_step_once(resumed_at: int) -> None:
     lines = [f"epoch {count // 5} step {count % 5} loss={count}\n" for count in range(15)]
-    attempts = [AttemptSeries(series_of("".join(part)), True, False) for part in (lines[:10], lines[resumed_at:])]
+    attempts = [AttemptSeries(series_of("".join(part)), False) for part in (lines[:10], lines[resumed_at:])]
     assert curves_of(attempts, 1000)["loss"].y == list(range(15))
 
 
@@ -198,7 +197,7 @@ def test_more_streams_than_fit_into_memory_are_all_read(tmp_path: Path, monkeypa
 
 
 def test_a_missing_attempt_breaks_the_line() -> None:
-    attempts = [AttemptSeries(series_of(text), True, not text) for text in (epochs(1, 2), "", epochs(8, 9))]
+    attempts = [AttemptSeries(series_of(text), not text) for text in (epochs(1, 2), "", epochs(8, 9))]
     assert curves_of(attempts, 1000)["loss"].y == [1, 1, None, 1, 1]
 
 

@@ -98,7 +98,7 @@ class _CurveReader:
                 gaps.append(self._gap(task_id, attempt, reason))
             unread_bytes += stdout.found.unread_bytes + stderr.found.unread_bytes
             series = of_both_streams(stdout.found.series, stderr.found.series)
-            parts.append(AttemptSeries(series, attempt.has_saved, lacks_start=bool(reason)))
+            parts.append(AttemptSeries(series, lacks_start=bool(reason)))
         async with self._joining:
             found = await asyncio.to_thread(curves_of, parts, self._points_max)
         index = spec.entry.number if spec.entry is not None else None

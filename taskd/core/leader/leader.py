@@ -194,6 +194,8 @@ class Leader:
     def _wait_for(self, worker: KnownWorker, grace_s: float, now: float) -> None:
         """Set the deadlines of a disconnected worker. Its attempts count as lost after `grace_s`, or later if they have
         run for long."""
+        for task in worker.assigned.values():
+            task.unreachable_since_s = task.unreachable_since_s or self.context.utc(now)
         self._grace.set(worker.node_id, now + grace_s)
         if self._long_task_grace.get(worker.node_id) is None:
             self._long_task_grace.set(worker.node_id, now + max(grace_s, self.context.settings.long_task_grace_s))
@@ -229,8 +231,11 @@ class Leader:
         if message.unacknowledged:
             # The results follow at once. Their tasks must not be handed out again before that.
             self._await(sender, now)
-        reported = {*message.held, *message.unacknowledged}
+        held = set(message.held)
+        reported = {*held, *message.unacknowledged}
         for task in worker.assigned.values():
+            if task.key in held:
+                task.unreachable_since_s = 0.0
             # `run_number` and `is_recalled` refer to the worker's previous connection.
             task.run_number = 0
             task.is_recalled = False

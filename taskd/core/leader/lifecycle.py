@@ -353,6 +353,12 @@ class TaskLifecycle:
 
     def _close(self, task: Task, attempt: Attempt, outcome: Outcome) -> None:
         attempt.outcome = outcome
+        # The time until a loss is noticed is not run time.
+        was_cut_off = outcome is _LOST and task.unreachable_since_s > 0
+        ran_until_s = task.unreachable_since_s if was_cut_off else attempt.ended_s
+        if attempt.started_s and ran_until_s - attempt.started_s >= retry.LONG_RUN_S:
+            attempt.has_run_long = True
+        task.unreachable_since_s = 0.0
         if self._copy_problems:
             self._copy_problems.pop(attempt.key(task.id), None)
         task.key = None

@@ -117,7 +117,7 @@ def _join_attempt(one: Attempt, other: Attempt) -> Attempt:
         started_s=max(one.started_s, other.started_s),
         signature=max(one.signature, other.signature),
         copies=join_copies((*one.copies, *other.copies)),
-        has_saved=one.has_saved or other.has_saved,
+        has_run_long=one.has_run_long or other.has_run_long,
         stopped_because=max(one.stopped_because, other.stopped_because),
     )
 

@@ -43,7 +43,6 @@ def add_copy(attempts: Sequence[Attempt], attempt: Attempt, copy: CheckpointCopy
     if copy is None or (attempt.copies and copy.number <= attempt.copies[-1].number):
         return False
     attempt.copies += (copy,)
-    attempt.has_saved |= copy.saved_s > 0
     room = COPIES_KEPT
     for each in reversed(attempts):
         each.copies = each.copies[-room:] if room else ()

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import takewhile
 from random import Random
 
 from taskd.core.tasks.spec import Attempt, Backoff, Outcome, Record, TaskSpec, decode_report
 
 UNSTARTED_PER_LOSS = 10
-LOSSES_MAX = 20  # Also for a task that saves a checkpoint between its losses, unless `crash_limit` is higher.
+LOSSES_MAX = 20  # However long the attempts ran, unless `crash_limit` is higher.
+LONG_RUN_S = 600.0  # A task that crashes its worker usually does so sooner.
 UNAVAILABLE_S_MAX = 600.0  # From this long after a task's first 503, each further 503 is a failure.
 UNAVAILABLE_DELAY_S_MAX = 30.0
 
@@ -48,10 +50,9 @@ def _unavailable_for_s(record: Record, now_s: float) -> float:
 
 
 def is_lost_too_often(record: Record, crash_limit: int) -> bool:
-    """Whether the task may be the cause of its losses. Each new checkpoint starts the count for `crash_limit` again."""
-    attempts = record.attempts
-    last_saver = max((place for place, attempt in enumerate(attempts) if attempt.has_saved), default=0)
-    return losses(attempts[last_saver:]) >= crash_limit or losses(attempts) >= max(crash_limit, LOSSES_MAX)
+    """Whether the task may be the cause of its losses. Each long run starts the count for `crash_limit` again."""
+    since_long_run = list(takewhile(lambda attempt: not attempt.has_run_long, reversed(record.attempts)))
+    return losses(since_long_run) >= crash_limit or losses(record.attempts) >= max(crash_limit, LOSSES_MAX)
 
 
 def losses(attempts: Sequence[Attempt]) -> int:

@@ -451,7 +451,7 @@ class Attempt(Struct, array_like=True, gc=False):
     signature: bytes = b""  # see AttemptKey
     is_surplus: bool = False  # It is lost only because another leader has handed out the task too.
     copies: tuple[CheckpointCopy, ...] = ()  # oldest first. A record keeps only its newest: see checkpoints.py.
-    has_saved: bool = False  # One of its copies had a new checkpoint.
+    has_run_long: bool = False  # It ran for so long that the count for `crash_limit` starts again: see retry.py.
     stopped_because: str = ""  # why a leader has told it to give way, in words; empty if none has
 
     def key(self, task_id: bytes) -> AttemptKey:

@@ -43,6 +43,7 @@ class Task:
         "spec",
         "spec_bytes",
         "state",
+        "unreachable_since_s",
     )
 
     def __init__(self, id: bytes, spec: TaskSpec, spec_bytes: bytes, state: TaskState, record: Record) -> None:
@@ -62,6 +63,7 @@ class Task:
         self.progress: AttemptProgress | None = None  # the progress that the open attempt has reported; never stored
         self.retried_as = b""  # the id of the newest manual retry of this task
         self.measured_bytes = 0  # the recent peak of the open attempt, if it is notable and not reserved; never stored
+        self.unreachable_since_s = 0.0  # when the leader lost contact with the open attempt, or 0; never stored
 
     @property
     def needs_whole_machine(self) -> bool:
@@ -92,6 +94,8 @@ class Task:
         self.spec_bytes = merged.spec_bytes
         self.state = merged.state
         self.record = merged.record
+        if merged.key != self.key:
+            self.unreachable_since_s = 0.0
         self.key = merged.key
         self.changed_s = merged.changed_s
         self.finished_s = merged.finished_s
