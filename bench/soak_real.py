@@ -83,6 +83,7 @@ def install(machine: Machine, name: str, slots: int, gpus: int = 0) -> None:
     """Install the package, and name the node."""
     machine.run("dpkg -i /mnt/*.deb")
     settings = {"name": f'"{name}"', "labels": f'{{ {name} = "yes" }}', "slots": slots, "cpus": slots, "gpus": gpus}
+    settings["preemption"] = "true"
     for key, value in settings.items():
         machine.run(f"sed -i 's/^#{key} = .*/{key} = {value}/' /etc/taskd/taskd.toml")
 

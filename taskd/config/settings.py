@@ -102,7 +102,7 @@ class SchedulerSection(Struct, frozen=True):
     finished_age_max: Annotated[float, rules.duration(0, 3660 * _DAY_S)] = 7 * _DAY_S
     free_disk_min_bytes: Annotated[int, rules.size(0, _PIB)] = 256 << 20
     fair_share: Annotated[bool, rules.switch()] = True
-    preemption: Annotated[bool, rules.switch()] = True
+    preemption: Annotated[bool, rules.switch()] = False
     user_max: Annotated[dict[str, int], rules.table_of(_COUNT_OR_SIZE, _CAPPED_NAME)] = {}
     trust_workers_about_users: Annotated[bool, rules.switch()] = False
 

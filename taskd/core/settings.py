@@ -29,10 +29,9 @@ class SchedulerSettings(Struct, frozen=True):
     trust_workers_about_users: bool = False
     fair_share: bool = True
     user_max: dict[str, int] = {}  # by resource: whole units, or bytes of memory
-    preemption: bool = True
+    preemption: bool = False
     preemption_wait_s: float = 60.0  # A task waits this long before others give way to it.
-    preemption_exempt_s: float = 600.0  # A younger attempt does not give way,
-    checkpoint_age_max_s: float = 600.0  # nor does one whose last checkpoint is older.
+    preemption_exempt_s: float = 600.0  # A younger attempt does not give way. The time doubles after each stop.
     window: int = 8192  # waiting tasks in memory for each scheduling class; the others are only on disk
     is_shared: bool = False  # all schedulers have the same database
 

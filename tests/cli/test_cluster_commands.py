@@ -155,7 +155,9 @@ def test_nodes_are_listed_and_shown(taskd: Taskd, daemon: FakeDaemon) -> None:
 
 
 def test_a_node_is_drained_and_resumed(taskd: Taskd, daemon: FakeDaemon) -> None:
-    assert taskd("node", "drain", "arm", "-m", "kernel update").out == "arm is drained; 1 still running there\n"
+    drained = taskd("node", "drain", "arm", "-m", "kernel update")
+    assert "`taskd pause --stop` on arm" in drained.err
+    assert drained.out == "arm is drained; 1 still running there\n"
     assert daemon.service.nodes_by_id[ARM].drain_reason == "kernel update"
     assert "kernel update" in taskd("node", "list").out
     assert taskd("node", "resume", "arm").out == "arm is up\n"

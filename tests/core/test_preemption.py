@@ -12,7 +12,6 @@ from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.spec import FilesSpec, Outcome, TaskState, units
 from taskd.errors import InvalidRequest
-from taskd.protocol.messages import AttemptStarted, CheckpointCopy, CopyStatus
 from tests.core.lab import Lab
 from tests.support.core_world import offer
 
@@ -23,22 +22,15 @@ WORKER = 11
 class GpuLab(Lab):
     """One worker with GPUs."""
 
-    def __init__(self, gpus: int = 4, slots: int = 8, **settings: Any) -> None:
+    def __init__(self, gpus: int = 4, slots: int = 8, *, preemption: bool = True, **settings: Any) -> None:
         super().__init__(0)
-        self.post(1, ev.SettingsChanged(SchedulerSettings(**settings)))
+        self.post(1, ev.SettingsChanged(SchedulerSettings(preemption=preemption, **settings)))
         self.add(WORKER, "worker", offer=offer(slots, gpus=gpus))
         self.run(1.0)
 
     def train(self, owner: str, count: int = 1, gpus: int = 1, **options: Any) -> list[bytes]:
         resources = {"gpus": units(gpus)} if gpus else {}
         return self.submit(count, **{"owner": owner, "resources": resources, "files": RESUME, **options})
-
-    def save_after(self, seconds: float, *, only_logs: bool = False) -> None:
-        self.run(seconds)
-        copy = CheckpointCopy(int(self.now), "0" * 64, 1, 1, None, self.utc, 0.0 if only_logs else self.utc)
-        reports = [AttemptStarted(key, self.utc, copies=CopyStatus(copy)) for key in self.hosts[WORKER].running]
-        self.post(WORKER, ev.Progressed(reports, []))
-        self.settle()
 
     def stopped(self) -> list[bytes]:
         """The running tasks that have got TERM."""
@@ -54,7 +46,7 @@ class GpuLab(Lab):
 def held_by_ann(**options: Any) -> GpuLab:
     lab = GpuLab()
     lab.train("ann", 6, **options)
-    lab.save_after(610.0)
+    lab.run(610.0)
     return lab
 
 
@@ -62,11 +54,32 @@ def held_by_ann(**options: Any) -> GpuLab:
 def test_a_waiting_task_is_told_when_others_can_give_way(gpus: int) -> None:
     lab = GpuLab(gpus)
     lab.train("ann", gpus)
-    lab.save_after(200.0, only_logs=True)
+    lab.run(200.0)
     (bobs,) = lab.train("bob", files=None)
     assert ("may give way, in 7 min at the earliest" in lab.why(bobs).text) == (gpus > 1)
-    lab.run(450.0)
-    assert ("may give way, but only after a new checkpoint" in lab.why(bobs).text) == (gpus > 1)
+
+
+def test_by_default_nothing_gives_way_and_the_setting_is_named() -> None:
+    lab = held_by_ann()
+    lab.post(1, ev.SettingsChanged(SchedulerSettings()))
+    (bobs,) = lab.train("bob")
+    lab.run(70.0)
+    assert not lab.stopped()
+    assert "[scheduler] preemption is off" in lab.why(bobs).text
+
+
+def test_the_safe_time_doubles_after_each_stop() -> None:
+    lab = GpuLab(2)
+    lab.train("ann", files=None)
+    training = lab.train("ann")
+    for safe_s in (600.0, 1200.0, 2400.0):
+        (bobs,) = lab.train("bob")
+        lab.run(safe_s - 5)
+        assert not lab.stopped()
+        lab.run(10.0)
+        assert lab.stopped() == training
+        lab.end_stopped()
+        lab.end(bobs, took_s=5.0)
 
 
 def test_one_task_gives_way_after_a_minute_and_keeps_its_place() -> None:
@@ -96,14 +109,13 @@ def test_some_tasks_never_give_way(options: dict[str, Any]) -> None:
     assert not lab.stopped()
 
 
-@pytest.mark.parametrize("why", ["young", "only logs", "old save", "only GPU", "off", "own", "higher queue", "paused"])
+@pytest.mark.parametrize("why", ["young", "only GPU", "off", "own", "higher queue", "paused"])
 def test_nothing_is_stopped(why: str) -> None:
     lab = GpuLab(1 if why == "only GPU" else 4, preemption=why != "off")
     lab.set_queue("urgent", b'{"priority":1}')
     lab.set_queue("night", b'{"paused":true}')
     lab.train("ann", 4, queue="urgent" if why == "higher queue" else "default")
-    lab.save_after(400.0 if why == "young" else 610.0, only_logs=why == "only logs")
-    lab.run(600.0 if why == "old save" else 0.0)
+    lab.run(400.0 if why == "young" else 610.0)
     lab.train("ann" if why == "own" else "bob", queue="night" if why == "paused" else "default")
     lab.run(70.0)
     assert not lab.stopped()
@@ -114,7 +126,7 @@ def test_the_fewest_tasks_are_stopped() -> None:
     lab.train("ann", 2)
     large = lab.train("ann", gpus=2)
     lab.train("ann", gpus=0)
-    lab.save_after(610.0)
+    lab.run(610.0)
     lab.train("bob", gpus=2)
     lab.run(70.0)
     assert lab.stopped() == large
@@ -124,7 +136,7 @@ def test_two_sweeps_end_up_with_equal_shares_and_stay_so() -> None:
     lab = held_by_ann()
     bobs = lab.train("bob", 6)
     for _ in range(15):
-        lab.save_after(100.0)
+        lab.run(100.0)
         lab.end_stopped()
     assert (len(set(bobs) & set(lab.running(WORKER))), lab.starts_on(WORKER)) == (2, 6)
 
@@ -133,7 +145,7 @@ def test_a_short_task_that_lacks_only_a_slot_gets_one() -> None:
     lab = GpuLab(slots=2)
     lab.end(lab.submit(owner="bob")[0], took_s=0.01)
     lab.train("ann", 2, gpus=0)
-    lab.save_after(610.0)
+    lab.run(610.0)
     (bobs,) = lab.submit(owner="bob")
     lab.run(70.0)
     lab.end_stopped()
@@ -157,9 +169,12 @@ def test_the_next_leader_goes_on(step: int) -> None:
     assert (lab.where(bobs), lab.starts_on(WORKER), lab.stopped()) == ([WORKER], 5, [])
 
 
-@pytest.mark.parametrize(("how", "count"), [("drain", 4), ("hours", 4), ("pause", 0)])
-def test_a_worker_that_closes_does_not_wait_for_days(how: Any, count: int) -> None:
-    lab = held_by_ann()
+@pytest.mark.parametrize("preemption", [False, True])
+@pytest.mark.parametrize(("how", "count"), [("drain", 0), ("hours", 4), ("pause", 0)])
+def test_only_the_end_of_its_hours_empties_a_worker(how: Any, count: int, preemption: bool) -> None:
+    lab = GpuLab(preemption=preemption)
+    lab.train("ann", 4)
+    lab.run(610.0)
     if how == "drain":
         lab.ask(lambda call: ev.DrainRequested(call, WORKER, ""))
     else:
@@ -168,6 +183,12 @@ def test_a_worker_that_closes_does_not_wait_for_days(how: Any, count: int) -> No
     stopped = lab.stopped()
     lab.end_stopped()
     assert [lab.state(task_id) for task_id in stopped] == [TaskState.QUEUED] * count
+
+
+def test_without_preemption_user_max_counts_all_tasks() -> None:
+    lab = GpuLab(preemption=False, user_max={"gpus": 2})
+    lab.train("ann", 3)
+    assert len(lab.running(WORKER)) == 2
 
 
 def test_user_max_counts_only_tasks_that_cannot_give_way() -> None:
@@ -194,12 +215,12 @@ def test_the_reservation_of_a_user_who_has_less_stays() -> None:
     lab = GpuLab(8, slots=16)
     lab.train("ann", 4)
     bobs = lab.train("bob", 20, files=None)
-    lab.save_after(610.0)
+    lab.run(610.0)
     (cys,) = lab.train("cy", gpus=4, files=None)
     for task_id in bobs[:5]:
         if task_id in lab.running(WORKER):
             lab.end(task_id, took_s=100.0)
-        lab.save_after(70.0)
+        lab.run(70.0)
     assert lab.where(cys) == [WORKER]
 
 
@@ -208,7 +229,7 @@ def test_the_only_gpu_stays_with_a_user_who_has_all_of_something_else() -> None:
     lab.post(WORKER, ev.OfferChanged(offer(8, gpus=1, licence=1)))
     lab.train("ann")
     lab.submit(owner="ann", resources={"licence": units(1)})
-    lab.save_after(610.0)
+    lab.run(610.0)
     lab.train("bob")
     lab.run(70.0)
     assert not lab.stopped()

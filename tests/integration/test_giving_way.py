@@ -22,6 +22,7 @@ echo "\\"$(cat ckpt)\\"" >$TASKD_RESULT_FILE
 """
 SETTINGS = {
     "ALTERED_PREEMPTION_S": "2",
+    "TASKD_SCHEDULER_PREEMPTION": "true",
     "TASKD_WORKER_GPUS": "4",
     "TASKD_WORKER_SLOTS": "8",
     "TASKD_WORKER_TASK_USER": "self",

@@ -35,7 +35,7 @@ TRAINING = TaskSpec("command", owner="ann", files=FilesSpec(fetch=("ckpt",), res
 
 
 def with_quick_preemption(settings: SchedulerSettings) -> SchedulerSettings:
-    return replace(settings, preemption_wait_s=1.0, preemption_exempt_s=2.0, checkpoint_age_max_s=3.0)
+    return replace(settings, preemption=True, preemption_wait_s=1.0, preemption_exempt_s=2.0)
 
 
 class Shortages:

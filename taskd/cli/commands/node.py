@@ -157,10 +157,16 @@ task has ended.""",
 def drain(session: Session, node_id: str, reason: str, wait: bool, as_json: bool) -> int:
     """Stop sending new tasks to a node, for example before maintenance.
 
-    Running tasks continue, unless they can give way with --resume. The node stays drained until `node resume`, even
-    after a restart.
+    Running tasks continue. To stop them, type `taskd pause --stop` on that machine. The node stays drained until
+    `node resume`, even after a restart.
     """
     found = session.read(endpoints.drain(node_id, reason), NodeView)
+    if found.running and not as_json:
+        click.echo(
+            f"running tasks continue. To stop them, type `taskd pause --stop` on {found.name}: "
+            "they start again, with --resume from their last save",
+            err=True,
+        )
     while wait and found.state == "draining":
         session.retry_for()
         time.sleep(DRAIN_POLL_S)

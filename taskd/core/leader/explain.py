@@ -345,7 +345,7 @@ def _explain_rules(
     fits = tuple(replace(fit, fits=False, why=texts[fit.node_id]) if fit.node_id in texts else fit for fit in fits)
     if reserved is not None and rules.reservations.by_worker[reserved].is_pinned:
         owners = sorted({other.spec.owner for other in reserved.at_work if other.stopped_because})
-        text = f"it is next: tasks of {short_list(owners, NAMED_MAX) or 'others'} on {reserved.name} save, and give way"
+        text = f"it is next: tasks of {short_list(owners, NAMED_MAX) or 'others'} on {reserved.name} are giving way"
         return WaitReason("Preemption", text, position, fits=fits)
     if full := [worker for worker, rule in against.items() if rule is PlacementRule.MEMORY]:
         return WaitReason("Memory", _memory_text(rules.memory, task, full), position, fits=fits)

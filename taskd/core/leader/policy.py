@@ -46,7 +46,7 @@ class SchedulingPolicy:
     def __init__(self) -> None:
         self.is_fair = True  # whether the owner who uses least goes first
         self.user_max: dict[str, int] = {}  # by resource, in thousandths
-        self._has_preemption = True
+        self._has_preemption = False
         self._open: dict[str, Counter[SchedulingClass]] = {}  # the open attempts, by owner
         self.queues: dict[str, QueueSettings] = {}
         self.rates = RateLimits()

@@ -1,4 +1,4 @@
-"""Tasks that can resume give way: to an owner who has less, and when their worker closes (decision 0120).
+"""Tasks that can resume give way: to an owner who has less, and when their worker's hours end (decision 0120).
 
 The decision to stop an attempt is in its row, so the next leader carries it out too. Times are UTC seconds.
 """
@@ -49,17 +49,14 @@ class Preemption:
         }
         self._stopping = [task for tasks in resuming.values() for task in tasks if task.stopped_because]
         self._rules.reservations.unpin_idle()
-        if resuming and self._context.settings.preemption:
-            savers = {
-                worker: [it for it in tasks if self._is_safe_to_stop(it, now_s)] for worker, tasks in resuming.items()
-            }
-            for worker, tasks in savers.items():
-                if worker.drain_reason is not None:
-                    self._stop(tasks, f"it gave way, because {worker.name} was drained")
-                elif worker.offer.closed_by == "hours":
-                    self._stop(tasks, f"it gave way, because the hours of {worker.name} were over")
-            if self._policy.is_fair:
-                self._make_room(savers, now_s)
+        stoppable = {
+            worker: [it for it in tasks if self._may_be_stopped(it, now_s)] for worker, tasks in resuming.items()
+        }
+        for worker, tasks in stoppable.items():
+            if worker.offer.closed_by == "hours":
+                self._stop(tasks, f"it gave way, because the hours of {worker.name} were over")
+        if stoppable and self._context.settings.preemption and self._policy.is_fair:
+            self._make_room(stoppable, now_s)
         self._tell_workers()
 
     def on_registered(self, worker: KnownWorker) -> None:
@@ -67,33 +64,28 @@ class Preemption:
         self._told.difference_update(task.key for task in worker.assigned.values())
 
     def why_not_yet(self, task: Task, holders: Sequence[Task], now_s: float) -> str:
-        """The time or checkpoint that these tasks lack to give way to a waiting one. They may still free too little."""
-        settings = self._context.settings
-        if (
-            not (settings.preemption and self._policy.is_fair)
-            or task.scheduling_class is None
-            or task.needs_whole_machine
-        ):
+        """The setting or time that these tasks lack to give way to a waiting one. They may still free too little."""
+        if not self._policy.is_fair or task.scheduling_class is None or task.needs_whole_machine:
             return ""
         self._registry.count_totals()
         resuming = [it for it in holders if _class_of(it).may_give_way][:SEARCHED_TASKS_MAX]
         allowed = [it for it in resuming if self._is_fair(task, [it])]
-        if not allowed or any(it.stopped_because or self._is_safe_to_stop(it, now_s) for it in allowed):
+        if not allowed or any(it.stopped_because for it in allowed):
             return ""
-        left_s = settings.preemption_exempt_s - (now_s - min(it.changed_s for it in allowed))
-        if left_s > 0:
-            return f"their tasks may give way, in {ceil(left_s / 60)} min at the earliest"
-        return "their tasks may give way, but only after a new checkpoint"
+        if not self._context.settings.preemption:
+            return "their tasks do not give way, because the setting [scheduler] preemption is off"
+        left_s = min(map(self._safe_until_s, allowed)) - now_s
+        return f"their tasks may give way, in {ceil(left_s / 60)} min at the earliest" if left_s > 0 else ""
 
-    def _is_safe_to_stop(self, task: Task, now_s: float) -> bool:
-        """Whether the attempt has had its time, and has shown lately that its program saves."""
-        attempt = task.record.attempts[-1]
-        if task.state is not RUNNING or attempt.stopped_because or (task.progress is not None and task.progress.phase):
-            return False
-        settings = self._context.settings
-        saved_s = attempt.copies[-1].saved_s if attempt.copies else 0.0
-        has_saved_lately = saved_s > 0 and abs(now_s - saved_s) <= settings.checkpoint_age_max_s
-        return has_saved_lately and now_s - task.changed_s >= settings.preemption_exempt_s
+    def _may_be_stopped(self, task: Task, now_s: float) -> bool:
+        is_in_phase = task.progress is not None and bool(task.progress.phase)
+        is_program_running = task.state is RUNNING and not is_in_phase
+        return is_program_running and not task.stopped_because and now_s >= self._safe_until_s(task)
+
+    def _safe_until_s(self, task: Task) -> float:
+        """The safe time doubles after each stop, so that a program that saves rarely still reaches its next save."""
+        stops = sum(1 for attempt in task.record.attempts if attempt.stopped_because)
+        return task.changed_s + self._context.settings.preemption_exempt_s * 2.0**stops
 
     def _stop(self, tasks: list[Task], reason: str) -> None:
         for task in tasks:
@@ -113,14 +105,14 @@ class Preemption:
 
     # -- For a task that waits -----------------------------------------------------------------------------------------
 
-    def _make_room(self, savers: dict[KnownWorker, list[Task]], now_s: float) -> None:
+    def _make_room(self, stoppable: dict[KnownWorker, list[Task]], now_s: float) -> None:
         self._registry.count_totals()
         class_queue = self._next_to_search(now_s)
         task = class_queue.first() if class_queue is not None else None
         if class_queue is None or task is None:
             return
         reservations = self._rules.reservations
-        workers = list(reservations.pinnable(task, savers))
+        workers = list(reservations.pinnable(task, stoppable))
         self._context.common.random.shuffle(workers)
         choices: dict[KnownWorker, list[Task]] = {}
         searched = 0
@@ -128,7 +120,7 @@ class Preemption:
         while workers and searched < SEARCHED_TASKS_MAX:
             worker = workers.pop()
             searched += worker.slots_taken
-            if (victims := self._victims(task, worker, savers[worker])) is not None:
+            if (victims := self._victims(task, worker, stoppable[worker])) is not None:
                 choices[worker] = victims
         if choices:
             best = min(choices, key=lambda worker: (len(choices[worker]), worker.node_id))
@@ -158,29 +150,29 @@ class Preemption:
         self._last_search = last
         return chosen
 
-    def _victims(self, task: Task, worker: KnownWorker, savers: list[Task]) -> list[Task] | None:
+    def _victims(self, task: Task, worker: KnownWorker, stoppable: list[Task]) -> list[Task] | None:
         """The attempts to stop on this worker, so that the task fits. None if there is no such choice.
 
         The largest go first, which gives the fewest if one resource is short. The list is empty if enough is being
         stopped already, or if only a reservation is in the way.
         """
-        allowed = [saver for saver in savers if self._is_fair(task, [saver])]
+        allowed = [candidate for candidate in stoppable if self._is_fair(task, [candidate])]
         staying = [other for other in worker.at_work if not other.stopped_because]
         if not allowed and len(staying) == len(worker.at_work):
             return None
         lack = self._lack(task, worker, staying)
-        frees = {saver: self._amounts(saver, worker) for saver in allowed}
+        frees = {candidate: self._amounts(candidate, worker) for candidate in allowed}
 
-        def order(saver: Task) -> tuple[float, float]:
-            usefulness = sum(min(1.0, frees[saver][name] / amount) for name, amount in lack.items())
-            return usefulness, saver.record.attempts[-1].copies[-1].saved_s
+        def order(candidate: Task) -> tuple[float, float]:
+            usefulness = sum(min(1.0, frees[candidate][name] / amount) for name, amount in lack.items())
+            return usefulness, candidate.changed_s  # The youngest attempt has the least work to lose.
 
         victims: list[Task] = []
         freed = Counter[str]()
-        for saver in sorted(allowed, key=order, reverse=True):
-            if frees[saver] & (lack - freed) and self._is_fair(task, [*victims, saver]):
-                victims.append(saver)
-                freed += frees[saver]
+        for candidate in sorted(allowed, key=order, reverse=True):
+            if frees[candidate] & (lack - freed) and self._is_fair(task, [*victims, candidate]):
+                victims.append(candidate)
+                freed += frees[candidate]
         for victim in victims[::-1]:  # A later choice can make an earlier one needless.
             if lack <= freed - frees[victim]:
                 victims.remove(victim)

@@ -109,7 +109,9 @@ function tasks({ tasks: listed, running }) {
 
 function act(word, { node_id, name, running }) {
   const isDrain = word === "drain";
-  const text = isDrain ? `It gets no new tasks. ${many(running, "task")} on it continue.` : "It gets new tasks again.";
+  const howToStop = running ? ` To stop them, type "taskd pause --stop" on ${name}.` : "";
+  const drainText = `It gets no new tasks. ${many(running, "task")} on it continue.${howToStop}`;
+  const text = isDrain ? drainText : "It gets new tasks again.";
   const asked = { title: `${isDrain ? "Drain" : "Resume"} ${name}?`, text, action: `${word} ${name}` };
   return change({ ...asked, field: isDrain && "Reason, for your colleagues" }, async (reason) => {
     await ask("POST", `/v1/nodes/${node_id}/${word}`, isDrain ? { reason } : undefined);
