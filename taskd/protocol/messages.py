@@ -700,7 +700,8 @@ class Register(Message, frozen=True):
     and the greatest term that it has obeyed, with that leader's signature (`proof`).
 
     Unacknowledged outcomes follow as Finished. `newest` is the last attempt that the worker received from any leader,
-    so that a new leader knows how far earlier leaders got.
+    so that a new leader knows how far earlier leaders got. `adoptable` are those of `held` that can go on if a leader
+    has given them up: the commands that have begun, and have not been told to end.
     """
 
     offer: Offer
@@ -709,6 +710,7 @@ class Register(Message, frozen=True):
     term: Term | None
     proof: Proof = b""
     newest: AttemptKey | None = None
+    adoptable: Attempts[AttemptKey] = ()
 
 
 class Inventory(Message, frozen=True):

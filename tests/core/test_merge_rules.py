@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from itertools import combinations
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from taskd.core import events as ev
 from taskd.core.replication.merge_rules import join
@@ -146,3 +148,22 @@ def test_the_first_accepting_commit_is_kept() -> None:
     row = make(TaskState.QUEUED, accepted=CommitId(LEFT, 1))
     assert record_of(row, make(TaskState.QUEUED, accepted=CommitId(RIGHT, 1))).accepted == CommitId(LEFT, 1)
     assert decode_record(row.record).accepted == record_of(row, make(TaskState.QUEUED)).accepted
+
+
+def test_an_adoption_ranks_between_two_losses_and_below_a_real_end() -> None:
+    lost = attempt(1, outcome=Outcome.LOST)
+    versions = [
+        make(TaskState.RUNNING, attempt(1)),
+        make(TaskState.QUEUED, lost),
+        make(TaskState.RUNNING, replace(attempt(1), adoptions=1)),
+        make(TaskState.QUEUED, replace(lost, adoptions=1)),
+        make(TaskState.QUEUED, attempt(1, outcome=Outcome.PREEMPTED)),
+    ]
+    for lower, higher in combinations(versions, 2):
+        assert record_of(lower, higher) == record_of(higher, lower) == decode_record(higher.record)
+
+
+def test_a_later_attempt_of_another_leader_makes_an_adoption_void() -> None:
+    adopted = make(TaskState.RUNNING, replace(attempt(1), adoptions=1))
+    moved_on = make(TaskState.QUEUED, attempt(1, outcome=Outcome.LOST), attempt(2, RIGHT, Outcome.PREEMPTED))
+    assert [it.outcome for it in record_of(adopted, moved_on).attempts] == [Outcome.LOST, Outcome.PREEMPTED]

@@ -51,6 +51,7 @@ HARMLESS = {
     "changed_offer",
     "low_disk",
     "broken_worker",
+    "adopted",
 }
 """Faults that divide no histories: no scheduler leads while another one does."""
 HELD_BACK = (TaskState.SCHEDULED, TaskState.WAITING)
@@ -314,6 +315,7 @@ class InvariantChecker:
         self.world.contents.check_row(host, row)
         self.world.copies.judge(host, row, commit_id)
         self.world.shortages.on_row(row)
+        self.world.adoptions.on_row(host, row)
         for attempt in record.attempts:
             if attempt.report:
                 self.world.contents.check_report(host, attempt.report)
@@ -516,6 +518,10 @@ class InvariantChecker:
             if row is None or not any(key_of(row, attempt) == key for attempt in record_of(row.record).attempts):
                 raise Violation("3", f"{host.name} hands out {key}, which is not on its disk")
             self._check_copied(host, CommitId(key.term, key.lsn), "hands out an attempt")
+
+    def _sent_cancel(self, host: Host, to: int, message: msg.Cancel) -> None:
+        for key in message.keys:
+            self.world.adoptions.on_cancel(host, key)
 
     def _check_leads(self, host: Host, term: Term, what: str) -> None:
         if self.world.shared is not None:
@@ -911,6 +917,7 @@ class InvariantChecker:
 
 _ON_SENT: dict[type[msg.Message], Callable[..., None]] = {
     msg.Run: InvariantChecker._sent_run,
+    msg.Cancel: InvariantChecker._sent_cancel,
     msg.Acknowledged: InvariantChecker._sent_acknowledged,
     msg.Replicated: InvariantChecker._sent_replicated,
     msg.Claim: InvariantChecker._sent_claim,

@@ -37,6 +37,7 @@ from taskd.core.leader import placement_rules as rules_module
 from taskd.core.leader import purge as purge_module
 from taskd.core.leader import retention as retention_module
 from taskd.core.leader import worker_registry as registry_module
+from taskd.core.leader.adoption import Adoption
 from taskd.core.leader.array_counts import ArrayCount, ArrayCounts
 from taskd.core.leader.arrays import Arrays
 from taskd.core.leader.at_most_once import AtMostOnceGuard
@@ -1673,6 +1674,12 @@ def counts_on_tasks_that_cannot_give_way(patch: Patch) -> None:
         "_lack",
         lambda it, task, worker, others: lack(it, task, worker, [other for other in others if other.spec.resumes]),
     )
+
+
+@mutant
+def ends_the_command_of_a_returning_worker(patch: Patch) -> None:
+    """A command that was given up is cancelled, although its task is still queued."""
+    patch.set(Adoption, "on_command_found", lambda *_: None)
 
 
 @mutant

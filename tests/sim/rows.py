@@ -89,7 +89,10 @@ def missing_in(newer: TaskRow, older: TaskRow) -> str:
             return f"attempt {attempt.number} of lsn {attempt.lsn}"
         if attempt.started_s and not twin.started_s:
             return f"that attempt {attempt.number} began"
-        if attempt.outcome is not None and twin.outcome is None:
+        if attempt.adoptions > twin.adoptions and twin.outcome in (None, Outcome.LOST):
+            return f"that attempt {attempt.number} was adopted"
+        is_adopted = attempt.outcome is Outcome.LOST and twin.adoptions > attempt.adoptions
+        if attempt.outcome is not None and twin.outcome is None and not is_adopted:
             return f"that attempt {attempt.number} ended"
         is_judged_otherwise = (attempt.outcome, twin.outcome) in _DIFFERENT_VERDICTS
         is_real = attempt.outcome not in (None, Outcome.LOST) and not is_judged_otherwise

@@ -1498,6 +1498,23 @@ def counts_on_tasks_that_cannot_give_way(world: World) -> None:
     world.shortages.quarrel(fixed=3, cpus=3)
 
 
+@scripted_case("48")
+def ends_the_command_of_a_returning_worker(world: World) -> None:
+    """The only worker is cut off twice, each time until its command is given up."""
+    leader = world.add(1, "scheduler", settings=settings(worker_grace_s=1.0))
+    worker = world.add(11, "worker")
+    leader.start()
+    worker.start()
+    wait_for_lead(world, leader)
+    ids = submit(world, [leader], [Plan((55.0,))])
+    wait_for_state(world, leader, ids, TaskState.RUNNING)
+    for _ in range(2):
+        cut(world, leader, worker)
+        wait_for_state(world, leader, ids, TaskState.QUEUED)
+        mend(world, leader, worker)
+        wait_for_state(world, leader, ids, TaskState.RUNNING)
+
+
 @scripted_case("41")
 def gives_killed_tasks_back_for_ever(world: World) -> None:
     """One entry of a sweep needs more memory than any worker has."""

@@ -252,6 +252,7 @@ class Supervisor:
 
     def terminate(self, key: msg.AttemptKey) -> None:
         """TERM: it ends a moment later, unless it does not listen."""
+        self._world.adoptions.terminated.add(key)
         if key in self._hanging:
             self._world.engine.after(0.002, self._end_unstarted, key, Outcome.PREEMPTED, "")
         if key in self.running and self._world.plan_of(key.task_id).obeys_term:

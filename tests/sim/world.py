@@ -13,6 +13,7 @@ from taskd.core.tasks.spec import units
 from taskd.core.tasks.worker_refusals import guards
 from taskd.protocol import messages as msg
 from tests.sim.absences import Absences
+from tests.sim.adoptions import SimulatedAdoptions
 from tests.sim.clients import Clients
 from tests.sim.clocks import Clocks
 from tests.sim.contents import Contents
@@ -56,6 +57,7 @@ class World:
         self.contents = Contents(self)
         self.copies = SimulatedCopies(self)
         self.shortages = Shortages(self)
+        self.adoptions = SimulatedAdoptions(self)
         self.plans: dict[bytes, Plan] = {}
         self.faults: Counter[str] = Counter()
         self.is_calm = False  # no more faults

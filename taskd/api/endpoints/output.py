@@ -201,8 +201,9 @@ async def _followed(wanted: _WantedOutput, service: Service) -> _Parts:
         yield OutputPart(wanted.stream, b"", 0)
         while True:
             was_open = watch.open > 0  # Read before the row, so that the row shows every end that the watch has seen.
-            state, attempt = await _read_state(wanted, number, service)
-            if attempt is not None and attempt.outcome is not None:
+            state, record = await _read_task(wanted, service)
+            attempt = _find(record, number)
+            if attempt is not None and _is_over(attempt, state, record):
                 if not is_whole or attempt.report:  # The report shows whether any output is still missing.
                     async with aclosing(_rest(wanted, attempt, offset, _MAY_LEAVE_NOTHING, service)) as parts:
                         async for part in parts:
@@ -235,12 +236,17 @@ async def _followed(wanted: _WantedOutput, service: Service) -> _Parts:
             pause_s = min(pause_s * 2, POLL_S_MAX)
 
 
-async def _read_state(wanted: _WantedOutput, number: int | None, service: Service) -> tuple[TaskState, Attempt | None]:
-    """The state of the task, and its attempt with this number (None: the newest one), if it exists."""
+async def _read_task(wanted: _WantedOutput, service: Service) -> tuple[TaskState, Record]:
     rows = await service.tasks.rows([wanted.task_id])
     if not rows:
         raise NotFound(f"the task {id_text(wanted.task_id)} is no longer there")
-    return TaskState(rows[0].state), _find(decode_record(rows[0].record), number)
+    return TaskState(rows[0].state), decode_record(rows[0].record)
+
+
+def _is_over(attempt: Attempt, state: TaskState, record: Record) -> bool:
+    """Whether no more output is to come. A lost attempt goes on if its worker returns while the task is queued."""
+    may_be_adopted = attempt.is_presumed_lost and attempt is record.attempts[-1] and state is TaskState.QUEUED
+    return attempt.outcome is not None and not may_be_adopted
 
 
 def _find(record: Record, number: int | None) -> Attempt | None:

@@ -11,6 +11,8 @@ from collections.abc import Callable, Container, Iterable
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from taskd.core import events as ev
 from taskd.core.context import LeaderContext
 from taskd.core.deadlines import Deadlines, earliest
@@ -97,6 +99,7 @@ class Leader:
         self._dispatch = Dispatch(context, self.lifecycle, self.registry, self.rules)
         self.preemption = Preemption(context, self.task_cache.queue, self.registry, self.rules)
         self._awaited: dict[int, None] = {}  # workers whose report placement waits for
+        self._registering: dict[int, msg.Register] = {}  # by worker: a report that waits for a read from disk
         self.schedules = Schedules(context)
         self._metadata_version = -1  # the version of the metadata whose queue settings are in effect
         self._purger = Purger(self.context, self._retention, self._is_in_use, lambda: self.merger.is_busy)
@@ -177,6 +180,7 @@ class Leader:
         """Handle a closed connection. A worker's tasks may still run, so wait for it unless it stopped in good
         order."""
         self._arrived(event.node_id)
+        self._registering.pop(event.node_id, None)
         worker = self.registry.get(event.node_id)
         if worker is None or not worker.is_connected:
             return
@@ -216,7 +220,24 @@ class Leader:
     # -- Workers' messages ---------------------------------------------------------------------------------------------
 
     def on_register(self, sender: int, message: msg.Register, now: float) -> None:
-        """A worker reports its whole state. Attempts that it no longer has are lost; unwanted ones are cancelled."""
+        """A worker reports its whole state. The tasks of commands that were given up may be only on disk. They are
+        read first, because the worker reports starts, copies and results as soon as it is registered."""
+        if self._registered(sender) is not None:
+            self._register(sender, message, now)  # It was not away.
+            return
+
+        def loaded(rows: dict[bytes, msg.TaskRow], now: float) -> None:
+            newest = self._registering.get(sender)  # The worker may have left or reconnected during the read.
+            if newest is not None and newest.adoptable == message.adoptable:
+                self._register(sender, self._registering.pop(sender), now)
+
+        self._registering[sender] = message
+        self.ensure_loaded([key.task_id for key in message.adoptable], loaded, now)
+        if sender in self._registering:
+            self._await(sender, now)
+
+    def _register(self, sender: int, message: msg.Register, now: float) -> None:
+        """Attempts that the worker no longer has are lost; unwanted ones are cancelled."""
         term = self.term
         node = self._connected.get(sender)
         if node is None:
@@ -224,6 +245,7 @@ class Leader:
         self._arrived(sender)
         worker = self.registry.known(sender)
         worker.arrives(node, message.offer, self.context.utc(now))
+        worker.adoptable = frozenset(message.adoptable)
         self._grace.clear(sender)
         self._long_task_grace.clear(sender)
         self.worker_expiry.remember(worker, now)
@@ -233,6 +255,10 @@ class Leader:
             self._await(sender, now)
         held = set(message.held)
         reported = {*held, *message.unacknowledged}
+        self.rules.breakers.on_resumed(worker)
+        lost = [task for task in worker.assigned.values() if task.key not in reported]
+        self._lose(worker, lost, "its worker has lost it", "worker_restarted", now)
+        self._sort_out(worker, (*message.held, *message.unacknowledged), now)
         for task in worker.assigned.values():
             if task.key in held:
                 task.unreachable_since_s = 0.0
@@ -240,10 +266,6 @@ class Leader:
             task.run_number = 0
             task.is_recalled = False
         self.preemption.on_registered(worker)
-        self.rules.breakers.on_resumed(worker)
-        lost = [task for task in worker.assigned.values() if task.key not in reported]
-        self._lose(worker, lost, "its worker has lost it", "worker_restarted", now)
-        self._sort_out(worker, (*message.held, *message.unacknowledged), now)
         self._at_most_once.on_attempts_reported(
             (*reported, message.newest) if message.newest is not None else reported, now
         )
@@ -272,6 +294,8 @@ class Leader:
         worker = self._registered(sender)
         if worker is not None:
             worker.takes(message.offer)
+        elif sender in self._registering:
+            self._registering[sender] = replace(self._registering[sender], offer=message.offer)
 
     def on_usage(self, sender: int, message: msg.Usage, now: float) -> None:
         worker = self._registered(sender)
@@ -636,6 +660,9 @@ class Leader:
             worker = self.registry.get(node_id)
             if worker is None:
                 continue  # The worker was forgotten.
+            if node_id in self._registering:  # The worker is back, and only waits for our disk.
+                self._grace.set(node_id, now + REVIEW_S)
+                continue
             spares_long_tasks = self._long_task_grace.get(node_id) is not None
             lost = [
                 task

@@ -307,6 +307,21 @@ class TaskLifecycle:
         self.task_cache.move(task, ASSIGNED, now_s)
         self._outbox.update(task)
 
+    def reopen(self, task: Task, now_s: float) -> None:
+        """Take back the loss of a queued task's last attempt. See adoption.py."""
+        self.queue.remove(task)
+        attempt = task.record.attempts[-1]
+        attempt.adoptions += 1
+        attempt.outcome = None
+        attempt.ended_s = 0.0
+        attempt.reason = ""
+        attempt.is_surplus = False
+        task.key = attempt.key(task.id)
+        self.task_cache.move(task, ASSIGNED, now_s)
+        if attempt.started_s:
+            self.task_cache.move(task, RUNNING, now_s)
+        self._outbox.update(task)
+
     def late_success(self, task: Task, ended: AttemptEnded, worker: int, now_s: float) -> None:
         """Finish a task, because an attempt that was given up or unknown has succeeded."""
         attempt = task.record.open_attempt

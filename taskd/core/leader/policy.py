@@ -182,6 +182,12 @@ class SchedulingPolicy:
             (("limit", name) for name, most in scheduling_class.limits if self.in_use["limit", name] >= most), None
         )
 
+    def is_at_limit(self, scheduling_class: SchedulingClass) -> bool:
+        """Whether one more such task would exceed one of its limits, or the `at_once` of its queue."""
+        at_once = self.queues.get(scheduling_class.queue, NORMAL).at_once
+        is_queue_full = at_once is not None and self.in_use["queue", scheduling_class.queue] >= at_once
+        return is_queue_full or any(self.in_use["limit", name] >= most for name, most in scheduling_class.limits)
+
     def beyond_user_max(self, scheduling_class: SchedulingClass, *, even_alone: bool = False) -> str:
         """The resource of which its owner would hold too much with one more such task; empty if there is none."""
         self._add_up()

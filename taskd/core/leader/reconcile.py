@@ -1,13 +1,14 @@
 """Reconciles the attempts that workers hold with the leader's rows. Some attempts come from unknown leaders.
 
 Unknown work is never discarded: an attempt waits until the rows of its leader have been merged. After that, an attempt
-that is not the open attempt of its task is cancelled.
+that is not the open attempt of its task is cancelled, unless adoption.py lets it go on.
 """
 
 from __future__ import annotations
 
 from taskd.core.context import LeaderContext
 from taskd.core.effects import Forged
+from taskd.core.leader.adoption import Adoption
 from taskd.core.leader.lifecycle import TaskLifecycle
 from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.core.tasks.arrays import is_entry
@@ -25,6 +26,7 @@ class Reconciler:
         self._lifecycle = lifecycle
         self.tasks = lifecycle.tasks  # the tasks that are in memory
         self._registry = registry
+        self._adoption = Adoption(context, lifecycle, registry.policy)
 
     # -- Attempts that a worker holds ----------------------------------------------------------------------------------
 
@@ -38,6 +40,8 @@ class Reconciler:
         keys = dict.fromkeys(held)
         genuine = set(self._context.common.signer.genuine(key for key in keys if self._lifecycle.current(key) is None))
         for key in keys:
+            if worker.is_connected and key in worker.adoptable:
+                self._adoption.on_command_found(worker, key, now)
             if self._lifecycle.current(key) is not None:
                 if self.tasks[key.task_id].state is TaskState.CANCELLING:
                     unwanted.append(key)
@@ -80,6 +84,8 @@ class Reconciler:
         task = self._lifecycle.adopt(row, is_new=mine is None, now_s=now_s)
         if task.key is not None:
             self._give(task, task.key, now_s, is_ours=task.key == given)
+        elif task.spec.type == "command" and task.record.attempts:
+            self._keep_command(task, given, now)
         if progress is not None and given is not None and task.key == given:
             task.progress = progress
             if progress.is_delivery:
@@ -92,6 +98,17 @@ class Reconciler:
         if task is not None:
             self._lifecycle.task_cache.take_out(task)
             self._lifecycle.note(task)
+
+    def _keep_command(self, task: Task, given: AttemptKey | None, now: float) -> None:
+        """The other leader may have given up a command whose worker is with us. `given` was open before the merge."""
+        attempt = task.record.attempts[-1]
+        key = attempt.key(task.id)
+        worker = self._registry.get(attempt.worker)
+        if worker is None or not worker.is_connected:
+            return
+        has_waited_for_its_row = key in worker.foreign and key in worker.adoptable
+        if key == given or has_waited_for_its_row:
+            self._adoption.on_command_found(worker, key, now)
 
     def _released(self, task_id: bytes) -> Task | None:
         """Release a task from its worker, and return the task. None if it is not in memory."""

@@ -55,6 +55,7 @@ class KnownWorker:
         self._concurrent_calls = 0  # how many of the assigned tasks share slots
         self._concurrent_parts = 0
         self.foreign: dict[AttemptKey, None] = {}  # attempts of leaders whose rows are not merged yet
+        self.adoptable: frozenset[AttemptKey] = frozenset()  # from its last Register
         self.used: dict[str, int] = {}
         self.runs_sent = 0  # Run messages sent since the worker registered
         self.seen_s = 0.0  # when the worker was last connected, UTC

@@ -53,7 +53,7 @@ def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
         state = row.state
         finished_s = row.finished_s
     else:
-        still_open = [attempt for attempt in attempts if attempt.outcome is None]
+        still_open = [attempt for attempt in attempts if _may_stay_open(attempt, attempts)]
         current = max(still_open, key=lambda attempt: (attempt.term.rank(), attempt.lsn), default=None)
         attempts = _closed_but(attempts, current)
         attempts.sort(key=lambda attempt: (attempt is current, _token(attempt)))
@@ -77,6 +77,12 @@ def _with_valid_number(mine: TaskRow, theirs: TaskRow) -> TaskRow:
     if mine.job_number == theirs.job_number or mine.owner != theirs.owner:
         return mine
     return max(mine, theirs, key=lambda row: (row.submitted_s, row.job_number))
+
+
+def _may_stay_open(attempt: Attempt, attempts: list[Attempt]) -> bool:
+    """An adoption is void if another leader has handed out a later attempt."""
+    is_void = attempt.adoptions > 0 and any(other.number > attempt.number for other in attempts)
+    return attempt.outcome is None and not is_void
 
 
 def _open_state(record: Record, current: Attempt | None, further: int) -> TaskState:
@@ -123,12 +129,12 @@ def _join_attempt(one: Attempt, other: Attempt) -> Attempt:
 
 
 def _progress(attempt: Attempt) -> tuple[object, ...]:
-    """A sort key for versions of an attempt. An outcome that the worker reported ranks above a leader's LOST."""
+    """A sort key for versions of an attempt: open, lost, adopted, lost again, and so on. Any other outcome comes from
+    the worker, and ranks above all of these."""
     outcome = attempt.outcome
-    if outcome is None:
-        return 0, 0, 0.0, b"", ""
-    stage = 1 if outcome is Outcome.LOST else 2
-    return stage, -int(outcome), attempt.ended_s, attempt.report, attempt.reason
+    has_ended = outcome not in (None, Outcome.LOST)
+    end = () if outcome is None else (-int(outcome), attempt.ended_s, attempt.report, attempt.reason)
+    return has_ended, attempt.adoptions, end
 
 
 def _closed_but(attempts: list[Attempt], current: Attempt | None) -> list[Attempt]:

@@ -453,6 +453,7 @@ class Attempt(Struct, array_like=True, gc=False):
     copies: tuple[CheckpointCopy, ...] = ()  # oldest first. A record keeps only its newest: see checkpoints.py.
     has_run_long: bool = False  # It ran for so long that the count for `crash_limit` starts again: see retry.py.
     stopped_because: str = ""  # why a leader has told it to give way, in words; empty if none has
+    adoptions: int = 0  # how often it was lost, and then found still running on its worker: see leader/adoption.py
 
     def key(self, task_id: bytes) -> AttemptKey:
         """The key of this attempt, given the id of its task."""
@@ -462,6 +463,11 @@ class Attempt(Struct, array_like=True, gc=False):
     def of(cls, key: AttemptKey, worker: int, dispatched_s: float) -> Attempt:
         """The record of an attempt that another leader has made."""
         return cls(key.number, key.term, key.lsn, worker, dispatched_s, signature=key.signature)
+
+    @property
+    def is_presumed_lost(self) -> bool:
+        """Whether a leader has given the attempt up, and its worker has not reported an end."""
+        return self.outcome is Outcome.LOST and not self.report
 
     @property
     def has_begun(self) -> bool:

@@ -63,6 +63,11 @@ class BegunAttempt(Struct, eq=False):
         return self.progress is not None and self.progress.is_delivery
 
     @property
+    def is_adoptable(self) -> bool:
+        """Whether the attempt can go on if it was given up. After our TERM, its end would look like a failure."""
+        return self.spec.type == "command" and self.terminated_at == math.inf
+
+    @property
     def idle_s(self) -> int:
         return self.progress.idle_s if self.progress is not None else 0
 

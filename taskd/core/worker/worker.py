@@ -153,8 +153,9 @@ class Worker:
         for key in held[msg.ATTEMPTS_MAX :]:
             self._run_queue.discard(key)  # The leader runs attempts that Register omits on another worker.
         held = held[: msg.ATTEMPTS_MAX]
+        adoptable = tuple(key for key in held if key in self._running and self._running[key].is_adoptable)
         self._effects.append(
-            Send(sender, msg.Register(self._offered, held, owed, term, self._proof, newest=self._newest))
+            Send(sender, msg.Register(self._offered, held, owed, term, self._proof, self._newest, adoptable))
         )
 
     def on_registered(self, sender: int, message: msg.Registered, now: float) -> None:

@@ -1,0 +1,48 @@
+"""A command that was given up goes on, if its worker comes back before the task has moved on (decision 0132).
+
+The attempt keeps its key. So only the leader's row changes, and the worker never learns of the loss.
+"""
+
+from __future__ import annotations
+
+from taskd.core.context import LeaderContext
+from taskd.core.effects import Log
+from taskd.core.leader.lifecycle import TaskLifecycle
+from taskd.core.leader.policy import SchedulingPolicy
+from taskd.core.leader.worker_registry import KnownWorker
+from taskd.core.tasks.spec import QUEUED
+from taskd.core.tasks.task import Task
+from taskd.protocol.messages import AttemptKey
+
+
+class Adoption:
+    """Decides which lost attempts go on."""
+
+    def __init__(self, context: LeaderContext, lifecycle: TaskLifecycle, policy: SchedulingPolicy) -> None:
+        self._context = context
+        self._lifecycle = lifecycle
+        self._policy = policy
+
+    def on_command_found(self, worker: KnownWorker, key: AttemptKey, now: float) -> None:
+        """A connected worker has this command. Adopt it, if its task waits to be started again."""
+        task = self._lifecycle.tasks.get(key.task_id)
+        if task is None or not _waits_after_loss(task, key, worker.node_id):
+            return
+        assert task.scheduling_class is not None
+        if self._policy.is_at_limit(task.scheduling_class):
+            return  # Another task has taken its place, and a limit may protect a licence or a database.
+        self._lifecycle.reopen(task, self._context.utc(now))
+        worker.give(task)
+        fields: dict[str, object] = {"task": key.task_text, "worker": worker.name}
+        self._context.outbox.after_durable(Log("info", "lost attempt adopted", fields))
+
+
+def _waits_after_loss(task: Task, key: AttemptKey, node_id: int) -> bool:
+    """Whether the task is queued because this attempt was given up, and has had no later attempt."""
+    attempts = task.record.attempts
+    if task.state is not QUEUED or not attempts:
+        return False
+    last = attempts[-1]
+    is_same_attempt = last.key(task.id) == key and last.worker == node_id  # The key includes the signature.
+    has_successor = any(attempt.number > last.number for attempt in attempts)
+    return is_same_attempt and last.is_presumed_lost and not has_successor

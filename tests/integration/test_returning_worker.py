@@ -1,0 +1,69 @@
+"""A command outlives the loss of its worker, and its user notices nothing but the wait."""
+
+from __future__ import annotations
+
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.cluster import eventually
+from tests.support.replicas import replicas
+
+# It prints a line for each sign that the test gives in the directory $1.
+TRAINING = """
+echo $TASKD_TASK_ID >>$1/starts
+echo early >early
+for epoch in 1 2 3; do
+  until [ -e $1/$epoch ]; do sleep 0.1; done
+  echo epoch $epoch loss=0.$epoch
+done
+echo model >model
+echo late >late
+"""
+TASKD = [sys.executable, "-m", "taskd"]
+
+
+def taskd(line: str) -> str:
+    return subprocess.check_output([*TASKD, *shlex.split(line)], stdin=subprocess.DEVNULL, text=True, timeout=60)
+
+
+@pytest.mark.parametrize("options", [[], ["--resume"]], ids=["plain", "resume"])
+def test_an_adopted_command_is_like_any_other(
+    options: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    desk = tmp_path / "desk"
+    desk.mkdir()
+    with replicas(tmp_path, 1, 1, env={"TASKD_SCHEDULER_WORKER_GRACE_S": "1"}) as cluster:
+        head, worker = cluster.daemons
+        monkeypatch.chdir(desk)
+        monkeypatch.setenv("TASKD_SOCKET", str(head.socket))
+        command = [*TASKD, "run", *options, "--fetch", "model", "--", "sh", "-c", TRAINING, "sh", str(desk)]
+        with (
+            Path("printed").open("w") as printed,
+            subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=printed) as run,
+        ):
+            try:
+                Path("1").touch()
+                eventually(Path("printed").read_text)
+                task = Path("starts").read_text().strip()
+                worker.kill()
+                eventually(lambda: head.ok("GET", f"/v1/tasks/{task}")["state"] == "queued")
+                Path("2").touch()
+                worker.start()
+                eventually(lambda: head.ok("GET", f"/v1/tasks/{task}")["state"] == "running")
+                eventually(lambda: "epoch 2" in Path("printed").read_text())
+                assert taskd(f"exec {task} -- cat early") == "early\n"
+                taskd(f"fetch {task} early")
+                Path("3").touch()
+                assert run.wait(60) == 0
+            finally:
+                run.kill()
+        taskd(f"fetch {task} late")
+        output = "epoch 1 loss=0.1\nepoch 2 loss=0.2\nepoch 3 loss=0.3\n"
+        assert Path("printed").read_text() == taskd(f"logs {task}") == output
+        assert Path("starts").read_text().split() == [task]
+        assert all(Path(name).read_text() == f"{name}\n" for name in ("early", "model", "late"))
+        assert [it["outcome"] for it in head.ok("GET", f"/v1/tasks/{task}/attempts")["attempts"]] == ["ok"]

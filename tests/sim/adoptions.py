@@ -1,0 +1,60 @@
+"""Workers that come back with commands that were given up.
+
+48. Such a command is not cancelled while its task only waits to start again. It is not adopted once a later attempt
+    has been handed out.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from taskd.protocol.messages import AttemptKey, TaskRow
+from tests.sim.rows import is_final, key_of, record_of, spec_of
+from tests.sim.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.sim.host import Host
+    from tests.sim.world import World
+
+
+class SimulatedAdoptions:
+    """Those of one world."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._counts = Counter[AttemptKey]()
+        self.terminated: set[AttemptKey] = set()
+
+    def on_row(self, host: Host, row: TaskRow) -> None:
+        """A leader writes this row."""
+        attempts = record_of(row.record).attempts
+        for attempt in attempts:
+            key = key_of(row, attempt)
+            if attempt.adoptions <= self._counts[key]:
+                continue
+            self._counts[key] = attempt.adoptions
+            self._world.checker.closed.pop(key, None)
+            self._world.count_fault("adopted")
+            if attempt.outcome is None and any(other.number > attempt.number for other in attempts):
+                raise Violation("48", f"{host.name} adopts {key}, which has a successor")
+
+    def on_cancel(self, host: Host, key: AttemptKey) -> None:
+        """A leader tells a worker to end this attempt."""
+        row = host.database.rows.get(key.task_id)
+        is_running = any(key in other.processes.running for other in self._world.hosts)
+        if row is None or is_final(row) or row.type != "command" or not is_running or key in self.terminated:
+            return
+        spec = spec_of(row.spec)
+        record = record_of(row.record)
+        may_be_capped = bool(spec.limits) or spec.queue != "default"
+        if record.cancel_wanted or may_be_capped or not record.attempts:
+            return
+        # The worker may have been given the task again in the same turn.
+        attempts = list(record.attempts)
+        newest = attempts[-1]
+        if newest.outcome is None and newest.worker == self._world.checker.minted.get(key):
+            is_just_made = key_of(row, newest).commit_id == row.commit_id
+            attempts = attempts[:-1] if is_just_made else attempts
+        if attempts and key_of(row, attempts[-1]) == key and attempts[-1].started_s:
+            raise Violation("48", f"{host.name} cancels {key}, and its task only waits to start again")
