@@ -7,14 +7,18 @@ from __future__ import annotations
 
 import json
 import shlex
+import shutil
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+import pytest
+
 from taskd.deploy.program import Program
 from tests.support.lan import Lan, lan
-from tests.support.machine import Machine
+from tests.support.machine import Machine, debian_root
+from tests.support.package import PROGRAM
 from tests.support.package_index import fill
 
 PACKAGES = "systemd,systemd-sysv,dbus,python3,openssh-server,sudo,libpam-systemd,polkitd,curl"
@@ -140,6 +144,18 @@ def booted_lab(roots: Sequence[Path], directory: Path) -> Iterator[Lab]:
             lab.anna(f"ssh-keyscan -t ed25519 {address(number)} >> .ssh/known_hosts")
         lab[1].run("loginctl enable-linger anna")  # She has no session, because the tests do not log in.
         yield lab
+
+
+@contextmanager
+def lab_with_executable(directory: Path) -> Iterator[Lab]:
+    """Two machines without taskd, which see the executable in /mnt/folder."""
+    base = debian_root(PACKAGES)
+    if isinstance(base, str):
+        pytest.skip(base)
+    with booted_lab([base] * 2, directory) as made:
+        shutil.copytree(PROGRAM, made.shared / "folder", symlinks=True)
+        yield made
+    shutil.rmtree(made.shared)
 
 
 @contextmanager

@@ -17,12 +17,11 @@ import pytest
 from taskd.deploy.machine_facts import PYTHON_VERSION
 from taskd.system.uv_program import find_uv
 from tests.deploy.installations import BOTH, SOURCES, Installations
-from tests.deploy.lab import PACKAGES, Lab, at_login, booted_lab, share_checkout
+from tests.deploy.lab import Lab, at_login, lab_with_executable, share_checkout
 from tests.deploy.mirror import download_wheels
 from tests.integration.terminal import steps_of
-from tests.support.machine import debian_root
 from tests.support.markdown import fences
-from tests.support.package import PROGRAM, ROOT, why_not
+from tests.support.package import ROOT, why_not
 
 FIRST_SEED = int(os.environ.get("SEED", "0"))  # `make test-deploy SEED=10` tries other sequences.
 SEQUENCES = 10
@@ -50,14 +49,8 @@ def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def lab(tmp_path: Path) -> Iterator[Lab]:
-    """Two machines without taskd, which see the executable in /mnt/folder."""
-    base = debian_root(PACKAGES)
-    if isinstance(base, str):
-        pytest.skip(base)
-    with booted_lab([base] * 2, tmp_path) as made:
-        shutil.copytree(PROGRAM, made.shared / "folder", symlinks=True)
+    with lab_with_executable(tmp_path) as made:
         yield made
-    shutil.rmtree(made.shared)
 
 
 @pytest.fixture
