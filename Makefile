@@ -147,8 +147,8 @@ test-others: $(VENV)/.others ## The tests of CPython, joblib and Dask for pools 
 test-workflows: $(VENV)/.others $(VENV)/.browses ## Job scripts, MPI, and Snakemake, Parsl, JupyterHub and other clients, with our sbatch; twenty minutes
 	$(BIN)/pytest -r sEf tests/others/job_scripts.py tests/others/slurm_clients.py tests/others/jupyter.py tests/others/workflows.py $(ARGS)
 
-test-trainings: $(VENV)/.develops | build/trainings/.complete ## PyTorch, Lightning and a script with --resume, through timeouts and power cuts; needs root; six minutes
-	$(BIN)/pytest -n 4 -r sEf tests/others/long_runs.py $(ARGS)
+test-trainings: $(VENV)/.develops executables | build/trainings/.complete build/gromacs/bin/gmx ## Twelve real programs with --resume, through a timeout, a retry and a lost machine; needs root and micromamba; ten minutes
+	$(BIN)/pytest -n 5 --maxschedchunk 1 -r sEf tests/others/long_runs.py $(ARGS)
 
 fuzz: $(VENV)/.develops ## Hostile frames and messages into sessions and whole clusters: N of them, from SEED on
 	$(BIN)/python -m tests.fuzz --seed $(SEED) --count $(N) --jobs $(JOBS) $(ARGS)
@@ -225,8 +225,12 @@ $(VENV)/.applications: $(VENV)/.pinned | $(VENV)/.develops
 # With pip, whose settings may name a smaller build of PyTorch than that on PyPI.
 build/trainings/.complete: constraints.txt | $(VENV)/.develops
 	$(BIN)/python -m venv $(@D)
-	$(@D)/bin/python $(PIP_INSTALL) torch lightning numpy
+	$(@D)/bin/python $(PIP_INSTALL) $(shell $(PYTHON) -c 'import shlex, tomllib; \
+		print(shlex.join(tomllib.load(open("pyproject.toml", "rb"))["dependency-groups"]["trainings"]))')
 	@touch $@
+
+build/gromacs/bin/gmx:
+	micromamba create --quiet --yes --prefix $(CURDIR)/build/gromacs --override-channels --channel conda-forge 'gromacs=2026.3=nompi_h*'
 
 $(VENV)/.others: $(VENV)/.pinned | $(VENV)/.develops
 	@echo "installing the projects whose tests are run into $(VENV)"
