@@ -1,74 +1,162 @@
-"""Real trainings are timed out, cancelled, retried and lose their power, and end like an undisturbed run."""
+"""Real programs are timed out, cancelled and retried, and lose their machine. They continue as they do by hand.
+
+`make test-trainings ARGS="-k emcee"` runs one program.
+"""
 
 from __future__ import annotations
 
 import os
-import re
+import shlex
 import shutil
-import subprocess
-import time
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
+from signal import SIGKILL, SIGTERM
 
 import pytest
 
-from taskd.client import Client, Handle
-from tests.faults.lab import HEALTHY_WORKER, LEADER, WORKER, new_lab
-from tests.faults.power import PowerCut
-from tests.support.cluster import eventually
+from taskd.system.uv_program import find_uv
+from tests.deploy.lab import Lab, at_login, lab_with_executable
+from tests.others.long_programs import PROGRAMS, SOURCES, LongProgram
+from tests.others.long_tasks import LongTask, run_by_hand
+from tests.others.own_machines import SeparateWorkers
+from tests.support.package import ran, why_not
 
-PYTHON = Path(__file__).parents[2] / "build/trainings/bin/python"  # see the Makefile
-PROGRAMS = {
-    "pytorch": f"{PYTHON} plain.py",
-    "torchrun_with_handler": f"{PYTHON.with_name('torchrun')} --master-addr 127.0.0.1 plain.py --at-term",
-    "lightning": f"{PYTHON} with_lightning.py",
-    "script": "bash script.sh",
-}
-WAIT_S = 300
-
-
-def wait_for_new_copy(task: Handle) -> None:
-    def has_one() -> bool:
-        detail = task.info()
-        assert not detail.is_finished, detail
-        return detail.state == "running" and (detail.copied or 0) > max(since_s, detail.started or 0)
-
-    since_s = time.time()
-    eventually(has_one, WAIT_S)
+INTERRUPTIONS = [SIGTERM, SIGKILL]  # By hand, a timeout and a cancel are both TERM, and a loss is KILL.
+RETRIES = ("--retries", "4", "--backoff", "1s")
+COPY_WAIT_S = 45
+SERVICE_COPY_WAIT_S = 150  # The minutes of the executable cannot be shortened.
+pytestmark = [pytest.mark.skipif(os.geteuid() != 0, reason="namespaces need root"), pytest.mark.timeout(1200)]
 
 
-@pytest.mark.timeout(1200)
-@pytest.mark.parametrize("program", PROGRAMS)
-def test_a_training_survives_everything(program: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    command = f"set -o pipefail; mkdir -p ckpt; {PROGRAMS[program]} | tee -a ckpt/log"
-    for name in ("by hand", "sent"):
-        shutil.copytree(Path(__file__).with_name("trainings"), tmp_path / name)
-    variables = {"OMP_NUM_THREADS": "1", "EPOCH_S": "0"}
-    by_hand = subprocess.check_output(["bash", "-c", command], cwd=tmp_path / "by hand", env=os.environ | variables)
-    monkeypatch.chdir(tmp_path / "sent")
-    with new_lab(tmp_path) as lab:
-        power_cut = PowerCut((WORKER, HEALTHY_WORKER))
-        power_cut.prepare(lab)
-        lab.start_cluster()
-        with Client(lab.daemon(LEADER).socket, send=["."], fetch=["ckpt/"], resume=True, retries=20) as client:
-            task = client.submit_command(["bash", "-c", command], env=variables | {"EPOCH_S": "10"}, timeout=80)
-            outcomes = []
-            for _ in range(2):
-                for _ in range(2):
-                    wait_for_new_copy(task)
-                    power_cut.strike(lab)
-                wait_for_new_copy(task)
-                task.cancel()
-                task.wait()
-                outcomes += [attempt.outcome for attempt in task.info().attempts]
-                task = task.retry()
-            task.result(timeout=2 * WAIT_S)
-            outcomes += [attempt.outcome for attempt in task.info().attempts]
-            task.fetch()
-    log = Path("ckpt/log").read_text()
-    starts = list(map(int, re.findall(r"starts at (\d+)", log)))
-    print(program, outcomes, starts, log.count("saved at TERM"))
-    assert log.splitlines()[-1] == by_hand.decode().splitlines()[-1]
-    assert outcomes.count("lost") >= 4
-    assert outcomes.count("timeout") >= 2
-    assert starts == sorted(starts)
-    assert len(set(starts)) > outcomes.count("timeout") + 3  # So attempts that were lost have made progress too.
+@pytest.fixture
+def cleanup() -> Iterator[ExitStack]:
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def lab(tmp_path: Path) -> Iterator[Lab]:
+    if reason := why_not():
+        pytest.skip(reason)
+    with lab_with_executable(tmp_path) as made:
+        yield made
+
+
+def task_on_workers(program: LongProgram, workers: SeparateWorkers, directory: Path, cleanup: ExitStack) -> LongTask:
+    shutil.copytree(SOURCES, directory)
+    variables = [f"TASKD_SOCKET={workers.head.socket}", f"PATH={Path(sys.executable).parent}:{os.environ['PATH']}"]
+    shell = ["env", f"--chdir={directory}", *variables, "sh", "-c"]
+    return LongTask(program, lambda line: [*shell, line], directory.with_name("output"), cleanup)
+
+
+def task_in_lab(program: LongProgram, lab: Lab, user: str, cleanup: ExitStack) -> LongTask:
+    def shell(line: str) -> list[str]:
+        return lab[1].inside(shlex.join(["/usr/sbin/runuser", "--login", user, "--command", f"cd trainings && {line}"]))
+
+    at_login(lab, user, "cp -r /mnt/trainings .")
+    return LongTask(program, shell, lab.directory / f"output-{user}", cleanup)
+
+
+def install_service(lab: Lab) -> None:
+    """lab1 leads, and anna and bert work there. Both machines take tasks, and find Optuna in /mnt/packages."""
+    shutil.copytree(SOURCES, lab.shared / "trainings")
+    options = ["--system-certs", "--constraints=constraints.txt", "--python-version=3.11", "--link-mode=copy"]
+    ran(find_uv(), "pip", "install", *options, "--compile-bytecode", "--target", lab.shared / "packages", "optuna")
+    lab.anna("sudo /mnt/folder/taskd service install --role scheduler,worker --now")
+    lab.anna("/mnt/folder/taskd node add lab2")
+    lab[1].run("useradd --create-home --shell /bin/bash --groups taskd bert")
+
+
+def test_the_installed_service_continues_for_two_users(lab: Lab, tmp_path: Path, cleanup: ExitStack) -> None:
+    programs = {"anna": PROGRAMS["optuna"], "bert": PROGRAMS["each_second"]}
+    by_hand = [run_by_hand(program, tmp_path / user, INTERRUPTIONS) for user, program in programs.items()]
+    install_service(lab)
+    tasks = [task_in_lab(program, lab, user, cleanup) for user, program in programs.items()]
+    (lab.shared / "slow").touch()
+
+    lab.anna("sudo taskd node drain lab2")
+    timeout = f"--timeout={max(run.timeout_s for run in by_hand)}s"
+    for task in tasks:
+        task.submit(Path("/mnt/slow"), *RETRIES, timeout, "--env", "PYTHONPATH=/mnt/packages")
+    for task in tasks:
+        task.expect_to_continue(after="the timeout")
+        assert task.attempts()[0] == ("lab1", "timeout")
+        task.cancel()
+
+    lab.anna("sudo taskd node drain lab1 && sudo taskd node resume lab2")
+    for task in tasks:
+        task.retry_without_timeout()
+    for task in tasks:
+        task.expect_to_continue(after="the cancel")
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda task: task.expect_copy(SERVICE_COPY_WAIT_S), tasks))
+    lab[2].kill()
+    (lab.shared / "slow").unlink()
+    lab.anna("sudo taskd node resume lab1")  # Its directories from before the cancel are out of date.
+    for task, run in zip(tasks, by_hand, strict=True):
+        task.expect_to_continue(after="the loss")
+        task.expect_result(run.result, partial(task.type, task.program.summary_line))
+        assert task.attempts() == [("lab2", "lost"), ("lab1", "ok")]
+    faults = [f"{task.program.line}: {fault}" for task in tasks for fault in task.faults]
+    assert not faults, "\n".join(faults)
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_a_program_continues_as_by_hand(name: str, tmp_path: Path, cleanup: ExitStack) -> None:
+    program = PROGRAMS[name]
+    by_hand = run_by_hand(program, tmp_path / "by-hand", INTERRUPTIONS)
+    workers = SeparateWorkers(tmp_path, cleanup)
+    task = task_on_workers(program, workers, tmp_path / "sent", cleanup)
+    slow = tmp_path / "slow"
+    slow.touch()
+
+    # After the timeout, the same worker continues.
+    workers.boot("first")
+    task.submit(slow, *RETRIES, f"--timeout={by_hand.timeout_s}s")
+    task.expect_to_continue(after="the timeout")
+    assert task.attempts()[0] == ("first", "timeout")
+
+    # After the cancel, another worker continues from the final files.
+    task.cancel()
+    task.taskd("node", "drain", "first")
+    second = workers.boot("second")
+    task.retry_without_timeout()
+    task.expect_to_continue(after="the cancel")
+
+    # After the loss, a third worker continues from a copy of the running program.
+    task.expect_copy(COPY_WAIT_S)
+    second.end()
+    slow.unlink()
+    workers.boot("third")
+    task.expect_to_continue(after="the loss")
+
+    task.expect_result(by_hand.result, lambda: program.result_in(tmp_path / "sent"))
+    assert not task.faults, "\n".join(task.faults)
+    assert task.attempts() == [("second", "lost"), ("third", "ok")]
+
+
+def test_another_root_gives_the_right_result_or_a_failure(tmp_path: Path, cleanup: ExitStack) -> None:
+    program = PROGRAMS["ultralytics"]
+    by_hand = run_by_hand(program, tmp_path / "by-hand", [SIGKILL])
+    workers = SeparateWorkers(tmp_path, cleanup)
+    task = task_on_workers(program, workers, tmp_path / "sent", cleanup)
+    slow = tmp_path / "slow"
+    slow.touch()
+
+    first = workers.boot("first")
+    task.submit(slow)
+    task.expect_copy(COPY_WAIT_S)
+    first.end()
+    slow.unlink()
+    workers.boot("second", state="elsewhere")
+
+    if task.wait() != "failed":
+        task.expect_to_continue(after="the loss")
+        task.expect_result(by_hand.result, lambda: program.result_in(tmp_path / "sent"))
+    assert not task.faults, "\n".join(task.faults)
+    assert task.attempts()[-1][0] == "second"

@@ -4,11 +4,11 @@ import hashlib
 import os
 import signal
 import sys
-import time
 
+import pace
 import torch
 
-EPOCHS = 24
+EPOCHS = 50
 stopping = []
 if "--at-term" in sys.argv:
     signal.signal(signal.SIGTERM, lambda *_: stopping.append(True))
@@ -21,15 +21,15 @@ if os.path.exists("ckpt/last.pt"):
     first, weights, moments = torch.load("ckpt/last.pt")
     model.load_state_dict(weights)
     optimizer.load_state_dict(moments)
-print("starts at", first)
 os.makedirs("ckpt", exist_ok=True)
 for epoch in range(first, EPOCHS):
     torch.manual_seed(epoch)
-    for inputs, targets in torch.utils.data.DataLoader(data, batch_size=16, shuffle=True, num_workers=2):
+    batches = iter(torch.utils.data.DataLoader(data, batch_size=16, shuffle=True, num_workers=1))
+    pace.begin(epoch)
+    for inputs, targets in batches:
         optimizer.zero_grad()
         torch.nn.functional.mse_loss(model(inputs), targets).backward()
         optimizer.step()
-        time.sleep(float(os.environ["EPOCH_S"]) / 10)
     torch.save((epoch + 1, model.state_dict(), optimizer.state_dict()), "ckpt/last.pt")
     if stopping:
         print("saved at TERM")

@@ -3,9 +3,8 @@ state="0 1"
 [ -e ckpt/state ] && state=$(cat ckpt/state)
 save() { echo "$state" > ckpt/state; }
 trap 'echo "saved at TERM"; save; exit 143' TERM
-echo "starts at ${state% *}"
-while [ "${state% *}" -lt 24 ]; do
-    sleep "$EPOCH_S"
+while [ "${state% *}" -lt 50 ]; do
+    python pace.py "${state% *}"
     state="$((${state% *} + 1)) $((${state#* } * 31 % 1000003))"
     save
 done

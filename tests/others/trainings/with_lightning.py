@@ -1,10 +1,9 @@
 """A training that leaves saving, logging and TERM to Lightning."""
 
 import hashlib
-import os
-import time
 
 import lightning
+import pace
 import torch
 
 
@@ -13,11 +12,10 @@ class Regression(lightning.LightningModule):
         super().__init__()
         self.layers = torch.nn.Sequential(torch.nn.Linear(64, 2048), torch.nn.Tanh(), torch.nn.Linear(2048, 1))
 
-    def on_train_start(self):
-        print("starts at", self.current_epoch)
+    def on_train_epoch_start(self):
+        pace.begin(self.current_epoch)
 
     def training_step(self, batch):
-        time.sleep(float(os.environ["EPOCH_S"]) / 10)
         loss = torch.nn.functional.mse_loss(self.layers(batch[0]), batch[1])
         self.log("loss", loss)
         return loss
@@ -30,11 +28,12 @@ torch.manual_seed(0)
 data = torch.utils.data.TensorDataset(torch.randn(160, 64), torch.randn(160, 1))
 model = Regression()
 trainer = lightning.Trainer(
-    max_epochs=24,
+    max_epochs=50,
     callbacks=lightning.pytorch.callbacks.ModelCheckpoint("ckpt", save_last=True, enable_version_counter=False),
     logger=lightning.pytorch.loggers.CSVLogger("ckpt", flush_logs_every_n_steps=1),
     log_every_n_steps=1,
     enable_progress_bar=False,
 )
-trainer.fit(model, torch.utils.data.DataLoader(data, batch_size=16, num_workers=2), ckpt_path="last")
+loader = torch.utils.data.DataLoader(data, batch_size=16, num_workers=1, persistent_workers=True)
+trainer.fit(model, loader, ckpt_path="last")
 print("result", hashlib.sha256(model.layers[0].weight.detach().numpy().tobytes()).hexdigest())

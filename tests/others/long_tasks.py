@@ -1,0 +1,169 @@
+"""A long program is interrupted, by hand or as a task. Its output shows from which step it continues."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import shutil
+import signal
+import subprocess
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from tests.others.long_programs import SOURCES, LongProgram, steps_by_start
+from tests.others.own_machines import ProcessNamespace
+
+WAIT_S = 240
+
+
+class StepLog:
+    """The output of all starts of a program."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def starts(self) -> list[list[int]]:
+        return steps_by_start(self.path.read_text(errors="replace"))
+
+    def tail(self) -> str:
+        return self.path.read_text(errors="replace")[-3000:]
+
+    def wait_for_steps(self, writer: subprocess.Popen[bytes], earlier_starts: int) -> None:
+        """Wait until a new start has saved one step, and begun the next."""
+        deadline = time.monotonic() + WAIT_S
+        while True:
+            has_ended = writer.poll() is not None
+            if any(len(steps) > 1 for steps in self.starts()[earlier_starts:]):
+                return
+            assert not has_ended, f"the program has ended:\n{self.tail()}"
+            assert time.monotonic() < deadline, f"the program makes no progress:\n{self.tail()}"
+            time.sleep(0.1)
+
+
+class HandRun(NamedTuple):
+    result: str
+    timeout_s: int  # enough to start and to save some steps, with the present load of this machine
+
+
+def run_by_hand(program: LongProgram, home: Path, signals: list[signal.Signals]) -> HandRun:
+    """The oracle: after each signal, the same command starts again in the same directory."""
+    directory = shutil.copytree(SOURCES, home / "work")
+    log = StepLog(home / "output")
+    slow = home / "slow"
+    slow.touch()
+    longest_s = 0.0
+    with ExitStack() as cleanup:
+
+        def start() -> ProcessNamespace:
+            started = ProcessNamespace(program.command(slow), directory, {"HOME": str(home)}, log.path)
+            cleanup.callback(started.end)
+            return started
+
+        for earlier_starts, number in enumerate(signals):
+            began_at = time.monotonic()
+            running = start()
+            log.wait_for_steps(running.process, earlier_starts)
+            longest_s = max(longest_s, time.monotonic() - began_at)
+            running.end(number)
+        slow.unlink()
+        assert start().process.wait(WAIT_S) == 0, log.tail()
+    for before, after in pairwise(log.starts()):
+        assert after[0] >= before[-1], "the program does not continue by hand"
+    return HandRun(program.result_in(directory), timeout_s=round(1.5 * longest_s) + 10)
+
+
+class LongTask:
+    """A task with --resume and its retries, as their owner sees them on the command line.
+
+    Lost work does not end a test at once. `faults` collects it, so that one run reports on each interruption.
+
+    Args:
+        shell: Returns the arguments that run a line as the owner, in a copy of trainings/.
+    """
+
+    def __init__(self, program: LongProgram, shell: Callable[[str], list[str]], log: Path, cleanup: ExitStack) -> None:
+        self.program = program
+        self.faults: list[str] = []
+        self._shell = shell
+        self._log = StepLog(log)
+        self._cleanup = cleanup
+        self._id = ""
+        self._starts = 0  # how many have been judged
+        self._copied_step: int | None = None  # A loss may take the steps after this one.
+
+    def taskd(self, *arguments: str) -> str:
+        return self.type(shlex.join(["taskd", *arguments]))
+
+    def type(self, line: str) -> str:
+        done = subprocess.run(self._shell(line), capture_output=True, text=True, timeout=WAIT_S, check=False)
+        assert done.returncode == 0, f"{line}: {done.stdout}{done.stderr}\n{self.faults}"
+        return done.stdout.strip()
+
+    def show(self) -> dict[str, Any]:
+        detail: dict[str, Any] = json.loads(self.taskd("show", self._id, "--json"))
+        return detail
+
+    def attempts(self) -> list[tuple[str, str | None]]:
+        """The worker and the outcome of each attempt since the last `taskd retry`."""
+        return [(attempt["worker_name"], attempt["outcome"]) for attempt in self.show()["attempts"]]
+
+    def submit(self, slow: Path, *options: str) -> None:
+        files = ["--resume", "--send", ".", "--fetch", self.program.fetch]
+        self._follow(self.taskd("submit", *files, *options, "--", *self.program.command(slow)))
+        self._log.wait_for_steps(self._follower, 0)
+        self._starts = 1
+
+    def cancel(self) -> None:
+        self.taskd("cancel", self._id)
+        assert self.wait() == "cancelled"
+        self._judge_starts("the timeout")  # On a busy machine, there may have been another one.
+
+    def retry_without_timeout(self) -> None:
+        self._follow(self.taskd("retry", self._id, "--quiet", "--timeout", "0"))
+
+    def expect_copy(self, within_s: float) -> None:
+        """Wait for a copy that holds all steps so far."""
+        self._copied_step = self._log.starts()[-1][-1]
+        since_s = time.time()
+        while (self.show().get("copied") or 0) <= since_s:
+            if time.time() > since_s + within_s:
+                self.faults.append(f"no copy was made within {within_s} s")
+                return
+            time.sleep(2)
+
+    def expect_to_continue(self, after: str) -> None:
+        self._log.wait_for_steps(self._follower, self._starts)
+        self._judge_starts(after)
+
+    def expect_result(self, by_hand: str, read_result: Callable[[], str]) -> None:
+        assert self.wait() == "succeeded", f"{self.faults}\n{self._log.tail()}"
+        self.taskd("fetch", self._id)
+        if (result := read_result()) != by_hand:
+            self.faults.append(f"the task succeeded with {result!r}, but the result by hand is {by_hand!r}")
+
+    def wait(self) -> str:
+        """Returns the final state."""
+        self._follower.wait(WAIT_S)
+        return str(self.show()["state"])
+
+    def _follow(self, task_id: str) -> None:
+        self._id = task_id
+        with self._log.path.open("ab") as log:
+            self._follower = subprocess.Popen(self._shell(f"exec taskd logs -f {task_id}"), stdout=log, stderr=log)
+        self._cleanup.enter_context(self._follower)
+        self._cleanup.callback(self._follower.kill)
+
+    def _judge_starts(self, interruption: str) -> None:
+        starts = self._log.starts()
+        for before, after in pairwise(starts[self._starts - 1 :]):
+            saved = before[-1] if self._copied_step is None else self._copied_step
+            report = f"after {interruption} at step {saved}, the program began at step {after[0]}"
+            print(report)
+            if after[0] < saved:
+                self.faults.append(report)
+        self._starts = len(starts)
+        self._copied_step = None

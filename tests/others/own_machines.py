@@ -1,0 +1,78 @@
+"""Workers and commands whose processes can all be killed at once, as by the loss of a machine. This needs root.
+
+As a program, this module is taskd with the short minutes of tests/support/forked.py.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from tests.support import forked
+from tests.support.cluster import LOOPBACK, Cluster, free_port
+from tests.support.package import ROOT
+from tests.support.stage import descendants
+
+SETTINGS = LOOPBACK | {
+    "ALTERED_COPY_S": "2",
+    "TASKD_NETWORK_MDNS": "false",
+    "TASKD_NETWORK_PEER_TIMEOUT_S": "30",  # A busy machine must not look like a lost one.
+    "TASKD_SCHEDULER_LONG_TASK_GRACE_S": "5",
+}
+
+
+class ProcessNamespace:
+    """A command with its own processes and mounts."""
+
+    def __init__(self, command: list[str], directory: Path, variables: dict[str, str], log: Path) -> None:
+        with log.open("ab") as output:
+            self.process = subprocess.Popen(
+                ["unshare", "--pid", "--mount-proc", "--kill-child", *command],
+                cwd=directory,
+                env=os.environ | variables,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+            )
+
+    def end(self, number: signal.Signals = signal.SIGKILL) -> None:
+        """Send a signal to all processes, and wait for their end."""
+        if self.process.poll() is None:
+            for pid in descendants(self.process.pid):
+                with suppress(ProcessLookupError):
+                    os.kill(pid, number)
+        self.process.wait(120)
+
+
+class SeparateWorkers:
+    """A scheduler on loopback. Each of its workers has a disk that no other can see, at the same path."""
+
+    def __init__(self, directory: Path, cleanup: ExitStack) -> None:
+        self._directory = directory
+        self._cleanup = cleanup
+        self._address = f"127.0.0.1:{free_port()}"
+        # A short path, because PyTorch binds Unix sockets in the TMPDIR of its task, which is on this disk.
+        self._disk = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
+        cluster = Cluster(directory)
+        cleanup.callback(cluster.close)
+        self.head = cluster.add("head", "scheduler", "--listen", self._address, env=SETTINGS).start()
+
+    def boot(self, name: str, state: str = "taskd") -> ProcessNamespace:
+        """`state` is the name of the state directory on the disk."""
+        command = [
+            "bash", "-c", 'mount -t tmpfs -o mode=755 disk "$0" && HOME="$0" "$@"; exit', str(self._disk),
+            sys.executable, "-m", __name__, "start", "--role", "worker", "--name", name, "--join", self._address,
+            "--state-dir", str(self._disk / state), "--key-file", str(self.head.key),
+        ]  # fmt: skip
+        machine = ProcessNamespace(command, ROOT, SETTINGS, self._directory / f"{name}.log")
+        self._cleanup.callback(machine.end)
+        return machine
+
+
+if __name__ == "__main__":
+    forked._run(sys.argv[1:], dict(os.environ), Path("/dev/stderr"), "/", namespace=None)
