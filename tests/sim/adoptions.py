@@ -47,7 +47,7 @@ class SimulatedAdoptions:
             return
         spec = spec_of(row.spec)
         record = record_of(row.record)
-        may_be_capped = bool(spec.limits) or spec.queue != "default"
+        may_be_capped = bool(spec.limits) or ("queue", "", spec.queue) in host.database.metadata
         if record.cancel_wanted or may_be_capped or not record.attempts:
             return
         # The worker may have been given the task again in the same turn.

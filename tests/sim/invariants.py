@@ -326,7 +326,7 @@ class InvariantChecker:
             if attempt.outcome is not None and key not in self.closed:
                 self.closed[key] = commit_id
                 if attempt.outcome is Outcome.LOST:
-                    self._check_patience(host, attempt, key, commit_id)
+                    self._check_patience(host, attempt, key, commit_id, is_cancelled=record.cancel_wanted)
             if token_of(attempt) in known or key in self.minted:
                 continue
             if (attempt.term, attempt.lsn) != (commit_id.term, commit_id.lsn):
@@ -367,7 +367,9 @@ class InvariantChecker:
         if version_vector < self._begun_counts[row.id] and not has_waited and not self.world.faults.keys() - HARMLESS:
             raise Violation("3", f"{host.name} has {short(row.id)} run again, which it must not: on_lost is fail")
 
-    def _check_patience(self, host: Host, attempt: Attempt, key: AttemptKey, commit_id: CommitId) -> None:
+    def _check_patience(
+        self, host: Host, attempt: Attempt, key: AttemptKey, commit_id: CommitId, *, is_cancelled: bool
+    ) -> None:
         """A leader gives up an attempt that may still run."""
         if not any(key in other.processes.running for other in self.world.hosts):
             return
@@ -379,8 +381,9 @@ class InvariantChecker:
         since = self.sight(host).lost_since.get(attempt.worker, self.reigns[commit_id.term].since)
         ran_s = host.utc() - attempt.started_s - self.world.clock_error_s
         is_long = attempt.started_s and ran_s > settings.long_task_grace_s + 0.1
+        is_worth_waiting = is_long and not is_cancelled
         wait_s = min(settings.worker_grace_s, settings.restart_grace_s)
-        if now - since < max(wait_s, settings.long_task_grace_s if is_long else 0.0) - 0.01:
+        if now - since < max(wait_s, settings.long_task_grace_s if is_worth_waiting else 0.0) - 0.01:
             raise Violation("17", f"{host.name} gives {key} up after {now - since:.1f} s, and it runs")
 
     def _check_success(self, row: TaskRow) -> None:
