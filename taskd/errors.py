@@ -267,5 +267,6 @@ def message_in(answer: Mapping[str, Any]) -> str:
 def describe(error: Exception) -> str:
     """An error as the end of a sentence for users."""
     if isinstance(error, OSError) and error.strerror:
-        return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
+        name = error.filename.decode(errors="replace") if isinstance(error.filename, bytes) else error.filename
+        return f"{name}: {error.strerror}" if name else error.strerror
     return error.message if isinstance(error, TaskdError) else str(error) or type(error).__name__

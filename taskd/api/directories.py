@@ -26,7 +26,7 @@ from taskd.core.tasks.spec import (
     encode,
 )
 from taskd.errors import Conflict, DirectoryGone, Forbidden, NotFound, Unavailable, WorkerUnreachable
-from taskd.files.directory_query import DirectoryId, DirectoryState, FileQuery, StateQuery
+from taskd.files.directory_query import DirectoryId, DirectoryQuery, DirectoryState, StateQuery
 from taskd.protocol.messages import TaskRow, id_text
 
 STATES_AT_ONCE = 1000
@@ -107,6 +107,8 @@ def gone_error(place: AttemptPlace, service: Service) -> DirectoryGone:
     left = place.left
     if left is not None and left.is_lost:
         return DirectoryGone(f"{worker} had no room to keep the directory of the task")
+    if place.attempt.origin is not None and place.attempt.outcome not in (None, Outcome.OK):
+        return DirectoryGone(f"the directory of this attempt is no longer on {worker}, or a later attempt has it now")
     if left is not None:
         return DirectoryGone(f"the directory of the task is no longer on {worker}")
     if place.attempt.outcome is Outcome.SPAWN_FAILED:
@@ -144,7 +146,7 @@ async def states_of(
     return states
 
 
-async def ask_worker(worker: int, query: StateQuery | FileQuery, kind: type[Kind], service: Service) -> Kind:
+async def ask_worker(worker: int, query: DirectoryQuery, kind: type[Kind], service: Service) -> Kind:
     """The answer of a worker. Raises NotFound if it lacks the directory of a FileQuery, and WorkerUnreachable."""
     try:
         return msgspec.msgpack.decode(await service.tasks.ask_directories(worker, query), type=kind)

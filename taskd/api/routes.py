@@ -139,7 +139,7 @@ ROUTES: tuple[Route, ...] = (
         {JSON: (t.RetriedTasks,)}, errors=(404, *_SUBMIT_ERRORS), makes_tasks=True, changes=True,
     ),
     Route(
-        "GET", "/v1/tasks/{id}/checkpoint", checkpoint.checkpoint, "The files from which the next attempt resumes",
+        "GET", "/v1/tasks/{id}/checkpoint", checkpoint.checkpoint, "The state from which the next attempt resumes",
         {JSON: (t.Checkpoint,)}, errors=_TASK_ERRORS,
     ),
     Route(

@@ -15,7 +15,7 @@ from taskd.core.events import NewTask
 from taskd.core.tasks.schedule import Access, ScheduledRun
 from taskd.core.tasks.spec import Backoff, TaskSpec
 from taskd.curves.queries import RecordedStream, SeriesQuery
-from taskd.files.directory_query import FileQuery, StateQuery
+from taskd.files.directory_query import DirectoryQuery
 from taskd.protocol.messages import (
     AttemptKey,
     CommitId,
@@ -303,7 +303,7 @@ class TaskService(Protocol):
     async def enter(self, key: AttemptKey, stream: str) -> bool:
         """Ask the worker of an attempt to connect it to a stream. Returns False if the worker is not connected."""
 
-    async def ask_directories(self, worker: int, query: StateQuery | FileQuery, /) -> bytes:
+    async def ask_directories(self, worker: int, query: DirectoryQuery, /) -> bytes:
         """The msgpack with which a worker answers a query. Raises NotFound, Unavailable."""
 
     async def stored_series(self, worker: int, query: SeriesQuery, /) -> bytes:

@@ -16,12 +16,13 @@ from taskd.api.service import Caller, Service
 from taskd.core.effects import Change
 from taskd.core.events import NewTask
 from taskd.core.tasks.arrays import Entries, is_entry, number_of
-from taskd.core.tasks.checkpoints import earlier_run_s, newest_copy, newest_files
+from taskd.core.tasks.checkpoints import earlier_run_s, newest_files, origin_line, resume_state
 from taskd.core.tasks.spec import (
     NO_ATTEMPT,
     NO_REPORT,
     NOTIFY,
     OPEN,
+    ORIGIN_START,
     SUCCEEDED,
     ArraySpec,
     Attempt,
@@ -50,6 +51,7 @@ from taskd.protocol.messages import CommitId, TaskRow, id_text
 from taskd.schema.tasks import (
     AttemptView,
     BackoffRequest,
+    CopiedFilesView,
     ErrorView,
     FilesView,
     HttpTarget,
@@ -65,6 +67,7 @@ COMMAND_CHARS_MAX = 200
 HIDDEN = "(hidden)"
 
 _FILES = b"files"  # An encoded report contains this field name if the task returned files.
+_COPIES = b"copies"  # likewise
 _METRICS = b"metrics"  # likewise
 _WORDS: dict[int, str] = {state: state.word for state in TaskState}
 _WAITING_FOR_A_TIME = frozenset({TaskState.SCHEDULED, TaskState.RETRYING})
@@ -89,7 +92,7 @@ def task_view(row: TaskRow, service: Service) -> TaskView:
 def _common(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> dict[str, Any]:
     last = deciding_attempt(record)
     reason, report = reason_and_report(row.state, record, last)
-    copy = newest_copy(record.attempts)
+    kept = resume_state(row.id, spec, record).newest if spec.resumes else None
     return {
         "id": id_text(row.id),
         "type": row.type,
@@ -119,7 +122,7 @@ def _common(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> d
         "job_number": spec.job_number or None,
         "array_job_number": (spec.entry.array_job_number or None) if spec.entry is not None else None,
         "cancelled_by": record.cancelled_by or None,
-        "copied": copy.taken_s if copy is not None else None,
+        "copied": kept.copy.taken_s if kept is not None else None,
         "earlier_seconds": earlier_run_s(spec, record.attempts),
         "attempts_begun": sum(attempt.has_begun for attempt in record.attempts),
     }
@@ -154,6 +157,8 @@ def _reason(state: int, record: Record, last: Attempt | None, failure: Report) -
 def last_line(output: bytes) -> str:
     """The last line that contains text, shortened."""
     raw = output.rstrip().rpartition(b"\n")[2].lstrip()
+    if raw.startswith(f"taskd: {ORIGIN_START} ".encode()):  # The command itself has printed nothing.
+        return ""
     # UTF-8 has up to four bytes per character.
     return _shortened(raw[: 4 * (COMMAND_CHARS_MAX + 1)].decode(errors="replace").strip())
 
@@ -348,6 +353,7 @@ def attempt_views(task_id: bytes, record: Record, service: Service) -> list[Atte
             missed_submit_dir=report.missed_submit_dir,
             warnings=report.warnings,
             left=_left(report.left),
+            origin=attempt.origin.text if attempt.origin is not None else "",
         )
         for attempt in record.attempts
         for report in (decode_report(attempt.report),)
@@ -410,7 +416,8 @@ async def results_of(changes: list[Change], service: Service, caller: Caller) ->
         if is_entry(change.id)
         or change.omitted_bytes
         or _FILES in change.report
-        or (change.state != SUCCEEDED and change.attempt)  # It may have the copy of a checkpoint.
+        or _COPIES in change.report
+        or (change.state != SUCCEEDED and change.attempt)  # With `resume`, earlier attempts count too.
     ]
     rows = {row.id: row for row in await service.tasks.rows(in_rows)} if in_rows else {}
     is_provisional = cache(service.tasks.is_provisional)  # Hundreds of tasks end in one commit.
@@ -436,6 +443,8 @@ def _result(
     files = report.files
     parameters: dict[str, str] = {}
     seconds = None
+    origins: tuple[str, ...] = ()
+    copy = None
     if row is not None:
         spec = decode_spec(row.spec)
         record = decode_record(row.record)
@@ -443,7 +452,10 @@ def _result(
         parameters = parameters_of(spec)
         seconds = _seconds(spec, record)
         if files is None and change.state != SUCCEEDED and spec.resumes:
-            files = newest_files(record.attempts)  # A lost attempt does not hide the checkpoint.
+            files = newest_files(record.attempts)  # An attempt that has not started does not hide them.
+        if spec.resumes:
+            origins = tuple(filter(None, map(origin_line, record.attempts)))
+            copy = _copied_files(row, spec, record, caller)
     if files is not None and not (caller.is_admin or (row is not None and row.owner == caller.user)):
         files = replace(files, name="", data=None)
     if not reason and report.exit_code and change.state == TaskState.FAILED:
@@ -471,7 +483,19 @@ def _result(
         report.memory_peak_bytes or None,
         change.reason_code,
         _left(report.left),
+        origins=origins,
+        copy=copy,
     )
+
+
+def _copied_files(row: TaskRow, spec: TaskSpec, record: Record, caller: Caller) -> CopiedFilesView | None:
+    assert spec.files is not None
+    if row.state == SUCCEEDED or (kept := resume_state(row.id, spec, record).newest) is None:
+        return None
+    if not caller.is_admin and row.owner != caller.user:
+        return CopiedFilesView(kept.copy.taken_s) if spec.returns_files else None
+    directory = spec.files.project.directory if spec.files.project is not None else ""
+    return CopiedFilesView(kept.copy.taken_s, kept.copy.index, spec.files.fetch, directory)
 
 
 def files_view(files: ReturnedFiles | None) -> FilesView | None:

@@ -6,7 +6,7 @@ import shutil
 import sys
 import time
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from math import inf
 from typing import Any
 
@@ -51,6 +51,7 @@ class ProgressLine:
         self._counts: dict[str, Mapping[str, int]] = {}  # the entries of each array by state, keyed by the array's id
         self._is_single = len(ids) == 1 and not is_array(ids[0])
         self._without_copies: set[str] = set()  # the ids of the tasks that have got a warning
+        self._origins: dict[str, str] = {}  # the last such line that was printed, by task
         self._phases: dict[str, str] = {}  # what the worker does for each task that is held up
         self._has_shown_phase = False
         self._sum = Counter(total=len(ids))
@@ -64,6 +65,7 @@ class ProgressLine:
             self._without_copies.add(task_id)
             self.clear()
             warn(f"task {short(task_id)}: {clean(news['copy_problem'])}")
+        self.on_origins(task_id, [news.get("origin", "")])
         if "fraction" not in news:
             self.on_count(task_id, news)
         elif self._is_single and self._is_terminal and not self._is_quiet:
@@ -75,6 +77,16 @@ class ProgressLine:
             self._has_shown_phase = True
         elif self._phases.pop(task_id, None):
             self._show(is_due=self._is_terminal)
+
+    def on_origins(self, task_id: str, lines: Sequence[str]) -> None:
+        """Print what the attempts of a task with `resume` have started from, each once."""
+        last = self._origins.get(task_id, "")
+        first_new = lines.index(last) + 1 if last in lines else 0
+        for line in lines[first_new:]:
+            if line and not self._is_quiet:
+                self._origins[task_id] = line
+                self.clear()
+                warn(f"task {short(task_id)}: {clean(line)}")
 
     def on_count(self, array_id: str, count: Mapping[str, int]) -> None:
         """An array has this many entries in each state."""

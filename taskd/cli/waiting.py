@@ -22,7 +22,7 @@ from taskd.cli.session import Session
 from taskd.client import endpoints
 from taskd.client.answers import Result, decode_result
 from taskd.client.arrays import entry_id, entry_ids, is_array
-from taskd.client.left_files import has_left_files
+from taskd.client.left_files import has_left_files, may_have_results
 from taskd.client.request import ENDLESS, Deadline
 from taskd.client.result_table import failure_lines, memory_advice
 from taskd.client.results import MapWindow
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from taskd.client.files.fetched_files import FetchedFiles
     from taskd.client.files.retried_files import RetriedFiles
 
+ORIGINS_SHOWN_MAX = 10
 FAILURES_SHOWN_MAX = 10
 CANCELLED_NAMED_MAX = 3
 BUILD_ERROR = "EnvironmentFailed"  # The type of the error of a task whose packages could not be installed.
@@ -143,7 +144,7 @@ class Waiting:
             self._with_left_files[result.id] = result
         if self._retried:
             self._retried.take(result)
-        elif self._returned and (result.files or (result.is_success and not is_array(result.id))):
+        elif self._returned and (may_have_results(result) or (result.is_success and not is_array(result.id))):
             self._returned.take(result)
         elif self._returned:
             self._returned.compare(result)
@@ -165,8 +166,9 @@ class Waiting:
 
     def _on_end(self, result: Result) -> None:
         self.results[result.id] = result
+        self._progress.on_origins(result.id, result.origins)
         self._progress.on_end(result.id, result.state)
-        if result.files:
+        if may_have_results(result):
             self._with_files.append(result.id)
         # A sweep is read at once, because it may be purged before the other tasks end.
         if is_array(result.id) and (sweep := self._session.find(endpoints.task(result.id), TaskDetail)):
@@ -182,9 +184,10 @@ class Waiting:
         """Note what the summary says about the tasks of a sweep."""
         reserved_bytes = sweep.resources.get("memory")
         may_have_left_files = sweep.type == "command" and self._returned is None  # Otherwise we have seen each task.
-        is_needed = sweep.state != "succeeded" or reserved_bytes or may_have_left_files
+        is_needed = sweep.state != "succeeded" or reserved_bytes or may_have_left_files or sweep.resume
         entries = self._read_outcomes(sweep) if is_needed else []
         name = short(sweep.sweep or sweep.id)
+        self._print_origins(entries, sweep.sweep or sweep.id)
         if may_have_left_files:
             self._with_left_files |= {entry.id: entry for entry in entries if has_left_files(entry)}
         self._causes[sweep.id] = self._cause_lines(entries)
@@ -198,13 +201,21 @@ class Waiting:
         if "names" in (sweep.array_spec or ()) and not self._run:
             self._advice.append(f"the table of results: taskd results {name}")
 
+    def _print_origins(self, entries: Sequence[Result], first_array: str) -> None:
+        """With `resume`: what the tasks of a sweep have started from, if they were started more than once."""
+        restarted = [it for it in entries if len(it.origins) > 1 or (it.origins and it.array != first_array)]
+        for entry in restarted[:ORIGINS_SHOWN_MAX]:
+            self._progress.on_origins(entry.id, entry.origins[-1:])
+        if len(restarted) > ORIGINS_SHOWN_MAX:
+            warn(f"{len(restarted):,} tasks in all were started again. `taskd show` says from what")
+
     def _read_outcomes(self, sweep: TaskDetail) -> list[Result]:
         """The entries without their results and files, which can be large. Notes whether there were files."""
         entries = []
         has_files = False
         for entry in self._entries(sweep.id):
             entries.append(replace(entry, result=None, files=None))
-            has_files |= bool(entry.files)
+            has_files |= may_have_results(entry)
         if has_files:
             self._with_files.append(sweep.sweep or sweep.id)
         return entries

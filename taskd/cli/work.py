@@ -183,7 +183,7 @@ _OPTIONS = {
             "--resume",
             is_flag=True,
             default=None,
-            help="Continue from a checkpoint: copy the --fetch files while the task runs, and restart from them.",
+            help="Let each attempt and retry continue with all files of the one before it, on any machine.",
         ),
         _option(
             "--backoff", type=BACKOFF, metavar="TIME", help="Time before a retry: 5s, or initial=1s,factor=2,max=5m."

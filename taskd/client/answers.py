@@ -47,6 +47,8 @@ class Result(TaskResult, frozen=True):
         metrics: Only from `Handle.results`, and only for a command without a result: the newest numbers in its output.
             "NaN", "Infinity" and "-Infinity" are text.
         worker_name: Only from `Handle.results`: the machine on which the task is running.
+        origins: With `resume`: a line for each attempt, which says what it has started from.
+        copy: With `resume`, unless the task has succeeded: the newest copy of its directory, and when it was `taken`.
     """
 
     @property

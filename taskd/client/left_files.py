@@ -36,6 +36,11 @@ _PHRASES = {
 _decode_directories = msgspec.json.Decoder(Directories).decode
 
 
+def may_have_results(result: Result) -> bool:
+    """Whether a task has returned files, or has a copy of its directory that may contain them."""
+    return result.files is not None or (result.copy is not None and bool(result.copy.fetch))
+
+
 def has_left_files(result: Result) -> bool:
     return result.left is not None and result.left.count > 0
 

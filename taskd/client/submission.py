@@ -67,8 +67,7 @@ class Options(TypedDict, total=False):
         data: Large files and directories that a command only reads. Each worker unpacks them once.
         fetch: Patterns of the files that a command returns, such as `out/*.csv`. `Handle.fetch` writes them. A link
             comes back as a copy of its target.
-        resume: Copy the files of `fetch` while the command runs, and start each later attempt, also of a retry, with
-            the newest copy.
+        resume: Let each attempt of a command, also of a retry, find its directory as the one before it has left it.
         input: The standard input of a command. Text is encoded as UTF-8.
         software: The name of a software environment that the workers have, in which a command runs.
         labels: Keys and values by which the task can be found.

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 from collections import deque
 
-from taskd.curves.series import MetricReader, of_both_streams, shown
+from msgspec.structs import replace
+
+from taskd.curves.queries import StreamSeries
+from taskd.curves.series import MetricReader, most_telling, of_both_streams, shown
 
 TAIL_BYTES = 32 << 10  # Only so much of what a stream has written since the last look is read: about 10 ms of work.
 POINTS_KEPT = 16
+POINTS_COPIED = 250  # For a command with `resume`.
 
 
 class StreamTail:
     """The end of one stream."""
 
-    def __init__(self) -> None:
-        self.reader = MetricReader(POINTS_KEPT)
+    def __init__(self, points_max: int) -> None:
+        self.reader = MetricReader(points_max)
         self._unread = deque[bytes]()
         self._unread_bytes = 0
 
@@ -36,12 +40,17 @@ class StreamTail:
         if has_ended and self.reader.series:
             self.reader.end()
 
+    def series(self) -> StreamSeries:
+        """The points so far. Later output does not change the returned value."""
+        series = most_telling(self.reader.series)
+        return StreamSeries({name: replace(it, points=list(it.points)) for name, it in series.items()})
+
 
 class OutputTails:
     """The ends of stdout and stderr of one command."""
 
-    def __init__(self) -> None:
-        self.streams = StreamTail(), StreamTail()
+    def __init__(self, points_max: int = POINTS_KEPT) -> None:
+        self.streams = StreamTail(points_max), StreamTail(points_max)
         self.metrics: dict[str, float] = {}  # the epoch and the step if they are known, and each metric's last value
 
     def read(self, *, has_ended: bool = False) -> bool:

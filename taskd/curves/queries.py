@@ -43,3 +43,19 @@ class StreamSeries(Struct, array_like=True, frozen=True):
     has_dropped: bool = False  # A part of the stream was dropped before it could be read.
     is_found: bool = True
     is_readable: bool = True  # False after an error of the disk
+
+
+class CopiedStream(Struct, array_like=True, frozen=True):
+    """One stream of a command with `resume`, at the instant of a copy."""
+
+    found: StreamSeries
+    tail: bytes
+    tail_offset: Unsigned
+
+
+class CopiedOutput(Struct, array_like=True, frozen=True):
+    """The output that travels with a copy, so that it does not go with the machine."""
+
+    fence: str  # the fencing token of the attempt
+    stdout: CopiedStream
+    stderr: CopiedStream

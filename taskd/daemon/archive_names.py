@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
 from taskd.api.service import MetadataRows
-from taskd.core.tasks.checkpoints import checkpoints, newest_files
-from taskd.core.tasks.spec import SUCCEEDED, decode_record, decode_spec
+from taskd.core.tasks.checkpoints import copied_output, newest_files, resume_state
+from taskd.core.tasks.spec import SUCCEEDED, decode_record, decode_spec, sent_archives
 from taskd.formats.limits import ARCHIVE_NAME_PATTERN
-from taskd.protocol.messages import TaskRow
+from taskd.protocol.messages import CheckpointCopy, TaskRow
 from taskd.store.base import Query, Store
 
 ROWS_MAX = 1000  # Rows in one read.
@@ -37,13 +38,43 @@ async def tasks_that_name(names: set[str], store: Store, query: Query) -> AsyncI
             yield name, row
 
 
+@dataclass(slots=True)
+class NamedArchives:
+    """The archives that one task names."""
+
+    needed: set[str]  # its inputs, output and results
+    newest: list[CheckpointCopy] = field(default_factory=list)  # the copies from which its next attempt would start
+    spare: set[str] = field(default_factory=set)  # of all copies. Older copies give way when the store is full.
+    superseded: set[str] = field(default_factory=set)  # those that a retry has inherited, and no longer needs
+
+    @property
+    def of_newest(self) -> set[str]:
+        return {name for copy in self.newest for name in copy.archives}
+
+
+def archives_of_task(row: TaskRow) -> NamedArchives:
+    """With `resume`, a row also has the names of archives that it has given up. Those are not needed."""
+    if b"resume" not in row.spec or not (spec := decode_spec(row.spec)).resumes:  # The first test is much quicker.
+        return NamedArchives(_names_in(row.spec + b" " + row.record))
+    record = decode_record(row.record)
+    named = NamedArchives(set(sent_archives(spec)))
+    named.needed.update(filter(None, map(copied_output, record.attempts)))
+    if (files := newest_files(record.attempts)) is not None:
+        named.needed.add(files.name)
+    if row.state != SUCCEEDED:
+        states = [resume_state(row.id, spec, record)] if spec.array is None else spec.array.inherited.values()
+        for state in states:
+            named.spare |= state.archives
+            named.newest += (kept.copy for kept in (state.newest, state.fallback) if kept is not None)
+    if spec.files is not None and spec.files.inherited is not None:
+        named.superseded = spec.files.inherited.archives - named.of_newest
+    return named
+
+
 def names_of_task(row: TaskRow) -> set[str]:
-    """The archives that a task keeps. With `resume`, the files in the reports of old attempts are not among them."""
-    if b"resume" not in row.spec or not decode_spec(row.spec).resumes:  # The first test is much quicker.
-        return _names_in(row.spec + b" " + row.record)
-    attempts = decode_record(row.record).attempts
-    kept = checkpoints(attempts)[:1] if row.state == SUCCEEDED else checkpoints(attempts)
-    return _names_in(row.spec) | {files.name for files in (*kept, newest_files(attempts)) if files is not None}
+    """The archives that a task keeps."""
+    named = archives_of_task(row)
+    return named.needed | named.of_newest | named.spare
 
 
 def _search(rows: list[TaskRow], names: set[str]) -> list[tuple[str, TaskRow]]:

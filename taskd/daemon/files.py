@@ -39,7 +39,8 @@ from taskd.daemon.relay.outputs import error_of
 from taskd.daemon.shell import Shell, monotonic
 from taskd.errors import ConfigError, DiskFull, FilesDamaged, FilesMissing, Overloaded, StoreError, Unavailable
 from taskd.files.verify import VerifyingReader
-from taskd.fileserver.blob_store import RELEASED_S, UNNAMED_S, ArchiveStore
+from taskd.fileserver.attempt_claims import AttemptClaim, CheckedClaim, ClaimVerdict, judge_claim
+from taskd.fileserver.blob_store import EXPIRED_S, RELEASED_S, SPARE_S, UNNAMED_S, ArchiveStore
 from taskd.fileserver.main import MESSAGE_BYTES_MAX, PING, Pong, Setup, machine_error
 from taskd.fileserver.replication import Comparison
 from taskd.fileserver.schedulers import Cluster, FilesPort
@@ -82,7 +83,7 @@ SEE_LOG = "see the log there: journalctl -u 'taskd*'"
 # The errors of a connection whose cause is on this machine. EADDRNOTAVAIL means that all local ports are in use.
 _LOCAL_ERRNOS = (errno.EADDRNOTAVAIL, errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 _UNFINISHED = tuple(set(TaskState) - FINAL)
-_decode_report = msgspec.msgpack.Decoder(Pong | Comparison).decode
+_decode_report = msgspec.msgpack.Decoder(Pong | Comparison | AttemptClaim).decode
 
 OnBytes = Callable[[int], None]
 
@@ -143,6 +144,7 @@ class Files:
         # Held while an archive is deleted, so that no task that needs the archive is accepted meanwhile.
         self._deleting = asyncio.Lock()
         self._counting = FairShare(COUNTING_MAX, OWNER_COUNTING_MAX)
+        self._claims: asyncio.Queue[AttemptClaim] = asyncio.Queue(1)
 
     @property
     def taken_port(self) -> int:
@@ -345,6 +347,17 @@ class Files:
             if self._process is not None and not self._is_ping_open:
                 self._ping()
 
+    async def keep_checking_claims(self, store: Store) -> None:
+        """Answer the questions of the file process about attempts, until cancelled."""
+        while True:
+            claim = await self._claims.get()
+            verdict = ClaimVerdict.UNKNOWN
+            with contextlib.suppress(StoreError, Overloaded):
+                if rows := await store.rows([claim.task_id]):
+                    verdict = judge_claim(claim, rows[0])
+            if self._control is not None:
+                self._send(CheckedClaim(claim, verdict))
+
     async def keep_socket(self) -> None:
         """Create files.sock again whenever it was removed, until cancelled."""
         await self._socket_file.keep(self._use_listener)
@@ -425,7 +438,7 @@ class Files:
         self._hung_at = monotonic()
         self.reload()
 
-    def _send(self, message: Setup | Cluster) -> None:
+    def _send(self, message: Setup | Cluster | CheckedClaim) -> None:
         self._send_bytes(msgspec.msgpack.encode(message))
 
     def _send_bytes(self, message: bytes) -> None:
@@ -448,6 +461,10 @@ class Files:
             self._on_exit()
         elif isinstance(report := _decode_report(message), Pong):
             self._on_pong(report)
+        elif isinstance(report, AttemptClaim):
+            if self._claims.full():
+                self._claims.get_nowait()  # The file process waits only for the answer to its last question.
+            self._claims.put_nowait(report)
         else:
             self._comparison = report
 
@@ -534,7 +551,8 @@ class Files:
         self._unneeded_since = {name: self._unneeded_since.get(name, now) for name in expired.keys() - needed}
         for name in expired:
             if name in needed:
-                await asyncio.to_thread(archives.extend, name)
+                if expired[name] not in (EXPIRED_S, SPARE_S):  # OldCopies sets these marks, and removes them.
+                    await asyncio.to_thread(archives.extend, name)
             elif name in released or now - self._unneeded_since[name] >= UNNAMED_S:
                 async with self._deleting:
                     await asyncio.to_thread(archives.purge, name)

@@ -1,20 +1,23 @@
-"""Deletes the old copies of checkpoints from the file store of one scheduler, by what its own database says.
+"""Frees the room of old copies in the file store of one scheduler, by what its own database says.
 
-A copy goes in two steps. When its task has newer ones, it is marked as expired, so that schedulers stop fetching it
-from each other. Any use removes that mark. It is deleted if it still has the mark after UNUSED_S.
+An archive that only older copies name is marked as spare, and one that no row names is marked as expired. Schedulers do
+not fetch marked archives from each other, and the file process deletes them as soon as it needs their room. Any use
+removes a mark. Otherwise an expired archive is deleted after UNUSED_S.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
+from dataclasses import dataclass, field
 
 from taskd.api.service import MetadataRows
-from taskd.core.tasks.checkpoints import CopyId, is_outdated, newest_copy
-from taskd.core.tasks.spec import decode_record
-from taskd.daemon.archive_names import names_of_schedules, names_of_task, tasks_that_name
+from taskd.core.tasks.arrays import is_array
+from taskd.core.tasks.checkpoints import CopyId, is_settled
+from taskd.core.tasks.spec import SUCCEEDED, decode_record
+from taskd.daemon.archive_names import NamedArchives, archives_of_task, names_of_schedules, tasks_that_name
 from taskd.daemon.shell import monotonic
-from taskd.fileserver.blob_store import ArchiveStore
+from taskd.fileserver.blob_store import EXPIRED_S, RELEASED_S, SPARE_S, ArchiveStore
 from taskd.protocol.messages import TaskRow
 from taskd.store.base import Query, Store
 
@@ -22,66 +25,126 @@ UNUSED_S = 300.0
 ROWS_AT_ONCE = 100
 
 
+@dataclass
+class _Verdicts:
+    """What the rows that were read say about the archives of copies."""
+
+    settled: set[str] = field(default_factory=set)  # No report that names these is still to come.
+    needed: set[str] = field(default_factory=set)
+    spare: set[str] = field(default_factory=set)
+    superseded: set[str] = field(default_factory=set)  # A retry has inherited these, and has a newer state.
+    # For an archive: the indexes of the copies with it that finished tasks and arrays keep for later tasks.
+    left_in: dict[str, set[str]] = field(default_factory=dict)
+
+    def add(self, row: TaskRow) -> NamedArchives:
+        """Note what one row keeps."""
+        named = archives_of_task(row)
+        self.needed |= named.needed
+        self.spare |= named.spare
+        if row.state < SUCCEEDED and not is_array(row.id):
+            self.needed |= named.of_newest
+        else:
+            for copy in named.newest:
+                for name in copy.archives:
+                    self.left_in.setdefault(name, set()).add(copy.index)
+        return named
+
+    def is_needed(self, name: str) -> bool:
+        return name in self.needed or not self.superseded.issuperset(self.left_in.get(name, ()))
+
+    def mark_for(self, name: str) -> float | None:
+        """The mark that an archive should have, if any."""
+        if self.is_needed(name) or name not in self.settled:
+            return None
+        return SPARE_S if name in self.spare else EXPIRED_S
+
+
 class OldCopies:
     """`deleting` is held while an archive is deleted."""
 
     def __init__(self, deleting: asyncio.Lock) -> None:
         self._deleting = deleting
-        self._ids: dict[str, CopyId | None] = {}  # for each archive of the store
-        self._other_users: dict[str, bytes] = {}  # for a copy: another task that has named the same bytes
-        self._released_at: dict[str, float] = {}  # monotonic
+        self._ids: dict[str, CopyId | None] = {}  # for each archive of the store; None unless it can become old
+        self._other_users: dict[str, bytes] = {}  # for an archive: a task that names it, and has not sent it
+        self._expired_at: dict[str, float] = {}  # monotonic
 
     async def prune(self, archives: ArchiveStore, store: Store, metadata: MetadataRows) -> None:
         """Take the next step for each old copy. Raises OSError, StoreError, Overloaded."""
-        expired = await asyncio.to_thread(self._read_archives, archives)
-        released, not_replaced = await self._find_released(store)
-        if released:
-            released -= await names_of_schedules(metadata)
+        used_s = await asyncio.to_thread(self._read_archives, archives)
+        if not used_s:
+            return
+        verdicts = await self._ask_own_tasks(store)
+        verdicts.settled.update(name for name in used_s if used_s[name] in (RELEASED_S, EXPIRED_S))
+        verdicts.needed |= await names_of_schedules(metadata)
         now = monotonic()
-        self._released_at = {name: self._released_at.get(name, now) for name in released & expired}
-        due = {name for name, at in self._released_at.items() if now - at >= UNUSED_S} - not_replaced
-        unnamed = (released - expired) | due
-        async for name, row in tasks_that_name(unnamed, store, Query()):
-            unnamed.discard(name)
-            self._other_users[name] = row.id
-            await asyncio.to_thread(archives.renew, name)
-        for name in unnamed - due:
-            await asyncio.to_thread(archives.expire, name)
-            self._released_at[name] = monotonic()
-        for name in unnamed & due:
-            async with self._deleting:
-                await asyncio.to_thread(archives.purge, name)
+        expired = (name for name in used_s if used_s[name] == verdicts.mark_for(name) == EXPIRED_S)
+        self._expired_at = {name: self._expired_at.get(name, now) for name in expired}
+        due = {name for name, at in self._expired_at.items() if now - at >= UNUSED_S}
+        to_mark = {name for name in used_s if verdicts.mark_for(name) not in (None, used_s[name])}
+        await self._ask_all_tasks(to_mark | due, verdicts, store)
+        for name in used_s:
+            mark = verdicts.mark_for(name)
+            if mark is None and verdicts.is_needed(name) and used_s[name] in (EXPIRED_S, SPARE_S):
+                await asyncio.to_thread(archives.renew, name)
+            elif mark is not None and mark != used_s[name]:
+                await asyncio.to_thread(archives.renew, name, mark)
+                self._expired_at[name] = monotonic()
+            elif mark == EXPIRED_S and name in due:
+                async with self._deleting:
+                    await asyncio.to_thread(archives.purge, name)
 
-    def _read_archives(self, archives: ArchiveStore) -> set[str]:
-        """Note which archives are copies, and return the names of the expired archives."""
+    def _read_archives(self, archives: ArchiveStore) -> dict[str, float]:
+        """The time of last use, or the mark, of each archive that belongs to a copy."""
         known = self._ids
         found = archives.all()
         self._ids = {name: known[name] if name in known else archives.copy_id(name) for name, _, _ in found}
         self._other_users = {name: task for name, task in self._other_users.items() if name in self._ids}
-        return {name for name, used_s, _ in found if archives.is_expired(used_s)}
+        return {name: used_s for name, used_s, _ in found if self._ids[name] is not None}
 
-    async def _find_released(self, store: Store) -> tuple[set[str], set[str]]:
-        """The copies that their tasks no longer name, and those whose task has a newer one that is not here."""
+    async def _ask_own_tasks(self, store: Store) -> _Verdicts:
+        """Read the tasks that have sent the archives, and those that were found to name them."""
         by_task: defaultdict[bytes, dict[str, CopyId]] = defaultdict(dict)
         for name, copy in self._ids.items():
             if copy is not None:
                 by_task[copy.task_id][name] = copy
                 by_task[self._other_users.get(name, copy.task_id)][name] = copy
-        outdated: set[str] = set()
-        named: set[str] = set()
-        not_replaced: set[str] = set()
+        verdicts = _Verdicts(settled=set(self._other_users))  # Their senders may be purged.
 
         def read(rows: list[TaskRow]) -> None:
             for row in rows:
-                attempts = decode_record(row.record).attempts
-                copies = by_task[row.id].items()
-                outdated.update(name for name, copy in copies if copy.task_id == row.id and is_outdated(copy, attempts))
-                named.update(names_of_task(row))
-                newest = newest_copy(attempts)
-                if newest is not None and newest.data is None and newest.name not in self._ids:
-                    not_replaced.update(by_task[row.id])
+                self._read_task(row, by_task[row.id], verdicts)
 
         tasks = list(by_task)
         for start in range(0, len(tasks), ROWS_AT_ONCE):
             await asyncio.to_thread(read, await store.rows(tasks[start : start + ROWS_AT_ONCE]))
-        return outdated - named, not_replaced
+        return verdicts
+
+    def _read_task(self, row: TaskRow, sent: dict[str, CopyId], verdicts: _Verdicts) -> None:
+        attempts = decode_record(row.record).attempts
+        named = verdicts.add(row)
+        if named.of_newest <= self._ids.keys():
+            verdicts.superseded |= named.superseded
+            verdicts.settled |= named.superseded  # The task that has sent them may be purged.
+        else:  # An older copy is better than none, as long as it has room.
+            verdicts.spare.update(sent)
+        # Only the row of a retry shows that a copy is superseded. So it is read for as long as that copy is stored.
+        is_done = row.state == SUCCEEDED and self._ids.keys().isdisjoint(named.superseded)
+        for name, copy in sent.items():
+            if copy.task_id == row.id and is_settled(copy, attempts):
+                verdicts.settled.add(name)
+            if is_done and name in named.needed:
+                self._ids[name] = None
+
+    async def _ask_all_tasks(self, names: set[str], verdicts: _Verdicts, store: Store) -> None:
+        """Search the whole database for these archives, because retries and other tasks may name them too."""
+        added_id = b""  # The row of an array can name thousands of archives.
+        async for name, row in tasks_that_name(names, store, Query()):
+            if name not in names:
+                continue
+            if (copy := self._ids[name]) is not None and copy.task_id != row.id:
+                self._other_users[name] = row.id
+            if row.id != added_id:
+                added_id = row.id
+                await asyncio.to_thread(verdicts.add, row)
+            if verdicts.is_needed(name):
+                names.discard(name)

@@ -24,6 +24,7 @@ from taskd.core.leader.arrays import progress_of
 from taskd.core.leader.explain import WaitReason, explain, explain_ready
 from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.arrays import is_entry
+from taskd.core.tasks.checkpoints import origin_line
 from taskd.core.tasks.demand import Demand, demand_of
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.scheduling_class import CLASSES_MAX, SchedulingClassKey
@@ -42,7 +43,7 @@ from taskd.daemon.status.machine_view import node_tasks
 from taskd.daemon.subscriptions import TaskWatch
 from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import DiskFull, NoLeader, Overloaded, Stopping, TooLarge, Unavailable
-from taskd.files.directory_query import FileQuery, StateQuery
+from taskd.files.directory_query import DirectoryQuery
 from taskd.fileserver.blob_store import FREE_ADVICE
 from taskd.protocol.messages import NO_PROGRESS, AttemptKey, CommitId, SignalTarget, TaskRow, id_text
 from taskd.schema.cluster import (
@@ -231,7 +232,7 @@ class DaemonTasks:
     async def enter(self, key: AttemptKey, stream: str) -> bool:
         return bool((await self._shell.ask(lambda call: ev.EntryRequested(call, key, stream))).value)
 
-    async def ask_directories(self, worker: int, query: StateQuery | FileQuery, /) -> bytes:
+    async def ask_directories(self, worker: int, query: DirectoryQuery, /) -> bytes:
         if worker == self._node.info.node_id and self._work is not None:
             return await self._work.directories.answer(query)
         return await directories.ask(self._calls, worker, query)
@@ -261,9 +262,10 @@ class DaemonTasks:
         progress = task.progress or NO_PROGRESS
         if progress.is_store_full:
             problem = f"its results wait for room in the file store. {FREE_ADVICE}"
-        if not (progress.line or progress.phase or problem):
+        origin = origin_line(task.record.attempts[-1]) if task.key is not None else ""
+        if not (progress.line or progress.phase or problem or origin):
             return None
-        return ProgressView(progress.fraction, progress.text, progress.phase or None, progress.idle_s, problem)
+        return ProgressView(progress.fraction, progress.text, progress.phase or None, progress.idle_s, problem, origin)
 
     def held_up(self) -> dict[bytes, bytes]:
         if monotonic() >= self._held_up_at + HELD_UP_CACHE_S:

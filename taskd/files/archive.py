@@ -13,7 +13,7 @@ import shutil
 import stat
 import sys
 import zlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import BinaryIO, Protocol
 
@@ -30,6 +30,8 @@ INLINE_BYTES_MAX = 64 << 10  # An archive up to this size may travel inside the 
 GZIP = 16 + 15  # The `wbits` with which zlib reads and writes the format of gzip.
 READ_BYTES = 256 << 10
 OURS = ".taskd-"  # The prefix of names that are not the user's, such as that of a file which is not complete yet.
+# A retry sends this JSON object with the names that were fetched from its task. False: the user has changed the file.
+FETCHED_LIST = f"{OURS}fetched"
 PROGRAM_STARTS = (b"#!", b"\x7fELF")  # The first bytes of the files that Linux can run.
 
 # A file may have been replaced since it was found. So do not follow a link, and do not wait for a pipe. Windows has
@@ -57,6 +59,9 @@ class Sink(Protocol):
     """Takes bytes, as a file does."""
 
     def write(self, data: bytes, /) -> object: ...
+
+
+WriteArchive = Callable[[Sink], object]  # Writes the same bytes at each call.
 
 
 class HashingWriter:
@@ -141,12 +146,6 @@ class ArchiveWriter:
             self._copy(descriptor, header.size, member.path)
         finally:
             os.close(descriptor)
-
-    def add_open(self, member: Member, descriptor: int) -> None:
-        """Add a regular file that the caller has opened. Raises OSError."""
-        os.lseek(descriptor, 0, os.SEEK_SET)
-        self._write(tar.encode(member))
-        self._copy(descriptor, member.size, member.path)
 
     def end(self) -> None:
         """Write the end of the archive."""

@@ -31,6 +31,20 @@ class StateQuery(Struct, array_like=True, frozen=True, tag=True):
     removes: bool = False
 
 
+class UseQuery(Struct, array_like=True, frozen=True, tag=True):
+    """Asks for the LastUse of each directory of a task with `resume`, or None if it is gone."""
+
+    directories: list[DirectoryId]
+
+
+class LastUse(Struct, array_like=True, frozen=True):
+    """The last command in a directory."""
+
+    until_s: float  # when it was last known to run, UTC
+    is_before_boot: bool
+    was_entered: bool  # `taskd exec` has started it, after the end of the task.
+
+
 class FileQuery(Struct, array_like=True, frozen=True, tag=True):
     """Asks for the FoundFiles of one directory."""
 
@@ -39,6 +53,9 @@ class FileQuery(Struct, array_like=True, frozen=True, tag=True):
     data_links: tuple[str, ...]
     patterns: tuple[str, ...] = ()  # of the files to pack. Without patterns, the left files are only listed.
     stream: str = ""  # the name of the stream for an archive that is too large for the answer
+
+
+DirectoryQuery = StateQuery | UseQuery | FileQuery
 
 
 class FoundFiles(Struct, frozen=True):

@@ -3,7 +3,12 @@
 from __future__ import annotations
 
 import hmac
+import re
 from typing import NamedTuple
+
+from taskd.protocol.messages import AttemptKey
+
+_TICKET = re.compile(r"([0-9a-f]{32})-[0-9a-f]{64}")
 
 
 class TaskRights(NamedTuple):
@@ -11,11 +16,25 @@ class TaskRights(NamedTuple):
 
     owner: str
     origin: str
+    ticket: str = ""
 
 
-def task_key(secret: str, owner: str, origin: str) -> str:
+def attempt_ticket(key: AttemptKey) -> str:
+    """Names an attempt in uploads. Only schedulers and its worker can compute this, and it hides the signature."""
+    return f"{key.task_id.hex()}-{hmac.digest(key.signature, key.fence.encode(), 'sha256').hex()}"
+
+
+def task_of_ticket(ticket: str) -> bytes | None:
+    """The id of the task; None if this text is not a ticket."""
+    found = _TICKET.fullmatch(ticket)
+    return bytes.fromhex(found[1]) if found else None
+
+
+def task_key(secret: str, owner: str, origin: str, attempt: AttemptKey | None = None) -> str:
     """A key for these rights, signed with the daemon's secret."""
     rights = f"{owner.encode().hex()}.{origin}"
+    if attempt is not None:
+        rights += f".{attempt_ticket(attempt)}"
     return f"{rights}.{_signature(secret, rights)}"
 
 
@@ -24,8 +43,8 @@ def rights_of(secret: str, key: str) -> TaskRights | None:
     rights, _, signature = key.rpartition(".")
     if not key.isascii() or not hmac.compare_digest(signature, _signature(secret, rights)):
         return None
-    owner, origin = rights.split(".")
-    return TaskRights(bytes.fromhex(owner).decode(), origin)
+    owner, *others = rights.split(".")
+    return TaskRights(bytes.fromhex(owner).decode(), *others)
 
 
 def _signature(secret: str, rights: str) -> str:

@@ -23,12 +23,13 @@ from taskd.files.results import State, state_behind_link, state_of
 
 WORK = "work"
 RECORD = f"{OURS}known"  # in the top
+HISTORY = f"{OURS}history"  # in the top of a task with `resume`: a DirectoryHistory
 MANY = 100
 RECORD_BYTES_MAX = 256 << 20  # enough for a million files
 BYTES_MAX = 1 << 53  # Sparse files can add up to more than a report can hold.
 _READABLE = stat.S_IRUSR | stat.S_IXUSR
 # Nothing below these names is a result: the caches of Python and its tools, and what taskd itself writes.
-_NO_RESULTS = frozenset({"__pycache__", ".pytest_cache", ".mypy_cache", ".ruff_cache", ".slurm", RECORD})
+_NO_RESULTS = frozenset({"__pycache__", ".pytest_cache", ".mypy_cache", ".ruff_cache", ".slurm", RECORD, HISTORY})
 
 
 class DiskUsage(NamedTuple):

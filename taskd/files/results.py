@@ -11,7 +11,7 @@ import itertools
 import os
 import stat
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -21,7 +21,6 @@ from taskd.files.patterns import from_root, matches, may_contain_match, split_pa
 from taskd.files.tar import READ_BY_OTHERS, Header
 
 PARENT = f"{OURS}parent"
-NOTES = f"{OURS}resume"  # The members below this name are only for the next attempt: see checkpoint.py.
 
 # Errors that a command can cause. After any other error, the results would be incomplete by a fault of the machine.
 _ERRNOS_OF_ONE_FILE = (errno.ENOENT, errno.EACCES, errno.EPERM, errno.ELOOP, errno.ENOTDIR, errno.ENAMETOOLONG)
@@ -46,18 +45,18 @@ def state_behind_link(path: str) -> State:
 
 
 def result_name(stored_name: str) -> str:
-    """The name of a member as its user knows it, with `../` for PARENT. Empty for a note."""
+    """The name of a member as its user knows it, with `../` for PARENT. Empty if it has no other step."""
     if not stored_name.startswith(OURS):
         return stored_name
     parts = stored_name.split("/")
     parents = next((place for place, part in enumerate(parts) if part != PARENT), len(parts))
-    if parents == len(parts) or parts[parents] == NOTES:
+    if parents == len(parts):
         return ""
     return "/".join([*[".."] * parents, *parts[parents:]])
 
 
 class SentTree(NamedTuple):
-    """What was in the private directory of an attempt before its checkpoint, by names that start there."""
+    """What was in the private directory of an attempt before its command, by names that start there."""
 
     states: Mapping[str, State]  # of files and directories, and of the targets of links
     links: Mapping[str, Header]
@@ -71,6 +70,36 @@ class FoundLink(NamedTuple):
     behind: list[str]  # the names of the matches that were reached through the link
 
 
+class SearchedTree(Protocol):
+    """The files among which results are searched. Methods raise OSError."""
+
+    def entries(self, path: str) -> list[str]:
+        """The names in a directory."""
+
+    def status(self, path: str) -> os.stat_result:
+        """As `os.lstat`."""
+
+    def member(self, name: str, path: str, status: os.stat_result) -> Member:
+        """As `Member.of`."""
+
+    def resolve(self, path: str) -> str:
+        """The path of the same file without links."""
+
+
+class _TreeOnDisk:
+    def entries(self, path: str) -> list[str]:
+        return os.listdir(path)
+
+    def status(self, path: str) -> os.stat_result:
+        return os.lstat(path)
+
+    def member(self, name: str, path: str, status: os.stat_result) -> Member:
+        return Member.of(name, path, status)
+
+    def resolve(self, path: str) -> str:
+        return os.path.realpath(path, strict=True)
+
+
 class ResultSearch:
     """Finds what matches the patterns of `fetch`. Links are followed. All names here start at `root`.
 
@@ -80,13 +109,24 @@ class ResultSearch:
         patterns: They start at `start`.
         sent: What is returned only if it has changed.
         warn: Gets a sentence for each file that cannot be returned.
+        tree: Where to search, if not on this machine's disk.
     """
 
-    def __init__(self, root: str, start: str, patterns: Sequence[str], sent: SentTree, warn: Warn) -> None:
+    def __init__(
+        self,
+        root: str,
+        start: str,
+        patterns: Sequence[str],
+        sent: SentTree,
+        warn: Warn,
+        *,
+        tree: SearchedTree | None = None,
+    ) -> None:
         self.changed: dict[str, Member] = {}  # the files and empty directories to return
         self.links: list[FoundLink] = []  # only those that are not behind another link
         self.directories: list[Member] = []  # those that match or contain a match, and are not behind a link
         self._private_directories: list[Member] = []  # those that fewer users may read than a result in them
+        self._tree = tree or _TreeOnDisk()
         self._root = root
         self._start = start
         self._typed = {from_root(start, pattern): pattern for pattern in with_plain_parents(patterns)}
@@ -97,7 +137,7 @@ class ResultSearch:
 
     def run(self) -> None:
         """Fill the public attributes. Raises InvalidRequest, OSError."""
-        self._search_in("", self._root, (os.stat(self._root),), None)
+        self._search_in("", self._root, (self._tree.status(f"{self._root}/"),), None)
 
     @property
     def unmatched(self) -> list[str]:
@@ -135,7 +175,7 @@ class ResultSearch:
 
     def _search_in(self, name: str, path: str, parents: tuple[os.stat_result, ...], link: FoundLink | None) -> None:
         """`parents` ends with the status of this directory. `link` is the first link on the way here."""
-        entries = sorted(os.listdir(path))
+        entries = sorted(self._tree.entries(path))
         if name and not entries and matches(name, self._patterns):
             self._add(name, path, parents[-1], link)
         for entry in entries:
@@ -156,14 +196,14 @@ class ResultSearch:
     def _look_at(
         self, name: str, path: str, parents: tuple[os.stat_result, ...], link: FoundLink | None, *, is_match: bool
     ) -> None:
-        if name.rpartition("/")[2] in (PARENT, NOTES):
+        if name.rpartition("/")[2] == PARENT:
             raise _NotReturned(f"{name!r} is a name that taskd uses itself")
-        status = os.lstat(path)
+        status = self._tree.status(path)
         if stat.S_ISLNK(status.st_mode):
             if name in self._sent.data:
                 return
             if link is None:
-                link = FoundLink(Member.of(name, path, status), [])
+                link = FoundLink(self._tree.member(name, path, status), [])
                 self.links.append(link)
             if self._leads_into_data(path):
                 if is_match:
@@ -171,8 +211,8 @@ class ResultSearch:
                 return
             # Resolve the text of the link. Otherwise a link in /proc/self/fd could lead to files that the task cannot
             # reach.
-            path = os.path.realpath(path, strict=True)
-            status = os.lstat(path)
+            path = self._tree.resolve(path)
+            status = self._tree.status(path)
         if not stat.S_ISDIR(status.st_mode):
             if is_match and not stat.S_ISREG(status.st_mode):
                 raise _NotReturned(f"{name!r} is neither a file nor a directory")
@@ -187,9 +227,9 @@ class ResultSearch:
         self._search_in(name, path, (*parents, status), link)
         contents = itertools.islice(reversed(self.changed.values()), len(self.changed) - count)
         if any(member.mode & ~status.st_mode & READ_BY_OTHERS for member in contents):
-            self._private_directories.append(Member.of(name, path, status))
+            self._private_directories.append(self._tree.member(name, path, status))
         if link is None and (is_match or len(self.changed) > count):
-            self.directories.append(Member.of(name, path, status))
+            self.directories.append(self._tree.member(name, path, status))
 
     def _leads_into_data(self, link: str) -> bool:
         """The link to a data set may be gone. What the command has put in its place is not data."""
@@ -203,7 +243,7 @@ class ResultSearch:
         if link is not None:
             link.behind.append(name)
         if state_of(status) != self._sent.states.get(name):
-            self.changed[name] = Member.of(name, path, status)
+            self.changed[name] = self._tree.member(name, path, status)
         elif stat.S_ISDIR(status.st_mode):
             return  # A directory for results that has stayed empty deserves the warning.
         self._unmatched = [pattern for pattern in self._unmatched if not matches(name, [pattern])]
@@ -221,7 +261,7 @@ def check_count(count: int) -> None:
 
 
 def pack_results(members: Sequence[Member], file: Sink, warn: Warn) -> int:
-    """Write an archive of results, and return how many members it has, without notes.
+    """Write an archive of results, and return how many members it has.
 
     `warn` gets a sentence for each file that cannot be read. Raises InvalidRequest, OSError.
     """
@@ -234,6 +274,6 @@ def pack_results(members: Sequence[Member], file: Sink, warn: Warn) -> int:
         except (FileNotFoundError, PermissionError) as error:
             warn(f"not returned: {result_name(member.name)!r} cannot be read: {error.strerror}")
         else:
-            count += bool(result_name(member.name))
+            count += 1
     writer.end()
     return count

@@ -10,6 +10,7 @@ import errno
 import os
 import shlex
 import shutil
+import stat
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice, takewhile
 from typing import BinaryIO
@@ -17,11 +18,10 @@ from typing import BinaryIO
 from msgspec import Struct
 from msgspec.structs import replace
 
-from taskd.core.tasks.spec import ProjectSpec
+from taskd.core.tasks.spec import ProjectSpec, ResumePlan
 from taskd.errors import InvalidRequest
 from taskd.files import after_files
 from taskd.files.archive import Member, read_members
-from taskd.files.checkpoint import NOTHING_LEFT, RoundTrip
 from taskd.files.left_files import KnownFiles
 from taskd.files.new_tree import NewTree
 from taskd.files.patterns import is_literal, split_parents
@@ -42,7 +42,7 @@ class FileTransfer(Struct, array_like=True, frozen=True):
     has_input: bool = False
     data: dict[str, tuple[str, ...]] = {}  # `FilesSpec.data_parts`
     project: ProjectSpec | None = None
-    resume: bool = False
+    resume: ResumePlan | None = None
     after_files: bool = False
     names: tuple[str, ...] = ()  # `FilesSpec.needed`
 
@@ -59,16 +59,17 @@ class StoredFiles(Struct, frozen=True):
     data: dict[str, dict[str, int]]  # by the path of the link, and by the name of the part
     environment: int | None
     input: int | None
-    checkpoint: int | None  # the files that an earlier attempt has returned
+    copy: Sequence[int]  # the index and the packs of `FileTransfer.resume`, as far as it names them
     after_files: int | None  # the files that earlier tasks have returned: see after_files.py
-    # The name of each descriptor that the shim has to verify. The worker has verified `checkpoint` and `after_files`.
+    # The name of each descriptor that the shim has to verify. The worker has verified `copy` and `after_files`.
     names: dict[int, str]
 
     @classmethod
     def of(cls, transfer: FileTransfer, descriptors: Sequence[int]) -> StoredFiles:
-        """Sort descriptors that are in the order of `FilesSpec.needed`. Then follow `after_files` and `checkpoint`."""
-        rest = list(descriptors)
-        checkpoint = rest.pop() if transfer.resume else None
+        """Sort descriptors that are in the order of `FilesSpec.needed`. Then follow `after_files` and `copy`."""
+        plan = transfer.resume
+        copy_start = len(descriptors) - (1 + len(plan.packs) if plan is not None and plan.index else 0)
+        rest = list(descriptors[:copy_start])
         earlier = rest.pop() if transfer.after_files else None
         input_file = rest.pop() if transfer.has_input else None
         environment = rest.pop() if transfer.project is not None and transfer.project.environment else None
@@ -78,7 +79,7 @@ class StoredFiles(Struct, frozen=True):
             link: dict(zip(parts, islice(of_data, len(parts)), strict=True)) for link, parts in transfer.data.items()
         }
         names = dict(zip(descriptors, transfer.names, strict=False))
-        return cls(rest[:sent], data, environment, input_file, checkpoint, earlier, names)
+        return cls(rest[:sent], data, environment, input_file, descriptors[copy_start:], earlier, names)
 
 
 class Staging:
@@ -102,7 +103,12 @@ class Staging:
         self._sent: dict[str, State] = {}  # What has not changed since it was unpacked is not returned.
         self._sent_links: dict[str, Header] = {}
         self._result_paths: list[str] = []
-        self._has_checkpoint = False  # True: the attempt has started from a checkpoint, or may have stored one.
+
+    def unpack_sent(self, stored: StoredFiles) -> None:
+        """Put the sent files into the directory, and those of earlier tasks."""
+        self.unpack(stored.send)
+        if stored.after_files is not None:
+            self.unpack_after_files(stored.after_files)
 
     def unpack(self, archives: Sequence[int]) -> None:
         """Put the files of these open archives into the directory."""
@@ -146,16 +152,22 @@ class Staging:
                 is_second = parents and header.is_file and os.path.lexists(f"{self._directory}/{top}/{name}")
                 tree.add(header if is_second else replace(header, name=name), content, note_sent)
 
-    def restore(self, checkpoint: int) -> None:
-        """Put the files of an earlier attempt where that attempt had them. Call this after `unpack`: the files replace
-        sent ones, and count as changed."""
-        self.require_space([checkpoint])
-        with self.open_stored(checkpoint) as archive:
-            self._has_checkpoint = self._round_trip().restore(archive, self._on_bytes)
+    @contextlib.contextmanager
+    def elsewhere(self, directory: str) -> Iterator[None]:
+        """Unpack into another directory meanwhile. Call `set_sent` when the files have been moved to their places."""
+        own = self._directory
+        self._directory = directory
+        try:
+            yield
+        finally:
+            self._directory = own
 
-    def _round_trip(self) -> RoundTrip:
-        sent = SentTree(self._sent, self._sent_links)
-        return RoundTrip(self._directory, self._transfer.directory, self._transfer.fetch, sent)
+    def set_sent(self, names: Sequence[str]) -> None:
+        """Only these names are as they were sent. A link among them may lead to a file that has changed."""
+        self._sent_links = {name: self._sent_links[name] for name in names if name in self._sent_links}
+        states = {name: state_behind_link(f"{self._directory}/{name}") for name in names}
+        unchanged = {state for name, state in states.items() if name not in self._sent_links}
+        self._sent = {name: state for name, state in states.items() if state in unchanged or not stat.S_ISREG(state[0])}
 
     @contextlib.contextmanager
     def new_tree(self, directory: str, *, is_read_only: bool = False) -> Iterator[NewTree]:
@@ -211,7 +223,9 @@ class Staging:
         for name in self._transfer.data:  # Data is never returned.
             if os.path.islink(link := f"{self._directory}/{name}"):
                 os.unlink(link)
-        search = self.search_results(warn)
+        sent = SentTree(self._sent, self._sent_links, self._transfer.data)
+        search = ResultSearch(self._directory, self._transfer.directory, self._transfer.fetch, sent, warn)
+        search.run()
         self.has_matched_all = not search.unmatched
         followed = (link.member for link in search.links if link.behind)
         self._result_paths = [member.path for member in (*search.changed.values(), *followed)]
@@ -220,23 +234,7 @@ class Staging:
         if search.unmatched and status == 0:  # After a failure, this would only repeat that failure.
             hint = "; files of --data are never returned" if self._transfer.data else ""
             warn(f"no file matches --fetch {shlex.join(search.unmatched)}{hint}")
-        return self.members_of(search)
-
-    def search_results(self, warn: Callable[[str], object]) -> ResultSearch:
-        """Find what matches the patterns now. This changes nothing, so the command may still run."""
-        sent = SentTree(self._sent, self._sent_links, self._transfer.data)
-        search = ResultSearch(self._directory, self._transfer.directory, self._transfer.fetch, sent, warn)
-        search.run()
-        return search
-
-    def members_of(self, search: ResultSearch) -> list[Member]:
-        """The members of the archive for what a search has just found."""
-        members = search.members()
-        if not self._transfer.resume:
-            return members
-        members += self._round_trip().notes(search)
-        self._has_checkpoint |= bool(members)
-        return members or ([NOTHING_LEFT] if self._has_checkpoint else [])
+        return search.members()
 
     def known_files(self, *, with_results: bool = False) -> KnownFiles:
         """What was sent or installed. With `with_results`, also what `find_results` has found and could be read."""
@@ -258,7 +256,10 @@ class Staging:
 
     def require_space(self, archives: Sequence[int]) -> None:
         """Raise OSError unless the disk has space for a copy of these open files. Each file counts once."""
-        size = sum({(it.st_dev, it.st_ino): it.st_size for it in map(os.fstat, archives)}.values())
+        self.require_bytes(sum({(it.st_dev, it.st_ino): it.st_size for it in map(os.fstat, archives)}.values()))
+
+    def require_bytes(self, size: int) -> None:
+        """Raise OSError unless the disk has space for files of this size."""
         needed_bytes = size + min(size, SPARE_BYTES)
         disk = os.statvfs(self._directory)
         if (free_bytes := disk.f_bavail * disk.f_frsize) < needed_bytes:

@@ -1,4 +1,4 @@
-"""Packs the results of one attempt, and sends them to the file store. This runs in the shim, and blocks."""
+"""Sends the results and the copies of one attempt to the file store. This runs in the shim, and blocks."""
 
 from __future__ import annotations
 
@@ -8,40 +8,96 @@ import socket
 import time
 import zlib
 from collections.abc import Callable, Sequence
-from functools import cache
+from functools import cache, partial
 from typing import BinaryIO, Literal
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from taskd.core.tasks.checkpoints import CopyId
 from taskd.core.tasks.spec import ReturnedFiles, encodable
-from taskd.errors import TaskdError, message_in
-from taskd.files.archive import GZIP, INLINE_BYTES_MAX, SIZE_CHECK_NAME, HashingWriter, Member, Sink
+from taskd.errors import DiskFull, NotFound, TaskdError, Unavailable, message_in
+from taskd.files.archive import GZIP, INLINE_BYTES_MAX, SIZE_CHECK_NAME, HashingWriter, Member, Sink, WriteArchive
 from taskd.files.results import pack_results, result_name
 from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import COMPRESSED_BYTES_MAX
 
-STORE_FULL = 507
-BUSY = (429, 503, STORE_FULL)  # HTTP statuses after which the same request can succeed later.
 # The store is asked for room before more than this is read. A sparse file can have petabytes.
 UNCHECKED_BYTES_MAX = 256 << 20
 PROGRESS_S = 0.5  # The time between two reports of progress.
-COPY_HEADER = "X-Taskd-Copy"  # The archive is this copy of a checkpoint: see CopyId.
+COPY_HEADER = "X-Taskd-Copy"  # The archive belongs to a task with `resume`: see CopyId.
+_ERRORS: dict[int, type[TaskdError]] = {404: NotFound, 429: Unavailable, 503: Unavailable, 507: DiskFull}
 
 Step = Literal["packs", "sends"]
-Pack = Callable[[Sink], int]  # Writes the archive, and returns how many members it has, without notes.
+Wait = Callable[[TaskdError], None]
 
 
 class DeliveryProgress(Struct, array_like=True, frozen=True):
     """How far the results of an attempt have come."""
 
-    files: int
+    files: int  # 0 for a copy of the directory
     size_bytes: int
     first_name: str
     step: Step
     fraction: float  # of this step, from 0 to 1. Above 0 only if bytes have moved since the last report.
     waits_because: str = ""
     is_store_full: bool = False
+    part: int = 0  # A copy has several parts, and `fraction` starts again for each.
+
+    def waiting(self, error: TaskdError) -> DeliveryProgress:
+        """The same files, while they wait after this error."""
+        is_store_full = isinstance(error, DiskFull)
+        return replace(self, step="sends", fraction=0.0, waits_because=error.message, is_store_full=is_store_full)
+
+
+class StoreConnection:
+    """Requests to this machine's file process, each tried once.
+
+    Methods raise OSError and TaskdError. After Unavailable and DiskFull, the same request can succeed later.
+    """
+
+    def __init__(self, transfer: FileTransfer, copy: CopyId | None) -> None:
+        self._transfer = transfer
+        self._copy = copy
+        self._socket: socket.socket | None = None
+
+    def interrupt(self) -> None:
+        """From another thread: let the present request fail."""
+        if (connection := self._socket) is not None:
+            with contextlib.suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
+
+    def request(self, method: str, name: str, size_bytes: int = 0, write: WriteArchive = bool) -> None:
+        """The body follows only when the leader has accepted its size, so a refusal never looks like progress."""
+        status = 503
+        text = b""
+        with contextlib.suppress(ConnectionError, FileNotFoundError):
+            status, text = self._exchange(self._head(method, name, size_bytes), write)
+        if status != 200:
+            problem = message_in(json.loads(text)) if text[:1] == b"{" else "the local daemon does not answer"
+            raise _ERRORS.get(status, TaskdError)(problem)
+
+    def _head(self, method: str, name: str, size_bytes: int) -> bytes:
+        lines = [f"{method} /v1/files/{name} HTTP/1.0", "Host: taskd", f"Authorization: Bearer {self._transfer.key}"]
+        lines.append(f"Content-Length: {size_bytes}")
+        if size_bytes:
+            lines.append("Expect: 100-continue")
+        if self._copy is not None:
+            lines.append(f"{COPY_HEADER}: {self._copy.text}")
+        return "\r\n".join([*lines, "", ""]).encode()
+
+    def _exchange(self, head: bytes, write: WriteArchive) -> tuple[int, bytes]:
+        with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as answer:
+            self._socket = connection
+            connection.connect(self._transfer.socket)
+            connection.sendall(head)
+            status, body = _read_response(answer)
+            if status != 100:
+                return status, body
+            # If the daemon stops reading, its answer has the reason.
+            with contextlib.suppress(ConnectionError), connection.makefile("wb") as request:
+                write(request)
+            return _read_response(answer)
 
 
 class ResultUpload:
@@ -50,9 +106,9 @@ class ResultUpload:
     Args:
         found: The members of the archive; at least one.
         on_progress: Called while bytes move, and before each wait.
-        wait: Called with the reason while a daemon, a scheduler or disk space is missing. It pauses before the next
+        wait: Called with the error while a daemon, a scheduler or disk space is missing. It pauses before the next
             try, or raises to give up.
-        copy: For a task with `resume`: lets the store delete the archive when the task has newer ones.
+        copy: For a task with `resume`: see CopyId.
     """
 
     def __init__(
@@ -60,40 +116,31 @@ class ResultUpload:
         transfer: FileTransfer,
         found: Sequence[Member],
         on_progress: Callable[[DeliveryProgress], object],
-        wait: Callable[[str], None],
+        wait: Wait,
         copy: CopyId | None = None,
     ) -> None:
-        self._transfer = transfer
+        self._connection = StoreConnection(transfer, copy)
         self._found = found
-        self.size_bytes = sum(member.size for member in found)
-        self._names = list(filter(None, (result_name(member.name) for member in found)))
         self._on_progress = on_progress
         self._wait = wait
-        self._copy = copy
-        self._connection: socket.socket | None = None
-        self._is_aborted = False
+        first_name = encodable(result_name(found[0].name))
+        self._progress = DeliveryProgress(len(found), sum(member.size for member in found), first_name, "packs", 0.0)
 
     def run(self, warn: Callable[[str], None]) -> ReturnedFiles | None:
-        """Like `send`, for files that no longer change. `warn` gets a sentence for each that cannot be read."""
-        if self.size_bytes > UNCHECKED_BYTES_MAX:
-            self.check_room(self.size_bytes)
-        warn_once = cache(warn)
-        return self.send(lambda file: pack_results(self._found, file, warn_once))
-
-    def check_room(self, size_bytes: int) -> None:
-        """Wait until the store has room for so many bytes. Raises as `send` does."""
-        self._store(SIZE_CHECK_NAME, size_bytes, bool)
-
-    def send(self, pack: Pack) -> ReturnedFiles | None:
         """Return the files; None if none of them can be read. Raises OSError, TaskdError, and what `wait` raises.
 
         A small archive becomes part of the report. A larger one is in the file store when this returns. It is packed
-        twice, first to compute its name and then for sending, so that it needs no space on this disk.
+        twice, first to compute its name and then for sending, so that it needs no space on this disk. `warn` gets a
+        sentence for each file that cannot be read.
         """
+        size_bytes = self._progress.size_bytes
+        if size_bytes > UNCHECKED_BYTES_MAX:
+            self._store(SIZE_CHECK_NAME, size_bytes, bool)
+        pack = partial(pack_results, self._found, warn=cache(warn))
         start = _FirstBytes()
-        archive = HashingWriter(_ProgressSink(start, self.size_bytes, lambda fraction: self._report("packs", fraction)))
+        archive = HashingWriter(_ProgressSink(start, size_bytes, partial(self._report, "packs")))
         count = pack(archive)
-        if not count and len(self._names) == len(self._found):
+        if not count:
             return None
         if archive.bytes <= INLINE_BYTES_MAX:
             compressed = zlib.compress(start.content, wbits=GZIP)
@@ -102,71 +149,106 @@ class ResultUpload:
         self._store(archive.name, archive.bytes, pack)
         return ReturnedFiles(archive.name, archive.bytes, count)
 
-    def abort(self) -> None:
-        """Make `send` raise soon. Call this from another thread, again and again until it has."""
-        self._is_aborted = True
-        if (connection := self._connection) is not None:
-            with contextlib.suppress(OSError):
-                connection.shutdown(socket.SHUT_RDWR)
+    def _store(self, name: str, size_bytes: int, pack: WriteArchive) -> None:
+        def send(request: Sink) -> None:
+            sent = HashingWriter(_ProgressSink(request, size_bytes, partial(self._report, "sends")))
+            pack(sent)
+            if sent.name != name:
+                raise TaskdError("a file changed while it was sent: copy it into the task's directory first")
+            self._report("sends", 1.0)
 
-    def _report(self, step: Step, fraction: float, waits_because: str = "", *, is_store_full: bool = False) -> None:
-        if self._is_aborted:
-            raise TaskdError("the upload was given up")
-        first_name = encodable(self._names[0] if self._names else "")
-        self._on_progress(
-            DeliveryProgress(
-                len(self._names), self.size_bytes, first_name, step, fraction, waits_because, is_store_full
-            )
-        )
-
-    def _store(self, name: str, size_bytes: int, pack: Pack) -> None:
-        """Upload the archive. Retries while the daemon, a scheduler or disk space is unavailable."""
         self._report("sends", 0.0)
         while True:
-            status = 503
-            text = b""
-            with contextlib.suppress(ConnectionError, FileNotFoundError):
-                status, text = self._put(name, size_bytes, pack)
-            if status == 200:
-                return
-            problem = message_in(json.loads(text)) if text[:1] == b"{" else "the local daemon does not answer"
-            if status not in BUSY:
-                raise TaskdError(problem)
-            self._report("sends", 0.0, problem, is_store_full=status == STORE_FULL)
-            self._wait(problem)
+            try:
+                return self._connection.request("PUT", name, size_bytes, send)
+            except (Unavailable, DiskFull) as error:
+                self._on_progress(self._progress.waiting(error))
+                self._wait(error)
 
-    def _put(self, name: str, size_bytes: int, pack: Pack) -> tuple[int, bytes]:
-        """Send the archive once. Returns the status and the body of the answer.
+    def _report(self, step: Step, fraction: float) -> None:
+        self._on_progress(replace(self._progress, step=step, fraction=fraction))
 
-        The body follows only when the leader has accepted its size, so a refused upload never looks like progress.
-        """
-        copy = f"{COPY_HEADER}: {self._copy.text}\r\n" if self._copy is not None else ""
-        head = (
-            f"PUT /v1/files/{name} HTTP/1.0\r\n"
-            "Host: taskd\r\n"
-            f"Content-Length: {size_bytes}\r\n"
-            "Expect: 100-continue\r\n"
-            f"{copy}"
-            f"Authorization: Bearer {self._transfer.key}\r\n\r\n"
-        )
-        with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as answer:
-            self._connection = connection
-            connection.connect(self._transfer.socket)
-            connection.sendall(head.encode())
-            status, body = _read_response(answer)
-            if status != 100:
-                return status, body
-            # If the daemon stops reading, its answer has the reason.
-            with contextlib.suppress(ConnectionError), connection.makefile("wb") as request:
-                self._send_body(request, name, size_bytes, pack)
-            return _read_response(answer)
 
-    def _send_body(self, request: Sink, name: str, size_bytes: int, pack: Pack) -> None:
-        sent = HashingWriter(_ProgressSink(request, size_bytes, lambda fraction: self._report("sends", fraction)))
-        pack(sent)
-        if sent.name != name:
-            raise TaskdError("a file changed while it was sent: copy it into the task's directory first")
-        self._report("sends", 1.0)
+class CopyUpload:
+    """The archives of one copy on their way to the store. This is a CopyStore.
+
+    `on_progress` and `wait` are as in ResultUpload.
+    """
+
+    def __init__(
+        self,
+        connection: StoreConnection,
+        on_progress: Callable[[DeliveryProgress], object],
+        wait: Wait,
+    ) -> None:
+        self._connection = connection
+        self._on_progress = on_progress
+        self._wait = wait
+        self._progress = DeliveryProgress(0, 0, "", "packs", 0.0)
+        self._read_bytes = 0
+        self._report_at = time.monotonic() + PROGRESS_S
+        self._error: TaskdError | None = None
+
+    def abort(self, error: TaskdError) -> None:
+        """Make all methods raise this error. Call this from another thread, again and again until one has."""
+        self._error = error
+        self._connection.interrupt()
+
+    def on_bytes(self, size_bytes: int) -> None:
+        """This many more bytes of the directory were read. Their total is not known, so each report is a part."""
+        self._raise_if_aborted()
+        self._read_bytes += size_bytes
+        if time.monotonic() >= self._report_at:
+            self._report_at = time.monotonic() + PROGRESS_S
+            self._begin_part(self._read_bytes)
+            self._report("packs", 1.0)
+
+    def check_room(self, size_bytes: int) -> None:
+        self._begin_part(size_bytes)
+        self._request("PUT", SIZE_CHECK_NAME, size_bytes)
+
+    def put(self, size_bytes: int, write: WriteArchive) -> str:
+        def send(request: Sink) -> None:
+            write(_ProgressSink(request, size_bytes, partial(self._report, "sends")))
+            self._report("sends", 1.0)
+
+        self._begin_part(size_bytes)
+        archive = HashingWriter()
+        write(_ProgressSink(archive, size_bytes, partial(self._report, "packs")))
+        self._report("sends", 0.0)
+        self._request("PUT", archive.name, size_bytes, send)
+        return archive.name
+
+    def has(self, name: str) -> bool:
+        try:
+            self._request("POST", name)
+        except NotFound:
+            return False
+        return True
+
+    def release(self, name: str) -> None:
+        self._request("DELETE", name)
+
+    def _request(self, method: str, name: str, size_bytes: int = 0, write: WriteArchive = bool) -> None:
+        while True:
+            self._raise_if_aborted()
+            try:
+                return self._connection.request(method, name, size_bytes, write)
+            except (Unavailable, DiskFull) as error:
+                self._raise_if_aborted()
+                self._on_progress(self._progress.waiting(error))
+                self._wait(error)
+
+    def _begin_part(self, size_bytes: int) -> None:
+        self._progress = replace(self._progress, size_bytes=size_bytes, part=self._progress.part + 1)
+
+    def _report(self, step: Step, fraction: float) -> None:
+        self._raise_if_aborted()
+        self._on_progress(replace(self._progress, step=step, fraction=fraction))
+
+    def _raise_if_aborted(self) -> None:
+        if self._error is not None:
+            raise self._error
 
 
 class _ProgressSink:

@@ -95,13 +95,6 @@ def _sync(path: str, sync: Callable[[int], None]) -> None:
             raise OSError(error.errno, error.strerror, path) from None
 
 
-def replace_by_link(path: str, header: Header) -> None:
-    """Make a symbolic link in place of any older file or link. Only for Linux. Raises OSError with this path."""
-    with _renamed_to(path) as temporary:
-        os.symlink(header.target, temporary)
-        os.utime(temporary, ns=(header.modified_ns,) * 2, follow_symlinks=False)
-
-
 @contextlib.contextmanager
 def _renamed_to(path: str) -> Iterator[str]:
     """Yield a temporary path in the same directory. If the block succeeds, that file replaces `path`."""

@@ -16,7 +16,7 @@ import secrets
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import product
 from math import inf
 from pathlib import Path
@@ -38,12 +38,14 @@ UNNAMED_S = 3600.0
 FOR_EVER_S = 3660 * 86_400.0  # If finished tasks are kept for ever, their archives are kept this long.
 RELEASED_S = 0.0  # A released archive gets this time of last use, so that it counts as expired.
 EXPIRED_S = 1.0  # Like RELEASED_S, but finished tasks keep the archive too.
+SPARE_S = 2.0  # Like EXPIRED_S, for an archive that only an older copy of a task's directory names.
 DISK_SHARE = 0.25  # The part of its disk that a store may fill, unless files_max is set.
 USER_SHARE = 0.75  # One user's share of the space that the others leave, so the next user always finds space.
 USERS_SENT_SHARE = 0.85  # The part of the store that users' uploads may fill. Administrators can send more.
 # The part of the store that submitted files may fill. The rest is for results, so that they still fit.
 SENT_SHARE = 0.9
-SOURCE_SHARE = 0.25  # The part of the store that one machine with only a worker key may fill.
+# The part of the store that one machine with only a worker key may fill. See attempt_claims.py for what does not count.
+SOURCE_SHARE = 0.25
 FILE_BYTES = 4096  # What a file takes in addition to its content, so that the number of archives is bounded too.
 SENDER_SUFFIX = ".sender"
 RECOUNT_S = 5.0  # How often a full store checks which archives the daemon has purged.
@@ -143,7 +145,7 @@ class ArchiveStore:
             return NO_SENDER
 
     def copy_id(self, name: str) -> CopyId | None:
-        """Which copy of a checkpoint an archive was when it first arrived; None if it was something else."""
+        """For which copy of a directory an archive was first sent; None if it was something else."""
         return CopyId.parse(self.sender(name).copy)
 
     def all(self) -> list[tuple[str, float, int]]:
@@ -177,10 +179,6 @@ class ArchiveStore:
     def release(self, name: str) -> None:
         """Let the next purge remove an archive, unless an unfinished task names it."""
         self.renew(name, RELEASED_S)
-
-    def expire(self, name: str) -> None:
-        """Treat an archive as if it had not been used for `finished_age_max`."""
-        self.renew(name, EXPIRED_S)
 
     def extend(self, name: str) -> None:
         """Keep an expired archive for another hour."""
@@ -216,7 +214,7 @@ class ArchiveStore:
         path = self.path(name)
         if path.exists() and self.is_expired(path.stat().st_mtime):
             path.with_suffix(SENDER_SUFFIX).unlink(missing_ok=True)
-            path.unlink()
+            path.unlink(missing_ok=True)
 
     def drop_damaged(self, name: str, descriptor: int) -> None:
         """Remove an archive that was found damaged through this descriptor, unless it was replaced meanwhile."""
@@ -255,21 +253,83 @@ class ArchiveStore:
         return self._begin(name, size + FILE_BYTES, sender, used_s)
 
     def check_room(self, size: int, sender: Sender, *, is_result: bool = False) -> None:
-        """Raise what `receive` would raise for so many bytes, but reserve nothing."""
-        self._make_space(size + FILE_BYTES, sender, is_result)
+        """Raise what `receive` would raise for so many bytes, but reserve and delete nothing. Not for a cache."""
+        self._require_room(size + FILE_BYTES, sender, is_result)
 
     def receive_copy(self, name: str, size: int, sender: Sender, used_s: float | None) -> Upload:
         """Like `receive`, for an archive from another scheduler, which has already checked the sender's share."""
-        self._make_space(size + FILE_BYTES, NO_SENDER, is_result=True)
+        self._make_space(size + FILE_BYTES, sender._replace(is_admin=True, machine=""), is_result=True)
         return self._begin(name, size + FILE_BYTES, sender, time.time() if used_s is None else used_s)
 
     def _make_space(self, size: int, sender: Sender, is_result: bool) -> None:
-        disk = self._disk()
-        free = disk.f_bavail * disk.f_frsize - self._free_min_bytes
         if self._is_cache:
-            self._evict(size, free)
-        else:
-            self._check_space(size, free, sender, is_result)
+            self._evict(size, self._disk_room())
+            return
+        for name in self._require_room(size, sender, is_result):
+            if self._refusal(size, sender, is_result) is None:
+                break
+            self.purge(name)
+            if not self.path(name).exists():
+                self._forget(name)
+
+    def _require_room(self, size: int, sender: Sender, is_result: bool) -> list[str]:
+        """Returns the old copies that have to go as far as their room is needed. Raises TooLarge, DiskFull."""
+        self._check_size(size, sender, is_result)
+        if self._refusal(size, sender, is_result) is None:
+            return []
+        if time.monotonic() - self._counted_at > RECOUNT_S:
+            self._recount()
+        marked, own = self._replaceable_copies(sender)
+        if refusal := self._refusal(size, sender, is_result, deleted=marked, uncounted=own):
+            raise refusal
+        return marked
+
+    def _disk_room(self) -> int:
+        disk = self._disk()
+        return disk.f_bavail * disk.f_frsize - self._free_min_bytes
+
+    def _replaceable_copies(self, sender: Sender) -> tuple[list[str], list[str]]:
+        """The archives of copies whose room this sender may take.
+
+        Returns:
+            Those that the daemon has marked (daemon/old_copies.py), in the order in which they go. And for a result,
+            the other copies of its task. Those go only when the result is stored, so the store holds both for a while.
+        """
+        arriving = CopyId.parse(sender.copy)
+        own_chain = arriving.chain if arriving is not None and arriving.is_result else None
+        marked = {}
+        own = []
+        for name, (_, its_sender) in self._sizes.items():
+            copy = CopyId.parse(its_sender.copy) if its_sender.copy else None
+            if copy is None or copy.is_result or not NAME.fullmatch(name):
+                continue
+            used_s = EXPIRED_S
+            with contextlib.suppress(FileNotFoundError):
+                used_s = self.path(name).stat().st_mtime
+            if used_s in (EXPIRED_S, SPARE_S):
+                is_of_other_task = arriving is None or copy.chain != arriving.chain
+                marked[name] = used_s, its_sender.user != sender.user, is_of_other_task
+            elif copy.chain == own_chain and its_sender.user == sender.user:
+                own.append(name)
+        return sorted(marked, key=marked.__getitem__), own
+
+    def _refusal(
+        self, size: int, sender: Sender, is_result: bool, deleted: Sequence[str] = (), uncounted: Sequence[str] = ()
+    ) -> DiskFull | None:
+        """Why an archive does not fit, if some archives were `deleted`, and others counted for no limit."""
+        free = self._disk_room() + sum(self._sizes[name][0] for name in deleted)
+        if free < size:
+            return self._nearly_full(size, free)
+        left_out = {name: self._forget(name) for name in (*deleted, *uncounted)}
+        try:
+            free_by_limit = self._free_bytes(sender, is_result)
+        finally:
+            for name, (its_size, its_sender) in left_out.items():
+                self._note(name, its_size, its_sender)
+        for part, free_bytes in free_by_limit.items():
+            if size > free_bytes:
+                return self._full(size, part, FREE_ADVICE, {} if part == _WHOLE_STORE else {"owner": sender.user})
+        return None
 
     def _begin(self, name: str, size: int, sender: Sender, used_s: float) -> Upload:
         with _explained(self.node_name):
@@ -278,7 +338,7 @@ class ArchiveStore:
         self._note(upload.temporary.name, size, sender)
         return upload
 
-    def _check_space(self, size: int, free: int, sender: Sender, is_result: bool) -> None:
+    def _check_size(self, size: int, sender: Sender, is_result: bool) -> None:
         user_share = USER_SHARE if sender.is_limited else 1.0
         machine_share = SOURCE_SHARE if sender.machine else 1.0
         size_max = int(self.bytes_max * min(_share_of_all(sender, is_result), user_share) * machine_share)
@@ -287,13 +347,6 @@ class ArchiveStore:
                 f"these files have {size >> 20} MiB. {self._setting()}, which allows {size_max >> 20} MiB for them: "
                 "raise it, or use a shared disk"
             )
-        if free < size:
-            raise self._nearly_full(size, free)
-        if size > min(self._free_bytes(sender, is_result).values()) and time.monotonic() - self._counted_at > RECOUNT_S:
-            self._recount()
-        for part, free_bytes in self._free_bytes(sender, is_result).items():
-            if size > free_bytes:
-                raise self._full(size, part, FREE_ADVICE, {} if part == _WHOLE_STORE else {"owner": sender.user})
 
     def _free_bytes(self, sender: Sender, is_result: bool) -> dict[str, float]:
         """The bytes that each limit leaves to this sender. The keys describe the limits for an error message.

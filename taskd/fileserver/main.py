@@ -21,6 +21,7 @@ import ssl
 from collections import Counter
 from http import HTTPStatus
 from pathlib import Path
+from typing import Any
 from urllib.parse import quote, unquote
 from weakref import WeakValueDictionary
 
@@ -44,12 +45,14 @@ from taskd.errors import (
     NotFound,
     Refused,
     TaskdError,
+    TooLarge,
     Unavailable,
 )
 from taskd.files.archive import SIZE_CHECK_NAME
-from taskd.files.keys import TaskRights, rights_of
+from taskd.files.keys import TaskRights, rights_of, task_of_ticket
 from taskd.files.upload import COPY_HEADER
 from taskd.fileserver import replication
+from taskd.fileserver.attempt_claims import AttemptClaim, CheckedClaim, ClaimChecks, ClaimVerdict
 from taskd.fileserver.blob_store import NAME, ArchiveStore, Sender, parse_sender
 from taskd.fileserver.download import send_verified
 from taskd.fileserver.schedulers import PART_BYTES, Cluster, OtherSchedulers
@@ -62,7 +65,6 @@ from taskd.protocol.messages import NodeInfo, Problem
 from taskd.system.descriptors import probe_descriptors
 from taskd.system.user_directory import UserDirectory
 
-NICE = 10
 IDLE_S = 75.0  # Time for the headers of a request to arrive.
 # How long to keep reading a refused body. Simple clients read the answer only after they have sent everything.
 LINGER_S = 600.0
@@ -82,7 +84,7 @@ PING = b"ping"  # A message from the daemon. The file process answers with a Pon
 USER_HEADER = "X-Taskd-User"  # The user who is charged for the archive, percent-encoded.
 _ADMIN_HEADER = "X-Taskd-Admin"  # The user in USER_HEADER is an administrator.
 _WORKER_HEADER = "X-Taskd-Worker-Origin"  # A worker key may have invented the user in USER_HEADER.
-_RESULT_HEADER = "X-Taskd-Result"  # The archive is the result of a task.
+_RESULT_HEADER = "X-Taskd-Result"  # The archive is the result of a task. The value is the ticket of its attempt.
 
 
 class Setup(Struct, frozen=True):
@@ -185,7 +187,7 @@ class FilesConnection(HttpConnection):
 class FileProcess:
     """The state and the HTTP handlers of the file process."""
 
-    def __init__(self, setup: Setup) -> None:
+    def __init__(self, setup: Setup, control: socket.socket) -> None:
         self.ring = KeyRing(parse_keys(setup.keys), setup.node)
         self._users = UserDirectory()
         api = setup.config.api
@@ -202,14 +204,11 @@ class FileProcess:
         self._others = OtherSchedulers(setup.node.node_id, self.ring)
         self._copies = replication.Copies(self._store, self._others)
         self._streams = StreamRelay(self._others)
+        self._control = control
+        self._claims = ClaimChecks(self._report)
 
-    async def serve(self, control: socket.socket, local: socket.socket, remote: socket.socket | None) -> None:
+    async def serve(self, local: socket.socket, remote: socket.socket | None) -> None:
         """Serve until the daemon closes the control socket."""
-
-        def report(message: Pong | replication.Comparison) -> None:
-            with contextlib.suppress(OSError):
-                control.send(msgspec.msgpack.encode(message))
-
         loop = asyncio.get_running_loop()
         self._store.open()
         http = web.Server(self._handle, handler_cancellation=True)
@@ -218,14 +217,20 @@ class FileProcess:
         ]
         if remote is not None and (tls := self.ring.current.server) is not None:
             serving.append(TlsListener(remote, tls, lambda: FilesConnection(self, http)))
-            serving.append(loop.create_task(self._copies.keep_complete(report)))
-        while message := await _next_message(control):
+            serving.append(loop.create_task(self._copies.keep_complete(self._report)))
+        while message := await _next_message(self._control):
             if message == PING:
                 problems = (*self._users.problems(), *self.failures.problems())
-                report(Pong(_fault(self._directory), tuple(problem.bounded() for problem in problems)))
+                self._report(Pong(_fault(self._directory), tuple(problem.bounded() for problem in problems)))
+            elif isinstance(news := msgspec.msgpack.decode(message, type=Cluster | CheckedClaim), CheckedClaim):
+                self._claims.on_answer(news)
             else:
-                await self._others.change(msgspec.msgpack.decode(message, type=Cluster))
+                await self._others.change(news)
                 self._copies.compare_now.set()
+
+    def _report(self, message: Pong | replication.Comparison | AttemptClaim) -> None:
+        with contextlib.suppress(OSError):
+            self._control.send(msgspec.msgpack.encode(message))
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         kind = _kind_of(request)
@@ -265,7 +270,7 @@ class FileProcess:
         if not (client.node_id or client.caller):
             if task is None:
                 raise Forbidden("this user may not use this socket")
-            if request.method != "PUT" and not request.path.startswith(STREAMS_PATH):
+            if request.method != "PUT" and not (_is_about_pack(request) or request.path.startswith(STREAMS_PATH)):
                 raise Forbidden("a task may only store its results")
         if request.path.startswith(STREAMS_PATH):
             return await self._serve_stream(request, client)
@@ -288,10 +293,9 @@ class FileProcess:
             case "PUT" if used_s is not None:
                 return await self._put_copy(request, name, used_s)
             case "PUT":
-                is_result = task is not None or (client.node_id != 0 and _RESULT_HEADER in request.headers)
-                copy = CopyId.parse(request.headers.get(COPY_HEADER, "")) if is_result else None
-                sender = _sender(request, client, task)._replace(copy=copy.text if copy else "")
-                return await self._put(request, name, sender, is_result)
+                return await self._put(request, client, name, task)
+            case "POST" | "DELETE" if _is_about_pack(request):
+                return await self._keep_or_release(request, name, _sender(request, client, task), client)
             case "DELETE":
                 return await self._delete(request, client, name)
             case "POST" if client.is_scheduler:
@@ -342,10 +346,41 @@ class FileProcess:
             return web.FileResponse(self._store.path(name), PART_BYTES, headers=headers)
         return await send_verified(request, self._store, name, headers, on_damaged=self._copies.compare_now.set)
 
-    async def _put(self, request: web.BaseRequest, name: str, sender: Sender, is_result: bool) -> web.StreamResponse:
+    async def _put(
+        self, request: web.BaseRequest, client: FilesConnection, name: str, task: TaskRights | None
+    ) -> web.Response:
+        is_result = task is not None or (client.node_id != 0 and _RESULT_HEADER in request.headers)
+        copy = CopyId.parse(request.headers.get(COPY_HEADER, "")) if is_result else None
+        sender = _sender(request, client, task)._replace(copy=copy.text if copy else "")
         if not self._others.is_led_from_here:
             async with self._uploads.setdefault(sender.user, asyncio.Semaphore(UPLOADS_MAX)):
-                return await self._pass_on(request, name, sender, is_result)
+                return await self._pass_on(request, name, sender, task)
+        if is_result and client.has_worker_key:
+            return await self._receive_claimed(request, client, name, sender)
+        return await self._receive(request, name, sender, is_result=is_result)
+
+    async def _receive_claimed(
+        self, request: web.BaseRequest, client: FilesConnection, name: str, sender: Sender
+    ) -> web.Response:
+        """Receive a result or a copy from a machine that has only the worker key, and may have invented all headers."""
+        ticket = request.headers[_RESULT_HEADER]
+        verdict = ClaimVerdict.REFUTED
+        if (task_id := task_of_ticket(ticket)) is not None:
+            verdict = await self._claims.check(AttemptClaim(client.node_id, task_id, ticket, sender.user, sender.copy))
+        copy = CopyId.parse(sender.copy)
+        if verdict is ClaimVerdict.ASSIGNED:
+            sender = sender._replace(machine="")
+        elif verdict is not ClaimVerdict.OF_WORKER and copy is not None and copy.is_result:
+            sender = sender._replace(copy=copy._replace(chain="").text)  # So it cannot take the room of any copies.
+        try:
+            return await self._receive(request, name, sender, is_result=True)
+        except TooLarge as error:
+            if verdict is not ClaimVerdict.UNKNOWN:
+                raise
+            # After this error, the worker keeps the files and tries again.
+            raise DiskFull(f"the leader does not know this attempt yet, and {error.message}") from None
+
+    async def _receive(self, request: web.BaseRequest, name: str, sender: Sender, *, is_result: bool) -> web.Response:
         if is_result:
             self._store.renew(name)  # The same archive may have arrived earlier, and be about to expire.
         size = archive_size(request)
@@ -369,18 +404,21 @@ class FileProcess:
             await self._copies.fill(upload, request.content)
         return web.Response()
 
-    async def _pass_on(self, request: web.BaseRequest, name: str, sender: Sender, is_result: bool) -> web.Response:
+    async def _pass_on(
+        self, request: web.BaseRequest, name: str, sender: Sender, task: TaskRights | None
+    ) -> web.Response:
         client = request.protocol
         assert isinstance(client, FilesConnection)
         if client.node_id:
             raise NoLeader
         headers = {"Content-Length": str(archive_size(request)), **sender_headers(sender)}
-        if is_result:
-            headers[_RESULT_HEADER] = "1"
+        if task is not None:
+            headers[_RESULT_HEADER] = task.ticket
         # The client gets "100 Continue" only after the leader has accepted the size.
-        async with self._others.ask(
-            self._others.leader(), "PUT", name, data=body_parts(request), headers=headers, expect100=True
-        ) as response:
+        return await self._ask_leader("PUT", name, data=body_parts(request), headers=headers, expect100=True)
+
+    async def _ask_leader(self, method: str, name: str, **options: Any) -> web.Response:
+        async with self._others.ask(self._others.leader(), method, name, **options) as response:
             if (response.content_length or MESSAGE_BYTES_MAX) >= MESSAGE_BYTES_MAX:
                 raise self._others.leader().error("the leader's answer is too long")
             body = await response.read()
@@ -404,17 +442,42 @@ class FileProcess:
                 pass
         return web.Response()
 
-    async def _count_copies(self, name: str) -> web.Response:
-        """Renew an archive that a new task needs, replicate it, and answer with the number of its copies."""
+    async def _keep_or_release(
+        self, request: web.BaseRequest, name: str, sender: Sender, client: FilesConnection
+    ) -> web.Response:
+        """A task says that its next copy needs a pack (POST), or that it has sent the pack in vain (DELETE)."""
+        copy = CopyId.parse(request.headers[COPY_HEADER])
+        assert copy is not None
+        if not self._others.is_led_from_here:
+            if client.node_id:
+                raise NoLeader
+            return await self._ask_leader(request.method, name, headers=sender_headers(sender._replace(copy=copy.text)))
+        if request.method == "POST":
+            await self._fetch_in_time(name)
+            self._store.renew(name)
+        elif self._store.copy_id(name) == copy and self._store.sender(name).user == sender.user:
+            await self._copies.release(name)
+        return web.json_response({})
+
+    async def _fetch_in_time(self, name: str) -> None:
         try:
             await asyncio.wait_for(self._copies.fetch(name), FETCH_S)
         except TimeoutError:
             raise Unavailable(f"no other scheduler has sent the files {name} in time", details={"node": ""}) from None
+
+    async def _count_copies(self, name: str) -> web.Response:
+        """Renew an archive that a new task needs, replicate it, and answer with the number of its copies."""
+        await self._fetch_in_time(name)
         self._store.renew(name)
         count = 1
         with contextlib.suppress(TimeoutError):
             count = await asyncio.wait_for(self._copies.copy(name), COUNT_COPIES_S)
         return web.json_response({"copies": count})
+
+
+def _is_about_pack(request: web.BaseRequest) -> bool:
+    """Whether this request is for `FileProcess._keep_or_release`."""
+    return request.method in ("POST", "DELETE") and CopyId.parse(request.headers.get(COPY_HEADER, "")) is not None
 
 
 def _kind_of(request: web.BaseRequest) -> str:
@@ -497,7 +560,7 @@ def _sender(request: web.BaseRequest, client: FilesConnection, task: TaskRights 
 async def _serve(control: socket.socket, local: socket.socket, remote: socket.socket | None = None) -> None:
     setup = msgspec.msgpack.decode(control.recv(MESSAGE_BYTES_MAX), type=Setup)
     control.setblocking(False)
-    await FileProcess(setup).serve(control, local, remote)
+    await FileProcess(setup, control).serve(local, remote)
     # Exit at once, because the next daemon needs the socket and the port. The next file process removes partial files.
     os._exit(0)
 
@@ -506,5 +569,4 @@ def main(arguments: list[str]) -> None:
     """`arguments` are the descriptors of the control socket, of files.sock and, on a scheduler, of the file port."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)  # The daemon handles these, and then closes the control socket.
-    os.nice(NICE)
     asyncio.run(_serve(*(socket.socket(fileno=int(fd)) for fd in arguments)))

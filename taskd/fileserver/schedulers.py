@@ -36,7 +36,7 @@ class FilesPort(Struct, frozen=True):
         return Unavailable(problem, details={"node": self.name})
 
 
-class Cluster(Struct, frozen=True):
+class Cluster(Struct, frozen=True, tag=True):
     """The leader and the other connected schedulers. The daemon sends this after each change."""
 
     leader: int | None

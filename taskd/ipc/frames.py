@@ -17,7 +17,7 @@ HEAD_BYTES = 4  # Each frame starts with its length, a big-endian number of this
 FRAME_BYTES_MAX = 16 << 20
 READ_BYTES = 96 << 10  # From 128 KiB on, the C library maps new memory for the buffer of each read.
 _SEND_BYTES = 256 << 10  # Frames are joined up to this size.
-_DESCRIPTORS_AT_ONCE = 64
+_DESCRIPTORS_AT_ONCE = 128
 _CREDENTIALS = struct.Struct("iII")
 
 

@@ -15,7 +15,7 @@ from msgspec import Meta, Struct, json, structs
 
 from taskd.formats.limits import CONCURRENCY_MAX, METRIC_NAME_CHARS_MAX, METRICS_MAX, RETRIES_MAX, SIGNAL_MAX
 
-PROTOCOL_VERSION = 16  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
+PROTOCOL_VERSION = 17  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
 
 TaskId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 StoreId = Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -24,6 +24,7 @@ Unsigned = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Epoch = Annotated[int, Meta(ge=0, le=(1 << 48) - 1)]
 # UTC seconds until the year 5138. NaN or a far-off time would crash the code that formats it as a date.
 MOMENT_MAX = 1e11
+ArchiveName = Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 Moment = Annotated[float, Meta(ge=0, le=MOMENT_MAX)]
 Fraction = Annotated[float, Meta(ge=0, le=1)]
 Proof = Annotated[bytes, Meta(max_length=64)]
@@ -54,7 +55,8 @@ HANDLERS_MAX = 4096  # Handlers in the offer of one worker.
 GPU_OWNERS_MAX = 8
 GPUS_MAX = 64  # GPUs in the Usage message of one worker.
 PROGRESS_CHARS_MAX = 200  # A task's progress text fits on one line.
-COPY_PROBLEM_CHARS_MAX = 500
+COPY_TEXT_CHARS_MAX = 700
+PACKS_MAX = 40  # In one copy of a directory.
 # Compressed size of an archive inside a report: no more than its file would take on a disk.
 COMPRESSED_BYTES_MAX = 4096
 NODE_PROBLEMS_MAX = 20
@@ -404,26 +406,49 @@ NO_PROGRESS = AttemptProgress(None)  # The task's code runs, and has reported no
 
 
 class CheckpointCopy(Part, frozen=True):
-    """The files of a task with `resume`, at a moment when its program was not saving. See ReturnedFiles."""
+    """The directory of a task with `resume` at one instant, in the file store: see files/copies/index.py."""
 
     number: Unsigned  # grows within the attempt
-    name: Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]
-    size_bytes: Annotated[int, Meta(ge=0, le=1 << 53)]
-    count: Annotated[int, Meta(ge=0, le=1 << 53)]
-    data: Annotated[bytes, Meta(max_length=COMPRESSED_BYTES_MAX)] | None
+    index: ArchiveName
+    packs: Annotated[tuple[ArchiveName, ...], Meta(max_length=PACKS_MAX)]
+    output: ArchiveName  # a CopiedOutput
+    size_bytes: Annotated[int, Meta(ge=0, le=1 << 53)]  # of the index and the packs
     taken_s: Moment
-    saved_s: Moment  # `taken_s` of the attempt's last copy in which more than logs had changed; 0 if there is none
+    ran_s: Moment  # for how long the command had run by then
+    is_final: bool  # The command had ended.
+
+    @property
+    def archives(self) -> tuple[str, ...]:
+        """All that is needed to restore the directory."""
+        return self.index, *self.packs
+
+
+OriginKind = Literal["beginning", "directory", "copy"]
+
+
+class AttemptOrigin(Part, frozen=True):
+    """What the command of an attempt with `resume` has started from."""
+
+    kind: OriginKind
+    index: Annotated[str, Meta(max_length=64)]  # of the copy; empty for the other kinds
+    text: Annotated[str, Meta(max_length=COPY_TEXT_CHARS_MAX)]  # the same for users
+    uncopied_s: Moment = 0.0  # for the directory of a lost attempt: how much more work it has than the newest copy
+
+    def bounded(self) -> AttemptOrigin:
+        """The same origin, with a text that other nodes accept."""
+        return structs.replace(self, text=_one_line(self.text, COPY_TEXT_CHARS_MAX))
 
 
 class CopyStatus(Part, frozen=True):
-    """How the copying of an attempt's checkpoint stands."""
+    """How the copying of an attempt's directory stands. It is first reported when the command starts."""
 
+    origin: AttemptOrigin
     newest: CheckpointCopy | None = None
-    problem: Annotated[str, Meta(max_length=COPY_PROBLEM_CHARS_MAX)] = ""  # why the next copy is long overdue
+    problem: Annotated[str, Meta(max_length=COPY_TEXT_CHARS_MAX)] = ""  # why the next copy is long overdue
 
     def bounded(self) -> CopyStatus:
         """The same status, with a text that other nodes accept."""
-        return structs.replace(self, problem=_one_line(self.problem, COPY_PROBLEM_CHARS_MAX))
+        return structs.replace(self, problem=_one_line(self.problem, COPY_TEXT_CHARS_MAX))
 
 
 class AttemptStarted(Part, frozen=True):

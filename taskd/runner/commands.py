@@ -24,6 +24,7 @@ from taskd.core.tasks.spec import (
     FilesSpec,
     Outcome,
     Report,
+    ResumePlan,
     TaskSpec,
     decode_report,
     error_info,
@@ -174,6 +175,8 @@ class CommandRunner:
             grace_s=spec.grace_s,
             returns_files=spec.returns_files,
             directory=_directory_of(key, spec),
+            chain=plan.chain if (plan := _plan_of(spec)) is not None else "",
+            term_delay_s=spec.term_delay_s,
         )
         if advice := _advice_for_missing_module(spec):
             self._module_advice[key.fence] = advice
@@ -184,7 +187,7 @@ class CommandRunner:
         socket, secret = self._files
         transfer = None
         if files is not None:
-            access_key = task_key(secret, spec.owner, spec.origin)
+            access_key = task_key(secret, spec.owner, spec.origin, key)
             transfer = FileTransfer(
                 socket,
                 access_key,
@@ -192,7 +195,7 @@ class CommandRunner:
                 bool(files.input),
                 files.data_parts,
                 files.project,
-                files.resume,
+                files.plan,
                 files.after_files,
                 files.needed,
             )
@@ -254,10 +257,16 @@ class CommandRunner:
             self._idle.set_result(None)
 
 
+def _plan_of(spec: TaskSpec) -> ResumePlan | None:
+    return spec.files.plan if spec.files is not None else None
+
+
 def _directory_of(key: AttemptKey, spec: TaskSpec) -> str:
     """See `StartProcess.directory`."""
     if spec.exec_of is not None and spec.exec_of.fence:
         return spec.exec_of.fence
+    if (plan := _plan_of(spec)) is not None and plan.directory:
+        return plan.directory
     return key.fence if spec.type == "command" and not os.path.isabs(spec.cwd) else ""
 
 

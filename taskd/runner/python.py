@@ -254,7 +254,7 @@ class PythonProcess:
             "params": msgspec.Raw(spec.params),
             "variables": variables,
             "files": spec.files.needed if spec.files else (),
-            "store": (files_socket, task_key(secret, spec.owner, spec.origin)),
+            "store": (files_socket, task_key(secret, spec.owner, spec.origin, begin.key)),
         }
         self._requests.send(_encode_json(task), files)
 

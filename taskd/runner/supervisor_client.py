@@ -19,7 +19,7 @@ import msgspec
 
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, encode, error_info
 from taskd.errors import ConfigError
-from taskd.files.directory_query import DirectoryState, StateQuery
+from taskd.files.directory_query import DirectoryState, LastUse, StateQuery, UseQuery
 from taskd.ipc.asyncio_loop import AsyncioWatcher
 from taskd.ipc.frames import FrameStream, close_all
 from taskd.ipc.loop import FrameChannel
@@ -180,11 +180,15 @@ class SupervisorClient:
         """The answer to a query. The caller needs a timeout, because no answer comes if the connection is lost."""
         return await self._ask(msg.CheckDirectories(next(self._calls), query))
 
+    async def last_uses(self, query: UseQuery) -> list[LastUse | None]:
+        """The answer to a query. The caller needs a timeout here too."""
+        return await self._ask(msg.FindUses(next(self._calls), query))
+
     async def unpacked_parts(self, parts: msg.DataParts) -> list[str]:
         """See PartsFound. The caller needs a timeout here too."""
         return await self._ask(msg.FindParts(next(self._calls), parts))
 
-    async def _ask(self, question: msg.CheckDirectories | msg.FindParts) -> list[Any]:
+    async def _ask(self, question: msg.CheckDirectories | msg.FindUses | msg.FindParts) -> list[Any]:
         self._answers[question.call] = self._loop.create_future()
         self._send(question)
         try:
@@ -439,9 +443,9 @@ class SupervisorClient:
         self._silent_probes = 0
         if isinstance(message, msg.MachineChecked):
             self._end_check(message.problems)
-        elif isinstance(message, msg.DirectoriesChecked | msg.PartsFound):
+        elif isinstance(message, msg.DirectoriesChecked | msg.UsesFound | msg.PartsFound):
             if (answer := self._answers.get(message.call)) is not None and not answer.done():
-                answer.set_result(message.names if isinstance(message, msg.PartsFound) else message.states)
+                answer.set_result(message.answers)
         elif isinstance(message, msg.GpuReport):
             self._on_gpus(message)
         elif isinstance(message, msg.News):

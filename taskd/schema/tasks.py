@@ -28,7 +28,7 @@ from taskd.formats.limits import (
 from taskd.schema.base import Answer, RequestBody, shaped_like
 from taskd.schema.problems import ProblemView
 
-FILES_MAX = 56  # Archives of one task. A worker passes them on as open files, at most 64 at once.
+FILES_MAX = 56  # Archives of one task. A worker passes them on as open files, all at once.
 SEND_EACH_MAX = 16
 CONSTRAINTS_MAX = 32
 ENTRY_ARCHIVES_MAX = 10_000  # Stored files for the entries of one array.
@@ -182,7 +182,7 @@ class Submission(RequestBody, frozen=True):
     # Together they hold one file or directory, with the same base name as the link.
     data: Annotated[dict[Path, ArchiveName | DataParts], Meta(max_length=16)] = {}
     project: ProjectRequest | None = None
-    resume: bool = False  # An attempt starts with the newest files that an earlier attempt returned. Needs `fetch`.
+    resume: bool = False  # Each attempt, also of a retry, finds the directory as the one before it has left it.
     # For an array of commands: paths with placeholders. Each entry gets the files that they name for it.
     send_each: Annotated[tuple[Path, ...], Meta(max_length=SEND_EACH_MAX)] = ()
     # The files that hold these paths: one tar archive for each path, at the given offset of an uploaded file.
@@ -323,6 +323,7 @@ class AttemptView(Answer, frozen=True):
     missed_submit_dir: bool = False  # The attempt started in its private directory, not in `submit_dir`.
     warnings: tuple[str, ...] = ()  # for example, that leftover processes of the attempt were killed
     left: LeftFilesView | None = None  # null if there was nothing to keep, or if only the worker knows
+    origin: str = ""  # with `resume`: what the attempt has started from, in words
 
 
 class FilesView(Answer, frozen=True):
@@ -333,6 +334,17 @@ class FilesView(Answer, frozen=True):
     bytes: int
     count: int
     data: builtins.bytes | None = None
+
+
+class CopiedFilesView(Answer, frozen=True):
+    """The newest copy of the directory of a task with `resume` that has not succeeded. If the task has returned no
+    files, clients take those that match `fetch` from this copy. The patterns start at `directory`. `index` names a file
+    in the file store, whose format is taskd's own. Other users see only when the copy was `taken`."""
+
+    taken: float
+    index: str = ""
+    fetch: tuple[str, ...] = ()
+    directory: str = ""
 
 
 class TaskResult(Answer, frozen=True):
@@ -368,20 +380,23 @@ class TaskResult(Answer, frozen=True):
     worker_name: str | None = None  # Only in `results`: where the task runs now.
     # Only in `results`: why the command of a running task may not be at work, such as "installs 41 packages".
     note: str = ""
+    origins: tuple[str, ...] = ()  # with `resume`: a line for each attempt, which says what it has started from
+    copy: CopiedFilesView | None = None
 
 
 class ProgressView(Answer, frozen=True):
     """How far an attempt has come: the fraction that is done, from 0 to 1, and a text. The task reports them while its
     code runs. Before and afterwards they are the worker's, and `phase` is `getting_files`, `unpacking`, `installing`,
     `starting`, `blocked` or `sending_results`. `idle_s` is for how many seconds that phase has made no progress.
-    `copy_problem` says why the checkpoint of a task with `resume` has not been copied for a long time, or that its
-    results wait for room in the file store."""
+    `copy_problem` says why the directory of a task with `resume` has not been copied for a long time, or that its
+    results wait for room in the file store. `origin` is the newest line of `origins` in a result."""
 
     fraction: float | None
     text: str
     phase: str | None = None
     idle_s: int = 0
     copy_problem: str = ""
+    origin: str = ""
 
 
 class TaskView(Answer, frozen=True):
@@ -418,7 +433,7 @@ class TaskView(Answer, frozen=True):
     array_job_number: int | None = None  # for an entry of an array: the array's `job_number`
     cancelled_by: str | None = None  # who has cancelled the task, if that was not its owner
     sweep: str | None = None  # for an array or an entry: the id of the first array, of which the others are retries
-    copied: float | None = None  # with `resume`: when the newest copy of its checkpoint was taken
+    copied: float | None = None  # with `resume`: when the newest copy of its directory was taken
     earlier_seconds: float = 0.0  # with `resume`: the total run time of the earlier attempts
     attempts_begun: int = 0  # how many attempts have begun. Unlike `attempt`, without those that were taken back.
 
@@ -565,12 +580,36 @@ class RetryPlan(Answer, frozen=True):
     with_files: dict[str, str | None]
 
 
-class Checkpoint(Answer, frozen=True):
-    """The newest checkpoint of a task, or else of a task that it retries. With `resume`, the next attempt starts with
-    `files`, or with `earlier` if no scheduler has those."""
+class CopyView(Answer, frozen=True):
+    """A copy of the directory of a task with `resume`. `index` and `packs` name files in the file store, whose format
+    is taskd's own. `final`: the command had ended."""
 
-    files: FilesView | None
-    earlier: FilesView | None = None
+    index: str
+    packs: tuple[str, ...]
+    bytes: int
+    taken: float
+    final: bool
+
+
+class UsedDirectoryView(Answer, frozen=True):
+    """The directory of the attempt with this fencing token, which its worker may still have. The newest copy has as
+    much work as the attempt had done at the time `copied`. `lost`: the attempt was lost."""
+
+    fence: str
+    copied: float
+    lost: bool
+
+
+class Checkpoint(Answer, frozen=True):
+    """What the next attempt of a task with `resume` can start from. It takes the first that is available: `fallback`,
+    one of the `directories`, or one of the `copies`, which are newest first. `chain` is the same for a task and its
+    retries. `uncopied`: the last directory has later work than the copies, or was entered by `exec`."""
+
+    chain: str
+    copies: list[CopyView]
+    directories: list[UsedDirectoryView]
+    fallback: CopyView | None = None
+    uncopied: bool = False
 
 
 class NodeFit(Answer, frozen=True):

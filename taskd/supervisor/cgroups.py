@@ -3,7 +3,7 @@
     daemon/             the supervisor
     tasks/              limited to the machine's memory less a reserve
         shim-PID/       a shim, and the attempt that it runs
-        attempt-NAME/   an attempt that asks for cpus, memory or a number of processes
+        attempt-NAME/   an attempt that asks for cpus, memory or a number of processes, or that has `resume`
 
 `memory` becomes memory.max (without swap; the whole task is killed together), and `pids` becomes pids.max. `cpus`
 becomes cpu.weight, so that a busy machine is shared in proportion to the requests. Unless cpus are shared, it also
@@ -42,6 +42,13 @@ class Group:
         """A descriptor to which a process writes "0" to join. The kernel checks the rights of the process that opened
         it, so it works for any user. Raises OSError."""
         return os.open(self.path / "cgroup.procs", os.O_WRONLY | os.O_CLOEXEC)
+
+    def open_freezer(self) -> int | None:
+        """A descriptor to which any user writes "1" to freeze the group. None before Linux 5.2. Raises OSError."""
+        try:
+            return os.open(self.path / "cgroup.freeze", os.O_WRONLY | os.O_CLOEXEC)
+        except FileNotFoundError:
+            return None
 
     def kill(self) -> None:
         """Kill every process in the group."""

@@ -46,12 +46,20 @@ class Delivery:
         self._activity = 0
         self._report_at = now + REPORT_AFTER_S
 
+    @property
+    def is_copying(self) -> bool:
+        """Whether the last copy of a command with `resume` is on its way."""
+        return self._progress is not None and not self._progress.files
+
     def advance(self, progress: DeliveryProgress, now: float) -> None:
         """Record what the shim has reported."""
         before = self._progress
         self._progress = progress
         if not self._was_reported and progress.size_bytes >= REPORT_AT_ONCE_BYTES:
             self._report_at = now
+        if before is not None and progress.part != before.part:
+            self._tries = 0
+            self._furthest = (0, 0.0)
         if not progress.fraction:
             return
         if progress.step == "sends" and (before is None or not before.fraction):
@@ -102,6 +110,8 @@ class Delivery:
         progress = self._progress
         if progress is None:
             subject = "the files to return are"
+        elif not progress.files:
+            subject = "the newest state of its directory is"
         elif progress.files == 1:
             subject = f"{progress.first_name[:NAME_CHARS_MAX]} ({format_size(progress.size_bytes)}) is"
         else:
@@ -122,5 +132,7 @@ def _copy_s(progress: DeliveryProgress) -> float:
 
 
 def _amount(progress: DeliveryProgress) -> str:
+    if not progress.files:
+        return f"a copy of its directory ({format_size(progress.size_bytes)})"
     files = "1 file" if progress.files == 1 else f"{progress.files:,} files"
     return f"{files} ({format_size(progress.size_bytes)})"

@@ -175,6 +175,8 @@ class SupervisorServer:
             self._supervisor.check_machine(message.margin, lambda found: self._send(msg.MachineChecked(found)))
         elif isinstance(message, msg.FindParts):
             self._send(msg.PartsFound(message.call, self._supervisor.unpacked_parts(message.parts)))
+        elif isinstance(message, msg.FindUses):
+            self._send(msg.UsesFound(message.call, self._supervisor.last_uses(message.query)))
         elif isinstance(message, msg.CheckDirectories):
             self._send(msg.DirectoriesChecked(message.call, self._supervisor.check_directories(message.query)))
         else:

@@ -17,11 +17,11 @@ import msgspec
 from msgspec import Struct
 
 from taskd.core.tasks.spec import SubmitDir
-from taskd.files.directory_query import DirectoryState, FileQuery, StateQuery
+from taskd.files.directory_query import DirectoryState, FileQuery, LastUse, StateQuery, UseQuery
 from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import AttemptProgress, CopyStatus, Problem, SignalTarget
 
-PROTOCOL = 15
+PROTOCOL = 16
 UMASK_DEFAULT = 0o022
 
 Kind = TypeVar("Kind")
@@ -131,10 +131,17 @@ class StartProcess(SupervisorMessage, frozen=True):
     # The fencing token of the attempt whose private directory the process uses. For a new directory, this is `name`.
     # Empty: the process gets a directory that is never kept.
     directory: str = ""
+    chain: str = ""  # for a command with `resume`: `ResumePlan.chain`, after which its directory is named
+    term_delay_s: float = 0.0  # see TaskSpec
 
     @property
     def reuses_directory(self) -> bool:
         return self.directory not in ("", self.name)
+
+    @property
+    def is_guest(self) -> bool:
+        """Whether the directory stays that of the earlier attempt, as for `taskd exec`."""
+        return self.reuses_directory and not self.chain
 
     @property
     def is_reader(self) -> bool:
@@ -212,6 +219,13 @@ class CheckDirectories(SupervisorMessage, frozen=True):
 
     call: int
     query: StateQuery
+
+
+class FindUses(SupervisorMessage, frozen=True):
+    """Asks for a UsesFound with the same `call`."""
+
+    call: int
+    query: UseQuery
 
 
 class DataParts(Struct, array_like=True, frozen=True):
@@ -328,14 +342,21 @@ class PartsFound(SupervisorMessage, frozen=True):
     """Answers FindParts with the parts that are unpacked in the cache."""
 
     call: int
-    names: list[str]
+    answers: list[str]
 
 
 class DirectoriesChecked(SupervisorMessage, frozen=True):
     """Answers CheckDirectories."""
 
     call: int
-    states: list[DirectoryState]
+    answers: list[DirectoryState]
+
+
+class UsesFound(SupervisorMessage, frozen=True):
+    """Answers FindUses."""
+
+    call: int
+    answers: list[LastUse | None]
 
 
 FromWorker = (
@@ -353,10 +374,13 @@ FromWorker = (
     | QueryGpus
     | CheckMachine
     | CheckDirectories
+    | FindUses
     | FindParts
     | MakeRoom
 )
-FromSupervisor = Welcome | Declined | News | Alive | GpuReport | MachineChecked | DirectoriesChecked | PartsFound
+FromSupervisor = (
+    Welcome | Declined | News | Alive | GpuReport | MachineChecked | DirectoriesChecked | UsesFound | PartsFound
+)
 
 encode = msgspec.msgpack.Encoder().encode
 decode_command_line = msgspec.msgpack.Decoder(CommandLine).decode

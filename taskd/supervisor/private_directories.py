@@ -14,15 +14,17 @@ import os
 import stat
 import time
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
 from msgspec import Struct
 
-from taskd.files.directory_query import DirectoryId, DirectoryState
-from taskd.files.left_files import DiskUsage, KnownFiles, survey
+from taskd.files.directory_query import DirectoryId, DirectoryState, LastUse
+from taskd.files.left_files import WORK, DiskUsage, KnownFiles, survey
 from taskd.supervisor.children import ChildProcesses
 from taskd.supervisor.eviction import KeptDirectory, evict
+from taskd.supervisor.holders import Holders
 from taskd.supervisor.machine_check import check_space
 from taskd.supervisor.users import TaskIdentity
 from taskd.supervisor.workdirs import PRIVATE_NAME, Workdirs, become_owner
@@ -46,7 +48,10 @@ class _Index(Struct):
 
 
 def name_of(directory: DirectoryId) -> str:
-    """The name on the disk: a digest of owner and origin, and one of the attempt. Sockets need short paths."""
+    """The name on the disk: a digest of owner and origin, and one of the attempt. Sockets need short paths.
+
+    With `resume`, the chain of retries takes the place of the attempt.
+    """
     parts = ((directory.owner, directory.origin), directory.fence)
     return "-".join(hashlib.sha256(msgspec.msgpack.encode(part)).hexdigest()[:16] for part in parts)
 
@@ -56,9 +61,17 @@ def _owner_in(name: str) -> str:
 
 
 class PrivateDirectories:
-    """The directories in `path`, by `name_of`. The constructor raises OSError."""
+    """The directories in `path`, by `name_of`. The constructor raises OSError.
 
-    def __init__(self, children: ChildProcesses, workdirs: Workdirs, path: str) -> None:
+    Args:
+        spooled_bytes: Measures what copies take of the disk for a moment. Nothing is evicted for those.
+    """
+
+    def __init__(
+        self, children: ChildProcesses, workdirs: Workdirs, path: str, spooled_bytes: Callable[[], int] = int
+    ) -> None:
+        self.holders = Holders(f"{path}.holders")
+        self._spooled_bytes = spooled_bytes
         self._children = children
         self._workdirs = workdirs
         self._path = path
@@ -81,18 +94,37 @@ class PrivateDirectories:
             else:  # It has probably lost its supervisor, and may hold the work of days.
                 self.keep(name, None, math.inf)
 
+    def find(self, directory: DirectoryId) -> str:
+        """The name of the directory that an attempt has now."""
+        return self.holders.directory_of(name_of(directory))
+
+    def last_use(self, name: str) -> LastUse | None:
+        """See UseQuery."""
+        return self.holders.last_use(name) if name in self.holders and self.state(name) != "gone" else None
+
+    def is_in_use(self, name: str) -> bool:
+        return name in self._in_use
+
     def state(self, name: str) -> DirectoryState:
         """A directory counts as gone until its command has started."""
         if name not in self._kept or not os.path.lexists(self._path_of(name)):
             return "gone"
+        if name in self.holders and not self._has_work(name):
+            return "gone"
         return "in_use" if name in self._in_use else "kept"
+
+    def _has_work(self, name: str) -> bool:
+        """False if a later attempt on another worker of this machine has taken the path: see FormerPaths."""
+        with contextlib.suppress(OSError):
+            return stat.S_ISDIR(os.lstat(f"{self._path_of(name)}/{WORK}").st_mode)
+        return False
 
     # -- For processes -------------------------------------------------------------------------------------------------
 
     def make(self, name: str, user: TaskIdentity) -> None:
         """Make an empty directory that only this user can enter. Raises OSError."""
-        # A worker that has lost its journal can get the same attempt again.
-        if name in self._kept or name in self._unwanted:
+        # Attempts with `resume` share a name. And a worker that has lost its journal can get the same attempt again.
+        if name in self._kept or name in self._unwanted or os.path.lexists(self._path_of(name)):
             self.remove(name)
         spare = next((other for other in self._unwanted if _owner_in(other) == _owner_in(name)), None)
         if spare is not None and self._is_as_new(spare, user):
@@ -140,12 +172,14 @@ class PrivateDirectories:
         """Let the next `trim` remove a directory, unless `make` has used it for the same owner until then."""
         self._kept.pop(name, None)
         self._unwanted.add(name)
+        self.holders.forget(name)
 
     def remove(self, name: str) -> None:
         """Remove a directory: at once if it is empty, otherwise in the background."""
         known = self._kept.pop(name, None)
         self._unmeasured.discard(name)
         self._unwanted.discard(name)
+        self.holders.forget(name)
         path = self._path_of(name)
         try:
             os.rmdir(path)
@@ -223,6 +257,8 @@ class PrivateDirectories:
                 missing_bytes = max(missing_bytes, available_bytes // 2)
         elif self._is_measuring:
             return DiskUsage()  # It is not known yet who has most.
+        else:  # A spool is smaller than the free space, unless a task has put its own files there.
+            missing_bytes -= min(self._spooled_bytes(), disk.f_bavail * disk.f_frsize)
         if (lacking_bytes := free_bytes_needed - disk.f_bavail * disk.f_frsize) <= available_bytes:
             missing_bytes = max(missing_bytes, lacking_bytes)
         return DiskUsage(missing_bytes - being_freed.size_bytes, missing_inodes - being_freed.inodes)

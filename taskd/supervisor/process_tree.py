@@ -10,7 +10,7 @@ import signal
 import stat
 import time
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from taskd.system import linux
@@ -21,8 +21,9 @@ LEFTOVERS_POLL_S = 0.01
 # Some kernels lack these lists (CONFIG_PROC_CHILDREN). Then all processes of the machine have to be read.
 _HAS_CHILDREN_LISTS = os.path.exists("/proc/thread-self/children")
 _STATUS_SIZE = re.compile(rb"\n(RssAnon|RssShmem|RssFile|VmSwap):\s+(\d+)")
-# A line of /proc/PID/maps for a file that is changed through memory: its inode and its base name.
-_SHARED_MAPPING = re.compile(rb" rw[x-]s \S+ \S+ (\d+) .*/(.*)")
+# A line of /proc/PID/maps for a file that is changed through memory, with its inode.
+_SHARED_MAPPING = re.compile(rb" rw[x-]s \S+ \S+ (\d+) ")
+_INODE = re.compile(rb"\nino:\s+(\d+)")  # in /proc/PID/fdinfo, since Linux 5.14
 
 
 def children(parent: int | None = None) -> list[int]:
@@ -87,23 +88,29 @@ def pipe_of(pid: int, descriptor: int) -> str:
     return target if target.startswith("pipe:") else ""
 
 
-def files_open_for_writing(pids: Iterable[int], base_names: Collection[str]) -> dict[int, bool]:
-    """The inodes of the files with these base names that the processes can change, and whether each is mapped.
+def inodes_open_for_writing(pids: Iterable[int], directory: str) -> set[int]:
+    """The inodes of the files below a directory that these processes have open or mapped for writing, and some others.
 
-    Paths may differ in a container. Files of other names are not touched, because their disk may hang.
+    A file with another path is not touched, because its disk may hang. But in a container it may be one of ours.
     """
-    found: dict[int, bool] = {}
+    found: set[int] = set()
     for pid in pids:
         for descriptor in _list(pid, "fd"):
-            if os.path.basename(_read_link(pid, f"fd/{descriptor}")) in base_names:
-                link = f"/proc/{pid}/fd/{descriptor}"
-                with contextlib.suppress(OSError):
-                    if os.lstat(link).st_mode & stat.S_IWUSR:
-                        found.setdefault(os.stat(link).st_ino, False)
-        for inode, name in _SHARED_MAPPING.findall(_read(pid, "maps")):
-            if os.fsdecode(name) in base_names:
-                found[int(inode)] = True
+            link = f"/proc/{pid}/fd/{descriptor}"
+            with contextlib.suppress(OSError):
+                path = os.readlink(link) if os.lstat(link).st_mode & stat.S_IWUSR else ""
+                if path.startswith(f"{directory}/"):
+                    found.add(os.stat(link).st_ino)
+                elif path.startswith("/") and not path.startswith("/dev/"):
+                    found.update(map(int, _INODE.findall(_read(pid, f"fdinfo/{descriptor}"))))
+        found.update(map(int, _SHARED_MAPPING.findall(_read(pid, "maps"))))
     return found
+
+
+def stands_still(pid: int) -> bool:
+    """Whether all threads of a process are stopped, or have ended."""
+    lines = (_read(pid, f"task/{thread}/stat") for thread in _list(pid, "task"))
+    return all(line.rpartition(b") ")[2][:1] in (b"T", b"t", b"Z", b"X", b"") for line in lines)
 
 
 def command_line_of(pid: int) -> bytes:

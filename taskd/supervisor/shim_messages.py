@@ -32,7 +32,8 @@ class ProcessEnvironment(msgspec.Struct, frozen=True):
 
 
 class Assign(SupervisorMessage, frozen=True):
-    """Run this process. Its open files come with the message, and after them `cgroup.procs` if it has a group."""
+    """Run this process. Its open files come with the message, and after them `cgroup.procs` if it has a group,
+    and `cgroup.freeze` if it can be frozen."""
 
     start: StartProcess
     has_cgroup: bool
@@ -42,6 +43,7 @@ class Assign(SupervisorMessage, frozen=True):
     uv: str  # the path of a copy of uv that the shim's user can run; empty if the process needs no environment
     private_top: str  # the path for `start.directory`; empty if that is empty
     memory_group: str = ""  # the path of the control group that counts the memory of the process, if there is one
+    has_freezer: bool = False
 
 
 # What shows that a step makes progress: the CPU time of the shim, that of the tool that it runs, or writes to disks.
@@ -90,7 +92,7 @@ class MetricsRead(SupervisorMessage, frozen=True):
 
 
 class CopiesChanged(SupervisorMessage, frozen=True):
-    """The checkpoint of the running command was copied, or that is long overdue."""
+    """A command with `resume` has started, or its directory was copied, or that is long overdue."""
 
     status: CopyStatus
 

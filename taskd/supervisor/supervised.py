@@ -36,8 +36,12 @@ OVERDUE_S = 5.0
 # may have run for days.
 SILENT_S = 10.0
 BLOCKED = AttemptProgress(None, "does not hear from the process that looks after the task", "blocked")
+WAITS_FOR_DIRECTORY = AttemptProgress(
+    None, "waits for its directory, which an earlier attempt, `taskd exec` or `taskd fetch` still uses", "starting"
+)
 READER_SILENT_S = 120.0  # A shim that only reads a directory is killed after this time without progress.
 GONE = error_info(DIRECTORY_GONE, "the directory of the earlier task was removed")
+JUST_GONE = error_info(MACHINE_ERROR, "the directory in which it was to continue can no longer be used")
 OF_OTHER_USER = error_info("OtherUser", "it belongs to the system user of an earlier setting of [worker] task_user")
 CROWDED_OUT = error_info(
     MACHINE_ERROR, "it failed while the disk was full, before the worker had removed the directories of earlier tasks"
@@ -62,7 +66,8 @@ class SupervisedProcess:
         self._files = files
         self._shims = shims
         self._private = private
-        self._directory = name_of(DirectoryId(start.owner, start.origin, start.directory)) if start.directory else ""
+        self._directory = self._find_directory()
+        self._waits = 0  # how often the directory was found in use
         self._top = ""  # the path of that directory, while this process uses it
         self._is_worth_keeping = False  # whether the command may have left something there
         self._usage: DiskUsage | None = None  # of that directory, if the shim has measured it
@@ -89,7 +94,34 @@ class SupervisedProcess:
     @property
     def lacks_directory(self) -> bool:
         """Whether the process needs the directory of an earlier attempt, which is gone."""
-        return self.start.reuses_directory and self._private.state(self._directory) == "gone"
+        if not self.start.reuses_directory:
+            return False
+        return self._private.state(self._private.find(self._id_of(self.start.directory))) == "gone"
+
+    def _id_of(self, fence: str) -> DirectoryId:
+        return DirectoryId(self.start.owner, self.start.origin, fence)
+
+    def _find_directory(self) -> str:
+        if self.start.chain:
+            return name_of(self._id_of(self.start.chain))
+        return self._private.find(self._id_of(self.start.directory)) if self.start.directory else ""
+
+    def waits_for_directory(self) -> bool:
+        """Whether this command cannot begin yet, because another process uses the directory of its task with `resume`.
+        If so, the wait is reported."""
+        is_shared = bool(self.start.chain) or self._directory in self._private.holders
+        if self._is_ending or self.lacks_directory or not (self.start.is_command and is_shared):
+            return False
+        if not self._private.is_in_use(self._directory):
+            return False
+        self._waits += 1
+        self._report(replace(WAITS_FOR_DIRECTORY, activity=self._waits))
+        return True
+
+    def renew_directory(self) -> None:
+        """Record that a command with `resume` still runs."""
+        if self._copies is not None and self._delivery is None:
+            self._private.holders.renew(self._directory)
 
     @property
     def written_directories(self) -> list[str]:
@@ -105,10 +137,12 @@ class SupervisedProcess:
         if self._is_ending:
             return
         if self.lacks_directory:
-            self.refuse(GONE)
+            self.refuse_for_lack_of_directory()
             return
         if self.start.reuses_directory and not self._private.belongs_to(self._directory, key.user):
-            self.refuse(OF_OTHER_USER)
+            if self.start.chain:
+                self._private.holders.forget(self._directory)  # The next attempt starts from a copy.
+            self.refuse(JUST_GONE if self.start.chain else OF_OTHER_USER)
             return
         start = self.start
         memory_bytes = start.limits.memory_bytes if start.limits is not None else None
@@ -121,9 +155,13 @@ class SupervisedProcess:
                 cached = cache.acquire(start.name, start.cached, key)
                 unpacked_parts = cache.find_parts(start.cached, key)
                 uv = cache.uv() if any(wanted.kind == "environment" for wanted in cached) else ""
-                if start.limits is not None and cgroups is not None:
-                    self._group = cgroups.make(start.name, start.limits, key.common.settings.cpus_are_shared)
+                freezer = None
+                if cgroups is not None and (start.limits is not None or start.chain):
+                    limits = start.limits or msg.ProcessLimits()
+                    self._group = cgroups.make(start.name, limits, key.common.settings.cpus_are_shared)
                     self._files.append(self._group.open_for_joining())
+                    if start.chain and (freezer := self._group.open_freezer()) is not None:
+                        self._files.append(freezer)
                     if "memory" in cgroups.controllers:
                         memory_bytes = None
                 self.shim = self._shims.acquire(key, self)
@@ -135,7 +173,15 @@ class SupervisedProcess:
             self._start_timeout()
             counted_in = str((self._group or cgroups.of_shim(self.shim.pid)).path) if cgroups is not None else ""
             assignment = shim_msg.Assign(
-                start, self._group is not None, memory_bytes, cached, unpacked_parts, uv, self._top, counted_in
+                start,
+                self._group is not None,
+                memory_bytes,
+                cached,
+                unpacked_parts,
+                uv,
+                self._top,
+                counted_in,
+                has_freezer=freezer is not None,
             )
             self.shim.send(assignment, self._files)
             self._files = []
@@ -144,7 +190,8 @@ class SupervisedProcess:
     @property
     def _overdue_s(self) -> float:
         """A command with much memory takes many seconds to die. Its files are worth the wait."""
-        return STALLED_S if self.start.returns_files and not self._drops_files_because else OVERDUE_S
+        sends_files = self.start.returns_files or bool(self.start.chain)
+        return STALLED_S if sends_files and not self._drops_files_because else OVERDUE_S
 
     @property
     def _has_filled_disk(self) -> bool:
@@ -152,7 +199,12 @@ class SupervisedProcess:
 
     def _start_timeout(self) -> None:
         if self.start.timeout_s:
-            self._timeout_overdue_at = time.monotonic() + self.start.timeout_s + self.start.grace_s + self._overdue_s
+            until_kill_s = self.start.timeout_s + self.start.term_delay_s + self.start.grace_s
+            self._timeout_overdue_at = time.monotonic() + until_kill_s + self._overdue_s
+
+    def refuse_for_lack_of_directory(self) -> None:
+        """An attempt with `resume` is returned, so that the next one can start from a copy."""
+        self.refuse(JUST_GONE if self.start.chain else GONE)
 
     def refuse(self, error: ErrorInfo) -> None:
         """End with SPAWN_FAILED, because the process cannot be started."""
@@ -234,7 +286,7 @@ class SupervisedProcess:
             return
         if reason := self._drops_files_because or delivery.why_stalled(self._told_to_end_at, now):
             ended = delivery.ended
-            if self.start.returns_files and ended.report.files is None:
+            if (self.start.returns_files and ended.report.files is None) or delivery.is_copying:
                 ended = delivery.given_up(reason, is_kept=not self._has_filled_disk)
             is_own_fault = self._has_filled_disk and ended.outcome is Outcome.PREEMPTED
             self._abort(Outcome.EXCEPTION if is_own_fault else ended.outcome, ended.report, ended.ended_s)
@@ -263,6 +315,10 @@ class SupervisedProcess:
                 self._metrics = message.metrics
                 self._report(self._progress or NO_PROGRESS)
             elif isinstance(message, shim_msg.CopiesChanged):
+                if self._copies is None:  # The command has started, and the leader will hear of it.
+                    self._private.holders.hold(
+                        self._directory, name_of(self._id_of(self.start.name)), was_entered=False
+                    )
                 self._copies = message.status
                 self.report_again()
             elif isinstance(message, shim_msg.MemoryChanged):
@@ -301,6 +357,9 @@ class SupervisedProcess:
             if message.is_in_private_directory:
                 self._is_worth_keeping = True
                 self._private.on_command_started(self._directory)
+                if self.start.is_guest and self._directory in self._private.holders:
+                    attempt = name_of(self._id_of(self.start.directory))
+                    self._private.holders.hold(self._directory, attempt, was_entered=True)
             if self._progress is not None:
                 self._report(NO_PROGRESS)
 
@@ -357,8 +416,8 @@ class SupervisedProcess:
             report = self._leave_directory(report, ended_s)
         if outcome is not Outcome.OK and self._error is not None:
             report = replace(report, error=self._error)
-        if report.copy is None and self._copies is not None:  # The shim is gone.
-            report = replace(report, copy=self._copies.newest)
+        if self._copies is not None:
+            report = replace(report, copies=self._copies)
         started_s = 0.0 if outcome is Outcome.SPAWN_FAILED else self.started_s
         if outcome is not Outcome.OK and self._is_preempted:
             outcome = Outcome.PREEMPTED
@@ -370,11 +429,12 @@ class SupervisedProcess:
         """Keep or remove the private directory. The returned report says if there was no room for it."""
         self._top = ""
         # If the task has filled the disk, other tasks would fail while a helper measures its directory.
-        cannot_wait = self._has_filled_disk and self._usage is None and not self.start.reuses_directory
+        cannot_wait = self._has_filled_disk and self._usage is None and not self.start.is_guest
+        was_left_as_found = self.start.reuses_directory and self._copies is None
         is_kept = self._is_worth_keeping and not cannot_wait
         if is_kept:
             self._private.keep(self._directory, self._usage, max(0.0, ended_s - self.started_s))
-        elif not self.start.reuses_directory:
+        elif not was_left_as_found:
             self._private.give_up(self._directory)
         self._private.release(self._directory)
         if self._is_worth_keeping:

@@ -7,6 +7,7 @@ a worker has recorded it in its journal. The worker and its leader decide what f
 from __future__ import annotations
 
 import contextlib
+import os
 import time
 from collections.abc import Callable
 
@@ -14,7 +15,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import NO_SUCH_USER, error_info
-from taskd.files.directory_query import DirectoryState, StateQuery
+from taskd.files.copies.chunks import SPOOL
+from taskd.files.directory_query import DirectoryState, LastUse, StateQuery, UseQuery
 from taskd.ipc.frames import close_all
 from taskd.ipc.loop import Loop
 from taskd.protocol.messages import Problem
@@ -27,11 +29,11 @@ from taskd.supervisor.gpus import GpuQueries
 from taskd.supervisor.largest_home import LargestHome
 from taskd.supervisor.machine_check import MACHINE_ERROR, SupervisorCheck
 from taskd.supervisor.owner_users import OwnerUsers
-from taskd.supervisor.private_directories import PrivateDirectories, name_of
+from taskd.supervisor.private_directories import PrivateDirectories
 from taskd.supervisor.shim_messages import ProcessEnvironment
 from taskd.supervisor.shim_pool import ShimKey, ShimPool
 from taskd.supervisor.start_ticket import take_ticket
-from taskd.supervisor.supervised import GONE, SupervisedProcess
+from taskd.supervisor.supervised import SupervisedProcess
 from taskd.supervisor.user_lookup import UserLookup
 from taskd.supervisor.users import TaskIdentity
 from taskd.supervisor.workdirs import Workdirs
@@ -89,7 +91,7 @@ class Supervisor:
         workdirs = Workdirs(children, directory)
         self._shims = ShimPool(loop, children, workdirs, cgroups)
         self._cache = WorkerCache(cache_directory, workdirs)
-        self._private = PrivateDirectories(children, workdirs, directory)
+        self._private = PrivateDirectories(children, workdirs, directory, self._spooled_bytes)
         self._check = SupervisorCheck(children, workdirs, directory, task_user)
         self._largest_home = LargestHome(children, owner_users.leases) if owner_users is not None else None
         self._gpus = GpuQueries(children, task_user, processes_max, send)
@@ -196,13 +198,16 @@ class Supervisor:
                 problem = f"tasks of {message.user!r} cannot run as this user here: {user}" if message.user else user
                 process.refuse(error_info(NO_SUCH_USER, problem))
                 return
+            if process.waits_for_directory():
+                self._loop.call_later(MONITOR_S, lambda: begin(user))
+                return
             process.begin(ShimKey(user, message.owner, message.origin, self._common), self._cgroups, self._cache)
             self._loop.call_later(ANNOUNCE_S, process.announce)
 
         if self._is_stopping:
             process.preempt()
         elif process.lacks_directory:  # No user of the pool is lent for that.
-            process.refuse(GONE)
+            process.refuse_for_lack_of_directory()
         elif message.user:
             self._users.find(message.user, begin)
         elif message.origin and self._owner_users is not None and not self._is_user_named:  # Handlers have no origin.
@@ -250,11 +255,15 @@ class Supervisor:
     def check_directories(self, query: StateQuery) -> list[DirectoryState]:
         """See StateQuery."""
         states: list[DirectoryState] = []
-        for name in map(name_of, query.directories):
+        for name in map(self._private.find, query.directories):
             states.append(self._private.state(name))
             if query.removes and states[-1] == "kept":
                 self._private.remove(name)
         return states
+
+    def last_uses(self, query: UseQuery) -> list[LastUse | None]:
+        """See UseQuery."""
+        return [self._private.last_use(self._private.find(directory)) for directory in query.directories]
 
     def on_make_room(self, message: msg.MakeRoom) -> None:
         """See MakeRoom."""
@@ -292,8 +301,18 @@ class Supervisor:
             # Its directory has to go now, or other tasks would fail while its files are delivered.
             self._processes[name].kill(error, drops_files_because="the task has filled the disk of its worker")
 
+    def _spooled_bytes(self) -> int:
+        total_bytes = 0
+        for process in self._processes.values():
+            if process.start.chain and process.shim is not None:
+                with contextlib.suppress(OSError):
+                    total_bytes += os.lstat(f"{process.shim.directory}/{SPOOL}").st_blocks * 512
+        return total_bytes
+
     def _expire(self) -> None:
         self._loop.call_later(TRIM_S, self._expire)
+        for process in self._processes.values():
+            process.renew_directory()
         if self._cgroups is not None:
             self._cgroups.remove_unused()
         self._private.expire(self._common.settings.kept_age_max_s)

@@ -9,7 +9,7 @@ import pytest
 
 from taskd.cli.commands.list import took_s
 from taskd.core.tasks.spec import FilesSpec, Outcome, ProjectSpec, Report, TaskState
-from taskd.protocol.messages import CheckpointCopy
+from taskd.protocol.messages import AttemptOrigin, CheckpointCopy, CopyStatus
 from taskd.schema.tasks import TaskView
 from tests.support.fake_service import BOB, ROOT, FakeService
 
@@ -20,7 +20,12 @@ TASK = {"argv": ["./sim"], "send": [OLD], "fetch": ["out"], "resume": True}
 
 async def failed(service: FakeService, task: dict[str, Any], copy: CheckpointCopy | None = None) -> str:
     task_id = await service.add(task)
-    service.end(task_id, Report(exit_code=1, copy=copy), Outcome.EXIT_NONZERO, TaskState.FAILED)
+    service.end(
+        task_id,
+        Report(exit_code=1, copies=CopyStatus(AttemptOrigin("beginning", "", ""), copy) if copy else None),
+        Outcome.EXIT_NONZERO,
+        TaskState.FAILED,
+    )
     return task_id
 
 
@@ -87,10 +92,10 @@ async def test_other_files_are_checked_like_a_submission(
 async def test_a_checkpoint_is_an_archive_that_only_its_owner_sees(
     service: FakeService, name: str, is_used: bool
 ) -> None:
-    task = await failed(service, TASK, CheckpointCopy(1, name, 10240, 1, None, 1.0, 1.0))
+    task = await failed(service, TASK, CheckpointCopy(1, name, (), OLD, 10240, 1.0, 1.0, is_final=True))
     (again,) = (await service.ask("POST", f"/v1/tasks/{task}/retry"))[1]["ids"]
     _, answer = await service.ask("GET", f"/v1/tasks/{again}/checkpoint")
-    assert (answer["files"] is not None) == is_used
+    assert bool(answer["copies"]) == is_used
     assert (await service.ask("GET", f"/v1/tasks/{again}/checkpoint", caller=BOB))[0] == 403
 
 

@@ -192,7 +192,7 @@ async def test_a_task_in_full(service: FakeService) -> None:
         "error": {"type": "ExitStatus", "message": "2", "traceback": ""},
         "reason": "", "stdout_tail": "café \ufffd", "stderr_tail": "",
         "stdout_bytes": 7, "stderr_bytes": 0, "memory_peak_bytes": 1 << 20, "cpu_s": 0.5,
-        "missed_submit_dir": False, "warnings": [], "left": None,
+        "missed_submit_dir": False, "warnings": [], "left": None, "origin": "",
     }  # fmt: skip
     assert await service.ask("GET", f"/v1/tasks/{task}/attempts") == (200, {"attempts": [attempt]})
 

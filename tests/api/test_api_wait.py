@@ -26,7 +26,8 @@ def ended(task: str, **fields: Any) -> dict[str, Any]:
         "id": task, "state": "succeeded", "result": None, "exit_code": None, "signal": None, "error": None,
         "reason": "", "attempts": 1, "provisional": False, "name": "", "index": None, "array": None,
         "files": None, "retried_as": None, "warnings": [], "parameters": {}, "seconds": ANY, "memory_peak": None,
-        "reason_code": "", "left": None, "metrics": {}, "worker_name": None, "note": "", **fields,
+        "reason_code": "", "left": None, "metrics": {}, "worker_name": None, "note": "", "origins": [], "copy": None,
+        **fields,
     }  # fmt: skip
 
 
@@ -144,7 +145,7 @@ async def test_a_wait_for_one_task_receives_its_progress(service: FakeService) -
     line = msgspec.json.decode(await anext(response.stream) or await anext(response.stream))
     assert line == {
         "id": one,
-        "progress": {"fraction": 0.4, "text": "epoch 3", "phase": None, "idle_s": 0, "copy_problem": ""},
+        "progress": {"fraction": 0.4, "text": "epoch 3", "phase": None, "idle_s": 0, "copy_problem": "", "origin": ""},
     }
     assert (await service.ask("GET", f"/v1/tasks/{one}"))[1]["progress"] == line["progress"]
     service.end(one)

@@ -157,3 +157,16 @@ def test_a_worker_that_waits_for_the_read_loses_nothing_more() -> None:
     come_back(world)
     world.run(10)
     assert world.state(old) is TaskState.RUNNING
+
+
+@pytest.mark.parametrize(("later_s", "is_kept"), [(5, True), (20, False)])
+def test_the_first_worker_to_return_leaves_a_moment_for_the_others(later_s: float, is_kept: bool) -> None:
+    world = World().cluster(workers=2)
+    (task,) = world.submit()
+    world.cut(1, 12)
+    give_up(world, task)
+    world.run(700)
+    world.connect(1, 12)
+    world.run(later_s)
+    come_back(world)
+    assert goes_on(world, task) == is_kept

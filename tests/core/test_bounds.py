@@ -14,7 +14,6 @@ from taskd.core.replication.merge_rules import join
 from taskd.core.replication.page_sender import PAGE_BYTES
 from taskd.core.tasks import bounds
 from taskd.core.tasks.arrays import array_id, entry_id
-from taskd.core.tasks.checkpoints import newest_files
 from taskd.core.tasks.spec import (
     ERROR_TEXT_CHARS_MAX,
     OUTPUT_TAIL_BYTES,
@@ -202,14 +201,14 @@ def test_numbers_that_no_leader_accepts_are_not_sent(world: WiredWorld, outcome:
 def test_old_reports_are_dropped_by_bytes_but_not_the_checkpoint(world: WiredWorld) -> None:
     resuming = FilesSpec(fetch=("a",), resume=True)
     (task,) = world.submit(retries=9, backoff=AT_ONCE, files=resuming, input=bytes(bounds.SPEC_BYTES_MAX - 300))
-    files = ReturnedFiles("0" * 64, 1, 1)
-    copy = msg.CheckpointCopy(1, files.name, 1, 1, None, 1.0, 1.0)
+    copy = msg.CheckpointCopy(1, "0" * 64, (), "1" * 64, 1, 1.0, 1.0, is_final=True)
+    copies = msg.CopyStatus(msg.AttemptOrigin("beginning", "", ""), copy)
     for number in range(10):
-        report = Report(stdout_tail=bytes(bounds.REPORT_BYTES_MAX - 1000), copy=None if number else copy)
+        report = Report(stdout_tail=bytes(bounds.REPORT_BYTES_MAX - 1000), copies=None if number else copies)
         world.report(Outcome.EXIT_NONZERO, encode(report))
     attempts = world.record(task).attempts
     assert [attempt.number for attempt in attempts if attempt.report] == [7, 8, 9, 10]
-    assert newest_files(attempts) == files
+    assert attempts[0].copies == (copy,)
     assert world.is_replicated()
 
 

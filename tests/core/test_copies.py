@@ -5,13 +5,26 @@ from __future__ import annotations
 import pytest
 
 from taskd.core import events as ev
-from taskd.core.tasks.checkpoints import checkpoints, newest_files
-from taskd.core.tasks.spec import FilesSpec, Outcome, Report, ReturnedFiles, decode_record, encode
+from taskd.core.tasks.checkpoints import resume_state
+from taskd.core.tasks.spec import (
+    Attempt,
+    FilesSpec,
+    Outcome,
+    Record,
+    ResumeState,
+    TaskSpec,
+    decode_record,
+    decode_spec,
+)
+from taskd.daemon.worker.checkpoint import is_better_replaced
+from taskd.files.directory_query import LastUse
 from taskd.protocol import messages as msg
+from taskd.schema.tasks import UsedDirectoryView
 from tests.core.schedulers import cluster
 from tests.support.core_world import World
 
 RESUMING = FilesSpec(fetch=("ckpt",), resume=True)
+IN_DIRECTORY = msg.AttemptOrigin("directory", "", "")
 
 
 @pytest.fixture
@@ -23,9 +36,12 @@ def open_key(world: World, task: bytes) -> msg.AttemptKey:
     return world.record(task).attempts[-1].key(task)
 
 
+def copy_of(attempt: int, number: int, ran_s: float, *, is_final: bool = False) -> msg.CheckpointCopy:
+    return msg.CheckpointCopy(number, f"{attempt * 100 + number:064}", (), "0" * 64, 1, ran_s, ran_s, is_final)
+
+
 def report_of(key: msg.AttemptKey, number: int) -> msg.AttemptStarted:
-    copy = msg.CheckpointCopy(number, f"{key.number * 100 + number:064}", 1, 1, None, 5.0, 5.0)
-    return msg.AttemptStarted(key, 1.0, copies=msg.CopyStatus(copy))
+    return msg.AttemptStarted(key, 1.0, copies=msg.CopyStatus(IN_DIRECTORY, copy_of(key.number, number, 60 * number)))
 
 
 def take_copy(world: World, key: msg.AttemptKey, number: int) -> None:
@@ -35,7 +51,10 @@ def take_copy(world: World, key: msg.AttemptKey, number: int) -> None:
 
 def named(world: World, task: bytes, scheduler: int = 1) -> list[int]:
     """The copies in a row, newest first: 203 is the third of the second attempt."""
-    return [int(files.name) for files in checkpoints(decode_record(world.hosts[scheduler].rows[task].record).attempts)]
+    row = world.hosts[scheduler].rows[task]
+    return [
+        int(kept.copy.index) for kept in resume_state(task, decode_spec(row.spec), decode_record(row.record)).copies
+    ]
 
 
 def cut_power(world: World) -> None:
@@ -44,7 +63,7 @@ def cut_power(world: World) -> None:
     world.run(2)
 
 
-def test_a_row_names_its_two_newest_copies_across_attempts(world: World) -> None:
+def test_earlier_copies_stay_until_an_attempt_has_run_for_ten_minutes(world: World) -> None:
     world.cluster()
     (task,) = world.submit(files=RESUMING)
     for number in (1, 2, 3):
@@ -52,8 +71,9 @@ def test_a_row_names_its_two_newest_copies_across_attempts(world: World) -> None
     cut_power(world)
     assert named(world, task) == [103, 102]
     take_copy(world, open_key(world, task), 1)
-    assert named(world, task) == [201, 103]
-    assert [len(attempt.copies) for attempt in world.record(task).attempts] == [1, 1]
+    assert named(world, task) == [201, 103, 102]
+    take_copy(world, open_key(world, task), 10)
+    assert named(world, task) == [210, 201]
 
 
 def test_a_copy_that_was_taken_without_a_leader_reaches_the_next_one(world: World) -> None:
@@ -78,11 +98,73 @@ def test_only_the_open_attempt_reports_copies_and_only_with_its_signature(world:
     assert named(world, task) == []
 
 
-def test_the_files_of_a_killed_save_are_only_for_the_user(world: World) -> None:
-    world.cluster()
-    (task,) = world.submit(files=RESUMING)
-    report = Report(files=ReturnedFiles("7" * 64, 1, 1))
-    ended = msg.AttemptEnded(open_key(world, task), Outcome.SIGNAL, 1.0, 2.0, encode(report))
-    world.post(11, ev.Progressed([], [ended]))
-    world.run(1)
-    assert (named(world, task), newest_files(world.record(task).attempts)) == ([], report.files)
+class Chain:
+    """The attempts of one task. Each begins at the time 0."""
+
+    def __init__(self) -> None:
+        self.record = Record([])
+
+    def run(
+        self, ran_s: float, outcome: Outcome, copied_s: float = 0, origin: msg.AttemptOrigin = IN_DIRECTORY
+    ) -> ResumeState:
+        number = len(self.record.attempts) + 1
+        copies = (copy_of(number, 1, copied_s),) if copied_s else ()
+        if outcome is not Outcome.LOST:
+            copies += (copy_of(number, 2, ran_s, is_final=True),)
+        attempt = Attempt(number, msg.Term(1, 1, 1), number, 11, 0, 0, ran_s, outcome, copies=copies, origin=origin)
+        self.record.attempts.append(attempt)
+        return resume_state(bytes(16), TaskSpec("command", files=RESUMING), self.record)
+
+
+def test_an_early_failure_falls_back_on_the_last_copy_of_the_running_program_once() -> None:
+    chain = Chain()
+    assert chain.run(5000, Outcome.EXIT_NONZERO, copied_s=4950).fallback is None
+    fallback = chain.run(10, Outcome.EXIT_NONZERO).fallback
+    assert fallback is not None
+    assert int(fallback.copy.index) == 101
+    from_copy = msg.AttemptOrigin("copy", fallback.copy.index, "")
+    assert chain.run(100, Outcome.EXIT_NONZERO, 60, from_copy).fallback is None
+    assert chain.run(100, Outcome.EXIT_NONZERO, 60).fallback is None
+    chain.run(700, Outcome.TIMEOUT, 660)
+    assert chain.run(10, Outcome.SIGNAL).fallback is not None
+
+
+@pytest.mark.parametrize(
+    ("copied_s", "ran_s", "outcome", "is_cancelled"),
+    [
+        pytest.param(1000, 10, Outcome.EXIT_NONZERO, False, id="the copy is too old"),
+        pytest.param(4950, 600, Outcome.EXIT_NONZERO, False, id="the failure is late"),
+        pytest.param(4950, 10, Outcome.TIMEOUT, False, id="timeout"),
+        pytest.param(4950, 10, Outcome.OOM, False, id="memory"),
+        pytest.param(4950, 10, Outcome.SIGNAL, True, id="cancel"),
+    ],
+)
+def test_no_other_end_falls_back(copied_s: float, ran_s: float, outcome: Outcome, is_cancelled: bool) -> None:
+    chain = Chain()
+    chain.run(5000, Outcome.TIMEOUT, copied_s)
+    chain.record.cancel_wanted = is_cancelled
+    assert chain.run(ran_s, outcome).fallback is None
+
+
+def test_the_uncopied_work_of_a_lost_attempt_counts() -> None:
+    chain = Chain()
+    assert chain.run(36_000, Outcome.LOST, copied_s=60).only_on == 11
+    assert chain.run(30, Outcome.LOST, origin=msg.AttemptOrigin("directory", "", "", 35_000)).only_on == 11
+    assert chain.run(30, Outcome.EXIT_NONZERO).fallback is None
+
+
+@pytest.mark.parametrize(
+    ("uncopied_s", "is_lost", "has_booted", "is_replaced"),
+    [
+        (900, True, True, True),
+        (901, True, True, False),
+        (9, True, False, False),
+        (0, False, True, True),
+        (99, False, True, False),
+    ],
+)
+def test_after_a_power_cut_a_recent_copy_wins(
+    uncopied_s: int, is_lost: bool, has_booted: bool, is_replaced: bool
+) -> None:
+    use = LastUse(uncopied_s, has_booted, was_entered=False)
+    assert is_better_replaced(UsedDirectoryView("", 0, is_lost), use) == is_replaced

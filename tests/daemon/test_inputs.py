@@ -44,6 +44,7 @@ class Stage(Audience):
             Secrets(directory / "secrets"),
             lambda begin, _: self.begun.append(begin),
             UnpackedData(self.archives, self.archives),
+            supervisor=self.archives,
         )
         self.has_files = asyncio.Event()
         self.begun: list[Begin] = []

@@ -12,12 +12,22 @@ from msgspec.structs import replace
 from taskd.config.settings import Config
 from taskd.core.disk.metadata import MetadataTable
 from taskd.core.disk.outbox import Outbox
-from taskd.core.tasks.checkpoints import CopyId, add_copy
-from taskd.core.tasks.spec import Attempt, FilesSpec, Outcome, Record, TaskSpec, TaskState, encode
+from taskd.core.tasks.checkpoints import CopyId, record_copies, resume_state, state_for_retry
+from taskd.core.tasks.spec import (
+    Attempt,
+    FilesSpec,
+    Outcome,
+    Record,
+    Report,
+    ReturnedFiles,
+    TaskSpec,
+    TaskState,
+    encode,
+)
 from taskd.daemon import old_copies
 from taskd.files.upload import COPY_HEADER
-from taskd.fileserver.blob_store import NAME, ArchiveStore
-from taskd.protocol.messages import CheckpointCopy, TaskRow, Term
+from taskd.fileserver.blob_store import NAME, SPARE_S, ArchiveStore
+from taskd.protocol.messages import AttemptOrigin, CheckpointCopy, CopyStatus, TaskRow, Term
 from taskd.store.sqlite.store import SQLiteStore
 from tests.support.file_nodes import TASK, Node, named
 from tests.support.stage import until
@@ -43,27 +53,50 @@ class StoringScheduler:
             await self._old_copies.prune(ArchiveStore(self.node.files, Config()), self.store, MetadataTable(Outbox()))
         return b"".join(sorted(path.read_bytes() for path in self.node.files.iterdir() if NAME.fullmatch(path.name)))
 
+    def is_spare(self, content: bytes) -> bool:
+        return (self.node.files / named(content)).stat().st_mtime == SPARE_S
+
 
 class Training:
-    def __init__(self, number: int, leader: StoringScheduler) -> None:
+    """Each copy has one byte as its index. The archive of its output is not stored."""
+
+    def __init__(self, number: int, leader: StoringScheduler, retry_of: Training | None = None) -> None:
         self.attempt = Attempt(1, Term(1, 1, 1), 1, 11, 1.0)
         self.state = TaskState.RUNNING
         self._number = number
         self._leader = leader.node
         self._copies = 0
+        inherited = state_for_retry(retry_of.row()) if retry_of is not None else None
+        self._spec = TaskSpec("command", files=FilesSpec(fetch=("ckpt",), resume=True, inherited=inherited))
 
-    def save(self, *contents: bytes) -> None:
+    def save(self, *contents: bytes, pack: bytes = b"") -> None:
         for content in contents:
             self._copies += 1
-            copy = CopyId(self.attempt.key(self.row().id).fence, self._copies)
-            assert (
-                self._leader.ask("PUT", named(content), content, at=None, **TASK, **{COPY_HEADER: copy.text})[0] == 200
-            )
-            add_copy([self.attempt], self.attempt, CheckpointCopy(copy.number, named(content), 1, 1, None, 1.0, 1.0))
+            for archive in filter(None, (pack, content)):
+                self._put(archive, self._copies)
+            packs = (named(pack),) if pack else ()
+            copy = CheckpointCopy(self._copies, named(content), packs, named(b""), 1, 1.0, 1000.0, is_final=False)
+            record_copies(self.attempt, CopyStatus(AttemptOrigin("directory", "", ""), copy))
+
+    def succeed(self, content: bytes) -> None:
+        self._put(content, 0)
+        self.attempt.report = encode(Report(files=ReturnedFiles(named(content), 1, 1)))
+        self.attempt.outcome = Outcome.OK
+        self.state = TaskState.SUCCEEDED
+
+    def fail(self) -> None:
+        self.attempt.outcome = Outcome.EXIT_NONZERO
+        self.state = TaskState.FAILED
+
+    def _put(self, content: bytes, number: int) -> None:
+        task_id = self.row().id
+        copy = CopyId(
+            resume_state(task_id, self._spec, Record([])).chain.hex(), self.attempt.key(task_id).fence, number
+        )
+        assert self._leader.ask("PUT", named(content), content, at=None, **TASK, **{COPY_HEADER: copy.text})[0] == 200
 
     def row(self) -> TaskRow:
-        spec = encode(TaskSpec("command", files=FilesSpec(fetch=("ckpt",), resume=True)))
-        row = task_row(self._number, self.state, finished_s=float(self.state.is_final), spec=spec)
+        row = task_row(self._number, self.state, finished_s=float(self.state.is_final), spec=encode(self._spec))
         return replace(row, record=encode(Record([self.attempt])))
 
 
@@ -139,7 +172,48 @@ async def test_what_a_finished_task_has_returned_stays(pair: Pair) -> None:
     leader, _ = pair
     training = Training(1, leader)
     training.save(b"a", b"b", b"c")
-    training.attempt.outcome = Outcome.OK
-    training.state = TaskState.SUCCEEDED
+    training.succeed(b"r")
     await leader.learn(training)
-    assert await leader.prune() == b"c"
+    assert await leader.prune() == b"r"
+
+
+def failed_training(leader: StoringScheduler) -> Training:
+    training = Training(1, leader)
+    training.save(b"a", pack=b"P")
+    training.fail()
+    return training
+
+
+async def test_a_pack_of_a_purged_task_goes_when_the_retry_gives_it_up(pair: Pair) -> None:
+    leader, _ = pair
+    retry = Training(2, leader, failed_training(leader))
+    retry.save(b"b", b"c", b"d", pack=b"P")
+    await leader.learn(retry)
+    assert await leader.prune() == b"Pcd"
+    retry.succeed(b"r")
+    await leader.learn(retry)
+    assert await leader.prune() == b"r"
+
+
+async def test_the_copy_of_a_failed_task_stays_spare_after_the_success_of_its_retry(pair: Pair) -> None:
+    leader, _ = pair
+    first = failed_training(leader)
+    retry = Training(2, leader, first)
+    retry.succeed(b"r")
+    await leader.learn(first, retry)
+    assert (await leader.prune(rounds=3), leader.is_spare(b"P")) == (b"Par", True)
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+async def test_the_newest_copy_of_a_second_retry_is_never_spare(pair: Pair, has_failed: bool) -> None:
+    leader, _ = pair
+    first = failed_training(leader)
+    ahead, behind = Training(2, leader, first), Training(3, leader, first)
+    ahead.save(b"b", b"c")
+    if has_failed:
+        behind.save(b"d", pack=b"P")
+        behind.fail()
+    await leader.learn(first, ahead, behind)
+    for _ in range(3):
+        await leader.prune(rounds=1)
+        assert not leader.is_spare(b"P")

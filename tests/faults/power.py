@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 
+from taskd.supervisor.holders import BOOT_ID
 from tests.faults.fault import Fault
 from tests.faults.installation import PACKAGE, Installing
 from tests.faults.lab import HEALTHY_WORKER, WORKER, Lab, repeating
@@ -34,6 +37,8 @@ class PowerCut(Fault):
                 stack.enter_context(lab.switched_off(machine))
             for disk in self._disks:
                 disk.cut_power()
+            for machine in self.victims:
+                _pretend_boot(lab.directory / machine)
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
@@ -85,3 +90,13 @@ class PowerCutAfterFetch(Fault):
     def active(self, lab: Lab) -> Iterator[None]:
         yield
         self._disk.cut_power()
+
+
+def _pretend_boot(home: Path) -> None:
+    """All machines of a lab share one kernel. So the id of its boot is changed in their records instead."""
+    for link in home.glob("worker/*.holders/*"):
+        used_ns = link.lstat().st_mtime_ns
+        record = os.readlink(link).replace(BOOT_ID.read_text()[:8], "earlier")
+        link.unlink()
+        link.symlink_to(record)
+        os.utime(link, ns=(used_ns, used_ns), follow_symlinks=False)

@@ -1,51 +1,58 @@
-"""Generated programs save checkpoints while their machines lose their power at random moments."""
+"""Programs write all the time and never sync, while their machines lose their power."""
 
 from __future__ import annotations
 
 import time
 from pathlib import Path
-from random import Random
 
 import pytest
 
 from taskd.client import Client
 from tests.faults.lab import HEALTHY_WORKER, LEADER, STANDBY, WORKER, new_lab
 from tests.faults.power import PowerCut
-from tests.support import savers
+from tests.support import writers
 from tests.support.cluster import eventually
 
-SAVERS = 24
-CUTS = 8
-FIRST_COPIES_S = 400
+TASKS = 2
+COPY_S_MAX = 400
+# Each attempt checks the files of the earlier ones, prints how many those are, and writes in a new directory.
+PROGRAM = """
+import os, pathlib, sys, writers
+seed = int(sys.argv[1])
+earlier = list(pathlib.Path().glob("round-*"))
+for directory in earlier:
+    writers.check_one_instant(directory, seed)
+print(len(earlier), "earlier")
+os.mkdir(f"round-{len(earlier)}")
+os.chdir(f"round-{len(earlier)}")
+writers.main(seed)
+"""
 
 
 @pytest.mark.timeout(900)
-def test_no_attempt_gets_a_torn_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(Path(savers.__file__).parent)
-    random = Random(0)
+def test_after_a_power_cut_each_attempt_finds_one_instant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(Path(writers.__file__).parent)
     with new_lab(tmp_path) as lab:
         of_workers, of_leader = PowerCut((WORKER, HEALTHY_WORKER)), PowerCut((LEADER,))
         for cut in (of_workers, of_leader):
             cut.prepare(lab)
-        for machine in (WORKER, HEALTHY_WORKER):
-            lab.settings[machine]["TASKD_WORKER_SLOTS"] = str(SAVERS // 2)
-        for machine in (LEADER, STANDBY):
-            lab.settings[machine]["TASKD_SCHEDULER_CRASH_LIMIT"] = "99"  # One save can outlast several attempts.
         lab.start_cluster()
-        with Client(lab.daemon(STANDBY).socket, send=["savers.py"], fetch=["ckpt/"], resume=True) as client:
-            files = [lab.directory / f"starts-{seed}" for seed in range(SAVERS)]
-            commands = (["python", "savers.py", str(seed), "9999", str(file)] for seed, file in enumerate(files))
-            tasks = [client.submit_command(command) for command in commands]
-            for number in range(CUTS):
-                time.sleep(random.uniform(65, 80) if number == 1 else random.uniform(5, 30))
-                if number == 1:
-                    # On a busy machine, the next save often overwrites a large file before its copy is complete.
-                    eventually(lambda: all(task.info().copied for task in tasks), FIRST_COPIES_S)
-                if number % 3 == 2:
-                    of_leader.strike(lab)
-                of_workers.strike(lab)
-            lab.wait_until_whole()
-            assert [task.info().reason for task in tasks if task.info().is_finished] == []
-        starts = [list(map(int, file.read_text().split())) for file in files]
-    print(starts)
-    assert [steps for steps in starts if steps != sorted(steps) or not steps[-1]] == []
+        with Client(lab.daemon(STANDBY).socket, send=["writers.py"], resume=True) as client:
+            tasks = [client.submit_command(["python", "-c", PROGRAM, str(seed)]) for seed in range(TASKS)]
+
+            def wait_until_writing(since_s: float, earlier: int) -> None:
+                eventually(lambda: all((task.info().started or 0) > since_s for task in tasks), 120)
+                eventually(lambda: all(b"all files exist" in task.output() for task in tasks), 120)
+                assert [int(task.output().split()[0]) for task in tasks] == [earlier] * TASKS
+
+            wait_until_writing(0, earlier=0)
+            cut_s = time.time()
+            of_workers.strike(lab)  # There is no copy yet, and even the sent file may be empty now.
+            wait_until_writing(cut_s, earlier=0)
+
+            eventually(lambda: all(task.info().copied for task in tasks), COPY_S_MAX)
+            of_leader.strike(lab)
+            cut_s = time.time()
+            of_workers.strike(lab)
+            wait_until_writing(cut_s, earlier=1)
+            assert all("from the copy" in task.info().attempts[-1].origin for task in tasks)

@@ -12,10 +12,12 @@ from pathlib import Path
 import pytest
 
 from taskd.config.settings import Config, NodeSection, SchedulerSection
+from taskd.core.tasks.checkpoints import CopyId
 from taskd.errors import Conflict, DiskFull, TooLarge
 from taskd.fileserver.blob_store import (
     FILE_BYTES,
     SENDER_SUFFIX,
+    SPARE_S,
     UNNAMED_S,
     ArchiveStore,
     Sender,
@@ -184,3 +186,37 @@ def test_the_default_size_is_a_quarter_of_the_disk(tmp_path: Path) -> None:
     assert store.bytes_max == shutil.disk_usage(tmp_path).total // 4
     with pytest.raises(TooLarge, match=rf"is {store.bytes_max >> 20} MiB \(a quarter of its disk\)"):
         store.check_room(store.bytes_max, Sender("ada"))
+
+
+def add_for_copy(store: ArchiveStore, chain: str, number: int, size_mib: int) -> str:
+    """Store an archive of a task with `resume`. Number 0 is its result."""
+    content = os.urandom(size_mib * MIB)
+    sender = Sender("ana", copy=CopyId(chain * 32, f"1.1.1.1.1.{chain * 32}", number).text)
+    arrival = store.receive(named(content), len(content), sender=sender, is_result=True)
+    arrival.write(content)
+    arrival.keep()
+    arrival.drop()
+    store.end(arrival)
+    return named(content)
+
+
+def test_a_copy_takes_the_room_of_older_copies_and_first_of_its_own(tmp_path: Path) -> None:
+    store = opened(tmp_path)
+    of_other, older, newest = (
+        add_for_copy(store, chain, number, 4) for chain, number in (("b", 1), ("a", 1), ("a", 2))
+    )
+    for name in (of_other, older):
+        store.renew(name, SPARE_S)
+    with pytest.raises(DiskFull):
+        add_for_copy(store, "a", 3, 11)
+    new = add_for_copy(store, "a", 3, 4)
+    assert {name for name, _, _ in store.all()} == {of_other, newest, new}
+
+
+def test_a_result_takes_the_room_only_of_its_own_copies_and_deletes_none(tmp_path: Path) -> None:
+    store = opened(tmp_path)
+    copy = add_for_copy(store, "a", 1, 8)
+    with pytest.raises(DiskFull):
+        add_for_copy(store, "b", 0, 8)
+    result = add_for_copy(store, "a", 0, 8)
+    assert {name for name, _, _ in store.all()} == {copy, result}

@@ -1,147 +1,221 @@
-"""What the next attempt finds of a checkpoint, also of one that a hostile worker has made."""
+"""A copy restores a directory as it was, sends only what has changed, and lets the user's changes win."""
 
 from __future__ import annotations
 
-import io
 import os
+import shutil
 import stat
-import subprocess
-import tempfile
-from collections.abc import Sequence
+import time
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
+from random import Random
 
+import msgspec
 import pytest
 
-from taskd.core.tasks.spec import ProjectSpec
-from taskd.files import tar
-from taskd.files.results import NOTES, PARENT, pack_results
-from taskd.files.staging import FileTransfer, Staging
-from taskd.files.tar import Header
-from tests.integration.programs.describe_tree import describe
-from tests.support.packing import write_paths
+from taskd.errors import ProtocolError, TaskdError
+from taskd.files.archive import FETCHED_LIST
+from taskd.files.copies import capture
+from taskd.files.copies.chunks import PACKS_MERGED_ABOVE, ChunkSet, SpoolFull
+from taskd.files.copies.former_paths import FormerPaths
+from taskd.files.copies.index import CHUNK_BYTES, CopyIndex, DirectoryHistory, SentFile, TreeNode, digest_of
+from taskd.system import mounts
+from tests.support.copies import CopiedTop, DirectoryStore, content_of_tree
+
+NAMES = ("a", "b", ".hidden", "caf\udce9", "new\nline")
 
 
-class Attempts:
-    """The attempts of one task, which has sent what the line `sent` makes."""
+@pytest.fixture
+def store(tmp_path: Path) -> DirectoryStore:
+    return DirectoryStore(tmp_path / "store")
 
-    def __init__(self, directory: Path, sent: str, fetch: Sequence[str], start: str = "") -> None:
-        self.checkpoint = tar.END
-        self.root = self._home = directory / "sent"
-        self.root.mkdir()
-        self.send(sent)
-        self._transfer = FileTransfer("", "", tuple(fetch), project=ProjectSpec(start), resume=True)
 
-    def send(self, line: str) -> None:
-        """Change the user's files, and send them to the next attempts."""
-        subprocess.run(["sh", "-ec", line], cwd=self._home, check=True)
-        self._sent = io.BytesIO()
-        write_paths((f"{self._home}/.",), self._sent)
+@pytest.fixture
+def first(tmp_path: Path, store: DirectoryStore) -> CopiedTop:
+    return CopiedTop(tmp_path / "first", store)
 
-    def run(self, line: str) -> str:
-        """Run the next attempt, and return its output."""
-        self.root = Path(tempfile.mkdtemp(dir=self.root.parent))
-        staging = Staging(self._transfer, str(self.root), {}, lambda size: None)
-        with tempfile.TemporaryFile(buffering=0) as sent, tempfile.TemporaryFile(buffering=0) as checkpoint:
-            os.pwrite(sent.fileno(), self._sent.getvalue(), 0)
-            os.pwrite(checkpoint.fileno(), self.checkpoint, 0)
-            staging.unpack([sent.fileno()])
-            staging.restore(checkpoint.fileno())
-        output = subprocess.check_output(["sh", "-ec", line], cwd=self.root / self._transfer.directory, text=True)
-        if members := staging.find_results(print, status=0):
-            pack_results(members, file := io.BytesIO(), print)
-            self.checkpoint = file.getvalue()
-        return " ".join(output.split())
+
+def write(top: Path, files: dict[str, str], modified_s: float | None = None) -> None:
+    for name, text in files.items():
+        (top / name).parent.mkdir(parents=True, exist_ok=True)
+        (top / name).write_text(text)
+        if modified_s is not None:
+            os.utime(top / name, (modified_s, modified_s))
+
+
+def texts(top: Path) -> dict[str, str]:
+    return {str(path.relative_to(top)): path.read_text() for path in top.rglob("*") if path.is_file()}
+
+
+def change_something(work: Path, random: Random) -> None:
+    directories = [Path(parent) for parent, _, _ in os.walk(work)]
+    path, other = (random.choice(directories) / random.choice(NAMES) for _ in range(2))
+    is_plain = not path.is_symlink() and not path.is_fifo()
+    changes: list[Callable[[], object]] = [
+        lambda: is_plain and path.write_bytes(random.randbytes(random.choice((0, 10, 10, 5000)))),
+        lambda: is_plain and os.truncate(path, random.choice((3, CHUNK_BYTES + 1))),
+        lambda: is_plain and path.chmod(random.choice((0o700, 0o755, 0o777))),
+        lambda: is_plain and other.hardlink_to(path),
+        lambda: path.symlink_to(random.choice((*NAMES, "..", "/nonexistent/file", str(other)))),
+        lambda: os.utime(path, ns=(1, random.randrange(10**18)), follow_symlinks=False),
+        lambda: path.rename(other),
+        lambda: os.mkfifo(path),
+        lambda: shutil.rmtree(path) if path.is_dir() else path.unlink(),
+        lambda: (work.parent / "above").write_bytes(random.randbytes(5)),
+        path.mkdir,
+    ]
+    with suppress(OSError):
+        random.choice(changes)()
+
+
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 60))])
+def test_each_attempt_finds_what_the_one_before_has_left(tmp_path: Path, store: DirectoryStore, seed: int) -> None:
+    random = Random(seed)
+    index_name = ""
+    expected = None
+    for attempt in range(4):
+        top = CopiedTop(tmp_path / str(attempt), store)
+        write(top.sent, {"a": "sent", "b/a": "also sent", "b/b/b": "deep"}, 1000)
+        (top.sent / "b/.hidden").symlink_to("a")
+        top.begin(index_name)
+        assert expected in (None, content_of_tree(top.top))
+        for _ in range(3):
+            for _ in range(15):
+                change_something(top.work, random)
+            store.keep_only(copy := top.copy())
+        index_name = copy.index_name
+        expected = content_of_tree(top.top)
+
+
+def test_what_has_not_changed_is_neither_read_nor_sent_again(tmp_path: Path, first: CopiedTop) -> None:
+    if mounts.type_of(tmp_path.stat().st_dev) == "tmpfs":
+        pytest.skip("there, all files are read again")
+    (first.sent / "sent").write_bytes(os.urandom(CHUNK_BYTES))
+    first.begin()
+    (first.work / "data").write_bytes(os.urandom(3 * CHUNK_BYTES))
+    write(first.work, {"sparse": "", "__pycache__/module.pyc": "x" * CHUNK_BYTES})
+    os.truncate(first.work / "sparse", 1 << 30)
+    time.sleep(2 * capture.TICK_NS / 1e9)
+    first.copy()
+    assert first.store.sent_bytes // CHUNK_BYTES == 3
+    first.read_bytes = 0
+    for step in range(3 * PACKS_MERGED_ABOVE):
+        write(first.work, {f"frame-{step}": str(step)})
+        copy = first.copy()
+        assert len(copy.packs) <= PACKS_MERGED_ABOVE + 2
+    second = CopiedTop(tmp_path / "second", first.store)
+    shutil.copy(first.work / "sent", second.sent)
+    second.begin(copy.index_name)
+    second.copy()
+    assert first.read_bytes + second.read_bytes < 10_000
+    (second.work / "data").rename(second.work / "renamed")
+    with (second.work / "renamed").open("ab") as file:
+        file.write(b"more")
+    second.copy()
+    assert (first.store.sent_bytes // CHUNK_BYTES, (second.work / "sparse").stat().st_blocks) == (3, 0)
+
+
+def test_a_pack_that_the_store_has_lost_is_sent_again(tmp_path: Path, first: CopiedTop) -> None:
+    first.begin()
+    write(first.work, {"model": "1"})
+    first.store.release(*first.copy().packs)
+    second = CopiedTop(tmp_path / "second", first.store)
+    second.begin(first.copy().index_name)
+    assert texts(second.work) == {"model": "1"}
+
+
+def test_a_writer_that_was_not_paused_is_noticed(first: CopiedTop) -> None:
+    first.begin()
+    first.capture.capture()
+    write(first.work, {"model": "1"})
+    with pytest.raises(TaskdError, match="cannot be paused"):
+        first.capture.check_stillness()
+
+
+def test_a_small_disk_is_enough_except_in_a_pause(first: CopiedTop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ChunkSet, "_free_bytes", lambda _: 4 * CHUNK_BYTES)
+    first.begin()
+    (first.work / "data").write_bytes(os.urandom(3 * CHUNK_BYTES))
+    with pytest.raises(SpoolFull):
+        first.capture.capture()
+    assert first.store.sent_bytes == 0
+    assert len(first.copy().packs) == 3
+
+
+@pytest.mark.parametrize("start", ["copy", "directory"])
+def test_mended_code_wins_and_fetched_files_do_not(tmp_path: Path, first: CopiedTop, start: str) -> None:
+    sent = ("train.py", "old/module.py", "touched", "model", "config", "database", "consumed", "becomes-directory")
+    write(first.sent, dict.fromkeys(sent, "first"), 1000)
+    write(first.sent, {"reverted": "first"}, 1000)
+    first.begin()
+    write(first.work, {"epoch-1/weights": "1"}, 2000)
+    first.copy()
+    shutil.rmtree(first.work / "epoch-1")
+    (first.work / "consumed").unlink()
+    write(first.work, dict.fromkeys(("touched", "model", "config", "database", "epoch-2/weights"), "task"), 3000)
+    write(first.work, {"synced.out": "task", "reverted": "task"}, 3000)
+    (first.work / "latest").symlink_to("epoch-2")
+    copy = first.copy()
+
+    second = first if start == "directory" else CopiedTop(tmp_path / "second", first.store)
+    write(
+        second.sent, {"train.py": "mended", "config": "mended", "new.py": "new", "becomes-directory/file": "new"}, 500
+    )
+    write(second.sent, {"touched": "first", "reverted": "first", "consumed": "first", "latest/weights": "1"}, 4000)
+    write(second.sent, {"model": "fetched", "epoch-1/weights": "1", "synced.out": "older"}, 2000)
+    write(second.sent, {FETCHED_LIST: '{"model": true, "epoch-1/weights": true, "reverted": false}'})
+    began_s = time.time()
+    laid = second.begin(copy.index_name if start == "copy" else "")
+    assert texts(second.work) == {
+        "reverted": "first",
+        **dict.fromkeys(("train.py", "config"), "mended"),
+        **dict.fromkeys(("new.py", "becomes-directory/file"), "new"),
+        **dict.fromkeys(("touched", "model", "database", "epoch-2/weights", "synced.out"), "task"),
+    }
+    assert not {"old", "epoch-1"} & set(os.listdir(second.work))
+    assert (second.work / "train.py").stat().st_mtime >= began_s
+    assert sorted(laid.declined) == [b"work/latest/weights", b"work/synced.out"]
+
+
+DIRECTORY = TreeNode(stat.S_IFDIR | 0o755, 0, 0, 1, 0)
+FILE = TreeNode(stat.S_IFREG | 0o644, 0, 0, 2, 0)
+LINK_OUT = TreeNode(stat.S_IFLNK | 0o777, 0, 0, 3, 0, b"../../../outside")
 
 
 @pytest.mark.parametrize(
-    ("sent", "fetch", "first", "second", "output"),
+    "nodes",
     [
-        (
-            "",
-            "ck/",
-            "mkdir -p ck/1; echo a > ck/1/x; ln -s $PWD/ck/1 ck/last",
-            "readlink ck/last; cat ck/last/x",
-            "1 a",
-        ),
-        ("", "ck/*/x", "mkdir -p ck/1; echo a > ck/1/x; ln -s 1 ck/last", "readlink ck/last", "1"),
-        ("", "best", "echo a > unfetched; ln -s unfetched best", "stat -c %F best; cat best", "regular file a"),
-        ("echo a > base", "best", "ln -s base best", "readlink best", "base"),
-        ("", "out", "ln -s /etc/passwd out", "stat -c %F out", "regular file"),
-        ("mkdir real; ln -s real out", "out/", "echo a > out/x", "readlink out; cat real/x", "real a"),
-        ("mkdir real; ln -s real out", "out/", "rm out; mkdir out; touch out/x", "ls real out", "out: x real:"),
-        ("touch a.pt b.pt main", "*.pt", "rm a.pt main", "ls", "b.pt main"),
-        ("mkdir -p ck/1; touch ck/1/x", "ck/*/x", "rm -r ck/1; mkdir ck/2; touch ck/2/x", "ls ck", "2"),
-        ("mkdir last; touch last/x", "*/x", "rm -r last; mkdir 2; touch 2/x; ln -s 2 last", "readlink last", "2"),
-        ("", "*/x", "mkdir 2; touch 2/x; ln -s 2 last; ln -s last current", "readlink current", "last"),
-        ("mkdir -p ck/a; touch ck/a/x", "ck", "rm -r ck/a; echo b > ck/a", "cat ck/a", "b"),
+        {b"work/out": LINK_OUT, b"work/out/planted": FILE},
+        {b"work/../../../outside/planted": FILE},
+        {b"work/device": TreeNode(stat.S_IFBLK | 0o666, 0, 0, 4, 0)},
+        {b"work/out": LINK_OUT},
     ],
 )
-def test_links_and_removed_files(tmp_path: Path, sent: str, fetch: str, first: str, second: str, output: str) -> None:
-    attempts = Attempts(tmp_path, sent, [fetch])
-    attempts.run(first)
-    assert [attempts.run(second), attempts.run(second)] == [output, output]
+def test_a_hostile_copy_changes_nothing_outside(tmp_path: Path, first: CopiedTop, nodes: dict[bytes, TreeNode]) -> None:
+    write(tmp_path / "outside", {"victim": "mine"})
+    before = content_of_tree(tmp_path / "outside")
+    victim = SentFile(FILE.mode, digest_of(b"mine"), 0)
+    history = DirectoryHistory(dict.fromkeys((b"work/out/victim", b"../../outside/victim"), victim))
+    data = msgspec.msgpack.encode(CopyIndex("", history, {b"work": DIRECTORY} | nodes, {}))
+    write(first.sent, {"out/planted": "sent"})
+    with suppress(ProtocolError):
+        first.begin(first.store.put(len(data), lambda file: file.write(data)))
+    assert content_of_tree(tmp_path / "outside") == before
+    assert not (first.work / "device").exists()
 
 
-@pytest.mark.parametrize(
-    ("fetch", "edit", "line", "output"),
-    [
-        ("ck/", "mkdir -p ck/last; echo old > ck/last/x", "readlink ck/last; cat ck/last/x", "1 new"),
-        ("ck/*/x", "mkdir -p ck/last; echo old > ck/last/x", "cat ck/last/x", "new"),
-        ("ck/", "rm base", "cat ck/base", "sent"),
-        (".", "touch lib/added", "ls lib", "added"),
-    ],
-)
-def test_a_retry_sends_other_files(tmp_path: Path, fetch: str, edit: str, line: str, output: str) -> None:
-    attempts = Attempts(tmp_path, "echo sent > base; mkdir lib; touch lib/old", [fetch])
-    attempts.run("mkdir -p ck/1; echo new > ck/1/x; ln -s 1 ck/last; ln -s ../base ck/base; rm -r lib")
-    attempts.send(edit)
-    assert attempts.run(line) == output
-
-
-@pytest.mark.parametrize(
-    "inner", [Header("x.pt/__init__.py", stat.S_IFREG), Header(f"{NOTES}/d/__init__.py", stat.S_IFLNK)]
-)
-def test_a_hostile_checkpoint_cannot_add_a_package(tmp_path: Path, inner: Header) -> None:
-    attempts = Attempts(tmp_path, "", ["**/*.pt", "d/*"])
-    inner.target = "../a.pt" if inner.is_link else ""
-    link = Header(f"{NOTES}/random", stat.S_IFLNK, target="d" if inner.is_link else "x.pt")
-    attempts.checkpoint = b"".join(map(tar.encode, (Header("a.pt", stat.S_IFREG), link, inner))) + tar.END
-    assert "random" not in attempts.run("ls")
-
-
-def test_a_checkpoint_that_was_removed_stays_removed(tmp_path: Path) -> None:
-    attempts = Attempts(tmp_path, "", ["ck"])
-    attempts.run("touch ck")
-    assert [attempts.run("ls; rm ck"), attempts.run("ls")] == ["ck", ""]
-
-
-def test_a_checkpoint_may_be_anywhere_in_a_project(tmp_path: Path) -> None:
-    attempts = Attempts(tmp_path, "mkdir -p 'a/[b]' ck; touch ck/old", ["../../ck", "x"], start="a/[b]")
-    attempts.run("echo 1 > x; cd ../../ck; rm old; echo 2 > x; ln -s x last")
-    assert attempts.run("cat x ../../ck/last; ls -F ../../ck") == "1 2 last@ x"
-
-
-@pytest.mark.parametrize("fetch", ["ck/", "**/*.pt"])
-@pytest.mark.parametrize(
-    "member",
-    [
-        Header("main.sh", stat.S_IFREG | 0o755),
-        Header(f"{PARENT}/ck/a.pt", stat.S_IFREG | 0o644),
-        Header("ck/a.pt", stat.S_IFLNK, target="../main.sh"),
-        Header(f"{NOTES}/main.sh", stat.S_IFREG),
-        Header(f"{NOTES}/lib", stat.S_IFREG),
-        Header(f"{NOTES}/main.sh", stat.S_IFDIR),
-        Header(f"{NOTES}/main.sh", stat.S_IFLNK, target="lib"),
-        Header(f"{NOTES}/json.py", stat.S_IFLNK, target="lib/code"),
-        Header(f"{NOTES}/ck/a.pt", stat.S_IFLNK, target="/etc"),
-        Header(f"{NOTES}/ck/a.pt", stat.S_IFLNK, target="../.."),
-        Header(f"{NOTES}/ck/top/a.pt", stat.S_IFLNK, target="../.."),
-    ],
-)
-def test_a_hostile_checkpoint_changes_nothing_else(tmp_path: Path, fetch: str, member: Header) -> None:
-    attempts = Attempts(tmp_path, "mkdir lib ck; echo 1 > main.sh; touch lib/code; ln -s .. ck/top", [fetch])
-    before = {name: it[::2] for name, it in describe(attempts.root).items()}
-    attempts.checkpoint = tar.encode(member) + tar.END
-    attempts.run("true")
-    assert {name: it[::2] for name, it in describe(attempts.root).items()} == before
-    assert len(os.listdir(tmp_path)) == 2
+def test_former_paths_lead_to_the_new_directory(tmp_path: Path) -> None:
+    new, missing, stale = (tmp_path / root / "owner-chain" for root in ("new", "missing", "stale"))
+    write(new, {"work/model": "new"})
+    write(stale, {"work/model": "old"})
+    former = FormerPaths(str(new), map(bytes, (missing, stale, new, tmp_path / "foreign")))
+    former.link()
+    assert [(top / "work/model").read_text() for top in (missing, stale)] == ["new", "new"]
+    shutil.rmtree(stale)
+    assert (former.find_stray(), (stale / "work/model").read_text()) == ("", "new")
+    shutil.rmtree(stale)
+    write(stale, {"work/model": "astray"})
+    assert former.find_stray() == f"{stale}/work"
+    former.remove()
+    assert sorted(os.listdir(tmp_path)) == ["new", "stale"]

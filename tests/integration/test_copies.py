@@ -1,4 +1,4 @@
-"""On real daemons, the checkpoint of a running task is copied, and users hear if it is not."""
+"""On real daemons, each attempt with `resume` finds the directory of the one before it, or users hear why not."""
 
 from __future__ import annotations
 
@@ -7,14 +7,19 @@ import re
 import signal
 import subprocess
 import sys
-from contextlib import suppress
+import tempfile
+import time
+from contextlib import closing, suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from taskd.cli.main import run as taskd
 from taskd.client import Client
+from taskd.supervisor import process_tree
 from tests.support.cluster import Cluster, Daemon, eventually, supervisor_pid
+from tests.support.copies import new_control_group
 from tests.support.stage import descendants
 
 SAVE = "save() { { echo $1; head -c 1000000 /dev/urandom; } > ckpt; }; test -e ckpt && exec head -n 1 ckpt; "
@@ -37,29 +42,148 @@ def crash(worker: Daemon) -> None:
             os.kill(pid, signal.SIGKILL)
 
 
-@pytest.mark.parametrize("expected", ["second", "first"])
-def test_a_lost_task_resumes_from_the_newest_copy_that_a_scheduler_has(
-    fresh: Cluster, capfd: pytest.CaptureFixture[str], expected: str
+def worker_of(cluster: Cluster, task: Any) -> Daemon:
+    name = eventually(lambda: task.info().worker_name)
+    return next(daemon for daemon in cluster.daemons if daemon.home.name == name)
+
+
+def wait_for_copy(task: Any, line: bytes) -> None:
+    """Wait for a copy from after this line of output."""
+    eventually(lambda: task.info().started and line in task.output())
+    printed_s = time.time()
+    eventually(lambda: (task.info().copied or 0) > printed_s, 60)
+
+
+def end_of(task: Any) -> Any:
+    task.wait()
+    return next(iter(task.results()))
+
+
+def fifo(cluster: Cluster) -> Path:
+    os.mkfifo(cluster.directory / "go")
+    return cluster.directory / "go"
+
+
+def test_the_files_the_curve_and_the_output_outlive_their_machine(
+    fresh: Cluster, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    head, worker = fresh.start().daemons
-    go = fresh.directory / "go"
-    os.mkfifo(go)
-    with Client(fetch=["ckpt"], resume=True) as client:
-        task = client.submit_command(f"{SAVE} save first; cat {go}; save second; sleep 600")
-        first = eventually(lambda: task.info().copied)
-        worker.kill()
-        worker.start()
-        go.write_text("")
-        eventually(lambda: task.info().copied != first, 120)
+    fresh.start(2)
+    script = """
+    if test -e .state/path; then echo epoch=4 loss=0.1; echo late > "$(cat .state/path)/result"; exit; fi
+    mkdir .state; pwd > .state/path; for n in 1 2 3; do echo epoch=$n loss=$n; done; sleep 600
+    """
+    with Client(fetch=["result"], resume=True) as client:
+        task = client.submit_command(script)
+        wait_for_copy(task, b"epoch=3")
         assert (taskd(["list"]), taskd(["show", "last"])) == (0, 0)
         assert re.search(r"(?s)checkpoint \d+s old.*checkpoint +copied ", capfd.readouterr().out)
-        crash(worker)
-        if expected == "first":
-            newest = head.ok("GET", f"/v1/tasks/{task.id}/checkpoint")["files"]["name"]
-            (head.home / "scheduler/files" / newest).unlink()
-        worker.start()
-        task.result(timeout=60)
-        assert task.output().decode() == f"{expected}\n"
+        crash(worker_of(fresh, task))
+        assert taskd(["wait", "last"]) == 0
+        assert re.search(r"attempt 2 continues from the copy of .* the old path leads there", capfd.readouterr().err)
+        assert (task.fetch(), len(task.curves()[0].curves["loss"].x)) == (["./result"], 4)
+        assert (taskd(["logs", "last", "--attempt", "1"]), capfd.readouterr().out.count("epoch")) == (0, 3)
+
+
+def test_a_state_that_fails_at_once_gives_way_to_the_last_copy(fresh: Cluster) -> None:
+    go = fifo(fresh.start())
+    script = f"test -e ckpt && exec grep whole ckpt; echo whole | tee ckpt; cat {go}; echo torn > ckpt; exit 1"
+    with Client(resume=True, retries=2, backoff=0) as client:
+        task = client.submit_command(script)
+        wait_for_copy(task, b"whole")
+        go.write_text("")
+        result = end_of(task)
+    assert result.is_success
+    assert "continues in the directory" in result.origins[1]
+    assert "because the last attempt failed soon" in result.origins[2]
+
+
+def test_a_task_waits_for_the_worker_that_alone_has_its_state(fresh: Cluster) -> None:
+    fresh.env |= {"TASKD_NODE_FILES_MAX": "1MiB"}
+    head = fresh.start(2).head
+    with Client(resume=True) as client:
+        task = client.submit_command(f"{SAVE} save large; exit 1")
+        assert "only its worker has the newest state" in end_of(task).warnings[0]
+        name = worker_of(fresh, task).home.name
+        assert taskd(["node", "drain", name]) == 0
+        again = task.retry()
+        assert head.ok("GET", f"/v1/tasks/{again.id}/explain")["reason"] == "StateElsewhere"
+        eventually(lambda: "waits for this drained worker" in str(head.ok("GET", "/v1/cluster")["problems"]))
+        assert (taskd(["clean", task.id]), taskd(["node", "resume", name])) == (0, 0)
+        assert (end_of(again).is_success, again.output()) == (True, b"large\n")
+
+
+def test_one_command_holds_a_directory_and_a_repair_by_hand_counts(fresh: Cluster) -> None:
+    go = fifo(fresh.start(2))
+    Path("unrelated").touch()
+    with Client(resume=True, send=["."], fetch=["lock"]) as client:
+        task = client.submit_command("test -e state && ! test -e lock && echo repaired; touch state lock; exit 1")
+        task.wait()
+        assert task.fetch() == ["./lock"]
+        repair = [sys.executable, "-m", "taskd", "exec", task.id, "--", "sh", "-c", f"echo; cat {go}; rm lock"]
+        with subprocess.Popen(repair, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as entered:
+            try:
+                assert entered.stdout is not None
+                entered.stdout.readline()
+                again = task.retry()
+                eventually(lambda: "waits for its directory" in str(again.info().progress))
+            finally:
+                go.write_text("")
+        again.wait()
+        assert again.output() == b"repaired\n"
+        assert fresh.head.ask("GET", f"/v1/tasks/{task.id}/directory")[0] != 200
+        assert taskd(["clean", task.id]) == 0
+        assert fresh.head.ok("GET", f"/v1/tasks/{again.id}/directory")["count"] == 1
+
+
+def test_data_has_the_same_resolved_path_below_each_root(fresh: Cluster) -> None:
+    fresh.start(2)
+    Path("images").write_text("")
+    with Client(data=["images"]) as client:
+        tasks = [client.submit_command("realpath images", constraints=[f"node=worker{number}"]) for number in (1, 2)]
+        assert all(end_of(task).is_success for task in tasks)
+        assert tasks[0].output().replace(b"worker1", b"worker2") == tasks[1].output()
+
+
+def test_with_control_groups_a_pause_sends_no_signal() -> None:
+    with new_control_group() as group, tempfile.TemporaryDirectory() as home, closing(Cluster(Path(home))) as cluster:
+        os.chmod(home, 0o755)
+        cluster.start(env={"ALTERED_COPY_S": "1", "ALTERED_CGROUP": str(group), "TASKD_WORKER_TASK_USER": "nobody"})
+        with Client(cluster.head.socket, resume=True) as client:
+            task = client.submit_command("trap 'echo noticed' CONT; id -un; while sleep 0.01; do date >> log; done")
+            for _ in range(2):
+                wait_for_copy(task, b"nobody")
+            assert task.output() == b"nobody\n"
+            task.cancel()
+            assert (end_of(task).warnings, list(group.glob("attempt-*"))) == ((), [])
+
+
+def test_term_waits_for_the_end_of_a_save(fresh: Cluster) -> None:
+    go = fifo(fresh.start())
+    save = "(echo saving >&2; sleep 2; echo whole) 2>&1 > ckpt"
+    script = f"test -e ckpt && exec cat ckpt; echo idle; cat {go}; {save}; sleep 600"
+    with Client(resume=True, grace=600) as client:
+        task = client.submit_command(script)
+        for _ in range(8):
+            wait_for_copy(task, b"idle")
+        go.write_text("")
+        eventually(lambda: b"saving" in task.output())
+        task.cancel()
+        task.wait()
+        again = task.retry()
+        assert (end_of(again).is_success, again.output()) == (True, b"whole\n")
+
+
+@pytest.mark.parametrize("victim", ["shim", "supervisor"])
+def test_no_crash_leaves_a_program_paused(fresh: Cluster, victim: str) -> None:
+    _, worker = fresh.start().daemons
+    with Client(resume=True) as client:
+        task = client.submit_command(
+            "test -e big && exit; exec 3> big; yes | head -c 100M >&3; echo $$; exec sleep 600"
+        )
+        pid = int(eventually(lambda: task.info().started and task.output()))
+        eventually(lambda: process_tree.stands_still(pid), 60)
+        os.kill(process_tree.parent_of(pid) if victim == "shim" else supervisor_pid(worker.home), signal.SIGKILL)
+        assert (end_of(task).is_success, process_tree.is_running(pid)) == (True, False)
 
 
 def test_a_stopping_worker_grants_the_grace_of_the_task(fresh: Cluster) -> None:
@@ -77,14 +201,14 @@ def test_a_stopping_worker_grants_the_grace_of_the_task(fresh: Cluster) -> None:
 @pytest.mark.parametrize(
     ("options", "script", "reason"),
     [
-        ([], "while sleep 0.1; do date > ckpt; done", "ckpt had not been at rest"),
+        ([], "mkdir scratch; truncate -s 2T scratch/sparse; sleep 600", "its largest part is scratch/"),
         (["--array", "1"], f"{SAVE} save large; sleep 600", "files_max"),
     ],
 )
 def test_wait_and_show_say_why_no_copy_is_taken(
     fresh: Cluster, capfd: pytest.CaptureFixture[str], options: list[str], script: str, reason: str
 ) -> None:
-    fresh.env |= {"TASKD_NODE_FILES_MAX": "2MiB"}
+    fresh.env |= {"TASKD_NODE_FILES_MAX": "1MiB"}
     fresh.start()
     assert taskd(["submit", *options, "--resume", "--fetch", "ckpt", "--", "sh", "-c", script]) == 0
     with subprocess.Popen([sys.executable, "-m", "taskd", "wait", "last"], stderr=subprocess.PIPE, text=True) as wait:
@@ -93,4 +217,5 @@ def test_wait_and_show_say_why_no_copy_is_taken(
         assert taskd(["show", "last.1" if options else "last"]) == 0
         wait.kill()
     assert reason in line
+    eventually(lambda: reason in str(fresh.head.ok("GET", "/v1/cluster")["problems"]))
     assert reason in capfd.readouterr().out

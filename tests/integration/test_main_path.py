@@ -112,7 +112,14 @@ def test_commands_and_handlers_report_progress(node: Daemon) -> None:
     assert {(event["id"], event["detail"]) for event in heard} == {(task, "30% files") for task in ids}
     for task in ids:
         progress = node.ok("GET", f"/v1/tasks/{task}")["progress"]
-        assert progress == {"fraction": 0.3, "text": "files", "phase": None, "idle_s": 0, "copy_problem": ""}
+        assert progress == {
+            "fraction": 0.3,
+            "text": "files",
+            "phase": None,
+            "idle_s": 0,
+            "copy_problem": "",
+            "origin": "",
+        }
         assert node.ok("GET", f"/v1/tasks/{task}/explain")["text"].endswith(": 30% files")
         node.ok("POST", f"/v1/tasks/{task}/cancel")
     node.wait(ids)

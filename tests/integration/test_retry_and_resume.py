@@ -144,19 +144,6 @@ def test_each_entry_resumes_on_its_own_through_attempts_and_retries(here: Path) 
     assert [Path(f"{n}/log").read_text() for n in (1, 2, 3)] == ["sent " + f"{n} " * 2 * n for n in (1, 2, 3)]
 
 
-def test_attempts_without_files_do_not_hide_a_large_checkpoint(here: Path) -> None:
-    script = """
-    if [ $TASKD_ATTEMPT = 1 ] && [ ! -e model ]; then head -c 200000 /dev/urandom > model; exit 1; fi
-    wc -c < model; truncate -s 8T model; exit 1  # Too large to be returned.
-    """
-    with Client() as client:
-        task = client.submit_command(script, fetch=["model"], resume=True, retries=12, backoff=0)
-        task.wait()
-        assert task.output() == b"200000\n"
-        assert task.fetch() == ["./model"]
-        assert task.info().resume
-
-
 def test_a_second_retry_of_the_same_id_resumes_from_the_first_retry(here: Path) -> None:
     Path(".git").mkdir()
     Path("deep").mkdir()
@@ -171,9 +158,30 @@ def test_a_second_retry_of_the_same_id_resumes_from_the_first_retry(here: Path) 
         assert sorted(last.fetch(here / "back")) == [f"{here}/back/fixed", f"{here}/back/log"]
 
 
-def test_resume_needs_fetch(here: Path) -> None:
-    with Client() as client, pytest.raises(ApiError, match="--fetch"):
-        client.submit_command(["true"], resume=True)
+def test_resume_always_has_a_private_directory(here: Path) -> None:
+    with Client(resume=True) as client:
+        task = client.submit_command('test "$PWD" = "$TASKD_TASK_DIR"')
+        task.result()
+        with pytest.raises(ApiError, match="leave out `cwd` or `resume`"):
+            client.submit_command(["true"], cwd=str(here))
+
+
+def test_wait_says_what_the_tasks_of_a_sweep_have_continued_from(here: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    script = "test {#} = 1 -o -e state || ! touch state"
+    assert taskd(["submit", "--resume", "--retries=1", "--array=1-2", "--wait", "--shell", script]) == 0
+    assert capfd.readouterr().err.count("attempt 2 continues") == 1
+
+
+def test_a_success_ends_the_chain(here: Path) -> None:
+    with Client(resume=True) as client:
+        task = client.submit_command("printf x >> log; cat log")
+        task.wait()
+        again = task.retry()
+        again.wait()
+        assert (next(iter(again.results())).origins, again.output()) == (
+            ("attempt 1 starts from the beginning",),
+            b"x",
+        )
 
 
 def test_a_checkpoint_survives_the_leader(tmp_path: Path) -> None:

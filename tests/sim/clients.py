@@ -275,16 +275,17 @@ class Clients:
         """Submit so many tasks of one kind, each with a plan of its own."""
         world = self.world
         spec = self.draw_spec()
-        if len(self.wishes) % 6 == 5 and (row := self.find_ended()) is not None:
-            ended = spec_of(row.spec)
-            spec = replace(spec, retry_of=row.id, after=ended.after, entry=ended.entry)
-        spec_bytes = encode(spec)
-        tasks = []
+        old = self.find_ended() if len(self.wishes) % 6 == 5 else None
+        ids = []
         for _ in range(count):
-            task_id = world.new_id()
-            self.ids.append(task_id)
-            world.plans[task_id] = self.draw_plan()
-            tasks.append(ev.NewTask(task_id, spec, spec_bytes))
+            ids.append(world.new_id())
+            world.plans[ids[-1]] = self.draw_plan()
+        self.ids += ids
+        if old is not None:
+            ended = spec_of(old.spec)
+            spec = world.copies.as_retry(replace(spec, retry_of=old.id, after=ended.after, entry=ended.entry), old, ids)
+        spec_bytes = encode(spec)
+        tasks = [ev.NewTask(task_id, spec, spec_bytes) for task_id in ids]
         return self._want(Wish(len(self.wishes), "submit", world.engine.now + patience_s, tasks=tasks), host)
 
     def find_ended(self) -> TaskRow | None:

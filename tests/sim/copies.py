@@ -2,6 +2,7 @@
 
 37. A task never resumes from an older copy than the newest in the commits that its leader has.
 38. A copy of an attempt never replaces one of its successor.
+49. Until a retry has a copy of its own, its own row keeps the newest copy of the old task, unless that has succeeded.
 """
 
 from __future__ import annotations
@@ -9,8 +10,12 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
+from msgspec.structs import replace
+
 from taskd.core.tasks import checkpoints
-from taskd.protocol.messages import AttemptKey, CheckpointCopy, CommitId, TaskRow
+from taskd.core.tasks.spec import SUCCEEDED, TaskSpec
+from taskd.daemon.archive_names import archives_of_task
+from taskd.protocol.messages import AttemptKey, AttemptOrigin, CheckpointCopy, CommitId, CopyStatus, TaskRow
 from tests.sim.disk import covers
 from tests.sim.rows import is_final, key_of, record_of, spec_of
 from tests.sim.trace_format import short
@@ -19,6 +24,8 @@ from tests.sim.violation import Violation
 if TYPE_CHECKING:
     from tests.sim.host import Host
     from tests.sim.world import World
+
+ORIGIN = AttemptOrigin("directory", "", "")
 
 
 class TakenCopy(NamedTuple):
@@ -34,14 +41,25 @@ class SimulatedCopies:
         self._taken: dict[str, TakenCopy] = {}  # by the name of the archive
         self._confirmed: defaultdict[bytes, dict[TakenCopy, CommitId]] = defaultdict(dict)  # by task id
         self._predecessors: dict[AttemptKey, set[AttemptKey]] = {}
+        self._inherited: dict[bytes, str | None] = {}  # the index that each retry has to start from, by its id
 
-    def take(self, key: AttemptKey, before: CheckpointCopy | None, now_s: float) -> CheckpointCopy:
-        """The next copy of an attempt. In its first one, only logs have changed."""
+    def take(self, key: AttemptKey, before: CheckpointCopy | None, now_s: float, *, is_final: bool) -> CopyStatus:
+        """The next copy of an attempt."""
         name = f"{len(self._taken) + 1:064x}"
         number = 1 if before is None else before.number + 1
         self._taken[name] = TakenCopy(key, number)
-        now_s = max(1.0, now_s)
-        return CheckpointCopy(number, name, 1, 1, None, now_s, 0.0 if before is None else now_s)
+        return CopyStatus(ORIGIN, CheckpointCopy(number, name, (), "0" * 64, 1, max(1.0, now_s), number, is_final))
+
+    def as_retry(self, spec: TaskSpec, old: TaskRow, ids: list[bytes]) -> TaskSpec:
+        """The spec of these retries of a finished task, with what the API lets them inherit."""
+        if spec.files is None or not spec.resumes:
+            return spec
+        self._inherited |= dict.fromkeys(ids, None if old.state == SUCCEEDED else self._newest_index(old))
+        return replace(spec, files=replace(spec.files, inherited=checkpoints.state_for_retry(old)))
+
+    def _newest_index(self, row: TaskRow) -> str | None:
+        own = [copy.index for attempt in record_of(row.record).attempts for copy in attempt.copies]
+        return own[-1] if own else self._inherited.get(row.id)
 
     def judge(self, host: Host, row: TaskRow, commit_id: CommitId) -> None:
         """A leader writes this row. An attempt that starts now would ask it for its checkpoint."""
@@ -51,7 +69,12 @@ class SimulatedCopies:
         keys = [key_of(row, attempt) for attempt in attempts]
         for place, key in enumerate(keys):
             self._predecessors.setdefault(key, set(keys[:place]))
-        chosen = next((self._taken.get(files.name) for files in checkpoints.checkpoints(attempts)), None)
+        newest = checkpoints.resume_state(row.id, spec_of(row.spec), record_of(row.record)).newest
+        index = newest.copy.index if newest is not None else None
+        is_kept = index is None or index in archives_of_task(row).of_newest
+        if index != self._newest_index(row) or not is_kept:
+            raise Violation("49", f"{host.name} would resume {short(row.id)} from {index}")
+        chosen = self._taken[index] if index is not None and any(attempt.copies for attempt in attempts) else None
         confirmed = self._confirmed[row.id]
         for copy, commit in confirmed.items():
             if not covers(host.database.version_vector, commit):
@@ -62,4 +85,4 @@ class SimulatedCopies:
                 raise Violation("38", f"{host.name} prefers {chosen} to {copy} of its successor")
         for attempt in attempts:
             for stored in attempt.copies:
-                confirmed.setdefault(self._taken[stored.name], commit_id)
+                confirmed.setdefault(self._taken[stored.index], commit_id)

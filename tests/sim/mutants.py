@@ -70,6 +70,7 @@ from taskd.core.settings import SchedulerSettings
 from taskd.core.signing import Signer
 from taskd.core.tasks import backlog as backlog_module
 from taskd.core.tasks import bounds as bounds_module
+from taskd.core.tasks import checkpoints as checkpoints_module
 from taskd.core.tasks import retry
 from taskd.core.tasks import scheduling_class as class_module
 from taskd.core.tasks.arrays import array_prefix_of, number_of
@@ -78,7 +79,7 @@ from taskd.core.tasks.class_queue import ClassQueue
 from taskd.core.tasks.ready_queue import ReadyQueue
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.scheduling_class import SchedulingClass
-from taskd.core.tasks.spec import Attempt, Condition, Outcome, TaskState, decode_record, encode
+from taskd.core.tasks.spec import Attempt, Condition, Outcome, ResumeState, TaskState, decode_record, encode
 from taskd.core.tasks.task import Task
 from taskd.core.tasks.worker_refusals import refused_by
 from taskd.core.worker import run_queue as run_queue_module
@@ -1653,6 +1654,17 @@ def takes_the_copy_of_a_cut_off_attempt(patch: Patch) -> None:
         started(lifecycle, report, now_s)
 
     patch.set(TaskLifecycle, "started", for_any_attempt)
+
+
+@mutant
+def passes_on_only_its_own_copies(patch: Patch) -> None:
+    """A retry that has made no copy passes nothing on to its own retry, so the state goes with the first task."""
+    state_for_retry = checkpoints_module.state_for_retry
+
+    def if_it_has_copies(row: msg.TaskRow) -> ResumeState | None:
+        return state_for_retry(row) if any(attempt.copies for attempt in decode_record(row.record).attempts) else None
+
+    patch.set(checkpoints_module, "state_for_retry", if_it_has_copies)
 
 
 @mutant

@@ -1484,6 +1484,24 @@ def takes_the_copy_of_a_cut_off_attempt(world: World) -> None:
     wait_for_state(world, s1, ids, TaskState.SUCCEEDED)
 
 
+@scripted_case("49")
+def passes_on_only_its_own_copies(world: World) -> None:
+    """A training fails. Its retry fails before its first copy, and is retried too. Both old tasks are purged."""
+    s1 = world.add(1, "scheduler", settings=settings(finished_age_max_s=3.0))
+    s1.start()
+    world.add(11, "worker").start()
+    wait_for_lead(world, s1)
+    ids = submit(world, [s1], [Plan((1.0,), (Outcome.EXIT_NONZERO,))], resumes=True)
+    for plan in (Plan((0.05,), (Outcome.EXIT_NONZERO,)), Plan((30.0,))):
+        wait_for_state(world, s1, ids[-1:], TaskState.FAILED)
+        (new,) = new_tasks(world, [plan], resumes=True, retry_of=ids[-1])
+        spec = world.copies.as_retry(new.spec, s1.database.rows[ids[-1]], [new.id])
+        world.clients.submit_as([ev.NewTask(new.id, spec, encode(spec))], s1)
+        ids.append(new.id)
+    until(world, lambda: ids[1] not in s1.database.rows, "the old tasks are purged")
+    wait_for_state(world, s1, ids[-1:], TaskState.SUCCEEDED)
+
+
 @scripted_case("39")
 def gives_way_to_whoever_has_less(world: World) -> None:
     """Two users want all of three slots."""

@@ -220,8 +220,10 @@ class Supervisor:
 
     def _take_copy(self, key: msg.AttemptKey) -> None:
         if (process := self.running.get(key)) is not None:
-            process.copy = self._world.copies.take(key, process.copy, self._host.utc())
-            self._progressed([msg.AttemptStarted(key, process.started_s, copies=msg.CopyStatus(process.copy))], [])
+            status = self._world.copies.take(key, process.copy, self._host.utc(), is_final=False)
+            assert status.newest is not None
+            process.copy = status.newest
+            self._progressed([msg.AttemptStarted(key, process.started_s, copies=status)], [])
             self._world.engine.after(COPY_S * process.copy.number, self._take_copy, key)
 
     def _progressed(self, started: list[msg.AttemptStarted], ended: list[msg.AttemptEnded]) -> None:
@@ -238,8 +240,8 @@ class Supervisor:
         reports = self._world.plan_of(key.task_id).reports
         ended = msg.AttemptEnded(key, outcome, started_s, self._host.utc(), reports[min(key.number, len(reports)) - 1])
         if process.copy is not None and not ended.report:
-            last = self._world.copies.take(key, process.copy, self._host.utc())
-            ended = replace(ended, report=encode(Report(copy=last)))
+            last = self._world.copies.take(key, process.copy, self._host.utc(), is_final=True)
+            ended = replace(ended, report=encode(Report(copies=last)))
         if outcome is Outcome.UNAVAILABLE:
             ended = replace(ended, report=encode(Report(is_unavailable=True)))
         if process.memory_bytes:

@@ -29,7 +29,7 @@ from taskd.core.events import NewTask
 from taskd.core.leader.arrays import progress_of
 from taskd.core.signing import Signer
 from taskd.core.tasks.arrays import Entries, array_prefix_of, entry_id, is_array, is_entry
-from taskd.core.tasks.checkpoints import add_copy
+from taskd.core.tasks.checkpoints import record_copies
 from taskd.core.tasks.schedule import Access, ScheduledRun, watermark_name
 from taskd.core.tasks.spec import (
     Attempt,
@@ -46,7 +46,7 @@ from taskd.core.tasks.spec import (
 from taskd.curves.process import Readings
 from taskd.curves.queries import RecordedStream, SeriesQuery
 from taskd.errors import Conflict, InvalidRequest, NoLeader, NotFound, Stopping, TaskdError, Unavailable
-from taskd.files.directory_query import FileQuery, StateQuery
+from taskd.files.directory_query import DirectoryQuery
 from taskd.protocol.messages import (
     AttemptKey,
     CommitId,
@@ -285,7 +285,7 @@ class FakeService:
             last = record.attempts[-1]
             last.outcome, last.ended_s, last.reason = outcome, self.now_s(), reason
             last.report = report if isinstance(report, bytes) else encode(report)
-            add_copy(record.attempts, last, decode_report(last.report).copy)
+            record_copies(last, decode_report(last.report).copies)
             if is_array(row.id):
                 record.reason = reason
             return state
@@ -487,7 +487,7 @@ class FakeService:
     async def enter(self, key: AttemptKey, stream: str) -> bool:
         return True
 
-    async def ask_directories(self, worker: int, query: StateQuery | FileQuery) -> bytes:
+    async def ask_directories(self, worker: int, query: DirectoryQuery) -> bytes:
         raise Unavailable("that machine is off")
 
     async def stored_series(self, worker: int, query: SeriesQuery) -> bytes:

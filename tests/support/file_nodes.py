@@ -15,12 +15,13 @@ from aiohttp import web_fileresponse
 
 from taskd.config.settings import Config, NodeSection, SchedulerSection
 from taskd.files.keys import task_key
+from taskd.fileserver.attempt_claims import AttemptClaim, CheckedClaim, judge_claim
 from taskd.fileserver.main import MESSAGE_BYTES_MAX, PING, Setup, main
 from taskd.fileserver.replication import Comparison
 from taskd.fileserver.schedulers import Cluster, FilesPort
 from taskd.net.keyring import KeyRing, Keys, server_name
 from taskd.net.tls import Key, SchedulerKey
-from taskd.protocol.messages import NodeInfo, Role
+from taskd.protocol.messages import NodeInfo, Role, TaskRow
 
 KEY = SchedulerKey(bytes(range(32)))
 SECRET = "secret-of-the-daemon"
@@ -97,6 +98,14 @@ class Node:
     def next_comparison(self) -> Comparison:
         self._control.settimeout(30)
         return msgspec.msgpack.decode(self._control.recv(MESSAGE_BYTES_MAX), type=Comparison)
+
+    def answer_claim(self, row: TaskRow) -> None:
+        """The daemon has this row, and answers the next question about an attempt."""
+        self._control.settimeout(30)
+        claim = None
+        while not isinstance(claim, AttemptClaim):
+            claim = msgspec.msgpack.decode(self._control.recv(MESSAGE_BYTES_MAX), type=Comparison | AttemptClaim)
+        self._control.send(msgspec.msgpack.encode(CheckedClaim(claim, judge_claim(claim, row))))
 
     def wait_for_report(self, text: str) -> None:
         """Wait until the process reports a comparison with others whose problem has this text, or none for ""."""

@@ -1,7 +1,8 @@
 """Daemons that are forked off a process which has imported taskd already: that saves most of what a start costs.
 
 The server is Python's own, of `multiprocessing`. It starts with the first daemon. The supervisor of a worker's tasks is
-forked off as well. ALTERED_COPY_S is the length of a minute for its copies of checkpoints.
+forked off as well. ALTERED_COPY_S is the length of a minute for its copies of checkpoints. ALTERED_CGROUP is
+a control group that counts as delegated to it.
 """
 
 from __future__ import annotations
@@ -21,8 +22,11 @@ from typing import NoReturn
 
 import msgspec
 
+from taskd.daemon import files, old_copies
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor import main as supervisor
+from taskd.supervisor import main as supervisor_main
+from taskd.supervisor.cgroups import Cgroups
 from taskd.supervisor.shim import copier
 from taskd.system import failpoints
 
@@ -91,7 +95,15 @@ def _run(arguments: list[str], env: dict[str, str], log: Path, directory: str, n
     if minute_s := float(env.get("ALTERED_COPY_S", 0)):
         copier.COPY_S = copier.RETRY_S = minute_s
         copier.OVERDUE_S *= minute_s / 60
+        copier.QUIET_WAIT_S *= minute_s / 60
+        copier.ROOM_WAIT_S = 2 * minute_s
+        files.COPIES_S = minute_s / 2
+        files.PURGE_S = 2 * minute_s
+        files.UNNAMED_S = 20 * minute_s  # type: ignore[attr-defined]  # only for the purge
+        old_copies.UNUSED_S *= minute_s / 60
         copier.COPY_SHARE = 1.0  # On a busy machine one copy can take seconds, and the pause after it minutes.
+    if group := env.get("ALTERED_CGROUP"):
+        supervisor_main.delegated = lambda: Cgroups(Path(group), frozenset())  # type: ignore[attr-defined]
     _fork_supervisor()
     sys.argv = ["taskd", *arguments]
     importlib.import_module("taskd.cli.main").main()

@@ -30,10 +30,22 @@ assignments = st.builds(msg.Assignment, keys, bodies)
 moments = st.floats(0, 1e11)
 progress = st.builds(msg.AttemptProgress, st.none() | st.floats(0, 1), names)
 copies = st.builds(
-    msg.CheckpointCopy, st.just(1), st.just("0" * 64), st.just(9), st.just(1), st.none(), moments, moments
+    msg.CheckpointCopy,
+    st.just(1),
+    st.just("0" * 64),
+    st.just(()),
+    st.just("1" * 64),
+    st.just(9),
+    moments,
+    moments,
+    st.booleans(),
 )
 started = st.builds(
-    msg.AttemptStarted, keys, moments, st.none() | progress, st.none() | st.builds(msg.CopyStatus, copies, st.just(""))
+    msg.AttemptStarted,
+    keys,
+    moments,
+    st.none() | progress,
+    st.none() | st.builds(msg.CopyStatus, st.just(msg.AttemptOrigin("copy", "", "")), copies, st.just("")),
 )
 ended = st.builds(msg.AttemptEnded, keys, st.integers(0, 255), moments, moments, bodies)
 

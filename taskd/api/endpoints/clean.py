@@ -15,8 +15,16 @@ from taskd.api.selection import ROWS_AT_ONCE, find_states, scan_pages, selected
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.sweeps import Sweeps
 from taskd.core.tasks.arrays import is_array
-from taskd.core.tasks.checkpoints import checkpoints
-from taskd.core.tasks.spec import FINAL, Outcome, TaskSpec, TaskState, decode_report, decode_spec, sent_archives
+from taskd.core.tasks.spec import (
+    FINAL,
+    Outcome,
+    ResumeState,
+    TaskSpec,
+    TaskState,
+    decode_report,
+    decode_spec,
+    sent_archives,
+)
 from taskd.errors import Conflict, Forbidden
 from taskd.files.directory_query import DirectoryId
 from taskd.formats.natural_order import natural_key
@@ -40,13 +48,15 @@ async def clean(request: ApiRequest, service: Service) -> ApiResponse:
         spec = decode_spec(row.spec)
         names = _replaceable_inputs(spec)
         sent.update(names)
+        names += (name for state in _inherited_by(spec) for name in state.archives)
         for place in places_of(row):
             report = decode_report(place.attempt.report)
             is_own = place.directory.fence == place.attempt.key(row.id).fence
             if is_own and (report.left is not None or place.attempt.outcome is not Outcome.OK):
                 directories[place.directory] = place.attempt.worker
-            returned = [report.files] if report.files is not None else []
-            names += (files.name for files in returned + checkpoints([place.attempt]) if files.data is None)
+            if report.files is not None and report.files.data is None:
+                names.append(report.files.name)
+            names += (name for copy in place.attempt.copies for name in (*copy.archives, copy.output))
         for name in names:
             archives[name] = max(row.finished_s, archives.get(name, 0.0))
         is_needed = row.id in needed or (spec.entry is not None and spec.entry.array in needed)
@@ -60,6 +70,12 @@ async def clean(request: ApiRequest, service: Service) -> ApiResponse:
     unreachable = sorted(map(service.cluster.node_name, silent), key=natural_key)
     did = f"deleted {counts['kept']} directories, and {freed_bytes} bytes of stored files"
     return answer(Cleaned(counts["kept"], freed_bytes, counts["in_use"] + len(staying - sent), unreachable), did=did)
+
+
+def _inherited_by(spec: TaskSpec) -> list[ResumeState]:
+    if spec.array is not None:
+        return list(spec.array.inherited.values())
+    return [spec.files.inherited] if spec.files is not None and spec.files.inherited is not None else []
 
 
 def _replaceable_inputs(spec: TaskSpec) -> list[str]:
@@ -104,8 +120,8 @@ async def _needs_of_unfinished(owner: str, service: Service) -> tuple[set[bytes]
     """What the unfinished tasks of an owner will read.
 
     Returns:
-        The tasks and arrays whose returned files they get, by `after_files` or `resume`. And the fencing tokens of the
-        directories in which they start, by `taskd exec`.
+        The tasks and arrays whose returned files they get, by `after_files`. And the fencing tokens of the directories
+        in which they start, by `taskd exec` or `resume`.
     """
     entered: set[str] = set()
     pending: set[bytes] = set()
@@ -115,8 +131,7 @@ async def _needs_of_unfinished(owner: str, service: Service) -> tuple[set[bytes]
             entered.add(spec.exec_of.fence)
         if spec.files is not None and spec.files.after_files:
             pending.update(condition.id for condition in spec.after)
-        if spec.resumes:
-            pending.add(spec.retry_of)
+        entered.update(directory.fence for state in _inherited_by(spec) for directory in state.directories)
     sources = {b""}
     while pending := pending - sources:
         part = [pending.pop() for _ in range(min(len(pending), ROWS_AT_ONCE))]

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, suppress
+from itertools import islice
 from typing import NamedTuple
 
 import msgspec
 
 from taskd.api.bodies import LINES, encode_lines
+from taskd.api.copied_output import copied_stream
 from taskd.api.directories import why_output_forbidden
-from taskd.api.endpoints.checkpoint import retry_chain
 from taskd.api.endpoints.output import recorded_tail
 from taskd.api.endpoints.results import entry_pages, find_selection
 from taskd.api.parameters import WholeNumber
 from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.api.sweeps import Sweeps
 from taskd.api.task_views import parameters_of
 from taskd.api.visibility import check_visible
+from taskd.core.tasks.arrays import is_entry, number_of
 from taskd.core.tasks.spec import Attempt, TaskState, decode_record, decode_spec
 from taskd.curves.joining import AttemptSeries, curves_of
 from taskd.curves.queries import RecordedStream, SeriesQuery, StreamSeries
@@ -29,6 +32,7 @@ from taskd.schema.curves import CurveGap, TaskCurves
 
 TASKS_AT_ONCE = 8
 ATTEMPTS_MAX = 200
+RETRIES_FOLLOWED_MAX = 1000
 POINTS_MIN = 10
 WORKER_S_MAX = 10.0
 
@@ -110,7 +114,7 @@ class _CurveReader:
         if not resumes:
             return _started_attempts(row)[-1:]
         attempts: list[tuple[bytes, Attempt]] = []
-        async with aclosing(retry_chain(row, self._service)) as chain:
+        async with aclosing(_retry_chain(row, self._service)) as chain:
             async for run in chain:
                 attempts[:0] = _started_attempts(run)
                 if len(attempts) > ATTEMPTS_MAX:
@@ -118,11 +122,16 @@ class _CurveReader:
         return attempts
 
     async def _read_stream(self, attempt: Attempt, query: SeriesQuery) -> _ReadStream:
-        """From the attempt's report if that has the whole stream, or if the worker has nothing."""
+        """From the attempt's report if that has the whole stream, or else from its worker. If the worker has nothing,
+        from the last copy or from the report, whichever reaches further."""
         tail, tail_offset = recorded_tail(attempt, query.stream)
         gap = ""
         if tail is None or tail_offset:
             found = await self._ask_worker(attempt.worker, query)
+            if found is None or not found.is_found:
+                copied = await copied_stream(query.task_id, attempt, query.stream, self._service)
+                if copied is not None and (tail is None or attempt.copies[-1].is_final):
+                    return _ReadStream(copied.found, "unreachable" if attempt.outcome is None else "")
             if found is not None and (found.is_found or tail is None):
                 return _ReadStream(found, "deleted" if found.has_dropped else "")
             gap = "unreachable" if found is None else "deleted"
@@ -143,6 +152,25 @@ class _CurveReader:
 
     def _gap(self, task_id: bytes, attempt: Attempt, reason: str) -> CurveGap:
         return CurveGap(id_text(task_id), attempt.number, self._service.cluster.node_name(attempt.worker), reason)
+
+
+async def _retry_chain(row: TaskRow, service: Service) -> AsyncGenerator[TaskRow, None]:
+    """A task and the tasks whose state it has inherited, newest first."""
+    runs = [row.id]
+    if is_entry(row.id):
+        with suppress(NotFound):  # An entry can exist without its array.
+            history = (await Sweeps(service).of_row(row)).history(number_of(row.id))
+            runs = history[history.index(row.id) :]
+    for task_id in islice(runs, RETRIES_FOLLOWED_MAX):  # For a single task, the list grows.
+        for run in await service.tasks.rows([task_id]):
+            if run.owner != row.owner:
+                return
+            yield run
+            spec = decode_spec(run.spec)
+            if spec.files is None or spec.files.inherited is None:
+                return
+            if spec.retry_of and spec.retry_of not in runs:
+                runs.append(spec.retry_of)
 
 
 def _started_attempts(row: TaskRow) -> list[tuple[bytes, Attempt]]:

@@ -80,7 +80,7 @@ def _like(place: AttemptPlace, plain: TaskSpec, target: ExecTarget, node: str) -
     old = place.spec
     files = plain.files
     if old.files is not None:
-        files = replace(old.files, fetch=(), resume=False, input=(plain.files or FilesSpec()).input)
+        files = replace(old.files, fetch=(), resume=False, inherited=None, input=(plain.files or FilesSpec()).input)
         if target.fence:
             files = replace(files, send=(), own=(), after_files=False)
     constraints = (f"node={node}", *plain.constraints, *(constraints_of(files) if files is not None else ()))

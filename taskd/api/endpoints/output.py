@@ -17,6 +17,7 @@ from typing import Literal
 from msgspec import Struct
 
 from taskd.api.bodies import LINES, encode, error_line
+from taskd.api.copied_output import copied_stream
 from taskd.api.directories import why_output_forbidden
 from taskd.api.parameters import Choice, Flag, WholeNumber
 from taskd.api.selection import find_row
@@ -141,11 +142,24 @@ async def _rest(
             async for part in parts:
                 yield part
     except (Unavailable, NotFound):
+        if tail is None:
+            tail, begins = await _copied_tail(wanted, attempt, service)
         if (reader.offset != offset or tail is None) and attempt.outcome not in may_lack:
             raise
+    else:
+        if tail is None and not reader.is_known:
+            tail, begins = await _copied_tail(wanted, attempt, service)
+    if tail is not None and reader.offset < 0:
+        reader.offset = max(0, begins + len(tail) + offset)
     if tail is not None and reader.offset < begins + len(tail):
         rest = tail[max(0, reader.offset - begins) :]
         yield OutputPart(wanted.stream, rest, attempt.number, missing=max(0, begins - reader.offset))
+
+
+async def _copied_tail(wanted: _WantedOutput, attempt: Attempt, service: Service) -> tuple[bytes | None, int]:
+    """Like `recorded_tail`, from the last copy of an attempt that has ended."""
+    copied = await copied_stream(wanted.task_id, attempt, wanted.stream, service) if attempt.outcome else None
+    return (None, 0) if copied is None else (copied.tail, copied.tail_offset)
 
 
 def recorded_tail(attempt: Attempt, stream: StreamName) -> tuple[bytes | None, int]:

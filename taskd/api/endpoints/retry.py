@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from taskd.api.bodies import answer, decode
 from taskd.api.conditions import conditions
+from taskd.api.endpoints.checkpoint import states_for_retries
 from taskd.api.endpoints.tasks import SELECTED_MAX, some_tasks
 from taskd.api.ids import RequestIds
 from taskd.api.selection import ROWS_AT_ONCE, find_own_row, selected
@@ -23,13 +24,24 @@ from taskd.api.sweeps import Sweeps
 from taskd.api.time_slicing import USER_LISTS_BYTES_MAX
 from taskd.api.unwritten_entries import rows_of
 from taskd.core.events import NewTask
-from taskd.core.tasks.arrays import BLOCK_ITEMS, count_of, entry_id, has_number, is_array, is_entry, number_of
+from taskd.core.tasks.arrays import (
+    BLOCK_ITEMS,
+    count_of,
+    entry_id,
+    has_number,
+    is_array,
+    is_entry,
+    number_of,
+    numbers_from,
+)
+from taskd.core.tasks.bounds import ARRAY_SPEC_BYTES_MAX
 from taskd.core.tasks.spec import (
     CANCELLED,
     FINAL,
     NOTIFY,
     SUCCEEDED,
     WAITING,
+    ResumeState,
     TaskSpec,
     TaskState,
     decode_spec,
@@ -110,6 +122,7 @@ async def _repeat(
         why = await repeats.collect(rows[::-1], are_named=are_named)
         if why and are_named and not made:
             raise Conflict(why)
+        await repeats.inherit()
         new = await repeats.link()
         if new:
             tasks = await each(lambda pair: NewTask(*pair, encode(pair[1])), new)
@@ -171,7 +184,7 @@ class _Repeats:
             elif spec.array is not None:
                 wanted[await self._sweeps.current(row)] = None
             elif row.retried_as and spec.resumes:
-                # The newest retry is repeated instead, because it has the newest checkpoint.
+                # The newest retry is repeated instead, because it has the newest state.
                 later = await self._service.tasks.rows([row.retried_as]) if row.id not in self._made else []
                 rows += [one for one in later if one.state in FINAL and one.id not in self._made.values()]
                 why = f"it is being retried as {id_text(row.retried_as)[-8:]}"
@@ -257,6 +270,48 @@ class _Repeats:
         )
         return new
 
+    async def inherit(self) -> None:
+        """Give each new task with `resume` the state of its old one. Raises Forbidden, TooLarge."""
+        resuming = {new: spec for new, spec in self.new.items() if spec.resumes}
+        of_singles = await self._states_of([spec.retry_of for spec in resuming.values() if spec.array is None])
+        for new, spec in resuming.items():
+            assert spec.files is not None
+            if spec.array is None:
+                self.new[new] = replace(spec, files=replace(spec.files, inherited=of_singles.get(spec.retry_of)))
+                continue
+            sweep = await self._sweeps.of(spec.array.sweep)
+            inherited = await self._states_of_entries(sweep, list(numbers_from(spec.array, 0)))
+            self.new[new] = replace(spec, array=replace(spec.array, inherited=inherited))
+            if len(encode(self.new[new])) > ARRAY_SPEC_BYTES_MAX:
+                text = f"one retry cannot name the states of {len(inherited):,} tasks"
+                raise TooLarge(f"{text}: retry some by their numbers first, such as ID.1-1000")
+
+    async def _states_of_entries(self, sweep: Sweep, numbers: list[int]) -> dict[int, ResumeState]:
+        """An entry that has no row has never run, so it passes on what its array has inherited for it."""
+        parts = await self._service.time_slicer.each(sweep.part_with, numbers)
+        ids = [entry_id(part.id, number) for part, number in zip(parts, numbers, strict=True)]
+        of_rows = await self._states_of(ids)
+        states = {}
+        for part, number, task_id in zip(parts, numbers, ids, strict=True):
+            if (state := of_rows.get(task_id, part.array.inherited.get(number))) is not None:
+                states[number] = state
+        return states
+
+    async def _states_of(self, ids: list[bytes]) -> dict[bytes, ResumeState | None]:
+        """What each of these tasks passes on. Tasks without a row are left out."""
+        states: dict[bytes, ResumeState | None] = {}
+        for start in range(0, len(ids), ROWS_AT_ONCE):
+            rows = await self._service.tasks.rows(ids[start : start + ROWS_AT_ONCE])
+            found = await states_for_retries(rows, self._service)
+            only_in_directory = (row for row in rows if row.id in found and found[row.id].only_on)
+            if self._origin == "worker" and any(decode_spec(row.spec).origin != "worker" for row in only_in_directory):
+                raise Forbidden(
+                    "the newest state of the task is only in its directory, which a retry from here may not enter: "
+                    "retry it on a machine with a scheduler"
+                )
+            states |= dict.fromkeys(row.id for row in rows) | found
+        return states
+
     async def with_coming_message(self) -> set[bytes]:
         """The new arrays that need no message of their own, because another one will report the end of their sweep."""
         messages = {new: spec.notify.task for new, spec in self.new.items() if spec.array and spec.notify}
@@ -295,7 +350,7 @@ def _own_options(part: SweepPart, sweep: Sweep) -> TaskSpec:
     own = part.spec
     return replace(
         sweep.newest.spec,
-        array=replace(part.array, numbers=(), items=(), sweep=sweep.first.id),
+        array=replace(part.array, numbers=(), items=(), sweep=sweep.first.id, inherited={}),
         files=own.files,
         resources=own.resources,
         timeout_s=own.timeout_s,

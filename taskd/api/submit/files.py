@@ -23,13 +23,22 @@ from taskd.files.archive import decompress
 from taskd.files.patterns import expand_braces, from_root
 from taskd.formats.limits import INPUT_BYTES_MAX
 from taskd.schema.cluster import FreeRequest
-from taskd.schema.tasks import FILES_MAX, FilesView, ProjectRequest, Submission, SubmitDirectory
+from taskd.schema.tasks import (
+    FILES_MAX,
+    CopiedFilesView,
+    FilesView,
+    ProjectRequest,
+    Submission,
+    SubmitDirectory,
+    TaskResult,
+)
 
 
 class _FilesOfResult(msgspec.Struct):
     """The part of a TaskResult that names its files."""
 
     files: FilesView | None = None
+    copy: CopiedFilesView | None = None
 
 
 _free_request = msgspec.json.Decoder(FreeRequest)
@@ -64,13 +73,16 @@ async def returned_files(request: ApiRequest, service: Service) -> ApiResponse:
     """The archive of the files that a task has returned, from its record or from the file store."""
     if service.node.leads or await service.node.own_reads() is OwnReads.ALL:
         row = await find_row(request, service)
-        files = result_of_row(row, service, request.caller).files
+        result: TaskResult | _FilesOfResult = result_of_row(row, service, request.caller)
     else:
         # Relay only the question for the name. A large archive would delay all other messages between the two nodes.
         response = await service.node.relay(replace(request, path=request.path.removesuffix("files") + "result"))
         if response.status != HTTPStatus.OK:
             return response
-        files = _result.decode(response.body).files
+        result = _result.decode(response.body)
+    files = result.files
+    if files is None and result.copy is not None:
+        raise NotFound("this task has returned no files: `taskd fetch` reads the copy of its directory", field="id")
     if files is None:
         raise NotFound("this task has not returned any files", field="id")
     if not files.name:
@@ -99,6 +111,9 @@ def directory_of(task: Submission, files: FilesSpec | None) -> str:
     if task.fetch and task.cwd.startswith("/"):
         text = "only files in the task's own directory can be fetched, and this command would write to another one"
         raise InvalidRequest(f"{text}: leave out `cwd` or `fetch`", field="cwd")
+    if task.resume and task.cwd.startswith("/"):
+        text = "only the task's own directory is copied, and this command would write to another one"
+        raise InvalidRequest(f"{text}: leave out `cwd` or `resume`", field="cwd")
     if "\0" in task.cwd:
         raise InvalidRequest("a NUL character cannot be part of a path", field="cwd")
     return task.cwd
@@ -109,9 +124,8 @@ def files_of(task: Submission) -> FilesSpec:
     entry_files.check_use(task)
     if task.after_files:
         _check_after_files(task)
-    if task.resume and not task.fetch:
-        text = "an attempt resumes from the files that an earlier one returned: name them, as in --fetch checkpoints/"
-        raise InvalidRequest(text, field="resume")
+    if task.resume and task.type != "command":
+        raise InvalidRequest("only a command has a directory in which it can resume", field="resume")
     if task.type != "command" and (task.fetch or task.input_file or task.type != "python"):
         given = {"project": task.project, "send": task.send, "fetch": task.fetch, "data": task.data}
         field = next((name for name, value in given.items() if value), "input_file")
@@ -202,7 +216,7 @@ def submit_dir_of(task: Submission, directory: SubmitDirectory) -> SubmitDir | N
         raise InvalidRequest("a NUL character cannot be part of a path", field="submit_dir.path")
     if directory.inode >= 1 << 64:
         raise InvalidRequest("an inode number has at most 64 bits", field="submit_dir.inode")
-    has_files = task.data or task.project or (task.type == "command" and (task.send or task.fetch))
+    has_files = task.data or task.project or (task.type == "command" and (task.send or task.fetch or task.resume))
     gets_files = has_files or task.send_each or task.after_files
     starts_there = task.type in ("command", "python") and not (task.cwd or gets_files)
     return SubmitDir(directory.path, directory.inode, directory.uid, directory.required) if starts_there else None

@@ -179,12 +179,16 @@ class Run:
     def _fetch(self, result: Json) -> bool:
         """Write the files of --fetch. Returns False if a file is not where the user expects it."""
         returned = self._work.start_fetching(is_single=True)
-        if returned is None or not (result.get("files") or result["state"] == "succeeded"):
+        is_returned = result.get("files") or result["state"] == "succeeded"
+        if returned is None or not (is_returned or result.get("copy")):
             return True
         from taskd.client.answers import Result
 
         with returned:
-            returned.take(as_answer(result, Result))
+            if is_returned:
+                returned.take(as_answer(result, Result))
+            else:
+                returned.take_from_copy(as_answer(result, Result))
         report_fetched(returned)
         return not returned.problem
 

@@ -143,7 +143,7 @@ def _what(task: TaskDetail) -> list[tuple[str, str]]:
         ("returns", _cut(", ".join(task.fetch))),
         ("each gets", _cut(", ".join(task.send_each))),
         ("inputs/", "the files that the earlier tasks have returned" if task.after_files else ""),
-        ("resumes", "from the newest copy of these files" if task.resume else ""),
+        ("resumes", "in the same directory, with all its files" if task.resume else ""),
         ("exec of", task.exec_of or ""),
         ("retry of", task.retry_of or ""),
         ("retried as", task.retried_as or ""),
@@ -219,6 +219,7 @@ def _show_attempt(attempt: AttemptView, now_s: float, *, with_leader: bool) -> N
     end_s = attempt.ended or now_s
     error = attempt.error
     fields = [
+        ("origin", attempt.origin),
         ("exit code", "" if attempt.exit_code is None else str(attempt.exit_code)),
         ("signal", signal_text(attempt.signal) if attempt.signal else ""),
         ("ran for", duration_text(end_s - attempt.started) if attempt.started else ""),

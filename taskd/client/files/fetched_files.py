@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import io
 import os
 import re
 import shlex
 import shutil
 import tempfile
+import time
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
@@ -19,13 +21,15 @@ from msgspec.structs import replace
 
 from taskd.client.answers import Result
 from taskd.client.arrays import short_id
+from taskd.client.errors import ApiError
 from taskd.client.files.fetch_directory import directory_for
 from taskd.client.files.placement import Destination, IncomingArchive, Placement, WhyAside
 from taskd.client.left_files import has_left_files
-from taskd.errors import Forbidden, TaskdError, short_list
+from taskd.errors import Forbidden, NotFound, TaskdError, short_list
 from taskd.files.archive import decompress
 from taskd.files.tar import BLOCK_BYTES
 from taskd.files.writing import make_durable
+from taskd.formats.values import format_duration
 from taskd.schema.tasks import UNFINISHED, FilesView
 
 NOT_OWN = "only the owner of a task and administrators can fetch its files"
@@ -64,6 +68,7 @@ class FetchedFiles:
         self.warnings = Counter[str]()  # how many tasks have each warning
         self.unavailable = Counter[str]()  # how many tasks have wanted files that could not be fetched, by reason
         self.with_left_files: list[Result] = []  # among the tasks of `take`
+        self._copied_s: dict[str, float] = {}  # by the id of each task whose files came from a copy: its time, UTC
         self._files = files
         self._is_single = is_single
         self._placement = Placement(destination, cache(files.resumes), task_id)
@@ -107,20 +112,73 @@ class FetchedFiles:
         sentences += filter(None, [*self._about_files_aside(list(WhyAside)), self._placement.refusal])
         gaps = (f"{count:,} task{'s have' if count > 1 else ' has'} {why}" for why, count in self.gaps.items())
         sentences += (why if count == 1 else f"{count:,} tasks: {why}" for why, count in self.unavailable.items())
-        return [*sentences, *gaps]
+        return [*self._about_copies(), *sentences, *gaps]
+
+    def _about_copies(self) -> list[str]:
+        if not self._copied_s:
+            return []
+        age = format_duration(max(1, round(time.time() - min(self._copied_s.values()))))
+        count = len(self._copied_s)
+        if self._is_single:
+            return [f"the files are from a copy of the task's directory, taken {age} ago"]
+        if count == 1:
+            return [f"the files of 1 task are from a copy of its directory, taken {age} ago"]
+        return [f"the files of {count:,} tasks are from copies of their directories, taken up to {age} ago"]
 
     def take(self, result: Result) -> None:
         """Download and write the files that a task has returned, or count it as a task without files."""
         if has_left_files(result):
             self.with_left_files.append(replace(result, result=None, files=None))
         if result.files is None:
-            self.compare(result)
-            self._count_gap(result)
+            if not self.take_from_copy(result):
+                self.compare(result)
+                self._count_gap(result)
             return
         directory = directory_for(self.destination.to, result)
         os.makedirs(directory, exist_ok=True)
         with _advising(result, directory), self._open(result.files, directory) as file:
             self.write(result, file)
+
+    def take_from_copy(self, result: Result, patterns: Sequence[str] = ()) -> bool:
+        """Write files from the newest copy of a task's directory, and return whether there were any.
+
+        The default for `patterns` is the task's `fetch`. Files that it has returned are left out: those may be newer.
+        """
+        if result.copy is not None and not result.copy.index:
+            raise Forbidden(NOT_OWN)
+        if result.copy is None or not (patterns or result.copy.fetch):
+            return False
+        directory = directory_for(self.destination.to, result)
+        try:
+            with _advising(result, directory):
+                return self._write_from_copy(result, patterns, directory)
+        except ApiError as error:
+            if error.code != NotFound.code:
+                raise
+            self.warnings["the copy of the task's directory was deleted, or no scheduler that answers has it"] += 1
+            return False
+
+    def _write_from_copy(self, result: Result, patterns: Sequence[str], directory: str) -> bool:
+        from taskd.files.copies.copied_results import CopiedResults  # noqa: PLC0415  # Few commands need it.
+
+        copy = result.copy
+        assert copy is not None
+        with self._download(copy.index, 0, None) as index:
+            found = CopiedResults(index, copy.directory, patterns or copy.fetch, copy.fetch if result.files else ())
+        self.warnings.update(found.warnings)
+        if not found.members:
+            return False
+        os.makedirs(directory, exist_ok=True)
+        if found.size_bytes > shutil.disk_usage(directory).free:  # A small copy can describe petabytes of zeros.
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        with tempfile.TemporaryFile(dir=directory) as archive:
+            found.begin(archive)
+            for name, size_bytes in found.packs.items():
+                with self._download(name, size_bytes, directory) as pack:
+                    found.fill(archive, name, pack)
+            self.write(result, archive, found.sent_names if patterns else ())
+        self._copied_s[result.id] = copy.taken
+        return True
 
     def write(self, result: Result, file: BinaryIO, sent: Collection[str] = ()) -> None:
         """Write a tar archive with files of a task, which may still run. The file must be able to seek.
@@ -130,7 +188,7 @@ class FetchedFiles:
         """
         archive = IncomingArchive(result, file, self.destination, sent)
         os.makedirs(archive.directory, exist_ok=True)
-        if not (archive.files or archive.directory_modes):
+        if not (archive.files or archive.directory_modes or result.id in self._copied_s):
             self.note_no_match()
         self._claim(archive)
         if self._must_wait(archive):
@@ -227,9 +285,14 @@ class FetchedFiles:
         if returned.data:
             yield io.BytesIO(decompress(returned.data))
         else:
-            with tempfile.TemporaryFile(dir=directory) as file:
-                self._files.get(returned.name, returned.bytes, file)
+            with self._download(returned.name, returned.bytes, directory) as file:
                 yield file
+
+    @contextmanager
+    def _download(self, name: str, size_bytes: int, directory: str | None) -> Iterator[BinaryIO]:
+        with tempfile.TemporaryFile(dir=directory) as file:
+            self._files.get(name, size_bytes, file)
+            yield file
 
     def _count_gap(self, result: Result) -> None:
         patterns = self.destination.patterns

@@ -39,8 +39,8 @@ _decode_packed = msgspec.json.Decoder(PackedFiles).decode
 class KeptFiles:
     """Writes the files that match the patterns of `fetched`, whether their tasks have returned them or not.
 
-    A directory also has the returned files. Their copy in the file store is used only without it.
-    Methods raise TaskdError and OSError.
+    A directory also has the returned files. The file store is used only if the directory cannot be read. It has the
+    returned files, and with `resume` a copy of all others. Methods raise TaskdError and OSError.
 
     Args:
         task: The task, or the array of the tasks.
@@ -70,8 +70,8 @@ class KeptFiles:
                     self._take_from_worker(result, places.get(result.id))
                 elif result.is_success and result.files is None:
                     self._note_no_match(result)
-                else:
-                    self._fetched.take(result)
+                elif not self._take_from_copy(result):  # A retry that has not started may have inherited a copy.
+                    self._fetched.take(replace(result, copy=None))
 
     def _needs_directory(self, result: Result) -> bool:
         if result.is_success and result.left is None and self._attempt is None:
@@ -92,7 +92,8 @@ class KeptFiles:
                 call = endpoints.pack_directory(result.id, patterns, self._attempt)
                 packed = _decode_packed(self._api.request(call))
             except ApiError as error:
-                if error.code not in _WITHOUT_DIRECTORY or (error.code == Forbidden.code and result.files is None):
+                is_stored = result.files is not None or result.copy is not None
+                if error.code not in _WITHOUT_DIRECTORY or (error.code == Forbidden.code and not is_stored):
                     raise
                 self._do_without(result, error.message)
                 return
@@ -104,14 +105,20 @@ class KeptFiles:
                     self._do_without(result, f"the files have not arrived in {TRIES_MAX} tries: {error.message}")
 
     def _do_without(self, result: Result, why: str) -> None:
-        has_copy = result.files is not None and self._attempt is None
-        is_copy_enough = self._wants_only_results or (result.left is not None and not result.left.count)
-        if not (has_copy and is_copy_enough):
+        has_returned = result.files is not None and self._attempt is None
+        has_left_nothing = result.left is not None and not result.left.count
+        is_returned_enough = has_returned and (self._wants_only_results or has_left_nothing)
+        if not is_returned_enough and not self._take_from_copy(result):
             self._fetched.unavailable[why] += 1
-        if has_copy:
+        if has_returned:
             self._fetched.take(result)
         else:
             self._fetched.compare(replace(result, files=None))
+
+    def _take_from_copy(self, result: Result) -> bool:
+        if result.copy is None or self._attempt is not None:
+            return False
+        return self._fetched.take_from_copy(result, [_filled(pattern, result) for pattern in self._patterns])
 
     def _write(self, result: Result, packed: PackedFiles) -> None:
         if self._attempt not in (None, result.attempts):  # The files of an earlier attempt may be incomplete.

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
-from functools import cached_property
+from functools import cache, cached_property
 from typing import BinaryIO, NamedTuple
 
 from taskd.client.answers import Result
@@ -152,10 +152,27 @@ class Placement:
         self._task_id = task_id
         self._new_directories: dict[tuple[str, str], str] = {}  # by their parent and their task
         self._written_states: set[State] = set()
+        self._resuming_submission = cache(records.resuming_submission)
+        self._unrecorded: dict[str, os.stat_result] = {}  # the files of the present archive, by path
         self._spellings: dict[str, str] = {}  # each written path, by its `folded` form
 
     def write(self, archive: IncomingArchive, file: BinaryIO, apart: Mapping[str, WhyAside]) -> None:
         """Write the wanted members. `apart` has the places that this task must leave alone because of other tasks."""
+        try:
+            self._write_members(archive, file, apart)
+        finally:
+            self._record_fetched(archive.result)
+
+    def _record_fetched(self, result: Result) -> None:
+        """A retry with `resume` must not take these files for changes of the user."""
+        submitted_ns = self._resuming_submission(result.array or result.id)
+        if not submitted_ns and self._destination.checkpoint is not None:  # The task is a retry from the dashboard.
+            submitted_ns = self._destination.submitted_ns
+        if submitted_ns:
+            records.add_fetched(submitted_ns, self._unrecorded)
+        self._unrecorded.clear()
+
+    def _write_members(self, archive: IncomingArchive, file: BinaryIO, apart: Mapping[str, WhyAside]) -> None:
         directories: set[str] = set()  # These names are directories in the archive, and not the user's links.
         why_all = next(iter(apart.values()), None) if len(apart) == len(archive.files) else None
         for member, content in read_members(file):
@@ -186,6 +203,8 @@ class Placement:
                 archive.make_directories(written.name, aside)
                 os.makedirs(os.path.dirname(new), exist_ok=True)
                 shutil.move(path, new)
+                self._unrecorded[new] = os.stat(new)
+                self._record_fetched(archive.result)
                 self.written[new] = self.written.pop(path)._replace(why_aside=WhyAside.SAME_NAME)
 
     def _why_aside(self, member: Header, archive: IncomingArchive, obstacle: str) -> WhyAside | None:
@@ -246,7 +265,9 @@ class Placement:
                 self.replaced.append(path)
             replace_file(path, member, content)
             self.written[path] = WrittenFile(archive.result.id, member.name, why, self._name_of(archive.result))
-            self._written_states.add(state_of(os.stat(path)))
+            status = os.stat(path)
+            self._written_states.add(state_of(status))
+            self._unrecorded[path] = status
             self._spellings[folded(path)] = path
 
     def _refuses(self, member: Header, why: str) -> bool:

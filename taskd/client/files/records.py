@@ -22,10 +22,12 @@ from taskd.client.files.task_inputs import FIELDS, TaskInputs
 from taskd.client.project.choice import NO_CHOICE, EnvironmentChoice
 from taskd.client.user_cache import Records
 from taskd.errors import Forbidden
+from taskd.files.archive import Member
 from taskd.files.results import State
 
 _RECORDS = Records("submissions")  # by the id of a task or an array
 _EARLY_COPIES = Records("early-copies")  # apart, so that a loop of fetches pushes no submission out of the cache
+_FETCHED = Records("fetched")  # the size and the time of each file that a task with `resume` has returned
 EARLY_COPIES_MAX = 5000  # for one task
 
 
@@ -100,6 +102,28 @@ def add_early_copies(task_id: str, states: Collection[State]) -> None:
     """Remember that these files are not the user's own work, so that newer files of the task may replace them."""
     by_inode = {state[1]: state for state in (*early_copies(task_id), *states)}
     _EARLY_COPIES.remember({task_id: list(by_inode.values())[-EARLY_COPIES_MAX:]})
+
+
+def resuming_submission(task_id: str) -> int:
+    """The `submitted_ns` in the record of a task or an array with `resume`; otherwise 0."""
+    record = _RECORDS.recall(task_id)
+    return int(record["submitted_ns"]) if record and "checkpoint" in record else 0
+
+
+def add_fetched(submitted_ns: int, files: Mapping[str, os.stat_result]) -> None:
+    """Remember that the files at these paths have come from a submission or its retries."""
+    _FETCHED.remember({_fetched_key(submitted_ns, path): [it.st_size, it.st_mtime_ns] for path, it in files.items()})
+
+
+def fetched_among(submitted_ns: int, files: Collection[Member]) -> dict[str, bool]:
+    """The names of the files whose paths `add_fetched` has recorded. True for those that have not changed since."""
+    keys = {file.name: _fetched_key(submitted_ns, file.path) for file in files}
+    known = _FETCHED.recall_many(set(keys.values()))
+    return {it.name: known[keys[it.name]] == [it.size, it.modified_ns] for it in files if keys[it.name] in known}
+
+
+def _fetched_key(submitted_ns: int, path: str) -> str:
+    return hashlib.sha256(os.fsencode(f"{submitted_ns} {os.path.realpath(path)}")).hexdigest()[:14]
 
 
 def archives_key(fields: Mapping[str, Any]) -> str:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from taskd.client.answers import Result
 from taskd.client.arrays import is_array
 from taskd.client.files.fetched_files import FetchedFiles
+from taskd.client.left_files import may_have_results
 
 
 class RetriedFiles:
@@ -26,7 +27,7 @@ class RetriedFiles:
         """Write the files of a task that has ended, if it is one of the retries or an entry of one."""
         writer = self.writers.get(result.array or result.id)
         is_new = result.id not in self._seen and not is_array(result.id)
-        if writer is not None and is_new and (result.files or result.is_success):
+        if writer is not None and is_new and (may_have_results(result) or result.is_success):
             self._seen.add(result.id)
             writer.take(result)
 

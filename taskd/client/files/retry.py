@@ -9,6 +9,7 @@ import json
 import logging
 import os
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -122,7 +123,9 @@ class Retry:
 
     def _present_fields(self, record: SubmissionRecord, task_id: str) -> dict[str, Any]:
         """Find and name the files of a record again. Raises InvalidRequest, Forbidden."""
-        record = replace(record, submitted_ns=0, archives="")  # Many submissions have the same paths.
+        resumes = record.checkpoint is not None
+        # Many submissions have the same paths. But with `resume`, each has fetched other files.
+        record = replace(record, submitted_ns=record.submitted_ns if resumes else 0, archives="")
         if record in self._fields:
             return self._fields[record]
         advice = f"To retry with the files that were sent before, add {self._same_files_option}"
@@ -136,6 +139,7 @@ class Retry:
                 "project": record.project,
                 "fetch": record.fetch,
                 "entry_paths": self._present_entry_paths(record),
+                "fetched_among": partial(records.fetched_among, record.submitted_ns) if resumes else None,
             }
             self._fields[record] = self._files.gather(options, record.directory, record.words, record.choice).fields
         except (OSError, InvalidRequest) as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import posixpath
 import warnings
@@ -18,7 +19,7 @@ from taskd.client.files.parts import divide
 from taskd.client.project.choice import NO_CHOICE, EnvironmentChoice, WorkerSystems
 from taskd.client.project.notes import ProjectNotes
 from taskd.errors import InvalidRequest, short_list
-from taskd.files.archive import Member, write_contents
+from taskd.files.archive import FETCHED_LIST, Member, write_contents
 from taskd.files.patterns import expand_braces, from_root, matches, split_parents, with_plain_parents
 from taskd.files.tar import BLOCK_BYTES
 
@@ -91,7 +92,7 @@ def gather(
 
     Args:
         options: The options of the task. Those in OPTIONS are read, `fetch`, `resume`, `array`, `env` and `secrets`. A
-            retry has `entry_paths` instead of `array`.
+            retry has `entry_paths` instead of `array`, and may have `fetched_among` (see records.py).
         directory: Where relative paths start. For a project, the task starts at the same place.
         words: The words of the task's command, among which a script with its own dependencies may be.
         archives: Gets the archives.
@@ -148,6 +149,13 @@ def gather(
     if sent_parts:
         what = " ".join(source.path for source in sources)
         fields["send"] = [archives.name_files(what, part) for part in sent_parts]
+    fetched_among = options.get("fetched_among")
+    if fetched_among is not None and (fetched := fetched_among([*sent.files, *entries.files])):
+        contents = {FETCHED_LIST: json.dumps(fetched, sort_keys=True).encode()}
+        fields["send"] = [
+            *fields.get("send", ()),
+            archives.name("the list of fetched files", partial(write_contents, contents)),
+        ]
     if shared:
         of_links = zip(shared, data_parts, strict=True)
         fields["data"] = {link: [archives.name_files(link, part) for part in parts] for link, parts in of_links}

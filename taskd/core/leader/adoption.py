@@ -9,10 +9,13 @@ from taskd.core.context import LeaderContext
 from taskd.core.effects import Log
 from taskd.core.leader.lifecycle import TaskLifecycle
 from taskd.core.leader.policy import SchedulingPolicy
-from taskd.core.leader.worker_registry import KnownWorker
+from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
+from taskd.core.tasks.retry import LONG_RUN_S
 from taskd.core.tasks.spec import QUEUED
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import AttemptKey
+
+RETURN_S = 15.0  # Workers that one fault has cut off come back within this time of each other.
 
 
 class Adoption:
@@ -35,6 +38,21 @@ class Adoption:
         worker.give(task)
         fields: dict[str, object] = {"task": key.task_text, "worker": worker.name}
         self._context.outbox.after_durable(Log("info", "lost attempt adopted", fields))
+
+
+def may_still_run(task: Task, registry: WorkerRegistry, now_s: float) -> bool:
+    """Whether a queued task may have been running for a long time, on a worker that is away."""
+    last = task.record.attempts[-1] if task.record.attempts else None
+    if last is None or not last.is_presumed_lost or task.spec.type != "command":
+        return False
+    worker = registry.get(last.worker)
+    is_away = worker is not None and not worker.is_connected
+    return is_away and 0 < last.started_s <= now_s - LONG_RUN_S
+
+
+def has_just_come(worker: KnownWorker, now_s: float) -> bool:
+    """Whether other workers may be about to come back with this one."""
+    return abs(now_s - worker.seen_s) < RETURN_S
 
 
 def _waits_after_loss(task: Task, key: AttemptKey, node_id: int) -> bool:

@@ -38,6 +38,8 @@ _ENDINGS = {
     Outcome.UNAVAILABLE: "was answered with 503, which uses no retry",
 }
 _KEPT_AWAY = {
+    PlacementRule.STATE: "has room, but lacks the newest state of the task",
+    PlacementRule.RETURN: "has just connected, so the worker on which the task may still run gets a moment to follow",
     PlacementRule.AVOIDANCE: "has room, but the task has failed there",
     PlacementRule.OBSTACLE: "has room, but could not start or serve such a task",
     PlacementRule.MISS: "has room, but lacks its program",
@@ -76,8 +78,8 @@ def explain(scheduler: Scheduler, task: Task) -> WaitReason:
     """Why this unfinished task has not advanced. Reasons: BeginTime, Dependency, Entries, Backoff, NoHandler,
     NoMatchingNode, WorkerClosed, Resources, MayHaveRun, QueuePaused, QueueFull, QueueRate, Limit, Share, Priority,
     Starting, Reservation, WorkerReserved, WorkerExcluded, FailedThere, CannotStart, NoProgram, Deadlock, Assigned,
-    Setup, Running, Blocked, Delivery, Cancelling, WorkerAway, Memory, UserMax, Preemption, GivingWay. An open array has
-    the reason of its first entry that waits, or else Entries."""
+    Setup, Running, Blocked, Delivery, Cancelling, WorkerAway, Memory, UserMax, Preemption, GivingWay, StateElsewhere,
+    MayStillRun. An open array has the reason of its first entry that waits, or else Entries."""
     if task.state is TaskState.WAITING and scheduler.leader is not None:
         return WaitReason("Dependency", scheduler.leader.dependencies.text(task.id))
     if task.state is TaskState.OPEN and scheduler.leader is not None:
@@ -347,6 +349,10 @@ def _explain_rules(
         owners = sorted({other.spec.owner for other in reserved.at_work if other.stopped_because})
         text = f"it is next: tasks of {short_list(owners, NAMED_MAX) or 'others'} on {reserved.name} are giving way"
         return WaitReason("Preemption", text, position, fits=fits)
+    awaited_worker = rules.awaited_by(task)
+    if awaited_worker is not None and awaited_worker not in against:
+        text = f"it waits for {awaited_worker.name}, which alone has the newest state of its directory"
+        return WaitReason(PlacementRule.STATE.value, text, position, fits=fits)
     if full := [worker for worker, rule in against.items() if rule is PlacementRule.MEMORY]:
         return WaitReason("Memory", _memory_text(rules.memory, task, full), position, fits=fits)
     if delivering := [worker for worker, rule in against.items() if rule is PlacementRule.DELIVERIES]:

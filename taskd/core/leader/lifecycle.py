@@ -14,7 +14,7 @@ from taskd.core.leader.task_cache import TaskCache
 from taskd.core.tasks import retry
 from taskd.core.tasks.arrays import array_prefix_of, is_entry
 from taskd.core.tasks.backlog import Backlog
-from taskd.core.tasks.checkpoints import add_copy
+from taskd.core.tasks.checkpoints import record_copies
 from taskd.core.tasks.spec import (
     ASSIGNED,
     CANCELLED,
@@ -220,8 +220,7 @@ class TaskLifecycle:
         self._outbox.update(task)
 
     def _note_copies(self, task: Task, key: AttemptKey, status: CopyStatus) -> None:
-        attempts = task.record.attempts
-        if add_copy(attempts, attempts[-1], status.newest):
+        if record_copies(task.record.attempts[-1], status):
             self._outbox.amend(task)
         if status.problem:
             self._copy_problems[key] = status.problem
@@ -229,7 +228,7 @@ class TaskLifecycle:
             self._copy_problems.pop(key, None)
 
     def copy_problem(self, task: Task) -> str:
-        """Why the checkpoint of a running task is not copied; empty if it is."""
+        """Why the directory of a running task is not copied; empty if it is."""
         return self._copy_problems.get(task.key, "") if task.key is not None else ""
 
     def with_copy_problems(self) -> list[Task]:
@@ -249,7 +248,7 @@ class TaskLifecycle:
         if outcome is _UNAVAILABLE and not retry.forgives_unavailable(task.spec, task.record, now_s):
             outcome = _EXCEPTION
         if task.spec.files is not None and task.spec.files.resume:
-            add_copy(task.record.attempts, attempt, decode_report(ended.report).copy)
+            record_copies(attempt, decode_report(ended.report).copies)
         if ended.started_s and outcome not in (_PREEMPTED, _RETURNED, _UNAVAILABLE):
             duration_s = ended.ended_s - ended.started_s if ended.ended_s > ended.started_s else 0.0
             self._stats.duration.observe(duration_s)
@@ -448,7 +447,7 @@ def _write_result(attempt: Attempt, ended: AttemptEnded) -> None:
 
 def _add_late_copy(task: Task, attempt: Attempt) -> None:
     if task.spec.resumes:
-        add_copy(task.record.attempts, attempt, decode_report(attempt.report).copy)
+        record_copies(attempt, decode_report(attempt.report).copies)
 
 
 def _why_lost(attempt: Attempt) -> str:

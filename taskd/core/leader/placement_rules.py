@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from enum import Enum
 
+from taskd.core.leader.adoption import has_just_come, may_still_run
 from taskd.core.leader.avoidance import avoided_by
 from taskd.core.leader.breakers import Breakers
 from taskd.core.leader.download_ahead import DownloadsAhead
@@ -19,6 +20,7 @@ from taskd.core.leader.reservation import Reservations
 from taskd.core.leader.returns import Returns
 from taskd.core.leader.task_cache import TaskCache
 from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
+from taskd.core.tasks.checkpoints import resume_state
 from taskd.core.tasks.class_queue import History, Restriction
 from taskd.core.tasks.retry import is_failure
 from taskd.core.tasks.spec import SUCCEEDED, Outcome
@@ -28,6 +30,8 @@ from taskd.core.tasks.task import Task
 class PlacementRule(Enum):
     """A rule that keeps a task from a worker. The values are the reasons that `explain` reports."""
 
+    STATE = "StateElsewhere"  # Another worker alone has the newest state of this task with `resume`.
+    RETURN = "MayStillRun"  # The worker has just come back, and so may the one with its command (adoption.py).
     AVOIDANCE = "FailedThere"  # This task has just gone wrong there (avoidance.py).
     FAILURES = "WorkerExcluded"  # The breaker of its work is open after failures (breakers.py).
     OBSTACLE = "CannotStart"  # The breaker is open because the worker could not start or serve such a task.
@@ -66,9 +70,38 @@ class PlacementRules:
     def _barred(self, task: Task, workers: Iterable[KnownWorker]) -> dict[int, PlacementRule]:
         """Which of these workers would not get the task even if they were empty, and why, by node id. The result may
         name other workers too."""
+        if (awaited := self.awaited_by(task)) is not None:
+            barred = {worker.node_id: PlacementRule.STATE for worker in self._registry if worker is not awaited}
+        else:
+            barred = self._not_preferred(task)
+        for node_id in self.breakers.paused(task):
+            if barred.get(node_id) is not PlacementRule.MISS:
+                barred[node_id] = PlacementRule.OBSTACLE
+        for node_id in self.memory.too_small(task, barred):
+            barred[node_id] = PlacementRule.MEMORY
+        if may_still_run(task, self._registry, self.now_s):
+            barred |= {it.node_id: PlacementRule.RETURN for it in self._registry if has_just_come(it, self.now_s)}
+        if task.spec.returns_files:
+            for worker in workers:
+                if worker.is_at_delivery_bound(task.spec.owner):
+                    barred[worker.node_id] = PlacementRule.DELIVERIES
+        return barred
+
+    def awaited_by(self, task: Task) -> KnownWorker | None:
+        """The connected worker that alone has the newest state of a task, if there is one and it could run the task."""
+        if not task.spec.resumes:
+            return None
+        assert task.scheduling_class is not None
+        node_id = resume_state(task.id, task.spec, task.record).only_on
+        worker = self._registry.get(node_id) if node_id else None
+        if worker is None or not worker.is_connected or not worker.could_run(task.scheduling_class):
+            return None
+        return None if node_id in self.memory.too_small(task, {}) else worker
+
+    def _not_preferred(self, task: Task) -> dict[int, PlacementRule]:
+        """Three rules are preferences, the strongest first. Each applies only if it leaves the task some worker to wait
+        for, however busy that worker is."""
         barred: dict[int, PlacementRule] = {}
-        # These three rules are preferences, the strongest first. Each applies only if it leaves the task some worker
-        # to wait for, however busy that worker is.
         lacking = self.returns.missed_by(task)
         if lacking and self._has_other_worker(task, lacking):
             barred = dict.fromkeys(self.returns.without_program(task), PlacementRule.MISS)
@@ -78,16 +111,6 @@ class PlacementRules:
         avoided = avoided_by(task, self.now_s)
         if avoided and self._has_other_worker(task, lacking | failing | avoided):
             barred = dict.fromkeys(avoided, PlacementRule.AVOIDANCE) | barred
-        # The other rules always apply.
-        for node_id in self.breakers.paused(task):
-            if barred.get(node_id) is not PlacementRule.MISS:
-                barred[node_id] = PlacementRule.OBSTACLE
-        for node_id in self.memory.too_small(task, barred):
-            barred[node_id] = PlacementRule.MEMORY
-        if task.spec.returns_files:
-            for worker in workers:
-                if worker.is_at_delivery_bound(task.spec.owner):
-                    barred[worker.node_id] = PlacementRule.DELIVERIES
         return barred
 
     def _has_only_parents(self, task: Task, worker: KnownWorker) -> bool:
@@ -123,6 +146,8 @@ class PlacementRules:
 
     def _history_of(self, task: Task) -> History | None:
         """What the task's own attempts keep it away from; None if nothing."""
+        if (awaited := self.awaited_by(task)) is not None:
+            return History(frozenset(), paused=self.breakers.paused(task), awaited=awaited.node_id)
         if not task.record.attempts:
             return None
         avoided = avoided_by(task, self.now_s)

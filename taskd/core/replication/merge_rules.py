@@ -11,7 +11,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from taskd.core.tasks.bounds import encode_record
-from taskd.core.tasks.checkpoints import join_copies
+from taskd.core.tasks.checkpoints import join_copies, join_origins
 from taskd.core.tasks.spec import RAN_TWICE, Attempt, Outcome, Record, TaskState, decode_record
 from taskd.protocol.messages import CommitId, TaskRow, Term
 
@@ -122,6 +122,7 @@ def _join_attempt(one: Attempt, other: Attempt) -> Attempt:
         dispatched_s=max(one.dispatched_s, other.dispatched_s),
         started_s=max(one.started_s, other.started_s),
         signature=max(one.signature, other.signature),
+        origin=join_origins(one.origin, other.origin),
         copies=join_copies((*one.copies, *other.copies)),
         has_run_long=one.has_run_long or other.has_run_long,
         stopped_because=max(one.stopped_because, other.stopped_because),

@@ -124,13 +124,16 @@ class Entries:
         self._names = spec.array.names
         self._send = spec.array.send
         self._archives = spec.array.archives
+        self._inherited = spec.array.inherited
         self._block: tuple[int, list[msgspec.Raw]] = (-1, [])  # the block that was unpacked last, with its index
 
     def spec(self, number: int) -> TaskSpec:
         """The entry with this number. Raises ValueError if its item cannot be read."""
         spec = self._spec_with_parameters(number) if self._names else self._spec_with_item(number)
         if self._send and spec.files is not None:
-            return replace(spec, files=replace(spec.files, own=self.own_archives(number)))
+            spec = replace(spec, files=replace(spec.files, own=self.own_archives(number)))
+        if number in self._inherited and spec.files is not None:
+            spec = replace(spec, files=replace(spec.files, inherited=self._inherited[number]))
         return spec
 
     def own_archives(self, number: int) -> tuple[tuple[str, int], ...]:

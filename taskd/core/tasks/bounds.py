@@ -108,7 +108,7 @@ def _is_too_deep(json: bytes) -> bool:
 
 def encode_record(record: Record) -> bytes:
     """Encode a record in at most RECORD_BYTES_MAX. A larger record is changed: it loses its oldest reports, and then
-    its oldest attempts. The last attempt and the attempts with copies stay."""
+    its oldest attempts. The last attempt and the last one with copies stay."""
     data = encode(record)
     if len(data) <= RECORD_BYTES_MAX:
         return data
@@ -119,8 +119,9 @@ def encode_record(record: Record) -> bytes:
             excess_bytes -= len(attempt.report)
             attempt.report = b""
     dropped = set()
+    last_with_copies = next((attempt for attempt in reversed(record.attempts) if attempt.copies), None)
     for attempt in old:
-        if excess_bytes > 0 and not attempt.copies:
+        if excess_bytes > 0 and attempt is not last_with_copies:
             excess_bytes -= len(encode(attempt))
             dropped.add(id(attempt))
     record.attempts = [attempt for attempt in record.attempts if id(attempt) not in dropped]

@@ -1,6 +1,7 @@
-"""The checkpoints of a task with `resume`: the copies that its attempts have taken while they ran, and at their end.
+"""From what the next attempt of a task with `resume` starts. This follows from the row of the task alone.
 
-The copies of a later attempt are newer than those of an earlier one, whenever they were taken or reported.
+The state of a later attempt is newer than that of an earlier one, whenever it was reported. See
+docs/decisions/0131-the-same-directory-again.md.
 """
 
 from __future__ import annotations
@@ -9,45 +10,74 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from taskd.core.tasks.spec import Attempt, Outcome, ReturnedFiles, TaskSpec, decode_report, encode
-from taskd.protocol.messages import CheckpointCopy
+from msgspec.structs import replace
 
-COPIES_KEPT = 2  # The scheduler that has the newest copy may be lost before another one has fetched it.
+from taskd.core.tasks.spec import (
+    ORIGIN_START,
+    SUCCEEDED,
+    Attempt,
+    KeptCopy,
+    Outcome,
+    Record,
+    ResumeState,
+    ReturnedFiles,
+    TaskSpec,
+    UsedDirectory,
+    decode_record,
+    decode_report,
+    decode_spec,
+    encode,
+)
+from taskd.protocol.messages import AttemptOrigin, CheckpointCopy, CopyStatus, TaskRow
 
-_COPY_ID = re.compile(r"((?:[0-9]{1,19}\.){5}[0-9a-f]{32})/([0-9]{1,18})")
+COPIES_KEPT = 2  # For each attempt.
+DIRECTORIES_MAX = 8
+PROVEN_S = 600.0  # An attempt that has run for this long has been able to use its state.
+FALLBACK_S_MAX = 3600.0  # The most work that is repeated because an attempt has failed early.
+RECENT_S = 900.0  # After a loss, a copy that is this much older than the directory is as good as the directory.
+
+_OWN_FAILURES = (Outcome.EXIT_NONZERO, Outcome.SIGNAL)
+_COPY_ID = re.compile(r"([0-9a-f]{32}|)/((?:[0-9]{1,19}\.){5}[0-9a-f]{32})/([0-9]{1,18})")
 
 
 class CopyId(NamedTuple):
-    """Which copy an archive in the file store is."""
+    """For which copy an archive was sent to the file store."""
 
+    chain: str  # `ResumeState.chain` in hexadecimal. Empty for the files of an attempt that has not succeeded.
     fence: str  # the fencing token of the attempt
-    number: int
+    number: int  # 0 for the files that the attempt returns
 
     @classmethod
     def parse(cls, text: str) -> CopyId | None:
         """The reverse of `text`; None for any other text."""
         found = _COPY_ID.fullmatch(text)
-        return cls(found[1], int(found[2])) if found else None
+        return cls(found[1], found[2], int(found[3])) if found else None
 
     @property
     def text(self) -> str:
-        return f"{self.fence}/{self.number}"
+        return f"{self.chain}/{self.fence}/{self.number}"
 
     @property
     def task_id(self) -> bytes:
         return bytes.fromhex(self.fence.rpartition(".")[2])
 
+    @property
+    def is_result(self) -> bool:
+        return self.number == 0
 
-def add_copy(attempts: Sequence[Attempt], attempt: Attempt, copy: CheckpointCopy | None) -> bool:
-    """Record a copy of one of the attempts, and forget all but the newest ones. Returns whether it was new."""
-    if copy is None or (attempt.copies and copy.number <= attempt.copies[-1].number):
+
+# -- Recording ---------------------------------------------------------------------------------------------------------
+
+
+def record_copies(attempt: Attempt, status: CopyStatus | None) -> bool:
+    """Add what a worker has reported to an attempt. Returns whether anything was new."""
+    if status is None:
         return False
-    attempt.copies += (copy,)
-    room = COPIES_KEPT
-    for each in reversed(attempts):
-        each.copies = each.copies[-room:] if room else ()
-        room -= len(each.copies)
-    return True
+    before = attempt.origin, attempt.copies
+    attempt.origin = attempt.origin or status.origin
+    if status.newest is not None:
+        attempt.copies = join_copies((*attempt.copies, status.newest))
+    return (attempt.origin, attempt.copies) != before
 
 
 def join_copies(copies: Iterable[CheckpointCopy]) -> tuple[CheckpointCopy, ...]:
@@ -56,23 +86,127 @@ def join_copies(copies: Iterable[CheckpointCopy]) -> tuple[CheckpointCopy, ...]:
     return tuple(by_number.values())[-COPIES_KEPT:]
 
 
-def newest_copy(attempts: Sequence[Attempt]) -> CheckpointCopy | None:
-    return next((attempt.copies[-1] for attempt in reversed(attempts) if attempt.copies), None)
+def join_origins(one: AttemptOrigin | None, other: AttemptOrigin | None) -> AttemptOrigin | None:
+    """The origin of an attempt, from two versions of it."""
+    return max(filter(None, (one, other)), key=encode, default=None)
 
 
-def checkpoints(attempts: Sequence[Attempt]) -> list[ReturnedFiles]:
-    """The archives from which the next attempt can start, newest first."""
-    return [_files_of(copy) for attempt in reversed(attempts) for copy in reversed(attempt.copies)][:COPIES_KEPT]
+# -- The state ---------------------------------------------------------------------------------------------------------
+
+
+def resume_state(task_id: bytes, spec: TaskSpec, record: Record) -> ResumeState:
+    """The state after all attempts of a task so far."""
+    assert spec.files is not None
+    state = spec.files.inherited or ResumeState(task_id)
+    for attempt in record.attempts:
+        was_cancelled = record.cancel_wanted and attempt is record.attempts[-1]
+        state = _after_attempt(state, attempt.key(task_id).fence, attempt, was_cancelled=was_cancelled)
+    return state
+
+
+def state_for_retry(row: TaskRow) -> ResumeState | None:
+    """What the retry of a finished task inherits. A success ends the chain, so its retry starts afresh."""
+    spec = decode_spec(row.spec)
+    if not spec.resumes or row.state == SUCCEEDED:
+        return None
+    state = resume_state(row.id, spec, decode_record(row.record))
+    return state if state.copies or state.directories else None
+
+
+def _after_attempt(before: ResumeState, fence: str, attempt: Attempt, *, was_cancelled: bool) -> ResumeState:
+    is_lost = attempt.outcome is Outcome.LOST
+    if attempt.origin is None:  # After a loss, only its worker knows whether the command has started.
+        return _with_directory(before, UsedDirectory(fence, attempt.dispatched_s, is_lost)) if is_lost else before
+    start = _at_start(before, attempt.origin)
+    own = [KeptCopy(copy, start.work_s + copy.ran_s) for copy in reversed(attempt.copies)]
+    state = replace(start, work_s=start.work_s + _run_time_s(attempt))
+    if own:
+        state = replace(state, newest=own[0], directories=())
+        copied_s = own[0].copy.taken_s
+    else:
+        uncopied_s = start.work_s - start.copied_work_s
+        copied_s = attempt.started_s - uncopied_s
+    state = _with_older_copies(state, own, attempt, was_cancelled=was_cancelled)
+    directory = UsedDirectory(fence, copied_s, is_lost)
+    has_only_state = state.fallback is None and _is_far_ahead_of_copy(attempt, directory)
+    return replace(_with_directory(state, directory), only_on=attempt.worker if has_only_state else 0)
+
+
+def _with_older_copies(
+    state: ResumeState, own: list[KeptCopy], attempt: Attempt, *, was_cancelled: bool
+) -> ResumeState:
+    """Decide which copies of a running program stay, and whether the next attempt falls back on one."""
+    assert attempt.origin is not None
+    own_while_running = tuple(kept for kept in own if not kept.copy.is_final)
+    if attempt.origin.kind == "beginning" or _run_time_s(attempt) >= PROVEN_S:
+        return replace(state, while_running=own_while_running, has_fallen_back=False)
+    recent = tuple(kept for kept in state.while_running if state.work_s - kept.work_s <= FALLBACK_S_MAX)
+    untried = [kept for kept in recent if kept.copy.index != attempt.origin.index]
+    has_failed_by_itself = attempt.outcome in _OWN_FAILURES and not was_cancelled
+    fallback = untried[0] if untried and has_failed_by_itself and not state.has_fallen_back else None
+    return replace(state, while_running=recent or own_while_running, fallback=fallback)
+
+
+def _at_start(state: ResumeState, origin: AttemptOrigin) -> ResumeState:
+    """The state at the moment when an attempt starts from this origin."""
+    fallback = state.fallback
+    state = replace(state, fallback=None)
+    if origin.kind == "beginning":
+        return replace(state, work_s=0.0)
+    if fallback is not None and origin.index == fallback.copy.index:
+        return ResumeState(state.chain, newest=fallback, work_s=fallback.work_s, has_fallen_back=True)
+    for kept in state.copies:
+        if kept.copy.index == origin.index:
+            return replace(state, newest=kept, work_s=kept.work_s)
+    return replace(state, work_s=max(state.work_s, state.copied_work_s + origin.uncopied_s))
+
+
+def _run_time_s(attempt: Attempt) -> float:
+    """For how long the command is known to have run. A loss is noticed at some later time."""
+    until_copy_s = attempt.copies[-1].ran_s if attempt.copies else 0.0
+    if attempt.outcome in (None, Outcome.LOST) or _has_final_copy(attempt):
+        return until_copy_s
+    return max(until_copy_s, attempt.ended_s - attempt.started_s)
+
+
+def _has_final_copy(attempt: Attempt) -> bool:
+    return bool(attempt.copies) and attempt.copies[-1].is_final
+
+
+def _is_far_ahead_of_copy(attempt: Attempt, directory: UsedDirectory) -> bool:
+    """Whether the directory of an attempt is worth waiting for."""
+    if attempt.outcome is None or _has_final_copy(attempt):
+        return False
+    left = decode_report(attempt.report).left
+    if left is not None and left.is_lost:
+        return False
+    return not directory.is_lost or attempt.ended_s - directory.copied_s > RECENT_S
+
+
+def _with_directory(state: ResumeState, directory: UsedDirectory) -> ResumeState:
+    return replace(state, directories=(*state.directories, directory)[-DIRECTORIES_MAX:])
+
+
+# -- Other questions ---------------------------------------------------------------------------------------------------
 
 
 def newest_files(attempts: Sequence[Attempt]) -> ReturnedFiles | None:
-    """What the user gets: the newest files of any attempt, even if they are not good for resuming."""
+    """The files that the last attempt whose command has started has returned."""
     for attempt in reversed(attempts):
-        if (files := decode_report(attempt.report).files) is not None:
+        files = decode_report(attempt.report).files
+        if files is not None or attempt.origin is not None:
             return files
-        if attempt.copies:
-            return _files_of(attempt.copies[-1])
     return None
+
+
+def origin_line(attempt: Attempt) -> str:
+    """What an attempt has started from, in words and with its number. Empty until its command has started."""
+    return attempt.origin.text.replace(ORIGIN_START, f"attempt {attempt.number}", 1) if attempt.origin else ""
+
+
+def copied_output(attempt: Attempt) -> str:
+    """The archive with the curves and the end of the output of an attempt, as of its last copy; empty if none."""
+    return attempt.copies[-1].output if attempt.copies else ""
 
 
 def earlier_run_s(spec: TaskSpec, attempts: Sequence[Attempt]) -> float:
@@ -83,15 +217,15 @@ def earlier_run_s(spec: TaskSpec, attempts: Sequence[Attempt]) -> float:
     return sum((max(0.0, it.ended_s - it.started_s) for it in continued), 0.0)
 
 
-def is_outdated(copy: CopyId, attempts: Sequence[Attempt]) -> bool:
+def is_settled(copy: CopyId, attempts: Sequence[Attempt]) -> bool:
     """Whether these attempts prove that no report of this copy is still to come, or that it would be too old."""
     for place, attempt in enumerate(attempts):
-        if attempt.key(copy.task_id).fence == copy.fence:
-            has_reported_all = attempt.outcome not in (None, Outcome.LOST)
-            has_newer = any(own.number > copy.number for own in attempt.copies)
-            return has_reported_all or has_newer or newest_copy(attempts[place + 1 :]) is not None
+        if attempt.key(copy.task_id).fence != copy.fence:
+            continue
+        if attempt.outcome is not None and not attempt.is_presumed_lost:
+            return True
+        if copy.is_result:  # The success of a lost attempt can decide its task at any later time.
+            return False
+        was_reported = any(own.number >= copy.number for own in attempt.copies)
+        return was_reported or any(later.copies for later in attempts[place + 1 :])
     return False
-
-
-def _files_of(copy: CheckpointCopy) -> ReturnedFiles:
-    return ReturnedFiles(copy.name, copy.size_bytes, copy.count, copy.data)

@@ -35,6 +35,7 @@ class History(NamedTuple):
     lacking: frozenset[int] = frozenset()
     paused: frozenset[int] = frozenset()
     failing: frozenset[int] = frozenset()
+    awaited: int = 0  # the node id of the only worker that it may go to, or 0
 
 
 class Restriction(NamedTuple):

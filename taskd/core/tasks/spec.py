@@ -14,7 +14,18 @@ from typing import Annotated, Literal, NamedTuple
 import msgspec
 from msgspec import Meta, Struct
 
-from taskd.protocol.messages import AttemptKey, CheckpointCopy, CommitId, NewestMetrics, Role, Term, id_text
+from taskd.protocol.messages import (
+    AttemptKey,
+    AttemptOrigin,
+    CheckpointCopy,
+    CommitId,
+    CopyStatus,
+    NewestMetrics,
+    OriginKind,
+    Role,
+    Term,
+    id_text,
+)
 
 PARAMS_BYTES_MAX = 1 << 20
 RESULT_BYTES_MAX = 1 << 20
@@ -28,6 +39,8 @@ SET_BY_WORKER = re.compile(
     r"TASKD_(TASK_ID|ATTEMPT|FENCE|TASK_DIR|ERROR_FILE|RESULT_FILE|PROGRESS_FILE|WORKER)$|" + "|".join(WORKER_VARIABLES)
 )
 RESUME_GRACE_S = 60.0  # The default of `grace_s` for a task with `resume`.
+TERM_DELAY_PART = 0.25  # With `resume`, TERM waits for the end of a save for at most this part of `grace_s`.
+ORIGIN_START = "this attempt"  # The first words of `AttemptOrigin.text`.
 NOTIFY = "notify"  # The type, and the queue, of the tasks that send messages.
 NOTIFYING_MAX = 2  # The most `notify` tasks on one worker. They take no slots.
 # The most attempts whose report stays in the record; fewer if the reports are large (see bounds.py). Earlier attempts
@@ -145,6 +158,60 @@ class Condition(Struct, frozen=True, array_like=True, gc=False):
         return self.allows_success if has_succeeded else self.allows_failure
 
 
+class KeptCopy(Struct, frozen=True, array_like=True, gc=False):
+    """A copy from which an attempt can start."""
+
+    copy: CheckpointCopy
+    work_s: float  # the run time of all attempts that has led to it
+
+
+class UsedDirectory(Struct, frozen=True, array_like=True, gc=False):
+    """The directory of an attempt, which its worker may still have."""
+
+    fence: str  # the fencing token of the attempt
+    copied_s: float  # By that worker's clock: the newest copy has as much work as the attempt had done by this time.
+    is_lost: bool  # The attempt was lost, perhaps by a power cut.
+
+
+class ResumeState(Struct, frozen=True, omit_defaults=True, gc=False):
+    """What the attempts of a task with `resume`, and of the tasks that it retries, have left: see checkpoints.py."""
+
+    chain: bytes  # the id of the first of these tasks. It names the directory.
+    newest: KeptCopy | None = None
+    while_running: tuple[KeptCopy, ...] = ()  # the last copies of a program that was running well, newest first
+    fallback: KeptCopy | None = None  # one of those, if the next attempt has to start from it
+    has_fallen_back: bool = False  # An attempt has done so, and none has run for long since.
+    directories: tuple[UsedDirectory, ...] = ()  # those that are at least as new as `newest`
+    only_on: int = 0  # the node id of the worker that alone has the newest state; 0 if a copy will do
+    work_s: float = 0.0  # as in KeptCopy, for the newest directory
+
+    @property
+    def copied_work_s(self) -> float:
+        return self.newest.work_s if self.newest is not None else 0.0
+
+    @property
+    def copies(self) -> list[KeptCopy]:
+        """All copies, newest first."""
+        return list(dict.fromkeys(filter(None, (self.newest, *self.while_running))))
+
+    @property
+    def archives(self) -> set[str]:
+        """Those of all copies."""
+        return {name for kept in self.copies for name in kept.copy.archives}
+
+
+class ResumePlan(Struct, frozen=True, array_like=True, gc=False):
+    """What a worker has chosen from a ResumeState, for one attempt."""
+
+    chain: str  # in hexadecimal
+    kind: OriginKind
+    text: str
+    directory: str = ""  # the fencing token of the attempt in whose directory this one continues
+    index: str = ""  # of the copy to restore. With `directory`, the next copy only builds on it.
+    packs: tuple[str, ...] = ()
+    uncopied_s: float = 0.0  # see AttemptOrigin
+
+
 # By the name of a stored file: for each path in it, the offset at which the tar archive of that path starts.
 EntryArchives = dict[str, dict[str, int]]
 
@@ -163,6 +230,7 @@ class ArraySpec(Struct, frozen=True, omit_defaults=True, gc=False):
     # The archives of those paths. They are not compressed like the items, because the purge searches rows for names.
     archives: EntryArchives = {}
     sweep: bytes = b""  # for a retry: the id of the first array
+    inherited: dict[int, ResumeState] = {}  # for a retry with `resume`: `FilesSpec.inherited` by the entry's number
 
 
 class Entry(Struct, frozen=True, omit_defaults=True, gc=False):
@@ -215,10 +283,12 @@ class FilesSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     # one file or directory, with the same base name as the link.
     data: dict[str, str | tuple[str, ...]] = {}
     project: ProjectSpec | None = None
-    resume: bool = False  # An attempt starts with the newest checkpoint of an earlier one (see checkpoints.py).
+    resume: bool = False  # Each attempt finds the directory as the one before it has left it (see checkpoints.py).
     # For an entry, the archives of `ArraySpec.send`: the name of a stored file, and an offset in it.
     own: tuple[tuple[str, int], ...] = ()
     after_files: bool = False  # The task gets the files that the tasks in `TaskSpec.after` have returned.
+    inherited: ResumeState | None = None  # for a retry with `resume`: the state at the end of the old task
+    plan: ResumePlan | None = None  # Never submitted or stored: the worker sets it before an attempt starts.
 
     @property
     def environment(self) -> str:
@@ -343,6 +413,11 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
         return self.files is not None and self.files.resume
 
     @property
+    def term_delay_s(self) -> float:
+        """The longest that TERM waits for the end of a save. The grace period begins afterwards."""
+        return self.grace_s * TERM_DELAY_PART if self.resumes else 0.0
+
+    @property
     def returns_files(self) -> bool:
         return self.files is not None and bool(self.files.fetch)
 
@@ -418,9 +493,7 @@ class Report(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True
     memory_peak_bytes: int = 0
     cpu_s: Annotated[float, Meta(ge=0, le=1e12)] = 0.0
     files: ReturnedFiles | None = None
-    copy: CheckpointCopy | None = (
-        None  # the newest. It has the same archive as `files`, if the task can resume from it.
-    )
+    copies: CopyStatus | None = None
     # None if there was nothing to keep. Also if the attempt has lost its shim: then only its worker knows.
     left: LeftFiles | None = None
     # The task started in its private directory, because the worker lacks the spec's submit_dir or runs the task as
@@ -450,10 +523,11 @@ class Attempt(Struct, array_like=True, gc=False):
     reason: str = ""  # why the attempt was lost, in words
     signature: bytes = b""  # see AttemptKey
     is_surplus: bool = False  # It is lost only because another leader has handed out the task too.
-    copies: tuple[CheckpointCopy, ...] = ()  # oldest first. A record keeps only its newest: see checkpoints.py.
+    copies: tuple[CheckpointCopy, ...] = ()  # its last ones, oldest first. See checkpoints.py for which are kept.
     has_run_long: bool = False  # It ran for so long that the count for `crash_limit` starts again: see retry.py.
     stopped_because: str = ""  # why a leader has told it to give way, in words; empty if none has
     adoptions: int = 0  # how often it was lost, and then found still running on its worker: see leader/adoption.py
+    origin: AttemptOrigin | None = None  # with `resume`, once its command has started
 
     def key(self, task_id: bytes) -> AttemptKey:
         """The key of this attempt, given the id of its task."""

@@ -387,6 +387,8 @@ class Worker:
     def _terminate(self, key: msg.AttemptKey, now: float, grace_s: float) -> None:
         """Send TERM, unless it was already sent. Send KILL after `grace_s`, or when an earlier grace period ends."""
         due = self._limits.get(("grace", key))
+        if grace_s:
+            grace_s += self._running[key].spec.term_delay_s
         if due is None:
             self._effects.append(Terminate(key))
             self._running[key].terminated_at = min(self._running[key].terminated_at, now)
@@ -458,8 +460,8 @@ class Worker:
         self._timers.set("stop", now + event.grace_s + (RESTART_S if event.keeps_tasks else STOP_ACKNOWLEDGED_S))
 
     def longest_stop_grace_s(self, grace_s: float) -> float:
-        """The longest time between TERM and KILL, if the worker were stopped now with this grace period."""
-        return max((running.stop_grace_s(grace_s) for running in self._running.values()), default=grace_s)
+        """The longest time until KILL, if the worker were stopped now with this grace period."""
+        return max((it.spec.term_delay_s + it.stop_grace_s(grace_s) for it in self._running.values()), default=grace_s)
 
     def on_stop_hurried(self, event: ev.StopHurried, now: float) -> None:
         """Skip the rest of the grace period, and give up the files that have not arrived by then."""

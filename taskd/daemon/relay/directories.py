@@ -12,16 +12,16 @@ from taskd.daemon.relay.calls import Calls, PeerLost
 from taskd.daemon.relay.queries import ask_node
 from taskd.daemon.worker.directories import DirectoryAnswers
 from taskd.errors import Forbidden, NotFound, Unavailable
-from taskd.files.directory_query import FileQuery, StateQuery
+from taskd.files.directory_query import DirectoryQuery
 
 PATH = "/internal/directories"
 RECONNECT_S = 3.0  # A worker needs this long to find a scheduler that has just started.
 PAUSE_S = 0.1
 
-_decode_query = msgspec.msgpack.Decoder(StateQuery | FileQuery).decode
+_decode_query = msgspec.msgpack.Decoder(DirectoryQuery).decode
 
 
-async def ask(calls: Calls, worker: int, query: StateQuery | FileQuery) -> bytes:
+async def ask(calls: Calls, worker: int, query: DirectoryQuery) -> bytes:
     """The answer of another node, as msgpack. Raises NotFound, Unavailable."""
     for _ in range(round(RECONNECT_S / PAUSE_S)):
         with suppress(PeerLost):

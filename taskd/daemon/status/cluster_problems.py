@@ -79,6 +79,8 @@ class ClusterProblems:
             *_idle_reservations(leader, now_s),
             *(() if self._shell.was_commit_late else _stalled_tasks(leader, now_s)),
             *_failing_workers(leader),
+            *_overdue_copies(leader),
+            *_states_on_drained_workers(leader),
             *(_unknown_tasks(leader) if monotonic() >= self._leads_since + RECONNECT_S else ()),
             *_stuck_schedules(leader, now_s),
         ]
@@ -235,6 +237,31 @@ def _stalled_tasks(leader: Leader, now_s: float) -> Iterator[Found]:
             owner=stalled.owner,
         )
         yield leader.term.node_id if stalled.symptom == "store_full" else stalled.node_id, problem
+
+
+def _overdue_copies(leader: Leader) -> Iterator[Found]:
+    """One problem for each worker and owner."""
+    tasks = {(it.record.attempts[-1].worker, it.spec.owner): it for it in leader.lifecycle.with_copy_problems()}
+    for (node_id, owner), task in tasks.items():
+        text = f"a task of {owner} with --resume has no recent copy, so its work would be lost with this machine"
+        advice = (
+            "make room if that is lacking. Otherwise let the program write scratch files to $TMPDIR, or send data with "
+            f"--data. See also: taskd show {id_text(task.id)}"
+        )
+        detail = leader.lifecycle.copy_problem(task)
+        yield node_id, Problem("no_copy", text, advice, subject=owner, detail=detail, owner=owner)
+
+
+def _states_on_drained_workers(leader: Leader) -> Iterator[Found]:
+    """Tasks that would wait for ever, because the worker with their newest state takes no tasks."""
+    for side_queue in leader.task_cache.queue.side_queues():
+        task = side_queue.first()
+        worker = leader.rules.awaited_by(task) if task is not None else None
+        if task is not None and worker is not None and worker.drain_reason is not None:
+            owner = task.spec.owner
+            text = f"a task of {owner} waits for this drained worker, which alone has the newest state of its directory"
+            advice = f"taskd node resume {worker.name}. If the worker is stopped, the task starts from its last copy"
+            yield worker.node_id, Problem("no_copy", text, advice, subject=f"{owner}, waiting", owner=owner)
 
 
 def _failing_workers(leader: Leader) -> Iterator[Found]:

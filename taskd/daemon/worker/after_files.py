@@ -16,9 +16,12 @@ from taskd.daemon.files import Files, OnBytes
 from taskd.errors import Forbidden, ProtocolError, TooLarge
 from taskd.files.after_files import append, directory_of
 from taskd.files.archive import decompress
+from taskd.files.copies.copied_results import CopiedResults
 from taskd.formats.limits import ARCHIVE_NAME_PATTERN
+from taskd.schema.tasks import CopiedFilesView
 
 LINES_BYTES = 256 << 10  # Results that are read in one step.
+COPY_INDEX_BYTES_MAX = 64 << 20  # The daemon sends no heartbeat while it decodes an index.
 
 
 class _EarlierResult(msgspec.Struct):
@@ -28,6 +31,7 @@ class _EarlierResult(msgspec.Struct):
     name: str = ""
     index: int | None = None
     files: ReturnedFiles | None = None
+    copy: CopiedFilesView | None = None
 
 
 _decode = msgspec.json.Decoder(_EarlierResult).decode
@@ -41,11 +45,16 @@ async def open_after_files(results_path: str, archives: Files, on_bytes: OnBytes
         tempfile.TemporaryFile(dir=os.path.dirname(results_path)) as joined,
     ):
         while lines := await asyncio.to_thread(results.readlines, LINES_BYTES):
-            for directory, name in await asyncio.to_thread(_append_small, lines, joined):
-                descriptor = await archives.open(name, on_bytes, verifies=True)
-                with open(descriptor, "rb") as archive:  # noqa: ASYNC230  # it is already open
-                    _require_room(joined, os.fstat(archive.fileno()).st_size, archives.bytes_max)
-                    await asyncio.to_thread(append, joined, directory, archive, on_bytes)
+            for directory, source in await asyncio.to_thread(_append_small, lines, joined):
+                if isinstance(source, str):
+                    with await _open(source, archives, on_bytes) as archive:
+                        _require_room(joined, os.fstat(archive.fileno()).st_size, archives.bytes_max)
+                        await asyncio.to_thread(append, joined, directory, archive, on_bytes)
+                elif (found := await _search_copy(source, archives, on_bytes)).members:
+                    _require_room(joined, found.size_bytes, archives.bytes_max)
+                    with tempfile.TemporaryFile(dir=os.path.dirname(results_path)) as archive:
+                        await _pack_copied(found, archive, archives, on_bytes)
+                        await asyncio.to_thread(append, joined, directory, archive, on_bytes)
             on_bytes(sum(map(len, lines)))
             _require_room(joined, 0, archives.bytes_max)
         joined.flush()
@@ -54,29 +63,55 @@ async def open_after_files(results_path: str, archives: Files, on_bytes: OnBytes
     return descriptor
 
 
+async def _open(name: str, archives: Files, on_bytes: OnBytes) -> BinaryIO:
+    return os.fdopen(await archives.open(name, on_bytes, verifies=True), "rb")
+
+
+async def _search_copy(copy: CopiedFilesView, archives: Files, on_bytes: OnBytes) -> CopiedResults:
+    with await _open(copy.index, archives, on_bytes) as index:
+        if os.fstat(index.fileno()).st_size > COPY_INDEX_BYTES_MAX:
+            raise TooLarge("a task has not returned its files, and its copy has too many: use `taskd fetch` and --send")
+        return await asyncio.to_thread(CopiedResults, index, copy.directory, copy.fetch)
+
+
+async def _pack_copied(found: CopiedResults, archive: BinaryIO, archives: Files, on_bytes: OnBytes) -> None:
+    await asyncio.to_thread(found.begin, archive)
+    for name in found.packs:
+        with await _open(name, archives, on_bytes) as pack:
+            await asyncio.to_thread(found.fill, archive, name, pack)
+
+
 def _require_room(joined: BinaryIO, more_bytes: int, bytes_max: int) -> None:
     """Raises TooLarge. Equal files of many entries are stored once, so the store does not limit their sum."""
     if joined.tell() + more_bytes > bytes_max:
         raise TooLarge(f"together they exceed [node] files_max, which is {bytes_max >> 20} MiB on this worker")
 
 
-def _append_small(lines: list[bytes], joined: BinaryIO) -> list[tuple[str, str]]:
-    """Add the archives that are inside these results. Returns the directory and the name of each other archive."""
-    stored = []
+def _append_small(lines: list[bytes], joined: BinaryIO) -> list[tuple[str, str | CopiedFilesView]]:
+    """Add the archives that are inside these results. For each other task, returns its directory, and the name of its
+    archive or else the copy that may have its files."""
+    stored: list[tuple[str, str | CopiedFilesView]] = []
     try:
         results = [_decode(line) for line in lines]
     except msgspec.DecodeError as error:
         raise ProtocolError(f"a result cannot be read: {error}") from None
     for result in results:
-        if result.files is None:
-            continue
-        if not result.files.name:
-            raise Forbidden(f"task {result.id} belongs to another user")
-        if not re.fullmatch(ARCHIVE_NAME_PATTERN, result.files.name):  # A worker has reported this name.
-            raise ProtocolError(f"task {result.id} has an invalid name of an archive")
-        directory = directory_of(result.id, result.name, result.index)
-        if result.files.data is None:
-            stored.append((directory, result.files.name))
-        else:
-            append(joined, directory, io.BytesIO(decompress(result.files.data)))
+        if result.files is not None:
+            _check_name(result, result.files.name)
+            directory = directory_of(result.id, result.name, result.index)
+            if result.files.data is None:
+                stored.append((directory, result.files.name))
+            else:
+                append(joined, directory, io.BytesIO(decompress(result.files.data)))
+        elif result.copy is not None:
+            _check_name(result, result.copy.index)
+            if result.copy.fetch:
+                stored.append((directory_of(result.id, result.name, result.index), result.copy))
     return stored
+
+
+def _check_name(result: _EarlierResult, name: str) -> None:
+    if not name:
+        raise Forbidden(f"task {result.id} belongs to another user")
+    if not re.fullmatch(ARCHIVE_NAME_PATTERN, name):  # A worker has reported this name.
+        raise ProtocolError(f"task {result.id} has an invalid name of an archive")

@@ -1,51 +1,129 @@
-"""Gets the archive with which an attempt of a task with `resume` starts."""
+"""Chooses what an attempt of a task with `resume` starts from: its directory on this worker, or a copy."""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import os
 
 import msgspec
+from msgspec.structs import replace
 
 from taskd.api.service import ApiRequest, Caller
+from taskd.core.tasks.checkpoints import RECENT_S
+from taskd.core.tasks.spec import ORIGIN_START, ResumePlan, TaskSpec
 from taskd.daemon.files import Files, OnBytes
-from taskd.daemon.logs import log
 from taskd.daemon.relay.calls import Answer
 from taskd.daemon.relay.outputs import error_of
-from taskd.errors import NotFound
-from taskd.files import tar
-from taskd.files.archive import decompress
-from taskd.protocol.messages import id_text
-from taskd.schema.tasks import Checkpoint, FilesView
-from taskd.system import linux
+from taskd.daemon.worker.directories import STATES_S_MAX
+from taskd.errors import DiskFull, NotFound, Unavailable
+from taskd.files.directory_query import DirectoryId, LastUse, UseQuery
+from taskd.formats.values import format_instant
+from taskd.protocol.messages import MOMENT_MAX, id_text
+from taskd.runner.supervisor_client import SupervisorClient
+from taskd.schema.tasks import Checkpoint, CopyView, UsedDirectoryView
+
+WRITEBACK_S = 60.0  # Linux has written a file to its disk after this time.
+
+Planned = tuple[ResumePlan, list[int]]  # with the open index and packs that the plan names
 
 
-async def open_checkpoint(task_id: bytes, owner: str, ask: Answer, archives: Files, on_bytes: OnBytes) -> int:
-    """Open the newest checkpoint of an earlier attempt, or else an empty archive. Raises OSError, TaskdError."""
+class ResumePlanner:
+    """For one attempt. Methods raise OSError and TaskdError."""
+
+    def __init__(self, archives: Files, supervisor: SupervisorClient, on_bytes: OnBytes) -> None:
+        self._archives = archives
+        self._supervisor = supervisor
+        self._on_bytes = on_bytes
+
+    async def plan(self, task_id: bytes, spec: TaskSpec, ask: Answer) -> Planned:
+        """Take the first source that is available. Raises NotFound if the task has copies, and all are gone."""
+        state = await _ask_leader(task_id, spec.owner, ask)
+        if state.fallback is not None:
+            with contextlib.suppress(NotFound):
+                return await self._from_copy(
+                    state, state.fallback, ", because the last attempt failed soon after it resumed"
+                )
+        if found := await self._find_directory(state, spec):
+            if is_better_replaced(*found):
+                why = ", because this machine has restarted"
+                if not state.copies:
+                    return _from_beginning(state, why)
+                with contextlib.suppress(NotFound, DiskFull):
+                    return await self._from_copy(state, state.copies[0], why)
+            return await self._in_directory(state, *found)
+        if not state.copies:
+            return _from_beginning(state, ", because no copy of its directory was made" if state.directories else "")
+        is_newest_state = not state.directories or _is_final_copy(state.copies[0], state.directories[-1])
+        why = "" if is_newest_state and not state.uncopied else ", without the later changes in its last directory"
+        for copy in state.copies:
+            with contextlib.suppress(NotFound):
+                return await self._from_copy(state, copy, why)
+            why = ", because no scheduler has the newest copy"
+        raise NotFound(
+            "they were deleted, or no scheduler that answers has them. To start afresh, submit the task again"
+        )
+
+    async def _find_directory(self, state: Checkpoint, spec: TaskSpec) -> tuple[UsedDirectoryView, LastUse] | None:
+        if not state.directories:
+            return None
+        query = UseQuery([DirectoryId(spec.owner, spec.origin, directory.fence) for directory in state.directories])
+        try:
+            uses = await asyncio.wait_for(self._supervisor.last_uses(query), STATES_S_MAX)
+        except TimeoutError:
+            raise Unavailable("the supervisor of tasks does not answer") from None
+        for directory, use in zip(state.directories, uses, strict=True):
+            if use is not None:
+                return directory, use
+        return None
+
+    async def _in_directory(self, state: Checkpoint, directory: UsedDirectoryView, use: LastUse) -> Planned:
+        text = f"{ORIGIN_START} continues in the directory that the task has left on this worker"
+        uncopied_s = min(max(0.0, use.until_s - directory.copied), MOMENT_MAX) if directory.lost else 0.0
+        plan = ResumePlan(state.chain, "directory", text, directory=directory.fence, uncopied_s=uncopied_s)
+        if state.copies:  # With this index, the next copy need not send the same files again.
+            with contextlib.suppress(NotFound, DiskFull):
+                index = state.copies[0].index
+                return replace(plan, index=index), await self._open([index])
+        return plan, []
+
+    async def _from_copy(self, state: Checkpoint, copy: CopyView, why: str) -> Planned:
+        text = f"{ORIGIN_START} continues from the copy of {format_instant(copy.taken)}{why}"
+        plan = ResumePlan(state.chain, "copy", text, index=copy.index, packs=copy.packs)
+        return plan, await self._open([copy.index, *copy.packs])
+
+    async def _open(self, names: list[str]) -> list[int]:
+        opened = []
+        with contextlib.ExitStack() as on_error:
+            for name in names:
+                opened.append(await self._archives.open(name, self._on_bytes, verifies=True))
+                on_error.callback(os.close, opened[-1])
+            on_error.pop_all()
+        return opened
+
+
+def is_better_replaced(directory: UsedDirectoryView, use: LastUse) -> bool:
+    """Whether a power cut may have damaged the directory, and little work is lost without it.
+
+    An attempt that has ended in good order has probably seen a shutdown. But its files may not have reached the disk.
+    """
+    if not use.is_before_boot or use.was_entered:
+        return False
+    return use.until_s - directory.copied <= (RECENT_S if directory.lost else WRITEBACK_S)
+
+
+def _from_beginning(state: Checkpoint, why: str) -> Planned:
+    return ResumePlan(state.chain, "beginning", f"{ORIGIN_START} starts from the beginning{why}"), []
+
+
+def _is_final_copy(copy: CopyView, directory: UsedDirectoryView) -> bool:
+    return copy.final and copy.taken == directory.copied
+
+
+async def _ask_leader(task_id: bytes, owner: str, ask: Answer) -> Checkpoint:
     caller = Caller(owner, is_admin=False, may_change=False)
     response = await ask(ApiRequest("GET", f"/v1/tasks/{id_text(task_id)}/checkpoint", {}, caller))
     if response.status != 200:
         error = error_of(response)
         raise error if response.status in (429, 503) else NotFound(error.message)
-    checkpoint = msgspec.json.decode(response.body, type=Checkpoint)
-    try:
-        return await _open(checkpoint.files, archives, on_bytes)
-    except NotFound as error:
-        if checkpoint.earlier is None:
-            raise
-        log("warning", "a task resumes from the copy before its newest", task=id_text(task_id), reason=error.message)
-        return await _open(checkpoint.earlier, archives, on_bytes)
-
-
-async def _open(files: FilesView | None, archives: Files, on_bytes: OnBytes) -> int:
-    if files is None:
-        return _in_memory(tar.END)
-    if files.data is not None:
-        return _in_memory(decompress(files.data))
-    return await archives.open(files.name, on_bytes, verifies=True)
-
-
-def _in_memory(content: bytes) -> int:
-    with open(linux.memfd_create("checkpoint"), "w+b") as file:
-        file.write(content)
-        file.seek(0)
-        return os.dup(file.fileno())
+    return msgspec.json.decode(response.body, type=Checkpoint)

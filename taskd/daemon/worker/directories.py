@@ -6,7 +6,7 @@ import asyncio
 
 from taskd.api.time_slicing import FairShare
 from taskd.errors import Unavailable
-from taskd.files.directory_query import FileQuery, StateQuery
+from taskd.files.directory_query import DirectoryQuery, FileQuery, StateQuery, UseQuery
 from taskd.runner.base import WorkerContext
 from taskd.runner.directory_reader import DirectoryReader
 from taskd.runner.supervisor_client import SupervisorClient
@@ -31,15 +31,17 @@ class DirectoryAnswers:
         self._files = files
         self._readers = FairShare(READERS_MAX, OWNER_READERS_MAX)
 
-    async def answer(self, query: StateQuery | FileQuery) -> bytes:
+    async def answer(self, query: DirectoryQuery) -> bytes:
         """The answer as msgpack. Raises NotFound, Unavailable."""
         if problem := self._supervisor.problem():
             raise Unavailable(problem.text)
-        timeout_s = STATES_S_MAX if isinstance(query, StateQuery) else FILES_S_MAX
+        timeout_s = FILES_S_MAX if isinstance(query, FileQuery) else STATES_S_MAX
         try:
             async with asyncio.timeout(timeout_s):
                 if isinstance(query, StateQuery):
                     return encode(await self._supervisor.directory_states(query))
+                if isinstance(query, UseQuery):
+                    return encode(await self._supervisor.last_uses(query))
                 return await self._read(query)
         except TimeoutError:
             raise Unavailable(f"its supervisor or its disk has not answered within {timeout_s:g} s") from None

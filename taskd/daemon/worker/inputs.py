@@ -28,7 +28,7 @@ from taskd.daemon.files import Files
 from taskd.daemon.relay.calls import Answer
 from taskd.daemon.relay.outputs import error_of
 from taskd.daemon.worker.after_files import open_after_files
-from taskd.daemon.worker.checkpoint import open_checkpoint
+from taskd.daemon.worker.checkpoint import ResumePlanner
 from taskd.daemon.worker.task_archives import TaskArchives
 from taskd.daemon.worker.unpacked_data import UnpackedData
 from taskd.errors import DiskFull, NotFound, TaskdError, TooLarge, Unavailable
@@ -37,6 +37,7 @@ from taskd.ipc.frames import close_all
 from taskd.protocol.messages import AttemptKey, AttemptProgress, AttemptStarted, id_text
 from taskd.runner.base import EndBuffer, OnProgress, ended, not_started
 from taskd.runner.secrets import SecretRefused, Secrets
+from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.machine_check import MACHINE_ERROR
 from taskd.supervisor.shim.task_files import INPUTS_VARIABLE
 
@@ -55,11 +56,13 @@ class Inputs:
         secrets: Secrets,
         start_now: Callable[[Begin, list[int]], None],
         unpacked_data: UnpackedData,
+        supervisor: SupervisorClient,
     ) -> None:
         """`start_now` starts an attempt whose files are complete. It gets the descriptors of the archives, and last
         that of the results, if the spec has the variable TASKD_INPUTS."""
         self._start_now = start_now
         self._secrets = secrets
+        self._supervisor = supervisor
         self._api: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         # A file is removed when the last reference to its download is gone. `lent` has the references of attempts, and
         # `_newest` keeps the last file for the next entry of an array.
@@ -138,8 +141,10 @@ class Inputs:
                     stored.append(await open_after_files(spec.env[INPUTS_VARIABLE], self._archives, fetch.add))
                 if spec.files.resume:
                     fetch.what = "the files of its earlier attempts"
-                    ask = await asyncio.shield(self._api)
-                    stored.append(await open_checkpoint(key.task_id, spec.owner, ask, self._archives, fetch.add))
+                    planner = ResumePlanner(self._archives, self._supervisor, fetch.add)
+                    plan, copy = await planner.plan(key.task_id, spec, await asyncio.shield(self._api))
+                    stored += copy
+                    spec = replace(spec, files=replace(spec.files, plan=plan))
             if file is not None:
                 stored.append(os.open(spec.env[INPUTS_VARIABLE], os.O_RDONLY | os.O_CLOEXEC))
             fetch.what = "its secrets"

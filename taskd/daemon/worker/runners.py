@@ -126,6 +126,7 @@ class WorkerRunners:
             self._secrets,
             self._start_with_inputs,
             self.unpacked_data,
+            self.supervisor,
         )
         calls = CallsAsTaskUser(context, self.supervisor) if self.supervisor.is_for_others else DirectCalls()
         self.services = Services(settings.services, calls, self.report_offer)

@@ -13,17 +13,20 @@ import math
 import os
 import signal
 import stat
+import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 
+import msgspec
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import (
     MEMORY_FULL,
     NOTABLE_MEMORY_BYTES,
+    OUTPUT_TAIL_BYTES,
     ErrorInfo,
     LeftFiles,
     Outcome,
@@ -32,11 +35,12 @@ from taskd.core.tasks.spec import (
     encodable,
     error_info,
 )
-from taskd.curves.newest import OutputTails
+from taskd.curves.newest import POINTS_COPIED, OutputTails
+from taskd.curves.queries import CopiedOutput, CopiedStream
 from taskd.errors import TaskdError, describe
 from taskd.files.left_files import DirectorySurvey, KnownFiles, survey
 from taskd.files.staging import FileTransfer, Staging, StoredFiles
-from taskd.files.upload import DeliveryProgress, ResultUpload
+from taskd.files.upload import DeliveryProgress, ResultUpload, Wait
 from taskd.ipc.frames import close_all
 from taskd.protocol.messages import CopyStatus
 from taskd.supervisor import messages as msg
@@ -44,13 +48,16 @@ from taskd.supervisor import shim_messages as shim_msg
 from taskd.supervisor.children import KILL_POLL_S, KILL_S_MAX
 from taskd.supervisor.machine_check import MACHINE_ERROR, check_space, error_type
 from taskd.supervisor.shim import command, directories
-from taskd.supervisor.shim.copier import CheckpointCopier
+from taskd.supervisor.shim.copier import Copier, briefly_for_room
 from taskd.supervisor.shim.descendants import Descendants
+from taskd.supervisor.shim.ending import LEFTOVERS_S, AttemptEnding, EndingStage
 from taskd.supervisor.shim.installer import TOOL_S_MAX, ToolEnd, not_built
 from taskd.supervisor.shim.memory_meter import MemoryMeter
 from taskd.supervisor.shim.output import OutputCopier, OutputLost
+from taskd.supervisor.shim.pause import Freezer, GroupFreezer, Pauses, SignalFreezer
 from taskd.supervisor.shim.process import OomScore, SupervisorConnection
 from taskd.supervisor.shim.reader import read_directory
+from taskd.supervisor.shim.resumed_directory import ResumedDirectory
 from taskd.supervisor.shim.sessions import Sessions
 from taskd.supervisor.shim.task_files import INPUTS_VARIABLE, AttemptDirectory
 from taskd.supervisor.shim.task_setup import TaskSetup
@@ -63,7 +70,7 @@ CHECK_S = 1.0  # Interval between checks of progress and memory.
 ALIVE_S = 3.0  # Interval between two ShimAlive.
 RETRY_S = 1.0  # Retry interval while files cannot be transferred, or output cannot be written.
 SETUP_POLL_S = 0.1  # Interval between tries to get the lock of an entry of the cache.
-LEFTOVERS_S = 2.0  # Time to wait for processes that a command leaves behind, such as `tee` after `exec > >(tee log)`.
+QUIET_POLL_S = 0.01  # Interval between checks whether the moment for TERM has come.
 ATTACH_S_MAX = 60.0
 RECORD_AFTER_S = 0.05  # A shorter command needs a record of its known files only if its directory is kept.
 LAST_OUTPUT_S = 10.0  # Time for clients to read the last output of their sessions.
@@ -119,10 +126,12 @@ class ShimAttempt:
         self._meter = MemoryMeter(assignment.memory_group)
         self._reported_bytes = 0
         self._assignment = assignment
-        self._cgroup = files[-1] if assignment.has_cgroup else None
+        self._cgroup = files[assignment.start.descriptors] if assignment.has_cgroup else None
+        self._freezer = files[-1] if assignment.has_freezer else None
         self._open_files = files
         self._outputs: list[OutputCopier] = []
-        self._tails = OutputTails()
+        self._tails = OutputTails(POINTS_COPIED) if self._start.chain else OutputTails()
+        self._output_lock = threading.RLock()  # for `_outputs` and `_tails`, which the thread of the copier reads
         self._transfer = self._line.files or NO_FILES
         given = files[: assignment.start.descriptors]  # see StartProcess
         inherited = 2 if self._start.is_command else len(given) - self._start.stored
@@ -135,25 +144,23 @@ class ShimAttempt:
         self._sessions = Sessions(has_terminal=self._line.has_terminal)
         self.processes.on_child_ended = self._on_child_ended
         self._termination: Termination | None = None
-        self._copier: CheckpointCopier | None = None
-        self._reported_copies = CopyStatus()
+        self._resumed: ResumedDirectory | None = None
+        self._copier: Copier | None = None
+        self._copies: CopyStatus | None = None  # as last reported
+        self._wait_briefly = briefly_for_room(self._wait_for_files)
+        self._ending = AttemptEnding(
+            time.monotonic(), self._start.timeout_s, self._start.grace_s, self._start.term_delay_s
+        )
 
         # Monotonic times at which something is due.
-        self._timeout_at = time.monotonic() + (self._start.timeout_s or math.inf)
-        self._kill_at = math.inf
         self._check_at = time.monotonic() + CHECK_S
         self._alive_at = time.monotonic() + ALIVE_S
 
-        self._signal = 0  # the last signal that was sent to end the running command
         # Signals of `scancel` wait until the script runs, because they would kill the process that starts it.
         self._user_signals: deque[msg.SignalProcess] = deque(maxlen=USER_SIGNALS_MAX)
-        self._must_hurry = False  # True: the grace period is over, or the supervisor is gone.
-        self._ends_as: Outcome | None = None  # overrides the outcome that follows from the exit code
-        self._error: ErrorInfo | None = None
         self._warnings: list[str] = []
         self._notices: set[str] = set()  # notices that were already written to stderr
         self._returned: ReturnedFiles | None = None
-        self._was_killed_while_saving = False
         self._missed_submit_dir = False
         self._may_keep_directory = False  # True: the command has started in a private directory that can be kept.
         self._known = KnownFiles()
@@ -178,19 +185,19 @@ class ShimAttempt:
             self._kill_leftovers()
             self._look_for_oom_kill()
             self._explain_failure()
+            self._copy_last_state()
             self._send_results()
             self._warn_of_private_directory()
             status = self.processes.status
         except Interrupted:
-            status = -self._signal  # As if the signal had reached the command at its first instruction.
+            status = -self._ending.last_signal  # As if the signal had reached the command at its first instruction.
         except command.NotStarted as problem:
             status = problem.status
-            self._ends_as = Outcome.SPAWN_FAILED
-            self._error = problem.error
+            self._ending.abort(problem.error, Outcome.SPAWN_FAILED)
         except Exception as error:
             status = None
-            self._ends_as = Outcome.EXCEPTION
-            self._error = error_info("ShimFailed", f"taskd failed while it ran this: {error!r}", traceback.format_exc())
+            bug = error_info("ShimFailed", f"taskd failed while it ran this: {error!r}", traceback.format_exc())
+            self._ending.abort(bug, Outcome.EXCEPTION)
             self._kill_leftovers()
         self._close()
         return self._with_left_files(self._report(status))
@@ -208,33 +215,36 @@ class ShimAttempt:
                 self._require_space()
             for position in self._piped:
                 self._outputs.append(self._copier_for(position))
-            if self._stored.send or self._stored.after_files or self._stored.checkpoint or self._stored.input:
+            if self._stored.send or self._stored.after_files or self._start.chain or self._stored.input:
                 self.report_step(shim_msg.SetupStep("unpacking", "unpacks its files"))
             stdin = self._make_input()
             if self._inputs is not None:
                 with open(self._directory.inputs, "xb", opener=partial(os.open, mode=0o400)) as file:
                     self._staging.copy_input(self._inputs, file)
             os.umask(self._line.umask)
-            if self._line.files is not None:
-                self._staging.unpack(self._stored.send)
-            if self._stored.after_files is not None:
-                self._staging.unpack_after_files(self._stored.after_files)
-            if self._stored.checkpoint is not None:
-                self._staging.restore(self._stored.checkpoint)
+            if self._transfer.resume is not None:
+                self._resumed = ResumedDirectory(
+                    self._directory, self._transfer, self._stored, self._start.name, self._on_unpacked
+                )
+                self._resumed.fill(self._staging)
+                self._close_early(self._stored.copy)
+            elif self._line.files is not None:
+                self._staging.unpack_sent(self._stored)
             if self._start.cached:
                 self._set_up()
             self._known = self._staging.known_files()
-            if self._start.reuses_directory:
+            if self._start.is_guest:
                 earlier = KnownFiles.load(self._directory.top)
                 self._known = replace(earlier, sent=earlier.sent | self._known.sent)
-            if self._transfer.resume:
-                self._copier = CheckpointCopier(self._staging, self._transfer, self._start.name)
+            if self._resumed is not None:
+                self._resumed.former_paths.link()
+                self._copier = self._make_copier(self._resumed)
                 self._copier.start()
         except (OSError, TaskdError) as error:
             message = f"its files cannot be put in place: {describe(error)}"
             raise command.NotStarted(error_type(error), message, command.SETUP_FAILED_STATUS) from None
         if self._is_in_setup:
-            self._timeout_at = time.monotonic() + (self._start.timeout_s or math.inf)
+            self._ending.restart_timeout(time.monotonic())
             self._supervisor.send(shim_msg.SetupEnded())
         return stdin
 
@@ -259,7 +269,8 @@ class ShimAttempt:
         if self._start.is_command:
             kept_bytes = self._common.settings.output_bytes_max
             tail = self._tails.streams[position]
-            return OutputCopier(self._given[position], kept_bytes, self._wait_a_moment, tail.add)
+            copied_bytes = OUTPUT_TAIL_BYTES if self._start.chain else 0
+            return OutputCopier(self._given[position], kept_bytes, self._wait_a_moment, tail.add, copied_bytes)
         bytes_max = CALL_OUTPUT_BYTES_MAX if position in STANDARD_STREAMS else None  # None: answers to the worker
         return OutputCopier(self._given[position], bytes_max, self._wait_a_moment)
 
@@ -274,8 +285,10 @@ class ShimAttempt:
             task_variables=self._line.environment,
         )
         self._activation = setup.run(self._stored)
-        # The worker removes the archives of unpacked data, which frees no space while they are open.
-        archives = {archive for parts in self._stored.data.values() for archive in parts.values()}
+        self._close_early({archive for parts in self._stored.data.values() for archive in parts.values()})
+
+    def _close_early(self, archives: Collection[int]) -> None:
+        """Removing an archive frees no space while it is open."""
         self._open_files = [file for file in self._open_files if file not in archives]
         close_all(archives)
 
@@ -338,6 +351,8 @@ class ShimAttempt:
             files = [stdin or terminal, terminal, terminal]
         self._raise_if_ending()
         self.processes.add_first(self._spawn(line, environment, files, self._cgroup))
+        if self._resumed is not None:
+            self._announce_origin(self._resumed)
         os.chdir("/")  # A file system cannot be unmounted while it has our working directory.
         self._sessions.on_task_started(self.processes.first_pid)
         self._sessions.start_command = partial(self._start_further, working_directory, environment)
@@ -365,9 +380,10 @@ class ShimAttempt:
     def _wait_for_terminal(self) -> tuple[int, str]:
         """The command's end of its terminal, and TERM. The command waits for its client, so that no output is lost."""
         self._wait_while(
-            lambda: self._sessions.task_terminal is None and not self._signal, time.monotonic() + ATTACH_S_MAX
+            lambda: self._sessions.task_terminal is None and not self._ending.last_signal,
+            time.monotonic() + ATTACH_S_MAX,
         )
-        if self._signal:
+        if self._ending.last_signal:
             raise Interrupted
         if self._sessions.task_terminal is None:
             message = f"no client has attached to its terminal within {ATTACH_S_MAX:g} s: use `taskd run -t`"
@@ -385,7 +401,8 @@ class ShimAttempt:
         """Start a process for `taskd exec`, as the command was started. Raises NotStarted."""
         directories.enter_directory(directory)
         try:
-            return self._spawn(replace(self._line, argv=tuple(argv)), environment | more, files, self._cgroup)
+            with self._copier.pauses.held_off() if self._copier is not None else contextlib.nullcontext():
+                return self._spawn(replace(self._line, argv=tuple(argv)), environment | more, files, self._cgroup)
         finally:
             os.chdir("/")
 
@@ -393,7 +410,7 @@ class ShimAttempt:
         if self._sessions:
             self._sessions.on_task_ended()
             until = time.monotonic() + LAST_OUTPUT_S
-            self._wait_while(lambda: self._sessions.are_open and not self._must_hurry, until)
+            self._wait_while(lambda: self._sessions.are_open and not self._ending.must_hurry, until)
         self._sessions.start_command = None
 
     def _wait_for_command(self) -> None:
@@ -401,9 +418,6 @@ class ShimAttempt:
         if self.processes.status is None:
             self._record_known_files()
         self._wait_while(lambda: self.processes.status is None)
-        # The supervisor expects the delivery to begin by then, whatever sessions and leftovers do.
-        self._kill_at = min(self._kill_at, self._timeout_at + self._start.grace_s + LEFTOVERS_S)
-        self._timeout_at = math.inf
 
     def _record_known_files(self) -> None:
         """Save which files are not new, so that readers of the directory can tell even after a power cut."""
@@ -412,23 +426,15 @@ class ShimAttempt:
                 self._known.save(self._directory.top)
 
     def _wait_for_leftovers(self) -> None:
-        """Wait for remaining processes.
-
-        After TERM they get the whole grace period, because a shell dies at once while its program saves a checkpoint.
-        """
-        wait_s = max(LEFTOVERS_S, self._start.grace_s) if self._signal == signal.SIGTERM else LEFTOVERS_S
-        if self._signal != signal.SIGKILL:
-            until = min(time.monotonic() + wait_s, self._kill_at)
-            self._wait_while(lambda: self.processes.are_alive and not self._must_hurry, until)
-        if self.processes.are_alive and not self._signal and (names := self.processes.names()):
+        until = self._ending.leftovers_end_at(time.monotonic())
+        self._wait_while(lambda: self.processes.are_alive and not self._ending.must_hurry, until)
+        if self.processes.are_alive and not self._ending.last_signal and (names := self.processes.names()):
             self.warn(
                 f"the command left processes behind, which were killed after {LEFTOVERS_S:g} s: {', '.join(names)}. "
                 "If they have work to do, end the script with `wait`"
             )
 
     def _kill_leftovers(self) -> None:
-        if self._signal and self.processes.are_alive:
-            self._note_kill()
         self._kill_all(self.processes)
         if self.processes.are_alive:
             self._fail(
@@ -438,7 +444,7 @@ class ShimAttempt:
             self._write_output(output.copy_rest)
 
     def _look_for_oom_kill(self) -> None:
-        status = 0 if self._signal else self.processes.status or 0
+        status = 0 if self._ending.last_signal else self.processes.status or 0
         resident_bytes = self.processes.resident_peak_bytes
         if self._meter.was_killed(
             resident_bytes, has_failed=status != 0, has_ended_by_kill=_signal_in(status) == signal.SIGKILL
@@ -449,27 +455,23 @@ class ShimAttempt:
 
     def _explain_failure(self) -> None:
         """Report a full disk as the cause, because many programs exit without a message when they cannot write."""
-        has_failed_by_itself = self._start.is_command and self.processes.status and not self._signal
+        has_failed_by_itself = self._start.is_command and self.processes.status and not self._ending.last_signal
         if has_failed_by_itself and (why := self._why_no_space()):
             self._fail(error_info("DiskFull", f"the command failed, and {why}"))
 
     def _send_results(self) -> None:
         """Deliver the files to return. No signal for the command ends this step: see delivery.py."""
-        if not self._transfer.fetch:
+        if not self._transfer.fetch or (self._resumed is not None and self._resumed.is_replaced):
             return
-        self._supervisor.send(shim_msg.DeliveryBegan(self._report(self.processes.status)))
+        ended = self._report(self.processes.status)
+        self._supervisor.send(shim_msg.DeliveryBegan(ended))
+        is_success = ended.outcome is Outcome.OK
+        copy_id = self._copier.result_id(is_success=is_success) if self._copier is not None else None
+        wait: Wait = self._wait_for_files if is_success or self._copier is None else self._wait_briefly
         try:
-            copier = self._copier
-            if copier is not None:
-                self._end_copying(copier)
             if found := self._staging.find_results(self.warn, status=self.processes.status):
-                # A success can decide its task at any later time, so its files are never an old copy.
-                is_success = self.processes.status == 0 and not self._signal and self._error is None
-                copy_id = None if copier is None or is_success else copier.last_id
-                upload = ResultUpload(self._transfer, found, self._report_delivery, self._wait_for_files, copy_id)
+                upload = ResultUpload(self._transfer, found, self._report_delivery, wait, copy_id)
                 self._returned = upload.run(self.warn)
-                if copier is not None and self._returned is not None and not self._was_killed_while_saving:
-                    copier.add_last(self._returned)
                 self._known = self._staging.known_files(with_results=True)
                 self._results_bytes = sum(member.size for member in found)
         except (OSError, TaskdError, Interrupted) as error:
@@ -478,26 +480,6 @@ class ShimAttempt:
                 self._fail(error_info(error_type(error), message))
             else:
                 self.warn(message)  # The command's own failure is the error.
-
-    def _end_copying(self, copier: CheckpointCopier) -> None:
-        """Decide whether the next attempt may start from the files as they are now. Raises OSError, TaskdError."""
-        copier.stop()
-        self._report_copies()
-        if why := copier.why_incomplete(has_failed=self.processes.status != 0):
-            self._was_killed_while_saving = True
-            self.warn(
-                f"the command was cut short when {why}. No attempt resumes from these files, which may be incomplete"
-            )
-
-    def _report_copies(self) -> None:
-        status = self._copier.status if self._copier is not None else self._reported_copies
-        if status == self._reported_copies or not self._supervisor.is_writable:
-            return
-        is_new_problem = status.problem and not self._reported_copies.problem
-        self._reported_copies = status
-        self._supervisor.send(shim_msg.CopiesChanged(status))
-        if is_new_problem:
-            self._write_notice(status.problem)
 
     def _report_delivery(self, progress: DeliveryProgress) -> None:
         if self._supervisor.is_writable:  # The files must not wait for a supervisor that does not read.
@@ -516,10 +498,11 @@ class ShimAttempt:
             # A million files take longer than the supervisor waits after a kill, unless it knows why.
             announce = partial(self._supervisor.send, shim_msg.DeliveryBegan(ended))
             found = survey(top, self._known, self._transfer.data, on_many=announce, has_ended=True)
-            if found.left or ended.outcome is not Outcome.OK or self._start.reuses_directory:
+            if found.left or ended.outcome is not Outcome.OK or self._start.is_guest:
                 announce()
                 return replace(ended, report=replace(ended.report, left=self._keep(found)), kept=found.usage)
-        if self._start.directory and not self._start.reuses_directory:
+        is_left_as_found = self._start.reuses_directory and self._copies is None
+        if self._start.directory and not is_left_as_found:
             self._directory.give_up_top()
         return replace(ended, free_bytes_needed=self._staging.free_bytes_needed)
 
@@ -527,14 +510,16 @@ class ShimAttempt:
         remove_contents(self._directory.path)  # TMPDIR must not take the room that the private directory needs.
         self._record_known_files()
         may_be_missed = not self._staging.has_matched_all or found.left_bytes > self._results_bytes
-        is_notable = bool(found.left) and may_be_missed and not self._start.reuses_directory
+        is_notable = bool(found.left) and may_be_missed and not self._start.is_guest
         largest_bytes = min(max(found.left.values(), default=0), found.left_bytes)
         return LeftFiles(len(found.left), found.left_bytes, largest_bytes, is_notable)
 
     def _close(self) -> None:
         os.chdir("/")
         if self._copier is not None:
-            self._copier.stop()
+            self._copier.join()
+        if self._resumed is not None:
+            self._resumed.former_paths.remove()
         self._sessions.close()
         self._meter.close()
         close_all(self._open_files)
@@ -544,13 +529,14 @@ class ShimAttempt:
     def _report(self, status: int | None) -> shim_msg.AssignmentEnded:
         result = b""
         peak_bytes = max(self._meter.peak_bytes(self.processes.resident_peak_bytes), self.processes.checked_peak_bytes)
-        error = self._error
+        error = self._ending.error
         if error is not None and error.type == MEMORY_FULL:
             error = memory_full(peak_bytes)  # The size of the killed process is only known after its end.
         if self._start.is_command and self.processes.status is not None:
             result, own_error = self._directory.read_result(has_failed=status != 0)
             error = error or own_error
-        self._tails.read(has_ended=True)
+        with self._output_lock:
+            self._tails.read(has_ended=True)
         report = Report(
             exit_code=status if status is not None and status >= 0 else None,
             signal=-status if status is not None and status < 0 else None,
@@ -560,30 +546,81 @@ class ShimAttempt:
             cpu_s=self.processes.cpu_s,
             files=self._returned,
             metrics=self._tails.metrics,
-            copy=self._copier.status.newest if self._copier is not None else None,
             missed_submit_dir=self._missed_submit_dir,
             warnings=tuple(self._warnings),
         )
-        return shim_msg.AssignmentEnded(self._outcome(report), self.processes.ended_s or time.time(), report)
+        return shim_msg.AssignmentEnded(self._ending.outcome(report), self.processes.ended_s or time.time(), report)
 
-    def _outcome(self, report: Report) -> Outcome:
-        if self._ends_as is not None:
-            return self._ends_as
-        if report.signal:
-            return Outcome.SIGNAL
-        if report.exit_code:
-            return Outcome.EXIT_NONZERO
-        if report.error is not None:
-            return Outcome.LOST if report.error.type == MACHINE_ERROR else Outcome.EXCEPTION
-        # A command that saves its state on TERM and exits with 0 has not done its work.
-        return Outcome.PREEMPTED if self._signal else Outcome.OK
+    # -- With `resume` -------------------------------------------------------------------------------------------------
+
+    def _make_copier(self, resumed: ResumedDirectory) -> Copier:
+        freezer: Freezer = SignalFreezer()
+        if self._freezer is not None:
+            freezer = GroupFreezer(self._freezer, self._assignment.memory_group)
+        installed = resumed.installed(self._known.sent)
+        return Copier(self._directory, self._transfer, resumed.index, installed, Pauses(freezer), self._copied_output)
+
+    def _announce_origin(self, resumed: ResumedDirectory) -> None:
+        self._copies = CopyStatus(resumed.origin())
+        self._supervisor.send(shim_msg.CopiesChanged(self._copies))
+        self._write_notice(self._copies.origin.text)
+
+    def _copied_output(self) -> bytes:
+        """Both threads call this."""
+        with self._output_lock:
+            streams = []
+            for tail, output in zip(self._tails.streams, self._outputs, strict=True):
+                tail.read(has_ended=False)
+                streams.append(CopiedStream(tail.series(), *output.tail()))
+            return msgspec.msgpack.encode(CopiedOutput(self._start.name, *streams))
+
+    def _check_resumed(self) -> None:
+        """Once a second."""
+        if self._copier is None or self._copies is None:
+            return
+        self._copier.check()
+        self._check_paths()
+        status = replace(self._copies, newest=self._copier.newest, problem=self._copier.problem()).bounded()
+        if status != self._copies and self._supervisor.is_writable:
+            if status.problem and not self._copies.problem:
+                self._write_notice(status.problem)
+            self._copies = status
+            self._supervisor.send(shim_msg.CopiesChanged(status))
+
+    def _check_paths(self) -> None:
+        """End an attempt that could write to the wrong directory."""
+        assert self._resumed is not None
+        if self._resumed.is_replaced:
+            self._fail(error_info(MACHINE_ERROR, "a later attempt has taken the path of its directory"), Outcome.LOST)
+        elif path := self._resumed.former_paths.find_stray():
+            text = f"its former directory {path} exists here, and files in it would be missed: remove it, and retry"
+            self._fail(error_info("StrayDirectory", text))
+
+    def _copy_last_state(self) -> None:
+        """The files at the end of an attempt are its newest state, however it has ended. A success needs no state."""
+        if self._resumed is None or self._copier is None or self._copies is None:
+            return
+        self._check_paths()
+        ended = self._report(self.processes.status)
+        self._supervisor.send(shim_msg.DeliveryBegan(ended))
+        self._copier.join()
+        if ended.outcome is Outcome.OK or self._resumed.is_replaced:
+            return
+        self._check_resumed()  # The leader has to hear of the last copy of the running program too.
+        try:
+            self._copier.copy_last(self._report_delivery, self._wait_briefly)
+        except (OSError, TaskdError, Interrupted) as error:
+            self.warn(f"only its worker has the newest state, because no copy could be made: {describe(error)}")
+        else:
+            self._copies = CopyStatus(self._copies.origin, self._copier.newest)
+            self._supervisor.send(shim_msg.CopiesChanged(self._copies))
 
     # -- For the setup: see SetupHost ----------------------------------------------------------------------------------
 
     def report_step(self, step: shim_msg.SetupStep) -> None:
         self._unpacked_bytes = 0
         self._is_in_setup = True
-        self._timeout_at = math.inf
+        self._ending.suspend_timeout()
         self._supervisor.send(step)
 
     def pause(self) -> None:
@@ -605,8 +642,7 @@ class ShimAttempt:
                 if time.monotonic() > self._tools_end_at:
                     raise not_built(f"the project's packages were not installed after {TOOL_S_MAX / 3600:g} hours")
                 if memory_bytes_max is not None and tool.exceed(memory_bytes_max):
-                    self._ends_as = Outcome.OOM
-                    self._fail(out_of_memory(memory_bytes_max))
+                    self._fail(out_of_memory(memory_bytes_max), Outcome.OOM)
                 self.pause()
                 tool.reap()
             self._raise_if_ending()  # The supervisor may have killed the tool together with the control group.
@@ -620,13 +656,14 @@ class ShimAttempt:
         while condition() and (now := time.monotonic()) < until:
             term_at = self._termination.due_at if self._termination is not None else math.inf
             sample_at = self._meter.due_at if self.processes.are_alive else math.inf
-            due_at = min(until, self._timeout_at, term_at, self._kill_at, self._check_at, sample_at)
+            quiet_at = now + QUIET_POLL_S if self._ending.stage is EndingStage.STOPPING else math.inf
+            due_at = min(until, self._ending.due_at, quiet_at, term_at, self._check_at, sample_at)
             self._handle_events(max(0.0, due_at - now))
 
     def _raise_if_ending(self, wait_s: float = 0.0) -> None:
         """Before the command starts: handle events, and raise Interrupted if the attempt has to end."""
         self._handle_events(wait_s)
-        if self._signal:
+        if self._ending.last_signal:
             raise Interrupted
 
     def _handle_events(self, timeout_s: float) -> None:
@@ -645,20 +682,13 @@ class ShimAttempt:
                     self._write_output(printed.copy_rest)
             self._write_output(output.copy_some if self._start.is_command else output.copy)
         now = time.monotonic()
-        if now >= self._timeout_at:
-            self._timeout_at = math.inf
-            self._on_timeout(now)
         if self._termination is not None and now >= self._termination.due_at:
             self._termination.advance(now)
-        if now >= self._kill_at:
-            self._kill_at = math.inf
-            self._must_hurry = True
-            self._send_signal(signal.SIGKILL)
         if now >= self._meter.due_at and self.processes.are_alive:
             self._sample_memory()
         if now >= self._check_at:
             self._report_alive(now)
-            self._report_copies()
+            self._check_resumed()
             self._check()
             self._check_at = time.monotonic() + CHECK_S
 
@@ -666,7 +696,7 @@ class ShimAttempt:
         while self._supervisor.received:
             message = self._supervisor.received.popleft()
             if isinstance(message, msg.KillProcess):
-                self._must_hurry = True
+                self._ending.hurry()
             elif isinstance(message, msg.CheckMemory):
                 self._check_memory(message.limit_bytes)
             elif isinstance(message, msg.SignalProcess):
@@ -674,24 +704,19 @@ class ShimAttempt:
             elif isinstance(message, msg.EnterProcess):
                 self._sessions.connect(message)
             else:
-                self._send_signal(signal.SIGTERM)
+                self._ending.stop(time.monotonic())
         while self._user_signals and job_processes.has_started(self._directory.work):
             self._pass_signal(self._user_signals.popleft())
         if self._supervisor.is_closed:
-            self._must_hurry = True  # The worker reports this attempt as lost, so it will run elsewhere.
-        if self._must_hurry:
-            self._send_signal(signal.SIGKILL)
+            self._ending.hurry()  # The worker reports this attempt as lost, so it will run elsewhere.
+        self._advance_ending()
 
     def _on_child_ended(self, pid: int, status: int) -> None:
         self._sessions.on_child_ended(pid, status)
-        catchers = self._termination.catchers if self._termination is not None else ()
-        if self._copier is None or pid not in (*catchers, self.processes.first_pid):
-            return
-        if catchers and _signal_in(status) == signal.SIGTERM:
-            if pid in catchers:  # The script above a program is expected to die of TERM.
-                self._copier.on_killed_by_term()
-        elif _signal_in(status):
-            self._copier.on_killed()
+        if pid == self.processes.first_pid:
+            self._ending.on_exit()
+            if self._copier is not None:
+                self._copier.close()
 
     def _pass_signal(self, message: msg.SignalProcess) -> None:
         if message.target == "all":
@@ -701,14 +726,15 @@ class ShimAttempt:
 
     def _wait_a_moment(self) -> bool:
         """Pause before a retry. Returns False if the attempt has to end at once."""
-        if not self._must_hurry:
+        if not self._ending.must_hurry:
             self._supervisor.wait(RETRY_S)
             self.processes.reap()
             self._handle_messages()
-        return not self._must_hurry
+        return not self._ending.must_hurry
 
-    def _wait_for_files(self, reason: str) -> None:
+    def _wait_for_files(self, error: TaskdError) -> None:
         """Pause because the results cannot be stored at the moment. Raises Interrupted."""
+        reason = error.message
         if reason not in self._notices:
             self._notices.add(reason)
             self._record_known_files()
@@ -718,12 +744,6 @@ class ShimAttempt:
             raise Interrupted(f"the task was ended while its files had to wait: {reason}")
 
     # -- Limits --------------------------------------------------------------------------------------------------------
-
-    def _on_timeout(self, now: float) -> None:
-        if self.processes.status is None:
-            self._ends_as = self._ends_as or Outcome.TIMEOUT
-            self._kill_at = now + self._start.grace_s
-            self._send_signal(signal.SIGTERM)
 
     def _report_alive(self, now: float) -> None:
         if now >= self._alive_at and self._supervisor.is_writable:
@@ -745,13 +765,14 @@ class ShimAttempt:
     def _report_progress(self) -> None:
         if found := self._directory.read_progress():
             self._supervisor.send(shim_msg.ProgressRead(found.fraction, found.text))
-        if self._tails.read():
+        with self._output_lock:
+            has_new_metrics = self._tails.read()
+        if has_new_metrics:
             self._supervisor.send(shim_msg.MetricsRead(self._tails.metrics))
 
     def _check_memory(self, limit_bytes: int) -> None:
         if self.processes.exceed(limit_bytes):
-            self._ends_as = self._ends_as or Outcome.OOM
-            self._fail(out_of_memory(limit_bytes))
+            self._fail(out_of_memory(limit_bytes), Outcome.OOM)
 
     def _sample_memory(self) -> None:
         self._meter.sample()
@@ -767,13 +788,12 @@ class ShimAttempt:
 
     def _on_oom_kill(self) -> None:
         """End all other processes too. A pipeline would succeed without the killed one, and a pool would hang."""
-        if self._error is not None:
+        if self._ending.error is not None:
             return
-        self._ends_as = self._ends_as or Outcome.OOM
         if self._reserved_bytes and self._meter.has_reached_own_limit():
-            self._fail(out_of_memory(self._reserved_bytes))
+            self._fail(out_of_memory(self._reserved_bytes), Outcome.OOM)
         else:
-            self._fail(memory_full(self._meter.peak_bytes()))
+            self._fail(memory_full(self._meter.peak_bytes()), Outcome.OOM)
 
     def _set_autogroup(self) -> None:
         """Without control groups the kernel shares processors between sessions, and `nice` only counts within each."""
@@ -784,28 +804,28 @@ class ShimAttempt:
 
     # -- Ending --------------------------------------------------------------------------------------------------------
 
+    def _advance_ending(self) -> None:
+        """Send the signal that is due, if any."""
+        has_program = self._copier is not None and self.processes.are_alive
+        number = self._ending.advance(time.monotonic(), is_quiet=not has_program)
+        if self._copier is not None and self._ending.stage is EndingStage.STOPPING:
+            is_quiet = self._copier.is_quiet_for_stop(self._start.term_delay_s)
+            number = self._ending.advance(time.monotonic(), is_quiet=is_quiet)
+        if number:
+            self._send_signal(number)
+
     def _send_signal(self, number: int) -> None:
-        """End the command with TERM or KILL, each at most once. Nothing changes for a command that has exited."""
-        if self.processes.status is not None or self._signal in (number, signal.SIGKILL):
-            return
-        self._signal = number
+        if self._copier is not None:
+            self._copier.close()
         if number == signal.SIGKILL:
-            self._note_kill()
             self.processes.kill()
         elif self._start.is_command and self.processes.first_pid and not self._line.is_slurm_job:
-            before_round = self._copier.before_term if self._copier is not None else bool
-            self._termination = Termination(before_round, hangs_up=self._line.has_terminal)
+            self._termination = Termination(hangs_up=self._line.has_terminal)
             self._termination.begin(time.monotonic())
-            if self._copier is not None and self._termination.has_killed_work:
-                self._copier.on_killed_by_term()
         else:
             self.processes.terminate()
             if self._line.has_terminal:
                 self.processes.send_signal(signal.SIGHUP)  # An interactive shell ignores TERM.
-
-    def _note_kill(self) -> None:
-        if self._copier is not None:
-            self._copier.on_killed()
 
     def _kill_all(self, processes: Descendants) -> None:
         """Kill processes, and wait up to KILL_S_MAX until they are gone."""
@@ -821,15 +841,15 @@ class ShimAttempt:
 
     def _write_output(self, write: Callable[[], object]) -> None:
         try:
-            write()
+            with self._output_lock:
+                write()
         except OutputLost as problem:
             self._fail(error_info("OutputLost", str(problem)))
 
-    def _fail(self, error: ErrorInfo) -> None:
+    def _fail(self, error: ErrorInfo, outcome: Outcome | None = None) -> None:
         """End the attempt with this error, unless the attempt already has an error."""
-        self._error = self._error or error
-        self._note_kill()  # A full disk, for example, ends a save too.
-        self._send_signal(signal.SIGKILL)
+        self._ending.fail(error, outcome)
+        self._advance_ending()
 
     def warn(self, text: str) -> None:
         # Make room for the newest warning, because the last warnings are summaries.

@@ -1,7 +1,7 @@
-"""Copies the checkpoint of a running command with `resume` to the file store.
+"""Decides when the directory of a command with `resume` is copied. files/copies/capture.py makes the copies.
 
 This is the only second thread of a shim. The first one has to keep reading the command's output, or the command would
-wait for each copy. files/activity.py decides when the files are complete.
+wait for each upload. All times are monotonic.
 """
 
 from __future__ import annotations
@@ -12,62 +12,75 @@ import math
 import os
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import NoReturn
 
-from msgspec.structs import replace
-
 from taskd.core.tasks.checkpoints import CopyId
-from taskd.core.tasks.spec import ReturnedFiles
-from taskd.errors import TaskdError, describe
-from taskd.files.activity import FileActivity, WatchedFile
-from taskd.files.archive import INLINE_BYTES_MAX, Member
-from taskd.files.results import ResultSearch
-from taskd.files.snapshot import FileSnapshot
-from taskd.files.staging import FileTransfer, Staging
-from taskd.files.upload import ResultUpload
+from taskd.errors import DiskFull, TaskdError, describe
+from taskd.files.copies.activity import ActivityHistory, activity_of
+from taskd.files.copies.capture import DirectoryCapture
+from taskd.files.copies.chunks import ChunkSet, CopyStore, SpoolFull
+from taskd.files.copies.index import CopyIndex
+from taskd.files.results import State
+from taskd.files.staging import FileTransfer
+from taskd.files.upload import CopyUpload, DeliveryProgress, StoreConnection, Wait
+from taskd.formats.sizes import format_size
 from taskd.formats.values import format_duration
-from taskd.protocol.messages import CheckpointCopy, CopyStatus
+from taskd.protocol.messages import CheckpointCopy
 from taskd.supervisor import process_tree
+from taskd.supervisor.shim.pause import Pauses
+from taskd.supervisor.shim.task_files import AttemptDirectory
 
-LOOK_S = 0.25
-LOOK_SHARE = 0.01  # Many files are looked at less often, so that this takes at most this part of a processor.
-COPY_S = 60.0  # The shortest time between two copies.
-LOG_COPY_S = 600.0  # The same, if only logs have changed.
+COPY_S = 60.0  # The shortest time between two copies, and before the first.
 RETRY_S = 10.0
-COPY_SHARE = 0.05  # The greatest part of the time in which a copy is on its way.
-OVERDUE_S = 900.0  # The user is told if a copy has been due for this long.
-SIGNAL_DELAY_S_MAX = 0.5  # TERM waits for a look only if that is quicker.
+QUIET_WAIT_S = 300.0  # The longest that a copy waits for a quiet moment.
+OVERDUE_S = 900.0  # A copy that has been due for this long is a problem.
+ROOM_WAIT_S = 45.0  # An attempt that has not succeeded waits this long for the store to give up old copies.
+LOOK_S = 0.25
+# The parts of the program's time for looks at its files, and for copies. Pauses and our own CPU time both count.
+LOOK_SHARE = 0.005
+COPY_SHARE = 0.045
 
 
-class CheckpointCopier:
-    """The copies of one attempt. Make it when the files are in place, before the command starts. Raises OSError,
-    TaskdError.
+class Copier:
+    """The copies of one attempt. Make it when the files are in place, before the command starts. Raises OSError.
 
     Args:
-        fence: The fencing token of the attempt.
+        index: What is known of the directory.
+        installed: See DirectoryCapture.
+        read_output: Returns the msgpack of a CopiedOutput. Both threads call it.
     """
 
-    def __init__(self, staging: Staging, transfer: FileTransfer, fence: str) -> None:
-        self.status = CopyStatus()  # The thread replaces it after each change.
-        self._staging = staging
+    def __init__(
+        self,
+        directory: AttemptDirectory,
+        transfer: FileTransfer,
+        index: CopyIndex,
+        installed: Mapping[bytes, State],
+        pauses: Pauses,
+        read_output: Callable[[], bytes],
+    ) -> None:
+        assert transfer.resume is not None
+        self.pauses = pauses
+        self.newest: CheckpointCopy | None = None
+        self._id = CopyId(transfer.resume.chain, index.fence, 0)
+        self._top = directory.top
         self._transfer = transfer
-        self._fence = fence
-        self._copied: Mapping[str, Member] = staging.search_results(bool).changed  # what the newest copy has
-        self._copied_at = time.monotonic()
-        self._copy_at = 0.0  # the earliest time for the next copy
-        self._due_since = math.inf
-        self._uploads = 0
-        self._terminated_at = math.inf  # when the first round of TERM was sent
-        self._was_writing_at_term = False
-        self._open_at_term: list[WatchedFile] = []
-        self._has_died_of_term = False
-        self._killed_at = math.inf  # when the program has first lost the chance to finish a save
-        self._activity = FileActivity(self._copied, time.monotonic())
+        self._read_output = read_output
+        self._chunks = ChunkSet(directory.path, index.packs)
+        self._capture = DirectoryCapture(self._top, index, self._chunks, installed, self._find_written, self._on_bytes)
+        self._history = ActivityHistory()
         self._look_s = 0.0  # the CPU time of the last look
-        self._activity_lock = threading.Lock()
-        self._upload: ResultUpload | None = None
-        self._is_stopping = threading.Event()
+        self._looks_s = 0.0  # that of all looks
+        self._started_at = time.monotonic()
+        self._copied_at = self._started_at
+        self._obstacle = ""  # why the last try has failed, or why the next one has to wait
+        self._is_sending = False
+        self._largest = ""  # the largest part of the directory, in words
+        self._upload: CopyUpload | None = None  # while a copy is being made
+        self._quiet_wanted: tuple[float, float] | None = None  # from when until when a stop waits for a quiet moment
+        self._is_ending = threading.Event()  # The thread makes no more copies.
+        self._is_closed = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
 
     # -- For the first thread ------------------------------------------------------------------------------------------
@@ -79,158 +92,206 @@ class CheckpointCopier:
         except RuntimeError:
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN)) from None
 
-    def before_term(self) -> None:
-        """Note whether the next signals interrupt the writing of a file. In doubt, those of the first round do."""
-        is_first_round = self._terminated_at == math.inf
-        is_writing = is_first_round
-        if self._look_s < SIGNAL_DELAY_S_MAX:
-            with contextlib.suppress(OSError, TaskdError), self._activity_lock:
-                self._look()
-                began_at = time.monotonic()
-                self._look()  # Only this look knows whether a new file is open.
-                is_writing = self._has_written_since(began_at)
-                self._open_at_term += self._open_files()
-        if is_first_round:
-            self._terminated_at = time.monotonic()
-            self._was_writing_at_term = is_writing
-        elif is_writing:
-            self.on_killed()
+    def check(self) -> None:
+        """Once a second: keep the limits, even if the thread waits for a disk or the network."""
+        self.pauses.end_if_overdue()
+        with contextlib.suppress(OSError):
+            if self._chunks.is_in_the_way:
+                self._abort(SpoolFull("the disk of the worker is nearly full"))
 
-    def on_killed(self) -> None:
-        """The program was killed, or has crashed."""
-        self._killed_at = min(self._killed_at, time.monotonic())
+    def problem(self) -> str:
+        """Why the next copy is long overdue; empty if it is not."""
+        if time.monotonic() < self._copied_at + COPY_S + OVERDUE_S:
+            return ""
+        reason = self._obstacle or ("the upload is slow" if self._is_sending else "reading its files is slow")
+        return f"its directory could not be copied for over {format_duration(OVERDUE_S)}{self._largest}: {reason}"
 
-    def on_killed_by_term(self) -> None:
-        """One process has died of TERM while another has caught it, or a handler has ended with the status of TERM."""
-        self._has_died_of_term = True
+    def is_quiet_for_stop(self, wait_s: float) -> bool:
+        """End the copies, and return whether to send TERM now. Ask often, for at most `wait_s` in all."""
+        if self._quiet_wanted is None:
+            self._quiet_wanted = time.monotonic(), time.monotonic() + wait_s
+        self._end_copies()
+        return not self._thread.is_alive()
 
-    def stop(self) -> None:
-        """Give up a copy that is on its way, and wait for the end of the thread."""
-        self._is_stopping.set()
+    def close(self) -> None:
+        """Let the thread end soon. From now on, the program is not paused."""
+        self._is_closed.set()
+        self._end_copies()
+
+    def join(self) -> None:
+        """Close, and wait for the end of the thread."""
         while self._thread.is_alive():
-            if (upload := self._upload) is not None:
-                upload.abort()
+            self.close()
             self._thread.join(LOOK_S)
 
-    def why_incomplete(self, *, has_failed: bool) -> str:
-        """After `stop`: why the program may have been killed in a save; empty if not. Raises OSError, TaskdError."""
-        # A wrapper may hide a kill behind any exit code, and a handler may exit in the middle of a save. Both are only
-        # suspicions, so they count only if little work is lost by them.
-        suspects = self._open_files() if has_failed and self._terminated_at == math.inf else self._open_at_term
-        self._look()
-        is_suspect = any(self._activity.files.get(file.member.name) is file and not file.is_log for file in suspects)
-        if is_suspect and self.status.newest is not None:
-            self._killed_at = min(self._killed_at, self._terminated_at, time.monotonic())
-        has_handler_saved = not self._was_writing_at_term and self._has_written_since(self._terminated_at)
-        if self._has_died_of_term and not has_handler_saved:
-            self._killed_at = min(self._killed_at, self._terminated_at)
-        return self._activity.why_not_quiet_since(self._killed_at)
+    def copy_last(self, on_progress: Callable[[DeliveryProgress], object], wait: Wait) -> None:
+        """After `join`, when no process is left: copy the final state. Raises OSError, TaskdError."""
+        ended_at = time.monotonic()
+        store = self._upload = CopyUpload(StoreConnection(self._transfer, self._next_id), on_progress, wait)
+        try:
+            self._chunks.review_packs(store)
+            self._capture.capture(overflow=store)
+            self._store(store, ended_at, is_final=True)
+        finally:
+            self._chunks.drop_spool()
 
-    def _open_files(self) -> list[WatchedFile]:
-        return [file for file in self._activity.checkpoint_files() if file.is_open]
+    def result_id(self, *, is_success: bool) -> CopyId:
+        """The id for the files that the attempt returns. Only a success may take the room of the task's copies."""
+        return self._id if is_success else self._id._replace(chain="")
 
-    def _has_written_since(self, moment: float) -> bool:
-        return any(file.busy_at > moment for file in self._activity.checkpoint_files())
+    def _end_copies(self) -> None:
+        self._is_ending.set()
+        self.pauses.forbid()
+        if self._thread.is_alive():
+            self._abort(TaskdError("the attempt is ending"))
 
-    @property
-    def last_id(self) -> CopyId:
-        """After `stop`: the id for the files that the attempt returns."""
-        return CopyId(self._fence, self._uploads + 1)
-
-    def add_last(self, files: ReturnedFiles) -> None:
-        """After `why_incomplete`: the files that the attempt returns are its newest copy."""
-        self._uploads += 1
-        self._add(files, time.time(), is_checkpoint=self._has_new_checkpoint())
+    def _abort(self, error: TaskdError) -> None:
+        if (upload := self._upload) is not None:
+            upload.abort(error)
 
     # -- The thread ----------------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        while not self._is_stopping.wait(max(LOOK_S, self._look_s / LOOK_SHARE)):
+        due_at = self._started_at + COPY_S
+        while self._watch_until(due_at):
             began_at = time.monotonic()
-            try:
-                why_not = self._copy_if_due(began_at)
-            except Exception as error:  # No error here may end the command, or go unnoticed.
-                why_not = describe(error)
-                self._pause(began_at, RETRY_S)
-            if why_not:
-                self._on_no_copy(why_not, began_at)
+            cost_before_s = self._cost_s()
+            is_copied = self._try_copy()
+            # The first copy reads everything, such as a downloaded data set. That does not delay the second one.
+            is_first = is_copied and self.newest is not None and self.newest.number == 1
+            cost_s = self.pauses.total_s if is_first else self._cost_s() - cost_before_s
+            affordable_at = began_at + cost_s / COPY_SHARE
+            due_at = max(affordable_at, self._copied_at + COPY_S if is_copied else time.monotonic() + RETRY_S)
+            if is_copied and due_at > self._copied_at + OVERDUE_S - QUIET_WAIT_S:
+                self._note_obstacle("more frequent copies would cost more than a twentieth of its time")
+        if self._quiet_wanted is not None:
+            self._wait_for_quiet_stop(*self._quiet_wanted)
 
-    def _copy_if_due(self, now: float) -> str:
-        """Returns why a copy that is due was not taken. Raises OSError, TaskdError."""
-        with contextlib.ExitStack() as stack:
-            with self._activity_lock:
-                search = self._look()
-                is_checkpoint = self._has_new_checkpoint()
-                if not self._is_due(now, is_checkpoint=is_checkpoint):
-                    return ""
-                if why_not := self._activity.why_not_quiet():
-                    return why_not
-                logs = {file.member.path: file.sample for file in self._activity.files.values() if file.is_log}
-                snapshot = stack.enter_context(FileSnapshot(self._staging.members_of(search), logs))
-                self._look()  # A save may have begun while the snapshot was made.
-                if why_not := self._activity.why_not_quiet():
-                    return why_not
-            self._send(snapshot, is_checkpoint=is_checkpoint)
-        self._activity.first_copy_at = min(self._activity.first_copy_at, now)
-        self._copied = search.changed
-        self._copied_at = now
-        self._due_since = math.inf
-        self._pause(now, COPY_S)
-        return ""
+    def _cost_s(self) -> float:
+        return self.pauses.total_s + time.thread_time() - self.pauses.cpu_s - self._looks_s
 
-    def _look(self) -> ResultSearch:
-        began_s = time.thread_time()
+    def _try_copy(self) -> bool:
+        store = self._upload = CopyUpload(StoreConnection(self._transfer, self._next_id), bool, _never_wait)
         try:
-            names = {os.path.basename(member.path) for member in self._activity.may_be_open()}
-            open_files = process_tree.files_open_for_writing(process_tree.descendants(), names) if names else {}
-            search = self._staging.search_results(bool)
-            self._activity.look(search.changed, open_files, time.monotonic())
-        finally:
-            self._look_s = time.thread_time() - began_s
-        return search
-
-    def _has_new_checkpoint(self) -> bool:
-        """A removal alone is none: a program may delete its old checkpoint long before it writes the new one."""
-        return any(file.member != self._copied.get(file.member.name) for file in self._activity.checkpoint_files())
-
-    def _is_due(self, now: float, *, is_checkpoint: bool) -> bool:
-        is_ending = min(self._terminated_at, self._killed_at) < math.inf  # Half a file is quiet too without its writer.
-        if is_ending or now < self._copy_at:
+            self._copy(store)
+        except Exception as error:  # No error here may end the command, or go unnoticed.
+            self._chunks.drop_spool()
+            if not self._is_ending.is_set():
+                self._note_obstacle(describe(error))
+                with contextlib.suppress(OSError, TaskdError):
+                    self._capture.forget_unused(store)
             return False
-        logs = (file.member for file in self._activity.files.values() if file.is_log)
-        is_time_for_logs = now >= self._copied_at + LOG_COPY_S
-        return is_checkpoint or (is_time_for_logs and any(log != self._copied.get(log.name) for log in logs))
+        finally:
+            self._upload = None
+            self._is_sending = False
+        self._obstacle = ""
+        return True
 
-    def _send(self, snapshot: FileSnapshot, *, is_checkpoint: bool) -> None:
-        taken_s = time.time()
-        self._uploads += 1  # An upload that seems to have failed may have arrived, so no number is used twice.
-        copy_id = CopyId(self._fence, self._uploads)
-        upload = self._upload = ResultUpload(self._transfer, snapshot.members, bool, _never_wait, copy_id)
-        if upload.size_bytes > INLINE_BYTES_MAX:
-            upload.check_room(2 * upload.size_bytes)  # A copy must not take the room for the result of its task.
-        if files := upload.send(snapshot.pack):
-            self._add(files, taken_s, is_checkpoint=is_checkpoint)
+    def _copy(self, store: CopyUpload) -> None:
+        began_at = time.monotonic()
 
-    def _add(self, files: ReturnedFiles, taken_s: float, *, is_checkpoint: bool) -> None:
-        before = self.status.newest
-        saved_s = before.saved_s if before is not None else 0.0
-        if is_checkpoint:
-            saved_s = taken_s
-        copy = CheckpointCopy(self._uploads, files.name, files.bytes, files.count, files.data, taken_s, saved_s)
-        self.status = CopyStatus(copy)
+        def is_quiet(activity: int) -> bool:
+            return self._history.is_quiet(activity, (time.monotonic() - began_at) / QUIET_WAIT_S)
 
-    def _pause(self, began_at: float, pause_s_min: float) -> None:
-        self._copy_at = max(self._copy_at, began_at + max(pause_s_min, (time.monotonic() - began_at) / COPY_SHARE))
+        self._chunks.review_packs(store)
+        while True:
+            cost_before_s = self._cost_s()
+            if is_quiet(self._look()):
+                self._capture.read_ahead(store)
+                cost_before_s = self._cost_s()
+                with self.pauses.paused():
+                    # Only now is it certain that no save has begun since the look.
+                    if is_quiet(activity_of(self._top, self._find_written())):
+                        taken_at = time.monotonic()
+                        self._capture.capture()
+                        self._capture.check_stillness()
+                        break
+            wasted_s = self._cost_s() - cost_before_s
+            if self._is_ending.wait(max(self._look_interval_s, wasted_s / COPY_SHARE)):
+                raise TaskdError("the attempt is ending")
+            store.on_bytes(0)
+        self._is_sending = True
+        self._store(store, taken_at, is_final=False)
 
-    def _on_no_copy(self, reason: str, now: float) -> None:
-        self._due_since = min(self._due_since, now)
-        if now >= self._due_since + OVERDUE_S:
-            self._due_since = now
-            text = (
-                f"its checkpoint could not be copied for over {format_duration(OVERDUE_S)}. At the last try, {reason}"
-            )
-            self.status = replace(self.status, problem=text).bounded()
+    def _store(self, store: CopyStore, taken_at: float, *, is_final: bool) -> None:
+        output = self._read_output()
+        stored = self._capture.store(store)
+        output_name = store.put(len(output), lambda file: file.write(output))
+        self.newest = CheckpointCopy(
+            number=self._next_id.number,
+            index=stored.index_name,
+            packs=stored.packs,
+            output=output_name,
+            size_bytes=stored.size_bytes,
+            taken_s=max(0.0, time.time() - (time.monotonic() - taken_at)),
+            ran_s=taken_at - self._started_at,
+            is_final=is_final,
+        )
+        self._copied_at = taken_at
+
+    @property
+    def _next_id(self) -> CopyId:
+        return self._id._replace(number=self.newest.number + 1 if self.newest is not None else 1)
+
+    def _on_bytes(self, size_bytes: int) -> None:
+        assert self._upload is not None
+        self.pauses.check()
+        self._upload.on_bytes(size_bytes)
+
+    def _note_obstacle(self, reason: str) -> None:
+        name, size_bytes = self._capture.largest_part()
+        self._largest = f" (its largest part is {name[:60]}, with {format_size(size_bytes)})"
+        self._obstacle = reason
+
+    # -- Quiet moments -------------------------------------------------------------------------------------------------
+
+    def _watch_until(self, moment: float) -> bool:
+        """Learn what is usual for this program. Returns False if the attempt is ending."""
+        while not self._is_ending.wait(min(self._look_interval_s, max(0.0, moment - time.monotonic()))):
+            if time.monotonic() >= moment:
+                return True
+            self._look()
+        return False
+
+    def _wait_for_quiet_stop(self, began_at: float, until: float) -> None:
+        while not self._is_closed.is_set() and (now := time.monotonic()) < until:
+            if self._history.is_quiet(self._look(), (now - began_at) / (until - began_at)):
+                return
+            self._is_closed.wait(LOOK_S)
+
+    @property
+    def _look_interval_s(self) -> float:
+        return max(LOOK_S, self._look_s / LOOK_SHARE)
+
+    def _look(self) -> int:
+        """The present activity. A copy will report any error."""
+        began_s = time.thread_time()
+        activity = 0
+        with contextlib.suppress(OSError):
+            activity = activity_of(self._top, self._find_written())
+        self._history.add(activity, time.monotonic())
+        self._look_s = time.thread_time() - began_s
+        self._looks_s += self._look_s
+        return activity
+
+    def _find_written(self) -> set[int]:
+        return process_tree.inodes_open_for_writing(process_tree.descendants(), os.path.realpath(self._top))
 
 
-def _never_wait(reason: str) -> NoReturn:
-    raise TaskdError(reason)
+def briefly_for_room(wait: Wait) -> Wait:
+    """Like `wait`, but gives up on a full store. The worker keeps the files, and the task can go on there."""
+    full_since = math.inf
+
+    def wait_or_give_up(error: TaskdError) -> None:
+        nonlocal full_since
+        if isinstance(error, DiskFull):
+            full_since = min(full_since, time.monotonic())
+            if time.monotonic() > full_since + ROOM_WAIT_S:
+                raise error
+        wait(error)
+
+    return wait_or_give_up
+
+
+def _never_wait(error: TaskdError) -> NoReturn:
+    raise error

@@ -33,6 +33,7 @@ class OutputCopier:
         bytes_max: If the file holds more, its older half is dropped. Offsets stay the same. None for a pipe.
         wait_for_space: Called while the disk is full. It waits a moment, and returns False to give up.
         on_output: Gets each chunk that the process has written.
+        tail_bytes: How much of the file's end `tail` returns.
     """
 
     def __init__(
@@ -41,6 +42,7 @@ class OutputCopier:
         bytes_max: int | None,
         wait_for_space: Callable[[], bool],
         on_output: Callable[[bytes], object] = bool,
+        tail_bytes: int = 0,
     ) -> None:
         # The write end stays open here too. The shim waits for the end of processes, not for the end of the pipe.
         self._read_end, self.write_end = os.pipe2(os.O_CLOEXEC)
@@ -49,6 +51,8 @@ class OutputCopier:
         self._bytes_max = bytes_max
         self._wait_for_space = wait_for_space
         self._on_output = on_output
+        self._tail = bytearray()
+        self._tail_bytes = tail_bytes
         self._size = 0
         self._dropped = 0
         self._has_failed = False
@@ -92,6 +96,10 @@ class OutputCopier:
             problem = f"the worker cannot keep more than {self._size} bytes of its output: {error.strerror}"
             raise OutputLost(problem) from None
 
+    def tail(self) -> tuple[bytes, int]:
+        """The last bytes that were written, and their offset in the stream."""
+        return bytes(self._tail), self._size - len(self._tail)
+
     def close(self) -> None:
         """Close the pipe."""
         os.close(self._read_end)
@@ -115,4 +123,7 @@ class OutputCopier:
                     raise
             else:
                 self._size += written
+                if self._tail_bytes:
+                    self._tail += data[:written]
+                    del self._tail[: -self._tail_bytes]
                 data = data[written:]

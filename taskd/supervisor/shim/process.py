@@ -112,7 +112,8 @@ class SupervisorConnection:
             if not self.received:
                 self.wait(None)
             elif isinstance(message := self.received.popleft(), shim_msg.Assign):
-                return message, self._stream.take_descriptors(message.start.descriptors + message.has_cgroup)
+                count = message.start.descriptors + message.has_cgroup + message.has_freezer
+                return message, self._stream.take_descriptors(count)
         return None
 
     def wait(

@@ -14,7 +14,7 @@ import stat
 import msgspec
 
 from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, error_info
-from taskd.files.left_files import RECORD, WORK
+from taskd.files.left_files import HISTORY, RECORD, WORK
 from taskd.formats.python_json import standard_json
 from taskd.protocol.messages import AttemptProgress
 from taskd.supervisor.machine_check import MACHINE_ERROR, error_type
@@ -54,7 +54,7 @@ class AttemptDirectory:
 
     def make(self) -> None:
         """Make the private directory and TMPDIR. Raises OSError."""
-        with contextlib.suppress(FileExistsError):  # `taskd exec` uses the directory of an earlier attempt.
+        with contextlib.suppress(FileExistsError):  # It may be the directory of an earlier attempt.
             os.mkdir(self.work, 0o700)
         os.mkdir(self.tmp, 0o700)
 
@@ -62,7 +62,8 @@ class AttemptDirectory:
         """Move the private directory to the shim's own, which is emptied after the report has left."""
         with contextlib.suppress(OSError):  # The supervisor starts a helper for whatever stays.
             os.rename(self.work, f"{self.path}/{WORK}")
-            os.unlink(f"{self.top}/{RECORD}")
+            for name in {RECORD, HISTORY}.intersection(os.listdir(self.top)):
+                os.unlink(f"{self.top}/{name}")
 
     def variables(self) -> dict[str, str]:
         """The variables by which a command finds its private directory and the small files."""

@@ -83,12 +83,14 @@ class TaskSetup:
 
     def run(self, stored: StoredFiles) -> dict[str, str]:
         """Link the data and provide the environment. Returns the variables that activate the environment."""
+        plan = self._transfer.resume
+        is_again = self._assignment.start.reuses_directory or (plan is not None and plan.kind == "copy")
         for link, parts in stored.data.items():
             name = os.path.basename(link)
             path = f"{self._unpacked(link, parts)}/{name}"
             if not os.path.lexists(path):
                 raise InvalidRequest(f"the archive of the data {link!r} does not contain {name!r}")
-            self._staging.link_data(link, path, is_again=self._assignment.start.reuses_directory)
+            self._staging.link_data(link, path, is_again=is_again)
         project = self._transfer.project
         if project is None or stored.environment is None:
             return {}

@@ -11,7 +11,7 @@ import math
 import os
 import re
 import signal
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
 from taskd.supervisor import process_tree
@@ -41,25 +41,16 @@ class LivingProcess(NamedTuple):
     def is_shell(self) -> bool:
         return _SHELLS.fullmatch(self.program) is not None
 
-    @property
-    def only_waits(self) -> bool:
-        """Whether no work is interrupted if this process dies."""
-        return self.is_shell or self.program == "sleep"
-
 
 class Termination:
     """Sends TERM once to each descendant of this process, in rounds.
 
     Args:
-        before_round: Called immediately before the signals of each round.
         hangs_up: Whether HUP follows when no program is waited for. An interactive shell ignores TERM.
     """
 
-    def __init__(self, before_round: Callable[[], object], *, hangs_up: bool) -> None:
+    def __init__(self, *, hangs_up: bool) -> None:
         self.due_at = math.inf  # monotonic; when `advance` has to be called again
-        self.catchers: set[int] = set()  # the processes that got TERM in the first round, and catch it
-        self.has_killed_work = False  # The first round has also hit a process that works, and does not catch TERM.
-        self._before_round = before_round
         self._hangs_up = hangs_up
         self._first_processes: set[int] = set()
         self._signalled: set[int] = set()
@@ -70,8 +61,6 @@ class Termination:
         processes = _living_processes()
         self._first_processes = set(processes)
         self._send_round(processes, now)
-        self.catchers = {pid for pid in self._signalled if processes[pid].catches_term}
-        self.has_killed_work = not all(processes[pid].only_waits for pid in self._signalled - self.catchers)
 
     def advance(self, now: float) -> None:
         """Send the next round, a moment after the processes of the last one have ended."""
@@ -96,7 +85,6 @@ class Termination:
             self._awaited = catchers if targets != waiting else set()
         self.due_at = now + POLL_S if self._awaited else math.inf
         self._signalled |= targets
-        self._before_round()
         if not programs and len(targets) == len(processes):
             process_tree.signal_groups(processes, signal.SIGTERM)
         else:

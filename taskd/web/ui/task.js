@@ -242,8 +242,8 @@ function attempts() {
   const known = questions.attempts.value?.attempts ?? [];
   if (!known.length) return html`<p class="empty">It has not begun.</p>`;
   const states = { null: "running", ok: "succeeded", lost: "lost", preempted: "cancelled", returned: "cancelled", timeout: "timed_out" };
-  const cause = ({ exit_code: exit, signal, error, reason, warnings = [] }) => html`
-    ${[exit && `exit ${exit}`, signal && `signal ${signal}`, error?.message, reason, ...warnings].filter(Boolean).join(": ")}
+  const cause = ({ exit_code: exit, signal, error, reason, origin, warnings = [] }) => html`
+    ${[exit && `exit ${exit}`, signal && `signal ${signal}`, error?.message, reason, origin, ...warnings].filter(Boolean).join(": ")}
     ${error?.traceback ? html`<details><summary>traceback</summary><pre>${error.traceback}</pre></details>` : ""}`;
   const heads = ["no.", "outcome", "machine", "began", "took", "cpu", "memory", "why"];
   return table(heads, known.slice(-500).reverse().map((it) => [
@@ -282,7 +282,7 @@ function shown(name, value) {
   if (name !== "params" && Array.isArray(value)) return value.join(", ");
   if (name === "project") return projectText(value);
   if (name === "data") return Object.keys(value).join(", ");
-  if (name === "resume") return "each attempt starts with the newest copy of the fetched files";
+  if (name === "resume") return "each attempt continues with all files of the one before it";
   if (typeof value !== "object") return String(value);
   const line = JSON.stringify(value);
   return html`<pre>${line.length < 100 ? line : JSON.stringify(value, null, 2)}</pre>`;

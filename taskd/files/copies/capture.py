@@ -1,0 +1,211 @@
+"""Makes copies of a directory, each of one instant, while its program runs.
+
+This is the pre-copy method by which virtual machines are migrated (Clark et al., NSDI 2005). `read_ahead` reads what
+has changed while the program runs. `capture` needs the program paused, and reads only what may have changed since.
+`store` sends the result when the program runs again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from taskd.errors import TaskdError
+from taskd.files.copies.chunks import ChunkSet, CopyStore, SpoolFull
+from taskd.files.copies.index import CHUNK_BYTES, HOLE, INDEX_BYTES_MAX, CopyIndex, SentFile, TreeNode
+from taskd.files.copies.tree import content_of, read_chunks, walk
+from taskd.files.left_files import WORK
+from taskd.files.results import State, state_of
+from taskd.files.tar import NS_PER_S
+from taskd.files.writing import OnBytes
+from taskd.protocol.messages import PACKS_MAX
+from taskd.system import mounts
+
+NODES_MAX = 1_000_000
+FILE_BYTES_MAX = 1 << 40  # A sparse file can have petabytes, and its holes take room in the index too.
+TICK_NS = 20_000_000  # Two changes within this time can give a file the same times.
+COARSE_TICK_NS = 2 * NS_PER_S  # The same, on a file system without fractions of seconds.
+# Here, a program can map a file, change it and unmap it without a trace in its times.
+_FILE_SYSTEMS_IN_MEMORY = ("tmpfs", "ramfs")
+
+# Returns the inodes of the files that the program has open or mapped for writing.
+FindWritten = Callable[[], Collection[int]]
+
+
+class StoredCopy(NamedTuple):
+    """The archives of a complete copy."""
+
+    index_name: str
+    packs: tuple[str, ...]
+    size_bytes: int
+
+
+class DirectoryCapture:
+    """The copies of one attempt. Methods raise OSError, TaskdError, and what `on_bytes` raises.
+
+    Args:
+        index: What is known of the directory. This object keeps it up to date.
+        installed: The files that each attempt gets again, and that are left out while they have these states.
+        on_bytes: Called often, with the number of bytes that were read since the last call.
+    """
+
+    def __init__(
+        self,
+        top: str,
+        index: CopyIndex,
+        chunks: ChunkSet,
+        installed: Mapping[bytes, State],
+        find_written: FindWritten,
+        on_bytes: OnBytes,
+    ) -> None:
+        self._top = os.fsencode(top)
+        self._index = index
+        self._chunks = chunks
+        self._installed = installed
+        self._find_written = find_written
+        self._on_bytes = on_bytes
+        self._checksum = 0  # of all names and states at the last `capture`
+        self._has_reliable_times = mounts.type_of(os.stat(top).st_dev) not in _FILE_SYSTEMS_IN_MEMORY
+
+    def read_ahead(self, store: CopyStore) -> None:
+        """Read the files that have changed. If the spool becomes full, its chunks are stored early."""
+        nodes = self._index.nodes
+        # A writer that is missing from this list opens its file later, and so gives it a later time.
+        listed_ns = time.time_ns()
+        written = self._find_written()
+        for name, status in self._walk():
+            known = nodes.get(name)
+            if not stat.S_ISREG(status.st_mode) or self._is_current(known, status):
+                continue
+            is_reliable = status.st_ino not in written and self._is_settled(status, listed_ns)
+            with contextlib.suppress(OSError):  # The program has changed the file. `capture` meets any other error.
+                if is_reliable or known is None or not self._chunks.has_all(known.packed_digests()):
+                    nodes[name] = self._read(name, status, is_reliable=is_reliable, overflow=store)
+                else:  # `capture` has to read all of it anyway, but need not also write what was appended.
+                    self._spool(name, status.st_size, store, start=known.size - known.size % CHUNK_BYTES)
+
+    def capture(self, overflow: CopyStore | None = None) -> None:
+        """Bring the index to the present state. No process may change the directory meanwhile.
+
+        Args:
+            overflow: Where the chunks go if the spool becomes full. Without it, no network is used.
+        """
+        before = self._index.nodes
+        nodes: dict[bytes, TreeNode] = {}
+        now_ns = time.time_ns()
+        written = self._find_written()
+        self._checksum = 0
+        for name, status in self._walk():
+            self._checksum += hash((name, state_of(status)))
+            known = before.get(name)
+            if status.st_rdev:
+                raise TaskdError(f"{os.fsdecode(name)!r} is a device")
+            if not stat.S_ISREG(status.st_mode):
+                nodes[name] = TreeNode.of(status, content_of(self._path_of(name), status, bool))
+            elif known is not None and status.st_ino not in written and self._is_current(known, status):
+                nodes[name] = known
+            else:
+                is_reliable = status.st_ino not in written and self._is_settled(status, now_ns)
+                nodes[name] = self._read(name, status, is_reliable=is_reliable, overflow=overflow)
+        self._index.nodes = nodes
+
+    def check_stillness(self) -> None:
+        """Raise TaskdError if anything has changed since `capture` has seen it."""
+        if sum(hash((name, state_of(status))) for name, status in self._walk()) != self._checksum:
+            raise TaskdError("a process that cannot be paused writes to it, such as one in a Docker container")
+
+    def store(self, store: CopyStore) -> StoredCopy:
+        """Send what the last `capture` has found."""
+        chunks = self._chunks
+        self.forget_unused(store)
+        chunks.store_spool(store)
+        if len(chunks.packs) > PACKS_MAX:
+            raise SpoolFull("the worker has too little free space for a directory of this size")
+        self._index.packs = chunks.packs
+        data = msgspec.msgpack.encode(self._index)
+        if len(data) > INDEX_BYTES_MAX:
+            raise TaskdError("the list of its files is too large")
+        name = store.put(len(data), lambda file: file.write(data))
+        chunks.on_copy_complete()
+        return StoredCopy(name, tuple(chunks.packs), len(data) + sum(pack.size for pack in chunks.packs.values()))
+
+    def forget_unused(self, store: CopyStore) -> None:
+        """Give up the chunks that no file has any more."""
+        self._chunks.keep_only({digest for node in self._index.nodes.values() for digest in node.packed_digests()})
+        self._chunks.release_unused(store)
+
+    def _walk(self) -> Iterator[tuple[bytes, os.stat_result]]:
+        for count, (name, status) in enumerate(walk(self._top)):
+            if count >= NODES_MAX:
+                raise TaskdError(f"it has more than {NODES_MAX:,} files")
+            self._on_bytes(0)
+            if name not in self._installed or self._installed[name] != state_of(status):
+                yield name, status
+
+    def _is_current(self, known: TreeNode | None, status: os.stat_result) -> bool:
+        if known is None or not self._has_reliable_times:
+            return False
+        return known.has_status(status) and self._chunks.has_all(known.packed_digests())
+
+    def _is_settled(self, status: os.stat_result, moment_ns: int) -> bool:
+        """Whether each change after this moment gives a file another time. Git calls other files "racily clean"."""
+        tick_ns = TICK_NS if status.st_ctime_ns % NS_PER_S else COARSE_TICK_NS
+        return self._has_reliable_times and status.st_ctime_ns < moment_ns - tick_ns
+
+    def _read(self, name: bytes, status: os.stat_result, *, is_reliable: bool, overflow: CopyStore | None) -> TreeNode:
+        path = self._path_of(name)
+        sent = self._index.history.sent.get(name)
+        if sent is not None and _may_be(sent, status) and content_of(path, status, self._on_bytes) == sent.content:
+            node = TreeNode.of(status, sent.content, is_sent=True)
+        else:
+            node = TreeNode.of(status, self._spool(name, status.st_size, overflow))
+        # If a directory was renamed, this name may have led to another file.
+        is_same_file = node.has_status(os.lstat(path))
+        return node if is_reliable and is_same_file else replace(node, changed_ns=0)
+
+    def _spool(self, name: bytes, size: int, overflow: CopyStore | None, start: int = 0) -> bytes:
+        """Keep the chunks of a file, and return their digests."""
+        if size > FILE_BYTES_MAX:
+            raise TaskdError(f"{os.fsdecode(os.path.basename(name))!r} is larger than 1 TiB")
+        digests = []
+        for digest, data in read_chunks(self._path_of(name), size, start):
+            digests.append(digest)
+            self._on_bytes(len(data))
+            if digest == HOLE:
+                continue
+            try:
+                self._chunks.add(digest, data, name, size)
+            except SpoolFull:
+                if overflow is None or len(self._chunks.packs) >= PACKS_MAX:
+                    raise
+                self._chunks.store_spool(overflow, in_groups=False)
+                self._chunks.add(digest, data, name, size)
+        return b"".join(digests)
+
+    def _path_of(self, name: bytes) -> bytes:
+        return self._top + b"/" + name
+
+    def largest_part(self) -> tuple[str, int]:
+        """The name and the size in bytes of the largest file or directory that the task has written in its own."""
+        sizes = Counter[bytes]({b".": 0})
+        with contextlib.suppress(OSError):
+            for name, status in walk(self._top):
+                known = self._index.nodes.get(name)
+                if stat.S_ISREG(status.st_mode) and not (known is not None and known.is_sent):
+                    first, slash, _ = name.removeprefix(os.fsencode(f"{WORK}/")).partition(b"/")
+                    sizes[first + slash] += status.st_size
+        ((name, size_bytes),) = sizes.most_common(1)
+        return name.decode(errors="replace"), size_bytes
+
+
+def _may_be(sent: SentFile, status: os.stat_result) -> bool:
+    """Whether a regular file looks like the one that was sent. With a second name, it is the task's own."""
+    return stat.S_ISREG(sent.mode) and sent.has_time_of(status) and status.st_nlink == 1

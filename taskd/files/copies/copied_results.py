@@ -1,0 +1,180 @@
+"""Makes an archive of results from a copy, for a task that could not return its files.
+
+A worker has made the copy, so nothing in it is trusted. Clients run this too, also on Windows.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import posixpath
+import re
+import stat
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import BinaryIO
+
+from taskd.errors import ProtocolError
+from taskd.files import tar
+from taskd.files.archive import Member
+from taskd.files.copies.index import INDEX_BYTES_MAX, PART_MISSING, ChunkPlace, CopyIndex, TreeNode, decode_index
+from taskd.files.left_files import WORK
+from taskd.files.patterns import matches
+from taskd.files.results import ResultSearch, SentTree, result_name, state_of
+from taskd.formats.limits import ARCHIVE_NAME_PATTERN
+
+LINKS_MAX = 40  # On the way to one file, as in Linux.
+# Bounds for the search, because a few links to directories can make billions of paths.
+LOOKS_MIN = 100_000
+LOOKS_PER_NODE = 20
+
+
+class CopiedResults:
+    """Call `begin`, and then `fill` for each of `packs`. Methods raise OSError and TaskdError.
+
+    Args:
+        index_file: The index of the copy.
+        start: The directory in which the command has started, relative to its private directory.
+        patterns: They start at `start`.
+        excluded: Patterns of files to leave out.
+    """
+
+    def __init__(self, index_file: BinaryIO, start: str, patterns: Sequence[str], excluded: Sequence[str] = ()) -> None:
+        self.warnings: list[str] = []
+        self._index = decode_index(index_file.read(INDEX_BYTES_MAX))
+        self._tree = _CopiedTree(self._index)
+        self._places: defaultdict[str, list[tuple[int, ChunkPlace]]] = defaultdict(list)  # in the archive, by pack
+        start = posixpath.normpath(f"{WORK}/{start}")
+        search = ResultSearch("", start, patterns, self._tree.sent(), self._warn, tree=self._tree)
+        search.run()
+        wanted = (member for member in search.members() if not matches(result_name(member.name), excluded))
+        # A link can lead to a sent file, whose content is in no pack.
+        self.members = [member for member in wanted if not (member.is_file and self._tree.nodes[member.path].is_sent)]
+
+    def _warn(self, text: str) -> None:
+        self.warnings.append(text.replace(f"'{WORK}/", "'", 1))
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of all files together."""
+        return sum(member.size for member in self.members)
+
+    @property
+    def sent_names(self) -> set[str]:
+        """The files that were sent with the task, and that its command has changed."""
+        sent = set(map(_path_of, self._index.history.sent))
+        return {result_name(member.name) for member in self.members if member.is_file and member.path in sent}
+
+    @property
+    def packs(self) -> dict[str, int]:
+        """After `begin`: the size of each pack that is needed, by its name in the file store."""
+        return {name: self._index.packs[name].size for name in self._places}
+
+    def begin(self, archive: BinaryIO) -> None:
+        """Write the archive into an empty file, with zeros for all content."""
+        for member in self.members:
+            archive.write(tar.encode(member))
+            if member.is_file:
+                self._reserve(self._tree.nodes[member.path], archive)
+        archive.write(tar.END)
+        archive.seek(0)
+
+    def _reserve(self, node: TreeNode, archive: BinaryIO) -> None:
+        start = archive.tell()
+        for offset, pack, chunk in self._index.chunks_of(node):
+            if chunk.size > node.size - offset or not re.fullmatch(ARCHIVE_NAME_PATTERN, pack):
+                raise ProtocolError("the copy is damaged: a part of a file is invalid")
+            self._places[pack].append((start + offset, chunk))
+        archive.seek(start + node.size + len(tar.padding(node.size)))
+
+    def fill(self, archive: BinaryIO, name: str, pack: BinaryIO) -> None:
+        """Put the content from one pack into the archive, whose position is 0 afterwards."""
+        for place, chunk in self._places[name]:
+            pack.seek(chunk.offset)
+            data = pack.read(chunk.size)
+            if len(data) != chunk.size:
+                raise ProtocolError(PART_MISSING)
+            archive.seek(place)
+            archive.write(data)
+        archive.seek(0)
+
+
+class _CopiedTree:
+    """An index as a SearchedTree. The path of the top is empty, and all others begin with a slash."""
+
+    def __init__(self, index: CopyIndex) -> None:
+        self.nodes = {_path_of(name): node for name, node in index.nodes.items()}
+        self._history = index.history
+        self._entries: defaultdict[str, list[str]] = defaultdict(list)
+        for path in self.nodes:
+            parent, _, entry = path.rpartition("/")
+            self._entries[parent].append(entry)
+        self.nodes[""] = TreeNode(stat.S_IFDIR | 0o700, 0, 0, 0, 0)
+        self._looks_left = LOOKS_MIN + LOOKS_PER_NODE * len(self.nodes)
+
+    def sent(self) -> SentTree:
+        states = {}
+        links = {}
+        for name, sent in self._history.sent.items():
+            text = tar.name_text(name)
+            node = self.nodes.get(_path_of(name))
+            if stat.S_ISLNK(sent.mode):
+                links[text] = tar.Header(text, sent.mode, target=tar.name_text(sent.content))
+            elif node is not None and (node.is_sent or (stat.S_ISDIR(node.mode) and stat.S_ISDIR(sent.mode))):
+                states[text] = state_of(self.status(_path_of(name)))
+        return SentTree(states, links)
+
+    def entries(self, path: str) -> list[str]:
+        return self._entries[path]
+
+    def status(self, path: str) -> os.stat_result:
+        node = self._look_up(path.removesuffix("/"))
+        times = {"st_mtime_ns": node.modified_ns, "st_ctime_ns": node.changed_ns}
+        return os.stat_result((node.mode, node.inode, 0, 1, 0, 0, node.size, 0, 0, 0), times)
+
+    def member(self, name: str, path: str, status: os.stat_result) -> Member:
+        node = self.nodes[path]
+        target = tar.name_text(node.content) if stat.S_ISLNK(node.mode) else ""
+        return Member(name, node.mode, node.size if node.is_file else 0, status.st_mtime_ns, target, path)
+
+    def resolve(self, path: str) -> str:
+        reached = ""
+        steps = path.split("/")[::-1]
+        links = 0
+        while steps:
+            step = steps.pop()
+            if step == ".." and reached:
+                following = reached.rpartition("/")[0]
+            else:
+                following = reached if step in ("", ".") else f"{reached}/{step}"
+            node = self._look_up(following)
+            if not stat.S_ISLNK(node.mode):
+                reached = following
+                continue
+            links += 1
+            if links > LINKS_MAX:
+                raise OSError(errno.ELOOP, "it has too many levels of links")
+            target = node.content
+            if target.startswith(b"/"):
+                reached = ""
+                target = self._from_top(target)
+            steps += reversed(tar.name_text(target).split("/"))
+        return reached
+
+    def _from_top(self, target: bytes) -> bytes:
+        for top in self._history.tops:
+            if target.startswith(top + b"/"):
+                return target.removeprefix(top)
+        raise OSError(errno.ENOENT, "it leads out of the copy")
+
+    def _look_up(self, path: str) -> TreeNode:
+        self._looks_left -= 1
+        if self._looks_left < 0:
+            raise ProtocolError("the links in the copy lead to too many files: use a narrower pattern")
+        if path not in self.nodes:
+            raise OSError(errno.ENOENT, "its target is not in the copy")
+        return self.nodes[path]
+
+
+def _path_of(name: bytes) -> str:
+    return f"/{tar.name_text(name)}"

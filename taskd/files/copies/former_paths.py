@@ -1,0 +1,75 @@
+"""Lets the paths that a directory had on other workers lead to its present place.
+
+Programs store absolute paths in their checkpoints, and create missing directories. So on a worker with another root
+they would write their results to the old path, where nobody looks for them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterable
+
+from taskd.files.archive import OURS
+from taskd.files.left_files import WORK
+
+
+class FormerPaths:
+    """A link at each former path of one private directory. Where we cannot make one, the program cannot write either.
+
+    Args:
+        tops: The paths that the top has had. They come from other workers, so only those with its own name count.
+    """
+
+    def __init__(self, top: str, tops: Iterable[bytes]) -> None:
+        self._work = f"{top}/{WORK}"
+        self.paths = [f"{other}/{WORK}" for other in map(os.fsdecode, tops) if _is_former(other, top)]
+        self._created: list[str] = []  # directories, the outer ones first
+
+    def link(self) -> None:
+        """Make the links. If this machine also has the directory of the earlier attempt, that is moved aside."""
+        for path in self.paths:
+            with contextlib.suppress(OSError):
+                if os.path.lexists(path) and not self.leads_here(path):
+                    os.rename(path, f"{os.path.dirname(path)}/{OURS}replaced-{os.urandom(4).hex()}")
+            self._link(path)
+
+    def leads_here(self, path: str) -> bool:
+        return os.path.realpath(path) == os.path.realpath(self._work)
+
+    def find_stray(self) -> str:
+        """A former path at which the program can write to another directory; empty if there is none. Links that were
+        removed are made again."""
+        for path in self.paths:
+            if not os.path.lexists(path):
+                self._link(path)
+            if not self.leads_here(path) and os.access(path, os.W_OK):
+                return path
+        return ""
+
+    def remove(self) -> None:
+        """Remove the links, and the directories that were made for them."""
+        for path in self.paths:
+            with contextlib.suppress(OSError):
+                if os.readlink(path) == self._work:
+                    os.unlink(path)
+        for directory in reversed(self._created):
+            with contextlib.suppress(OSError):
+                os.rmdir(directory)
+
+    def _link(self, path: str) -> None:
+        with contextlib.suppress(OSError):
+            self._make_directory(os.path.dirname(path))
+            os.symlink(self._work, path)
+
+    def _make_directory(self, path: str) -> None:
+        if not os.path.lexists(path):
+            self._make_directory(os.path.dirname(path))
+            os.mkdir(path, 0o755)
+            self._created.append(path)
+
+
+def _is_former(other: str, top: str) -> bool:
+    """The name of a top ends with the digest of its chain of retries."""
+    is_plain = "\0" not in other and os.path.isabs(other)
+    return is_plain and other != top and other.rpartition("-")[2] == top.rpartition("-")[2]

@@ -1,0 +1,80 @@
+"""Reads a directory while its program may be changing it. No link is followed. All functions raise OSError."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import stat
+from collections.abc import Iterator
+
+from taskd.files.archive import OPEN_REGULAR, OURS
+from taskd.files.copies.index import CHUNK_BYTES, HOLE, digest_of
+from taskd.files.writing import OnBytes
+
+PYTHON_CACHE = b"__pycache__"
+_OURS = os.fsencode(OURS)
+_VANISHED = (FileNotFoundError, NotADirectoryError)
+
+
+def walk(top: bytes, *, with_caches: bool = False) -> Iterator[tuple[bytes, os.stat_result]]:
+    """The name and the status of everything below a top, apart from taskd's own files. Parents come first."""
+    pending = [b""]
+    while pending:
+        prefix = pending.pop()
+        entries: list[bytes] = []
+        with contextlib.suppress(*_VANISHED):
+            entries = os.listdir(top + b"/" + prefix)
+        for entry in entries:
+            name = prefix + entry
+            if name.startswith(_OURS) or (entry == PYTHON_CACHE and not with_caches):
+                continue
+            try:
+                status = os.lstat(top + b"/" + name)
+            except _VANISHED:
+                continue
+            if stat.S_ISDIR(status.st_mode):
+                pending.append(name + b"/")
+            yield name, status
+
+
+def read_chunks(path: bytes, size: int, start: int = 0) -> Iterator[tuple[bytes, bytes]]:
+    """The digest and the bytes of each chunk of a file, from the offset `start` up to `size`.
+
+    The holes of a sparse file are not read, and come without bytes.
+    """
+    descriptor = os.open(path, OPEN_REGULAR)
+    try:
+        data_offset = -1
+        for offset in range(start, size, CHUNK_BYTES):
+            end = min(offset + CHUNK_BYTES, size)
+            if size > CHUNK_BYTES and data_offset < offset:
+                data_offset = _next_data(descriptor, offset)
+            if data_offset >= end:
+                yield HOLE, b""
+                continue
+            data = os.pread(descriptor, end - offset, offset)
+            if len(data) < end - offset:
+                raise OSError(errno.ESTALE, "the file became shorter while it was read", os.fsdecode(path))
+            yield digest_of(data), data
+    finally:
+        os.close(descriptor)
+
+
+def _next_data(descriptor: int, offset: int) -> int:
+    try:
+        return os.lseek(descriptor, offset, os.SEEK_DATA)
+    except OSError as error:
+        return os.fstat(descriptor).st_size if error.errno == errno.ENXIO else offset
+
+
+def content_of(path: bytes, status: os.stat_result, on_bytes: OnBytes) -> bytes:
+    """The value for `TreeNode.content`."""
+    if stat.S_ISLNK(status.st_mode):
+        return os.readlink(path)
+    digests = []
+    if stat.S_ISREG(status.st_mode):
+        for digest, data in read_chunks(path, status.st_size):
+            digests.append(digest)
+            on_bytes(len(data))
+    return b"".join(digests)

@@ -1,0 +1,79 @@
+"""Which attempt has last run in each directory that the attempts of a task with `resume` share.
+
+Only that attempt still has the directory. So `fetch`, `exec` and `clean` of an earlier one find nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from taskd.files.directory_query import LastUse
+
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+
+
+class _Holder(Struct, frozen=True):
+    attempt: str  # the name that the directory would have without `resume`
+    boot_id: str
+    was_entered: bool
+
+
+class Holders:
+    """One record for each such directory, under its name in `path`. The constructor raises OSError.
+
+    A record is the text of a symbolic link. File systems journal a link as a whole, so it survives a power cut although
+    the supervisor never waits for the disk. Its time is when the directory was last in use.
+    """
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._boot_id = BOOT_ID.read_text()[:8] if BOOT_ID.exists() else ""
+        self._holders: dict[str, _Holder] = {}  # by the name of the directory
+        self._names: dict[str, str] = {}  # the name of the directory, by attempt
+        for link in Path(path).glob("*-*"):
+            with contextlib.suppress(OSError, ValueError):
+                self._add(link.name, _Holder(*msgspec.json.decode(os.readlink(link), type=tuple[str, str, bool])))
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._holders
+
+    def directory_of(self, attempt: str) -> str:
+        """The name of the directory of an attempt."""
+        return self._names.get(attempt, attempt)
+
+    def last_use(self, name: str) -> LastUse:
+        holder = self._holders[name]
+        until_s = time.time()
+        with contextlib.suppress(OSError):
+            until_s = os.lstat(f"{self._path}/{name}").st_mtime
+        return LastUse(until_s, holder.boot_id != self._boot_id, holder.was_entered)
+
+    def hold(self, name: str, attempt: str, *, was_entered: bool) -> None:
+        """A command starts in a directory: that of the attempt, or one of `taskd exec` for it."""
+        self.forget(name)
+        holder = _Holder(attempt, self._boot_id, was_entered)
+        self._add(name, holder)
+        with contextlib.suppress(OSError):  # Then the task starts from its copy after a restart of the supervisor.
+            os.makedirs(self._path, 0o700, exist_ok=True)
+            os.symlink(msgspec.json.encode(msgspec.structs.astuple(holder)), f"{self._path}/{name}")
+
+    def renew(self, name: str) -> None:
+        """The command still runs."""
+        with contextlib.suppress(OSError):
+            os.utime(f"{self._path}/{name}", follow_symlinks=False)
+
+    def forget(self, name: str) -> None:
+        if (holder := self._holders.pop(name, None)) is not None:
+            self._names.pop(holder.attempt, None)
+            with contextlib.suppress(OSError):
+                os.unlink(f"{self._path}/{name}")
+
+    def _add(self, name: str, holder: _Holder) -> None:
+        self._holders[name] = holder
+        self._names[holder.attempt] = name

@@ -1,0 +1,81 @@
+"""The results from a copy are those that its directory would have returned."""
+
+from __future__ import annotations
+
+import io
+import stat
+import subprocess
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from taskd.errors import ProtocolError
+from taskd.files.archive import read_headers
+from taskd.files.copies.copied_results import CopiedResults
+from taskd.files.copies.index import DIGEST_BYTES, ChunkPlace, CopyIndex, DirectoryHistory, Pack, TreeNode
+from taskd.files.results import ResultSearch, SentTree, pack_results
+from tests.support.copies import CopiedTop, DirectoryStore
+
+DIRECTORY = TreeNode(stat.S_IFDIR | 0o755, 0, 0, 1, 0)
+DIGEST = b"d" * DIGEST_BYTES
+
+
+def archive_from_copy(top: CopiedTop, script: str, start: str, patterns: list[str]) -> io.BytesIO:
+    top.begin()
+    top.index.history.tops.append(bytes(top.top))
+    subprocess.run(["sh", "-ec", script], cwd=top.work, check=True)
+    with (top.store.path / top.copy().index_name).open("rb") as index:
+        found = CopiedResults(index, start, patterns)
+    found.begin(archive := io.BytesIO())
+    for name in found.packs:
+        with (top.store.path / name).open("rb") as pack:
+            found.fill(archive, name, pack)
+    return archive
+
+
+@pytest.fixture
+def top(tmp_path: Path) -> CopiedTop:
+    return CopiedTop(tmp_path, DirectoryStore(tmp_path / "store"))
+
+
+@pytest.mark.parametrize(("start", "patterns"), [("", ["."]), ("", ["**/last"]), ("src", ["../out", "b*"])])
+def test_the_archive_is_that_of_the_directory(top: CopiedTop, start: str, patterns: list[str]) -> None:
+    script = """mkdir -p src out/empty out/3; chmod 700 out/3; head -c 2500000 /dev/urandom > out/3/model
+        truncate -s 3M out/sparse; echo end >> out/sparse; touch out/nothing; mkfifo out/pipe
+        ln -s 3 out/last; ln -s "$PWD/out/last/../3/model" src/best; ln -s loop out/loop; ln -s . out/self"""
+    archive = archive_from_copy(top, script, start, patterns)
+    search = ResultSearch(str(top.work), start, patterns, SentTree({}, {}), bool)
+    search.run()
+    assert pack_results(search.members(), expected := io.BytesIO(), bool)
+    assert archive.getvalue() == expected.getvalue()
+
+
+def test_unchanged_sent_files_and_files_of_the_reader_are_left_out(top: CopiedTop) -> None:
+    for name in ("same", "changed"):
+        (top.sent / name).write_text("sent")
+    script = "echo more >> changed; ln -s same alias; ln -s /etc/passwd a; ln -s ../../../../../../../../etc/passwd b"
+    assert [header.name for header in read_headers(archive_from_copy(top, script, "", ["*"]))] == ["changed"]
+
+
+@pytest.mark.parametrize(
+    ("name", "pack", "chunks"),
+    [
+        (b"work/../a", "a" * 64, {DIGEST: ChunkPlace(0, 5)}),
+        (b"work/a", "../tasks", {DIGEST: ChunkPlace(0, 5)}),
+        (b"work/a", "a" * 64, {DIGEST: ChunkPlace(0, 5000)}),
+        (b"work/a", "a" * 64, {}),
+    ],
+)
+def test_a_forged_index_is_refused(name: bytes, pack: str, chunks: dict[bytes, ChunkPlace]) -> None:
+    nodes = {b"work": DIRECTORY, name: TreeNode(stat.S_IFREG | 0o644, 5, 0, 2, 0, DIGEST)}
+    index = msgspec.msgpack.encode(CopyIndex("", DirectoryHistory(), nodes, {pack: Pack(5, chunks)}))
+    with pytest.raises(ProtocolError):
+        CopiedResults(io.BytesIO(index), "", ["*"]).begin(io.BytesIO())
+
+
+@pytest.mark.slow
+def test_links_cannot_make_the_search_endless(top: CopiedTop) -> None:
+    script = "for n in $(seq 35); do mkdir $n; ln -s ../$((n + 1)) $n/a; ln -s ../$((n + 1)) $n/b; done"
+    with pytest.raises(ProtocolError, match="too many files"):
+        archive_from_copy(top, script, "", ["1"])

@@ -1,0 +1,131 @@
+"""Makes and restores copies of a directory with the code of a shim, but with a plain directory as the file store."""
+
+from __future__ import annotations
+
+import os
+import stat
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from taskd.files.archive import HashingWriter, WriteArchive
+from taskd.files.copies.capture import DirectoryCapture, StoredCopy
+from taskd.files.copies.chunks import ChunkSet
+from taskd.files.copies.index import CopyIndex, DirectoryHistory, decode_index
+from taskd.files.copies.restore import restore
+from taskd.files.copies.sent_files import SentFiles
+from taskd.supervisor import process_tree
+from taskd.supervisor.cgroups import Group
+
+
+class DirectoryStore:
+    """A CopyStore."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.sent_bytes = 0
+        path.mkdir(exist_ok=True)
+
+    def check_room(self, size_bytes: int) -> None:
+        pass
+
+    def put(self, size_bytes: int, write: WriteArchive) -> str:
+        with (self.path / "new").open("wb") as file:
+            write(archive := HashingWriter(file))
+        assert archive.bytes == size_bytes
+        self.sent_bytes += size_bytes
+        (self.path / "new").rename(self.path / archive.name)
+        return archive.name
+
+    def has(self, name: str) -> bool:
+        return (self.path / name).exists()
+
+    def release(self, name: str) -> None:
+        (self.path / name).unlink()
+
+    def on_bytes(self, size_bytes: int) -> None:
+        pass
+
+    def abort(self, error: Exception) -> None:
+        pass
+
+    def keep_only(self, copy: StoredCopy) -> None:
+        for name in set(os.listdir(self.path)) - {copy.index_name, *copy.packs}:
+            self.release(name)
+
+
+class CopiedTop:
+    """The top of one attempt, below `home`. Put the sent files into `sent`, and then call `begin`."""
+
+    def __init__(self, home: Path, store: DirectoryStore) -> None:
+        self.top = home / "top"
+        self.work = self.top / "work"
+        self.sent = home / "sent/work"
+        self.store = store
+        self.read_bytes = 0
+        self.index = CopyIndex("", DirectoryHistory(), {}, {})
+        self.top.mkdir(parents=True)
+        self.sent.mkdir(parents=True)
+
+    def begin(self, index_name: str = "") -> SentFiles:
+        """Start from this copy. Without one, start from the directory as it is."""
+        if index_name:
+            self.index = decode_index((self.store.path / index_name).read_bytes())
+        sent = SentFiles(str(self.top), str(self.sent.parent), self.index.history, bool)
+        if index_name:
+            with ExitStack() as stack:
+                packs = {it: stack.enter_context((self.store.path / it).open("rb")).fileno() for it in self.index.packs}
+                restore(str(self.top), self.index, packs, sent, bool)
+        if self.work.exists():
+            sent.lay_over(lambda name: name.endswith(b".out"))
+        else:
+            sent.move_all()
+        self.chunks = ChunkSet(str(self.top.parent), self.index.packs)
+        self.capture = DirectoryCapture(str(self.top), self.index, self.chunks, {}, self._find_written, self._count)
+        return sent
+
+    def copy(self) -> StoredCopy:
+        """Copy a directory that no process is changing."""
+        self.chunks.review_packs(self.store)
+        self.capture.read_ahead(self.store)
+        self.capture.capture()
+        return self.capture.store(self.store)
+
+    def _find_written(self) -> set[int]:
+        return process_tree.inodes_open_for_writing(process_tree.descendants(), str(self.top))
+
+    def _count(self, size_bytes: int) -> None:
+        self.read_bytes += size_bytes
+
+
+@contextmanager
+def new_control_group() -> Iterator[Path]:
+    """A group of cgroup v2. It can freeze even where it has no controllers."""
+    roots = [it for it in ("/sys/fs/cgroup/unified", "/sys/fs/cgroup") if os.access(f"{it}/cgroup.threads", os.W_OK)]
+    if not roots:
+        pytest.skip("needs the right to make control groups")
+    path = Path(tempfile.mkdtemp(prefix="test-", dir=roots[0]))
+    path.chmod(0o755)
+    try:
+        yield path
+    finally:
+        for group in (*filter(Path.is_dir, path.iterdir()), path):
+            Group(group).remove()
+
+
+def content_of_tree(top: Path) -> dict[str, object]:
+    """All that a program can see below a directory, apart from inodes and the times of status changes."""
+    found: dict[str, object] = {}
+    for parent, directories, files in os.walk(top):
+        for path in (Path(parent, name) for name in (*directories, *files)):
+            status = path.lstat()
+            content: object = None
+            if stat.S_ISREG(status.st_mode):
+                content = path.read_bytes(), status.st_nlink
+            elif stat.S_ISLNK(status.st_mode):
+                content = os.readlink(path)
+            found[str(path.relative_to(top))] = status.st_mode, status.st_mtime_ns, content
+    return found
