@@ -1,67 +1,141 @@
-"""`make soak NAME=checkpoints`: a task saves 200 MB each minute; its slowdown, and the greatest size of the store.
+"""`make soak NAME=checkpoints`: what the copies of `--resume` cost a task on a worker whose cores are busy.
 
-A copy is taken in the first half of each minute. So the second half is the neighbouring turn without one.
+The task computes all the time. Its slowdown is that of its share of a processor while a copy is made, against the
+neighbouring seconds without one. A pause is a time in which the task was stopped.
 """
 
 from __future__ import annotations
 
 import argparse
-import statistics
+import os
+import subprocess
 import sys
 import tempfile
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from taskd.client import Client
+from taskd.supervisor import process_tree
+from tests.support.cluster import eventually, supervisor_pid
 from tests.support.replicas import replicas
 
 PROGRAM = """
 import os, sys, time
-state = os.urandom(200_000_000)
-def steps_in(seconds):
-    steps, end = 0, time.monotonic() + seconds
+kind, minutes = sys.argv[1], int(sys.argv[2])
+block = os.urandom(1_000_000 - 16)
+def write(file, megabytes):
+    file.writelines(os.urandom(16) + block for _ in range(megabytes))
+    file.flush()
+def add_small_files(directory, count):
+    os.mkdir(directory)
+    for number in range(count):
+        with open(f"{directory}/{number}", "wb") as file:
+            file.write(os.urandom(1000))
+if kind == "small":
+    for number in range(100):
+        add_small_files(f"first-{number}", 1000)
+else:
+    data = open("data", "wb")
+    write(data, 5000)
+    if kind == "saves":
+        data.close()
+print(os.getpid())
+for minute in range(minutes):
+    end = time.monotonic() + 60
+    if kind == "saves":
+        with open("model", "wb") as file:
+            write(file, 200)
+    elif kind == "grows":
+        write(data, 10)
+    else:
+        add_small_files(f"later-{minute}", 100)
     while time.monotonic() < end:
         sum(range(10_000))
-        steps += 1
-    return steps
-for minute in range(int(sys.argv[1])):
-    with open("model", "wb") as file:
-        file.writelines([b"%8d" % minute, state])
-    print(steps_in(30), steps_in(30))
 """
+LOOK_S = 0.02
+BUSY_SHARE = 0.1  # With more CPU time than this in a second, taskd is making a copy.
 
 
-def stored_bytes(home: Path) -> int:
-    total = 0
-    for path in home.glob("scheduler/files/*"):
-        with suppress(FileNotFoundError):
-            total += path.stat().st_size
-    return total
+class Observer:
+    """Watches one task, the processes of taskd, and the leader's store."""
+
+    def __init__(self, program: int, ours: list[int], store: Path) -> None:
+        self.pauses_s: list[float] = []
+        self.sent: dict[str, int] = {}  # the size of each archive
+        self.store_bytes_max = 0
+        self.memory_bytes_max = 0
+        self.shares: list[tuple[float, float]] = []  # of a processor in each second: the program's and ours
+        self._program = program
+        self._ours = ours
+        self._store = store
+        self._paused_at: float | None = None
+
+    def watch_for_a_second(self) -> None:
+        ours = {pid for top in self._ours for pid in (top, *process_tree.descendants(top))} - {self._program}
+        began_at = time.monotonic()
+        before_s = process_tree.cpu_s(self._program), sum(map(process_tree.cpu_s, ours))
+        while time.monotonic() < began_at + 1:
+            time.sleep(LOOK_S)
+            if process_tree.stands_still(self._program):
+                self._paused_at = self._paused_at or time.monotonic()
+            elif self._paused_at is not None:
+                self.pauses_s.append(time.monotonic() - self._paused_at)
+                self._paused_at = None
+        after_s = process_tree.cpu_s(self._program), sum(map(process_tree.cpu_s, ours))
+        if process_tree.is_running(self._program):
+            seconds = time.monotonic() - began_at
+            self.shares.append(((after_s[0] - before_s[0]) / seconds, (after_s[1] - before_s[1]) / seconds))
+        self.memory_bytes_max = max(self.memory_bytes_max, *map(_peak_bytes, ours))
+        sizes = {}
+        for path in self._store.glob("*"):
+            with suppress(FileNotFoundError):
+                sizes[path.name] = path.stat().st_size
+        self.store_bytes_max = max(self.store_bytes_max, sum(sizes.values()))
+        self.sent |= {name: size for name, size in sizes.items() if "." not in name}
+
+    def slowdown(self) -> float:
+        undisturbed = [own for own, ours in self.shares if ours < BUSY_SHARE]
+        return (sum(undisturbed) / len(undisturbed)) / (sum(own for own, _ in self.shares) / len(self.shares))
+
+
+def _peak_bytes(pid: int) -> int:
+    with suppress(OSError, IndexError):
+        return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) << 10
+    return 0
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--minutes", type=int, default=30)
-    minutes = parser.parse_args().minutes
-    with (
-        tempfile.TemporaryDirectory() as directory,
-        replicas(Path(directory), 2, 1, env={"TASKD_WORKER_TASK_USER": "self"}) as cluster,
-        Client(cluster.head.socket, fetch=["model"], resume=True) as client,
-    ):
-        task = client.submit_command([sys.executable, "-c", PROGRAM, str(minutes)])
-        greatest_bytes = 0
-        copies = set()
+    kinds = "saves: 5 GB that never change, and 200 MB each minute; grows: an open file of 5 GB; small: 100,000 files"
+    parser.add_argument("--kind", choices=("saves", "grows", "small"), default="saves", help=kinds)
+    parser.add_argument("--minutes", type=int, default=20)
+    parser.add_argument("--busy", type=int, default=os.cpu_count(), help="how many other programs compute meanwhile")
+    options = parser.parse_args()
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        cluster = stack.enter_context(replicas(directory, 1, 1, env={"TASKD_WORKER_TASK_USER": "self"}))
+        client = stack.enter_context(Client(cluster.head.socket, resume=True))
+        for _ in range(options.busy):
+            stack.callback(subprocess.Popen([sys.executable, "-c", "while True: pass"]).kill)
+        task = client.submit_command([sys.executable, "-c", PROGRAM, options.kind, str(options.minutes)])
+        program = int(eventually(lambda: task.output() if task.info().started else b"", 600))
+        ours = [daemon.process.pid for daemon in cluster.daemons if daemon.process is not None]
+        ours.append(supervisor_pid(cluster.workers[0].home))
+        observer = Observer(program, ours, cluster.head.home / "scheduler/files")
+        ages_s: dict[float | None, float] = {}  # the greatest age of each copy; for None, the time without any
         while not (detail := task.info()).is_finished:
-            greatest_bytes = max(greatest_bytes, *(stored_bytes(daemon.home) for daemon in cluster.schedulers))
-            copies.add(detail.copied)
-            time.sleep(2)
+            ages_s[detail.copied] = time.time() - (detail.copied or detail.started or 0.0)
+            observer.watch_for_a_second()
         task.result()
-        steps = [map(int, line.split()) for line in task.output().splitlines()]
-    slowdowns = [2 * without / (with_copy + without) for with_copy, without in steps]
-    low, median, high = statistics.quantiles(slowdowns)
-    print(f"{len(copies - {None})} copies in {minutes} minutes; a store had at most {greatest_bytes / 1e6:,.0f} MB")
-    print(f"the task took {median:.3f} times as long (quartiles {low:.3f} and {high:.3f})")
+    print(f"the first copy arrived after {ages_s.pop(None, 0):.0f} s")
+    print(f"greatest ages of the {len(ages_s)} copies: {', '.join(f'{age_s:.0f}' for age_s in ages_s.values())} s")
+    print(f"the task took {observer.slowdown():.3f} times as long")
+    ours = sum(share for _, share in observer.shares) / len(observer.shares)
+    print(f"paused for {sum(observer.pauses_s):.1f} s in all; worker and scheduler used {ours:.1%} of a processor")
+    print(f"longest pause: {max(observer.pauses_s, default=0):.2f} s, measured in steps of {LOOK_S} s")
+    print(f"sent: {sum(observer.sent.values()) / 1e6:,.0f} MB; in the store: {observer.store_bytes_max / 1e6:,.0f} MB")
+    print(f"largest process of taskd: {observer.memory_bytes_max >> 20} MiB")
 
 
 if __name__ == "__main__":
