@@ -103,7 +103,7 @@ def _run(arguments: list[str], env: dict[str, str], log: Path, directory: str, n
         old_copies.UNUSED_S *= minute_s / 60
         copier.COPY_SHARE = 1.0  # On a busy machine one copy can take seconds, and the pause after it minutes.
     if group := env.get("ALTERED_CGROUP"):
-        supervisor_main.delegated = lambda: Cgroups(Path(group), frozenset())  # type: ignore[attr-defined]
+        supervisor_main.delegated = lambda *_: Cgroups(Path(group), frozenset())  # type: ignore[attr-defined]
     _fork_supervisor()
     sys.argv = ["taskd", *arguments]
     importlib.import_module("taskd.cli.main").main()
