@@ -128,7 +128,7 @@ def main() -> None:
             ages_s[detail.copied] = time.time() - (detail.copied or detail.started or 0.0)
             observer.watch_for_a_second()
         task.result()
-    print(f"the first copy arrived after {ages_s.pop(None, 0):.0f} s")
+    print(f"the task had no copy for its first {ages_s.pop(None, 0):.0f} s")
     print(f"greatest ages of the {len(ages_s)} copies: {', '.join(f'{age_s:.0f}' for age_s in ages_s.values())} s")
     print(f"the task took {observer.slowdown():.3f} times as long")
     cost = sum(share for _, share in observer.shares) / len(observer.shares)
