@@ -152,7 +152,7 @@ async def test_discovery_queries_are_repeated(monkeypatch: pytest.MonkeyPatch) -
     tells anew what is known."""
     monkeypatch.setattr(discovery_module, "GUARD_S", 0.01)
     monkeypatch.setattr(discovery_module, "HEARD_PER_S_MAX", 1e9)
-    monkeypatch.setattr(discovery_module, "ASK_ALONE_S", 0.0)
+    monkeypatch.setattr(discovery_module, "ASK_ALONE_S", 0.2)  # A round sends its first query after up to 0.12 s.
     fingerprint = "00000000000000bb"
     heard, log = Listener(), Log()
     async with (

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import grp
 import os
 import pwd
-import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -23,7 +22,8 @@ from taskd.runner.python import PythonRunner
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.machine_check import MACHINE_ERROR
 from taskd.supervisor.main import SUBMITTER, SupervisorSettings
-from taskd.supervisor.messages import Configure, Connect
+from taskd.supervisor.messages import Configure, Connect, ProcessEnded, StartProcess
+from taskd.supervisor.supervised import SupervisedProcess
 from taskd.version import VERSION
 from tests.support.function_tasks import work
 from tests.support.stage import USER, WAIT_S, Stage, needs_root, new_key, open_directory
@@ -141,15 +141,16 @@ async def test_a_supervisor_without_the_option_runs_nothing_as_submitters() -> N
         stage.supervisor._process.wait(WAIT_S)
 
 
-@needs_root
-async def test_an_attempt_that_is_ended_while_its_user_is_looked_up_does_not_start(lab: LabStage) -> None:
-    os.kill(lab.supervisor.pid, signal.SIGSTOP)  # So both messages are there when the lookup begins.
-    key = lab.start("echo", "it ran", owner=USER)
-    lab.kind.terminate(key)
-    asyncio.get_running_loop().call_soon(os.kill, lab.supervisor.pid, signal.SIGCONT)
-    assert (await lab.run("true", owner=USER)).outcome is Outcome.OK
-    end = await lab.end_of(key)
-    assert (end.outcome, end.told.started_s, end.stdout) == (Outcome.PREEMPTED, 0, "")
+def test_an_attempt_that_is_ended_while_its_user_is_looked_up_does_not_start() -> None:
+    """With a real supervisor, the lookup can be quicker than the next message."""
+    unused = Mock()
+    ends: list[ProcessEnded] = []
+    start = StartProcess("attempt", b"", is_command=True, user=USER)
+    process = SupervisedProcess(start, [], unused, unused, unused, lambda _, end: ends.append(end))
+    process.terminate()
+    process.begin(unused, None, unused)
+    assert [(end.outcome, end.started_s) for end in ends] == [(Outcome.PREEMPTED, 0)]
+    assert unused.mock_calls == []
 
 
 async def test_a_worker_of_one_user_starts_only_that_users_commands_there(tmp_path: Path) -> None:
