@@ -1,7 +1,8 @@
 """`make soak NAME=checkpoints`: what the copies of `--resume` cost a task on a worker whose cores are busy.
 
 The task computes all the time. Its slowdown is that of its share of a processor while a copy is made, against the
-neighbouring seconds without one. A pause is a time in which the task was stopped.
+neighbouring seconds without one. A pause is a time in which the task was stopped. The scheduler and this program have
+the last processor, in place of another machine. The worker and its task have all others.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import tempfile
 import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from statistics import mean
 
 from taskd.client import Client
 from taskd.supervisor import process_tree
@@ -60,19 +62,20 @@ BUSY_SHARE = 0.1  # With more CPU time than this in a second, taskd is making a 
 class Observer:
     """Watches one task, the processes of taskd, and the leader's store."""
 
-    def __init__(self, program: int, ours: list[int], store: Path) -> None:
+    def __init__(self, program: int, worker: list[int], scheduler: int, store: Path) -> None:
         self.pauses_s: list[float] = []
         self.sent: dict[str, int] = {}  # the size of each archive
         self.store_bytes_max = 0
         self.memory_bytes_max = 0
-        self.shares: list[tuple[float, float]] = []  # of a processor in each second: the program's and ours
+        self.shares: list[tuple[float, float]] = []  # of a processor in each second: the program's and the worker's
         self._program = program
-        self._ours = ours
+        self._worker = worker
+        self._scheduler = scheduler
         self._store = store
         self._paused_at: float | None = None
 
     def watch_for_a_second(self) -> None:
-        ours = {pid for top in self._ours for pid in (top, *process_tree.descendants(top))} - {self._program}
+        ours = _with_descendants(self._worker) - {self._program}
         began_at = time.monotonic()
         before_s = process_tree.cpu_s(self._program), sum(map(process_tree.cpu_s, ours))
         while time.monotonic() < began_at + 1:
@@ -86,7 +89,9 @@ class Observer:
         if process_tree.is_running(self._program):
             seconds = time.monotonic() - began_at
             self.shares.append(((after_s[0] - before_s[0]) / seconds, (after_s[1] - before_s[1]) / seconds))
-        self.memory_bytes_max = max(self.memory_bytes_max, *map(_peak_bytes, ours))
+        self.memory_bytes_max = max(
+            self.memory_bytes_max, *map(_peak_bytes, ours | _with_descendants([self._scheduler]))
+        )
         sizes = {}
         for path in self._store.glob("*"):
             with suppress(FileNotFoundError):
@@ -94,9 +99,20 @@ class Observer:
         self.store_bytes_max = max(self.store_bytes_max, sum(sizes.values()))
         self.sent |= {name: size for name, size in sizes.items() if "." not in name}
 
-    def slowdown(self) -> float:
+    def slowdown(self, first_second: int = 0) -> float:
         undisturbed = [own for own, ours in self.shares if ours < BUSY_SHARE]
-        return (sum(undisturbed) / len(undisturbed)) / (sum(own for own, _ in self.shares) / len(self.shares))
+        return mean(undisturbed) / mean(own for own, _ in self.shares[first_second:])
+
+
+def _with_descendants(pids: list[int]) -> set[int]:
+    return {pid for top in pids for pid in (top, *process_tree.descendants(top))}
+
+
+def _pin(pids: set[int], processors: list[int]) -> None:
+    for pid in pids:
+        for thread in Path(f"/proc/{pid}/task").glob("*"):
+            with suppress(ProcessLookupError):
+                os.sched_setaffinity(int(thread.name), processors)
 
 
 def _peak_bytes(pid: int) -> int:
@@ -106,11 +122,12 @@ def _peak_bytes(pid: int) -> int:
 
 
 def main() -> None:
+    *of_worker, of_scheduler = sorted(os.sched_getaffinity(0))
     parser = argparse.ArgumentParser(description=__doc__)
     kinds = "saves: 5 GB that never change, and 200 MB each minute; grows: an open file of 5 GB; small: 100,000 files"
     parser.add_argument("--kind", choices=("saves", "grows", "small"), default="saves", help=kinds)
     parser.add_argument("--minutes", type=int, default=20)
-    parser.add_argument("--busy", type=int, default=os.cpu_count(), help="how many other programs compute meanwhile")
+    parser.add_argument("--busy", type=int, default=len(of_worker), help="how many other programs compute meanwhile")
     options = parser.parse_args()
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -120,19 +137,25 @@ def main() -> None:
             stack.callback(subprocess.Popen([sys.executable, "-c", "while True: pass"]).kill)
         task = client.submit_command([sys.executable, "-c", PROGRAM, options.kind, str(options.minutes)])
         program = int(eventually(lambda: task.output() if task.info().started else b"", 600))
-        ours = [daemon.process.pid for daemon in cluster.daemons if daemon.process is not None]
-        ours.append(supervisor_pid(cluster.workers[0].home))
-        observer = Observer(program, ours, cluster.head.home / "scheduler/files")
+        scheduler, *worker = (daemon.process.pid for daemon in cluster.daemons if daemon.process is not None)
+        worker.append(supervisor_pid(cluster.workers[0].home))
+        _pin(_with_descendants([os.getpid(), *worker]), of_worker)
+        _pin({os.getpid(), *_with_descendants([scheduler])}, [of_scheduler])
+        observer = Observer(program, worker, scheduler, cluster.head.home / "scheduler/files")
         ages_s: dict[float | None, float] = {}  # the greatest age of each copy; for None, the time without any
+        seconds_without_copy = 0
         while not (detail := task.info()).is_finished:
             ages_s[detail.copied] = time.time() - (detail.copied or detail.started or 0.0)
+            seconds_without_copy += detail.copied is None
             observer.watch_for_a_second()
         task.result()
     print(f"the task had no copy for its first {ages_s.pop(None, 0):.0f} s")
     print(f"greatest ages of the {len(ages_s)} copies: {', '.join(f'{age_s:.0f}' for age_s in ages_s.values())} s")
-    print(f"the task took {observer.slowdown():.3f} times as long")
+    print(f"the task took {observer.slowdown():.3f} times as long, on a worker with {len(of_worker)} processor(s)")
+    if seconds_without_copy < len(observer.shares):
+        print(f"after the first copy: {observer.slowdown(seconds_without_copy):.3f} times")
     cost = sum(share for _, share in observer.shares) / len(observer.shares)
-    print(f"paused for {sum(observer.pauses_s):.1f} s in all; worker and scheduler used {cost:.1%} of a processor")
+    print(f"paused for {sum(observer.pauses_s):.1f} s in all; the worker used {cost:.1%} of a processor")
     print(f"longest pause: {max(observer.pauses_s, default=0):.2f} s, measured in steps of {LOOK_S} s")
     print(f"sent: {sum(observer.sent.values()) / 1e6:,.0f} MB; in the store: {observer.store_bytes_max / 1e6:,.0f} MB")
     print(f"largest process of taskd: {observer.memory_bytes_max >> 20} MiB")

@@ -17,7 +17,7 @@ IMPORT_WITHOUT_UNIX = """
 import importlib, os, pkgutil, select, signal, socket, sys
 import aiohttp, click, concurrent.futures.process  # Libraries choose their code by sys.platform, which stays "linux".
 
-for name in "fcntl grp pwd resource termios apsw cronsim cryptography prometheus_client uvloop zeroconf".split():
+for name in "fcntl grp pwd resource termios apsw blake3 cronsim cryptography prometheus_client uvloop zeroconf".split():
     sys.modules[name] = None
 hidden = {
     os: "O_CLOEXEC O_DIRECTORY O_NOFOLLOW O_NONBLOCK fchmod fchown geteuid getuid major statvfs sysconf uname",

@@ -19,7 +19,8 @@ from taskd.files.archive import FETCHED_LIST
 from taskd.files.copies import capture
 from taskd.files.copies.chunks import PACKS_MERGED_ABOVE, ChunkSet, SpoolFull
 from taskd.files.copies.former_paths import FormerPaths
-from taskd.files.copies.index import CHUNK_BYTES, CopyIndex, DirectoryHistory, SentFile, TreeNode, digest_of
+from taskd.files.copies.index import CHUNK_BYTES, CopyIndex, DirectoryHistory, SentFile, TreeNode
+from taskd.files.copies.tree import digest_of
 from taskd.system import mounts
 from tests.support.copies import CopiedTop, DirectoryStore, content_of_tree
 

@@ -9,7 +9,6 @@ Names are bytes, because they need not be UTF-8. They start at the top, and a di
 
 from __future__ import annotations
 
-import hashlib
 import os
 import stat
 from collections.abc import Iterator
@@ -26,7 +25,6 @@ DIGEST_BYTES = 20
 HOLE = bytes(DIGEST_BYTES)  # In place of a digest: the chunk has only zeros, and is in no pack.
 INDEX_BYTES_MAX = 512 << 20
 PART_MISSING = "the copy is damaged: a part of a file is missing"
-_ZEROS = bytes(CHUNK_BYTES)
 
 Size = Annotated[int, Meta(ge=0, le=1 << 53)]
 
@@ -137,11 +135,6 @@ def decode_index(data: bytes) -> CopyIndex:
 def is_plain_name(name: bytes) -> bool:
     """Whether a name is relative, and has no `.` or `..`."""
     return b"\0" not in name and {b"", b".", b".."}.isdisjoint(name.split(b"/"))
-
-
-def digest_of(chunk: bytes) -> bytes:
-    """The name of a chunk, or HOLE."""
-    return HOLE if _ZEROS.startswith(chunk) else hashlib.sha256(chunk).digest()[:DIGEST_BYTES]
 
 
 def digests_in(content: bytes) -> Iterator[bytes]:

@@ -8,12 +8,16 @@ import os
 import stat
 from collections.abc import Iterator
 
+from blake3 import blake3
+
 from taskd.files.archive import OPEN_REGULAR, OURS
-from taskd.files.copies.index import CHUNK_BYTES, HOLE, digest_of
+from taskd.files.copies.index import CHUNK_BYTES, DIGEST_BYTES, HOLE
+from taskd.files.results import state_of
 from taskd.files.writing import OnBytes
 
 PYTHON_CACHE = b"__pycache__"
 _OURS = os.fsencode(OURS)
+_ZEROS = bytes(CHUNK_BYTES)
 _VANISHED = (FileNotFoundError, NotADirectoryError)
 
 
@@ -36,6 +40,19 @@ def walk(top: bytes, *, with_caches: bool = False) -> Iterator[tuple[bytes, os.s
             if stat.S_ISDIR(status.st_mode):
                 pending.append(name + b"/")
             yield name, status
+
+
+def tree_checksum(top: bytes) -> int:
+    """A number that changes with anything that a copy holds, apart from the times of directories."""
+    checksum = 0
+    for name, status in walk(top):
+        checksum += hash((name, status.st_mode if stat.S_ISDIR(status.st_mode) else state_of(status)))
+    return checksum
+
+
+def digest_of(chunk: bytes) -> bytes:
+    """The name of a chunk, or HOLE. Programs are paused for this, and BLAKE3 is several times as fast as SHA-256."""
+    return HOLE if _ZEROS.startswith(chunk) else blake3(chunk).digest(DIGEST_BYTES)
 
 
 def read_chunks(path: bytes, size: int, start: int = 0) -> Iterator[tuple[bytes, bytes]]:
