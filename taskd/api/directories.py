@@ -108,7 +108,7 @@ def gone_error(place: AttemptPlace, service: Service) -> DirectoryGone:
     if left is not None and left.is_lost:
         return DirectoryGone(f"{worker} had no room to keep the directory of the task")
     if place.attempt.origin is not None and place.attempt.outcome not in (None, Outcome.OK):
-        return DirectoryGone(f"the directory of this attempt is no longer on {worker}, or a later attempt has it now")
+        return DirectoryGone(f"{worker} has removed the directory of this attempt, or passed it on to a later attempt")
     if left is not None:
         return DirectoryGone(f"the directory of the task is no longer on {worker}")
     if place.attempt.outcome is Outcome.SPAWN_FAILED:

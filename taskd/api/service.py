@@ -268,6 +268,9 @@ class ClusterService(Protocol):
     def would_refuse(self, worker: int, spec: TaskSpec) -> bool:
         """Whether a worker would not run this task now, because of its owner or its origin."""
 
+    def is_excluded(self, worker: int, spec: TaskSpec) -> bool:
+        """Whether a worker is connected and not drained, but could never run this task."""
+
     def finished_age_max_s(self) -> float:
         """How long finished tasks are kept; 0 means for ever."""
 

@@ -31,18 +31,17 @@ class StateQuery(Struct, array_like=True, frozen=True, tag=True):
     removes: bool = False
 
 
-class UseQuery(Struct, array_like=True, frozen=True, tag=True):
+class UseQuery(Struct, array_like=True, frozen=True):
     """Asks for the LastUse of each directory of a task with `resume`, or None if it is gone."""
 
     directories: list[DirectoryId]
 
 
 class LastUse(Struct, array_like=True, frozen=True):
-    """The last command in a directory."""
+    """The last attempt in a directory."""
 
     until_s: float  # when it was last known to run, UTC
     is_before_boot: bool
-    was_entered: bool  # `taskd exec` has started it, after the end of the task.
 
 
 class FileQuery(Struct, array_like=True, frozen=True, tag=True):
@@ -55,7 +54,7 @@ class FileQuery(Struct, array_like=True, frozen=True, tag=True):
     stream: str = ""  # the name of the stream for an archive that is too large for the answer
 
 
-DirectoryQuery = StateQuery | UseQuery | FileQuery
+DirectoryQuery = StateQuery | FileQuery
 
 
 class FoundFiles(Struct, frozen=True):

@@ -209,6 +209,17 @@ class Staging:
             raise InvalidRequest(f"{name!r} is in --data and in --send: give it only once")
         os.symlink(target, path)
 
+    def link_tree(self, source: str, destination: str) -> None:
+        """Copy a file or a directory with hard links, as `cp -al` does."""
+        self._on_bytes(0)
+        if not stat.S_ISDIR(os.lstat(source).st_mode):
+            os.link(source, destination, follow_symlinks=False)
+            return
+        os.mkdir(destination, 0o700)
+        for name in os.listdir(source):
+            self.link_tree(f"{source}/{name}", f"{destination}/{name}")
+        shutil.copystat(source, destination)
+
     def copy_input(self, descriptor: int, file: BinaryIO) -> None:
         """Copy a file that the command reads. The original belongs to the daemon, and must stay as it is."""
         self.require_space([descriptor])

@@ -593,11 +593,13 @@ class CopyView(Answer, frozen=True):
 
 class UsedDirectoryView(Answer, frozen=True):
     """The directory of the attempt with this fencing token, which its worker may still have. The newest copy has as
-    much work as the attempt had done at the time `copied`. `lost`: the attempt was lost."""
+    much work as the attempt had done at the time `copied`. `lost`: the attempt was lost. `repaired`: it may have
+    changes by `taskd exec` that no copy has."""
 
     fence: str
     copied: float
     lost: bool
+    repaired: bool = False
 
 
 class Checkpoint(Answer, frozen=True):

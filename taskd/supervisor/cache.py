@@ -54,6 +54,8 @@ class WorkerCache:
         self._workdirs = workdirs
         self._has_copied_uv = False
         self._in_use: dict[str, list[str]] = {}  # the paths of the entries that each process uses
+        self._views: dict[str, str] = {}  # the path of the view, by process
+        self._leaving_views: set[str] = set()  # Their removal frees no space.
 
     def acquire(self, process: str, wanted: Wanted, shim: ShimKey) -> dict[msg.CacheKey, str]:
         """The paths of the wanted entries, which are kept until `release`. New entries are empty."""
@@ -65,14 +67,31 @@ class WorkerCache:
             os.makedirs(self._directory, 0o711, exist_ok=True)
             os.chmod(self._directory, 0o711)  # noqa: S103  # the user of a task passes through to the owner's entries
             for path in new:
-                os.mkdir(path, 0o700)
-                os.chown(path, shim.user.uid, shim.user.gid)
+                _make_entry(path, shim)
         for key, sizes in wanted.items():
             if sizes and not _read_parts(paths[key]):
                 self._write_parts(paths[key], {_digest(part, shim): size for part, size in sizes.items()})
         if any(recorded_bytes(path) is None for path in paths.values()):
             self.trim(shim.common.settings.data_bytes_max)
         return paths
+
+    def make_view(self, process: str, directory: str, shim: ShimKey) -> str:
+        """After `acquire`: the path of an empty entry for hard links to the data of a task with `resume`.
+
+        Programs store resolved paths in their checkpoints. So this path depends only on the name of the task's private
+        directory, and leads to the present data in each attempt. `release` removes a view, or `trim` after a crash.
+        """
+        path = f"{self._directory}/data-{directory}"
+        self._remove_view(path)
+        _make_entry(path, shim)
+        self._in_use[process].append(path)
+        self._views[process] = path
+        return path
+
+    def _remove_view(self, path: str) -> None:
+        self._leaving_views &= self._workdirs.leaving
+        with contextlib.suppress(OSError):
+            self._leaving_views.add(self._workdirs.discard(path, os.lstat(path).st_uid))
 
     def _write_parts(self, path: str, sizes: dict[str, int]) -> None:
         """A part comes without its size if the worker has only its unpacked files, in another entry."""
@@ -103,6 +122,8 @@ class WorkerCache:
         for path in self._in_use.pop(process, ()):
             with contextlib.suppress(OSError):
                 os.utime(path)
+        if process in self._views:
+            self._remove_view(self._views.pop(process))
 
     def _path_of(self, key: msg.CacheKey, shim: ShimKey) -> str:
         return f"{self._directory}/{key.kind}-{_digest(key, shim)}"
@@ -137,7 +158,8 @@ class WorkerCache:
         coming = {share for entry in entries if entry.path in in_use for share in entry.sizes} - there
         coming_bytes = sum(data.get(share, 0) for share in coming)
         # Space that is being freed does not show yet, and would be freed a second time.
-        missing_bytes = 0 if self._workdirs.is_removing else self._missing_bytes() + coming_bytes
+        is_freeing = bool(self._workdirs.leaving - self._leaving_views)
+        missing_bytes = 0 if is_freeing else self._missing_bytes() + coming_bytes
         for entry in unused:
             is_abandoned = entry.is_data and not entry.is_complete
             is_expired = is_abandoned or entry.path in surplus or time.time() - entry.used_s > UNUSED_S_MAX
@@ -158,8 +180,13 @@ class WorkerCache:
     def _entries(self) -> Iterator[_StoredEntry]:
         with os.scandir(self._directory) as found:
             for entry in found:
-                if entry.is_dir(follow_symlinks=False):
+                if entry.is_dir(follow_symlinks=False) and entry.path not in self._workdirs.leaving:
                     yield _read_entry(entry)
+
+
+def _make_entry(path: str, shim: ShimKey) -> None:
+    os.mkdir(path, 0o700)
+    os.chown(path, shim.user.uid, shim.user.gid)
 
 
 def _digest(what: object, shim: ShimKey) -> str:

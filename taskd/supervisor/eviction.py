@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Mapping
 
@@ -18,6 +19,14 @@ class KeptDirectory(Struct, array_like=True, gc=False):
     usage: DiskUsage
     ran_s: float  # how long its command ran
     kept_at: float  # when its command ended, in the seconds that supervisors have run here
+    is_only_state: bool = False  # A task with `resume` may have work here that no copy has.
+
+
+def protected_states(kept: Mapping[str, KeptDirectory], in_use: Container[str], *, is_last_resort: bool) -> set[str]:
+    """The only states that have to stay. They go only as a last resort, and after all other directories."""
+    only_states = {name for name, directory in kept.items() if directory.is_only_state}
+    has_others = any(name not in in_use for name in kept.keys() - only_states)
+    return set() if is_last_resort and not has_others else only_states
 
 
 def evict(kept: Mapping[str, KeptDirectory], in_use: Container[str], missing: DiskUsage, surplus: int) -> list[str]:
@@ -31,7 +40,7 @@ def evict(kept: Mapping[str, KeptDirectory], in_use: Container[str], missing: Di
     bounds: list[tuple[int, Callable[[KeptDirectory], int], Callable[[str], float]]] = [
         (missing.size_bytes, lambda it: it.usage.size_bytes, lambda name: kept[name].kept_at),
         (missing.inodes, lambda it: it.usage.inodes, lambda name: kept[name].kept_at),
-        (surplus, lambda it: 1, lambda name: kept[name].ran_s),
+        (surplus, lambda it: 1, lambda name: math.inf if kept[name].is_only_state else kept[name].ran_s),
     ]
     for wanted, amount_of, order in bounds:
         if (still_wanted := wanted - sum(amount_of(kept[name]) for name in chosen)) > 0:

@@ -21,7 +21,6 @@ BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 class _Holder(Struct, frozen=True):
     attempt: str  # the name that the directory would have without `resume`
     boot_id: str
-    was_entered: bool
 
 
 class Holders:
@@ -38,7 +37,7 @@ class Holders:
         self._names: dict[str, str] = {}  # the name of the directory, by attempt
         for link in Path(path).glob("*-*"):
             with contextlib.suppress(OSError, ValueError):
-                self._add(link.name, _Holder(*msgspec.json.decode(os.readlink(link), type=tuple[str, str, bool])))
+                self._add(link.name, _Holder(*msgspec.json.decode(os.readlink(link), type=tuple[str, str])))
 
     def __contains__(self, name: str) -> bool:
         return name in self._holders
@@ -52,12 +51,12 @@ class Holders:
         until_s = time.time()
         with contextlib.suppress(OSError):
             until_s = os.lstat(f"{self._path}/{name}").st_mtime
-        return LastUse(until_s, holder.boot_id != self._boot_id, holder.was_entered)
+        return LastUse(until_s, holder.boot_id != self._boot_id)
 
-    def hold(self, name: str, attempt: str, *, was_entered: bool) -> None:
-        """A command starts in a directory: that of the attempt, or one of `taskd exec` for it."""
+    def hold(self, name: str, attempt: str) -> None:
+        """The command of an attempt starts in a directory."""
         self.forget(name)
-        holder = _Holder(attempt, self._boot_id, was_entered)
+        holder = _Holder(attempt, self._boot_id)
         self._add(name, holder)
         with contextlib.suppress(OSError):  # Then the task starts from its copy after a restart of the supervisor.
             os.makedirs(self._path, 0o700, exist_ok=True)

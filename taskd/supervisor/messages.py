@@ -21,7 +21,7 @@ from taskd.files.directory_query import DirectoryState, FileQuery, LastUse, Stat
 from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import AttemptProgress, CopyStatus, Problem, SignalTarget
 
-PROTOCOL = 16
+PROTOCOL = 17
 UMASK_DEFAULT = 0o022
 
 Kind = TypeVar("Kind")
@@ -142,6 +142,10 @@ class StartProcess(SupervisorMessage, frozen=True):
     def is_guest(self) -> bool:
         """Whether the directory stays that of the earlier attempt, as for `taskd exec`."""
         return self.reuses_directory and not self.chain
+
+    def owns_directory(self, *, has_resumed: bool) -> bool:
+        """Whether the directory may go with this process. That of an earlier attempt has to be resumed first."""
+        return has_resumed or not self.reuses_directory
 
     @property
     def is_reader(self) -> bool:

@@ -23,7 +23,7 @@ from msgspec import Struct
 from taskd.files.directory_query import DirectoryId, DirectoryState, LastUse
 from taskd.files.left_files import WORK, DiskUsage, KnownFiles, survey
 from taskd.supervisor.children import ChildProcesses
-from taskd.supervisor.eviction import KeptDirectory, evict
+from taskd.supervisor.eviction import KeptDirectory, evict, protected_states
 from taskd.supervisor.holders import Holders
 from taskd.supervisor.machine_check import check_space
 from taskd.supervisor.users import TaskIdentity
@@ -92,7 +92,7 @@ class PrivateDirectories:
                 self._kept[name] = index.kept[name]
                 self._save_at = 0.0
             else:  # It has probably lost its supervisor, and may hold the work of days.
-                self.keep(name, None, math.inf)
+                self.keep(name, None, math.inf, is_only_state=name in self.holders)
 
     def find(self, directory: DirectoryId) -> str:
         """The name of the directory that an attempt has now."""
@@ -104,6 +104,10 @@ class PrivateDirectories:
 
     def is_in_use(self, name: str) -> bool:
         return name in self._in_use
+
+    def is_only_state(self, name: str) -> bool:
+        """See KeptDirectory."""
+        return name in self._kept and self._kept[name].is_only_state
 
     def state(self, name: str) -> DirectoryState:
         """A directory counts as gone until its command has started."""
@@ -159,11 +163,13 @@ class PrivateDirectories:
     def on_command_started(self, name: str) -> None:
         self._kept.setdefault(name, KeptDirectory(_owner_in(name), _UNMEASURED, 0.0, self._clock_s()))
 
-    def keep(self, name: str, usage: DiskUsage | None, ran_s: float) -> None:
+    def keep(self, name: str, usage: DiskUsage | None, ran_s: float, *, is_only_state: bool = False) -> None:
         """Record the end of a command in this directory. Without `usage`, a helper measures the directory."""
         self.on_command_started(name)
         before = self._kept[name]
-        self._kept[name] = KeptDirectory(before.owner, usage or before.usage, before.ran_s + ran_s, self._clock_s())
+        self._kept[name] = KeptDirectory(
+            before.owner, usage or before.usage, before.ran_s + ran_s, self._clock_s(), is_only_state
+        )
         self._save_at = 0.0
         if usage is None:
             self._unmeasured.add(name)
@@ -227,12 +233,24 @@ class PrivateDirectories:
             self._measure_some()
         with contextlib.suppress(OSError):
             missing = self._to_free(free_bytes_needed)
-            surplus = len(self._kept) - int(COUNT_MAX * (1 - EXTRA_PART)) if len(self._kept) > COUNT_MAX else 0
-            if max(*missing, surplus) > 0:
-                self._evicted = self._recent_evictions()
-                for name in evict(self._kept, self._in_use, missing, surplus):
-                    self._evicted.append((time.monotonic(), self._kept[name].usage.size_bytes))
-                    self.remove(name)
+            if max(missing) > 0:
+                self._make_room(missing)
+        if len(self._kept) > COUNT_MAX:
+            surplus = len(self._kept) - int(COUNT_MAX * (1 - EXTRA_PART))
+            for name in evict(self._kept, self._in_use, DiskUsage(), surplus):
+                self.remove(name)
+
+    def _make_room(self, missing: DiskUsage) -> None:
+        """An only state does not give way to the reserve or to a new task, but to a full disk. Raises OSError."""
+        stays_full = not self._being_freed().inodes and self._is_full()
+        protected = protected_states(self._kept, self._in_use, is_last_resort=stays_full)
+        self._evicted = self._recent_evictions()
+        for name in evict(self._kept, {*self._in_use, *protected}, missing, surplus=0):
+            was_only_state = self.is_only_state(name)
+            self._evicted.append((time.monotonic(), self._kept[name].usage.size_bytes))
+            self.remove(name)
+            if was_only_state:  # The disk may no longer be full.
+                return
 
     def expire(self, age_max_s: float) -> None:
         """Remove the directories that are too old, and write the index if that is due."""
@@ -249,9 +267,9 @@ class PrivateDirectories:
         missing_bytes, missing_inodes = _missing(disk)
         if max(missing_bytes, missing_inodes, free_bytes_needed) <= 0:
             return DiskUsage()
-        unused_bytes = sum(it.usage.size_bytes for name, it in self._kept.items() if name not in self._in_use)
-        available_bytes = unused_bytes + being_freed.size_bytes
-        if check_space(self._path, self._path) is not None:
+        unused = [it for name, it in self._kept.items() if name not in self._in_use]
+        available_bytes = sum(it.usage.size_bytes for it in unused) + being_freed.size_bytes
+        if self._is_full():
             if available_bytes > disk.f_blocks * disk.f_frsize * FREE_PART:  # A tenth was too little for these tasks.
                 self._crowded_at = time.monotonic()
                 missing_bytes = max(missing_bytes, available_bytes // 2)
@@ -259,14 +277,22 @@ class PrivateDirectories:
             return DiskUsage()  # It is not known yet who has most.
         else:  # A spool is smaller than the free space, unless a task has put its own files there.
             missing_bytes -= min(self._spooled_bytes(), disk.f_bavail * disk.f_frsize)
+            if any(it.is_only_state for it in unused):
+                others = _total([being_freed, *(it.usage for it in unused if not it.is_only_state)])
+                available_bytes = others.size_bytes
+                # A state that takes the reserve by itself must not displace the directories of everybody, in vain.
+                missing_bytes = missing_bytes if missing_bytes <= others.size_bytes else 0
+                missing_inodes = missing_inodes if missing_inodes <= others.inodes else 0
         if (lacking_bytes := free_bytes_needed - disk.f_bavail * disk.f_frsize) <= available_bytes:
             missing_bytes = max(missing_bytes, lacking_bytes)
         return DiskUsage(missing_bytes - being_freed.size_bytes, missing_inodes - being_freed.inodes)
 
+    def _is_full(self) -> bool:
+        return check_space(self._path, self._path, is_for_others=True) is not None
+
     def _being_freed(self) -> DiskUsage:
         self._leaving = {path: usage for path, usage in self._leaving.items() if path in self._workdirs.leaving}
-        usages = self._leaving.values()
-        return DiskUsage(sum(usage.size_bytes for usage in usages), sum(usage.inodes for usage in usages))
+        return _total(list(self._leaving.values()))
 
     def _measure_some(self) -> None:
         """Start a helper for unmeasured directories of one user, unless a helper runs. Raises OSError."""
@@ -324,6 +350,10 @@ class PrivateDirectories:
 
     def _path_of(self, name: str) -> str:
         return f"{self._path}/{name}"
+
+
+def _total(usages: list[DiskUsage]) -> DiskUsage:
+    return DiskUsage(sum(usage.size_bytes for usage in usages), sum(usage.inodes for usage in usages))
 
 
 def _missing(disk: os.statvfs_result) -> DiskUsage:

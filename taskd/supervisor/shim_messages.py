@@ -44,6 +44,8 @@ class Assign(SupervisorMessage, frozen=True):
     private_top: str  # the path for `start.directory`; empty if that is empty
     memory_group: str = ""  # the path of the control group that counts the memory of the process, if there is one
     has_freezer: bool = False
+    is_resumable: bool = False  # The private directory is that of a task with `resume`, also for `taskd exec`.
+    data_view: str = ""  # see `WorkerCache.make_view`
 
 
 # What shows that a step makes progress: the CPU time of the shim, that of the tool that it runs, or writes to disks.

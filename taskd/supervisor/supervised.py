@@ -106,11 +106,15 @@ class SupervisedProcess:
             return name_of(self._id_of(self.start.chain))
         return self._private.find(self._id_of(self.start.directory)) if self.start.directory else ""
 
+    @property
+    def _is_resumable(self) -> bool:
+        """Whether the directory is that of a task with `resume`."""
+        return bool(self.start.chain) or self._directory in self._private.holders
+
     def waits_for_directory(self) -> bool:
         """Whether this command cannot begin yet, because another process uses the directory of its task with `resume`.
         If so, the wait is reported."""
-        is_shared = bool(self.start.chain) or self._directory in self._private.holders
-        if self._is_ending or self.lacks_directory or not (self.start.is_command and is_shared):
+        if self._is_ending or self.lacks_directory or not (self.start.is_command and self._is_resumable):
             return False
         if not self._private.is_in_use(self._directory):
             return False
@@ -155,6 +159,9 @@ class SupervisedProcess:
                 cached = cache.acquire(start.name, start.cached, key)
                 unpacked_parts = cache.find_parts(start.cached, key)
                 uv = cache.uv() if any(wanted.kind == "environment" for wanted in cached) else ""
+                data_view = ""
+                if self._is_resumable and cached:
+                    data_view = cache.make_view(start.name, self._directory, key)
                 freezer = None
                 if cgroups is not None and (start.limits is not None or start.chain):
                     limits = start.limits or msg.ProcessLimits()
@@ -182,6 +189,8 @@ class SupervisedProcess:
                 self._top,
                 counted_in,
                 has_freezer=freezer is not None,
+                is_resumable=self._is_resumable,
+                data_view=data_view,
             )
             self.shim.send(assignment, self._files)
             self._files = []
@@ -316,9 +325,7 @@ class SupervisedProcess:
                 self._report(self._progress or NO_PROGRESS)
             elif isinstance(message, shim_msg.CopiesChanged):
                 if self._copies is None:  # The command has started, and the leader will hear of it.
-                    self._private.holders.hold(
-                        self._directory, name_of(self._id_of(self.start.name)), was_entered=False
-                    )
+                    self._private.holders.hold(self._directory, name_of(self._id_of(self.start.name)))
                 self._copies = message.status
                 self.report_again()
             elif isinstance(message, shim_msg.MemoryChanged):
@@ -357,9 +364,6 @@ class SupervisedProcess:
             if message.is_in_private_directory:
                 self._is_worth_keeping = True
                 self._private.on_command_started(self._directory)
-                if self.start.is_guest and self._directory in self._private.holders:
-                    attempt = name_of(self._id_of(self.start.directory))
-                    self._private.holders.hold(self._directory, attempt, was_entered=True)
             if self._progress is not None:
                 self._report(NO_PROGRESS)
 
@@ -413,7 +417,7 @@ class SupervisedProcess:
             if outcome is Outcome.EXIT_NONZERO and self._is_worth_keeping and self._private.were_in_the_way():
                 outcome = Outcome.LOST  # By hand it would have had room.
                 report = replace(report, error=CROWDED_OUT)
-            report = self._leave_directory(report, ended_s)
+            report = self._leave_directory(outcome, report, ended_s)
         if outcome is not Outcome.OK and self._error is not None:
             report = replace(report, error=self._error)
         if self._copies is not None:
@@ -425,16 +429,18 @@ class SupervisedProcess:
         self._is_ending = True
         self._on_end(self, ended)
 
-    def _leave_directory(self, report: Report, ended_s: float) -> Report:
+    def _leave_directory(self, outcome: Outcome, report: Report, ended_s: float) -> Report:
         """Keep or remove the private directory. The returned report says if there was no room for it."""
         self._top = ""
         # If the task has filled the disk, other tasks would fail while a helper measures its directory.
         cannot_wait = self._has_filled_disk and self._usage is None and not self.start.is_guest
-        was_left_as_found = self.start.reuses_directory and self._copies is None
         is_kept = self._is_worth_keeping and not cannot_wait
         if is_kept:
-            self._private.keep(self._directory, self._usage, max(0.0, ended_s - self.started_s))
-        elif not was_left_as_found:
+            ran_s = max(0.0, ended_s - self.started_s)
+            self._private.keep(
+                self._directory, self._usage, ran_s, is_only_state=self._leaves_only_state(outcome, report)
+            )
+        elif self.start.owns_directory(has_resumed=self._copies is not None):
             self._private.give_up(self._directory)
         self._private.release(self._directory)
         if self._is_worth_keeping:
@@ -442,3 +448,10 @@ class SupervisedProcess:
         if report.left is not None and self._private.state(self._directory) == "gone":
             return replace(report, left=replace(report.left, is_lost=True))
         return report
+
+    def _leaves_only_state(self, outcome: Outcome, report: Report) -> bool:
+        if self._copies is not None:
+            newest = self._copies.newest
+            return outcome is not Outcome.OK and (newest is None or not newest.is_final)
+        is_repair = self.start.is_guest and self._is_resumable and not report.has_changed_no_file
+        return is_repair or self._private.is_only_state(self._directory)

@@ -47,19 +47,20 @@ class Workdirs:
         os.chown(path, uid, gid)
         return path
 
-    @property
-    def is_removing(self) -> bool:
-        """Whether directories are being removed in the background."""
-        return bool(self._removing)
-
     def discard(self, path: str, uid: int) -> str:
-        """Remove another directory of this user on the same file system. Raises OSError.
+        """Remove another directory of this user. Raises OSError.
 
         Its path is free at once. Returns the path that it has until it is gone.
         """
         self._last_number += 1
         moved = f"{self._path}/{self._last_number}"
-        os.rename(path, moved)
+        try:
+            os.rename(path, moved)
+        except OSError as error:
+            if error.errno != errno.EXDEV:
+                raise
+            moved = f"{path}.{self._last_number}"  # The directories of tasks have their own disk.
+            os.rename(path, moved)
         self.remove(moved, uid)
         return moved
 

@@ -5,14 +5,16 @@ from __future__ import annotations
 import pytest
 
 from taskd.core import events as ev
-from taskd.core.tasks.checkpoints import resume_state
+from taskd.core.tasks.checkpoints import after_repairs, resume_state
 from taskd.core.tasks.spec import (
     Attempt,
     FilesSpec,
+    KeptCopy,
     Outcome,
     Record,
     ResumeState,
     TaskSpec,
+    UsedDirectory,
     decode_record,
     decode_spec,
 )
@@ -61,6 +63,24 @@ def cut_power(world: World) -> None:
     world.crash(11)
     world.restart(11)
     world.run(2)
+
+
+def test_a_repair_counts_until_it_is_copied(world: World) -> None:
+    def state() -> ResumeState:
+        return resume_state(task, decode_spec(world.hosts[1].rows[task].spec), world.record(task))
+
+    world.cluster()
+    old = KeptCopy(copy_of(0, 1, 60), 60)
+    failed = ResumeState(bytes(16), old, (old,), old, directories=(UsedDirectory("fence", 60, False),), work_s=60)
+    (task,) = world.submit(files=FilesSpec(resume=True, inherited=after_repairs(failed, {"fence": 11})))
+    assert (state().fallback, state().while_running) == (None, ())
+    started = msg.AttemptStarted(open_key(world, task), 1.0, copies=msg.CopyStatus(IN_DIRECTORY))
+    world.post(11, ev.Progressed([started], []))
+    world.run(0.1)
+    cut_power(world)
+    assert (state().only_on, [it.is_repaired for it in state().directories]) == (11, [True, True])
+    take_copy(world, open_key(world, task), 1)
+    assert (state().only_on, state().is_repaired) == (0, False)
 
 
 def test_earlier_copies_stay_until_an_attempt_has_run_for_ten_minutes(world: World) -> None:
@@ -166,5 +186,5 @@ def test_the_uncopied_work_of_a_lost_attempt_counts() -> None:
 def test_after_a_power_cut_a_recent_copy_wins(
     uncopied_s: int, is_lost: bool, has_booted: bool, is_replaced: bool
 ) -> None:
-    use = LastUse(uncopied_s, has_booted, was_entered=False)
+    use = LastUse(uncopied_s, has_booted)
     assert is_better_replaced(UsedDirectoryView("", 0, is_lost), use) == is_replaced

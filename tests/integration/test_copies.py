@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from taskd.cli.main import run as taskd
-from taskd.client import Client
+from taskd.client import ApiError, Client
 from taskd.supervisor import process_tree
 from tests.support.cluster import Cluster, Daemon, eventually, supervisor_pid
 from tests.support.copies import new_control_group
@@ -135,13 +135,75 @@ def test_one_command_holds_a_directory_and_a_repair_by_hand_counts(fresh: Cluste
         assert fresh.head.ok("GET", f"/v1/tasks/{again.id}/directory")["count"] == 1
 
 
-def test_data_has_the_same_resolved_path_below_each_root(fresh: Cluster) -> None:
+def repaired_task(client: Client, command: str = "rm lock") -> Any:
+    """A task that has failed, and was entered with this command. Its retry says whether the lock is still there."""
+    task = client.submit_command("test -e state && { ls; echo listed; exec sleep 600; }; touch state lock; exit 1")
+    task.wait()
+    entering = [sys.executable, "-m", "taskd", "exec", task.id, "--", "sh", "-c", command]
+    subprocess.run(entering, stdin=subprocess.DEVNULL, check=True, timeout=60)
+    return task
+
+
+def output_of_retry(task: Any) -> list[str]:
+    eventually(lambda: task.info().started and b"listed" in task.output(), 60)
+    return list(task.output().decode().split()[:-1])
+
+
+def test_a_repair_is_copied_at_once_and_no_option_leaves_it_behind(fresh: Cluster) -> None:
+    fresh.env |= {"ALTERED_COPY_S": "3600"}
     fresh.start(2)
-    Path("images").write_text("")
-    with Client(data=["images"]) as client:
-        tasks = [client.submit_command("realpath images", constraints=[f"node=worker{number}"]) for number in (1, 2)]
-        assert all(end_of(task).is_success for task in tasks)
-        assert tasks[0].output().replace(b"worker1", b"worker2") == tasks[1].output()
+    with Client(resume=True) as client:
+        task = repaired_task(client)
+        worker = worker_of(fresh, task)
+        with pytest.raises(ApiError, match=f"only on {worker.home.name}"):
+            task.retry(constraints=[f"node!={worker.home.name}"])
+        again = task.retry()
+        eventually(lambda: again.info().copied > task.info().copied, 60)
+        crash(worker)
+        eventually(lambda: again.info().worker_name not in (None, worker.home.name), 60)
+        assert output_of_retry(again) == ["state"]
+
+
+def test_a_look_at_the_directory_is_not_a_repair(fresh: Cluster) -> None:
+    fresh.start(2)
+    with Client(resume=True) as client:
+        task = repaired_task(client, "cat lock; mkdir __pycache__")
+        again = task.retry(constraints=[f"node!={task.info().worker_name}"])
+        assert output_of_retry(again) == ["lock", "state"]
+        again.cancel()
+        assert "without" not in end_of(again).origins[0]
+
+
+def test_an_attempt_says_that_a_repair_has_gone_with_its_machine(fresh: Cluster) -> None:
+    fresh.start(2)
+    with Client(resume=True) as client:
+        task = repaired_task(client)
+        crash(worker_of(fresh, task))
+        again = task.retry()
+        assert output_of_retry(again) == ["lock", "state"]
+        again.cancel()
+        assert "without the changes of `taskd exec`" in end_of(again).origins[-1]
+
+
+@pytest.mark.parametrize("data", ["sets", "sets/a", "sets/a/label"])
+def test_a_stored_path_leads_to_the_present_data(fresh: Cluster, data: str) -> None:
+    _, worker = fresh.start().daemons
+    Path("sets/a").mkdir(parents=True)
+    Path("sets/a/label").write_text("wrong")
+    with Client(data=[data], resume=True) as client:
+        task = client.submit_command('test -e path || realpath sets/a/label > path; cat "$(cat path)"; exit 1')
+        task.wait()
+        entering = [sys.executable, "-m", "taskd", "exec", task.id, "--", "xargs", "-a", "path", "cat"]
+        assert subprocess.check_output(entering, stdin=subprocess.DEVNULL, timeout=60) == b"wrong"
+        Path("sets/a/label").write_text("corrected")
+        again = task.retry()
+        again.wait()
+        assert (task.output(), again.output()) == (b"wrong", b"corrected")
+        modes = 'cd "$(dirname "$(realpath sets/a/label)")" && stat -c %A . ..'
+        assert b"w" not in subprocess.check_output(
+            [*entering[:4], again.id, "--", "sh", "-c", modes], input=b"", timeout=60
+        )
+    assert (len(list(worker.home.glob("worker/*/data-*/"))), list(worker.home.glob("worker/*/data-*-*"))) == (2, [])
 
 
 def test_with_control_groups_a_pause_sends_no_signal() -> None:
@@ -219,3 +281,23 @@ def test_wait_and_show_say_why_no_copy_is_taken(
     assert reason in line
     eventually(lambda: reason in str(fresh.head.ok("GET", "/v1/cluster")["problems"]))
     assert reason in capfd.readouterr().out
+
+
+def test_a_shell_on_a_terminal_does_not_notice_the_pauses(fresh: Cluster) -> None:
+    go = fifo(fresh.start())
+    line = [sys.executable, "-m", "taskd", "run", "-t", "--resume", "--", "bash", "--norc", "-i"]
+    ours, theirs = os.openpty()
+    with open(ours, "r+b", buffering=0) as terminal, subprocess.Popen(line, stdin=theirs, stdout=theirs) as run:
+        os.close(theirs)
+        try:
+            screen = terminal.read(1000)
+            terminal.write(f"cat {go} > file; echo status=$?; exit\n".encode())
+            with open(go, "w"), Client() as client:
+                for _ in range(3):
+                    wait_for_copy(client.find("last"), b"")
+            with suppress(OSError):  # This is how Linux reports the end of a terminal.
+                while part := terminal.read(1000):
+                    screen += part
+            assert (run.wait(60), b"status=0" in screen, b"Stopped" in screen) == (0, True, False)
+        finally:
+            run.kill()

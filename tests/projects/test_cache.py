@@ -33,7 +33,7 @@ def shim_of(owner: str, origin: str = "scheduler") -> ShimKey:
 class Machine:
     """A cache on a disk whose free space the test sets."""
 
-    is_removing = False
+    leaving = frozenset[str]()
 
     def __init__(self, directory: Path) -> None:
         self.free_bytes = 1000

@@ -128,3 +128,23 @@ def test_a_removal_does_not_hide_that_the_disk_was_full(
     assert directories.were_in_the_way() == was_full
     clock.now += private_directories.FULL_DISK_S
     assert not directories.were_in_the_way()
+
+
+def test_an_only_state_goes_last_and_only_from_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def left_with(free_blocks: int) -> list[str]:
+        disk.f_bavail = free_blocks
+        directories.trim(free_bytes_needed=30 << 30)
+        return [name for name in names if directories.state(name) == "kept"]
+
+    no_helpers = cast(Any, None)
+    directories = PrivateDirectories(no_helpers, Workdirs(no_helpers, f"{tmp_path}/tasks"), f"{tmp_path}/tasks")
+    disk = SimpleNamespace(f_frsize=1 << 30, f_blocks=800, f_bfree=40, f_files=0, f_favail=0)
+    monkeypatch.setattr(os, "statvfs", lambda path: disk)
+    names = ["ann-old state", "ann-new state", "ann-other"]
+    for name in names:
+        directories.make(name, TaskIdentity.own())
+        directories.keep(name, DiskUsage(40 << 30, 1), 1.0, is_only_state="state" in name)
+    assert left_with(30) == names
+    assert left_with(0) == names[:2]
+    assert left_with(1) == names[:2]
+    assert left_with(0) == ["ann-new state"]

@@ -198,6 +198,7 @@ def test_copies_rarely_fall_into_a_save(tmp_path: Path, monkeypatch: pytest.Monk
         transfer = FileTransfer("", "", resume=ResumePlan("", "beginning", ""))
         copying = copier.Copier(AttemptDirectory(str(tmp_path), str(top.top)), transfer, top.index, {}, pauses, bytes)
         copying.start()
+        copying.on_command_started()
         indexes = {}
         while len(indexes) < 100:
             copy = eventually(lambda: copying.newest if copying.newest and copying.newest not in indexes else None)

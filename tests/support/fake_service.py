@@ -612,6 +612,9 @@ class FakeService:
         """The workers run commands as their submitters."""
         return spec.origin == "worker"
 
+    def is_excluded(self, worker: int, spec: TaskSpec) -> bool:
+        return False
+
     def finished_age_max_s(self) -> float:
         return 7 * 86_400.0
 

@@ -21,7 +21,7 @@ import pytest
 from taskd.core.effects import Begin
 from taskd.core.events import RunningAttempt
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskSpec, decode_report
-from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, CopyStatus, Term
+from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, Term
 from taskd.runner.base import WorkerContext, base_environment
 from taskd.runner.commands import CommandRunner, held_notes
 from taskd.runner.output.output import Output
@@ -64,7 +64,6 @@ class Audience:
     def __init__(self) -> None:
         self.started: dict[AttemptKey, AttemptStarted] = {}
         self.progress: dict[AttemptKey, str] = {}  # as people read it
-        self.copies: dict[AttemptKey, CopyStatus] = {}
         self.ended: dict[AttemptKey, End] = {}
         self.calls = 0
         self._changed = asyncio.Event()
@@ -75,7 +74,6 @@ class Audience:
         self.calls += 1
         for beginning in started:
             if beginning.copies is not None:
-                self.copies[beginning.key] = beginning.copies
                 continue
             if beginning.progress is not None:
                 self.progress[beginning.key] = beginning.progress.line

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from contextlib import aclosing
 from graphlib import TopologicalSorter
 
@@ -11,7 +12,7 @@ from msgspec.structs import replace
 
 from taskd.api.bodies import answer, decode
 from taskd.api.conditions import conditions
-from taskd.api.endpoints.checkpoint import states_for_retries
+from taskd.api.endpoints.checkpoint import find_repairs
 from taskd.api.endpoints.tasks import SELECTED_MAX, some_tasks
 from taskd.api.ids import RequestIds
 from taskd.api.selection import ROWS_AT_ONCE, find_own_row, selected
@@ -35,6 +36,7 @@ from taskd.core.tasks.arrays import (
     numbers_from,
 )
 from taskd.core.tasks.bounds import ARRAY_SPEC_BYTES_MAX
+from taskd.core.tasks.checkpoints import after_repairs, state_for_retry
 from taskd.core.tasks.spec import (
     CANCELLED,
     FINAL,
@@ -160,6 +162,8 @@ class _Repeats:
         self._now_s = service.node.now_s()
         self._ids = RequestIds(request.first_id, self._now_s)
         self._sweeps = Sweeps(service)
+        self._first_submitted_s = self._now_s  # of the old tasks
+        self._repairs: dict[str, int] = {}  # see `find_repairs`
 
     async def collect(self, rows: list[TaskRow], *, are_named: bool) -> str:
         """Add the tasks to run again. If an array has nothing left to retry, returns the reason."""
@@ -231,6 +235,7 @@ class _Repeats:
         if not groups:
             return why
         _check_size(sweep, [ranges for _, ranges in groups])
+        self._first_submitted_s = min(self._first_submitted_s, sweep.first.spec.submitted_s)
         old = sweep.newest.id
         for spec, ranges in groups:
             new = self._add(old, _with_entries(spec, ranges, sweep))
@@ -258,6 +263,7 @@ class _Repeats:
         task_id = self._ids.id(len(self._made))
         new = task_id if spec.array is None else array_ids(task_id, self._service)[0]
         self._made[old] = new
+        self._first_submitted_s = min(self._first_submitted_s, spec.submitted_s)
         self.new[new] = replace(
             spec,
             submitted_s=self._now_s,
@@ -271,20 +277,37 @@ class _Repeats:
         return new
 
     async def inherit(self) -> None:
-        """Give each new task with `resume` the state of its old one. Raises Forbidden, TooLarge."""
+        """Give each new task with `resume` the state of its old one. Raises Conflict, Forbidden, TooLarge."""
         resuming = {new: spec for new, spec in self.new.items() if spec.resumes}
+        if owners := {spec.owner for spec in resuming.values()}:
+            self._repairs = await find_repairs(owners, self._first_submitted_s, self._service)
         of_singles = await self._states_of([spec.retry_of for spec in resuming.values() if spec.array is None])
         for new, spec in resuming.items():
             assert spec.files is not None
             if spec.array is None:
-                self.new[new] = replace(spec, files=replace(spec.files, inherited=of_singles.get(spec.retry_of)))
+                state = of_singles.get(spec.retry_of)
+                self._check_keeps_repairs(spec, filter(None, [state]))
+                self.new[new] = replace(spec, files=replace(spec.files, inherited=state))
                 continue
             sweep = await self._sweeps.of(spec.array.sweep)
             inherited = await self._states_of_entries(sweep, list(numbers_from(spec.array, 0)))
+            self._check_keeps_repairs(spec, inherited.values())
             self.new[new] = replace(spec, array=replace(spec.array, inherited=inherited))
             if len(encode(self.new[new])) > ARRAY_SPEC_BYTES_MAX:
                 text = f"one retry cannot name the states of {len(inherited):,} tasks"
                 raise TooLarge(f"{text}: retry some by their numbers first, such as ID.1-1000")
+
+    def _check_keeps_repairs(self, spec: TaskSpec, states: Iterable[ResumeState]) -> None:
+        """Raise Conflict if the options of this request exclude a worker that alone has a repair."""
+        if not self._wanted.constraints and self._wanted.memory is msgspec.UNSET:
+            return
+        cluster = self._service.cluster
+        for worker in {state.only_on for state in states if state.is_repaired}:
+            if cluster.is_excluded(worker, spec):
+                raise Conflict(
+                    f"the changes of `taskd exec` are only on {cluster.node_name(worker)}, where this retry cannot "
+                    "run. Retry without the new options first. Once the task runs, cancel it, and retry with them"
+                )
 
     async def _states_of_entries(self, sweep: Sweep, numbers: list[int]) -> dict[int, ResumeState]:
         """An entry that has no row has never run, so it passes on what its array has inherited for it."""
@@ -302,7 +325,7 @@ class _Repeats:
         states: dict[bytes, ResumeState | None] = {}
         for start in range(0, len(ids), ROWS_AT_ONCE):
             rows = await self._service.tasks.rows(ids[start : start + ROWS_AT_ONCE])
-            found = await states_for_retries(rows, self._service)
+            found = {row.id: after_repairs(state, self._repairs) for row in rows if (state := state_for_retry(row))}
             only_in_directory = (row for row in rows if row.id in found and found[row.id].only_on)
             if self._origin == "worker" and any(decode_spec(row.spec).origin != "worker" for row in only_in_directory):
                 raise Forbidden(

@@ -7,7 +7,7 @@ docs/decisions/0131-the-same-directory-again.md.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -113,6 +113,19 @@ def state_for_retry(row: TaskRow) -> ResumeState | None:
     return state if state.copies or state.directories else None
 
 
+def after_repairs(state: ResumeState, repairs: Mapping[str, int]) -> ResumeState:
+    """The state after `taskd exec`. No attempt falls back behind its changes.
+
+    Args:
+        repairs: For the fencing token of each changed directory, the node id of its worker.
+    """
+    if not state.directories or state.directories[-1].fence not in repairs:
+        return state
+    *older, newest = state.directories
+    directories = (*older, replace(newest, is_repaired=True))
+    return replace(state, directories=directories, only_on=repairs[newest.fence], fallback=None, while_running=())
+
+
 def _after_attempt(before: ResumeState, fence: str, attempt: Attempt, *, was_cancelled: bool) -> ResumeState:
     is_lost = attempt.outcome is Outcome.LOST
     if attempt.origin is None:  # After a loss, only its worker knows whether the command has started.
@@ -127,7 +140,7 @@ def _after_attempt(before: ResumeState, fence: str, attempt: Attempt, *, was_can
         uncopied_s = start.work_s - start.copied_work_s
         copied_s = attempt.started_s - uncopied_s
     state = _with_older_copies(state, own, attempt, was_cancelled=was_cancelled)
-    directory = UsedDirectory(fence, copied_s, is_lost)
+    directory = UsedDirectory(fence, copied_s, is_lost, state.is_repaired)
     has_only_state = state.fallback is None and _is_far_ahead_of_copy(attempt, directory)
     return replace(_with_directory(state, directory), only_on=attempt.worker if has_only_state else 0)
 
@@ -151,6 +164,8 @@ def _at_start(state: ResumeState, origin: AttemptOrigin) -> ResumeState:
     """The state at the moment when an attempt starts from this origin."""
     fallback = state.fallback
     state = replace(state, fallback=None)
+    if origin.kind != "directory":  # The attempt has said that it lacks the repair.
+        state = replace(state, directories=tuple(replace(it, is_repaired=False) for it in state.directories))
     if origin.kind == "beginning":
         return replace(state, work_s=0.0)
     if fallback is not None and origin.index == fallback.copy.index:
@@ -180,7 +195,7 @@ def _is_far_ahead_of_copy(attempt: Attempt, directory: UsedDirectory) -> bool:
     left = decode_report(attempt.report).left
     if left is not None and left.is_lost:
         return False
-    return not directory.is_lost or attempt.ended_s - directory.copied_s > RECENT_S
+    return directory.is_repaired or not directory.is_lost or attempt.ended_s - directory.copied_s > RECENT_S
 
 
 def _with_directory(state: ResumeState, directory: UsedDirectory) -> ResumeState:

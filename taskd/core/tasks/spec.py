@@ -171,6 +171,7 @@ class UsedDirectory(Struct, frozen=True, array_like=True, gc=False):
     fence: str  # the fencing token of the attempt
     copied_s: float  # By that worker's clock: the newest copy has as much work as the attempt had done by this time.
     is_lost: bool  # The attempt was lost, perhaps by a power cut.
+    is_repaired: bool = False  # It may have changes by `taskd exec` that no copy has.
 
 
 class ResumeState(Struct, frozen=True, omit_defaults=True, gc=False):
@@ -184,6 +185,10 @@ class ResumeState(Struct, frozen=True, omit_defaults=True, gc=False):
     directories: tuple[UsedDirectory, ...] = ()  # those that are at least as new as `newest`
     only_on: int = 0  # the node id of the worker that alone has the newest state; 0 if a copy will do
     work_s: float = 0.0  # as in KeptCopy, for the newest directory
+
+    @property
+    def is_repaired(self) -> bool:
+        return any(directory.is_repaired for directory in self.directories)
 
     @property
     def copied_work_s(self) -> float:
@@ -210,6 +215,7 @@ class ResumePlan(Struct, frozen=True, array_like=True, gc=False):
     index: str = ""  # of the copy to restore. With `directory`, the next copy only builds on it.
     packs: tuple[str, ...] = ()
     uncopied_s: float = 0.0  # see AttemptOrigin
+    is_repaired: bool = False  # see UsedDirectory
 
 
 # By the name of a stored file: for each path in it, the offset at which the tar archive of that path starts.
@@ -496,6 +502,7 @@ class Report(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True
     copies: CopyStatus | None = None
     # None if there was nothing to keep. Also if the attempt has lost its shim: then only its worker knows.
     left: LeftFiles | None = None
+    has_changed_no_file: bool = False  # only known for `taskd exec` in the directory of a task with `resume`
     # The task started in its private directory, because the worker lacks the spec's submit_dir or runs the task as
     # another user.
     missed_submit_dir: bool = False

@@ -16,6 +16,7 @@ from taskd.core.leader.policy import NORMAL
 from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.replication.standby_tracker import StandbyView
 from taskd.core.scheduler import Scheduler
+from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.slots import SLOT_PARTS
 from taskd.core.tasks.spec import TaskSpec, TaskState
 from taskd.core.tasks.worker_refusals import kinds_of
@@ -340,6 +341,12 @@ class ClusterViews:
     def would_refuse(self, worker: int, spec: TaskSpec) -> bool:
         known = self._scheduler.registry.get(worker)
         return known is not None and bool(known.refuses & kinds_of(spec.type, spec.owner, spec.origin))
+
+    def is_excluded(self, worker: int, spec: TaskSpec) -> bool:
+        known = self._scheduler.registry.get(worker)
+        if known is None or not known.is_connected or known.drain_reason is not None:
+            return False
+        return not known.could_run(SchedulingClass(spec))
 
     def finished_age_max_s(self) -> float:
         return self._scheduler.settings.finished_age_max_s

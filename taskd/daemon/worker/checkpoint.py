@@ -54,8 +54,7 @@ class ResumePlanner:
             return await self._in_directory(state, *found)
         if not state.copies:
             return _from_beginning(state, ", because no copy of its directory was made" if state.directories else "")
-        is_newest_state = not state.directories or _is_final_copy(state.copies[0], state.directories[-1])
-        why = "" if is_newest_state and not state.uncopied else ", without the later changes in its last directory"
+        why = _missing_from_copy(state)
         for copy in state.copies:
             with contextlib.suppress(NotFound):
                 return await self._from_copy(state, copy, why)
@@ -80,7 +79,14 @@ class ResumePlanner:
     async def _in_directory(self, state: Checkpoint, directory: UsedDirectoryView, use: LastUse) -> Planned:
         text = f"{ORIGIN_START} continues in the directory that the task has left on this worker"
         uncopied_s = min(max(0.0, use.until_s - directory.copied), MOMENT_MAX) if directory.lost else 0.0
-        plan = ResumePlan(state.chain, "directory", text, directory=directory.fence, uncopied_s=uncopied_s)
+        plan = ResumePlan(
+            state.chain,
+            "directory",
+            text,
+            directory=directory.fence,
+            uncopied_s=uncopied_s,
+            is_repaired=directory.repaired,
+        )
         if state.copies:  # With this index, the next copy need not send the same files again.
             with contextlib.suppress(NotFound, DiskFull):
                 index = state.copies[0].index
@@ -107,7 +113,7 @@ def is_better_replaced(directory: UsedDirectoryView, use: LastUse) -> bool:
 
     An attempt that has ended in good order has probably seen a shutdown. But its files may not have reached the disk.
     """
-    if not use.is_before_boot or use.was_entered:
+    if not use.is_before_boot or directory.repaired:
         return False
     return use.until_s - directory.copied <= (RECENT_S if directory.lost else WRITEBACK_S)
 
@@ -116,8 +122,13 @@ def _from_beginning(state: Checkpoint, why: str) -> Planned:
     return ResumePlan(state.chain, "beginning", f"{ORIGIN_START} starts from the beginning{why}"), []
 
 
-def _is_final_copy(copy: CopyView, directory: UsedDirectoryView) -> bool:
-    return copy.final and copy.taken == directory.copied
+def _missing_from_copy(state: Checkpoint) -> str:
+    """What the newest copy lacks, as the end of a sentence. Empty if it lacks nothing."""
+    if any(directory.repaired for directory in state.directories):
+        return ", without the changes of `taskd exec`, whose directory is not available"
+    copy = state.copies[0]
+    is_newest_state = not state.directories or (copy.final and copy.taken == state.directories[-1].copied)
+    return "" if is_newest_state and not state.uncopied else ", without the later changes in its last directory"
 
 
 async def _ask_leader(task_id: bytes, owner: str, ask: Answer) -> Checkpoint:

@@ -6,7 +6,7 @@ import asyncio
 
 from taskd.api.time_slicing import FairShare
 from taskd.errors import Unavailable
-from taskd.files.directory_query import DirectoryQuery, FileQuery, StateQuery, UseQuery
+from taskd.files.directory_query import DirectoryQuery, FileQuery, StateQuery
 from taskd.runner.base import WorkerContext
 from taskd.runner.directory_reader import DirectoryReader
 from taskd.runner.supervisor_client import SupervisorClient
@@ -40,8 +40,6 @@ class DirectoryAnswers:
             async with asyncio.timeout(timeout_s):
                 if isinstance(query, StateQuery):
                     return encode(await self._supervisor.directory_states(query))
-                if isinstance(query, UseQuery):
-                    return encode(await self._supervisor.last_uses(query))
                 return await self._read(query)
         except TimeoutError:
             raise Unavailable(f"its supervisor or its disk has not answered within {timeout_s:g} s") from None

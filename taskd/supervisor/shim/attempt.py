@@ -38,6 +38,7 @@ from taskd.core.tasks.spec import (
 from taskd.curves.newest import POINTS_COPIED, OutputTails
 from taskd.curves.queries import CopiedOutput, CopiedStream
 from taskd.errors import TaskdError, describe
+from taskd.files.copies.tree import tree_checksum
 from taskd.files.left_files import DirectorySurvey, KnownFiles, survey
 from taskd.files.staging import FileTransfer, Staging, StoredFiles
 from taskd.files.upload import DeliveryProgress, ResultUpload, Wait
@@ -164,6 +165,7 @@ class ShimAttempt:
         self._missed_submit_dir = False
         self._may_keep_directory = False  # True: the command has started in a private directory that can be kept.
         self._known = KnownFiles()
+        self._entered_checksum: int | None = None  # of a directory with `resume`, as `taskd exec` has found it
         self._results_bytes = 0
         self._is_in_setup = False  # True: the time limit is suspended.
         self._tools_end_at = math.inf
@@ -214,7 +216,7 @@ class ShimAttempt:
             if self._start.is_command:
                 self._require_space()
             for position in self._piped:
-                self._outputs.append(self._copier_for(position))
+                self._outputs.append(self._make_output(position))
             if self._stored.send or self._stored.after_files or self._start.chain or self._stored.input:
                 self.report_step(shim_msg.SetupStep("unpacking", "unpacks its files"))
             stdin = self._make_input()
@@ -236,6 +238,8 @@ class ShimAttempt:
             if self._start.is_guest:
                 earlier = KnownFiles.load(self._directory.top)
                 self._known = replace(earlier, sent=earlier.sent | self._known.sent)
+                if self._assignment.is_resumable:
+                    self._entered_checksum = self._directory_checksum()
             if self._resumed is not None:
                 self._resumed.former_paths.link()
                 self._copier = self._make_copier(self._resumed)
@@ -265,7 +269,7 @@ class ShimAttempt:
             self._supervisor.send(shim_msg.SetupAdvanced(self._unpacked_bytes))
             self._raise_if_ending()
 
-    def _copier_for(self, position: int) -> OutputCopier:
+    def _make_output(self, position: int) -> OutputCopier:
         if self._start.is_command:
             kept_bytes = self._common.settings.output_bytes_max
             tail = self._tails.streams[position]
@@ -351,8 +355,9 @@ class ShimAttempt:
             files = [stdin or terminal, terminal, terminal]
         self._raise_if_ending()
         self.processes.add_first(self._spawn(line, environment, files, self._cgroup))
-        if self._resumed is not None:
+        if self._resumed is not None and self._copier is not None:
             self._announce_origin(self._resumed)
+            self._copier.on_command_started()
         os.chdir("/")  # A file system cannot be unmounted while it has our working directory.
         self._sessions.on_task_started(self.processes.first_pid)
         self._sessions.start_command = partial(self._start_further, working_directory, environment)
@@ -500,11 +505,12 @@ class ShimAttempt:
             found = survey(top, self._known, self._transfer.data, on_many=announce, has_ended=True)
             if found.left or ended.outcome is not Outcome.OK or self._start.is_guest:
                 announce()
-                return replace(ended, report=replace(ended.report, left=self._keep(found)), kept=found.usage)
-        is_left_as_found = self._start.reuses_directory and self._copies is None
-        if self._start.directory and not is_left_as_found:
+                report = replace(ended.report, left=self._keep(found), has_changed_no_file=self._is_as_entered())
+                return replace(ended, report=report, kept=found.usage)
+        if self._start.directory and self._start.owns_directory(has_resumed=self._copies is not None):
             self._directory.give_up_top()
-        return replace(ended, free_bytes_needed=self._staging.free_bytes_needed)
+        report = replace(ended.report, has_changed_no_file=self._start.is_guest and self._assignment.is_resumable)
+        return replace(ended, report=report, free_bytes_needed=self._staging.free_bytes_needed)
 
     def _keep(self, found: DirectorySurvey) -> LeftFiles:
         remove_contents(self._directory.path)  # TMPDIR must not take the room that the private directory needs.
@@ -564,6 +570,14 @@ class ShimAttempt:
         self._copies = CopyStatus(resumed.origin())
         self._supervisor.send(shim_msg.CopiesChanged(self._copies))
         self._write_notice(self._copies.origin.text)
+
+    def _directory_checksum(self) -> int | None:
+        with contextlib.suppress(OSError):
+            return tree_checksum(os.fsencode(self._directory.top))
+        return None
+
+    def _is_as_entered(self) -> bool:
+        return self._entered_checksum is not None and self._entered_checksum == self._directory_checksum()
 
     def _copied_output(self) -> bytes:
         """Both threads call this."""

@@ -10,8 +10,8 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import glob
-import itertools
 import os
+import tempfile
 import time
 import zlib
 from collections.abc import Callable
@@ -110,7 +110,7 @@ def open_or_make(entry: str, make: Callable[[str], Description]) -> Copy:
         with contextlib.suppress(FileNotFoundError):
             os.unlink(f"{entry}/{name}")
     _remove_unused_copies(entry)
-    path = _make_directory(entry)
+    path = tempfile.mkdtemp(prefix=f"{_COPY_PREFIX}-", dir=entry)
     try:
         record = _Record(os.path.basename(path), make(path))
         with open(f"{entry}/{RECORD}", "wb") as file:
@@ -120,14 +120,6 @@ def open_or_make(entry: str, make: Callable[[str], Description]) -> Copy:
         _remove_unused_copies(entry)  # Otherwise a disk that this copy has filled would stay full.
         raise
     return Copy(path, _lock(path, fcntl.LOCK_SH))
-
-
-def _make_directory(entry: str) -> str:
-    """The name is the same on all workers if it is free, because checkpoints store the resolved paths of data."""
-    paths = (f"{entry}/{_COPY_PREFIX}-{number}" for number in itertools.count(1))
-    path = next(path for path in paths if not os.path.lexists(path))
-    os.mkdir(path, 0o700)
-    return path
 
 
 def newest_copy(entry: str) -> str:
@@ -147,8 +139,7 @@ def _open(entry: str, *, checks_any_size: bool) -> Copy | None:
         unless_intact.callback(os.close, lock)
         must_check = checks_any_size or record.description.names <= QUICK_NAMES_MAX or not os.listdir(path)
         # Another shim may have replaced the copy before we had its lock.
-        is_same = _read_record(entry) == record and os.path.samestat(os.fstat(lock), os.stat(path))
-        if is_same and (not must_check or describe(path) == record.description):
+        if _read_record(entry) == record and (not must_check or describe(path) == record.description):
             unless_intact.pop_all()
             return Copy(path, lock)
     return None

@@ -38,8 +38,9 @@ OVERDUE_S = 900.0  # A copy that has been due for this long is a problem.
 ROOM_WAIT_S = 45.0  # An attempt that has not succeeded waits this long for the store to give up old copies.
 LOOK_S = 0.25
 # The parts of the program's time for looks at its files, and for copies. Pauses and our own CPU time both count.
+# The rest of a twentieth is for the file process of the worker, which passes the copies on.
 LOOK_SHARE = 0.005
-COPY_SHARE = 0.045
+COPY_SHARE = 0.033
 
 
 class Copier:
@@ -74,11 +75,14 @@ class Copier:
         self._looks_s = 0.0  # that of all looks
         self._started_at = time.monotonic()
         self._copied_at = self._started_at
+        # A program can repeat its own last minute, but not a repair by hand.
+        self._first_due_at = self._started_at + (0.0 if transfer.resume.is_repaired else COPY_S)
         self._obstacle = ""  # why the last try has failed, or why the next one has to wait
         self._is_sending = False
         self._largest = ""  # the largest part of the directory, in words
         self._upload: CopyUpload | None = None  # while a copy is being made
         self._quiet_wanted: tuple[float, float] | None = None  # from when until when a stop waits for a quiet moment
+        self._may_begin = threading.Event()  # Until the command has started, a pause would miss its first process.
         self._is_ending = threading.Event()  # The thread makes no more copies.
         self._is_closed = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
@@ -91,6 +95,9 @@ class Copier:
             self._thread.start()
         except RuntimeError:
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN)) from None
+
+    def on_command_started(self) -> None:
+        self._may_begin.set()
 
     def check(self) -> None:
         """Once a second: keep the limits, even if the thread waits for a disk or the network."""
@@ -141,6 +148,7 @@ class Copier:
 
     def _end_copies(self) -> None:
         self._is_ending.set()
+        self._may_begin.set()
         self.pauses.forbid()
         if self._thread.is_alive():
             self._abort(TaskdError("the attempt is ending"))
@@ -152,7 +160,8 @@ class Copier:
     # -- The thread ----------------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        due_at = self._started_at + COPY_S
+        self._may_begin.wait()
+        due_at = self._first_due_at
         while self._watch_until(due_at):
             began_at = time.monotonic()
             cost_before_s = self._cost_s()

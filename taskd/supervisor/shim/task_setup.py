@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterable, Mapping, Sequence
+from pathlib import PurePath
 
 from msgspec.structs import replace
 
@@ -85,19 +86,34 @@ class TaskSetup:
         """Link the data and provide the environment. Returns the variables that activate the environment."""
         plan = self._transfer.resume
         is_again = self._assignment.start.reuses_directory or (plan is not None and plan.kind == "copy")
+        project = self._transfer.project
+        wheelhouse = project.wheelhouse if project is not None else ""
+        view = f"{self._assignment.data_view}/files"
+        in_view = stored.data.keys() - {wheelhouse} if self._assignment.data_view else set()
         for link, parts in stored.data.items():
             name = os.path.basename(link)
             path = f"{self._unpacked(link, parts)}/{name}"
             if not os.path.lexists(path):
                 raise InvalidRequest(f"the archive of the data {link!r} does not contain {name!r}")
+            if link in in_view:
+                path = self._add_to_view(view, link, path)
             self._staging.link_data(link, path, is_again=is_again)
-        project = self._transfer.project
+        for parent in {parent for link in in_view for parent in PurePath(link).parents}:
+            os.chmod(f"{view}/{parent}", 0o500)  # What a program wrote there would be lost.
         if project is None or stored.environment is None:
             return {}
         with self._staging.changes_as_sent() if project.local_packages else contextlib.nullcontext():
             activation = self._environment(project, stored.environment)
         # As after `conda activate` by hand, the variables of the command come last.
         return {name: value for name, value in activation.items() if name not in self._own_variables}
+
+    def _add_to_view(self, view: str, link: str, unpacked: str) -> str:
+        """Return the path of this data in the view: see `WorkerCache.make_view`."""
+        self._host.report_step(SetupStep("unpacking", f"links the files of {link}"))
+        path = f"{view}/{link}"
+        os.makedirs(os.path.dirname(path), exist_ok=True)
+        self._staging.link_tree(unpacked, path)
+        return path
 
     def _unpacked(self, what: str, parts: dict[str, int]) -> str:
         """The directory in which these archives are unpacked. It stays until the attempt has ended."""
