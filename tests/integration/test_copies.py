@@ -20,7 +20,7 @@ from taskd.client import ApiError, Client
 from taskd.supervisor import process_tree
 from tests.support.cluster import Cluster, Daemon, eventually, supervisor_pid
 from tests.support.copies import new_control_group
-from tests.support.stage import descendants
+from tests.support.stage import descendants, needs_root, open_directory
 
 SAVE = "save() { { echo $1; head -c 1000000 /dev/urandom; } > ckpt; }; test -e ckpt && exec head -n 1 ckpt; "
 
@@ -199,11 +199,18 @@ def test_a_stored_path_leads_to_the_present_data(fresh: Cluster, data: str) -> N
         again = task.retry()
         again.wait()
         assert (task.output(), again.output()) == (b"wrong", b"corrected")
-        modes = 'cd "$(dirname "$(realpath sets/a/label)")" && stat -c %A . ..'
-        assert b"w" not in subprocess.check_output(
-            [*entering[:4], again.id, "--", "sh", "-c", modes], input=b"", timeout=60
-        )
     assert (len(list(worker.home.glob("worker/*/data-*/"))), list(worker.home.glob("worker/*/data-*-*"))) == (2, [])
+
+
+@needs_root
+def test_another_user_reads_the_data_and_cannot_write_next_to_them() -> None:
+    Path("sets/a").mkdir(parents=True)
+    Path("sets/a/label").write_text("read")
+    with open_directory() as home, closing(Cluster(home)) as cluster:
+        cluster.start(env={"TASKD_WORKER_TASK_USER": "nobody"})
+        with Client(cluster.head.socket, data=["sets/a"], resume=True, retries=1, backoff=0) as client:
+            task = client.submit_command("mkdir once && exit 1; cat sets/a/label && ! touch sets/a/../index")
+            assert (end_of(task).is_success, task.output()) == (True, b"read")
 
 
 def test_with_control_groups_a_pause_sends_no_signal() -> None:
