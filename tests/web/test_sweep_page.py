@@ -142,7 +142,7 @@ def test_the_page_of_a_task_shows_its_project_and_data(open_sweep: Visit) -> Non
     page.get_by_text("reads the data images").wait_for()
     page.get_by_role("link", name="details").click()
     page.get_by_text("starts in its root, 31 packages, Python 3.12").wait_for()
-    page.get_by_text("each attempt starts with the newest copy of the fetched files").wait_for()
+    page.get_by_text("each attempt continues with all files of the one before it").wait_for()
 
 
 def test_the_plot_starts_with_fitting_axes_and_keeps_choices(open_sweep: Visit) -> None:
