@@ -235,7 +235,8 @@ def fill_history(head: Daemon, count: int) -> None:
     head.wait(head.submit(TRUE))
     head.stop()
     sql = f"""WITH RECURSIVE numbers (n) AS (SELECT 2 UNION ALL SELECT n + 1 FROM numbers WHERE n < ?)
-        INSERT INTO tasks SELECT unhex(hex(substr(id, 1, 9)) || printf('%014x', n)){COLUMNS.removeprefix("id")}
+        INSERT INTO tasks ({COLUMNS})
+        SELECT unhex(hex(substr(id, 1, 9)) || printf('%014x', n)){COLUMNS.removeprefix("id")}
         FROM numbers, tasks"""
     with closing(apsw.Connection(str(store_of(head)))) as database:
         database.execute(sql, (count,))

@@ -121,10 +121,10 @@ class ReadEntries(Read, frozen=True):
 
 class ReadOld(Read, frozen=True):
     """Read up to 5,000 ids, above `after`, of old tasks; answer IdsRead. A task is old if it ended before `before_s`
-    (UTC), and the version vector `old_commits` covers its last change.
+    (UTC), the version vector `old_commits` covers its last change, and it is not notable.
 
-    The caller continues from the answer's `after`, even if the answer has no ids. None ends the pass. The next pass
-    starts with b"" and again finds the tasks that were kept.
+    The caller continues from the answer's `after`, even if the answer has no ids. None ends the pass. A later pass
+    again finds the tasks that were kept.
 
     An entry is omitted until its array, if the array exists, is old too. An array is omitted
     while any of its entries has a row, so that a later pass finds the array.
@@ -133,6 +133,12 @@ class ReadOld(Read, frozen=True):
     before_s: float
     old_commits: tuple[CommitId, ...]
     after: bytes = b""
+
+
+class ReadNotable(Read, frozen=True):
+    """Read some thousand notable tasks, newest first, below the id `before` (empty: no bound); answer NotableRead."""
+
+    before: bytes
 
 
 class Reply(Effect, frozen=True):

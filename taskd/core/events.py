@@ -11,6 +11,7 @@ from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.demand import Demand
 from taskd.core.tasks.schedule import ScheduledRun
+from taskd.core.tasks.history import NotableRow
 from taskd.core.tasks.spec import TaskSpec
 from taskd.protocol import messages as msg
 
@@ -75,6 +76,13 @@ class IdsRead(ReadDone, frozen=True):
 
     ids: list[bytes]
     after: bytes | None = None
+
+
+class NotableRead(ReadDone, frozen=True):
+    """The answer to ReadNotable. The next read continues at `before`; None means the end."""
+
+    rows: list[NotableRow]
+    before: bytes | None = None
 
 
 class StatesRead(ReadDone, frozen=True):

@@ -7,6 +7,9 @@ from msgspec import Struct
 STANDBY_GRACE_S = 2.5
 # How long to wait for a node to reconnect after its connection broke. A redial takes at least 0.05 s.
 LOST_WAIT_S = 0.15
+HISTORY_S = 365 * 86_400.0
+HISTORY_ROWS_MAX = 100_000
+REVIEWS_PER_AGE = 7  # Reviews of the history within `finished_age_max`: by default, one a day.
 PURGE_S = 60.0
 PURGE_MIN_S = 1.0  # The shortest time between two purges. It applies if finished tasks are kept for only seconds.
 
@@ -26,6 +29,9 @@ class SchedulerSettings(Struct, frozen=True):
     hand_over_after_s: float = 10.0
     empty_wait_s: float = 10.0
     finished_age_max_s: float = 7 * 86_400.0
+    # These two bound the notable tasks (see tasks/history.py). Only tests change them.
+    history_age_max_s: float = HISTORY_S
+    history_rows_max: int = HISTORY_ROWS_MAX  # for each owner, with the entries of sweeps
     trust_workers_about_users: bool = False
     fair_share: bool = True
     user_max: dict[str, int] = {}  # by resource: whole units, or bytes of memory
@@ -53,3 +59,8 @@ class SchedulerSettings(Struct, frozen=True):
     def purge_wait_s(self) -> float:
         """The time between two searches for finished tasks that are old enough to be removed."""
         return min(PURGE_S, max(PURGE_MIN_S, self.finished_age_max_s / 10))
+
+    @property
+    def review_wait_s(self) -> float:
+        """The time between two passes over the whole history."""
+        return self.finished_age_max_s / REVIEWS_PER_AGE

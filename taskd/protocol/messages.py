@@ -15,7 +15,7 @@ from msgspec import Meta, Struct, json, structs
 
 from taskd.formats.limits import CONCURRENCY_MAX, METRIC_NAME_CHARS_MAX, METRICS_MAX, RETRIES_MAX, SIGNAL_MAX
 
-PROTOCOL_VERSION = 18  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
+PROTOCOL_VERSION = 19  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
 
 TaskId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 StoreId = Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -170,6 +170,8 @@ class TaskRow(Part, frozen=True):
     record: bytes  # msgpack of a Record
     retried_as: bytes = b""  # id of the newest task that a user started as a retry of this one
     job_number: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # the number of a Slurm job; 0 for other tasks
+    # 1: the task is not purged (see core/tasks/history.py). A number, because SQLite has no other truth values.
+    is_notable: Annotated[int, Meta(ge=0, le=1)] = 0
 
     @property
     def commit_id(self) -> CommitId:

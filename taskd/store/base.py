@@ -14,6 +14,7 @@ from msgspec.structs import astuple
 from taskd.core.effects import Commit
 from taskd.core.events import Loaded
 from taskd.core.tasks.backlog import Backlog
+from taskd.core.tasks.history import NotableRow
 from taskd.errors import StoreError, Unavailable
 from taskd.protocol.messages import CommitId, MetadataRow, TaskRow, Term
 from taskd.store.usage import UsageQuery, UsageSlice
@@ -99,6 +100,9 @@ class Store(Protocol):
         self, time_s: float, old_commits: Sequence[CommitId], after: bytes
     ) -> tuple[list[bytes], bytes | None]:
         """Ids of tasks that can be purged, and where to continue: see core.effects.ReadOld."""
+
+    async def notable(self, before: bytes) -> tuple[list[NotableRow], bytes | None]:
+        """Some thousand notable tasks, newest first, and where to continue: see core.effects.ReadNotable."""
 
     async def commit(self, commit: Commit) -> None:
         """Make all rows durable, or none. Raises NoRoom if nothing was written, and StoreError if that is unknown. The

@@ -8,12 +8,15 @@ import msgspec
 from msgspec import Struct
 
 from taskd.core.tasks.arrays import NUMBER_MAX, entry_id, is_array, is_entry
+from taskd.core.tasks.history import NotableRow
+from taskd.core.tasks.id_times import last_id_of
 from taskd.core.tasks.spec import NOTIFY, TaskState
 from taskd.protocol.messages import TaskRow
 from taskd.store.base import DOCTOR_ID_START, Query, Store
 
 TOP = b"\xff" * 17  # Sorts after every id.
 COLUMNS = ", ".join(TaskRow.__struct_fields__)
+NOTABLE_COLUMNS = ", ".join(NotableRow.__struct_fields__)
 UNWELL = frozenset({TaskState.FAILED, TaskState.TIMED_OUT, TaskState.EXPIRED})
 # Rows to read first. In a submitted list with dependencies, arrays can have greater ids than the last task.
 LAST_OF_LIST = 10
@@ -48,12 +51,6 @@ def range_of(array: bytes) -> tuple[bytes, bytes]:
 def in_front_of_entries(end: bytes) -> bytes:
     """Where the next slice starts if array entries are skipped. An array can have a million entries."""
     return entry_id(end, 0) if end and is_entry(end) else end
-
-
-def last_id_of(time_s: float) -> bytes:
-    """The highest id that can have been made until this time: the first 48 bits are its milliseconds."""
-    time_ms = int(min(max(time_s, 0.0) * 1000, (1 << 48) - 1))
-    return time_ms.to_bytes(6) + b"\xff" * 10
 
 
 async def page_of(store: Store, query: Query) -> list[TaskRow]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from taskd.core import events as ev
+from taskd.core.disk import ages
 from taskd.core.disk.ages import Stamp, Stamps
 from taskd.core.leader import retention
 from taskd.core.settings import SchedulerSettings
@@ -131,7 +132,7 @@ def test_the_stamps_stay_few(world: World) -> None:
 
 
 def test_tasks_of_terms_without_stamps_are_deleted_too(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retention, "TERMS_MAX", 2)
+    monkeypatch.setattr(ages, "TERMS_MAX", 2)
     world.crash(2)
     (task,) = world.submit()
     for _ in range(4):

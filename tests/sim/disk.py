@@ -12,6 +12,7 @@ from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.tasks.arrays import array_prefix_of, is_array, is_entry, number_of
 from taskd.core.tasks.backlog import Backlog, BacklogLoader, Parts
+from taskd.core.tasks.history import NotableRow
 from taskd.core.tasks.spec import TaskState
 from taskd.protocol.messages import (
     AttemptEnded,
@@ -122,6 +123,8 @@ class Database:
             case fx.ReadOld(call, before_s, old_commits, after):
                 old = old_ids(self.rows, before_s, old_commits, after)
                 return ev.IdsRead(call, *_paged(old, 2 * self.page, lambda id: id))
+            case fx.ReadNotable(call, before):
+                return ev.NotableRead(call, *_paged(notable_rows(self.rows, before), 4 * self.page, lambda row: row.id))
         raise TypeError(effect)
 
     def _above(self, after: bytes) -> list[TaskRow]:
@@ -160,6 +163,12 @@ def count_entries(rows: Mapping[bytes, TaskRow], array: bytes) -> tuple[dict[int
     return Counter(row.state for row in entries), max((number_of(row.id) for row in entries), default=None)
 
 
+def notable_rows(rows: Mapping[bytes, TaskRow], before: bytes) -> list[NotableRow]:
+    """The notable tasks below an id, newest first."""
+    ids = sorted((row.id for row in rows.values() if row.is_notable and (not before or row.id < before)), reverse=True)
+    return [NotableRow(*(getattr(rows[task_id], name) for name in NotableRow.__struct_fields__)) for task_id in ids]
+
+
 def old_ids(
     rows: Mapping[bytes, TaskRow], before_s: float, old_commits: Sequence[CommitId], after: bytes
 ) -> list[bytes]:
@@ -170,7 +179,7 @@ def old_ids(
     old_lsns = {commit_id.term: commit_id.lsn for commit_id in old_commits}
 
     def is_old(row: TaskRow) -> bool:
-        return 0 < row.finished_s < before_s and covers(old_lsns, row.commit_id)
+        return 0 < row.finished_s < before_s and not row.is_notable and covers(old_lsns, row.commit_id)
 
     def may_go(task_id: bytes) -> bool:
         if is_array(task_id):

@@ -24,7 +24,7 @@ from taskd.core.tasks.spec import Outcome, Record, TaskSpec, TaskState, decode_r
 from taskd.formats.cron import next_after
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import NodeRow, TaskRow
-from tests.sim.disk import count_entries, old_ids, sort_out, states_of
+from tests.sim.disk import count_entries, notable_rows, old_ids, sort_out, states_of
 
 Work = Callable[[fx.Begin], Outcome | None]  # what a command does: ends at once with an outcome, or goes on (None)
 
@@ -131,6 +131,8 @@ class Host:
                 return ev.EntriesRead(call, *count_entries(self.rows, array))
             case fx.ReadOld(call, before_s, old_commits, after):
                 return ev.IdsRead(call, old_ids(self.rows, before_s, old_commits, after))
+            case fx.ReadNotable(call, before):
+                return ev.NotableRead(call, notable_rows(self.rows, before))
         raise AssertionError(effect)
 
 

@@ -268,6 +268,7 @@ class _Repeats:
             spec,
             submitted_s=self._now_s,
             parent=b"",
+            is_from_schedule=False,
             not_before_s=NO_TIME_S,
             deadline_s=self._now_s + (spec.deadline_s - spec.submitted_s) if spec.deadline_s else NO_TIME_S,
             retry_of=old,

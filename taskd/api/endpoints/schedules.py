@@ -18,7 +18,7 @@ from taskd.api.submit.arrays import array_ids
 from taskd.api.submit.dependencies import WHOLE_TASKS
 from taskd.api.submit.notifications import notifications_for
 from taskd.api.submit.validate import new_tasks
-from taskd.core.events import RunLeftOut
+from taskd.core.events import NewTask, RunLeftOut
 from taskd.core.tasks.schedule import OVERLAPS, Access, Schedule, ScheduledRun, decode_schedule, watermark_name
 from taskd.core.tasks.spec import SUCCEEDED, TaskState
 from taskd.errors import Conflict, Forbidden, InvalidRequest, NotFound, TaskdError, TooLarge
@@ -303,11 +303,17 @@ async def _submit(run: ScheduledRun, row: MetadataRow, service: Service, origin:
     """Submit the tasks of a run. `origin` is the origin of the request that starts the run. Raises TaskdError."""
     schedule = decode_schedule(row.value)
     request = _submission(bytes(schedule.tasks), run.owner, _lowest(origin, schedule.origin))
-    tasks = await new_tasks(request, service, _ids(row, run.at_s, service)[0])
+    plain_tasks = await new_tasks(request, service, _ids(row, run.at_s, service)[0])
+    tasks = await service.time_slicer.each(_as_run, plain_tasks)
     notifications = notifications_for(tasks, only_failures=True)
     receipt = await service.tasks.submit(tasks + notifications, run)
     existing = sum(task.id in receipt.known for task in tasks)
     return Accepted([id_text(task.id) for task in tasks], receipt.durability, existing)
+
+
+def _as_run(task: NewTask) -> NewTask:
+    spec = replace(task.spec, is_from_schedule=True)
+    return NewTask(task.id, spec, msgspec.msgpack.encode(spec))
 
 
 def _submission(body: bytes, owner: str, origin: Role) -> ApiRequest:

@@ -13,9 +13,11 @@ import msgspec
 from msgspec import Struct
 
 from taskd.core.disk.metadata import MetadataTable
+from taskd.core.disk.version_vector import VersionVector
 from taskd.protocol.messages import CommitId, NodeRow, Term
 
 COUNT = "leader seconds"  # The name of the watermark. It has no owner.
+TERMS_MAX = 1000  # The newest terms, which get stamps. Earlier terms count as old when the first of these does.
 
 
 class Stamp(Struct, frozen=True, array_like=True):
@@ -56,6 +58,15 @@ class Ages:
         """For each term, the last commit that is at least this old."""
         until_s = self.count_s - age_s
         return {stamp.commit_id.term: stamp.commit_id.lsn for stamp in self.stamps.commits if stamp.count_s <= until_s}
+
+    def old_commits(self, age_s: float, durable: VersionVector) -> tuple[CommitId, ...]:
+        """Like `older_than`, but also for the terms of `durable` that are too early to have stamps."""
+        lsns = self.older_than(age_s)
+        old = [CommitId(term, lsn) for term, lsn in lsns.items()]
+        last_commits = durable.commit_ids()
+        if len(last_commits) > TERMS_MAX and last_commits[-TERMS_MAX].term in lsns:
+            old += last_commits[:-TERMS_MAX]
+        return tuple(old)
 
     def unseen_s(self, scheduler: NodeRow) -> float:
         """For how long, at least, this scheduler has not been in sync."""

@@ -11,11 +11,12 @@ from taskd.core.disk.ages import Ages
 from taskd.core.disk.metadata import MetadataTable
 from taskd.core.disk.outbox import Outbox
 from taskd.core.disk.version_vector import VersionVector
+from taskd.core.settings import HISTORY_S
 from taskd.protocol.messages import CommitId, NodeInfo, NodeRow
 
 AWAY_MAX_S = 7 * 86_400.0  # A scheduler that has been out of sync for this long is no longer waited for.
 # The name of a forgotten node is kept for this long, and for this many nodes.
-FORGOTTEN_S = 7 * 86_400.0
+FORGOTTEN_S = HISTORY_S
 FORGOTTEN_MAX = 1000
 TERMS_MAX = 1000  # The newest terms in the row of a scheduler. This keeps the row below METADATA_BYTES_MAX.
 

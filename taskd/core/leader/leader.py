@@ -102,7 +102,7 @@ class Leader:
         self._registering: dict[int, msg.Register] = {}  # by worker: a report that waits for a read from disk
         self.schedules = Schedules(context)
         self._metadata_version = -1  # the version of the metadata whose queue settings are in effect
-        self._purger = Purger(self.context, self._retention, self._is_in_use, lambda: self.merger.is_busy)
+        self._purger = Purger(self.context, self._retention, self._is_in_use, lambda: self.merger.is_busy, self.standbys.is_all_here)
         self._being_retried: dict[int, set[bytes]] = {}  # by call: the tasks whose rows are being read for a retry
         # For each disconnected worker: when its open attempts count as lost.
         self._grace: Deadlines[int] = Deadlines()

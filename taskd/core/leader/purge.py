@@ -1,19 +1,25 @@
 """Deletes the finished tasks that are old both by the clock and by the count of retention.py.
 
-A sweep is deleted as a whole: all its rows stay while any of its arrays is young, or is needed.
+A sweep is deleted as a whole: all its rows stay while any of its arrays is young, notable or needed.
+
+Old ids mostly belong to notable tasks. So a pass reads only the ids that have become old within the last day. Once a
+day it reads all ids, and the history is reviewed. A day is `SchedulerSettings.review_wait_s`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from math import inf
 
 from taskd.core.context import LeaderContext
 from taskd.core.effects import ReadOld
 from taskd.core.events import IdsRead
+from taskd.core.leader.history_review import HistoryReview
 from taskd.core.leader.retention import Retention
 from taskd.core.leader.sweep_reads import read_arrays
 from taskd.core.tasks.arrays import NUMBER_MAX, array_prefix_of, entry_id, is_array, is_entry
+from taskd.core.tasks.id_times import last_id_of
 from taskd.core.tasks.sweeps import Sweep
 from taskd.protocol.messages import TaskRow
 
@@ -28,6 +34,8 @@ class Purger:
         retention: Says which commits are old.
         is_in_use: Whether the task with this id must stay, however old it is.
         is_merging: A merge compares incoming rows with our rows, so no row may be purged meanwhile.
+        is_all_here: Whether we know all that any scheduler knows. Without that, a review could change a task that
+            another leader has purged, and so bring it back.
     """
 
     def __init__(
@@ -36,20 +44,56 @@ class Purger:
         retention: Retention,
         is_in_use: Callable[[bytes], bool],
         is_merging: Callable[[], bool],
+        is_all_here: Callable[[float], bool],
     ) -> None:
         self._context = context
         self._retention = retention
         self._is_in_use = is_in_use
         self._is_merging = is_merging
-        self._purged_up_to = b""
+        self._is_all_here = is_all_here
+        self._purged_up_to: bytes | None = None  # None between two passes
+        self._read_all_at = -inf  # when the last pass over all ids began
+        self._reviewed_at = -inf  # when the last review began
+        self._review: HistoryReview | None = None
+        self._is_review_reading = False
 
     def step(self, on_more: Callable[[float], None], now: float) -> None:
-        """Purge the next old tasks. Then call `on_more`, unless the pass is over."""
-        age_max_s = self._context.settings.finished_age_max_s
-        if not age_max_s or self._is_merging():
-            return
-        before_s = self._context.utc(now) - age_max_s
+        """Take the next step of the purge, and of a review. Each calls `on_more` afterwards, unless it is over."""
+        if self._context.settings.finished_age_max_s and not self._is_merging():
+            self._purge_some(on_more, now)
+            if not self._is_review_reading and self._is_all_here(now):
+                self._review_some(on_more, now)
+
+    def _review_some(self, on_more: Callable[[float], None], now: float) -> None:
+        if self._review is None:
+            if now < self._reviewed_at + self._context.settings.review_wait_s:
+                return
+            self._reviewed_at = now
+            self._review = HistoryReview(self._context, self._retention, self._is_merging, now)
+        review = self._review
+
+        def on_step(now: float) -> None:
+            self._is_review_reading = False
+            if review.is_over:
+                self._review = None
+            else:
+                on_more(now)
+
+        self._is_review_reading = True
+        review.step(on_step, now)
+
+    def _start_of_pass(self, before_s: float, now: float) -> bytes:
+        day_s = self._context.settings.review_wait_s
+        if now < self._read_all_at + day_s:
+            return last_id_of(before_s - day_s)
+        self._read_all_at = now
+        return b""
+
+    def _purge_some(self, on_more: Callable[[float], None], now: float) -> None:
+        before_s = self._context.utc(now) - self._context.settings.finished_age_max_s
         old_commits = self._retention.old_commits()
+        if self._purged_up_to is None:
+            self._purged_up_to = self._start_of_pass(before_s, now)
 
         def found(event: IdsRead, now: float) -> None:
             ids = event.ids
@@ -71,7 +115,7 @@ class Purger:
                 self._context.outbox.purge(ids)
             if after and is_entry(after) and array_prefix_of(after) in kept:
                 after = entry_id(after, NUMBER_MAX)  # The purge of an array must begin with its first entry.
-            self._purged_up_to = after or b""
+            self._purged_up_to = after
             if after is not None:
                 on_more(now)
 

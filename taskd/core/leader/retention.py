@@ -4,6 +4,7 @@ their finished tasks to be deleted. disk/ages.py describes the count."""
 from __future__ import annotations
 
 from taskd.core.context import LeaderContext
+from taskd.core.disk import ages
 from taskd.core.disk.ages import COUNT, Stamp, Stamps
 from taskd.core.disk.nodes import AWAY_MAX_S
 from taskd.core.disk.version_vector import VersionVector
@@ -11,9 +12,7 @@ from taskd.core.tasks.spec import encode
 from taskd.protocol.messages import CommitId, TaskRow
 
 STAMPS_PER_AGE = 100  # Stamps of one term within `finished_age_max`. A task may stay for one such interval longer.
-# These two bounds keep the watermark below METADATA_BYTES_MAX.
-TERMS_MAX = 1000  # The newest terms, which get stamps. Earlier terms count as old when the first of these does.
-STAMPS_MAX = 4000
+STAMPS_MAX = 4000  # Keeps the watermark below METADATA_BYTES_MAX.
 
 
 class Retention:
@@ -42,31 +41,24 @@ class Retention:
         self._context.common.metadata.mark("", COUNT, self._count_s, self._context.utc(now), encode(stamps))
 
     def old_commits(self) -> tuple[CommitId, ...]:
-        """For each term, the last commit that is older than `finished_age_max`."""
-        lsns = self._ages.older_than(self._context.settings.finished_age_max_s)
-        old = [CommitId(term, lsn) for term, lsn in lsns.items()]
-        durable = self._context.outbox.version_vector.commit_ids()
-        if len(durable) > TERMS_MAX and durable[-TERMS_MAX].term in lsns:
-            old += durable[:-TERMS_MAX]
+        """For each term, the last commit that is older than `finished_age_max`. Their tasks may be purged from now."""
+        old = self.commits_older_than(self._context.settings.finished_age_max_s)
         for commit_id in old:
             self._released.advance(commit_id)
-        return tuple(old)
+        return old
+
+    def commits_older_than(self, age_s: float) -> tuple[CommitId, ...]:
+        return self._ages.old_commits(age_s, self._context.outbox.version_vector)
 
     def may_be_purged(self, row: TaskRow) -> bool:
         """Whether a task may be deleted at any moment. Such a task must not be written."""
-        return bool(row.finished_s) and self._released.covers(row.commit_id)
+        return bool(row.finished_s) and not row.is_notable and self._released.covers(row.commit_id)
 
     def _commit_stamps(self) -> tuple[Stamp, ...]:
         age_max_s = self._context.settings.finished_age_max_s or AWAY_MAX_S
-        durable = self._context.outbox.version_vector.commit_ids()[-TERMS_MAX:]
+        durable = self._context.outbox.version_vector.commit_ids()[-ages.TERMS_MAX :]
         terms = {commit_id.term for commit_id in durable}
-        old = self._ages.older_than(age_max_s)
-        # Of the old stamps of a term, only the last one says anything.
-        stamps = [
-            stamp
-            for stamp in self._ages.stamps.commits
-            if stamp.commit_id.term in terms and stamp.commit_id.lsn >= old.get(stamp.commit_id.term, 0)
-        ]
+        stamps = self._thinned([it for it in self._ages.stamps.commits if it.commit_id.term in terms], age_max_s)
         last_stamps = {stamp.commit_id.term: stamp for stamp in stamps}
         due_s = self._count_s - age_max_s / STAMPS_PER_AGE
         for commit_id in durable:
@@ -74,6 +66,18 @@ class Retention:
             if last is None or (last.commit_id.lsn < commit_id.lsn and last.count_s <= due_s):
                 stamps.append(Stamp(self._count_s, commit_id))
         return tuple(stamps[-STAMPS_MAX:])
+
+    def _thinned(self, stamps: list[Stamp], age_max_s: float) -> list[Stamp]:
+        """Stamps that are older than `age_max_s` only measure the year of notable tasks. So a term keeps the last one
+        of each hundredth of that year, and one from before it."""
+        year_s = self._context.settings.history_age_max_s
+        young = [stamp for stamp in stamps if stamp.count_s > self._count_s - age_max_s]
+        last_of_period = {}
+        for stamp in stamps[: len(stamps) - len(young)]:
+            is_within_year = stamp.count_s > self._count_s - year_s
+            period = stamp.count_s // (year_s / STAMPS_PER_AGE) if is_within_year else None
+            last_of_period[stamp.commit_id.term, period] = stamp
+        return sorted(last_of_period.values(), key=lambda stamp: stamp.count_s) + young
 
     def _scheduler_stamps(self) -> dict[int, tuple[float, float]]:
         known = self._ages.stamps.schedulers

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 
 from taskd.core.context import LeaderContext
-from taskd.core.effects import ReadStates
-from taskd.core.events import StatesRead
-from taskd.core.tasks.arrays import is_array
+from taskd.core.effects import ReadEntries, ReadStates
+from taskd.core.events import EntriesRead, StatesRead
+from taskd.core.tasks.arrays import count_of, is_array
 from taskd.core.tasks.spec import SUCCEEDED
 from taskd.core.tasks.sweeps import Sweep, SweepPart, linked_arrays
 from taskd.protocol.messages import TaskRow
@@ -34,6 +34,27 @@ def read_arrays(
         context.read_rows(wanted, found, now)
 
     read(list(known), now)
+
+
+def count_entries(
+    context: LeaderContext, arrays: Iterable[TaskRow], then: Callable[[dict[bytes, int], float], None], now: float
+) -> None:
+    """Call `then` with the number of entries that have a row, for each of these ended arrays."""
+    parts = list(map(SweepPart, arrays))
+    counts = {part.id: count_of(part.array) for part in parts}
+    cancelled = [part.id for part in parts if part.was_cancelled]
+
+    def count_next(now: float) -> None:
+        if cancelled:
+            context.read(lambda call: ReadEntries(call, cancelled[-1]), counted)
+        else:
+            then(counts, now)
+
+    def counted(event: EntriesRead, now: float) -> None:
+        counts[cancelled.pop()] = sum(event.counts.values())
+        count_next(now)
+
+    count_next(now)
 
 
 def read_end(context: LeaderContext, sweep: Sweep, then: Callable[[int | None, float], None]) -> None:

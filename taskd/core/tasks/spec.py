@@ -408,6 +408,7 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     terminal: bool = False  # The command starts when a client attaches, and has that client's terminal.
     port: bool = False  # The command gets a free port of its worker's loopback, which a client forwards.
     exec_of: ExecTarget | None = None
+    is_from_schedule: bool = False
     # The call shares no process with others. Never submitted or stored: it follows from `Record.runs_alone`.
     runs_alone: bool = False
     # The role of the node that received the submission, from its certificate. A node with only the worker key may lie

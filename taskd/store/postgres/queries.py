@@ -14,7 +14,7 @@ from taskd.core.effects import Commit
 from taskd.core.tasks.spec import TaskState
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Query, metadata_values
-from taskd.store.searches import COLUMNS, UNWELL
+from taskd.store.searches import COLUMNS, NOTABLE_COLUMNS, UNWELL
 
 # See core/tasks/arrays.py.
 IS_ENTRY = "get_byte(id, 6) BETWEEN 136 AND 143"
@@ -40,6 +40,7 @@ TASK_COLUMNS = {
     "record": "bytea",
     "retried_as": "bytea",
     "job_number": "int8",
+    "is_notable": "int",
 }
 METADATA_KEY = {"kind": "text", "owner": "text", "name": "text"}
 METADATA_COLUMNS = {
@@ -103,7 +104,7 @@ _WRITE_TASKS = _upsert(
     "tasks",
     TASK_COLUMNS,
     key=["id"],
-    changing=["state", "changed_s", "finished_s", *COMMIT_ID_COLUMNS, "record", "retried_as"],
+    changing=["state", "changed_s", "finished_s", *COMMIT_ID_COLUMNS, "record", "retried_as", "is_notable"],
 )
 _WRITE_METADATA = _upsert(
     "metadata",
@@ -174,7 +175,7 @@ ENTRIES = """SELECT state, count(*) AS count, (array_agg(id ORDER BY id DESC))[1
     FROM taskd.tasks WHERE id >= $1 AND id < $2 GROUP BY state"""
 # An entry can be purged when its array is old too. An array can be purged when no entry is left.
 # $5 to $8 are the columns of the version vector `old_commits`.
-_IS_OLD = """{0}.finished_s > 0 AND {0}.finished_s < $3 AND EXISTS (
+_IS_OLD = """{0}.finished_s > 0 AND {0}.finished_s < $3 AND {0}.is_notable = 0 AND EXISTS (
     SELECT FROM unnest($5::int8[], $6::int8[], $7::int8[], $8::int8[]) AS cover (epoch, node_id, boot, lsn)
     WHERE (cover.epoch, cover.node_id, cover.boot) = ({0}.epoch, {0}.node_id, {0}.boot) AND cover.lsn >= {0}.lsn)"""
 OLD = f"""SELECT id FROM taskd.tasks AS task WHERE id > $1 AND id <= $2 AND {_IS_OLD.format("task")} AND CASE
@@ -186,6 +187,9 @@ OLD = f"""SELECT id FROM taskd.tasks AS task WHERE id > $1 AND id <= $2 AND {_IS
         SELECT FROM taskd.tasks AS entry WHERE entry.id >= set_byte(substr(task.id, 1, 13), 6, get_byte(task.id, 6) + 8)
         AND entry.id <= set_byte(substr(task.id, 1, 13), 6, get_byte(task.id, 6) + 8) || '\\xffffffff')
     ELSE true END ORDER BY id LIMIT $4"""
+# The last id of one step of OLD, which reads $3 tasks. The history may have millions.
+END_OF_OLD = "SELECT id FROM taskd.tasks WHERE id > $1 AND id <= $2 ORDER BY id OFFSET $3 LIMIT 1"
+NOTABLE = f"SELECT {NOTABLE_COLUMNS} FROM taskd.tasks WHERE is_notable = 1 AND id < $1 ORDER BY id DESC LIMIT $2"
 
 # This statement reads every id. Comparing whole bytes first makes it three times as fast.
 ENDING = f"""SELECT id FROM taskd.tasks

@@ -10,7 +10,7 @@ from taskd.store.migrations import Migrations
 
 MIGRATIONS = Migrations(
     "taskd.store.postgres",
-    first=8,
+    first=9,
     obsolete_advice="to go on without its tasks, results and schedules, stop all schedulers, "
     "run this in that database with psql, and try again:\n  ALTER SCHEMA taskd RENAME TO taskd_obsolete;",
 )

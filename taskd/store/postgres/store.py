@@ -22,8 +22,10 @@ from msgspec.structs import astuple
 
 from taskd.core.effects import Commit
 from taskd.core.events import Loaded
-from taskd.core.tasks.arrays import number_of
+from taskd.core.tasks.arrays import NUMBER_MAX, entry_id, is_entry, number_of
 from taskd.core.tasks.backlog import Backlog, BacklogLoader
+from taskd.core.tasks.history import NotableRow
+from taskd.core.tasks.id_times import last_id_of
 from taskd.errors import StoreError
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Deposed, LeaderHeartbeat, Query, StoreUnavailable, read_metadata
@@ -34,7 +36,7 @@ from taskd.store.postgres.queries import commit_id_values, read_commit_id
 from taskd.store.postgres.repair import plan_repair
 from taskd.store.postgres.schema import prepare_tables
 from taskd.store.postgres.servers import SETTINGS, Servers, explained, keep_alive
-from taskd.store.searches import COLUMNS, has_labels, in_front_of_entries, last_id_of, newest_of, page_of, range_of
+from taskd.store.searches import COLUMNS, has_labels, in_front_of_entries, newest_of, page_of, range_of
 from taskd.store.usage import SLICE_BYTES, UsageQuery, UsageSlice, add_up
 
 VERSION_MIN = 15
@@ -343,8 +345,19 @@ class PostgresStore:
         if not old_commits:
             return [], None
         columns = zip(*map(queries.commit_id_values, old_commits), strict=True)
-        found = [row["id"] for row in await self._fetch(queries.OLD, after, last_id_of(time_s), time_s, PAGE, *columns)]
-        return found, found[-1] if len(found) == PAGE else None
+        until = last_id_of(time_s)
+        ends = await self._fetch(queries.END_OF_OLD, after, until, SCANNED)
+        end = ends[0]["id"] if ends else None
+        found = [row["id"] for row in await self._fetch(queries.OLD, after, end or until, time_s, PAGE, *columns)]
+        if len(found) == PAGE:
+            return found, found[-1]
+        if end is not None and is_entry(end) and found[-1:] != [end]:
+            end = entry_id(end, NUMBER_MAX)  # This array stays. Its purge must begin with its first entry.
+        return found, end
+
+    async def notable(self, before: bytes) -> tuple[list[NotableRow], bytes | None]:
+        rows = [NotableRow(*values) for values in await self._fetch(queries.NOTABLE, before or TOP, PAGE)]
+        return rows, rows[-1].id if len(rows) == PAGE else None
 
     # -- Searches by users ---------------------------------------------------------------------------------------------
 

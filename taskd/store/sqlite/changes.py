@@ -9,14 +9,14 @@ import apsw
 from taskd.core.effects import Purge
 from taskd.errors import StoreError
 from taskd.protocol.messages import TaskRow
-from taskd.store.searches import TOP
+from taskd.store.searches import COLUMNS, TOP
 from taskd.store.sqlite import wire
 from taskd.store.sqlite.queries import IS_COVERED, WITH_COVER, cover
 
-CHANGING = ("id", "state", "changed_s", "finished_s", "epoch", "node_id", "boot", "lsn", "record", "retried_as")
+CHANGING = ("id", "state", "changed_s", "finished_s", "epoch", "node_id", "boot", "lsn", "record", "retried_as", "is_notable")
 """The columns of an updated row in the order in which they are sent: everything that can change in a task."""
 
-INSERT = f"INSERT INTO tasks VALUES ({', '.join('?' * len(TaskRow.__struct_fields__))})"
+INSERT = f"INSERT INTO tasks ({COLUMNS}) VALUES ({', '.join('?' * len(TaskRow.__struct_fields__))})"
 UPDATE = f"UPDATE tasks SET {', '.join(f'{name} = ?{n}' for n, name in enumerate(CHANGING, 1) if n > 1)} WHERE id = ?1"
 
 # The same order as protocol.messages.CommitId.rank. The whole row is replaced, so the greatest commit id alone decides

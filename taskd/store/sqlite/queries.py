@@ -20,10 +20,12 @@ import msgspec
 from taskd.core.events import Loaded
 from taskd.core.tasks.arrays import ARRAY_PREFIX_BYTES, NUMBER_MAX, array_prefix, entry_id, is_array, is_entry
 from taskd.core.tasks.backlog import Backlog, BacklogLoader
+from taskd.core.tasks.history import NotableRow
+from taskd.core.tasks.id_times import last_id_of
 from taskd.core.tasks.spec import TaskState
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Query, read_metadata
-from taskd.store.searches import COLUMNS, TOP, UNWELL, has_labels, in_front_of_entries, last_id_of, range_of
+from taskd.store.searches import COLUMNS, TOP, UNWELL, has_labels, in_front_of_entries, NOTABLE_COLUMNS, range_of
 from taskd.store.usage import UsageQuery, UsageSlice, add_up
 
 SLICE_TASKS = 20_000  # Tasks in one slice: about 10 ms.
@@ -34,6 +36,7 @@ LACKING_ROWS = 500  # Rows in one answer of `lacking`, which goes to another sch
 LACKING_BYTES = 1 << 20  # Bytes of specs and records in one answer of `lacking`. A single row may be larger.
 FETCH_IDS = 2000  # Ids in one request to read tasks.
 IDS = 20_000  # Ids in one answer of `ids`.
+NOTABLE_ROWS = 5000  # Tasks in one answer of `notable`.
 USAGE_TASKS = 1000  # Tasks in one slice of `usage`, which decodes each of them: about 7 ms.
 
 _GET = f"SELECT {COLUMNS} FROM carray(?) CROSS JOIN tasks ON id = value"  # CROSS JOIN keeps the order of the array.
@@ -76,10 +79,12 @@ IS_COVERED = """EXISTS (
     SELECT 1 FROM cover WHERE cover.epoch = tasks.epoch AND cover.node_id = tasks.node_id
     AND cover.boot = tasks.boot AND cover.lsn >= tasks.lsn)"""
 
-_IS_OLD = f"finished_s > 0 AND finished_s < :before_s AND {IS_COVERED}"
+_IS_OLD = f"finished_s > 0 AND finished_s < :before_s AND NOT is_notable AND {IS_COVERED}"
 _OLD = f"""{WITH_COVER} SELECT id FROM tasks {_BY_ID} AND id > :after AND id <= :until AND {_IS_OLD}
     ORDER BY id LIMIT :limit"""
 _YOUNG = f"{WITH_COVER} SELECT 1 FROM tasks {_BY_ID} AND id >= :first AND id < :top AND NOT ({_IS_OLD}) LIMIT 1"
+_NOTABLE = f"""SELECT {NOTABLE_COLUMNS} FROM tasks INDEXED BY tasks_notable WHERE is_notable AND id < ?
+    ORDER BY id DESC LIMIT ?"""
 
 _LACKING = f"""{WITH_COVER} SELECT {COLUMNS} FROM tasks INDEXED BY sqlite_autoindex_tasks_1
     WHERE id > :after AND id <= :until AND NOT {IS_COVERED} ORDER BY id LIMIT :limit"""
@@ -211,6 +216,12 @@ def submitted_last(connection: apsw.Connection, owner: str, first: bytes, before
     found = connection.execute(sql, (before, max(first, end), owner))
     end = in_front_of_entries(end)
     return [id for (id,) in found], end if end > first else b""
+
+
+def notable(connection: apsw.Connection, before: bytes) -> tuple[list[NotableRow], bytes]:
+    """One slice of the notable tasks; and `before` of the next slice, empty at the end."""
+    rows = [NotableRow(*values) for values in connection.execute(_NOTABLE, (before or TOP, NOTABLE_ROWS))]
+    return rows, rows[-1].id if len(rows) == NOTABLE_ROWS else b""
 
 
 def _end_of_slice(connection: apsw.Connection, index: str, before: bytes, tasks: int) -> bytes:

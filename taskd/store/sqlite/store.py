@@ -27,6 +27,7 @@ from taskd.core.effects import Commit
 from taskd.core.events import Loaded
 from taskd.core.tasks.arrays import number_of
 from taskd.core.tasks.backlog import Backlog
+from taskd.core.tasks.history import NotableRow
 from taskd.errors import DatabaseDamaged, StoreError
 from taskd.protocol.messages import CommitId, Problem, TaskRow, Term
 from taskd.store.base import LeaderHeartbeat, Query, metadata_values
@@ -294,6 +295,13 @@ class SQLiteStore:
             if not after or len(ids) >= ENDED_IDS_MAX:
                 break
         return ids, after or None
+
+    async def notable(self, before: bytes) -> tuple[list[NotableRow], bytes | None]:
+        """Up to 5,000 notable tasks below `before`, newest first; and where to continue, None at the end. Raises
+        StoreError, Overloaded."""
+        answer = await self._reads.ask(wire.ScanNotable(before))
+        assert isinstance(answer, wire.NotableRows), answer
+        return answer.rows, answer.next or None
 
     async def _slice_of_rows(self, request: wire.Read) -> tuple[list[TaskRow], bytes | None]:
         answer = await self._reads.ask(request)

@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from taskd.core.effects import Purge
 from taskd.core.tasks.backlog import Backlog
+from taskd.core.tasks.history import NotableRow
 from taskd.protocol.messages import CommitId, TaskRow
 from taskd.store.base import Query
 from taskd.store.usage import UsageQuery, UsageSlice
@@ -112,6 +113,12 @@ class Ended(_Value, frozen=True):
     limit: int
 
 
+class ScanNotable(_Value, frozen=True):
+    """Read one slice of the notable tasks, newest first."""
+
+    before: bytes
+
+
 class AddUpUsage(_Value, frozen=True):
     """Add up the usage of one slice of all tasks, by id."""
 
@@ -140,6 +147,13 @@ class Waiting(_Value, frozen=True):
     """A slice of the unfinished tasks, and where the next one starts."""
 
     backlog: Backlog
+    next: bytes
+
+
+class NotableRows(_Value, frozen=True):
+    """A slice of the notable tasks, and where the next one starts."""
+
+    rows: list[NotableRow]
     next: bytes
 
 
@@ -200,10 +214,11 @@ Read = (
     | ReadStates
     | AllIds
     | Ended
+    | ScanNotable
     | AddUpUsage
     | CopyInto
 )
-Answer = Written | Rows | Waiting | Ids | Counts | States | Sums | Alive | Failed
+Answer = Written | Rows | Waiting | NotableRows | Ids | Counts | States | Sums | Alive | Failed
 
 decode_write = msgspec.msgpack.Decoder(Write).decode
 decode_read: Callable[[bytes], Read] = msgspec.msgpack.Decoder(Read).decode

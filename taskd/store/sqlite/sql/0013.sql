@@ -1,4 +1,4 @@
--- Version 12: the oldest version that taskd can open, made from an empty file.
+-- Version 13: the oldest version that taskd can open, made from an empty file.
 -- Development builds have used the lower numbers, so never use them again.
 
 -- What describes only this database file.
@@ -9,7 +9,7 @@ CREATE TABLE meta (
     value BLOB NOT NULL
 ) STRICT, WITHOUT ROWID;
 
--- The columns are those of protocol.messages.TaskRow, in its order. A table with row ids, because reports and params
+-- The columns are those of protocol.messages.TaskRow. A table with row ids, because reports and params
 -- can be large, and large rows make a WITHOUT ROWID tree deep and slow.
 CREATE TABLE tasks (
     id          BLOB PRIMARY KEY NOT NULL,  -- 16 bytes, UUIDv7: time-ordered, so that new ones are appended
@@ -26,6 +26,7 @@ CREATE TABLE tasks (
     node_id     INTEGER NOT NULL,
     boot        INTEGER NOT NULL,
     lsn         INTEGER NOT NULL,
+    is_notable  INTEGER NOT NULL DEFAULT 0, -- in front of the large columns, so that the purge need not read those
     spec        BLOB NOT NULL,              -- msgpack of core.tasks.spec.TaskSpec
     record      BLOB NOT NULL,              -- msgpack of core.tasks.spec.Record
     retried_as  BLOB NOT NULL DEFAULT x'',  -- the id of the newest task that repeats it
@@ -42,6 +43,9 @@ WHERE state > 20 AND state != 22 AND (retried_as = x'' OR substr(id, 7, 1) BETWE
 
 -- These bytes are "labels" in msgpack. A spec without labels has no such field.
 CREATE INDEX tasks_labelled ON tasks (id) WHERE instr(spec, x'a66c6162656c73');
+
+-- The history: see core/tasks/history.py.
+CREATE INDEX tasks_notable ON tasks (id) WHERE is_notable;
 
 -- Not unique: two leaders may have given the same number, and both jobs must be kept.
 CREATE INDEX tasks_job_number ON tasks (job_number) WHERE job_number > 0;

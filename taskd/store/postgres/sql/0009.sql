@@ -1,10 +1,10 @@
--- Version 8: the oldest version that taskd can open, made from an empty database.
+-- Version 9: the oldest version that taskd can open, made from an empty database.
 -- Development builds have used the lower numbers, so never use them again.
 -- Columns and states are those of the embedded store (store/sqlite/sql).
 CREATE SCHEMA IF NOT EXISTS taskd;
 
 CREATE TABLE taskd.version (number int NOT NULL);  -- One row.
-INSERT INTO taskd.version VALUES (8);
+INSERT INTO taskd.version VALUES (9);
 
 -- One row: the cluster that this database belongs to. NULL until a scheduler uses the database.
 CREATE TABLE taskd.cluster (name text);
@@ -33,6 +33,7 @@ CREATE TABLE taskd.tasks (
     -- These bytes are "labels" in msgpack. A spec without labels has no such field.
     is_labelled bool GENERATED ALWAYS AS (position('\xa66c6162656c73'::bytea IN spec) > 0) STORED,
     job_number  int8 NOT NULL DEFAULT 0,  -- 0: the task is not a Slurm job
+    is_notable  int NOT NULL DEFAULT 0,
     -- A failed array stays unwell after a retry, which may have left out some of its entries.
     is_unwell   bool GENERATED ALWAYS AS (
         state IN (21, 23, 24) AND (retried_as = '' OR get_byte(id, 6) BETWEEN 128 AND 135)
@@ -41,6 +42,7 @@ CREATE TABLE taskd.tasks (
 CREATE INDEX tasks_open ON taskd.tasks (id) WHERE is_open;
 CREATE INDEX tasks_unwell ON taskd.tasks (id) WHERE is_unwell;
 CREATE INDEX tasks_labelled ON taskd.tasks (id) WHERE is_labelled;
+CREATE INDEX tasks_notable ON taskd.tasks (id) WHERE is_notable = 1;
 CREATE INDEX tasks_job_number ON taskd.tasks (job_number) WHERE job_number > 0;
 
 CREATE TABLE taskd.metadata (

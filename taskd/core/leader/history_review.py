@@ -1,0 +1,116 @@
+"""Bounds the history: takes the mark from the notable tasks that are a year old, or beyond the count of their owner.
+
+The review deletes nothing. A task without the mark is purged like any other, `finished_age_max` after this last change.
+All arrays of a sweep lose the mark in one commit, so a change of leaders cannot leave a part of a sweep behind.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable
+from functools import partial
+
+from taskd.core.context import LeaderContext
+from taskd.core.disk.version_vector import VersionVector
+from taskd.core.effects import ReadNotable
+from taskd.core.events import NotableRead
+from taskd.core.leader.retention import Retention
+from taskd.core.leader.sweep_reads import count_entries, read_arrays
+from taskd.core.tasks.arrays import is_array
+from taskd.core.tasks.history import NotableRow
+from taskd.core.tasks.sweeps import Sweep
+from taskd.core.tasks.task import Task
+from taskd.protocol.messages import CommitId, TaskRow
+
+ROWS_AT_ONCE = 200  # Whole rows that one step reads.
+
+
+class HistoryReview:
+    """One pass over the notable tasks, newest first. Each step reads a page of them, or takes some marks away."""
+
+    def __init__(self, context: LeaderContext, retention: Retention, is_merging: Callable[[], bool], now: float) -> None:
+        settings = context.settings
+        self._context = context
+        self._is_merging = is_merging
+        self._counted_before_s = context.utc(now) - settings.finished_age_max_s  # Younger tasks stay in any case.
+        self._expired_before_s = context.utc(now) - settings.history_age_max_s
+        self._expired_commits = VersionVector(retention.commits_older_than(settings.history_age_max_s))
+        self._before: bytes | None = b""  # where the next page begins; None after the last page
+        self._kept_rows = Counter[str]()  # by owner
+        self._judged_arrays: set[bytes] = set()
+        # The tasks and sweeps that lose their mark: for each of their rows, the commit that was judged.
+        self._leaving = deque[dict[bytes, CommitId]]()
+
+    @property
+    def is_over(self) -> bool:
+        return self._before is None and not self._leaving
+
+    def step(self, then: Callable[[float], None], now: float) -> None:
+        """Take the next step, and call `then`."""
+        if self._leaving:
+            self._unmark_some(then, now)
+            return
+        before = self._before
+        assert before is not None
+        self._context.read(lambda call: ReadNotable(call, before), partial(self._on_page, then))
+
+    def _on_page(self, then: Callable[[float], None], page: NotableRead, now: float) -> None:
+        rows = [row for row in page.rows if 0 < row.finished_s < self._counted_before_s]
+        array_ids = [row.id for row in rows if is_array(row.id)]
+        self._before = page.before
+        if len(array_ids) > ROWS_AT_ONCE:
+            del array_ids[ROWS_AT_ONCE:]
+            rows = [row for row in rows if row.id >= array_ids[-1]]
+            self._before = array_ids[-1]
+
+        def on_arrays(arrays: dict[bytes, TaskRow], now: float) -> None:
+            count_entries(self._context, arrays.values(), partial(judge, arrays), now)
+
+        def judge(arrays: dict[bytes, TaskRow], entry_counts: dict[bytes, int], now: float) -> None:
+            for row in rows:
+                if not is_array(row.id):
+                    self._judge_task(row)
+                elif row.id in arrays and row.id not in self._judged_arrays:
+                    self._judge_sweep(Sweep(row.id, arrays), entry_counts)
+            then(now)
+
+        read_arrays(self._context, array_ids, on_arrays, now)
+
+    def _judge_task(self, row: NotableRow) -> None:
+        if self._is_expired(row) or not self._take_room(row.owner, 1):
+            self._leaving.append({row.id: row.commit_id})
+
+    def _judge_sweep(self, sweep: Sweep, entry_counts: dict[bytes, int]) -> None:
+        arrays = [part.row for part in sweep.parts]
+        self._judged_arrays.update(row.id for row in arrays)
+        if not all(0 < row.finished_s < self._counted_before_s for row in arrays):
+            return
+        row_count = sum(1 + entry_counts[row.id] for row in arrays)
+        if all(map(self._is_expired, arrays)) or not self._take_room(arrays[0].owner, row_count):
+            self._leaving.append({row.id: row.commit_id for row in arrays})
+
+    def _is_expired(self, row: NotableRow | TaskRow) -> bool:
+        return row.finished_s < self._expired_before_s and self._expired_commits.covers(row.commit_id)
+
+    def _take_room(self, owner: str, row_count: int) -> bool:
+        """Count these rows for their owner if they fit. So a sweep that is too large displaces no older task."""
+        if self._kept_rows[owner] + row_count > self._context.settings.history_rows_max:
+            return False
+        self._kept_rows[owner] += row_count
+        return True
+
+    def _unmark_some(self, then: Callable[[float], None], now: float) -> None:
+        """What has changed since it was judged is left to the next review."""
+        groups = [self._leaving.popleft() for _ in range(min(ROWS_AT_ONCE, len(self._leaving)))]
+
+        def unmark(rows: dict[bytes, TaskRow], now: float) -> None:
+            for group in groups:
+                is_unchanged = group == {task_id: rows[task_id].commit_id for task_id in group if task_id in rows}
+                if is_unchanged and not self._is_merging():
+                    for task_id in group:
+                        task = Task.from_row(rows[task_id])
+                        task.is_notable = False
+                        self._context.outbox.amend(task)
+            then(now)
+
+        self._context.read_rows([task_id for group in groups for task_id in group], unmark, now)

@@ -1,0 +1,52 @@
+"""Which finished tasks are notable, and so stay listed for a year instead of `finished_age_max`.
+
+The row of a task has this as a mark. The mark of an array stands for its entries. See
+docs/decisions/0134-results-stay-until-their-room-is-needed.md.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from taskd.core.tasks.spec import Attempt, Record, TaskSpec, decode_report
+from taskd.protocol.messages import CommitId, Term
+
+NOTABLE_RUN_S = 60.0
+
+
+class NotableRow(Struct, frozen=True, array_like=True, gc=False):
+    """The columns of a TaskRow that decide how long it stays notable."""
+
+    id: bytes
+    owner: str
+    finished_s: float
+    epoch: int
+    node_id: int
+    boot: int
+    lsn: int
+
+    @property
+    def commit_id(self) -> CommitId:
+        return CommitId(Term(self.epoch, self.node_id, self.boot), self.lsn)
+
+
+def deserves_history(spec: TaskSpec, record: Record, finished_s: float) -> bool:
+    """Whether a task that has ended at this UTC time is notable by its own work."""
+    if spec.is_from_schedule:
+        return False
+    if spec.array is not None:
+        return finished_s - max(spec.submitted_s, spec.not_before_s) >= NOTABLE_RUN_S
+    if spec.type != "command":
+        return False
+    run_s = sum(attempt.ended_s - attempt.started_s for attempt in record.attempts if attempt.started_s)
+    return run_s >= NOTABLE_RUN_S or any(_has_files(spec, attempt) for attempt in record.attempts)
+
+
+def _has_files(spec: TaskSpec, attempt: Attempt) -> bool:
+    """Whether an attempt has returned or left files, or may have repaired those of another task."""
+    report = decode_report(attempt.report)
+    if spec.exec_of is not None and spec.exec_of.fence:
+        return not report.has_changed_no_file
+    has_returned = report.files is not None and report.files.count > 0
+    has_left = report.left is not None and report.left.count > 0
+    return has_returned or has_left or bool(attempt.copies)
