@@ -93,6 +93,12 @@ class DirectoryGone(NotFound):
     code = "directory_gone"
 
 
+class FilesDeleted(NotFound):
+    """These files were deleted by `taskd clean`, or because they were old and their room was needed."""
+
+    code = "files_deleted"
+
+
 class MethodNotAllowed(TaskdError):
     """This path does not support this method."""
 
@@ -131,7 +137,7 @@ class FilesMissing(Conflict):
         problem = f"the leader lacks files of this task: {short_list(archives, 1)}"
         super().__init__(
             problem,
-            advice="they may have been deleted, as by `taskd clean`: submit it again",
+            advice="sent files are deleted after finished_age_max, and by `taskd clean`: submit it again",
             details={"archives": list(archives)},
         )
 

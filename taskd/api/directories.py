@@ -59,6 +59,11 @@ def why_forbidden(row: TaskRow, request: ApiRequest) -> str:
     """Why the caller may not act as the user of this task; empty if they may. Administrators have no such right."""
     if row.owner != request.caller.user:
         return f"the task belongs to {row.owner}, and only its owner may enter it or use its directory"
+    return why_origin_forbidden(row, request)
+
+
+def why_origin_forbidden(row: TaskRow, request: ApiRequest) -> str:
+    """A machine with only the worker key may lie about its users. Empty if that does not matter for this task."""
     if request.origin == "worker" and decode_spec(row.spec).origin != "worker":
         return "the task was submitted on a machine with a scheduler: use it from such a machine"
     return ""

@@ -99,8 +99,8 @@ ROUTES: tuple[Route, ...] = (
         {JSON: (t.RetryPlan,)}, body=t.Selection, errors=(404, 409, 413), makes_tasks=True,
     ),
     Route(
-        "GET", "/v1/tasks/{id}", tasks.show, "Show a task in full", {JSON: (t.TaskDetail,)}, (tasks.WITH_RETRIES,),
-        errors=_TASK_ERRORS, reads=selection.named_ids,
+        "GET", "/v1/tasks/{id}", tasks.show, "Show a task in full", {JSON: (t.TaskDetail,)},
+        (tasks.WITH_RETRIES, tasks.WITH_STORED), errors=_TASK_ERRORS, reads=selection.named_ids,
     ),
     Route(
         "GET", "/v1/tasks/{id}/attempts", tasks.attempts, "All attempts of a task", {JSON: (t.Attempts,)},
@@ -176,7 +176,7 @@ ROUTES: tuple[Route, ...] = (
     ),
     Route(
         "POST", "/v1/tasks/clean", clean.clean,
-        "Delete the kept directories and the stored files of your own finished tasks",
+        "Delete the kept directories and the stored files of finished tasks. Only for owners and administrators",
         {JSON: (dt.Cleaned,)}, body=t.Selection, errors=(*_TASK_ERRORS, 413), changes=True,
     ),
     Route(
@@ -194,10 +194,6 @@ ROUTES: tuple[Route, ...] = (
     Route(
         "GET", "/v1/files", files.file_store, "How much of the file store each owner has", {JSON: (ct.FileStore,)},
         needs_admin=True,
-    ),
-    Route(
-        "POST", "/v1/files/free", files.free_files, "Delete files of one owner; the answer says what remains",
-        {JSON: (ct.FileStore,)}, body=ct.FreeRequest, needs_admin=True, changes=True,
     ),
     Route(
         "PUT", "/v1/files/{id}", files.put_files, "Store an archive of files for tasks", {JSON: (dict[str, int],)},

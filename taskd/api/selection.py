@@ -26,7 +26,7 @@ from taskd.formats.placeholders import NAMES_MAX
 from taskd.formats.value_lists import NEXT_CHOICE, ListedValue, as_listed, read_choices
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.tasks import Selection
-from taskd.store.base import Query
+from taskd.store.base import Query, Store
 
 ENDINGS_MAX = 100  # Shortened ids (only the last digits) in one request. Few, because each needs a search.
 CHOICES_CHARS_MAX = 1000  # in a text such as `lr=0.1,0.2 seed=3`, with which each entry is compared
@@ -391,7 +391,7 @@ def _fits(row: TaskRow, selection: Selection) -> bool:
     return all(labels.get(name) == value for name, value in selection.labels.items())
 
 
-async def scan_pages(query: Query, source: TaskService | Sweeps) -> AsyncIterator[list[TaskRow]]:
+async def scan_pages(query: Query, source: TaskService | Sweeps | Store) -> AsyncIterator[list[TaskRow]]:
     """All rows that match, in pages of up to `query.limit`. A page may be empty."""
     while True:
         rows, before = await source.scan(query)
@@ -399,3 +399,10 @@ async def scan_pages(query: Query, source: TaskService | Sweeps) -> AsyncIterato
         if before is None:
             return
         query = replace(query, before=before)
+
+
+async def scan_rows(query: Query, source: TaskService | Sweeps) -> AsyncIterator[TaskRow]:
+    """All rows that match, one by one."""
+    async for rows in scan_pages(replace(query, limit=ROWS_AT_ONCE), source):
+        for row in rows:
+            yield row

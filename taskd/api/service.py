@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager
 from enum import Enum
 from typing import Literal, Protocol
 
@@ -12,6 +13,7 @@ from taskd.api.failed_requests import FailedRequests
 from taskd.api.time_slicing import TimeSlicer
 from taskd.core.effects import Change
 from taskd.core.events import NewTask
+from taskd.core.tasks.archives import AbsentArchives
 from taskd.core.tasks.schedule import Access, ScheduledRun
 from taskd.core.tasks.spec import Backoff, TaskSpec
 from taskd.curves.queries import RecordedStream, SeriesQuery
@@ -30,7 +32,6 @@ from taskd.schema.cluster import (
     EventFilter,
     EventView,
     FileStore,
-    FreeRequest,
     HandlerView,
     LimitView,
     NodeTask,
@@ -143,6 +144,22 @@ class Service(Struct):
     failures: FailedRequests = field(default_factory=FailedRequests)
 
 
+class CleanOrder(Struct, frozen=True):
+    """What `taskd clean` wants deleted from the file store."""
+
+    tasks: set[bytes] = set()  # the finished tasks that give up their files
+    archives: dict[str, float] = {}  # those that they name, each with the last end of such a task, UTC
+    owners: set[str] = set()  # An archive for which another user is charged stays.
+    idle_owners: set[str] = set()  # Of these, also the archives that no task names are deleted.
+
+
+class CleanedArchives(Struct, frozen=True):
+    """What a CleanOrder has deleted, and which of its archives are still stored."""
+
+    deleted_bytes: int
+    staying: set[str]
+
+
 class NodeService(Protocol):
     """This node. It answers whether it leads or not."""
 
@@ -213,19 +230,18 @@ class NodeService(Protocol):
     async def read_stream(self, caller: Caller, name: str, /) -> ApiResponse:
         """The archive that a shim sends to a stream. Raises NotFound, WorkerUnreachable, Unavailable."""
 
-    async def delete_archives(
-        self, owner: str, archives: dict[str, float], tasks: set[bytes], /
-    ) -> tuple[int, set[str]]:
-        """Delete archives of this owner, unless a task outside `tasks` names them, or they were just stored again.
+    async def clean_archives(self, order: CleanOrder, /) -> CleanedArchives:
+        """Delete archives, unless another task or a schedule keeps them, or they were just stored again. Raises
+        Unavailable, StoreError, Overloaded."""
 
-        `archives` has the time at which the task of each has ended. Returns the freed bytes, and the archives that
-        stay. Raises like `free_files`."""
+    async def absent_archives(self, names: set[str], /) -> AbsentArchives:
+        """Those of these archives that no scheduler that answers has. Raises Unavailable, DiskFull."""
+
+    def keeping_archives(self, names: set[str], /) -> AbstractAsyncContextManager[AbsentArchives]:
+        """Like `absent_archives`. The others stay for the tasks that are submitted inside the block."""
 
     async def file_store(self) -> FileStore:
         """What each owner has in the file store of this scheduler. Raises Unavailable."""
-
-    async def free_files(self, wanted: FreeRequest, /) -> None:
-        """Delete files of one owner. Raises Unavailable, StoreError, Overloaded."""
 
 
 class ClusterService(Protocol):

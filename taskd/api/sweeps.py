@@ -50,7 +50,7 @@ class Sweeps:
                 raise NotFound(f"there is no task {id_text(array_id)}")
             sweep = Sweep(array_id, rows)
             if await self._is_being_purged(sweep):
-                raise _purged(sweep.id)
+                raise _incomplete(sweep.id)
             self._known[array_id] = sweep
             self._known |= {part.id: sweep for part in sweep.parts[sweep.parts.index(sweep.root) :]}
             if len(sweep.parts) > 1 and sweep.range_count > MANY_RANGES:
@@ -179,28 +179,28 @@ class Sweeps:
         """A purge takes several steps. For users, the sweep is gone after the first."""
         age_max_s = self._service.cluster.finished_age_max_s()
         before_s = self._service.node.now_s() - age_max_s
-        if not (age_max_s and all(0 < part.row.finished_s < before_s for part in sweep.parts)):
+        if not (
+            age_max_s and all(0 < part.row.finished_s < before_s and not part.row.notability for part in sweep.parts)
+        ):
             return False
         firsts = [part.first_entry for part in sweep.parts if _has_had_entries(part)]
         return not sweep.has_all_arrays or len(await self._service.tasks.states(firsts)) < len(firsts)
 
 
 def state_without_row(part: SweepPart) -> TaskState:
-    """The state of an entry that has no row. Raises NotFound if it was purged."""
+    """The state of an entry that has no row. Raises NotFound if it should have one."""
     if part.has_ended and not part.was_cancelled:
-        raise _purged(part.id)
+        raise _incomplete(part.id)
     return CANCELLED if part.has_ended else QUEUED
 
 
 def _has_had_entries(part: SweepPart) -> bool:
     """A cancelled array may have waited until then: for other tasks, or as a retry for its turn under `at_once`."""
-    record = decode_record(part.row.record)
-    has_opened = bool(record.reason) and record.reason_code != "dependency"  # Its reason then has its counts.
-    return not part.was_cancelled or (has_opened and not (part.spec.retry_of and part.array.at_once))
+    return not part.was_cancelled or (part.has_opened and not (part.spec.retry_of and part.array.at_once))
 
 
-def _purged(array_id: bytes) -> NotFound:
-    return NotFound(f"the sweep {id_text(array_id)} is older than finished_age_max, and is being deleted")
+def _incomplete(array_id: bytes) -> NotFound:
+    return NotFound(f"a part of the sweep {id_text(array_id)} was deleted, or is on a scheduler that is away")
 
 
 def _counted_as(state: TaskState) -> str:

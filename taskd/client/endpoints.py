@@ -162,6 +162,11 @@ def task(task_id: str) -> HttpRequest:
     return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}")
 
 
+def task_with_stored(task_id: str) -> HttpRequest:
+    """Like `task`, and which of its files are still stored. For a sweep, the leader reads all entries."""
+    return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}?with_stored=true")
+
+
 def result(task_id: str) -> HttpRequest:
     """The result of this very task, or its state so far. Unlike `results`, this does not lead to a retry."""
     return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}/result")
@@ -212,8 +217,9 @@ def exec_after_end(task_id: str, body: bytes) -> HttpRequest:
 
 
 def clean(selection: Json) -> HttpRequest:
-    """Delete the kept directories and the stored files of finished tasks."""
-    return HttpRequest("POST", "/v1/tasks/clean", encode(selection), timeout_s=SEARCH_S)
+    """Delete the kept directories and the stored files of finished tasks. The leader reads all tasks for this, which
+    can take minutes."""
+    return HttpRequest("POST", "/v1/tasks/clean", encode(selection), timeout_s=None)
 
 
 def explain(task_id: str) -> HttpRequest:
@@ -306,11 +312,6 @@ def resume(node: str) -> HttpRequest:
 def forget(node: str) -> HttpRequest:
     """Forget a node that is away."""
     return HttpRequest("POST", f"/v1/nodes/{quote(node)}/forget", b"{}")
-
-
-def free_files(owner: str, *, finished: bool) -> HttpRequest:
-    """Delete files of one owner. The leader reads all tasks for this, which can take minutes."""
-    return HttpRequest("POST", "/v1/files/free", encode({"owner": owner, "finished": finished}), timeout_s=None)
 
 
 def queue(name: str) -> HttpRequest:

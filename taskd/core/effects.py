@@ -136,8 +136,9 @@ class ReadOld(Read, frozen=True):
 
 
 class ReadNotable(Read, frozen=True):
-    """Read some thousand notable tasks, newest first, below the id `before` (empty: no bound); answer NotableRead."""
+    """Read some thousand tasks with this mark, newest first, below `before` (empty: no bound); answer NotableRead."""
 
+    notability: int
     before: bytes
 
 

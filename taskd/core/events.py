@@ -10,8 +10,8 @@ from taskd.core.effects import Commit
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.demand import Demand
-from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.history import NotableRow
+from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.spec import TaskSpec
 from taskd.protocol import messages as msg
 

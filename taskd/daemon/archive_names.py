@@ -3,83 +3,68 @@
 from __future__ import annotations
 
 import asyncio
-import re
-from collections.abc import AsyncIterator
-from dataclasses import dataclass, field
+from collections.abc import AsyncIterator, Callable
 
 from msgspec.structs import replace
 
+from taskd.api.selection import scan_pages
 from taskd.api.service import MetadataRows
-from taskd.core.tasks.checkpoints import copied_output, newest_files, resume_state
-from taskd.core.tasks.spec import SUCCEEDED, decode_record, decode_spec, sent_archives
-from taskd.formats.limits import ARCHIVE_NAME_PATTERN
-from taskd.protocol.messages import CheckpointCopy, TaskRow
-from taskd.store.base import Query, Store
+from taskd.core.tasks.archives import archives_of_task, names_in
+from taskd.core.tasks.arrays import array_prefix_of, is_array, is_entry
+from taskd.core.tasks.spec import decode_spec
+from taskd.protocol.messages import TaskRow
+from taskd.store.base import UNFINISHED, Query, Store
 
 ROWS_MAX = 1000  # Rows in one read.
-_NAMES = re.compile(ARCHIVE_NAME_PATTERN.encode())
 
 
 async def names_of_schedules(metadata: MetadataRows) -> set[str]:
     """The archives that schedules name."""
-    values = [schedule.value for schedule in metadata.of("schedule")]
-    return await asyncio.to_thread(lambda: {name for value in values for name in _names_in(value)})
+    return await asyncio.to_thread(names_in, *(schedule.value for schedule in metadata.of("schedule")))
 
 
-async def tasks_that_name(names: set[str], store: Store, query: Query) -> AsyncIterator[tuple[str, TaskRow]]:
-    """Yield (archive, task) for each task that names one of these archives. Ends early if the caller empties `names`.
+async def tasks_that_name(names: set[str], store: Store, query: Query) -> AsyncIterator[tuple[TaskRow, set[str]]]:
+    """Yield each task that keeps some of these archives, with those. Ends early if the caller empties `names`.
 
     The store returns short slices, and a thread searches them, so that the event loop is not blocked.
     """
     before: bytes | None = b""
     while names and before is not None:
         rows, before = await store.scan(replace(query, before=before, limit=ROWS_MAX, with_entries=True))
-        for name, row in await asyncio.to_thread(_search, rows, names):
-            yield name, row
+        for found in await asyncio.to_thread(_search, rows, names):
+            yield found
 
 
-@dataclass(slots=True)
-class NamedArchives:
-    """The archives that one task names."""
-
-    needed: set[str]  # its inputs, output and results
-    newest: list[CheckpointCopy] = field(default_factory=list)  # the copies from which its next attempt would start
-    spare: set[str] = field(default_factory=set)  # of all copies. Older copies give way when the store is full.
-    superseded: set[str] = field(default_factory=set)  # those that a retry has inherited, and no longer needs
-
-    @property
-    def of_newest(self) -> set[str]:
-        return {name for copy in self.newest for name in copy.archives}
+def _search(rows: list[TaskRow], names: set[str]) -> list[tuple[TaskRow, set[str]]]:
+    return [(row, named) for row in rows if (named := archives_of_task(row).kept & names)]
 
 
-def archives_of_task(row: TaskRow) -> NamedArchives:
-    """With `resume`, a row also has the names of archives that it has given up. Those are not needed."""
-    if b"resume" not in row.spec or not (spec := decode_spec(row.spec)).resumes:  # The first test is much quicker.
-        return NamedArchives(_names_in(row.spec + b" " + row.record))
-    record = decode_record(row.record)
-    named = NamedArchives(set(sent_archives(spec)))
-    named.needed.update(filter(None, map(copied_output, record.attempts)))
-    if (files := newest_files(record.attempts)) is not None:
-        named.needed.add(files.name)
-    if row.state != SUCCEEDED:
-        states = [resume_state(row.id, spec, record)] if spec.array is None else spec.array.inherited.values()
-        for state in states:
-            named.spare |= state.archives
-            named.newest += (kept.copy for kept in (state.newest, state.fallback) if kept is not None)
-    if spec.files is not None and spec.files.inherited is not None:
-        named.superseded = spec.files.inherited.archives - named.of_newest
-    return named
+class HeldTasks:
+    """Tasks whose files stay because of other tasks. Each stands for its retries, and an array for its sweep."""
 
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._ids: set[bytes] = set()
+        self._entry_prefixes: set[bytes] = set()
 
-def names_of_task(row: TaskRow) -> set[str]:
-    """The archives that a task keeps."""
-    named = archives_of_task(row)
-    return named.needed | named.of_newest | named.spare
+    def __contains__(self, task_id: bytes) -> bool:
+        return task_id in self._ids or (is_entry(task_id) and array_prefix_of(task_id) in self._entry_prefixes)
 
+    async def add_sources(self) -> None:
+        """Add the tasks whose files an unfinished task will get, by `after_files`."""
+        async for rows in scan_pages(replace(UNFINISHED, types=("command",), limit=ROWS_MAX), self._store):
+            specs = [decode_spec(row.spec) for row in rows if b"after_files" in row.spec]  # Decoding is slower.
+            waiting = [spec for spec in specs if spec.files is not None and spec.files.after_files]
+            await self._add({condition.id for spec in waiting for condition in spec.after})
 
-def _search(rows: list[TaskRow], names: set[str]) -> list[tuple[str, TaskRow]]:
-    return [(name, row) for row in rows for name in names_of_task(row) & names]
+    async def add_sweeps(self, is_old: Callable[[TaskRow], bool]) -> None:
+        """Add the sweeps with an array that is not old. The age of an entry counts from the end of its sweep."""
+        async for rows in scan_pages(Query(only_arrays=True, limit=ROWS_MAX), self._store):
+            await self._add({row.id for row in rows if not is_old(row)})
 
-
-def _names_in(data: bytes) -> set[str]:
-    return {found.decode() for found in _NAMES.findall(data)}
+    async def _add(self, ids: set[bytes]) -> None:
+        while new := list(ids - self._ids)[:ROWS_MAX]:
+            self._ids.update(new)
+            self._entry_prefixes.update(map(array_prefix_of, filter(is_array, new)))
+            for row in await self._store.rows(new):
+                ids.update(filter(None, (decode_spec(row.spec).retry_of, row.retried_as)))

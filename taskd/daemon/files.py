@@ -25,31 +25,32 @@ from taskd.api.bodies import read_error
 from taskd.api.dispatch import error_response
 from taskd.api.server.socket_file import SocketFile
 from taskd.api.server.unix_listener import close_listener
-from taskd.api.service import ApiResponse, MetadataRows
+from taskd.api.service import ApiResponse
 from taskd.api.time_slicing import FairShare
 from taskd.config.settings import Config
 from taskd.core.events import NewTask
 from taskd.core.replication.flaps import STEADY_S, Flaps
-from taskd.core.tasks.spec import FINAL, TaskState, sent_archives
-from taskd.daemon.archive_names import names_of_schedules, tasks_that_name
+from taskd.core.tasks.archives import AbsentArchives
+from taskd.core.tasks.spec import sent_archives
+from taskd.daemon.archive_pins import ArchivePins
 from taskd.daemon.file_transfers import FileTransfers, no_answer, open_session, read_whole, url_of
 from taskd.daemon.logs import log
-from taskd.daemon.old_copies import OldCopies
 from taskd.daemon.relay.outputs import error_of
 from taskd.daemon.shell import Shell, monotonic
 from taskd.errors import ConfigError, DiskFull, FilesDamaged, FilesMissing, Overloaded, StoreError, Unavailable
 from taskd.files.verify import VerifyingReader
 from taskd.fileserver.attempt_claims import AttemptClaim, CheckedClaim, ClaimVerdict, judge_claim
-from taskd.fileserver.blob_store import EXPIRED_S, RELEASED_S, SPARE_S, UNNAMED_S, ArchiveStore
+from taskd.fileserver.blob_store import NAME, ArchiveStore
 from taskd.fileserver.main import MESSAGE_BYTES_MAX, PING, Pong, Setup, machine_error
-from taskd.fileserver.replication import Comparison
+from taskd.fileserver.old_replication import LOOKUP_NAME, LOOKUP_NAMES_MAX, ArchiveLookup
+from taskd.fileserver.replication import CLEANED_HEADER, Comparison
 from taskd.fileserver.schedulers import Cluster, FilesPort
 from taskd.net.acceptor import listener, reset
 from taskd.net.dialing import split_address
 from taskd.net.mesh import ALL_ADDRESSES, Mesh, PeerView
-from taskd.protocol.messages import NodeInfo, Problem, TaskRow
-from taskd.schema.cluster import FileStore, FreeRequest
-from taskd.store.base import Query, Store
+from taskd.protocol.messages import NodeInfo, Problem
+from taskd.schema.cluster import FileStore
+from taskd.store.base import Store
 from taskd.system import paths, subprograms
 from taskd.system.hangs import HangDetector
 from taskd.system.private_files import read_private, save_private
@@ -69,8 +70,6 @@ DOWNLOAD_RETRY_S = 20.0  # A download that fails is repeated for this time, whic
 COUNT_S = 1.0  # Interval between two looks at the size of a download.
 DOWNLOADS_MAX = 3
 PURGE_S = 600.0
-COPIES_S = 30.0  # Interval between two searches for old copies of checkpoints.
-COPIES_SHARE = 0.05  # In a large database they are rarer, so that they take at most this part of the time.
 MISSING_NAMED_MAX = 10_000  # Archives in one error. Clients read 1 MiB of it, and learn of the others next time.
 EXIT_WAIT_S = 2.0
 RENEWALS_AT_ONCE = 100  # Archives that are renewed in one turn of the event loop.
@@ -78,11 +77,9 @@ COUNTS_AT_ONCE = 4  # Concurrent requests for the copies of one submission. The 
 COUNTING_S_MAX = 20.0  # A silent standby delays each of these requests, and a client waits 30 s for its submission.
 COUNTING_MAX = 24  # Submissions that make such requests at the same time.
 OWNER_COUNTING_MAX = 8
-IDLE_S = 300.0  # Archives that were used more recently are not freed: their task or result may not be written yet.
 SEE_LOG = "see the log there: journalctl -u 'taskd*'"
 # The errors of a connection whose cause is on this machine. EADDRNOTAVAIL means that all local ports are in use.
 _LOCAL_ERRNOS = (errno.EADDRNOTAVAIL, errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
-_UNFINISHED = tuple(set(TaskState) - FINAL)
 _decode_report = msgspec.msgpack.Decoder(Pong | Comparison | AttemptClaim).decode
 
 OnBytes = Callable[[int], None]
@@ -138,11 +135,9 @@ class Files:
         self._reported: tuple[Problem, ...] = ()  # by the file process that runs now
         self._comparison: Comparison | None = None  # the last report of the file process
         self._compared_at = monotonic()  # when no comparison was outstanding for the last time
-        self._needed_by: dict[str, bytes] = {}  # for each old archive, the task that needed it at the last purge
-        # For each old archive that no task needed at the last purge: since when that is so, monotonic.
-        self._unneeded_since: dict[str, float] = {}
         # Held while an archive is deleted, so that no task that needs the archive is accepted meanwhile.
-        self._deleting = asyncio.Lock()
+        self.deleting = asyncio.Lock()
+        self.pins = ArchivePins()
         self._counting = FairShare(COUNTING_MAX, OWNER_COUNTING_MAX)
         self._claims: asyncio.Queue[AttemptClaim] = asyncio.Queue(1)
 
@@ -152,9 +147,14 @@ class Files:
         return 0 if self.port in (0, PORT_DEFAULT) else PORT_DEFAULT
 
     @property
+    def archives(self) -> ArchiveStore:
+        """The archives of this node, with the present settings."""
+        return ArchiveStore(self._directory, self.config)
+
+    @property
     def bytes_max(self) -> int:
         """`[node] files_max`, or its default for this disk. Raises OSError."""
-        return ArchiveStore(self._directory, self.config).bytes_max
+        return self.archives.bytes_max
 
     # -- For tasks -----------------------------------------------------------------------------------------------------
 
@@ -166,14 +166,14 @@ class Files:
     def stored_bytes(self, name: str) -> int:
         """The size of an archive on this node; 0 if it is not here."""
         try:
-            return ArchiveStore(self._directory, self.config).path(name).stat().st_size
+            return self.archives.path(name).stat().st_size
         except OSError:
             return 0
 
     def remove_cached(self, names: Iterable[str]) -> None:
         """Blocks. Raises OSError."""
         assert self.is_cache
-        for path in map(ArchiveStore(self._directory, self.config).path, names):
+        for path in map(self.archives.path, names):
             path.unlink(missing_ok=True)
 
     async def open(self, name: str, on_bytes: OnBytes, *, verifies: bool = False) -> int:
@@ -182,7 +182,7 @@ class Files:
         `on_bytes` is called with the size of each part that has arrived or was verified. With `verifies`, a damaged
         copy is removed and downloaded again. Raises OSError and TaskdError.
         """
-        store = ArchiveStore(self._directory, self.config)
+        store = self.archives
         for _ in range(DOWNLOADS_MAX):  # In a small cache, another download can evict the archive before we open it.
             if not store.renew(name):
                 await _count_arrivals(self._download(name), store, name, on_bytes)
@@ -211,9 +211,11 @@ class Files:
         async with open_session(self.socket) as session:
             return await self._ask(session, method, name, **headers)
 
-    async def _ask(self, session: aiohttp.ClientSession, method: str, name: str, **headers: str) -> ApiResponse:
+    async def _ask(
+        self, session: aiohttp.ClientSession, method: str, name: str, body: bytes | None = None, /, **headers: str
+    ) -> ApiResponse:
         try:
-            async with session.request(method, url_of(name), headers=headers) as response:
+            async with session.request(method, url_of(name), data=body, headers=headers) as response:
                 return await read_whole(response)
         except (aiohttp.ClientError, OSError) as error:
             return error_response(no_answer(error))
@@ -229,9 +231,9 @@ class Files:
         if not names:
             return True
         owner = specs[0].owner
-        store = ArchiveStore(self._directory, self.config)
+        store = self.archives
         has_copies = bool(self._cluster.schedulers) and await self._have_copies(names, owner)
-        async with self._deleting:
+        async with self.deleting:
             missing = []
             for count, name in enumerate(names, 1):
                 try:
@@ -501,127 +503,56 @@ class Files:
 
     # -- Old archives --------------------------------------------------------------------------------------------------
 
-    async def keep_pruning(self, store: Store, metadata: MetadataRows, is_state_lost: Callable[[], bool]) -> None:
-        """Delete old archives from time to time, until cancelled. The tasks of a lost database may come back, so
-        nothing is deleted meanwhile."""
-        old_copies = OldCopies(self._deleting)
-        pause_s = COPIES_S
-        purge_at = monotonic() + PURGE_S
-        while True:
-            await asyncio.sleep(pause_s)
-            if is_state_lost():
-                continue
-            try:
-                if monotonic() >= purge_at:
-                    purge_at = monotonic() + PURGE_S
-                    await self.purge(store, metadata)
-                began_at = monotonic()
-                await old_copies.prune(ArchiveStore(self._directory, self.config), store, metadata)
-                pause_s = min(max(COPIES_S, (monotonic() - began_at) / COPIES_SHARE), PURGE_S)
-            except (OSError, StoreError, Overloaded) as error:
-                log("error", "old files of tasks cannot be deleted", reason=str(error))
-
     async def keep_pruning_cache(self) -> None:
         """On a node that is only a worker, delete the archives that no task has used for `finished_age_max`. A task
         that needs one downloads it again. Runs until cancelled."""
         while True:
             await asyncio.sleep(PURGE_S)
-            archives = ArchiveStore(self._directory, self.config)
+            archives = self.archives
             try:
                 for name in await asyncio.to_thread(archives.expired):
                     await asyncio.to_thread(archives.purge, name)
             except OSError as error:
                 log("error", "old files of tasks cannot be deleted", reason=str(error))
 
-    async def purge(self, store: Store, metadata: MetadataRows) -> None:
-        """Delete archives that were not used for a long time, unless a task that is still listed or a schedule names
-        them. An archive that its client has released is kept only for unfinished tasks. Raises OSError, StoreError,
-        Overloaded.
+    async def watch_old_archives(self) -> None:
+        """Start the file process if there are old archives, because it evicts them when the disk gets short."""
+        with contextlib.suppress(OSError):
+            version = await asyncio.to_thread(self.archives.old_version)
+            if version and self._process is None:
+                await self.ask("GET", "")
 
-        The clock may be wrong, and the task of a new archive may be on its way. So an archive that was not released
-        must also have been unneeded for an hour of our own running time."""
-        archives = ArchiveStore(self._directory, self.config)
-        for name in await names_of_schedules(metadata):
-            archives.renew(name)
-        await asyncio.to_thread(archives.correct_times)
-        expired = await asyncio.to_thread(archives.expired)
-        released = {name for name, used_s in expired.items() if used_s == RELEASED_S}
-        needed = await self._needed(store, set(expired), released)
-        now = monotonic()
-        self._unneeded_since = {name: self._unneeded_since.get(name, now) for name in expired.keys() - needed}
-        for name in expired:
-            if name in needed:
-                if expired[name] not in (EXPIRED_S, SPARE_S):  # OldCopies sets these marks, and removes them.
-                    await asyncio.to_thread(archives.extend, name)
-            elif name in released or now - self._unneeded_since[name] >= UNNAMED_S:
-                async with self._deleting:
-                    await asyncio.to_thread(archives.purge, name)
-
-    async def _needed(self, store: Store, names: set[str], released: set[str]) -> set[str]:
-        """The archives in `names` that a stored task needs. For a released archive, only unfinished tasks count.
-
-        The task that was found for an archive is remembered. The tasks are read again only when that task is gone.
-        """
-
-        def is_needed(name: str, state: int) -> bool:
-            return name not in released or state in _UNFINISHED
-
-        states = await store.states(list(set(self._needed_by.values())))
-        self._needed_by = {
-            name: task for name, task in self._needed_by.items() if task in states and is_needed(name, states[task])
-        }
-        unknown = names - self._needed_by.keys()
-        query = Query(states=_UNFINISHED if unknown <= released else ())
-        async for name, row in tasks_that_name(unknown, store, query):
-            if is_needed(name, row.state):
-                self._needed_by[name] = row.id
-                unknown.discard(name)
-        return names - unknown
-
-    async def free(self, wanted: FreeRequest, store: Store, metadata: MetadataRows) -> None:
-        """Delete archives of one owner now. Standbys delete theirs at their next purge. Raises OSError, Unavailable,
-        StoreError, Overloaded."""
-
-        def is_given_up(row: TaskRow) -> bool:
-            return wanted.finished and row.owner == wanted.owner and row.state not in _UNFINISHED
-
-        names = await asyncio.to_thread(ArchiveStore(self._directory, self.config).sent_by, wanted.owner)
-        await self._delete(dict.fromkeys(names, IDLE_S), is_given_up, store, metadata)
-
-    async def delete_archives(
-        self, owner: str, ages_s: dict[str, float], tasks: set[bytes], store: Store, metadata: MetadataRows
-    ) -> tuple[int, set[str]]:
-        """See NodeService. `ages_s` has the time since the end of each archive's task."""
-        started = monotonic()
-        own = await asyncio.to_thread(ArchiveStore(self._directory, self.config).sent_by, owner) if ages_s else set()
-        idle_s = {name: min(IDLE_S, ages_s[name] + monotonic() - started) for name in own & ages_s.keys()}
-        sizes = await self._delete(idle_s, lambda row: row.id in tasks, store, metadata)
-        return sum(sizes.values()), idle_s.keys() - sizes
-
-    async def _delete(
-        self, idle_s: dict[str, float], is_given_up: Callable[[TaskRow], bool], store: Store, metadata: MetadataRows
-    ) -> dict[str, int]:
-        """Delete the archives that were unused for so long, and that only given-up tasks name. Returns their sizes."""
-        archives = ArchiveStore(self._directory, self.config)
-        started = monotonic()
-        names = idle_s.keys() - await names_of_schedules(metadata)
-        async for name, row in tasks_that_name(names, store, Query()):
-            if not is_given_up(row):
-                names.discard(name)
-        sizes = {}
-        async with open_session(self.socket) as session:
-            for name in names:
-                async with self._deleting:
-                    if archives.is_idle(name, idle_s[name] + monotonic() - started):
-                        sizes[name] = archives.path(name).stat().st_size
-                        await self._release(session, name)
-                        await asyncio.to_thread(archives.purge, name)
-        return sizes
-
-    async def _release(self, session: aiohttp.ClientSession, name: str) -> None:
-        response = await self._ask(session, "DELETE", name)
+    async def announce_clean(self, name: str) -> None:
+        """Tell the file process and the standbys that an archive was cleaned here. Raises Unavailable."""
+        response = await self.ask("DELETE", name, **{CLEANED_HEADER: "1"})
         if response.status != HTTPStatus.OK:
             raise error_of(response)
+
+    async def absent(self, names: set[str], *, keeps: bool = False) -> AbsentArchives:
+        """Those of these archives that no scheduler that answers has. With `keeps`, the others are safe for an hour
+        at least. Raises DiskFull, Unavailable."""
+        valid = set(filter(NAME.fullmatch, names))  # Workers have reported these names.
+        try:
+            if keeps:
+                async with self.deleting:
+                    await asyncio.to_thread(self.archives.keep_for_task, valid)
+            absent = await asyncio.to_thread(self.archives.absent, valid)
+        except OSError as error:
+            raise machine_error(error, self._node.name) from None
+        if absent and self._cluster.schedulers:
+            absent = await self._absent_elsewhere(list(absent), keeps=keeps)
+        return absent | dict.fromkeys(names - valid)
+
+    async def _absent_elsewhere(self, names: list[str], *, keeps: bool) -> AbsentArchives:
+        absent: AbsentArchives = {}
+        async with open_session(self.socket) as session:
+            for start in range(0, len(names), LOOKUP_NAMES_MAX):
+                body = msgspec.msgpack.encode(ArchiveLookup(names[start : start + LOOKUP_NAMES_MAX], keeps))
+                response = await self._ask(session, "POST", LOOKUP_NAME, body)
+                if response.status != HTTPStatus.OK:
+                    raise error_of(response)
+                absent |= msgspec.msgpack.decode(response.body, type=AbsentArchives)
+        return absent
 
 
 async def _count_arrivals(

@@ -12,10 +12,11 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 
 from taskd.api.service import MetadataRows
+from taskd.core.tasks.archives import NamedArchives, archives_of_task
 from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.checkpoints import CopyId, is_settled
 from taskd.core.tasks.spec import SUCCEEDED, decode_record
-from taskd.daemon.archive_names import NamedArchives, archives_of_task, names_of_schedules, tasks_that_name
+from taskd.daemon.archive_names import names_of_schedules, tasks_that_name
 from taskd.daemon.shell import monotonic
 from taskd.fileserver.blob_store import EXPIRED_S, RELEASED_S, SPARE_S, ArchiveStore
 from taskd.protocol.messages import TaskRow
@@ -137,14 +138,12 @@ class OldCopies:
 
     async def _ask_all_tasks(self, names: set[str], verdicts: _Verdicts, store: Store) -> None:
         """Search the whole database for these archives, because retries and other tasks may name them too."""
-        added_id = b""  # The row of an array can name thousands of archives.
-        async for name, row in tasks_that_name(names, store, Query()):
-            if name not in names:
+        async for row, named in tasks_that_name(names, store, Query()):
+            if names.isdisjoint(named):
                 continue
-            if (copy := self._ids[name]) is not None and copy.task_id != row.id:
-                self._other_users[name] = row.id
-            if row.id != added_id:
-                added_id = row.id
-                await asyncio.to_thread(verdicts.add, row)
-            if verdicts.is_needed(name):
-                names.discard(name)
+            await asyncio.to_thread(verdicts.add, row)
+            for name in named & names:
+                if (copy := self._ids[name]) is not None and copy.task_id != row.id:
+                    self._other_users[name] = row.id
+                if verdicts.is_needed(name):
+                    names.discard(name)

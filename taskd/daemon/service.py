@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
+from functools import cached_property
 
 from msgspec.structs import replace
 
@@ -13,6 +14,8 @@ from taskd.api.service import (
     ApiRequest,
     ApiResponse,
     Caller,
+    CleanedArchives,
+    CleanOrder,
     OwnReads,
     Service,
     StreamedBody,
@@ -20,8 +23,10 @@ from taskd.api.service import (
 from taskd.api.time_slicing import TimeSlicer
 from taskd.core import events as ev
 from taskd.core.scheduler import Scheduler
+from taskd.core.tasks.archives import AbsentArchives
 from taskd.core.tasks.schedule import Access
 from taskd.daemon.admin.backup import Backups
+from taskd.daemon.archive_retention import ArchiveRetention
 from taskd.daemon.audit import AuditLog
 from taskd.daemon.curves import CurveProcess
 from taskd.daemon.files import Files
@@ -43,7 +48,6 @@ from taskd.errors import Conflict, StoreError
 from taskd.schema.cluster import (
     ClusterView,
     FileStore,
-    FreeRequest,
     MovedPort,
     OwnWorker,
     PauseRequest,
@@ -205,17 +209,24 @@ class DaemonService:
     async def read_stream(self, caller: Caller, name: str, /) -> ApiResponse:
         return await self._files.transfers.read_stream(caller, name)
 
-    async def delete_archives(
-        self, owner: str, archives: dict[str, float], tasks: set[bytes], /
-    ) -> tuple[int, set[str]]:
-        idle_s = {name: self.now_s() - ended_s for name, ended_s in archives.items()}
-        return await self._files.delete_archives(owner, idle_s, tasks, self._store, self._scheduler.metadata)
+    @cached_property
+    def archive_retention(self) -> ArchiveRetention:
+        """Only for a scheduler."""
+        return ArchiveRetention(self._files, self._store, self._scheduler.metadata)
+
+    async def clean_archives(self, order: CleanOrder, /) -> CleanedArchives:
+        return await self.archive_retention.clean(order)
+
+    async def absent_archives(self, names: set[str], /) -> AbsentArchives:
+        return await self._files.absent(names) if names else {}
+
+    @asynccontextmanager
+    async def keeping_archives(self, names: set[str], /) -> AsyncIterator[AbsentArchives]:
+        with self._files.pins.pin(names):
+            yield await self._files.absent(names, keeps=True) if names else {}
 
     async def file_store(self) -> FileStore:
         return await self._files.usage()
-
-    async def free_files(self, wanted: FreeRequest, /) -> None:
-        await self._files.free(wanted, self._store, self._scheduler.metadata)
 
     async def watch_disk(self) -> None:
         """Check every second whether the disk has enough space for new tasks, until cancelled."""

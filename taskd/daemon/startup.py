@@ -495,9 +495,8 @@ def start_background_work(parts: Parts) -> None:
         start(files.keep_pruning_cache())
     else:
         problems = parts.service.problems
-        metadata = parts.service.api.cluster.metadata
         start(files.keep_checking_claims(store))
-        start(files.keep_pruning(store, metadata, lambda: problems.own_problem(LOST_STATE) is not None))
+        start(parts.service.archive_retention.run(lambda: problems.own_problem(LOST_STATE) is not None))
         start(store.watch())
         start(parts.service.feed.run())
         start(parts.service.watch_disk())

@@ -3,6 +3,10 @@ worker caches what it fetched, and removes the oldest first.
 
 The modification time of an archive is the time of its last use. An archive that no task has named so far is backdated,
 so that it expires in an hour. On a scheduler, the file NAME.sender records who is charged for the archive NAME.
+
+Results and states that are no longer safe are *old*. They lie in the folders old-results and old-states, with the end
+of their task as the modification time. They count for no limit, and give way when their room is needed (eviction.py).
+Any use moves an old archive back.
 """
 
 from __future__ import annotations
@@ -16,21 +20,25 @@ import secrets
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import product
 from math import inf
 from pathlib import Path
-from typing import NamedTuple
+from typing import Literal, NamedTuple, get_args
 
 import msgspec
 
 from taskd.config.settings import Config
+from taskd.core.tasks.archives import AbsentArchives, Deletion
 from taskd.core.tasks.checkpoints import CopyId
-from taskd.errors import Conflict, DiskFull, TooLarge
+from taskd.errors import Conflict, DiskFull, FilesDeleted, NotFound, TooLarge
 from taskd.files.archive import HashingWriter
+from taskd.fileserver.tombstones import Tombstones
+from taskd.formats.deletions import deletion_text
 from taskd.formats.limits import ARCHIVE_NAME_PATTERN
 from taskd.formats.sizes import format_size
 from taskd.schema.cluster import FileStore, OwnerFiles
+from taskd.schema.tasks import ArchiveName
 from taskd.system.private_files import sync_directory
 
 NAME = re.compile(ARCHIVE_NAME_PATTERN)
@@ -50,10 +58,8 @@ FILE_BYTES = 4096  # What a file takes in addition to its content, so that the n
 SENDER_SUFFIX = ".sender"
 RECOUNT_S = 5.0  # How often a full store checks which archives the daemon has purged.
 OWNERS_SHOWN_MAX = 1000  # Owners in the usage report. Limited, because a worker key can invent any number of owners.
-FREE_ADVICE = (
-    "Delete the files of finished tasks with `taskd clean ID`, or ask an administrator to raise files_max or to "
-    "delete files: taskd cluster files --free OWNER"
-)
+FREE_ADVICE = "Fetch finished results, and delete them with `taskd clean ID`. Or raise files_max"
+FREE_INODES_MIN = 100  # Below this, old archives are evicted.
 RECOUNT_BYTES = 1 << 20  # A cache that seems too full for a larger archive is always counted again.
 UNSYNCED_BYTES_MAX = 1 << 30  # Nothing shows progress during the last fsync, so that must not take minutes.
 _WHOLE_STORE = "it"  # in the message about a full store
@@ -90,12 +96,36 @@ def parse_sender(text: str | bytes) -> Sender:
         return NO_SENDER
 
 
+OldKind = Literal["states", "results"]
+
+
+class OldArchive(NamedTuple):
+    """A result or a last state that stays until its room is needed."""
+
+    name: ArchiveName
+    kind: OldKind
+    owner: str
+    ended_s: float  # when its task has ended, UTC
+    size_bytes: int  # with FILE_BYTES
+
+    @property
+    def rank(self) -> tuple[bool, float]:
+        """Of one owner's archives, the one with the lowest rank goes first."""
+        return self.kind == "results", self.ended_s
+
+
 class ArchiveStore:
-    """The archives of one node. The file process adds archives. The daemon reads, renews and purges them."""
+    """The archives of one node. The file process adds and evicts archives. The daemon retires and purges them."""
 
     def __init__(self, directory: Path, config: Config, *, is_cache: bool = False) -> None:
         self.node_name = config.node.name or os.uname().nodename
+        self.tombstones = Tombstones(directory)
+        self.old_bytes = Counter[str]()  # by owner. The evictor keeps this up to date.
         self._directory = directory
+        self._old_folders: dict[OldKind, Path] = {kind: directory / f"old-{kind}" for kind in get_args(OldKind)}
+        self._folders = (directory, *self._old_folders.values())
+        self._known_old: dict[str, OldArchive] = {}  # so that `all_old` reads each sender only once
+        self._uploads: set[Upload] = set()
         self._files_max = config.node.files_max
         self._free_min_bytes = config.scheduler.free_disk_min_bytes
         self._keep_s = config.scheduler.finished_age_max or FOR_EVER_S
@@ -127,29 +157,28 @@ class ArchiveStore:
         for path in self._directory.glob("*.new"):
             path.unlink()
         for path in self._directory.glob(f"*{SENDER_SUFFIX}"):
-            if not path.with_suffix("").exists():
+            if not (NAME.fullmatch(path.stem) and self.path(path.stem).exists()):
                 path.unlink(missing_ok=True)
-        for name, _, size in self.all():
-            self._note(name, size + FILE_BYTES, self.sender(name))
+        self.recount()
 
     def path(self, name: str) -> Path:
         """The path of an archive. The file may not exist."""
         assert NAME.fullmatch(name), name
-        return self._directory / name
+        return next((folder / name for folder in self._folders if (folder / name).exists()), self._directory / name)
 
     def sender(self, name: str) -> Sender:
         """Who is charged for an archive."""
-        try:
-            return parse_sender(self.path(name).with_suffix(SENDER_SUFFIX).read_bytes())
-        except OSError:
-            return NO_SENDER
+        for folder in self._folders:  # A power cut may have come between the moves of the two files.
+            with contextlib.suppress(OSError):
+                return parse_sender((folder / f"{name}{SENDER_SUFFIX}").read_bytes())
+        return NO_SENDER
 
     def copy_id(self, name: str) -> CopyId | None:
         """For which copy of a directory an archive was first sent; None if it was something else."""
         return CopyId.parse(self.sender(name).copy)
 
     def all(self) -> list[tuple[str, float, int]]:
-        """Name, time of last use and size of each archive, least recently used first."""
+        """Name, time of last use and size of each archive that is not old, least recently used first."""
         found = []
         for path in self._directory.glob("[0-9a-f]" * 64):
             try:
@@ -161,13 +190,13 @@ class ArchiveStore:
 
     def renew(self, name: str, used_s: float = inf) -> bool:
         """Set the time of last use, by default to now. Returns False if the archive is not in this store."""
-        path = self.path(name)
+        assert NAME.fullmatch(name), name
         used_s = min(used_s, time.time())
-        try:
-            os.utime(path, (used_s, used_s))
-        except FileNotFoundError:
-            return False
-        return True
+        if _set_time(self._directory / name, used_s):
+            return True
+        for folder in self._old_folders.values():
+            _move(name, folder, self._directory)
+        return _set_time(self._directory / name, used_s)
 
     def arrived_bytes(self, name: str) -> int:
         """How much of an archive is here, also while it arrives."""
@@ -178,22 +207,24 @@ class ArchiveStore:
 
     def release(self, name: str) -> None:
         """Let the next purge remove an archive, unless an unfinished task names it."""
-        self.renew(name, RELEASED_S)
+        if not self.renew(name, RELEASED_S):
+            self._forget(name)  # It was just cleaned.
 
     def extend(self, name: str) -> None:
         """Keep an expired archive for another hour."""
-        self.renew(name, self._hour_left_s())
+        if not self.was_used_since(name, self._hour_left_s()) or self.is_old(name):
+            self.renew(name, self._hour_left_s())
 
-    def is_idle(self, name: str, idle_s: float) -> bool:
-        """Whether an archive exists and has not been used for `idle_s` seconds."""
+    def was_used_since(self, name: str, time_s: float) -> bool:
+        """Whether an archive exists, and was used after this UTC time."""
         try:
-            return self.path(name).stat().st_mtime < time.time() - idle_s
+            return self.path(name).stat().st_mtime > time_s
         except FileNotFoundError:
             return False
 
-    def sent_by(self, user: str) -> set[str]:
-        """The archives for which this user is charged."""
-        return {name for name, _, _ in self.all() if self.sender(name).user == user}
+    def sent_by(self, users: Collection[str]) -> set[str]:
+        """The archives for which these users are charged, without the old ones."""
+        return {name for name in _names_in(self._directory) if self.sender(name).user in users}
 
     def is_expired(self, used_s: float) -> bool:
         """Whether an archive with this time of last use can go, unless a task names it."""
@@ -212,34 +243,170 @@ class ArchiveStore:
     def purge(self, name: str) -> None:
         """Remove an expired archive, unless it was renewed meanwhile."""
         path = self.path(name)
-        if path.exists() and self.is_expired(path.stat().st_mtime):
-            path.with_suffix(SENDER_SUFFIX).unlink(missing_ok=True)
-            path.unlink(missing_ok=True)
+        if self.was_used_since(name, time.time() - self._keep_s):
+            return
+        if self._remove(path) and path.parent != self._directory:
+            self.tombstones.add(name, Deletion("purged", time.time()))  # The other schedulers purge it hours later.
+
+    def _remove(self, path: Path) -> bool:
+        """Returns False if the archive is no longer at this path."""
+        try:
+            path.unlink()
+        except FileNotFoundError:
+            return False
+        for folder in self._folders:
+            (folder / f"{path.name}{SENDER_SUFFIX}").unlink(missing_ok=True)
+        return True
 
     def drop_damaged(self, name: str, descriptor: int) -> None:
         """Remove an archive that was found damaged through this descriptor, unless it was replaced meanwhile."""
         path = self.path(name)
         with contextlib.suppress(FileNotFoundError):
             if os.path.samestat(path.stat(), os.fstat(descriptor)):
-                path.unlink()
-                path.with_suffix(SENDER_SUFFIX).unlink(missing_ok=True)
+                self._remove(path)
 
     def _hour_left_s(self) -> float:
         return time.time() + UNNAMED_S - self._keep_s
 
     def usage(self) -> FileStore:
         """The usage of the store, including uploads in progress. Only the file process knows about those."""
-        self._recount()
+        self.recount()
         sizes: Counter[str] = Counter()
         senders: defaultdict[str, set[Sender]] = defaultdict(set)
         for size, sender in self._sizes.values():
             sizes[sender.user] += size
             senders[sender.user].add(sender)
         owners = []
-        for user, size in sizes.most_common(OWNERS_SHOWN_MAX):
-            free_bytes = max(min(self._free_bytes(sender, is_result=False).values()) for sender in senders[user])
-            owners.append(OwnerFiles(user, size, size + max(int(free_bytes), 0)))
-        return FileStore(sizes.total(), self.bytes_max, owners)
+        for user, _ in (sizes + self.old_bytes).most_common(OWNERS_SHOWN_MAX):
+            own_senders = senders[user] or {Sender(user)}
+            free_bytes = max(min(self._free_bytes(sender, is_result=False).values()) for sender in own_senders)
+            owners.append(OwnerFiles(user, sizes[user], sizes[user] + max(int(free_bytes), 0), self.old_bytes[user]))
+        return FileStore(sizes.total(), self.bytes_max, owners, self.old_bytes.total())
+
+    # -- Old archives --------------------------------------------------------------------------------------------------
+
+    def is_old(self, name: str) -> bool:
+        return self.path(name).parent != self._directory
+
+    def retire(self, name: str, kind: OldKind, ended_s: float) -> None:
+        """Make an expired archive old, unless it was renewed meanwhile."""
+        folder = self._old_folders[kind]
+        folder.mkdir(exist_ok=True)
+        expired_before_s = time.time() - self._keep_s
+        if not self.was_used_since(name, expired_before_s):
+            _move(name, self._directory, folder)
+        if self.was_used_since(name, expired_before_s):  # The other process may have renewed it just before the move.
+            _move(name, folder, self._directory)
+        else:
+            _set_time(folder / name, ended_s)
+
+    def all_old(self) -> list[OldArchive]:
+        """In no order. This takes seconds for a large store."""
+        found = {}
+        for kind, folder in self._old_folders.items():
+            for name in _names_in(folder):
+                with contextlib.suppress(FileNotFoundError):
+                    status = os.stat(f"{folder}/{name}")
+                    known = self._known_old.get(name)
+                    owner = known.owner if known is not None else self.sender(name).user
+                    found[name] = OldArchive(name, kind, owner, status.st_mtime, status.st_size + FILE_BYTES)
+        self._known_old = found
+        return list(found.values())
+
+    def old_version(self) -> tuple[int, ...]:
+        """A value that changes when old archives come or go. Empty if this store has never had any."""
+        return tuple(folder.stat().st_mtime_ns for folder in self._old_folders.values() if folder.exists())
+
+    def safe_bytes(self) -> dict[str, int]:
+        """What each owner of old archives has apart from those."""
+        return {owner: self._taken[None, owner] for owner in self.old_bytes}
+
+    def has_free_room(self, size_bytes: int) -> bool:
+        """Whether an archive fits without any eviction."""
+        is_within_limit = self._used_bytes() + size_bytes <= self.bytes_max
+        return is_within_limit and size_bytes + self._free_wanted_bytes() <= self._disk_room() + self._free_min_bytes
+
+    def bytes_to_evict(self, arriving_bytes: int) -> int:
+        """How much must go before this many bytes of an upload are written. A disk that others have filled counts only
+        if the old archives can help."""
+        if self._used_bytes() + arriving_bytes > self.bytes_max and time.monotonic() - self._counted_at > RECOUNT_S:
+            self.recount()
+        excess_bytes = max(0, self._used_bytes() + arriving_bytes - self.bytes_max)
+        disk = self._disk()
+        if disk.f_files and disk.f_favail < FREE_INODES_MIN <= disk.f_favail + len(self._known_old):
+            excess_bytes = max(excess_bytes, FILE_BYTES)
+        for wanted_bytes in (self._free_wanted_bytes(), self._free_min_bytes):
+            lacking_bytes = wanted_bytes + arriving_bytes - disk.f_bavail * disk.f_frsize
+            if lacking_bytes <= self.old_bytes.total():
+                return max(excess_bytes, lacking_bytes)
+        return excess_bytes
+
+    def _free_wanted_bytes(self) -> int:
+        """What old archives leave free on their disk. The database refuses tasks below its minimum."""
+        return 2 * self._free_min_bytes
+
+    def _used_bytes(self) -> int:
+        to_come = sum(upload.missing_bytes for upload in self._uploads)
+        return self._taken[None, None] - to_come + self.old_bytes.total()
+
+    # -- Deletions that are recorded -----------------------------------------------------------------------------------
+
+    def evict(self, archive: OldArchive) -> None:
+        """Delete an old archive for its room, unless it was used meanwhile."""
+        if self._remove(self._old_folders[archive.kind] / archive.name):
+            self.tombstones.add(archive.name, Deletion("evicted", time.time()))
+
+    def clean(self, name: str) -> int:
+        """Delete an archive for `taskd clean`, and return its size in bytes; 0 if it is not here."""
+        size_bytes = self.arrived_bytes(name)
+        self._remove(self.path(name))
+        self.tombstones.add(name, Deletion("cleaned", time.time()))
+        return size_bytes
+
+    def follow_clean(self, name: str, cleaned_s: float) -> None:
+        """Another scheduler has cleaned an archive at this time, without us. A safe copy is only released, because our
+        database may know a task that needs it."""
+        cleaned_s = min(cleaned_s, time.time())
+        with contextlib.suppress(FileNotFoundError):
+            if self._has_come_again(self.path(name).stat().st_mtime, cleaned_s):
+                return
+        if self.is_old(name):
+            self._remove(self.path(name))
+        known = self.tombstones.get(name)
+        if known is None or known.at_s < cleaned_s:
+            self.tombstones.add(name, Deletion("cleaned", cleaned_s))
+        self.renew(name, RELEASED_S)
+
+    def is_cleaned_copy(self, name: str, used_s: float) -> bool:
+        """Whether another scheduler's copy, with this time of last use, is one that we have cleaned."""
+        cleaned_s = self.tombstones.cleaned_at_s(name)
+        return cleaned_s is not None and not self._has_come_again(used_s, cleaned_s)
+
+    def _has_come_again(self, used_s: float, cleaned_s: float) -> bool:
+        """Whether the same bytes were used after a clean. A time that `extend` may have set proves nothing."""
+        may_be_extension = not self.is_expired(used_s) and used_s <= min(self._hour_left_s(), time.time() - UNNAMED_S)
+        return used_s > cleaned_s and not may_be_extension
+
+    def absent(self, names: Iterable[str]) -> AbsentArchives:
+        """Those of these archives that are not here, or are cleaned and about to go."""
+        return {name: self.tombstones.get(name) for name in names if self._is_absent(name)}
+
+    def _is_absent(self, name: str) -> bool:
+        if self.was_used_since(name, RELEASED_S):
+            return False
+        return not self.path(name).exists() or self.tombstones.cleaned_at_s(name) is not None
+
+    def keep_for_task(self, names: Iterable[str]) -> None:
+        """Make archives safe until the daemon's purge can see the new task that needs them."""
+        for name in names:
+            if not self._is_absent(name):
+                self.extend(name)
+
+    def why_absent(self, name: str) -> NotFound:
+        """The error for an archive that neither this node has, nor any other that was asked."""
+        if (deletion := self.tombstones.get(name)) is not None:
+            return FilesDeleted(f"the files were {deletion_text(deletion.reason, deletion.at_s)}")
+        return NotFound(f"no scheduler that answers has an intact copy of the files {name}")
 
     # -- Uploads -------------------------------------------------------------------------------------------------------
 
@@ -268,9 +435,23 @@ class ArchiveStore:
         for name in self._require_room(size, sender, is_result):
             if self._refusal(size, sender, is_result) is None:
                 break
+            self._drop_copy(name)
+        self._drop_unnamed_copies(size, sender)
+
+    def _drop_unnamed_copies(self, size: int, sender: Sender) -> None:
+        """Copies that no task names any more go before any old result. A small upload is not worth the search."""
+        if size <= RECOUNT_BYTES or not self.old_bytes or self.has_free_room(size):
+            return
+        marked, _ = self._replaceable_copies(sender)
+        for name in marked:
+            if not self.has_free_room(size) and not self.was_used_since(name, EXPIRED_S):
+                self._drop_copy(name)
+
+    def _drop_copy(self, name: str) -> None:
+        if not self.is_old(name):  # Otherwise the daemon has just retired it.
             self.purge(name)
-            if not self.path(name).exists():
-                self._forget(name)
+        if not (self._directory / name).exists():
+            self._forget(name)
 
     def _require_room(self, size: int, sender: Sender, is_result: bool) -> list[str]:
         """Returns the old copies that have to go as far as their room is needed. Raises TooLarge, DiskFull."""
@@ -278,7 +459,7 @@ class ArchiveStore:
         if self._refusal(size, sender, is_result) is None:
             return []
         if time.monotonic() - self._counted_at > RECOUNT_S:
-            self._recount()
+            self.recount()
         marked, own = self._replaceable_copies(sender)
         if refusal := self._refusal(size, sender, is_result, deleted=marked, uncounted=own):
             raise refusal
@@ -317,7 +498,7 @@ class ArchiveStore:
         self, size: int, sender: Sender, is_result: bool, deleted: Sequence[str] = (), uncounted: Sequence[str] = ()
     ) -> DiskFull | None:
         """Why an archive does not fit, if some archives were `deleted`, and others counted for no limit."""
-        free = self._disk_room() + sum(self._sizes[name][0] for name in deleted)
+        free = self._disk_room() + self.old_bytes.total() + sum(self._sizes[name][0] for name in deleted)
         if free < size:
             return self._nearly_full(size, free)
         left_out = {name: self._forget(name) for name in (*deleted, *uncounted)}
@@ -334,8 +515,9 @@ class ArchiveStore:
     def _begin(self, name: str, size: int, sender: Sender, used_s: float) -> Upload:
         with _explained(self.node_name):
             self._directory.mkdir(mode=0o700, exist_ok=True)
-            upload = Upload(self.path(name), used_s, sender, self.node_name)
+            upload = Upload(self._directory / name, size - FILE_BYTES, used_s, sender, self.node_name)
         self._note(upload.temporary.name, size, sender)
+        self._uploads.add(upload)
         return upload
 
     def _check_size(self, size: int, sender: Sender, is_result: bool) -> None:
@@ -375,7 +557,7 @@ class ArchiveStore:
         """
         is_tight = self._taken[None, None] + size > self.bytes_max or free < 2 * size
         if is_tight and (size > RECOUNT_BYTES or time.monotonic() - self._counted_at > RECOUNT_S):
-            self._recount()  # The daemon removes old archives, and those of unpacked data.
+            self.recount()  # The daemon removes old archives, and those of unpacked data.
         free += self._taken[None, None] - size
         limit = min(self.bytes_max, free)
         if free < size:
@@ -388,11 +570,14 @@ class ArchiveStore:
         if self._taken[None, None] + size > limit:
             raise self._full(size, _WHOLE_STORE, "Wait until old files are deleted, or raise it", {})
 
-    def _recount(self) -> None:
+    def recount(self) -> None:
+        """Follow the daemon, which deletes archives, retires them, and makes old ones safe again."""
         self._counted_at = time.monotonic()
-        for gone in self._sizes.keys() - {path.name for path in self._directory.glob("*")}:
-            if NAME.fullmatch(gone):  # Skip temporary names: an upload may just have been renamed.
-                self._forget(gone)
+        present = _names_in(self._directory)
+        for gone in filter(NAME.fullmatch, self._sizes.keys() - present):  # The other names are those of uploads.
+            self._forget(gone)
+        for name in present - self._sizes.keys() - {upload.path.name for upload in self._uploads}:
+            self._note(name, self.arrived_bytes(name) + FILE_BYTES, self.sender(name))
 
     def _setting(self) -> str:
         default = "" if self._files_max else " (a quarter of its disk)"
@@ -415,8 +600,10 @@ class ArchiveStore:
     def end(self, upload: Upload) -> None:
         """Update the counts after an upload was kept or dropped."""
         size, sender = self._forget(upload.temporary.name)
+        self._uploads.discard(upload)
         if upload.is_kept:
             self._note(upload.path.name, size, sender)
+            self.tombstones.remove(upload.path.name)
 
     def _note(self, name: str, size: int, sender: Sender) -> None:
         self._forget(name)
@@ -438,8 +625,9 @@ class ArchiveStore:
 class Upload:
     """An archive that is arriving. It gets its name when it is complete and on disk. Thread-safe."""
 
-    def __init__(self, path: Path, used_s: float, sender: Sender, node_name: str) -> None:
+    def __init__(self, path: Path, size_bytes: int, used_s: float, sender: Sender, node_name: str) -> None:
         self.path = path
+        self._size_bytes = size_bytes
         self._node_name = node_name
         self.temporary = _first_temporary(path)
         if self.temporary.exists():  # The same archive can arrive twice at once.
@@ -453,6 +641,11 @@ class Upload:
         self._writer = HashingWriter(self._file)
         self._synced_bytes = 0
         self._lock = threading.Lock()  # A cancelled request may call `drop` while a thread still writes.
+
+    @property
+    def missing_bytes(self) -> int:
+        """What is announced, and has not arrived yet."""
+        return self._size_bytes - self._writer.bytes
 
     def write(self, part: bytes) -> None:
         """Add bytes. Raises DiskFull, OSError."""
@@ -497,6 +690,29 @@ class Upload:
                 self.temporary.unlink(missing_ok=True)
             with contextlib.suppress(OSError):  # The disk may be full.
                 self._file.close()
+
+
+def _names_in(folder: Path) -> set[str]:
+    try:
+        return set(filter(NAME.fullmatch, os.listdir(folder)))
+    except FileNotFoundError:
+        return set()
+
+
+def _move(name: str, source: Path, target: Path) -> None:
+    """Move an archive with its sender from one folder to another, if it is there."""
+    with contextlib.suppress(FileNotFoundError):
+        for file_name in (name, f"{name}{SENDER_SUFFIX}"):
+            (source / file_name).rename(target / file_name)
+
+
+def _set_time(path: Path, time_s: float) -> bool:
+    """Returns False if there is no such file."""
+    try:
+        os.utime(path, (time_s, time_s))
+    except FileNotFoundError:
+        return False
+    return True
 
 
 def _first_temporary(path: Path) -> Path:

@@ -5,6 +5,7 @@ It answers `HEAD`, `GET`, `PUT` and `DELETE /v1/files/NAME` on files.sock and, o
 A node that does not lead passes on what it gets to the leader. Schedulers can also ask each other for the list of their
 archives, `GET /v1/files/`. The daemon of the leader gets from that path what each owner has, and asks with
 `POST /v1/files/NAME` how many copies an archive has. The leader asks its standbys with a `POST` whether they have room.
+old_replication.py has two more requests.
 
 It also carries the streams of `taskd exec`, `-t` and `--port`: see streams.py.
 """
@@ -55,6 +56,8 @@ from taskd.fileserver import replication
 from taskd.fileserver.attempt_claims import AttemptClaim, CheckedClaim, ClaimChecks, ClaimVerdict
 from taskd.fileserver.blob_store import NAME, ArchiveStore, Sender, parse_sender
 from taskd.fileserver.download import send_verified
+from taskd.fileserver.eviction import StoreEvictor
+from taskd.fileserver.old_replication import LISTING_NAME, LOOKUP_NAME, ArchiveLookup, OldReplicas
 from taskd.fileserver.schedulers import PART_BYTES, Cluster, OtherSchedulers
 from taskd.fileserver.streams import StreamRelay
 from taskd.ipc.stream_frames import STREAMS_PATH
@@ -202,7 +205,9 @@ class FileProcess:
         self._directory = Path(setup.directory)
         self._store = ArchiveStore(self._directory, setup.config, is_cache=self._is_cache)
         self._others = OtherSchedulers(setup.node.node_id, self.ring)
-        self._copies = replication.Copies(self._store, self._others)
+        self._evictor = StoreEvictor(self._store)
+        self._copies = replication.Copies(self._store, self._others, self._evictor)
+        self._old_replicas = OldReplicas(self._store, self._others, self._copies, self._evictor)
         self._streams = StreamRelay(self._others)
         self._control = control
         self._claims = ClaimChecks(self._report)
@@ -218,6 +223,8 @@ class FileProcess:
         if remote is not None and (tls := self.ring.current.server) is not None:
             serving.append(TlsListener(remote, tls, lambda: FilesConnection(self, http)))
             serving.append(loop.create_task(self._copies.keep_complete(self._report)))
+            serving.append(loop.create_task(self._old_replicas.keep_complete()))
+            serving.append(loop.create_task(self._evictor.keep_room()))
         while message := await _next_message(self._control):
             if message == PING:
                 problems = (*self._users.problems(), *self.failures.problems())
@@ -226,6 +233,7 @@ class FileProcess:
                 self._claims.on_answer(news)
             else:
                 await self._others.change(news)
+                self._old_replicas.compare_now.set()
                 self._copies.compare_now.set()
 
     def _report(self, message: Pong | replication.Comparison | AttemptClaim) -> None:
@@ -274,17 +282,12 @@ class FileProcess:
                 raise Forbidden("a task may only store its results")
         if request.path.startswith(STREAMS_PATH):
             return await self._serve_stream(request, client)
-        if client.is_scheduler and not name and request.method == "GET":
-            # The leader asks for our list often while we lack an archive, so compare now.
-            if client.node_id == self._others.cluster.leader:
-                self._copies.compare_now.set()
-            return web.Response(body=await self._copies.listing())
         # The daemon is an administrator, except when it acts for a user.
         is_local_admin = client.caller is not None and client.caller.is_admin and USER_HEADER not in request.headers
-        if is_local_admin and not name and request.method == "GET":
-            return web.Response(body=msgspec.json.encode(self._store.usage()), content_type="application/json")
         if not NAME.fullmatch(name):
-            raise NotFound
+            if not (client.is_scheduler or is_local_admin):
+                raise NotFound
+            return await self._answer_about_store(request, client, name)
         used = request.headers.get(replication.USED_HEADER) if client.is_scheduler else None
         used_s = None if used is None else float(used)
         match request.method:
@@ -300,11 +303,37 @@ class FileProcess:
                 return await self._delete(request, client, name)
             case "POST" if client.is_scheduler:
                 sender = parse_sender(request.headers.get(replication.SENDER_HEADER, ""))
-                self._store.check_room(int(request.headers.get(replication.SIZE_HEADER, 0)), sender)
+                await self._check_room(int(request.headers.get(replication.SIZE_HEADER, 0)), sender)
                 return web.Response()
             case "POST" if is_local_admin:
                 return await self._count_copies(name)
         raise NotFound
+
+    async def _answer_about_store(self, request: web.BaseRequest, client: FilesConnection, name: str) -> web.Response:
+        """A request of another scheduler, or of our daemon, that is not about one archive."""
+        if (request.method, name) == ("POST", LOOKUP_NAME):
+            lookup = msgspec.msgpack.decode(await request.read(), type=ArchiveLookup)
+            absent = await self._old_replicas.look_up(lookup, asks_others=not client.is_scheduler)
+            return web.Response(body=msgspec.msgpack.encode(absent))
+        if (request.method, name) == ("GET", LISTING_NAME):
+            return web.Response(body=msgspec.msgpack.encode(await asyncio.to_thread(self._old_replicas.listing)))
+        if (request.method, name) != ("GET", ""):
+            raise NotFound
+        if not client.is_scheduler:
+            await self._evictor.refresh()
+            return web.Response(body=msgspec.json.encode(self._store.usage()), content_type="application/json")
+        # The leader asks for our list often while we lack an archive, so compare now.
+        if client.node_id == self._others.cluster.leader:
+            self._copies.compare_now.set()
+        return web.Response(body=await self._copies.listing())
+
+    async def _check_room(self, size: int, sender: Sender, *, is_result: bool = False) -> None:
+        """Raises TooLarge, DiskFull."""
+        try:
+            self._store.check_room(size, sender, is_result=is_result)
+        except DiskFull:
+            await self._evictor.refresh()  # Archives that have just become old must not cause a refusal.
+            self._store.check_room(size, sender, is_result=is_result)
 
     async def _serve_stream(self, request: web.BaseRequest, client: FilesConnection) -> web.Response:
         """Streams last for hours, so they are counted apart from the connections that files need."""
@@ -331,7 +360,10 @@ class FileProcess:
         # Do not fetch for a scheduler: it asks every other scheduler itself.
         if request.method == "GET" and not client.is_scheduler:
             await self._copies.fetch(name)
-        if used_s is not None:
+        if client.is_scheduler and replication.CLEANED_HEADER in request.headers:
+            await asyncio.to_thread(self._store.clean, name)
+            self._store.release(name)
+        elif used_s is not None:
             self._store.renew(name, used_s)
         elif self._is_cache:
             self._store.renew(name)
@@ -339,8 +371,10 @@ class FileProcess:
         if client.is_scheduler:
             # Check that the archive exists before reading its sender. Otherwise an archive that arrives in between
             # would be sent without its sender.
-            if not self._store.path(name).exists():
-                raise NotFound
+            try:
+                headers[replication.USED_HEADER] = str(self._store.path(name).stat().st_mtime)
+            except FileNotFoundError:
+                raise self._store.why_absent(name) from None
             headers[replication.SENDER_HEADER] = self._store.sender(name).text
         if request.method == "HEAD" or "Range" in request.headers:
             return web.FileResponse(self._store.path(name), PART_BYTES, headers=headers)
@@ -385,7 +419,7 @@ class FileProcess:
             self._store.renew(name)  # The same archive may have arrived earlier, and be about to expire.
         size = archive_size(request)
         if name == SIZE_CHECK_NAME or not self._store.path(name).exists():
-            self._store.check_room(size, sender, is_result=is_result)
+            await self._check_room(size, sender, is_result=is_result)
             if not is_result:  # One copy of finished work is better than none.
                 await self._copies.check_room(size, sender)
         if name == SIZE_CHECK_NAME:
@@ -434,7 +468,9 @@ class FileProcess:
         if is_for_user and self._store.sender(name).user not in ("", asker.user):
             return web.Response()
         if self._others.is_led_from_here:
-            await self._copies.release(name)
+            await self._copies.release(
+                name, is_cleaned=asker.is_admin and replication.CLEANED_HEADER in request.headers
+            )
             return web.Response()
         self._store.release(name)
         if not client.node_id:
@@ -492,7 +528,7 @@ def _kind_of(request: web.BaseRequest) -> str:
         is_result = _RESULT_HEADER in request.headers or "Authorization" in request.headers
         return "uploads of results" if is_result else "uploads"
     if request.method == "GET":
-        return "lists" if request.path.endswith("/") else "downloads"
+        return "lists" if request.path.endswith(("/", LISTING_NAME)) else "downloads"
     return "deletions" if request.method == "DELETE" else "look-ups"
 
 

@@ -1,7 +1,8 @@
-"""Keeps each archive on all schedulers.
+"""Keeps each safe archive on all schedulers.
 
 The leader sends a new archive to all standbys before it answers. Apart from that, each scheduler compares its list of
 archives with those of the others, and fetches what it lacks. That repairs a copy that failed, and a replaced disk.
+For old archives, see old_replication.py.
 """
 
 from __future__ import annotations
@@ -11,14 +12,27 @@ import contextlib
 from collections import Counter
 from collections.abc import Callable, Coroutine
 from http import HTTPStatus
+from math import inf
 from typing import Any, TypeVar
 
 import aiohttp
 from msgspec import Struct
 
-from taskd.errors import Conflict, DiskFull, NoLeader, NotFound, TaskdError, TooLarge, TooSlow, Unavailable, message_in
+from taskd.errors import (
+    Conflict,
+    DiskFull,
+    FilesDeleted,
+    NoLeader,
+    NotFound,
+    TaskdError,
+    TooLarge,
+    TooSlow,
+    Unavailable,
+    message_in,
+)
 from taskd.files.archive import SIZE_CHECK_NAME
 from taskd.fileserver.blob_store import NAME, RELEASED_S, ArchiveStore, Sender, Upload, parse_sender
+from taskd.fileserver.eviction import StoreEvictor
 from taskd.fileserver.schedulers import CONNECT_S, Cluster, FilesPort, OtherSchedulers
 
 SILENCE_S = 60.0  # A transfer without progress is given up after this time.
@@ -29,7 +43,8 @@ RELEASE_S = 5.0
 ROOM_S = 5.0  # Time for a standby to say whether it has room. Its file process may have to start first.
 COMPARE_S = 60.0
 COMPARE_AGAIN_S = 2.0  # Pause between two comparisons while copies are missing.
-USED_HEADER = "X-Taskd-Used"  # Sent to a standby: when the archive was last used on the leader.
+USED_HEADER = "X-Taskd-Used"  # Sent to another scheduler: when the archive was last used here.
+CLEANED_HEADER = "X-Taskd-Cleaned"  # From the daemon, and to a standby: `taskd clean` has deleted the archive.
 # Sent to another scheduler: who is charged for the archive, so that the users' shares still apply under the next
 # leader.
 SENDER_HEADER = "X-Taskd-Sender"
@@ -51,10 +66,11 @@ class Comparison(Struct, frozen=True, tag=True):
 class Copies:
     """The archives of this node, and their copies on other schedulers."""
 
-    def __init__(self, store: ArchiveStore, others: OtherSchedulers) -> None:
+    def __init__(self, store: ArchiveStore, others: OtherSchedulers, evictor: StoreEvictor) -> None:
         self.compare_now = asyncio.Event()
         self._store = store
         self._others = others
+        self._evictor = evictor
         self._downloads: dict[str, asyncio.Task[None]] = {}
         self._arriving: Counter[str] = Counter()  # An archive has its name before its disk has confirmed that.
         self._copying: dict[str, asyncio.Task[int]] = {}
@@ -68,6 +84,7 @@ class Copies:
                     part = await content.readany()
                 if not part:
                     break
+                await self._evictor.make_room(len(part))
                 await asyncio.to_thread(upload.write, part)
             await asyncio.to_thread(upload.keep)
         except TimeoutError:
@@ -113,37 +130,43 @@ class Copies:
                     return kind(text, details={"node": port.name})
         return None
 
-    async def release(self, name: str) -> None:
+    async def release(self, name: str, *, is_cleaned: bool = False) -> None:
         """Release an archive here and on all connected schedulers, as far as that works.
 
         Otherwise this scheduler could delete it before the others have compared their lists, and would fetch it again.
+        With `is_cleaned`, our daemon has deleted it for `taskd clean`, and the others delete it at once.
         """
         self._store.release(name)
-        await asyncio.gather(*(self._release_at(port, name) for port in self._others.cluster.schedulers))
+        headers = {USED_HEADER: str(RELEASED_S)} | ({CLEANED_HEADER: "1"} if is_cleaned else {})
+        await asyncio.gather(*(self._release_at(port, name, headers) for port in self._others.cluster.schedulers))
 
-    async def _release_at(self, port: FilesPort, name: str) -> None:
-        headers = {USED_HEADER: str(RELEASED_S)}
+    async def _release_at(self, port: FilesPort, name: str, headers: dict[str, str]) -> None:
         with contextlib.suppress(Unavailable):
             async with self._others.ask(port, "HEAD", name, headers=headers, timeout=aiohttp.ClientTimeout(RELEASE_S)):
                 pass
 
     async def _download(self, name: str, used_s: float | None) -> None:
         cluster = self._others.cluster
-        problem: TaskdError = NotFound(
-            f"the files {name} were deleted, or no scheduler that answers has an intact copy: submit the task again"
-        )
+        problem: TaskdError = self._store.why_absent(name)
         if not self._others.is_led_from_here and all(port.node_id != cluster.leader for port in cluster.schedulers):
             problem = NoLeader()
         for port in sorted(cluster.schedulers, key=lambda port: port.node_id != cluster.leader):
             try:
                 async with self._others.ask(port, "GET", name, timeout=_until_silent()) as response:
                     if response.status == HTTPStatus.OK:
+                        theirs_s = float(response.headers.get(USED_HEADER, inf))
+                        if self._store.is_cleaned_copy(name, theirs_s):
+                            continue
+                        if self._store.is_expired(theirs_s):
+                            used_s = theirs_s  # Merely reading an old result does not make it safe.
                         size = response.content_length or 0
                         sender = parse_sender(response.headers.get(SENDER_HEADER, ""))
                         upload = self._store.receive_copy(name, size, sender, used_s)
                         return await self.fill(upload, response.content)
                     if response.status != HTTPStatus.NOT_FOUND:
                         problem = port.error(f"{port.name} does not send the files {name}: {response.status}")
+                    elif type(problem) is NotFound:
+                        problem = await _deletion_in(response) or problem
             except Unavailable as error:
                 problem = error
             except Conflict:
@@ -186,25 +209,29 @@ class Copies:
         """Compare with the other schedulers, and fetch what is missing here. Runs until cancelled."""
         while True:
             self.compare_now.clear()
-            cluster = self._others.cluster
-            lacking: dict[str, float] = {}
-            problems: dict[int | None, str] = {}
-            try:
-                for port in cluster.schedulers:
-                    if difference := await self._compare(port, lacking):
-                        problems[port.node_id] = difference
-            except OSError as error:
-                problems[None] = f"the leader cannot use its files: {error}"
-            report(Comparison(cluster, problems))
-            fetched = 0
-            for name in sorted(lacking, key=lacking.__getitem__, reverse=True):
-                # If this fails, the next comparison finds the archive again.
-                with contextlib.suppress(TaskdError, OSError):
-                    await self.fetch(name, lacking[name])
-                    fetched += 1
-            if not fetched:
+            if pause_s := await self.complete(report):
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self.compare_now.wait(), COMPARE_AGAIN_S if problems else COMPARE_S)
+                    await asyncio.wait_for(self.compare_now.wait(), pause_s)
+
+    async def complete(self, report: Callable[[Comparison], object]) -> float:
+        """Compare and fetch once. Returns the seconds until the next comparison."""
+        cluster = self._others.cluster
+        lacking: dict[str, float] = {}
+        problems: dict[int | None, str] = {}
+        try:
+            for port in cluster.schedulers:
+                if difference := await self._compare(port, lacking):
+                    problems[port.node_id] = difference
+        except OSError as error:
+            problems[None] = f"the leader cannot use its files: {error}"
+        report(Comparison(cluster, problems))
+        pause_s = COMPARE_AGAIN_S if problems else COMPARE_S
+        for name in sorted(lacking, key=lacking.__getitem__, reverse=True):
+            # If this fails, the next comparison finds the archive again.
+            with contextlib.suppress(TaskdError, OSError):
+                await self.fetch(name, lacking[name])
+                pause_s = 0.0
+        return pause_s
 
     async def _compare(self, port: FilesPort, lacking: dict[str, float]) -> str:
         """Add to `lacking` what only that scheduler has, with its time of last use. Returns the difference in words."""
@@ -221,7 +248,12 @@ class Copies:
             for name in ours.keys() & theirs.keys():
                 if ours[name] != theirs[name]:
                     self._store.renew(name, theirs[name])
-        only_theirs = [name for name in self._wanted(theirs) - ours.keys() if not self._store.path(name).exists()]
+        safe_there = [
+            it for it in self._wanted(theirs) - ours.keys() if not self._store.is_cleaned_copy(it, theirs[it])
+        ]
+        for name in filter(self._store.is_old, safe_there):
+            self._store.renew(name, theirs[name])
+        only_theirs = [name for name in safe_there if not self._store.path(name).exists()]
         only_ours = self._wanted(ours) - theirs.keys() - on_their_way - self._copying.keys()
         lacking.update((name, theirs[name]) for name in only_theirs)
         if only_ours:
@@ -247,6 +279,12 @@ class Copies:
             except ValueError:
                 raise Unavailable(f"the list of files on {port.name} is damaged, or too long for files_max") from None
         return listing
+
+
+async def _deletion_in(response: aiohttp.ClientResponse) -> FilesDeleted | None:
+    """The reason in an answer with the status 404, if it has one."""
+    answer = await response.json()
+    return FilesDeleted(message_in(answer)) if answer["error"]["code"] == FilesDeleted.code else None
 
 
 def _until_silent() -> aiohttp.ClientTimeout:

@@ -170,8 +170,7 @@ class TaskRow(Part, frozen=True):
     record: bytes  # msgpack of a Record
     retried_as: bytes = b""  # id of the newest task that a user started as a retry of this one
     job_number: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # the number of a Slurm job; 0 for other tasks
-    # 1: the task is not purged (see core/tasks/history.py). A number, because SQLite has no other truth values.
-    is_notable: Annotated[int, Meta(ge=0, le=1)] = 0
+    notability: Annotated[int, Meta(ge=0, le=2)] = 0  # Above 0, the task is not purged: see core/tasks/history.py.
 
     @property
     def commit_id(self) -> CommitId:

@@ -273,11 +273,13 @@ class Limits(Answer, frozen=True):
 
 class OwnerFiles(Answer, frozen=True):
     """One owner's usage of the file store, including uploads in progress. The owner can send files up to `bytes_max`,
-    which depends on the usage of other owners. `owner` is empty for files whose sender is unknown."""
+    which depends on the usage of other owners. `owner` is empty for files whose sender is unknown. `old_bytes` are
+    results and states beyond `finished_age_max`. They give way to new files, and are not part of `bytes`."""
 
     owner: str
     bytes: int
     bytes_max: int
+    old_bytes: int = 0
 
 
 class FileStore(Answer, frozen=True):
@@ -286,14 +288,7 @@ class FileStore(Answer, frozen=True):
     bytes: int
     bytes_max: int
     owners: list[OwnerFiles]
-
-
-class FreeRequest(RequestBody, frozen=True):
-    """Delete the files of this owner that no listed task and no schedule names. With `finished`, also those that only
-    finished tasks of this owner name. Files that were used in the last five minutes stay."""
-
-    owner: Annotated[str, Meta(min_length=1)]
-    finished: bool = False
+    old_bytes: int = 0
 
 
 class HandlerView(Answer, frozen=True):

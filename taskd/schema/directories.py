@@ -104,3 +104,6 @@ class Cleaned(Answer, frozen=True):
     stored_bytes: int  # freed in the file store
     in_use: int  # directories, and archives of returned files, that stay because other tasks need them
     unreachable: list[str]  # the workers that did not answer. They still have their directories.
+    shared_inputs: int = 0  # archives of sent files that stay, because other tasks name them too
+    inline_files: int = 0  # returned files that stay, because they are small and stored in the rows of their tasks
+    cached_on: list[str] = []  # the workers that have got sent files of these tasks, and may still cache them

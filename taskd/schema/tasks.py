@@ -443,6 +443,19 @@ class TaskView(Answer, frozen=True):
         return self.state not in UNFINISHED
 
 
+class StoredFiles(Answer, frozen=True):
+    """What has become of one `kind` of a task's files: `sent`, `returned`, or the last `state` of a task with `resume`.
+
+    `status` is `stored`, `cleaned` by `taskd clean`, `evicted` for their room, or `missing` without a recorded reason,
+    as sent files are after `finished_age_max`. In a sweep, `count` tasks have such files.
+    """
+
+    kind: str
+    status: str
+    count: int
+    deleted: float | None  # when they were cleaned or evicted
+
+
 class TaskDetail(TaskView, frozen=True):
     """A task with all its fields."""
 
@@ -493,6 +506,10 @@ class TaskDetail(TaskView, frozen=True):
     exec_of: str | None = None  # the ended task for which `taskd exec` has started this one
     # The newest numbers in the output of a command. As in a result, "NaN", "Infinity" and "-Infinity" are text.
     metrics: dict[str, float | str] = {}
+    notable: bool = False  # After its end, the task stays listed for a year instead of `finished_age_max`.
+    # For a finished task: the task and its stored files stay at least until then. Null if they stay for ever.
+    safe_until: float | None = None
+    stored: list[StoredFiles] = []  # only with `with_stored`. A sweep of over 20,000 tasks shows only its sent files.
 
 
 class TaskPage(Answer, frozen=True):
@@ -568,10 +585,14 @@ class AffectedTasks(Answer, frozen=True):
 
 class RetriedTasks(AffectedTasks, frozen=True):
     """The new tasks. `retry_of` has the old task for each of `ids`. `old_files` are the new tasks that run with the
-    files that were sent before, even if these have changed since."""
+    files that were sent before, even if these have changed since. `without_state` counts the tasks with `resume` that
+    start from the beginning, because their state was deleted. `without_upstream` counts those that lack the result of a
+    task in `after`, because that is no longer listed."""
 
     retry_of: list[str] = []
     old_files: list[str] = []
+    without_state: int = 0
+    without_upstream: int = 0
 
 
 class RetryPlan(Answer, frozen=True):

@@ -15,6 +15,7 @@ from taskd.core.effects import Commit
 from taskd.core.events import Loaded
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.history import NotableRow
+from taskd.core.tasks.spec import TaskState
 from taskd.errors import StoreError, Unavailable
 from taskd.protocol.messages import CommitId, MetadataRow, TaskRow, Term
 from taskd.store.usage import UsageQuery, UsageSlice
@@ -41,6 +42,9 @@ class Query(Struct, frozen=True):
     with_entries: bool = False  # also list the entries of all arrays
     only_arrays: bool = False
     ended_after_s: float = 0.0  # leave out tasks that ended before this time
+
+
+UNFINISHED = Query(states=tuple(state for state in TaskState if not state.is_final))
 
 
 class StoreUnavailable(Unavailable):
@@ -101,7 +105,7 @@ class Store(Protocol):
     ) -> tuple[list[bytes], bytes | None]:
         """Ids of tasks that can be purged, and where to continue: see core.effects.ReadOld."""
 
-    async def notable(self, before: bytes) -> tuple[list[NotableRow], bytes | None]:
+    async def notable(self, notability: int, before: bytes) -> tuple[list[NotableRow], bytes | None]:
         """Some thousand notable tasks, newest first, and where to continue: see core.effects.ReadNotable."""
 
     async def commit(self, commit: Commit) -> None:

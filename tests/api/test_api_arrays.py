@@ -249,7 +249,7 @@ async def test_a_deleted_entry_of_an_old_array_is_not_called_cancelled(service: 
     assert (await service.ask("GET", f"/v1/tasks/{array}/results"))[0] == 200
     del service.stored[raw_id(first)]
     status, answer = await service.ask("GET", f"/v1/tasks/{array}/results")
-    assert (status, answer["error"]["message"].endswith("is being deleted")) == (404, True)
+    assert (status, answer["error"]["message"].endswith("is away")) == (404, True)
     assert (await service.ask("GET", f"/v1/tasks/{array}.1"))[0] == 404
     assert (await service.ask("GET", f"/v1/tasks/{array}.2"))[0] == 404, "a sweep goes as a whole"
     assert (await service.ask("GET", "/v1/tasks"))[1]["tasks"] == []

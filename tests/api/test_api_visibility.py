@@ -44,7 +44,6 @@ QUERIES = {
     "POST /v1/tasks": ("wait=0.01", "stream=1&wait=0.01"),
 }
 BODIES: dict[str, tuple[Any, ...]] = {
-    "POST /v1/files/free": ({"owner": "alice"},),
     "POST /v1/tasks": ({"argv": ["true"], "id": "{id}"}, {"argv": ["true"], "after": ["{id}"]}),
     "POST /v1/tasks/plan": ({"argv": ["true"], "after": ["{id}"]},),
     "POST /v1/jobs/list": ({}, {"ended_within": 0}),

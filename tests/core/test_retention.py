@@ -14,7 +14,7 @@ from taskd.protocol import messages as msg
 from tests.support.core_world import World
 
 AGE_S = 100.0
-LATE_S = 25.0  # One search for old tasks stamps a task, and a later one deletes it.
+LATE_S = 35.0  # One search for old tasks stamps a task, and a later one that reads all ids deletes it.
 YEAR_S = 365 * 86_400.0
 SETTINGS = SchedulerSettings(finished_age_max_s=AGE_S)
 

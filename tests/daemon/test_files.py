@@ -15,30 +15,21 @@ from typing import cast
 import pytest
 from msgspec.structs import replace
 
-from taskd.api.service import Caller
 from taskd.config.settings import Config, NetworkSection
-from taskd.core.disk.metadata import MetadataTable
-from taskd.core.disk.outbox import Outbox
 from taskd.core.events import NewTask
-from taskd.core.tasks.spec import FilesSpec, Report, ReturnedFiles, TaskSpec, TaskState, encode
-from taskd.daemon import archive_names
+from taskd.core.tasks.spec import FilesSpec, TaskSpec
 from taskd.daemon import files as files_module
 from taskd.daemon.files import Files
-from taskd.daemon.shell import Shell, monotonic
+from taskd.daemon.shell import Shell
 from taskd.daemon.subscriptions import Subscriptions
 from taskd.errors import ConfigError, FilesMissing
-from taskd.fileserver.blob_store import SENDER_SUFFIX, Sender
 from taskd.fileserver.schedulers import FilesPort
 from taskd.net.keyring import Keys
 from taskd.net.mesh import Mesh, PeerView
-from taskd.protocol.messages import MetadataRow, NodeInfo, TaskRow
-from taskd.schema.cluster import FreeRequest
-from taskd.store.base import Query
-from taskd.store.sqlite.store import SQLiteStore
+from taskd.protocol.messages import NodeInfo
 from tests.support.cluster import free_port
 from tests.support.file_nodes import KEY, Node, named
 from tests.support.stage import until
-from tests.support.store_samples import commit, task_row
 
 MONTH_S = 30 * 86_400.0
 
@@ -67,131 +58,11 @@ def put(directory: Path, content: bytes, age_s: float) -> str:
     return path.name
 
 
-async def test_old_archives_are_deleted_unless_a_listed_task_uses_them(
-    files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(archive_names, "ROWS_MAX", 2)  # So the oldest task is in the last slice.
-    new = put(tmp_path, b"new", 0)
-    waiting, nightly, finished, unknown = (
-        put(tmp_path, content, MONTH_S) for content in (b"waiting", b"nightly", b"finished", b"unknown")
-    )
-    returned = put(tmp_path, b"returned", MONTH_S)
-    released = put(tmp_path, b"released", 0)
-    os.utime(tmp_path / "files" / released, (0, 0))
-    both = TaskSpec("command", files=FilesSpec((new, missing := named(b"missing"))))
+async def test_a_submission_learns_which_files_are_missing(files: Files, tmp_path: Path) -> None:
+    both = TaskSpec("command", files=FilesSpec((put(tmp_path, b"new", 0), missing := named(b"missing"))))
     with pytest.raises(FilesMissing) as caught:
         await files.need([NewTask(b"", both, b"")])
-    assert (new in caught.value.message, missing in caught.value.message) == (False, True)
-
-    def spec(name: str) -> bytes:
-        return encode(TaskSpec("command", argv=("true",), files=FilesSpec((name,))))
-
-    rows = [task_row(number) for number in range(3, 8)]
-    rows += [task_row(1, spec=spec(waiting)), task_row(2, TaskState.SUCCEEDED, finished_s=1.0, spec=spec(finished))]
-    done = task_row(9, TaskState.SUCCEEDED, finished_s=1.0, spec=spec(released))
-    rows.append(replace(done, record=encode(Report(files=ReturnedFiles(returned, 1, 1)))))
-    schedule = MetadataRow(
-        "schedule",
-        "ana",
-        "job",
-        b'{"tasks":{"send":["%b"]}}' % nightly.encode(),
-        0.0,
-        0.0,
-        rows[0].commit_id,
-        rows[0].commit_id,
-    )
-    schedules = MetadataTable(Outbox())
-    schedules.load([schedule])
-    store = SQLiteStore(tmp_path / "taskd.db")
-    try:
-        await store.commit(commit(rows))
-        await files.purge(store, schedules)
-        assert (tmp_path / "files" / unknown).exists()  # Only the clock says that it is old.
-        monkeypatch.setattr(files_module, "monotonic", lambda: monotonic() + 3600.0)
-        await files.purge(store, schedules)
-    finally:
-        store.close()
-    left = {path.name for path in (tmp_path / "files").iterdir()}
-    assert left == {new, waiting, nightly, finished, returned}
-    assert unknown not in left
-
-
-async def test_a_time_of_use_from_a_clock_that_was_ahead_is_corrected(files: Files, tmp_path: Path) -> None:
-    name = put(tmp_path, b"future", -12 * MONTH_S)
-    store = SQLiteStore(tmp_path / "taskd.db")
-    try:
-        await files.purge(store, MetadataTable(Outbox()))
-    finally:
-        store.close()
-    assert (tmp_path / "files" / name).stat().st_mtime <= time.time()
-
-
-def naming(number: int, name: str, state: TaskState = TaskState.SUCCEEDED, owner: str = "bob") -> TaskRow:
-    """A task that needs this archive."""
-    spec = encode(TaskSpec("command", argv=("true",), files=FilesSpec((name,))))
-    row = task_row(number, state, finished_s=1.0 if state.is_final else 0.0, spec=spec)
-    return replace(row, owner=owner)
-
-
-class CountingStore(SQLiteStore):
-    """Counts the searches."""
-
-    scans = 0
-
-    async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
-        self.scans += 1
-        return await super().scan(query)
-
-
-async def test_tasks_are_not_read_again_for_an_archive_whose_task_is_still_listed(files: Files, tmp_path: Path) -> None:
-    name = put(tmp_path, b"old", MONTH_S)
-    store = CountingStore(tmp_path / "taskd.db")
-    try:
-        await store.commit(commit([naming(1, name)]))
-        for _ in range(3):
-            put(tmp_path, b"old", MONTH_S)  # Its hour has passed.
-            await files.purge(store, MetadataTable(Outbox()))
-        assert (store.scans, os.listdir(tmp_path / "files")) == (1, [name])
-        os.utime(tmp_path / "files" / name, (0, 0))  # Released, so a finished task no longer keeps it.
-        await files.purge(store, MetadataTable(Outbox()))
-    finally:
-        store.close()
-    assert os.listdir(tmp_path / "files") == []
-
-
-async def test_freeing_deletes_only_files_of_that_owner_which_are_not_in_use(files: Files, tmp_path: Path) -> None:
-    def sent(content: bytes, user: str = "bob", age_s: float = 3600.0) -> str:
-        name = put(tmp_path, content, age_s)
-        (tmp_path / "files" / f"{name}{SENDER_SUFFIX}").write_text(Sender(user).text)
-        return name
-
-    def left() -> set[str]:
-        return {path.stem for path in (tmp_path / "files").iterdir()}
-
-    sent(b"unnamed")
-    finished, waiting, shared, nightly = map(sent, (b"finished", b"waiting", b"shared", b"nightly"))
-    kept = {waiting, shared, nightly, sent(b"of ana", "ana"), sent(b"a result without a record yet", age_s=0.0)}
-    rows = [naming(1, finished), naming(2, waiting, TaskState.QUEUED), naming(3, waiting)]
-    rows += [naming(4, shared, owner="ana"), naming(5, shared)]
-    schedules = MetadataTable(Outbox())
-    schedules.load(
-        [MetadataRow("schedule", "bob", "job", nightly.encode(), 0.0, 0.0, rows[0].commit_id, rows[0].commit_id)]
-    )
-    shell = SimpleNamespace(leader=1, subscriptions=Subscriptions())
-    mesh = SimpleNamespace(peers=list, ring=SimpleNamespace(keys=Keys(KEY)))
-    running = asyncio.create_task(files.run(cast("Shell", shell), cast("Mesh", mesh), lambda: None))
-    store = SQLiteStore(tmp_path / "taskd.db")
-    try:
-        await store.commit(commit(rows))
-        await files.free(FreeRequest("bob"), store, schedules)
-        assert left() == {*kept, finished}
-        await files.free(FreeRequest("bob", finished=True), store, schedules)
-        assert left() == kept
-        assert [(it.owner, it.bytes // 4096) for it in (await files.usage()).owners] == [("bob", 4), ("ana", 1)]
-        assert (await files.transfers.get(Caller("bob", False), ".")).status == 404, "only for administrators"
-    finally:
-        running.cancel()
-        store.close()
+    assert caught.value.details == {"archives": [missing]}
 
 
 def test_an_address_that_the_machine_lacks_names_the_setting() -> None:

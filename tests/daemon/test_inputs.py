@@ -149,7 +149,7 @@ async def test_a_slow_answer_blocks_no_other_task_and_can_be_cancelled(stage: St
 @pytest.mark.parametrize(("upstream", "why"), [(GONE, "there is no task 0404"), (BROKEN, "something went wrong")])
 async def test_an_attempt_fails_if_the_results_cannot_be_had(stage: Stage, upstream: bytes, why: str) -> None:
     end = await stage.end_of(stage.start(ONE, upstream).key)
-    assert (end.outcome, end.error.type) == (Outcome.SPAWN_FAILED, "NoInputs")
+    assert (end.outcome, end.error.type) == (Outcome.SPAWN_FAILED, "InputsMissing")
     assert why in end.error.message
     assert list(stage.directory.iterdir()) == []
 

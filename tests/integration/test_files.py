@@ -60,11 +60,11 @@ def test_an_administrator_sees_and_frees_the_store(tmp_path: Path, capsys: pytes
         command = ["cluster", "files", "--socket", str(hand.socket)]
         assert taskd(command) == 0
         assert found["owner"] in capsys.readouterr().out
-        assert taskd([*command, "--free", found["owner"]]) == 0
-        assert "freed 0.98MiB" in capsys.readouterr().out
+        assert taskd(["clean", "--socket", str(hand.socket), "--owner", found["owner"]]) == 0
+        assert "0.98MiB of files" in capsys.readouterr().out
         assert hand.ok("GET", "/v1/files")["owners"] == []
         at_leader, at_standby = (daemon.home / "scheduler/files" / NAME for daemon in made.schedulers)
-        assert (at_leader.exists(), at_standby.stat().st_mtime) == (False, 0)
+        assert (at_leader.exists(), at_standby.exists()) == (False, False)
 
 
 def process_of(daemon: Daemon) -> int:

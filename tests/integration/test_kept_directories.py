@@ -379,7 +379,7 @@ def test_clean_frees_inputs_that_no_other_task_has_and_a_retry_sends_them_again(
     inputs = stored() - earlier
     taskd(f"clean {first}")
     assert inputs & stored()
-    assert "MiB of sent and returned files" in taskd(f"clean {first} {second}").stdout
+    assert "MiB of files on the schedulers" in taskd(f"clean {first} {second}").stdout
     assert not inputs & stored()
     assert "exit code 1" in taskd(f"retry {first} --wait", code=1).stderr + taskd(f"show {first}").stdout
     assert inputs <= stored()

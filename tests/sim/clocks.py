@@ -9,6 +9,8 @@ from collections import defaultdict
 from random import Random
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from taskd.core.tasks.arrays import array_prefix_of, is_array
 from taskd.protocol.messages import CommitId, TaskRow
 from tests.sim.disk import old_ids
@@ -107,14 +109,19 @@ class Clocks:
             return
         rows = leader.database.rows
         before_s = leader.utc()
-        all_commits = sorted((row.commit_id for row in rows.values()), key=CommitId.rank)
         count, deleted_at = len(rows), engine.now
         # An array that has ended while the clock was ahead is young, and keeps its sweep.
         young = [row.id for row in rows.values() if is_array(row.id) and row.finished_s >= before_s]
         kept = {array_prefix_of(row.id) for array in young for row in arrays_of_sweep(array, rows.get)}
-        while left := [it for it in old_ids(rows, before_s, all_commits, b"") if array_prefix_of(it) not in kept]:
+        while left := [it for it in _ended_before(rows, before_s) if array_prefix_of(it) not in kept]:
             if len(rows) < count:
                 count, deleted_at = len(rows), engine.now
-            if engine.now > deleted_at + age_max_s + 10.0:
+            if engine.now > deleted_at + leader.settings.history_age_max_s + age_max_s + 15.0:
                 raise Violation("31", f"{leader.name} never deletes {short(left[0])}")
             engine.run_until(engine.now + 1.0)
+
+
+def _ended_before(rows: dict[bytes, TaskRow], before_s: float) -> list[bytes]:
+    """The tasks that could be purged now, if neither the count of seconds nor their marks kept them."""
+    all_commits = sorted((row.commit_id for row in rows.values()), key=CommitId.rank)
+    return old_ids({row.id: replace(row, notability=0) for row in rows.values()}, before_s, all_commits, b"")

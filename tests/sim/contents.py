@@ -60,6 +60,7 @@ FIELDS: dict[str, Any] = {
     "notify": Notification("json://localhost"),
     "terminal": True,
     "port": True,
+    "is_from_schedule": True,
     "exec_of": ExecTarget(bytes(16), "1.1.1.1.1.00"),
 }
 

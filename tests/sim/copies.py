@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 
 from taskd.core.tasks import checkpoints
+from taskd.core.tasks.archives import archives_of_task
 from taskd.core.tasks.spec import SUCCEEDED, TaskSpec
-from taskd.daemon.archive_names import archives_of_task
 from taskd.protocol.messages import AttemptKey, AttemptOrigin, CheckpointCopy, CommitId, CopyStatus, TaskRow
 from tests.sim.disk import covers
 from tests.sim.rows import is_final, key_of, record_of, spec_of

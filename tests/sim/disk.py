@@ -123,8 +123,10 @@ class Database:
             case fx.ReadOld(call, before_s, old_commits, after):
                 old = old_ids(self.rows, before_s, old_commits, after)
                 return ev.IdsRead(call, *_paged(old, 2 * self.page, lambda id: id))
-            case fx.ReadNotable(call, before):
-                return ev.NotableRead(call, *_paged(notable_rows(self.rows, before), 4 * self.page, lambda row: row.id))
+            case fx.ReadNotable(call, notability, before):
+                return ev.NotableRead(
+                    call, *_paged(notable_rows(self.rows, notability, before), 4 * self.page, lambda row: row.id)
+                )
         raise TypeError(effect)
 
     def _above(self, after: bytes) -> list[TaskRow]:
@@ -163,9 +165,12 @@ def count_entries(rows: Mapping[bytes, TaskRow], array: bytes) -> tuple[dict[int
     return Counter(row.state for row in entries), max((number_of(row.id) for row in entries), default=None)
 
 
-def notable_rows(rows: Mapping[bytes, TaskRow], before: bytes) -> list[NotableRow]:
+def notable_rows(rows: Mapping[bytes, TaskRow], notability: int, before: bytes) -> list[NotableRow]:
     """The notable tasks below an id, newest first."""
-    ids = sorted((row.id for row in rows.values() if row.is_notable and (not before or row.id < before)), reverse=True)
+    ids = sorted(
+        (row.id for row in rows.values() if row.notability == notability and (not before or row.id < before)),
+        reverse=True,
+    )
     return [NotableRow(*(getattr(rows[task_id], name) for name in NotableRow.__struct_fields__)) for task_id in ids]
 
 
@@ -179,7 +184,7 @@ def old_ids(
     old_lsns = {commit_id.term: commit_id.lsn for commit_id in old_commits}
 
     def is_old(row: TaskRow) -> bool:
-        return 0 < row.finished_s < before_s and not row.is_notable and covers(old_lsns, row.commit_id)
+        return 0 < row.finished_s < before_s and not row.notability and covers(old_lsns, row.commit_id)
 
     def may_go(task_id: bytes) -> bool:
         if is_array(task_id):

@@ -18,6 +18,7 @@ from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL
 from taskd.errors import TaskdError
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import NOTHING_OFFERED, AttemptEnded, AttemptKey, CommitId, TaskRow, Term
+from tests.sim import history
 from tests.sim.disk import Database, covers
 from tests.sim.rows import incoherence, is_final, key_of, missing_in, rank, record_of, spec_of, token_of
 from tests.sim.sweep_rules import SweepRules
@@ -315,6 +316,7 @@ class InvariantChecker:
         self.world.contents.check_row(host, row)
         self.world.copies.judge(host, row, commit_id)
         self.world.shortages.on_row(row)
+        history.check_inputs(self.world, host, row)
         self.world.adoptions.on_row(host, row)
         for attempt in record.attempts:
             if attempt.report:
@@ -401,6 +403,7 @@ class InvariantChecker:
             self.world.clocks.check_age(host, row)
             if host.utc() - row.finished_s < host.settings.finished_age_max_s - 1.0 - 2 * self.world.clock_error_s:
                 raise Violation("30", f"{host.name} deletes {short(task_id)}, which is young by its clock")
+            history.check_purge(self.world, host, row)
         self.purged[task_id] = None
 
     def before_write(self, host: Host, commit: fx.Commit) -> Before:

@@ -32,6 +32,7 @@ from taskd.core.election.other_versions import OtherVersions
 from taskd.core.election.quiesce import Quiesce
 from taskd.core.leader import leader as leader_module
 from taskd.core.leader import lifecycle as lifecycle_module
+from taskd.core.leader import missing_inputs
 from taskd.core.leader import placement as placement_module
 from taskd.core.leader import placement_rules as rules_module
 from taskd.core.leader import purge as purge_module
@@ -45,6 +46,7 @@ from taskd.core.leader.breaker_state import Work
 from taskd.core.leader.breakers import Breakers
 from taskd.core.leader.dependencies import Dependencies
 from taskd.core.leader.dispatch import Dispatch
+from taskd.core.leader.history_review import HistoryReview
 from taskd.core.leader.late_results import LateResults
 from taskd.core.leader.leader import Leader
 from taskd.core.leader.lifecycle import TaskLifecycle
@@ -468,6 +470,42 @@ def counts_seconds_twice(patch: Patch) -> None:
 def stamps_each_term_once(patch: Patch) -> None:
     """Later commits of a term get no stamp, so their tasks are never deleted."""
     patch.set(retention_module, "STAMPS_PER_AGE", 1e-9)
+
+
+@mutant
+def keeps_no_history(patch: Patch) -> None:
+    """A task that has returned files is deleted after `finished_age_max`."""
+    patch.set(TaskLifecycle, "_mark_notable", _nothing)
+
+
+@mutant
+def ends_the_year_by_the_clock(patch: Patch) -> None:
+    """A task stops being notable when the clock alone says that it is a year old."""
+    patch.set(HistoryReview, "_is_expired", lambda review, row: row.finished_s < review._expired_before_s)
+
+
+@mutant
+def keeps_the_history_for_ever(patch: Patch) -> None:
+    """No review takes the mark from a notable task."""
+    patch.set(purge_module.Purger, "_review_some", _nothing)
+
+
+@mutant
+def takes_missing_inputs_for_deleted(patch: Patch) -> None:
+    """A task fails although a scheduler that is away has its inputs."""
+    patch.set(KnownNodes, "recently_seen", lambda nodes, now_s, but: [])
+
+
+@mutant
+def believes_an_old_search_for_inputs(patch: Patch) -> None:
+    """A task fails although the scheduler with its inputs has come back since the worker looked for them."""
+    judge = missing_inputs.judge_missing_inputs
+
+    def forgetful(task: Task, ended: msg.AttemptEnded, context: Any, standbys: Any, now: float) -> msg.AttemptEnded:
+        standbys.last_joined_lsn = 0
+        return judge(task, ended, context, standbys, now)
+
+    patch.set(leader_module, "judge_missing_inputs", forgetful)
 
 
 @mutant

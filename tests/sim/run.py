@@ -17,6 +17,7 @@ from taskd.core.worker.idle_time import IDLE_S_MAX
 from tests.sim.disk import Database
 from tests.sim.faults import FAULTS, LATER, strike
 from tests.sim.final_checks import check_end, unfinished
+from tests.sim.history import with_short_history
 from tests.sim.host import LOOKED_AT_TWICE
 from tests.sim.invariants import HARMLESS
 from tests.sim.rows import record_of, spec_of
@@ -175,6 +176,7 @@ def draw_world(seed: int, *, is_traced: bool = False) -> World:
         finished_age_max_s=kept_s,
         is_shared=world.shared is not None,
     )
+    settings = with_short_history(settings, seed)
     _draw_hosts(world, with_quick_preemption(settings) if seed % 7 == 3 else settings)
     length_s = random.uniform(12.0, 35.0)
     world.calm_from_s = length_s

@@ -39,6 +39,7 @@ def settings(
         window=window,
         min_replicas=min_replicas,
         finished_age_max_s=finished_age_max_s,
+        history_age_max_s=4 * finished_age_max_s,
     )
 
 

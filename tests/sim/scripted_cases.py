@@ -17,7 +17,17 @@ from taskd.core.leader.breaker_state import PAUSE_S_MAX
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.job_numbers import SLURM_JOB
-from taskd.core.tasks.spec import RETURNS_KEPT, ArraySpec, Condition, Outcome, TaskSpec, TaskState, encode
+from taskd.core.tasks.spec import (
+    RETURNS_KEPT,
+    ArraySpec,
+    Condition,
+    Outcome,
+    Report,
+    ReturnedFiles,
+    TaskSpec,
+    TaskState,
+    encode,
+)
 from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL
 from taskd.core.worker.idle_time import IDLE_CHECK_S, IDLE_S_MAX
 from taskd.protocol import messages as msg
@@ -1561,3 +1571,44 @@ def keeps_the_slot_of_a_delivery(world: World) -> None:
     """One user's share of the store is full."""
     _lab(world, 1)
     fill_the_store(world)
+
+
+# -- The history -------------------------------------------------------------------------------------------------------
+
+
+@scripted_case("50")
+def ends_the_year_by_the_clock(world: World) -> None:
+    """The leader's clock leaps ahead just after a task has returned files."""
+    s1 = world.add(1, "scheduler", settings=settings(finished_age_max_s=3.0))
+    lead_and_follow(world, s1)
+    world.add(11, "worker").start()
+    ids = submit(world, [s1], [Plan(reports=(encode(Report(files=ReturnedFiles("0" * 64, 1, 1))),))])
+    wait_for_state(world, s1, ids, TaskState.SUCCEEDED)
+    world.clocks.leap(s1, YEAR_S)
+    wait(world, 10.0)
+
+
+def _look_for_inputs_in_vain(world: World) -> Host:
+    """Returns the standby, which alone has the inputs of a task that was just handed out. It is down."""
+    s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
+    lead_and_follow(world, s1, s2)
+    ids = submit(world, [s1, s2], [Plan(inputs_on=2)])
+    s2.kill()
+    world.add(11, "worker").start()
+    wait_for_state(world, s1, ids, TaskState.ASSIGNED)
+    wait(world, 0.5)
+    return s2
+
+
+@scripted_case("51")
+def takes_missing_inputs_for_deleted(world: World) -> None:
+    """The scheduler with the inputs of a task stays away for several attempts."""
+    _look_for_inputs_in_vain(world)
+    wait(world, 20.0)
+
+
+@scripted_case("51")
+def believes_an_old_search_for_inputs(world: World) -> None:
+    """The scheduler with the inputs of a task is in sync again before the worker reports that they are missing."""
+    _look_for_inputs_in_vain(world).start()
+    wait(world, 10.0)

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.tasks.spec import (
+    INPUTS_MISSING,
     MEMORY_FULL,
     PROGRAM_NOT_FOUND,
     SHARED_PROCESS_FAILED,
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 SHORT_S = 0.02  # Runners do not tell of the beginning of what ends sooner.
+SEARCH_S = 5.0  # A worker reports missing inputs this long after it has looked for them.
 COPY_S = 0.2  # The time until the first copy. Later ones come ever more rarely.
 MEMORY_BYTES = 1200 << 20  # Of each worker.
 GROWTH_STEPS = 4  # An attempt reaches its need in so many steps.
@@ -53,6 +55,7 @@ class Plan(Struct):
     memory_bytes: int = 0
     delivery_s: float = 0.0  # from the end of its processes until its files are stored
     is_store_full: bool = False  # during that time
+    inputs_on: int = 0  # the node id of the only scheduler that has its inputs; 0: all have them
 
 
 class Process:
@@ -128,6 +131,11 @@ class Supervisor:
     def start(self, begin: fx.Begin) -> None:
         """Start one attempt, unless it meets an obstacle."""
         key = begin.key
+        holder = self._world.plan_of(key.task_id).inputs_on
+        if holder and holder not in self._host.peers.open:
+            self._hanging[key] = begin, "machine_error"
+            self._world.engine.after(SEARCH_S, self._end_unstarted, key, Outcome.SPAWN_FAILED, INPUTS_MISSING)
+            return
         obstacles = self._world.plan_of(key.task_id).obstacles[self._obstacles_met[key.task_id] :]
         if not obstacles:
             self._run(begin)

@@ -20,7 +20,7 @@ from taskd.core.scheduler import Scheduler
 from taskd.core.settings import SchedulerSettings
 from taskd.core.signing import Signer
 from taskd.core.tasks.schedule import ScheduledRun
-from taskd.core.tasks.spec import Outcome, Record, TaskSpec, TaskState, decode_record, encode, units
+from taskd.core.tasks.spec import ArraySpec, Outcome, Record, Report, TaskSpec, TaskState, decode_record, encode, units
 from taskd.formats.cron import next_after
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import NodeRow, TaskRow
@@ -131,8 +131,8 @@ class Host:
                 return ev.EntriesRead(call, *count_entries(self.rows, array))
             case fx.ReadOld(call, before_s, old_commits, after):
                 return ev.IdsRead(call, old_ids(self.rows, before_s, old_commits, after))
-            case fx.ReadNotable(call, before):
-                return ev.NotableRead(call, notable_rows(self.rows, before))
+            case fx.ReadNotable(call, notability, before):
+                return ev.NotableRead(call, notable_rows(self.rows, notability, before))
         raise AssertionError(effect)
 
 
@@ -321,6 +321,11 @@ class World:
         self.now = end
         self.settle()
 
+    def leap(self, seconds: float) -> None:
+        """Let time pass in one step. Each timer that is due runs once."""
+        self.now += seconds
+        self.run(0.0)
+
     def hears(self, node_id: int, event: ev.Event) -> None:
         """An event reaches a node."""
         self.hosts[node_id].node.handle(event, self.now)
@@ -422,13 +427,17 @@ class World:
             ended = msg.AttemptEnded(begin.key, outcome, self.utc, self.utc, b"")
             self.post(node_id, ev.Progressed([], [ended]))
 
-    def end(self, task_id: bytes, outcome: Outcome = Outcome.OK, took_s: float = 0.0) -> None:
+    def end(
+        self, task_id: bytes, outcome: Outcome = Outcome.OK, took_s: float = 0.0, report: Report | None = None
+    ) -> None:
         """The process of a running task ends."""
         for node_id, host in self.hosts.items():
             for key in list(host.running):
                 if key.task_id == task_id:
                     del host.running[key]
-                    ended = msg.AttemptEnded(key, outcome, self.utc - took_s, self.utc, b"")
+                    ended = msg.AttemptEnded(
+                        key, outcome, self.utc - took_s, self.utc, encode(report) if report else b""
+                    )
                     if host.exited is not None:
                         host.untold.append(ended)
                     self.post(node_id, ev.Progressed([], [ended]))
@@ -450,6 +459,16 @@ class World:
         tasks = [ev.NewTask(task_id, spec, encoded) for task_id in ids]
         self.ask(lambda call: ev.Submitted(call, tasks))
         return ids
+
+    def submit_array(self, count: int, at_once: int = 0, **options: object) -> bytes:
+        """Submit an array of commands with the numbers from 1 on; returns its id."""
+        array = ArraySpec(((1, count),), at_once)
+        spec = TaskSpec("command", argv=("true",), submitted_s=self.utc, array=array, **options)  # type: ignore[arg-type]
+        self._ids += 1 << 80  # The first bytes of an id are its time.
+        task = ev.NewTask(self.fresh_id()[:6] + b"\x80" + bytes(9), spec, encode(spec))
+        self._ids += 1 << 80
+        self.ask(lambda call: ev.Submitted(call, [task]))
+        return task.id
 
     def ask(self, make: Callable[[int], ev.Event], node_id: int = 1) -> object:
         """Put a client's wish; returns the reply, or None while there is none."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any, Literal
 from uuid import UUID
 
@@ -16,6 +17,8 @@ from taskd.api.service import (
     ApiRequest,
     ApiResponse,
     Caller,
+    CleanedArchives,
+    CleanOrder,
     HandlerDefaults,
     OwnReads,
     ParamsCheck,
@@ -28,6 +31,7 @@ from taskd.core.effects import Change
 from taskd.core.events import NewTask
 from taskd.core.leader.arrays import progress_of
 from taskd.core.signing import Signer
+from taskd.core.tasks.archives import AbsentArchives
 from taskd.core.tasks.arrays import Entries, array_prefix_of, entry_id, is_array, is_entry
 from taskd.core.tasks.checkpoints import record_copies
 from taskd.core.tasks.schedule import Access, ScheduledRun, watermark_name
@@ -62,7 +66,6 @@ from taskd.schema.cluster import (
     EventFilter,
     EventView,
     FileStore,
-    FreeRequest,
     HandlerView,
     LimitView,
     NodeTask,
@@ -580,8 +583,14 @@ class FakeService:
     async def read_stream(self, caller: Caller, name: str) -> ApiResponse:
         return await self.get_archive(caller, name)
 
-    async def delete_archives(self, owner: str, archives: dict[str, float], tasks: set[bytes]) -> tuple[int, set[str]]:
-        return 0, set()
+    async def clean_archives(self, order: CleanOrder, /) -> CleanedArchives:
+        return CleanedArchives(0, set())
+
+    async def absent_archives(self, names: set[str], /) -> AbsentArchives:
+        return {}
+
+    def keeping_archives(self, names: set[str], /) -> AbstractAsyncContextManager[AbsentArchives]:
+        return nullcontext({})
 
     async def get_archive(self, caller: Caller, name: str) -> ApiResponse:
         async def parts() -> AsyncIterator[bytes]:
@@ -594,9 +603,6 @@ class FakeService:
 
     async def file_store(self) -> FileStore:
         return FileStore(0, 1 << 30, [])
-
-    async def free_files(self, wanted: FreeRequest, /) -> None:
-        pass
 
     async def backup(self) -> AsyncIterator[bytes]:
         yield b"manifest"

@@ -131,6 +131,18 @@ async def test_entries_are_purged_when_their_array_is_old_and_before_it(store: S
     assert await old(store, 30) == [SIBLING]
 
 
+async def test_a_notable_task_and_the_entries_of_a_notable_array_are_not_old(store: Store):
+    plain = [row(id, ended_s=5) for id in (BEFORE, SWEEP)]
+    notable = [msgspec.structs.replace(it, notability=1) for it in plain]
+    await store.commit(commit([*notable, *(row(id, ended_s=5) for id in (*entries(SWEEP, 1, 2), AFTER))]))
+    assert await old(store, 30) == [AFTER]
+    found, before = await store.notable(1, b"")
+    assert [(it.id, it.commit_id) for it in found] == [(it.id, it.commit_id) for it in reversed(notable)]
+    assert (await store.notable(1, SWEEP), before) == ((found[1:], None), None)
+    await store.commit(commit(updated=plain))
+    assert await old(store, 30) == [BEFORE, *entries(SWEEP, 1, 2), AFTER]
+
+
 async def test_entries_without_an_array_go_by_their_own_time(store: Store):
     await store.commit(commit([row(entry_id(SWEEP, number), ended_s=10 * number) for number in (1, 2, 3)]))
     assert await old(store, 25) == entries(SWEEP, 1, 2)

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from taskd.api.bodies import answer
-from taskd.api.directories import places_of
-from taskd.api.selection import ROWS_AT_ONCE, find_own_row, scan_pages
+from taskd.api.directories import places_of, states_of
+from taskd.api.selection import find_own_row, scan_rows
 from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.api.stored_files import deletion_among
 from taskd.core.tasks.checkpoints import resume_state
 from taskd.core.tasks.spec import KeptCopy, Outcome, ResumeState, decode_record, decode_report, decode_spec
+from taskd.protocol.messages import TaskRow
 from taskd.schema.tasks import Checkpoint, CopyView, UsedDirectoryView
 from taskd.store.base import Query
 
@@ -40,14 +44,34 @@ def _copy_view(kept: KeptCopy) -> CopyView:
 async def find_repairs(owners: Iterable[str], since_s: float, service: Service) -> dict[str, int]:
     """The directories that `taskd exec` may have changed since this time: the node ids of their workers, by fencing
     token. The database knows this even if a worker is gone."""
-    query = Query(types=("command",), owners=tuple(owners), ended_after_s=since_s, limit=ROWS_AT_ONCE)
     repaired = {}
-    async for page in scan_pages(query, service.tasks):
-        for row in page:
-            if b"exec_of" not in row.spec or decode_spec(row.spec).exec_of is None:  # The first test is much quicker.
-                continue
-            for _, attempt, directory in places_of(row):
-                has_started = attempt.outcome is not Outcome.SPAWN_FAILED
-                if has_started and not decode_report(attempt.report).has_changed_no_file:
-                    repaired[directory.fence] = attempt.worker
+    async for row in scan_rows(Query(types=("command",), owners=tuple(owners), ended_after_s=since_s), service.tasks):
+        if b"exec_of" not in row.spec or decode_spec(row.spec).exec_of is None:  # The first test is much quicker.
+            continue
+        for _, attempt, directory in places_of(row):
+            has_started = attempt.outcome is not Outcome.SPAWN_FAILED
+            if has_started and not decode_report(attempt.report).has_changed_no_file:
+                repaired[directory.fence] = attempt.worker
     return repaired
+
+
+async def without_deleted_copies(
+    states: dict[bytes, ResumeState], rows: list[TaskRow], service: Service
+) -> dict[bytes, ResumeState]:
+    """What is left of the states of finished tasks, by their ids. `rows` are those of the tasks that have one.
+
+    If the newest copy was deleted, the retry continues in the directory on its worker. If that is gone too, the state
+    is left out. A copy that is only missing stays, because a scheduler that is away may have it.
+    """
+    newest = {task: set(state.newest.copy.archives) for task, state in states.items() if state.newest is not None}
+    absent = await service.node.absent_archives(set[str]().union(*newest.values()))
+    deleted = {task for task, names in newest.items() if deletion_among(names, absent) is not None}
+    left = {task: state for task, state in states.items() if task not in deleted}
+    places = {row.id: it for row in rows if row.id in deleted for it in places_of(row) if it.attempt.origin is not None}
+    directories = await states_of({place.directory: place.attempt.worker for place in places.values()}, service)
+    for task, place in places.items():
+        if directories[place.directory] != "gone":
+            left[task] = replace(
+                states[task], newest=None, while_running=(), fallback=None, only_on=place.attempt.worker
+            )
+    return left

@@ -11,6 +11,7 @@ from taskd.api.endpoints.streams import check_allows_exec
 from taskd.api.ids import RequestIds
 from taskd.api.selection import find_row
 from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.api.stored_files import submit_with_inputs
 from taskd.api.submit.files import constraints_of
 from taskd.api.submit.idempotency import count_known
 from taskd.api.submit.validate import new_tasks
@@ -48,7 +49,7 @@ async def exec_after_end(request: ApiRequest, service: Service) -> ApiResponse:
     spec = replace(spec, after=await _conditions_for_inputs(place.spec, service))
     task = NewTask(plain.id, spec, encode(spec))
     check_spec_size(spec, task.spec_bytes)
-    receipt = await service.tasks.submit([task])
+    receipt = await submit_with_inputs([task], service)
     existing = await count_known([task], service) if receipt.known else 0
     has_new_directory = not (fence or place.shared_directory)
     accepted = ExecAccepted([id_text(task.id)], receipt.durability, existing, worker.name, has_new_directory)

@@ -62,7 +62,14 @@ async def _failures(service: Service, owners: tuple[str, ...]) -> Failures:
     groups: dict[tuple[str, ...], list[TaskView]] = {}
     since_s = service.node.now_s() - FAILURES_AGE_S
     seen = 0
-    query = Query(states=FAILED_STATES, owners=owners, skips_retried=True, with_entries=True, limit=FAILURES_AT_ONCE)
+    query = Query(
+        states=FAILED_STATES,
+        owners=owners,
+        skips_retried=True,
+        with_entries=True,
+        limit=FAILURES_AT_ONCE,
+        ended_after_s=since_s,
+    )
     sweeps = Sweeps(service)
     views: list[TaskView] = []
     entries: dict[str, tuple[str, dict[str, str]]] = {}  # the message and the values of each, by its id
@@ -71,8 +78,7 @@ async def _failures(service: Service, owners: tuple[str, ...]) -> Failures:
         rows, before = await service.tasks.scan(replace(query, before=before))
         seen += len(rows)
         # Skip arrays: an array fails only because its entries fail, and the entries are listed.
-        lately = [row for row in rows if row.finished_s > since_s and not is_array(row.id)]
-        lately = [row for row in lately if not row.id.startswith(DOCTOR_ID_START)]
+        lately = [row for row in rows if not is_array(row.id) and not row.id.startswith(DOCTOR_ID_START)]
         for row in lately:
             if await sweeps.current(row) == row.id:
                 views.append(view := task_view(row, service))

@@ -12,11 +12,12 @@ from msgspec.structs import replace
 
 from taskd.api.bodies import answer, decode
 from taskd.api.conditions import conditions
-from taskd.api.endpoints.checkpoint import find_repairs
+from taskd.api.endpoints.checkpoint import find_repairs, without_deleted_copies
 from taskd.api.endpoints.tasks import SELECTED_MAX, some_tasks
 from taskd.api.ids import RequestIds
 from taskd.api.selection import ROWS_AT_ONCE, find_own_row, selected
 from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.api.stored_files import submit_with_inputs
 from taskd.api.submit.arrays import RANGES_MAX, array_ids
 from taskd.api.submit.notifications import notifications_for
 from taskd.api.submit.replaced_files import by_task, has_sent_files, with_replaced_files
@@ -37,6 +38,7 @@ from taskd.core.tasks.arrays import (
 )
 from taskd.core.tasks.bounds import ARRAY_SPEC_BYTES_MAX
 from taskd.core.tasks.checkpoints import after_repairs, state_for_retry
+from taskd.core.tasks.id_times import last_id_of
 from taskd.core.tasks.spec import (
     CANCELLED,
     FINAL,
@@ -46,6 +48,7 @@ from taskd.core.tasks.spec import (
     ResumeState,
     TaskSpec,
     TaskState,
+    decode_record,
     decode_spec,
     encode,
 )
@@ -129,7 +132,7 @@ async def _repeat(
         if new:
             tasks = await each(lambda pair: NewTask(*pair, encode(pair[1])), new)
             tasks += notifications_for(tasks, but=await repeats.with_coming_message())
-            await service.tasks.submit(tasks, may_use_reserve=request.may_use_reserve)
+            await submit_with_inputs(tasks, service, may_use_reserve=request.may_use_reserve)
     retries = earlier + new
     with_old_files = [
         task_id for task_id, spec in retries if has_sent_files(spec) and spec.retry_of not in repeats.replacements
@@ -139,6 +142,8 @@ async def _repeat(
         cursor=id_text(cursor) if cursor is not None else None,
         retry_of=await each(lambda pair: id_text(pair[1].retry_of), retries),
         old_files=await each(id_text, with_old_files),
+        without_state=repeats.without_state,
+        without_upstream=repeats.without_upstream,
     )
     return answer(retried, did=f"made {some_tasks(retried.ids)}")
 
@@ -154,6 +159,8 @@ class _Repeats:
         self.new: dict[bytes, TaskSpec] = {}
         self.replaceable: dict[str, str | None] = {}  # see RetryPlan
         self.replacements = by_task(wanted.files)
+        self.without_state = 0  # see RetriedTasks, like the next one
+        self.without_upstream = 0
         self._wanted = wanted
         self._user = request.caller.user
         self._made = made
@@ -187,7 +194,7 @@ class _Repeats:
                     numbers.add(spec.entry.number)
             elif spec.array is not None:
                 wanted[await self._sweeps.current(row)] = None
-            elif row.retried_as and spec.resumes:
+            elif spec.resumes and await self._sweeps.current(row) != row.id:
                 # The newest retry is repeated instead, because it has the newest state.
                 later = await self._service.tasks.rows([row.retried_as]) if row.id not in self._made else []
                 rows += [one for one in later if one.state in FINAL and one.id not in self._made.values()]
@@ -315,11 +322,18 @@ class _Repeats:
         parts = await self._service.time_slicer.each(sweep.part_with, numbers)
         ids = [entry_id(part.id, number) for part, number in zip(parts, numbers, strict=True)]
         of_rows = await self._states_of(ids)
-        states = {}
-        for part, number, task_id in zip(parts, numbers, ids, strict=True):
-            if (state := of_rows.get(task_id, part.array.inherited.get(number))) is not None:
-                states[number] = state
-        return states
+        passed_on = {
+            task_id: part.array.inherited[number]
+            for part, number, task_id in zip(parts, numbers, ids, strict=True)
+            if task_id not in of_rows and number in part.array.inherited
+        }
+        states = of_rows | await self._still_stored(passed_on, [])
+        return {number_of(task_id): state for task_id, state in states.items() if state is not None}
+
+    async def _still_stored(self, states: dict[bytes, ResumeState], rows: list[TaskRow]) -> dict[bytes, ResumeState]:
+        left = await without_deleted_copies(states, rows, self._service)
+        self.without_state += len(states) - len(left)
+        return left
 
     async def _states_of(self, ids: list[bytes]) -> dict[bytes, ResumeState | None]:
         """What each of these tasks passes on. Tasks without a row are left out."""
@@ -327,6 +341,7 @@ class _Repeats:
         for start in range(0, len(ids), ROWS_AT_ONCE):
             rows = await self._service.tasks.rows(ids[start : start + ROWS_AT_ONCE])
             found = {row.id: after_repairs(state, self._repairs) for row in rows if (state := state_for_retry(row))}
+            found = await self._still_stored(found, rows)
             only_in_directory = (row for row in rows if row.id in found and found[row.id].only_on)
             if self._origin == "worker" and any(decode_spec(row.spec).origin != "worker" for row in only_in_directory):
                 raise Forbidden(
@@ -346,6 +361,7 @@ class _Repeats:
         """The new tasks in the order of submission. They wait for new tasks instead of old ones."""
         if not any(spec.after for spec in self.new.values()):
             return list(self.new.items())
+        await self._drop_fulfilled_conditions()
         named = {after.id for spec in self.new.values() for after in spec.after}
         newest = {old: await self._newest(old) for old in named}
         for task_id, spec in self.new.items():
@@ -353,6 +369,31 @@ class _Repeats:
         upstreams = {task_id: [condition.id for condition in spec.after] for task_id, spec in self.new.items()}
         order = TopologicalSorter(upstreams).static_order()
         return [(task_id, self.new[task_id]) for task_id in order if task_id in self.new]
+
+    async def _drop_fulfilled_conditions(self) -> None:
+        """A notable task can outlive a short one that it has waited for. Its retry does not wait for that again.
+
+        Raises:
+            Conflict: The retry would lack files.
+        """
+        age_max_s = self._service.cluster.finished_age_max_s()
+        last_old = last_id_of(self._now_s - age_max_s) if age_max_s else b""
+        old = {after.id for spec in self.new.values() for after in spec.after if after.id <= last_old}
+        purged = old.difference(await self._service.tasks.states(list(old))) if old else old
+        for task_id, spec in self.new.items():
+            left = tuple(after for after in spec.after if after.id not in purged)
+            if left == spec.after or not await self._has_been_released(spec):
+                continue
+            if spec.files is not None and spec.files.after_files:
+                raise Conflict("a task whose files it gets is no longer listed: submit both again")
+            self.new[task_id] = replace(spec, after=left)
+            self.without_upstream += 1
+
+    async def _has_been_released(self, retry: TaskSpec) -> bool:
+        """Whether the conditions of the old task have held."""
+        for row in await self._service.tasks.rows([retry.retry_of if retry.array is None else retry.array.sweep]):
+            return SweepPart(row).has_opened if is_array(row.id) else bool(decode_record(row.record).attempts)
+        return False
 
     async def _newest(self, old: bytes) -> bytes:
         """The newest retry of a task, also among those of this request."""

@@ -14,6 +14,7 @@ from taskd.api.bodies import answer, decode, encode, split_list
 from taskd.api.ids import RequestIds, run_ids
 from taskd.api.parameters import TextLine, parsed
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service
+from taskd.api.stored_files import submit_with_inputs
 from taskd.api.submit.arrays import array_ids
 from taskd.api.submit.dependencies import WHOLE_TASKS
 from taskd.api.submit.notifications import notifications_for
@@ -306,7 +307,7 @@ async def _submit(run: ScheduledRun, row: MetadataRow, service: Service, origin:
     plain_tasks = await new_tasks(request, service, _ids(row, run.at_s, service)[0])
     tasks = await service.time_slicer.each(_as_run, plain_tasks)
     notifications = notifications_for(tasks, only_failures=True)
-    receipt = await service.tasks.submit(tasks + notifications, run)
+    receipt = await submit_with_inputs(tasks + notifications, service, run)
     existing = sum(task.id in receipt.known for task in tasks)
     return Accepted([id_text(task.id) for task in tasks], receipt.durability, existing)
 

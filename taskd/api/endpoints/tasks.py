@@ -26,6 +26,7 @@ from taskd.api.selection import (
     skips_retried,
 )
 from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.api.stored_files import stored_files, submit_with_inputs
 from taskd.api.submit.arrays import array_ids
 from taskd.api.submit.idempotency import count_known, ids_of_key
 from taskd.api.submit.notifications import notifications_for
@@ -36,10 +37,11 @@ from taskd.api.time_left import time_left_s
 from taskd.api.unwritten_entries import check_cancellable, explain_to_come
 from taskd.api.visibility import check_visible, viewer
 from taskd.core.events import NewTask
+from taskd.core.settings import HISTORY_ROWS_MAX
 from taskd.core.tasks.arrays import Entries, count_of, is_array, is_entry, number_of, numbers_from
 from taskd.core.tasks.spec import FINAL, NOTIFY, TaskSpec, TaskState, decode_record
 from taskd.core.tasks.sweeps import running_text
-from taskd.errors import Conflict, InvalidRequest, NotFound, TaskdError, TooLarge
+from taskd.errors import Conflict, DiskFull, InvalidRequest, NotFound, TaskdError, TooLarge, Unavailable
 from taskd.formats.limits import PAGE_TASKS_MAX, WAIT_S_MAX
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.problems import visible_problems
@@ -79,6 +81,7 @@ OWNER = Words("owner", "Users; `me` stands for the caller, and `all` for everybo
 NAME = Words("name", "Names of tasks")
 IN = TextLine("in", "A sweep: lists its current entries, which are left out otherwise", 255)
 ARRAYS = Flag("arrays", "List only arrays")
+WITH_STORED = Flag("with_stored", "For owners and administrators: also say which files the store still has")
 WITH_RETRIES = Flag("with_retries", "Not needed any more: an array always has the state of its whole sweep")
 ENDED_WITHIN = Span("ended_within", "Leave out tasks that ended longer ago than this", 1e9)
 CURSOR = TextLine("cursor", "The `cursor` of the previous page", 36)
@@ -116,7 +119,7 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
         # A list is accepted whole or not at all, so its conflicts are looked for first. A single task that exists
         # changes nothing, and is compared afterwards. That saves a read for each new task.
         compared = await count_known(tasks, service) if is_known and len(tasks) > 1 else 0
-        receipt = await service.tasks.submit(tasks, may_use_reserve=request.may_use_reserve)
+        receipt = await submit_with_inputs(tasks, service, may_use_reserve=request.may_use_reserve)
         known = receipt.known
         del tasks[count:]  # The answer has only the tasks of the request.
 
@@ -251,17 +254,31 @@ async def show(request: ApiRequest, service: Service) -> ApiResponse:
     row = without_private_output(await find_row(request, service), request)
     sweeps = Sweeps(service)
     detail = task_detail(await sweeps.whole(row), service, request.caller)
+    detail = _with_retention(detail, [row], service)
     if (current := await sweeps.current(row)) != row.id:
         detail = replace(detail, newest_retry=id_text(current))
     if is_array(row.id) or is_entry(row.id):
         with suppress(NotFound):  # An entry can exist without its array.
             detail = await _with_sweep(detail, row, sweeps, service)
+    if WITH_STORED.read(request.query) and (row.owner == request.caller.user or request.caller.is_admin):
+        with suppress(Unavailable, DiskFull):  # The rest is still worth showing, and the status lists this fault.
+            detail = replace(detail, stored=await stored_files(row, service))
     return answer(detail)
+
+
+def _with_retention(detail: TaskDetail, rows: list[TaskRow], service: Service) -> TaskDetail:
+    """`rows` decide how long the task stays: its own, or the arrays of its sweep."""
+    age_max_s = service.cluster.finished_age_max_s()
+    ends = [row.finished_s for row in rows]
+    safe_until = max(ends) + age_max_s if age_max_s and all(ends) else None
+    return replace(detail, notable=any(row.notability for row in rows), safe_until=safe_until)
 
 
 async def _with_sweep(detail: TaskDetail, row: TaskRow, sweeps: Sweeps, service: Service) -> TaskDetail:
     sweep = await sweeps.of_row(row)
-    detail = replace(detail, sweep=id_text(sweep.id))
+    detail = _with_retention(replace(detail, sweep=id_text(sweep.id)), [part.row for part in sweep.parts], service)
+    if sum(1 + count_of(part.array) for part in sweep.parts if not part.was_cancelled) > HISTORY_ROWS_MAX:
+        detail = replace(detail, notable=False)
     if is_array(row.id):
         unfinished = [id_text(part.id) for part in reversed(sweep.unfinished)]
         time_left = await time_left_s(sweep, sweeps, service)

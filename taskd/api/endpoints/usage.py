@@ -99,7 +99,7 @@ class _UsageTotals:
         complete_since_s = max(since_s, kept_since_s, first_end_s)
         if kept_since_s > since_s:
             return complete_since_s, (
-                f"Finished tasks are kept for only {format_duration(age_max_s)}, so tasks that ended before "
+                f"Short tasks and calls are kept for only {format_duration(age_max_s)}, so tasks that ended before "
                 f"{format_instant(kept_since_s)} may be missing. To keep them longer, raise finished_age_max in the "
                 "section [scheduler]."
             )

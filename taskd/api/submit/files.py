@@ -9,7 +9,7 @@ import msgspec
 from msgspec import convert
 from msgspec.structs import replace
 
-from taskd.api.bodies import answer, decode
+from taskd.api.bodies import answer
 from taskd.api.endpoints.cluster import TAR_TYPE
 from taskd.api.selection import find_row
 from taskd.api.service import ApiRequest, ApiResponse, OwnReads, Service
@@ -22,7 +22,6 @@ from taskd.files import after_files
 from taskd.files.archive import decompress
 from taskd.files.patterns import expand_braces, from_root
 from taskd.formats.limits import INPUT_BYTES_MAX
-from taskd.schema.cluster import FreeRequest
 from taskd.schema.tasks import (
     FILES_MAX,
     CopiedFilesView,
@@ -41,7 +40,6 @@ class _FilesOfResult(msgspec.Struct):
     copy: CopiedFilesView | None = None
 
 
-_free_request = msgspec.json.Decoder(FreeRequest)
 _result = msgspec.json.Decoder(_FilesOfResult)
 
 
@@ -59,14 +57,6 @@ async def get_files(request: ApiRequest, service: Service) -> ApiResponse:
 async def file_store(request: ApiRequest, service: Service) -> ApiResponse:
     """How much of the file store each owner has."""
     return answer(await service.node.file_store())
-
-
-async def free_files(request: ApiRequest, service: Service) -> ApiResponse:
-    """Delete files of one owner."""
-    wanted = decode(_free_request, request.body)
-    await service.node.free_files(wanted)
-    which = "unused files and those of finished tasks" if wanted.finished else "unused files"
-    return answer(await service.node.file_store(), did=f"deleted {which} of {wanted.owner}")
 
 
 async def returned_files(request: ApiRequest, service: Service) -> ApiResponse:

@@ -6,11 +6,14 @@ from typing import Any
 
 import click
 
-from taskd.cli.output import clean, print_json, size_text, warn
+from taskd.cli.output import clean, plural, print_json, size_text, warn
 from taskd.cli.selection import filters, ids_argument, selection
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
+from taskd.errors import short_list
 from taskd.schema.directories import Cleaned
+
+WORKERS_NAMED_MAX = 10
 
 
 @click.command(
@@ -20,12 +23,14 @@ Examples:
   taskd clean last
   taskd clean grid.1-20
   taskd clean --owner me
+  taskd clean --owner bob    # for administrators
 
 \b
 A sweep stands for its finished tasks, with all retries. The tasks stay in the
 list, with their results, their output, and returned files of a few KiB.
 Inputs that several tasks share go when you clean those together. A retry then
 needs your originals. Files in your own directories are never deleted.
+Workers keep their caches of sent files until those expire or need to give way.
 The exit code is 1 if a worker does not answer.""",
 )
 @ids_argument
@@ -33,15 +38,27 @@ The exit code is 1 if a worker does not answer.""",
 @click.option("--json", "as_json", is_flag=True, help="Print what was deleted as JSON.")
 @pass_session
 def clean_tasks(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], as_json: bool) -> int:
-    """Delete the files of your finished tasks: their directories on the workers, and what was sent and returned."""
+    """Delete the files of finished tasks: their directories on the workers, and what was sent and returned."""
     cleaned = session.read(endpoints.clean(selection(ids, filters)), Cleaned)
     if as_json:
         print_json(cleaned)
     else:
-        directories = "1 directory" if cleaned.directories == 1 else f"{cleaned.directories:,} directories"
-        in_use = f"; kept {cleaned.in_use:,} that other tasks still use" if cleaned.in_use else ""
-        stored = f", and {size_text(cleaned.stored_bytes)} of sent and returned files" if cleaned.stored_bytes else ""
-        click.echo(f"deleted {directories}{stored}{in_use}")
+        click.echo("\n".join(map(clean, _report(cleaned))))
     if cleaned.unreachable:
         warn(clean(f"no answer from {', '.join(cleaned.unreachable)}, so the directories there are not deleted"))
     return int(bool(cleaned.unreachable))
+
+
+def _report(cleaned: Cleaned) -> list[str]:
+    """A line for what was deleted, and one for each kind of files that has stayed."""
+    directories = "1 directory" if cleaned.directories == 1 else f"{cleaned.directories:,} directories"
+    stored = f", and {size_text(cleaned.stored_bytes)} of files on the schedulers" if cleaned.stored_bytes else ""
+    in_use = f"; kept {cleaned.in_use:,} that other tasks still use" if cleaned.in_use else ""
+    lines = [f"deleted {directories}{stored}{in_use}"]
+    if cleaned.shared_inputs:
+        lines.append("kept sent files that other tasks share: they go when you clean those together")
+    if cleaned.inline_files:
+        lines.append(f"kept {plural(cleaned.inline_files, 'small returned file')}, stored with the task")
+    if cleaned.cached_on:
+        lines.append(f"sent files may still be in the caches of {short_list(cleaned.cached_on, WORKERS_NAMED_MAX)}")
+    return lines

@@ -51,56 +51,30 @@ def status(session: Session, as_json: bool) -> int:
 @cluster.command(
     "files",
     epilog="""\b
-Files of unfinished tasks, of schedules and of other users' tasks are never
-deleted, nor are files that were used in the last five minutes.
+OLD are results and states beyond finished_age_max. They count for no limit,
+and are deleted when their room is needed. To make more room, use taskd clean.
 
 \b
 Examples:
   taskd cluster files
-  taskd cluster files --free bob --finished""",
-)
-@click.option("--free", "owner", metavar="OWNER", help="Delete the files of OWNER that no listed task names.")
-@click.option(
-    "--finished",
-    is_flag=True,
-    help="With --free: also delete the files of OWNER's finished tasks. Those tasks then cannot be fetched or retried.",
+  taskd clean --owner bob""",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print it as JSON.")
 @pass_session
-def files(session: Session, owner: str | None, finished: bool, as_json: bool) -> None:
-    """Show how much of the file store each owner has, or delete files of one owner. Only for administrators."""
-    if finished and owner is None:
-        raise click.UsageError("--finished needs --free. Example: taskd cluster files --free bob --finished")
-    before = found = session.read(endpoints.file_store(), FileStore)
-    if owner is not None:
-        found = session.read(endpoints.free_files(owner, finished=finished), FileStore)
+def files(session: Session, as_json: bool) -> None:
+    """Show how much of the file store each owner has. Only for administrators."""
+    found = session.read(endpoints.file_store(), FileStore)
     if as_json:
         print_json(found)
         return
-    click.echo(f"the file store has {size_text(found.bytes)} of {size_text(found.bytes_max)}")
+    old = f", and {size_text(found.old_bytes)} of old files that give way" if found.old_bytes else ""
+    click.echo(f"the file store has {size_text(found.bytes)} of {size_text(found.bytes_max)}{old}")
     if found.owners:
         rows = [
-            [clean(usage.owner) or "(unknown)", size_text(usage.bytes), size_text(usage.bytes_max)]
+            [clean(usage.owner) or "(unknown)", *map(size_text, (usage.bytes, usage.bytes_max, usage.old_bytes))]
             for usage in found.owners
         ]
-        print_table(["OWNER", "SIZE", "LIMIT"], rows, flexible=["OWNER"])
-    if owner is not None:
-        click.echo(_freed_text(clean(owner), _bytes_of(owner, before), _bytes_of(owner, found), finished))
-
-
-def _bytes_of(owner: str, file_store: FileStore) -> int:
-    return sum(usage.bytes for usage in file_store.owners if usage.owner == owner)
-
-
-def _freed_text(owner: str, before_bytes: int, left_bytes: int, finished: bool) -> str:
-    if not before_bytes:
-        return f"{owner} has no files"
-    freed = f"freed {size_text(max(before_bytes - left_bytes, 0))}"
-    if not left_bytes:
-        return freed
-    if finished:
-        return f"{freed}. The rest is in use, or was in the last five minutes: taskd list --state unfinished"
-    return f"{freed}. To delete the files of finished tasks too, add --finished"
+        print_table(["OWNER", "SIZE", "LIMIT", "OLD"], rows, flexible=["OWNER"])
 
 
 def _print_status(found: ClusterView) -> None:

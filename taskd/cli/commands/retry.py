@@ -171,6 +171,6 @@ def _retry(
         raise
     if not quiet and (text := retried.changes_text()):
         warn(clean(text))
-    if text := retried.old_files_text():
+    if text := retried.warning_text():
         warn(clean(text))
     return retried.ids

@@ -35,8 +35,9 @@ from taskd.client import endpoints
 from taskd.client.arrays import is_array
 from taskd.client.request import Deadline, Json
 from taskd.errors import TaskdError
+from taskd.formats.deletions import deletion_text
 from taskd.schema.directories import DirectoryListing
-from taskd.schema.tasks import AttemptView, Explanation, LeftFilesView, TaskDetail
+from taskd.schema.tasks import AttemptView, Explanation, LeftFilesView, StoredFiles, TaskDetail
 
 TAIL_LINES = 10
 FILES_SHOWN_MAX = 20
@@ -49,6 +50,7 @@ DIVIDED = "two leaders that could not reach each other both started it"
 CAME_BACK = "a worker that had been given up came back with a result"
 TOO_OFTEN = "it ran more often than its retries allow, because a worker or scheduler was out of reach"
 ELSEWHERE = "a new one, because this worker does not have yours or runs tasks as another user"
+STORED_KINDS = {"sent": "sent files", "returned": "returned", "state": "last state"}
 UNCOUNTED = (None, "lost", "preempted", "returned", "unavailable")  # These outcomes do not count as retries.
 
 
@@ -59,15 +61,20 @@ UNCOUNTED = (None, "lost", "preempted", "returned", "unavailable")  # These outc
 @for_each
 def show(session: Session, task_id: str, as_json: bool) -> None:
     """Show a task: what it is, how it stands, its attempts, its error, the end of its output."""
-    task = session.read(endpoints.task(task_id), TaskDetail)
+    task = session.read(endpoints.task_with_stored(task_id), TaskDetail)
     if as_json:
         print_json(task)
         return
     if is_array(task.id) and (task.retry_of or task.retried_as):
-        task = replace(session.read(endpoints.task(task.sweep or task.id), TaskDetail), retried_as=None)
+        task = replace(session.read(endpoints.task_with_stored(task.sweep or task.id), TaskDetail), retried_as=None)
     now_s = time.time()
     click.echo(f"{click.style(task.id, bold=True)}  {state_text(task.state)}")
-    fields = (*_what(task), *_when(task, now_s), ("message", _message_text(session, task.notify_task)))
+    fields = (
+        *_what(task),
+        *_when(task, now_s),
+        *_kept(task, now_s),
+        ("message", _message_text(session, task.notify_task)),
+    )
     print_fields((name, clean(value, "\n\t")) for name, value in fields)
     for attempt in task.attempts:
         _show_attempt(attempt, now_s, with_leader=bool(_history(task)))
@@ -181,6 +188,34 @@ def _when(task: TaskDetail, now_s: float) -> list[tuple[str, str]]:
         ("provisional", PROVISIONAL if task.provisional else ""),
         ("history", _history(task)),
     ]
+
+
+def _kept(task: TaskDetail, now_s: float) -> list[tuple[str, str]]:
+    """How long a finished task stays listed, and what has become of its files."""
+    listed = ""
+    if task.safe_until is not None and task.notable:
+        listed = "for up to a year"
+    elif task.safe_until is not None and task.safe_until > now_s:
+        listed = f"until {instant_text(task.safe_until, now_s)}"
+    shown = [files for files in task.stored if task.is_finished or files.kind != "sent"]
+    return [("listed", listed), *((STORED_KINDS[files.kind], _stored_text(files, task, now_s)) for files in shown)]
+
+
+def _stored_text(files: StoredFiles, task: TaskDetail, now_s: float) -> str:
+    is_old = task.safe_until is not None and task.safe_until < now_s
+    outlasts = task.notable and files.kind != "sent"
+    if files.deleted is not None:
+        text = deletion_text(files.status, files.deleted)
+    elif files.status == "missing":
+        text = "deleted after finished_age_max" if is_old and not outlasts else "on no scheduler that answers"
+    elif task.safe_until is None or (is_old and not outlasts):
+        text = "stored"
+    elif is_old:
+        text = "stored until the room is needed"
+    else:
+        text = f"stored until {instant_text(task.safe_until, now_s)}"
+        text += ", then until the room is needed" if outlasts else ""
+    return f"of {plural(files.count, 'task')}: {text}" if is_array(task.id) and files.kind != "sent" else text
 
 
 def _checkpoint_text(task: TaskDetail, now_s: float) -> str:

@@ -40,7 +40,7 @@ Examples:
 \b
 CPU HOURS, GPU HOURS and GiB HOURS (of memory) are what tasks have reserved.
 USED is their measured CPU time, and AT PEAK their peak memory times their
-hours. Both are measured only for commands that have ended. Finished tasks are
+hours. Both are measured only for commands that have ended. Short tasks are
 deleted after finished_age_max, 7d by default, and then no longer count.""",
 )
 @click.option("--since", type=PAST_TIME, default="7d", show_default=True, help="How long ago, or a date or time.")

@@ -25,7 +25,7 @@ from taskd.client.errors import ApiError
 from taskd.client.files.fetch_directory import directory_for
 from taskd.client.files.placement import Destination, IncomingArchive, Placement, WhyAside
 from taskd.client.left_files import has_left_files
-from taskd.errors import Forbidden, NotFound, TaskdError, short_list
+from taskd.errors import FilesDeleted, Forbidden, NotFound, TaskdError, short_list
 from taskd.files.archive import decompress
 from taskd.files.tar import BLOCK_BYTES
 from taskd.files.writing import make_durable
@@ -153,9 +153,9 @@ class FetchedFiles:
             with _advising(result, directory):
                 return self._write_from_copy(result, patterns, directory)
         except ApiError as error:
-            if error.code != NotFound.code:
+            if error.code not in (NotFound.code, FilesDeleted.code):
                 raise
-            self.warnings["the copy of the task's directory was deleted, or no scheduler that answers has it"] += 1
+            self.warnings[f"the copy of the task's directory is not available: {error.message}"] += 1
             return False
 
     def _write_from_copy(self, result: Result, patterns: Sequence[str], directory: str) -> bool:

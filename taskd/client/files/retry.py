@@ -45,6 +45,8 @@ class Retry:
         self._has_changed = False
         self._directories: set[str] = set()  # where the tasks were submitted
         self._with_old_files: list[str] = []  # new tasks that have the old files, although the user has not asked so
+        self._without_state = 0  # new tasks with `resume` that start from the beginning
+        self._lacks_upstream = False
         self._gone_paths: list[str] = []  # paths of entries that do not exist any more
         self._fields: dict[SubmissionRecord, dict[str, Any]] = {}  # the present archives
 
@@ -76,9 +78,18 @@ class Retry:
             parts.append("no file has changed since it was sent")
         return "; ".join(parts)
 
-    def old_files_text(self) -> str:
-        """One line about the new tasks that have old files. Empty if there are none."""
-        return ". ".join(filter(None, (self._gone_paths_text(), self._unknown_paths_text())))
+    def warning_text(self) -> str:
+        """One line about the new tasks that have old files, or lack something. Empty if there are none."""
+        parts = [self._gone_paths_text(), self._unknown_paths_text(), self._state_text()]
+        if self._lacks_upstream:
+            parts.append("a task in --after is no longer listed, so the retry does not get its result in TASKD_INPUTS")
+        return ". ".join(filter(None, parts))
+
+    def _state_text(self) -> str:
+        if not self._without_state:
+            return ""
+        who = "1 task starts" if self._without_state == 1 else f"{self._without_state:,} tasks start"
+        return f"{who} from the beginning, because the state was deleted by `taskd clean`, or when its room was needed"
 
     def _gone_paths_text(self) -> str:
         if not self._gone_paths:
@@ -117,6 +128,8 @@ class Retry:
         pairs = zip(answer["ids"], answer["retry_of"], strict=True)
         records.remember({new: known[old] for new, old in pairs if old in known})
         self._directories.update(record.directory for record in known.values())
+        self._without_state += answer["without_state"]
+        self._lacks_upstream |= answer["without_upstream"] > 0
         if not same_files:
             self._with_old_files += answer["old_files"]
         return answer
@@ -167,6 +180,6 @@ def retry_task(files: TaskFiles, task_id: str, *, same_files: bool, **options: o
         raise ValueError(f"task {task_id[-8:]} has not ended: wait for it or cancel it before you retry it")
     if text := retry.changes_text():
         _log.info("%s", text)
-    if text := retry.old_files_text():
+    if text := retry.warning_text():
         _log.warning("%s", text)
     return entry_id(retry.ids[-1], int(task_id[-6:], 16)) if is_entry(task_id) else retry.ids[-1]

@@ -13,7 +13,9 @@ import msgspec
 from msgspec import Struct
 
 from taskd.core.disk.metadata import MetadataTable
+from taskd.core.disk.outbox import Outbox
 from taskd.core.disk.version_vector import VersionVector
+from taskd.core.events import Loaded
 from taskd.protocol.messages import CommitId, NodeRow, Term
 
 COUNT = "leader seconds"  # The name of the watermark. It has no owner.
@@ -72,3 +74,10 @@ class Ages:
         """For how long, at least, this scheduler has not been in sync."""
         seen_s, since_s = self.stamps.schedulers.get(scheduler.node_id, (None, 0.0))
         return self.count_s - since_s if seen_s == scheduler.seen_s else 0.0
+
+
+def stored_old_commits(loaded: Loaded, age_s: float) -> VersionVector:
+    """The commits that are at least this old, by the count in a database."""
+    metadata = MetadataTable(Outbox())
+    metadata.load(loaded.metadata)
+    return VersionVector(Ages(metadata).old_commits(age_s, VersionVector(loaded.version_vector)))

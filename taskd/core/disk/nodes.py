@@ -88,11 +88,10 @@ class KnownNodes(Mapping[int, NodeRow]):
         return (node_id for node_id, theirs in self._metadata.schedulers.items() if not theirs.covers(commit_id))
 
     def away(self, now_s: float, present: Container[int]) -> list[NodeRow]:
-        """The schedulers not in `present`, which may have commits that we lack. Empty with a shared database.
+        """The schedulers not in `present`, which may have commits that we lack. Empty with a shared database."""
+        return [] if self._outbox.is_shared else self.recently_seen(now_s, but=present)
 
-        They were in sync within the last AWAY_MAX_S, by the clock or by the count of ages.py.
-        """
-        if self._outbox.is_shared:
-            return []
-        rows = [self._rows[node_id] for node_id in self._metadata.schedulers if node_id not in present]
+    def recently_seen(self, now_s: float, but: Container[int]) -> list[NodeRow]:
+        """The schedulers that were in sync within the last AWAY_MAX_S, by the clock or by the count of ages.py."""
+        rows = [self._rows[node_id] for node_id in self._metadata.schedulers if node_id not in but]
         return [row for row in rows if row.seen_s > now_s - AWAY_MAX_S or self._ages.unseen_s(row) < AWAY_MAX_S]

@@ -17,7 +17,7 @@ from taskd.core.events import NotableRead
 from taskd.core.leader.retention import Retention
 from taskd.core.leader.sweep_reads import count_entries, read_arrays
 from taskd.core.tasks.arrays import is_array
-from taskd.core.tasks.history import NotableRow
+from taskd.core.tasks.history import HAS_FILES, ORDINARY, RAN_LONG, NotableRow
 from taskd.core.tasks.sweeps import Sweep
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import CommitId, TaskRow
@@ -26,16 +26,22 @@ ROWS_AT_ONCE = 200  # Whole rows that one step reads.
 
 
 class HistoryReview:
-    """One pass over the notable tasks, newest first. Each step reads a page of them, or takes some marks away."""
+    """One pass over the notable tasks: those with files from the newest on, then the others.
 
-    def __init__(self, context: LeaderContext, retention: Retention, is_merging: Callable[[], bool], now: float) -> None:
+    Each step reads a page of them, or takes some marks away.
+    """
+
+    def __init__(
+        self, context: LeaderContext, retention: Retention, is_merging: Callable[[], bool], now: float
+    ) -> None:
         settings = context.settings
         self._context = context
         self._is_merging = is_merging
         self._counted_before_s = context.utc(now) - settings.finished_age_max_s  # Younger tasks stay in any case.
         self._expired_before_s = context.utc(now) - settings.history_age_max_s
         self._expired_commits = VersionVector(retention.commits_older_than(settings.history_age_max_s))
-        self._before: bytes | None = b""  # where the next page begins; None after the last page
+        self._marks_left = deque((HAS_FILES, RAN_LONG))
+        self._before = b""  # where the next page with the first of these marks begins
         self._kept_rows = Counter[str]()  # by owner
         self._judged_arrays: set[bytes] = set()
         # The tasks and sweeps that lose their mark: for each of their rows, the commit that was judged.
@@ -43,7 +49,7 @@ class HistoryReview:
 
     @property
     def is_over(self) -> bool:
-        return self._before is None and not self._leaving
+        return not self._marks_left and not self._leaving
 
     def step(self, then: Callable[[float], None], now: float) -> None:
         """Take the next step, and call `then`."""
@@ -51,17 +57,19 @@ class HistoryReview:
             self._unmark_some(then, now)
             return
         before = self._before
-        assert before is not None
-        self._context.read(lambda call: ReadNotable(call, before), partial(self._on_page, then))
+        notability = self._marks_left[0]
+        self._context.read(lambda call: ReadNotable(call, notability, before), partial(self._on_page, then))
 
     def _on_page(self, then: Callable[[float], None], page: NotableRead, now: float) -> None:
         rows = [row for row in page.rows if 0 < row.finished_s < self._counted_before_s]
         array_ids = [row.id for row in rows if is_array(row.id)]
-        self._before = page.before
+        self._before = page.before or b""
         if len(array_ids) > ROWS_AT_ONCE:
             del array_ids[ROWS_AT_ONCE:]
             rows = [row for row in rows if row.id >= array_ids[-1]]
             self._before = array_ids[-1]
+        elif page.before is None:
+            self._marks_left.popleft()
 
         def on_arrays(arrays: dict[bytes, TaskRow], now: float) -> None:
             count_entries(self._context, arrays.values(), partial(judge, arrays), now)
@@ -109,7 +117,7 @@ class HistoryReview:
                 if is_unchanged and not self._is_merging():
                     for task_id in group:
                         task = Task.from_row(rows[task_id])
-                        task.is_notable = False
+                        task.notability = ORDINARY
                         self._context.outbox.amend(task)
             then(now)
 

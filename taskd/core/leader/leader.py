@@ -26,6 +26,7 @@ from taskd.core.leader.failing_workers import FailingWorkers
 from taskd.core.leader.job_counter import with_job_number
 from taskd.core.leader.late_results import LateResults
 from taskd.core.leader.lifecycle import TaskLifecycle
+from taskd.core.leader.missing_inputs import judge_missing_inputs
 from taskd.core.leader.placement_rules import PlacementRules
 from taskd.core.leader.policy import SchedulingPolicy
 from taskd.core.leader.preemption import Preemption
@@ -42,13 +43,14 @@ from taskd.core.replication.standby_tracker import StandbyTracker
 from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.bounds import bounded_end, check_spec_size
-from taskd.core.tasks.spec import CANCELLING, RUNNING, TaskState
+from taskd.core.tasks.spec import CANCELLING, RUNNING, Outcome, TaskState
 from taskd.core.tasks.task import Task
 from taskd.errors import Conflict, DiskFull, InvalidRequest, NoLeader, NotFound, TooLarge
 from taskd.protocol import messages as msg
 
 AWAIT_WORKERS_S = 2.0  # A new leader waits this long for connected workers to report what they already run.
 REVIEW_S = RECALL_WAITED_S  # So a review sees each prefetched task before it is overdue.
+_SPAWN_FAILED = Outcome.SPAWN_FAILED  # Looked up once, because that is slow.
 
 
 class Leader:
@@ -102,7 +104,9 @@ class Leader:
         self._registering: dict[int, msg.Register] = {}  # by worker: a report that waits for a read from disk
         self.schedules = Schedules(context)
         self._metadata_version = -1  # the version of the metadata whose queue settings are in effect
-        self._purger = Purger(self.context, self._retention, self._is_in_use, lambda: self.merger.is_busy, self.standbys.is_all_here)
+        self._purger = Purger(
+            self.context, self._retention, self._is_in_use, lambda: self.merger.is_busy, self.standbys.is_all_here
+        )
         self._being_retried: dict[int, set[bytes]] = {}  # by call: the tasks whose rows are being read for a retry
         # For each disconnected worker: when its open attempts count as lost.
         self._grace: Deadlines[int] = Deadlines()
@@ -347,6 +351,8 @@ class Leader:
             # The attempt's worker is the sender, unless the worker came back under another node id.
             self.registry.known(task.record.attempts[-1].worker).release(task)
             judged = self.rules.memory.judge(task, worker, ended, now_s) if task.spec.type == "command" else ended
+            if judged.outcome == _SPAWN_FAILED:
+                judged = judge_missing_inputs(task, judged, self.context, self.standbys, now)
             judged = self.rules.returns.judge(task, judged, now, now_s)
             self.lifecycle.ended(task, judged, now_s)
             self.rules.on_ended(task, now)

@@ -15,7 +15,7 @@ from taskd.core.tasks import retry
 from taskd.core.tasks.arrays import array_prefix_of, is_entry
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.checkpoints import record_copies
-from taskd.core.tasks.history import deserves_history
+from taskd.core.tasks.history import notability_of
 from taskd.core.tasks.spec import (
     ASSIGNED,
     CANCELLED,
@@ -156,8 +156,8 @@ class TaskLifecycle:
     def note_retry(self, task: Task, retry_id: bytes) -> None:
         """Record that the task `retry_id` repeats this finished task, or some entries of this array."""
         task.retried_as = max(task.retried_as, retry_id)
-        if task.is_notable and retry_id in self.tasks:  # Otherwise a failure would outlive the success of its retry.
-            self._mark_notable(self.tasks[retry_id])
+        if task.notability and retry_id in self.tasks:  # Otherwise a failure would outlive the success of its retry.
+            self._mark_notable(self.tasks[retry_id], task.notability)
         if task.finished_s:
             self._outbox.amend(task)
         else:
@@ -408,19 +408,19 @@ class TaskLifecycle:
         else:
             self.task_cache.array_counts.close(task)
         self._outbox.update(task)
-        if deserves_history(spec, task.record, now_s):
-            self._mark_notable(task)
+        if notability := notability_of(spec, task.record, now_s):
+            self._mark_notable(task, notability)
         if self.has_dependents:
             self.news.append(task)
 
-    def _mark_notable(self, task: Task) -> None:
+    def _mark_notable(self, task: Task, notability: int) -> None:
         """Mark a task, or the array of an entry."""
         marked: Task | None = task
         if is_entry(task.id):
             tally = self.task_cache.array_counts.get(task.id)
             marked = tally.array if tally is not None else None
-        if marked is not None and not marked.is_notable:
-            marked.is_notable = True
+        if marked is not None and marked.notability < notability:
+            marked.notability = notability
             self._outbox.amend(marked)
 
     def tick(self, now_s: float) -> bool:

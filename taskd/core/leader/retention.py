@@ -52,7 +52,7 @@ class Retention:
 
     def may_be_purged(self, row: TaskRow) -> bool:
         """Whether a task may be deleted at any moment. Such a task must not be written."""
-        return bool(row.finished_s) and not row.is_notable and self._released.covers(row.commit_id)
+        return bool(row.finished_s) and not row.notability and self._released.covers(row.commit_id)
 
     def _commit_stamps(self) -> tuple[Stamp, ...]:
         age_max_s = self._context.settings.finished_age_max_s or AWAY_MAX_S

@@ -22,6 +22,7 @@ from taskd.core.leader.task_cache import TaskCache
 from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.core.tasks.retry import is_failure
 from taskd.core.tasks.spec import (
+    INPUTS_MISSING,
     MISSES,
     NOT_MOUNTED,
     PROGRAM_NOT_FOUND,
@@ -108,7 +109,7 @@ class Returns:
             self._breakers.judge_alone(task, now)
             self._breakers.on_obstacle(task, now)
         streak = self._extend_streak(task, task.record.attempts[-1].worker, error, now, now_s)
-        streak.is_proven |= error.type == NOT_MOUNTED
+        streak.is_proven |= error.type in (NOT_MOUNTED, INPUTS_MISSING)
 
     def _on_unavailable(self, task: Task, error: ErrorInfo, now: float, now_s: float) -> None:
         """Only the first such answer to a task pauses its work. The cause may be the task's input, so its later

@@ -68,8 +68,8 @@ def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
     retried_as = max(mine.retried_as, theirs.retried_as)
     base = _with_valid_number(mine, theirs)
     joined = replace(base, state=state, changed_s=changed_s, finished_s=finished_s, retried_as=retried_as)
-    is_notable = max(mine.is_notable, theirs.is_notable)
-    return replace(joined, record=encode_record(record), is_notable=is_notable).at(commit_id)
+    notability = max(mine.notability, theirs.notability)
+    return replace(joined, record=encode_record(record), notability=notability).at(commit_id)
 
 
 def _with_valid_number(mine: TaskRow, theirs: TaskRow) -> TaskRow:

@@ -79,6 +79,7 @@ class StandbyTracker:
         self._expected: set[int] = set()  # standbys expected to follow us since we became leader
         self._in_flight: Commit | None = None  # the commit `last_lsn`, until it is durable on this node
         self.last_lsn = 0  # the lsn of the last commit that was streamed
+        self.last_joined_lsn = 0  # the open commit when a scheduler has last attached, or has given us its rows
         self._progress_at = 0.0  # when a standby last acknowledged a commit, or had nothing to acknowledge
         self._alone_at: float | None = None  # From this time on, replies no longer wait for a standby.
         self._is_replicated = False  # "durability.replicated" was announced, and still applies
@@ -107,6 +108,7 @@ class StandbyTracker:
         node_id = node.node_id
         self._sender.stop(node_id)
         self._merger.forget(node_id)
+        self.last_joined_lsn = self._outbox.lsn
         if self._outbox.is_shared:
             self._standbys[node_id] = _Attached(node, VersionVector(), now, StandbyStage.IN_SYNC, EVERYTHING)
             return
@@ -119,6 +121,7 @@ class StandbyTracker:
         self._outbox.send(node_id, msg.Wanted(self._term, self._outbox.version_vector.commit_ids()))
 
     def _on_merged(self, node_id: int, now: float) -> None:
+        self.last_joined_lsn = self._outbox.lsn
         self._merged(now)
         if node_id in self._standbys:
             self._catch_up(node_id, now)

@@ -1,6 +1,6 @@
 """Which finished tasks are notable, and so stay listed for a year instead of `finished_age_max`.
 
-The row of a task has this as a mark. The mark of an array stands for its entries. See
+The row of a task has this as a mark, `notability`. The mark of an array stands for its entries. See
 docs/decisions/0134-results-stay-until-their-room-is-needed.md.
 """
 
@@ -12,6 +12,10 @@ from taskd.core.tasks.spec import Attempt, Record, TaskSpec, decode_report
 from taskd.protocol.messages import CommitId, Term
 
 NOTABLE_RUN_S = 60.0
+# The values of `TaskRow.notability`. If an owner has too many notable tasks, those with files stay.
+ORDINARY = 0
+RAN_LONG = 1
+HAS_FILES = 2
 
 
 class NotableRow(Struct, frozen=True, array_like=True, gc=False):
@@ -30,16 +34,19 @@ class NotableRow(Struct, frozen=True, array_like=True, gc=False):
         return CommitId(Term(self.epoch, self.node_id, self.boot), self.lsn)
 
 
-def deserves_history(spec: TaskSpec, record: Record, finished_s: float) -> bool:
-    """Whether a task that has ended at this UTC time is notable by its own work."""
+def notability_of(spec: TaskSpec, record: Record, finished_s: float) -> int:
+    """The mark that a task deserves for its own work, if it has ended at this UTC time."""
     if spec.is_from_schedule:
-        return False
+        return ORDINARY
     if spec.array is not None:
-        return finished_s - max(spec.submitted_s, spec.not_before_s) >= NOTABLE_RUN_S
-    if spec.type != "command":
-        return False
-    run_s = sum(attempt.ended_s - attempt.started_s for attempt in record.attempts if attempt.started_s)
-    return run_s >= NOTABLE_RUN_S or any(_has_files(spec, attempt) for attempt in record.attempts)
+        run_s = finished_s - max(spec.submitted_s, spec.not_before_s)
+    elif spec.type != "command":
+        return ORDINARY
+    elif any(_has_files(spec, attempt) for attempt in record.attempts):
+        return HAS_FILES
+    else:
+        run_s = sum(attempt.ended_s - attempt.started_s for attempt in record.attempts if attempt.started_s)
+    return RAN_LONG if run_s >= NOTABLE_RUN_S else ORDINARY
 
 
 def _has_files(spec: TaskSpec, attempt: Attempt) -> bool:

@@ -455,6 +455,10 @@ NO_SUCH_USER = "NoSuchUser"
 MISSES = frozenset({PROGRAM_NOT_FOUND, DIRECTORY_NOT_FOUND, SECRET_REFUSED, NO_SUCH_USER})
 # The error type of an attempt whose worker lacks a directory that cannot be a typing error. It is always returned.
 NOT_MOUNTED = "NotMounted"
+# The error type of an attempt that could not get the files or the results that it needs.
+NO_INPUTS = "NoInputs"
+# The same, if they are missing without a known reason. The leader decides what follows: see leader/missing_inputs.py.
+INPUTS_MISSING = "InputsMissing"
 # The error type of a process that needs the directory of an earlier attempt, which was removed.
 DIRECTORY_GONE = "DirectoryGone"
 # The error type of an HTTP call that should have stopped, and that its service has finished with success all the same.

@@ -48,6 +48,12 @@ class SweepPart:
         return self.row.state == CANCELLED or decode_record(self.row.record).cancel_wanted
 
     @property
+    def has_opened(self) -> bool:
+        """For an ended array: whether it had stopped waiting. Its reason then has its counts."""
+        record = decode_record(self.row.record)
+        return bool(record.reason) and record.reason_code != "dependency"
+
+    @property
     def first_entry(self) -> bytes:
         """The entry that is written first, and purged first."""
         return entry_id(self.id, self.array.numbers[0][0])

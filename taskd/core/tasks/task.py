@@ -32,10 +32,10 @@ class Task:
         "finished_s",
         "id",
         "is_cancelled_by_user",
-        "is_notable",
         "is_recalled",
         "key",
         "measured_bytes",
+        "notability",
         "progress",
         "record",
         "retried_as",
@@ -63,7 +63,7 @@ class Task:
         self.is_cancelled_by_user = False
         self.progress: AttemptProgress | None = None  # the progress that the open attempt has reported; never stored
         self.retried_as = b""  # the id of the newest manual retry of this task
-        self.is_notable = False  # see history.py
+        self.notability = 0  # see history.py
         self.measured_bytes = 0  # the recent peak of the open attempt, if it is notable and not reserved; never stored
         self.unreachable_since_s = 0.0  # when the leader lost contact with the open attempt, or 0; never stored
 
@@ -102,7 +102,7 @@ class Task:
         self.changed_s = merged.changed_s
         self.finished_s = merged.finished_s
         self.retried_as = merged.retried_as
-        self.is_notable = merged.is_notable
+        self.notability = merged.notability
 
     def isolate(self) -> None:
         """Let all further attempts run alone in a process. That is another scheduling class."""
@@ -145,7 +145,7 @@ class Task:
             encode_record(record),
             self.retried_as,
             spec.job_number,
-            1 if self.is_notable else 0,
+            self.notability,
         )
 
     @classmethod
@@ -155,7 +155,7 @@ class Task:
         task.changed_s = row.changed_s
         task.finished_s = row.finished_s
         task.retried_as = row.retried_as
-        task.is_notable = bool(row.is_notable)
+        task.notability = row.notability
         attempt = task.record.open_attempt
         if attempt is not None:
             task.key = attempt.key(row.id)

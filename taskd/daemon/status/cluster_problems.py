@@ -38,8 +38,8 @@ SYMPTOMS = {
     "returned": ("tasks of {owner} cannot start here", "remove the cause; taskd keeps trying"),
     "store_full": (
         "the file store cannot take results of {owner}",
-        "the workers keep them, and start no further task with --fetch for this user. To make room, the user can type "
-        "`taskd clean ID`, and an administrator can look at `taskd cluster files`",
+        "the workers keep them, and start no further task with --fetch for this user. To make room, the user can fetch "
+        "finished results and type `taskd clean ID`, and an administrator can look at `taskd cluster files`",
     ),
 }
 

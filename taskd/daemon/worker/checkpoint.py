@@ -53,15 +53,16 @@ class ResumePlanner:
                     return await self._from_copy(state, state.copies[0], why)
             return await self._in_directory(state, *found)
         if not state.copies:
-            return _from_beginning(state, ", because no copy of its directory was made" if state.directories else "")
+            return _from_beginning(state, ", because there is no copy of its directory" if state.directories else "")
         why = _missing_from_copy(state)
+        errors = []
         for copy in state.copies:
-            with contextlib.suppress(NotFound):
+            try:
                 return await self._from_copy(state, copy, why)
+            except NotFound as error:
+                errors.append(error)
             why = ", because no scheduler has the newest copy"
-        raise NotFound(
-            "they were deleted, or no scheduler that answers has them. To start afresh, submit the task again"
-        )
+        raise type(errors[0])(errors[0].problem, advice="to start afresh, submit the task again")
 
     async def _find_directory(self, state: Checkpoint, spec: TaskSpec) -> tuple[UsedDirectoryView, LastUse] | None:
         if not state.directories:

@@ -22,7 +22,16 @@ from msgspec.structs import replace
 from taskd.api.service import ApiRequest, ApiResponse, Caller
 from taskd.api.streams import close_stream
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import NOTIFY, SECRET_REFUSED, Condition, Outcome, Report, error_info
+from taskd.core.tasks.spec import (
+    INPUTS_MISSING,
+    NO_INPUTS,
+    NOTIFY,
+    SECRET_REFUSED,
+    Condition,
+    Outcome,
+    Report,
+    error_info,
+)
 from taskd.core.worker.idle_time import NO_PROCESS
 from taskd.daemon.files import Files
 from taskd.daemon.relay.calls import Answer
@@ -31,7 +40,7 @@ from taskd.daemon.worker.after_files import open_after_files
 from taskd.daemon.worker.checkpoint import ResumePlanner
 from taskd.daemon.worker.task_archives import TaskArchives
 from taskd.daemon.worker.unpacked_data import UnpackedData
-from taskd.errors import DiskFull, NotFound, TaskdError, TooLarge, Unavailable
+from taskd.errors import DiskFull, FilesDeleted, NotFound, TaskdError, TooLarge, Unavailable
 from taskd.formats.sizes import format_size
 from taskd.ipc.frames import close_all
 from taskd.protocol.messages import AttemptKey, AttemptProgress, AttemptStarted, id_text
@@ -154,7 +163,7 @@ class Inputs:
         except OSError as error:
             self._ends.lacks_files(key, error)
         except TaskdError as error:
-            kind = MACHINE_ERROR if isinstance(error, (Unavailable, DiskFull)) else "NoInputs"
+            kind = _error_type(error)
             self._ends.add(not_started(key, error_info(kind, f"{fetch.what} are not available: {error.message}")))
         else:
             fetch.report_end()
@@ -218,6 +227,12 @@ class _FetchProgress:
         self._on_progress(
             [AttemptStarted(self._key, 0.0, AttemptProgress(None, text, "getting_files", size_bytes))], []
         )
+
+
+def _error_type(error: TaskdError) -> str:
+    if isinstance(error, (Unavailable, DiskFull)):
+        return MACHINE_ERROR
+    return INPUTS_MISSING if isinstance(error, NotFound) and not isinstance(error, FilesDeleted) else NO_INPUTS
 
 
 def _unlink(path: str) -> None:

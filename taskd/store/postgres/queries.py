@@ -40,7 +40,7 @@ TASK_COLUMNS = {
     "record": "bytea",
     "retried_as": "bytea",
     "job_number": "int8",
-    "is_notable": "int",
+    "notability": "int",
 }
 METADATA_KEY = {"kind": "text", "owner": "text", "name": "text"}
 METADATA_COLUMNS = {
@@ -104,7 +104,7 @@ _WRITE_TASKS = _upsert(
     "tasks",
     TASK_COLUMNS,
     key=["id"],
-    changing=["state", "changed_s", "finished_s", *COMMIT_ID_COLUMNS, "record", "retried_as", "is_notable"],
+    changing=["state", "changed_s", "finished_s", *COMMIT_ID_COLUMNS, "record", "retried_as", "notability"],
 )
 _WRITE_METADATA = _upsert(
     "metadata",
@@ -175,7 +175,7 @@ ENTRIES = """SELECT state, count(*) AS count, (array_agg(id ORDER BY id DESC))[1
     FROM taskd.tasks WHERE id >= $1 AND id < $2 GROUP BY state"""
 # An entry can be purged when its array is old too. An array can be purged when no entry is left.
 # $5 to $8 are the columns of the version vector `old_commits`.
-_IS_OLD = """{0}.finished_s > 0 AND {0}.finished_s < $3 AND {0}.is_notable = 0 AND EXISTS (
+_IS_OLD = """{0}.finished_s > 0 AND {0}.finished_s < $3 AND {0}.notability = 0 AND EXISTS (
     SELECT FROM unnest($5::int8[], $6::int8[], $7::int8[], $8::int8[]) AS cover (epoch, node_id, boot, lsn)
     WHERE (cover.epoch, cover.node_id, cover.boot) = ({0}.epoch, {0}.node_id, {0}.boot) AND cover.lsn >= {0}.lsn)"""
 OLD = f"""SELECT id FROM taskd.tasks AS task WHERE id > $1 AND id <= $2 AND {_IS_OLD.format("task")} AND CASE
@@ -189,7 +189,8 @@ OLD = f"""SELECT id FROM taskd.tasks AS task WHERE id > $1 AND id <= $2 AND {_IS
     ELSE true END ORDER BY id LIMIT $4"""
 # The last id of one step of OLD, which reads $3 tasks. The history may have millions.
 END_OF_OLD = "SELECT id FROM taskd.tasks WHERE id > $1 AND id <= $2 ORDER BY id OFFSET $3 LIMIT 1"
-NOTABLE = f"SELECT {NOTABLE_COLUMNS} FROM taskd.tasks WHERE is_notable = 1 AND id < $1 ORDER BY id DESC LIMIT $2"
+NOTABLE = f"""SELECT {NOTABLE_COLUMNS} FROM taskd.tasks WHERE notability > 0 AND notability = $1 AND id < $2
+    ORDER BY id DESC LIMIT $3"""
 
 # This statement reads every id. Comparing whole bytes first makes it three times as fast.
 ENDING = f"""SELECT id FROM taskd.tasks

@@ -36,7 +36,7 @@ from taskd.store.postgres.queries import commit_id_values, read_commit_id
 from taskd.store.postgres.repair import plan_repair
 from taskd.store.postgres.schema import prepare_tables
 from taskd.store.postgres.servers import SETTINGS, Servers, explained, keep_alive
-from taskd.store.searches import COLUMNS, has_labels, in_front_of_entries, newest_of, page_of, range_of
+from taskd.store.searches import COLUMNS, TOP, has_labels, in_front_of_entries, newest_of, page_of, range_of
 from taskd.store.usage import SLICE_BYTES, UsageQuery, UsageSlice, add_up
 
 VERSION_MIN = 15
@@ -355,8 +355,8 @@ class PostgresStore:
             end = entry_id(end, NUMBER_MAX)  # This array stays. Its purge must begin with its first entry.
         return found, end
 
-    async def notable(self, before: bytes) -> tuple[list[NotableRow], bytes | None]:
-        rows = [NotableRow(*values) for values in await self._fetch(queries.NOTABLE, before or TOP, PAGE)]
+    async def notable(self, notability: int, before: bytes) -> tuple[list[NotableRow], bytes | None]:
+        rows = [NotableRow(*values) for values in await self._fetch(queries.NOTABLE, notability, before or TOP, PAGE)]
         return rows, rows[-1].id if len(rows) == PAGE else None
 
     # -- Searches by users ---------------------------------------------------------------------------------------------

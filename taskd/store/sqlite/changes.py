@@ -13,7 +13,19 @@ from taskd.store.searches import COLUMNS, TOP
 from taskd.store.sqlite import wire
 from taskd.store.sqlite.queries import IS_COVERED, WITH_COVER, cover
 
-CHANGING = ("id", "state", "changed_s", "finished_s", "epoch", "node_id", "boot", "lsn", "record", "retried_as", "is_notable")
+CHANGING = (
+    "id",
+    "state",
+    "changed_s",
+    "finished_s",
+    "epoch",
+    "node_id",
+    "boot",
+    "lsn",
+    "record",
+    "retried_as",
+    "notability",
+)
 """The columns of an updated row in the order in which they are sent: everything that can change in a task."""
 
 INSERT = f"INSERT INTO tasks ({COLUMNS}) VALUES ({', '.join('?' * len(TaskRow.__struct_fields__))})"

@@ -165,8 +165,8 @@ def serve_reads(stream: socket.socket, path: Path) -> None:
                     return wire.Ids(*queries.ids(connection, after))
                 case wire.Ended(before_s, old_commits, after, limit):
                     return wire.Ids(*queries.ended(connection, before_s, old_commits, after, limit))
-                case wire.ScanNotable(before):
-                    return wire.NotableRows(*queries.notable(connection, before))
+                case wire.ScanNotable(notability, before):
+                    return wire.NotableRows(*queries.notable(connection, notability, before))
                 case wire.AddUpUsage(usage_query, after):
                     return wire.Sums(queries.usage(connection, usage_query, after))
                 case wire.CopyInto(target):

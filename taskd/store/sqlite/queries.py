@@ -25,7 +25,7 @@ from taskd.core.tasks.id_times import last_id_of
 from taskd.core.tasks.spec import TaskState
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Query, read_metadata
-from taskd.store.searches import COLUMNS, TOP, UNWELL, has_labels, in_front_of_entries, NOTABLE_COLUMNS, range_of
+from taskd.store.searches import COLUMNS, NOTABLE_COLUMNS, TOP, UNWELL, has_labels, in_front_of_entries, range_of
 from taskd.store.usage import UsageQuery, UsageSlice, add_up
 
 SLICE_TASKS = 20_000  # Tasks in one slice: about 10 ms.
@@ -79,12 +79,12 @@ IS_COVERED = """EXISTS (
     SELECT 1 FROM cover WHERE cover.epoch = tasks.epoch AND cover.node_id = tasks.node_id
     AND cover.boot = tasks.boot AND cover.lsn >= tasks.lsn)"""
 
-_IS_OLD = f"finished_s > 0 AND finished_s < :before_s AND NOT is_notable AND {IS_COVERED}"
+_IS_OLD = f"finished_s > 0 AND finished_s < :before_s AND notability = 0 AND {IS_COVERED}"
 _OLD = f"""{WITH_COVER} SELECT id FROM tasks {_BY_ID} AND id > :after AND id <= :until AND {_IS_OLD}
     ORDER BY id LIMIT :limit"""
 _YOUNG = f"{WITH_COVER} SELECT 1 FROM tasks {_BY_ID} AND id >= :first AND id < :top AND NOT ({_IS_OLD}) LIMIT 1"
-_NOTABLE = f"""SELECT {NOTABLE_COLUMNS} FROM tasks INDEXED BY tasks_notable WHERE is_notable AND id < ?
-    ORDER BY id DESC LIMIT ?"""
+_NOTABLE = f"""SELECT {NOTABLE_COLUMNS} FROM tasks INDEXED BY tasks_notable
+    WHERE notability > 0 AND notability = ? AND id < ? ORDER BY id DESC LIMIT ?"""
 
 _LACKING = f"""{WITH_COVER} SELECT {COLUMNS} FROM tasks INDEXED BY sqlite_autoindex_tasks_1
     WHERE id > :after AND id <= :until AND NOT {IS_COVERED} ORDER BY id LIMIT :limit"""
@@ -218,9 +218,9 @@ def submitted_last(connection: apsw.Connection, owner: str, first: bytes, before
     return [id for (id,) in found], end if end > first else b""
 
 
-def notable(connection: apsw.Connection, before: bytes) -> tuple[list[NotableRow], bytes]:
+def notable(connection: apsw.Connection, notability: int, before: bytes) -> tuple[list[NotableRow], bytes]:
     """One slice of the notable tasks; and `before` of the next slice, empty at the end."""
-    rows = [NotableRow(*values) for values in connection.execute(_NOTABLE, (before or TOP, NOTABLE_ROWS))]
+    rows = [NotableRow(*values) for values in connection.execute(_NOTABLE, (notability, before or TOP, NOTABLE_ROWS))]
     return rows, rows[-1].id if len(rows) == NOTABLE_ROWS else b""
 
 

@@ -296,10 +296,10 @@ class SQLiteStore:
                 break
         return ids, after or None
 
-    async def notable(self, before: bytes) -> tuple[list[NotableRow], bytes | None]:
+    async def notable(self, notability: int, before: bytes) -> tuple[list[NotableRow], bytes | None]:
         """Up to 5,000 notable tasks below `before`, newest first; and where to continue, None at the end. Raises
         StoreError, Overloaded."""
-        answer = await self._reads.ask(wire.ScanNotable(before))
+        answer = await self._reads.ask(wire.ScanNotable(notability, before))
         assert isinstance(answer, wire.NotableRows), answer
         return answer.rows, answer.next or None
 

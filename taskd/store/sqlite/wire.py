@@ -114,8 +114,9 @@ class Ended(_Value, frozen=True):
 
 
 class ScanNotable(_Value, frozen=True):
-    """Read one slice of the notable tasks, newest first."""
+    """Read one slice of the tasks with this mark, newest first."""
 
+    notability: int
     before: bytes
 
 

@@ -38,6 +38,7 @@ export const page = {
     if (path !== id) {
       id = path;
       questions = { task: about(""), attempts: about("/attempts"), why: about("/explain"), details: about("/result") };
+      questions.stored = about("?with_stored=true");
       questions.handlers = new Question("/v1/handlers");
       questions.output = questions.attempts;
     }
@@ -73,6 +74,11 @@ function arrange() {
   if (!isOpen || !task?.type) return;
   if (tab() === "results" && task.count) openSweep(task);
   if (task.type === "command" && task.attempts?.length) openCommandViews(task);
+  const hasFiles = task.fetch?.length || task.resume;
+  if (hasFiles && FINAL.includes(task.state) && questions.stored.changed !== task.changed) {
+    questions.stored.changed = task.changed;
+    questions.stored.ask(true);
+  }
   if (!needed) return;
   if (tab() !== "output" && output) closeOutput();
   if (needed.state !== task.state) {
@@ -191,7 +197,14 @@ function summary(task) {
     peak && `used ${size(peak)} of memory`, progress && html`${progress.fraction === null ? "" : bar(progress.fraction, 1, "done")} ${progress.text}`,
     retry && !count && html`retried as <a href="#/task/${retry}">${shortId(retry)}</a>`,
     provisional && "may get another result, because a scheduler was away",
+    ...(questions.stored.value?.stored ?? []).filter((it) => it.deleted && it.kind !== "sent").map((it) => deletion(it, task)),
   ];
+}
+
+/** Why returned files or last states are no longer stored. */
+function deletion({ kind, status, count, deleted }, task) {
+  const what = `${kind === "state" ? "checkpoint" : "returned files"}${task.count ? ` of ${number(count)}` : ""}`;
+  return html`${what} deleted ${when(deleted)}, ${status === "cleaned" ? "by taskd clean" : "because the room was needed"}`;
 }
 
 // -- Output -----------------------------------------------------------------------------------------------------------

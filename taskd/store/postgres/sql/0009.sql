@@ -33,7 +33,7 @@ CREATE TABLE taskd.tasks (
     -- These bytes are "labels" in msgpack. A spec without labels has no such field.
     is_labelled bool GENERATED ALWAYS AS (position('\xa66c6162656c73'::bytea IN spec) > 0) STORED,
     job_number  int8 NOT NULL DEFAULT 0,  -- 0: the task is not a Slurm job
-    is_notable  int NOT NULL DEFAULT 0,
+    notability  int NOT NULL DEFAULT 0,
     -- A failed array stays unwell after a retry, which may have left out some of its entries.
     is_unwell   bool GENERATED ALWAYS AS (
         state IN (21, 23, 24) AND (retried_as = '' OR get_byte(id, 6) BETWEEN 128 AND 135)
@@ -42,7 +42,7 @@ CREATE TABLE taskd.tasks (
 CREATE INDEX tasks_open ON taskd.tasks (id) WHERE is_open;
 CREATE INDEX tasks_unwell ON taskd.tasks (id) WHERE is_unwell;
 CREATE INDEX tasks_labelled ON taskd.tasks (id) WHERE is_labelled;
-CREATE INDEX tasks_notable ON taskd.tasks (id) WHERE is_notable = 1;
+CREATE INDEX tasks_notable ON taskd.tasks (notability, id) WHERE notability > 0;
 CREATE INDEX tasks_job_number ON taskd.tasks (job_number) WHERE job_number > 0;
 
 CREATE TABLE taskd.metadata (

@@ -26,7 +26,7 @@ CREATE TABLE tasks (
     node_id     INTEGER NOT NULL,
     boot        INTEGER NOT NULL,
     lsn         INTEGER NOT NULL,
-    is_notable  INTEGER NOT NULL DEFAULT 0, -- in front of the large columns, so that the purge need not read those
+    notability  INTEGER NOT NULL DEFAULT 0, -- in front of the large columns, so that the purge need not read those
     spec        BLOB NOT NULL,              -- msgpack of core.tasks.spec.TaskSpec
     record      BLOB NOT NULL,              -- msgpack of core.tasks.spec.Record
     retried_as  BLOB NOT NULL DEFAULT x'',  -- the id of the newest task that repeats it
@@ -45,7 +45,7 @@ WHERE state > 20 AND state != 22 AND (retried_as = x'' OR substr(id, 7, 1) BETWE
 CREATE INDEX tasks_labelled ON tasks (id) WHERE instr(spec, x'a66c6162656c73');
 
 -- The history: see core/tasks/history.py.
-CREATE INDEX tasks_notable ON tasks (id) WHERE is_notable;
+CREATE INDEX tasks_notable ON tasks (notability, id) WHERE notability > 0;
 
 -- Not unique: two leaders may have given the same number, and both jobs must be kept.
 CREATE INDEX tasks_job_number ON tasks (job_number) WHERE job_number > 0;

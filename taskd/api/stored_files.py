@@ -1,0 +1,143 @@
+"""Which files of finished tasks the file store still has: for `taskd show`, and for new tasks that need them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncIterator
+from typing import Literal
+
+from taskd.api.selection import scan_rows
+from taskd.api.service import Receipt, Service
+from taskd.api.sweeps import Sweeps
+from taskd.core.events import NewTask
+from taskd.core.tasks.archives import AbsentArchives, Deletion, archives_of_task, inherited_states
+from taskd.core.tasks.arrays import count_of, is_array
+from taskd.core.tasks.checkpoints import newest_files, state_for_retry
+from taskd.core.tasks.schedule import ScheduledRun
+from taskd.core.tasks.spec import FINAL, SUCCEEDED, Condition, TaskSpec, decode_record, decode_spec, sent_archives
+from taskd.errors import FilesDeleted
+from taskd.formats.deletions import deletion_text
+from taskd.protocol.messages import TaskRow, id_text
+from taskd.schema.tasks import StoredFiles
+from taskd.store.base import Query
+
+SHOWN_ENTRIES_MAX = 20_000  # The entries of a larger sweep are not read for `taskd show`.
+
+FilesKind = Literal["sent", "returned", "state"]
+
+
+# -- Showing -----------------------------------------------------------------------------------------------------------
+
+
+async def stored_files(row: TaskRow, service: Service) -> list[StoredFiles]:
+    """What has become of the files of a finished command, or of a sweep. Raises Unavailable."""
+    spec = decode_spec(row.spec)
+    if spec.type != "command" or spec.files is None:
+        return []
+    groups: list[tuple[FilesKind, set[str]]] = []
+    if sent := set(sent_archives(spec)):
+        groups.append(("sent", sent))
+    if spec.array is None or count_of((await Sweeps(service).of(row.id)).first.array) <= SHOWN_ENTRIES_MAX:
+        async for task in _finished_tasks_of(row, service):
+            if (returned := _returned_archives(task)) is not None:
+                groups.append(("returned", returned))
+            if not task.retried_as and (state := _state_archives(task)):
+                groups.append(("state", state))
+    absent = await service.node.absent_archives({name for _, names in groups for name in names})
+    counts = Counter[tuple[FilesKind, str]]()
+    deleted_s: dict[tuple[FilesKind, str], float] = {}
+    for kind, names in groups:
+        if (deletion := deletion_among(names, absent)) is not None:
+            counts[kind, deletion.reason] += 1
+            deleted_s[kind, deletion.reason] = max(deletion.at_s, deleted_s.get((kind, deletion.reason), 0.0))
+        else:
+            counts[kind, "stored" if absent.keys().isdisjoint(names) else "missing"] += 1
+    return [StoredFiles(*key, count, deleted_s.get(key)) for key, count in counts.items()]
+
+
+def deletion_among(names: set[str], absent: AbsentArchives) -> Deletion | None:
+    """The last recorded deletion of any of these archives."""
+    return max(filter(None, map(absent.get, names)), key=lambda deletion: deletion.at_s, default=None)
+
+
+async def _finished_tasks_of(row: TaskRow, service: Service) -> AsyncIterator[TaskRow]:
+    """A task itself, or the current entries of an array's sweep."""
+    if is_array(row.id):
+        async for entry in scan_rows(Query(states=tuple(FINAL), array=row.id), Sweeps(service)):
+            yield entry
+    elif row.state in FINAL:
+        yield row
+
+
+def _returned_archives(row: TaskRow) -> set[str] | None:
+    """None if the task has returned no files. A few small files are in its row, and need no archive."""
+    attempts = decode_record(row.record).attempts
+    files = newest_files(attempts if decode_spec(row.spec).resumes else attempts[-1:])
+    if files is None:
+        return None
+    return {files.name} if files.data is None else set()
+
+
+def _state_archives(row: TaskRow) -> set[str]:
+    state = state_for_retry(row)
+    return set(state.newest.copy.archives) if state is not None and state.newest is not None else set()
+
+
+# -- Submitting --------------------------------------------------------------------------------------------------------
+
+
+async def submit_with_inputs(
+    tasks: list[NewTask], service: Service, run: ScheduledRun | None = None, *, may_use_reserve: bool = False
+) -> Receipt:
+    """Like `TaskService.submit`. The files of earlier tasks that these need are safe from now on.
+
+    Raises:
+        FilesDeleted: A task would fail, because it cannot get such files.
+    """
+    specs = [task.spec for task in tasks if task.spec.files is not None]
+    if not specs:
+        return await service.tasks.submit(tasks, run, may_use_reserve=may_use_reserve)
+    required = await _required_archives(specs, service)
+    _refuse_deleted(required, await service.node.absent_archives(set(required)))  # A refusal must keep nothing.
+    async with service.node.keeping_archives(required.keys() | await _kept_by_retries(specs, service)) as absent:
+        _refuse_deleted(required, absent)
+        return await service.tasks.submit(tasks, run, may_use_reserve=may_use_reserve)
+
+
+def _refuse_deleted(required: dict[str, bytes], absent: AbsentArchives) -> None:
+    for name, deletion in absent.items():
+        if deletion is not None and name in required:
+            source = id_text(required[name])
+            raise FilesDeleted(
+                f"the files of task {source} are needed, but they were {deletion_text(deletion.reason, deletion.at_s)}",
+                advice=f"run that task again first: taskd retry {source}",
+            )
+
+
+async def _required_archives(specs: list[TaskSpec], service: Service) -> dict[str, bytes]:
+    """The archives that these tasks get by `after_files`, as far as they exist yet, each with the task that made it."""
+    conditions = set[Condition]().union(*(spec.after for spec in specs if spec.files and spec.files.after_files))
+    required: dict[str, bytes] = {}
+    for condition in conditions:
+        for row in await service.tasks.rows([condition.id]):
+            if not decode_spec(row.spec).returns_files:
+                continue
+            async for task in _finished_tasks_of(row, service):
+                if task.state == SUCCEEDED or condition.allows_failure:
+                    returned = _returned_archives(task)
+                    required |= dict.fromkeys(_state_archives(task) if returned is None else returned, task.id)
+    return required
+
+
+async def _kept_by_retries(specs: list[TaskSpec], service: Service) -> set[str]:
+    """The states that these tasks inherit, and the files of the old sweeps that they make unfinished again."""
+    names = {name for spec in specs for state in inherited_states(spec) for name in state.archives}
+    retried = [spec.retry_of for spec in specs if spec.array is not None and spec.retry_of]
+    if not retried:
+        return names
+    old_before_s = service.node.now_s() - service.cluster.finished_age_max_s()
+    for row in await service.tasks.rows(retried):
+        if 0 < row.finished_s < old_before_s:
+            async for entry in _finished_tasks_of(row, service):
+                names |= (_returned_archives(entry) or set()) | archives_of_task(entry).of_newest
+    return names

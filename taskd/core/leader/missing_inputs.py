@@ -1,0 +1,44 @@
+"""What is missing is not thereby deleted: a task waits for inputs that another scheduler may still bring.
+
+A worker only reports that no scheduler that answers has some results or files. The leader knows whether all have been
+heard. Until then the attempt counts as returned, so the status lists it, and it is tried again after growing pauses.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from taskd.core.context import LeaderContext
+from taskd.core.disk.nodes import AWAY_MAX_S
+from taskd.core.replication.standby_tracker import StandbyTracker
+from taskd.core.tasks.spec import INPUTS_MISSING, NO_INPUTS, Outcome, decode_report, encode, error_info
+from taskd.core.tasks.task import Task
+from taskd.errors import short_list
+from taskd.protocol.messages import AttemptEnded
+
+NAMED_MAX = 3
+
+
+def judge_missing_inputs(
+    task: Task, ended: AttemptEnded, context: LeaderContext, standbys: StandbyTracker, now: float
+) -> AttemptEnded:
+    """The end to record for the open attempt of a task, which could not be started."""
+    report = decode_report(ended.report)
+    if report.error is None or report.error.type != INPUTS_MISSING:
+        return ended
+    message = report.error.message
+    attempt = task.record.attempts[-1]
+    # Even with a shared database, each scheduler has files of its own.
+    away = context.common.nodes.recently_seen(context.utc(now), but=(context.term.node_id, *standbys.in_sync))
+    if away:
+        names = short_list([row.name for row in away], NAMED_MAX)
+        wait = (
+            f"The task waits for {names}, which may have them, until that scheduler has been away for "
+            f"{AWAY_MAX_S / 86_400:.0f} days. To give up sooner: taskd node forget {away[0].name}"
+        )
+    elif attempt.term != context.term or attempt.lsn <= standbys.last_joined_lsn or not standbys.is_all_here(now):
+        wait = "Another scheduler may just have brought them, so the task is tried again"
+    else:
+        return replace(ended, report=encode(replace(report, error=error_info(NO_INPUTS, message))))
+    error = error_info(INPUTS_MISSING, f"{message}. {wait}")
+    return replace(ended, outcome=Outcome.RETURNED, report=encode(replace(report, error=error)))

@@ -1,0 +1,226 @@
+"""Decides by a scheduler's own database what becomes of the archives in its file store.
+
+An archive is safe while a schedule names it, or a task that is unfinished, younger than `finished_age_max`, or held by
+such a task. Afterwards sent files are deleted. Results and last states become old: they stay with their task, unless
+the file process needs their room (fileserver/eviction.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from math import inf
+
+from taskd.api.service import CleanedArchives, CleanOrder, MetadataRows
+from taskd.core.disk.ages import stored_old_commits
+from taskd.core.tasks.archives import archives_of_task, made_archives
+from taskd.core.tasks.spec import decode_record
+from taskd.daemon.archive_names import HeldTasks, names_of_schedules, tasks_that_name
+from taskd.daemon.files import Files
+from taskd.daemon.logs import log
+from taskd.daemon.old_copies import OldCopies
+from taskd.daemon.shell import monotonic
+from taskd.errors import Overloaded, StoreError, Unavailable
+from taskd.fileserver.blob_store import EXPIRED_S, RELEASED_S, SPARE_S, UNNAMED_S, ArchiveStore, OldKind
+from taskd.protocol.messages import TaskRow
+from taskd.store.base import UNFINISHED, Query, Store
+
+COPIES_S = 30.0  # Interval between two searches for old copies of checkpoints.
+PURGE_S = 600.0  # Interval between two purges.
+REVIEW_S = 86_400.0  # Interval between two purges that also look at the old archives.
+PAUSE_S_MIN = 1.0  # The intervals shrink to a tenth of a short `finished_age_max`, but not below this.
+TIME_SHARE = 0.05  # In a large database the intervals grow, so that the searches take at most this part of the time.
+IDLE_S = 300.0  # Archives that were used more recently are not cleaned: their task or result may not be written yet.
+
+
+@dataclass
+class _Claims:
+    """What the listed tasks say about some archives. `safe` outranks `old`, and that outranks `outlived`."""
+
+    safe: set[str] = field(default_factory=set)
+    old: dict[str, tuple[OldKind, float]] = field(default_factory=dict)  # with the last end of a task that names it
+    outlived: set[str] = field(default_factory=set)  # the sent files and the older copies of old tasks
+
+    def add_old_task(self, row: TaskRow, names: set[str]) -> None:
+        results = made_archives(row) & names
+        for name in _lasting_archives(row) & names:
+            kind, ended_s = self.old.get(name, ("states", 0.0))
+            self.old[name] = "results" if name in results else kind, max(ended_s, row.finished_s)
+        self.outlived |= names
+
+
+class ArchiveRetention:
+    """For one scheduler. Methods raise OSError, StoreError, Unavailable and Overloaded."""
+
+    def __init__(self, files: Files, store: Store, metadata: MetadataRows) -> None:
+        self._files = files
+        self._store = store
+        self._metadata = metadata
+        self._reviewed_with = files.config  # A longer `finished_age_max` makes old archives safe again.
+        self._reviewed_at = -inf  # monotonic, like the next one
+        self._unnamed_since: dict[str, float] = {}  # for each archive that no task named when it was last judged
+
+    async def run(self, is_state_lost: Callable[[], bool]) -> None:
+        """Purge from time to time, until cancelled. The tasks of a lost database may come back, so nothing is deleted
+        meanwhile."""
+        await self._files.watch_old_archives()
+        old_copies = OldCopies(self._files.deleting)
+        pause_s = self._pause_s(COPIES_S, monotonic())
+        purge_at = monotonic() + self._pause_s(PURGE_S, monotonic())
+        while True:
+            await asyncio.sleep(pause_s)
+            if is_state_lost():
+                continue
+            try:
+                if (began_at := monotonic()) >= purge_at:
+                    purge_at = began_at + PURGE_S  # after an error
+                    await self.purge()
+                    purge_at = monotonic() + self._pause_s(PURGE_S, began_at)
+                began_at = monotonic()
+                await old_copies.prune(self._files.archives, self._store, self._metadata)
+                pause_s = min(self._pause_s(COPIES_S, began_at), PURGE_S)
+            except (OSError, StoreError, Unavailable, Overloaded) as error:
+                log("error", "old files of tasks cannot be deleted", reason=str(error))
+
+    def _pause_s(self, usual_s: float, began_at: float) -> float:
+        age_max_s = self._files.config.scheduler.finished_age_max or inf
+        return max(PAUSE_S_MIN, min(usual_s, age_max_s / 10), (monotonic() - began_at) / TIME_SHARE)
+
+    async def _age_test(self) -> Callable[[TaskRow], bool]:
+        """A function that says whether a task has ended over `finished_age_max` ago, by the clock and by the count."""
+        archives = self._files.archives
+        loaded = await self._store.load()  # With a shared database, a standby does not have the count in memory.
+        old_commits = stored_old_commits(loaded, self._files.config.scheduler.finished_age_max)
+
+        def is_old(row: TaskRow) -> bool:
+            if not row.finished_s or not archives.is_expired(row.finished_s):
+                return False
+            return old_commits.covers(decode_record(row.record).decided or row.commit_id)
+
+        return is_old
+
+    # -- By age --------------------------------------------------------------------------------------------------------
+
+    async def purge(self) -> None:
+        """Judge the archives that were not used for `finished_age_max`, and once a day also the old ones."""
+        archives = self._files.archives
+        for name in await names_of_schedules(self._metadata):
+            archives.renew(name)
+        await asyncio.to_thread(archives.correct_times)
+        expired = await asyncio.to_thread(archives.expired)
+        released = {name for name, used_s in expired.items() if used_s == RELEASED_S}
+        await self._purge_released(released, archives)
+        names = expired.keys() - released
+        if monotonic() >= self._reviewed_at + REVIEW_S or self._files.config != self._reviewed_with:
+            self._reviewed_with = self._files.config
+            self._reviewed_at = monotonic()
+            await asyncio.to_thread(archives.tombstones.trim)
+            names.update(archive.name for archive in await asyncio.to_thread(archives.all_old))
+        names |= self._unnamed_since.keys()
+        if names:
+            await self._purge_by_claims(names, expired, archives)
+        await self._files.watch_old_archives()
+
+    async def _purge_by_claims(self, names: set[str], expired: dict[str, float], archives: ArchiveStore) -> None:
+        """The clock may be wrong, and the task of a new archive may be on its way. So an archive that no task names
+        stays for an hour of our own running time."""
+        with self._files.pins.watch() as pinned:
+            claims = await self._claims_on(names)
+            unnamed = names - claims.safe - claims.outlived
+            self._unnamed_since = {name: self._unnamed_since.get(name, monotonic()) for name in unnamed}
+            for name in names:
+                async with self._files.deleting:
+                    if name in claims.safe or name in pinned:
+                        if expired.get(name) not in (EXPIRED_S, SPARE_S):  # These marks belong to OldCopies.
+                            await asyncio.to_thread(archives.extend, name)
+                    elif name in claims.old:
+                        if name in expired:
+                            await asyncio.to_thread(archives.retire, name, *claims.old[name])
+                    elif name in claims.outlived or monotonic() - self._unnamed_since[name] >= UNNAMED_S:
+                        self._unnamed_since.pop(name, None)
+                        await asyncio.to_thread(archives.purge, name)
+                await asyncio.sleep(0)
+
+    async def _claims_on(self, names: set[str]) -> _Claims:
+        is_old = await self._age_test()
+        held = HeldTasks(self._store)
+        await held.add_sources()
+        await held.add_sweeps(is_old)
+        claims = _Claims()
+        undecided = set(names)
+        async for row, named in tasks_that_name(undecided, self._store, Query()):
+            if row.id in held or not is_old(row):
+                claims.safe |= named
+                undecided -= named
+            else:
+                claims.add_old_task(row, named)
+        return claims
+
+    async def _purge_released(self, names: set[str], archives: ArchiveStore) -> None:
+        """A released archive stays only for an unfinished task, or for one that has ended since it was cleaned."""
+        cleaned = await asyncio.to_thread(lambda: {name: archives.tombstones.cleaned_at_s(name) for name in names})
+        first_s = min(filter(None, cleaned.values()), default=None)
+        unneeded = set(names)
+        query = UNFINISHED if first_s is None else Query(ended_after_s=first_s)
+        async for row, named in tasks_that_name(unneeded, self._store, query):
+            unneeded -= {name for name in named if not row.finished_s or row.finished_s > (cleaned[name] or inf)}
+        for name in names:
+            async with self._files.deleting:
+                if name in unneeded:
+                    await asyncio.to_thread(archives.purge, name)
+                elif cleaned[name] is None:
+                    await asyncio.to_thread(archives.extend, name)
+                else:  # The other schedulers fetch only what was used after its deletion.
+                    await asyncio.to_thread(archives.renew, name)
+
+    # -- By hand -------------------------------------------------------------------------------------------------------
+
+    async def clean(self, order: CleanOrder) -> CleanedArchives:
+        """See `NodeService.clean_archives`. Connected standbys delete their copies too."""
+        archives = self._files.archives
+        # An archive that was used after the end of its task may belong to a task whose row is still to come.
+        used_before_s = await asyncio.to_thread(_candidates, order, archives)
+        deleted_bytes = 0
+        staying = set(used_before_s)
+        with self._files.pins.watch() as pinned:
+            for name in await self._only_named_by(order.tasks, set(used_before_s)):
+                async with self._files.deleting:
+                    is_theirs = archives.sender(name).user in ("", *order.owners)
+                    if is_theirs and name not in pinned and not archives.was_used_since(name, used_before_s[name]):
+                        deleted_bytes += await asyncio.to_thread(archives.clean, name)
+                        staying.remove(name)
+                        await self._files.announce_clean(name)
+        return CleanedArchives(deleted_bytes, staying.difference(await asyncio.to_thread(archives.absent, staying)))
+
+    async def _only_named_by(self, tasks: set[bytes], names: set[str]) -> set[str]:
+        """Those of these archives that no schedule and no other task keeps."""
+        names -= await names_of_schedules(self._metadata)
+        if not names:
+            return names
+        is_old = await self._age_test()
+        sources = HeldTasks(self._store)
+        await sources.add_sources()
+        async for row, named in tasks_that_name(names, self._store, Query()):
+            if row.id in sources:
+                names -= named
+            elif row.id not in tasks:
+                names -= _lasting_archives(row) if is_old(row) else named
+        return names
+
+
+def _lasting_archives(row: TaskRow) -> set[str]:
+    """The archives that a task still keeps when it is old."""
+    return made_archives(row) | archives_of_task(row).of_newest
+
+
+def _candidates(order: CleanOrder, archives: ArchiveStore) -> dict[str, float]:
+    """The stored archives that a clean may delete, each with the time from which a use protects it. Blocks."""
+    ended = dict.fromkeys(archives.sent_by(order.idle_owners), 0.0) if order.idle_owners else {}
+    ended |= order.archives
+    idle_since_s = time.time() - IDLE_S
+    for name, deletion in archives.absent(ended).items():
+        if deletion is None or deletion.reason != "evicted":  # What we have evicted may still be on a standby.
+            del ended[name]
+    return {name: max(ended_s, idle_since_s) for name, ended_s in ended.items()}

@@ -1,0 +1,92 @@
+"""Deletes the old results and states of a scheduler's file store when their room is needed, and not before.
+
+The owner who has most loses the oldest archive, states before results. Room is made while the bytes of an upload
+arrive, so an upload that is announced and given up costs nobody a result.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping
+from math import inf
+
+from taskd.fileserver.blob_store import ArchiveStore, OldArchive
+
+CHECK_S = 2.0  # Other programs can fill the disk too.
+REREAD_S = 60.0
+
+
+class EvictionQueue:
+    """Old archives in the order in which they go. Pure."""
+
+    def __init__(self, archives: Iterable[OldArchive]) -> None:
+        self.bytes_by_owner = Counter[str]()
+        self._by_owner = defaultdict[str, list[OldArchive]](list)  # The last archive of a list goes first.
+        for archive in sorted(archives, key=lambda archive: (archive.rank, archive.name), reverse=True):
+            self._by_owner[archive.owner].append(archive)
+            self.bytes_by_owner[archive.owner] += archive.size_bytes
+
+    def __bool__(self) -> bool:
+        return bool(self._by_owner)
+
+    def pop(self, safe_bytes: Mapping[str, int]) -> OldArchive:
+        """Take the next archive. `safe_bytes` is what each owner has in the store apart from old archives."""
+        owner = max(self._by_owner, key=lambda owner: (self.bytes_by_owner[owner] + safe_bytes.get(owner, 0), owner))
+        archive = self._by_owner[owner].pop()
+        self.bytes_by_owner[owner] -= archive.size_bytes
+        if not self._by_owner[owner]:
+            del self._by_owner[owner]
+            del self.bytes_by_owner[owner]
+        return archive
+
+
+class StoreEvictor:
+    """Runs in the file process. Methods raise OSError."""
+
+    def __init__(self, store: ArchiveStore) -> None:
+        self._store = store
+        self._queue = EvictionQueue(())
+        self._read_version: tuple[int, ...] = ()  # the `ArchiveStore.old_version` that the queue shows
+        self._reread_at = inf  # monotonic
+        self._turn = asyncio.Lock()
+
+    async def keep_room(self) -> None:
+        """Keep room for the database and for tasks on the same disk, until cancelled."""
+        while True:
+            with contextlib.suppress(OSError):  # Uploads meet the same error, and report it.
+                await self.refresh()
+                await self.make_room(0)
+            await asyncio.sleep(CHECK_S)
+
+    async def refresh(self) -> None:
+        """Read the old archives again, if the daemon has changed them."""
+        async with self._turn:
+            await self._refresh()
+
+    async def _refresh(self) -> None:
+        version = self._store.old_version()
+        if version != self._read_version or time.monotonic() >= self._reread_at:
+            self._reread_at = inf
+            self._queue = await asyncio.to_thread(lambda: EvictionQueue(self._store.all_old()))
+            self._read_version = version
+            self._store.old_bytes = self._queue.bytes_by_owner
+            self._store.recount()
+
+    async def make_room(self, arriving_bytes: int) -> None:
+        """Evict until the store can take the next part of an upload."""
+        if not self._queue or not self._store.bytes_to_evict(arriving_bytes):
+            return
+        async with self._turn:
+            await self._refresh()
+            left_bytes = self._store.bytes_to_evict(arriving_bytes)
+            safe_bytes = self._store.safe_bytes()
+            while left_bytes > 0 and self._queue:
+                archive = self._queue.pop(safe_bytes)
+                await asyncio.to_thread(self._store.evict, archive)
+                left_bytes -= archive.size_bytes
+            # Reading everything after each eviction would be slow. But the daemon may have changed something meanwhile.
+            self._read_version = self._store.old_version()
+            self._reread_at = min(self._reread_at, time.monotonic() + REREAD_S)

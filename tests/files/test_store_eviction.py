@@ -1,0 +1,50 @@
+"""The order in which a scheduler's store gives up old archives, and the moment."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from taskd.config.settings import Config, NodeSection
+from taskd.fileserver.blob_store import ArchiveStore, OldArchive
+from taskd.fileserver.eviction import EvictionQueue, StoreEvictor
+from tests.support.file_nodes import named
+
+OWNERS = st.sampled_from(["ana", "bob", "cleo"])
+SIZES = st.integers(1, 100)
+ARCHIVES = st.builds(OldArchive, st.uuids().map(str), st.sampled_from(["states", "results"]), OWNERS, SIZES, SIZES)
+
+
+@given(st.lists(ARCHIVES), st.dictionaries(OWNERS, SIZES))
+def test_the_owner_who_has_most_loses_the_oldest_and_states_first(left: list[OldArchive], safe: dict[str, int]) -> None:
+    queue = EvictionQueue(left)
+    while left:
+        has = Counter(safe)
+        for archive in left:
+            has[archive.owner] += archive.size_bytes
+        evicted = queue.pop(safe)
+        left.remove(evicted)
+        assert all(has[other.owner] <= has[evicted.owner] for other in left)
+        own = [other for other in left if other.owner == evicted.owner]
+        assert evicted.kind == "states" or all(other.kind == "results" for other in own)
+        assert all(other.ended_s >= evicted.ended_s for other in own if other.kind == evicted.kind)
+    assert not queue
+
+
+async def test_an_upload_evicts_only_for_the_bytes_that_have_arrived(tmp_path: Path) -> None:
+    store = ArchiveStore(tmp_path, Config(NodeSection(files_max=1_000_000)))
+    old = named(bytes(600_000))
+    store.path(old).write_bytes(bytes(600_000))
+    store.renew(old, 100.0)
+    store.retire(old, "results", 100.0)
+    evictor = StoreEvictor(store)
+    await evictor.refresh()
+    upload = store.receive(named(b"new"), 800_000)
+    for is_kept in (True, False):
+        await evictor.make_room(300_000)
+        upload.write(bytes(300_000))
+        assert store.path(old).exists() == is_kept
+    upload.drop()

@@ -1,0 +1,192 @@
+"""Results after `finished_age_max`, after `taskd clean`, and on a scheduler that is away; with real daemons."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+
+import apsw
+import pytest
+
+from taskd.client import Client
+from taskd.core.tasks.arrays import is_entry, number_of
+from tests.integration.test_kept_directories import taskd
+from tests.support.cluster import Daemon, eventually
+from tests.support.https_cluster import access_of, https_cluster
+from tests.support.replicas import Replicas, store_of
+
+pytestmark = pytest.mark.timeout(300)
+
+Start = Callable[..., Replicas]
+WAIT_S = 90
+SHORT_WEEK = {"TASKD_SCHEDULER_FINISHED_AGE_MAX": "5s"}
+COUNTING = "echo x >>count; head -c 3M /dev/urandom >state; wc -l <count; false"
+
+
+@pytest.fixture
+def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
+    (tmp_path / "work").mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+    with closing(Replicas(tmp_path)) as made:
+
+        def start_cluster(schedulers: int, **env: str) -> Replicas:
+            made.build(schedulers, 1, env)
+            monkeypatch.setenv("TASKD_SOCKET", str(made.head.socket))
+            return made
+
+        yield start_cluster
+
+
+def returning(name: str, size: str, options: str = "") -> None:
+    taskd(f"submit --name {name} --fetch {name} {options} --shell 'head -c {size} /dev/urandom >{name}'")
+    taskd(f"wait {name}")
+
+
+def wait_until_all_is_old(*schedulers: Daemon) -> None:
+    eventually(lambda: not any(list(it.home.glob("scheduler/files/" + "?" * 64)) for it in schedulers), WAIT_S)
+
+
+def statuses(name: str) -> dict[str, str]:
+    return {files["kind"]: files["status"] for files in json.loads(taskd(f"show {name} --json").stdout)["stored"]}
+
+
+def test_a_result_waits_for_its_owner_until_its_room_is_needed(start: Start) -> None:
+    cluster = start(2, TASKD_NODE_FILES_MAX="10MiB", **SHORT_WEEK)
+    Path("code").write_bytes(os.urandom(100_000))
+    taskd("submit --name short --delay 3s -- true")
+    returning("first", "3M", "--send code --after short")
+    returning("second", "3M")
+    wait_until_all_is_old(*cluster.schedulers)
+    eventually(lambda: cluster.head.ask("GET", "/v1/tasks/short")[0] == 404)
+    assert statuses("first") == {"sent": "missing", "returned": "stored"}
+    assert "stored until the room is needed" in taskd("show first").stdout
+    returning("third", "6M")
+    assert "their room was needed" in taskd("show first").stdout
+    assert "their room was needed" in taskd("fetch first", code=1).stderr
+    assert "their room was needed" in taskd("submit --after first --after-files -- true", code=1).stderr
+    assert taskd("run --after second --after-files --shell 'wc -c <inputs/second/second'").stdout == f"{3 << 20}\n"
+    assert "--after is no longer listed" in taskd("retry first --wait").stderr
+    assert Path("first").stat().st_size == 3 << 20
+    eventually(lambda: not cluster.head.ok("GET", "/v1/cluster")["problems"], WAIT_S)
+
+
+def test_a_state_goes_before_an_older_result_and_its_retry_finds_the_directory(start: Start) -> None:
+    cluster = start(1, TASKD_NODE_FILES_MAX="10MiB", **SHORT_WEEK)
+    returning("model", "3M")
+    taskd("run --name training --resume --retries 0 --shell", COUNTING, code=1)
+    wait_until_all_is_old(cluster.head)
+    returning("large", "6M")
+    assert (statuses("model"), statuses("training")) == ({"returned": "stored"}, {"state": "evicted"})
+    taskd("clean large")
+    assert "from the beginning" not in taskd("retry training --wait", code=1).stderr
+    assert taskd("logs training").stdout == "2\n"
+
+
+def test_old_results_give_way_when_another_program_fills_the_disk(start: Start, tmp_path: Path) -> None:
+    cluster = start(1, TASKD_NODE_FILES_MAX="40MiB", TASKD_SCHEDULER_FREE_DISK_MIN_BYTES="4MiB", **SHORT_WEEK)
+    (disk := cluster.head.home / "scheduler/files").mkdir(exist_ok=True)
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=50m", "none", disk], check=False).returncode:
+        pytest.skip("no file system can be mounted here")
+    try:
+        returning("first", "10M")
+        returning("second", "10M")
+        wait_until_all_is_old(cluster.head)
+        cluster.head.stop()
+        (disk / "foreign").write_bytes(bytes(28 << 20))
+        cluster.head.start()
+        eventually(lambda: shutil.disk_usage(disk).free > 8 << 20)
+        assert (statuses("first"), statuses("second")) == ({"returned": "evicted"}, {"returned": "stored"})
+        returning("third", "15M")
+    finally:
+        subprocess.run(["umount", "--lazy", disk], check=True)
+
+
+def test_what_worked_before_a_clean_still_works_or_is_refused_at_once(start: Start) -> None:
+    start(2)
+    Path("code").write_bytes(os.urandom(100_000))
+    returning("sweep", "1M", "--array 1-2 --send code")
+    taskd("run --name step --after sweep --after-files -- true")
+    taskd("run --name training --resume --retries 0 --shell", COUNTING, code=1)
+    assert "may still be in the caches of" in taskd("clean sweep training").stdout
+    assert statuses("sweep") == {"sent": "cleaned", "returned": "cleaned"}
+    for line in ("fetch sweep", "retry step", "submit --after sweep --after-files -- true", "exec step -- true"):
+        assert "deleted by `taskd clean`" in taskd(line, code=1).stderr, line
+    assert "1 task starts from the beginning" in taskd("retry training --wait", code=1).stderr
+    assert taskd("logs training").stdout == "1\n"
+    taskd("retry sweep.1-2")
+    taskd("retry step --wait")
+
+
+def test_an_administrator_cleans_for_a_user_and_spares_what_waiting_tasks_need(tmp_path: Path) -> None:
+    line = "head -c 1M /dev/urandom >out"
+    with https_cluster(tmp_path, "1GiB") as cluster, Client(access=access_of(cluster.head)) as ana:
+        socket = f"--socket {cluster.head.socket}"
+        needed, unneeded = (ana.submit_command(line, fetch=["out"]) for _ in range(2))
+        needed.result()
+        unneeded.result()
+        taskd(f"queue pause later {socket}")
+        step = ana.submit_command("test -s inputs/*/out", after=[needed], after_files=True, queue="later")
+        cleaned = json.loads(taskd(f"clean --owner ana --json {socket}").stdout)
+        assert (cleaned["stored_bytes"] >> 20, cleaned["in_use"]) == (1, 1)
+        taskd(f"queue resume later {socket}")
+        step.result()
+
+
+def wait_for_problem(leader: Daemon, text: str) -> None:
+    def is_listed() -> bool:
+        task = leader.ask("GET", "/v1/tasks/step")[1]
+        assert task.get("state") != "failed", task["error"]
+        return text in json.dumps(leader.ok("GET", "/v1/cluster")["problems"])
+
+    eventually(is_listed, WAIT_S)
+
+
+def test_a_task_waits_for_entries_that_a_scheduler_has_not_passed_on_yet(start: Start) -> None:
+    """The first scheduler leads after a catch-up that broke off in the middle of a sweep."""
+    cluster = start(2)
+    first, second = cluster.schedulers
+    first.stop()
+    cluster.wait_leader(2)
+    socket = f"--socket {second.socket}"
+    taskd(f"submit --name sweep --array 1-13 --wait {socket} -- true")
+    taskd(f"queue pause later {socket}")
+    taskd(f"submit --name step --queue later --after sweep {socket} --shell 'wc -l <$TASKD_INPUTS'")
+    eventually(lambda: second.ok("GET", "/v1/tasks/step")["state"] == "queued")
+    second.stop()
+    with closing(apsw.Connection(str(store_of(first)))) as database:
+        database.create_scalar_function("has_arrived", lambda task: not is_entry(task) or number_of(task) < 7)
+        database.execute("ATTACH ? AS other", (str(store_of(second)),))
+        database.execute("INSERT INTO tasks SELECT * FROM other.tasks WHERE has_arrived(id)")
+        database.execute("INSERT OR REPLACE INTO meta VALUES ('unreplicated', x'01')")
+    first.start()
+    wait_for_problem(first, "The task waits for")
+    second.start()
+    cluster.wait_until_whole()
+    taskd("queue resume later")
+    taskd("wait step")
+    assert taskd("logs step").stdout == "13\n"
+
+
+@pytest.mark.parametrize("comes_back", [True, False])
+def test_a_task_waits_for_files_until_their_scheduler_is_back_or_forgotten(start: Start, comes_back: bool) -> None:
+    cluster = start(2)
+    first, second = cluster.schedulers
+    Path("code").write_bytes(os.urandom(100_000))
+    taskd("queue pause default")
+    taskd("submit --name step --send code -- test -s code")
+    second.stop()
+    shutil.rmtree(first.home / "scheduler/files")
+    taskd("queue resume default")
+    wait_for_problem(first, "The task waits for")
+    if comes_back:
+        second.start()
+        taskd("wait step")
+    else:
+        taskd("node forget 2")
+        assert eventually(lambda: first.ok("GET", "/v1/tasks/step")["state"] == "failed", WAIT_S)
+        assert first.ok("GET", "/v1/tasks/step")["error"]["type"] == "NoInputs"

@@ -1,0 +1,49 @@
+"""The promises about the history: a task with files stays for its year, and no task fails for inputs that may come."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from taskd.core.settings import SchedulerSettings
+from taskd.core.tasks.spec import NO_INPUTS, decode_report
+from taskd.protocol.messages import TaskRow
+from tests.sim.rows import record_of, spec_of
+from tests.sim.trace_format import short
+from tests.sim.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.sim.host import Host
+    from tests.sim.world import World
+
+FEW_ROWS = 4
+
+
+def with_short_history(settings: SchedulerSettings, seed: int) -> SchedulerSettings:
+    """A year lasts twice `finished_age_max`. In a quarter of the worlds, each owner also has only a few rows."""
+    rows_max = FEW_ROWS if seed % 4 == 1 else settings.history_rows_max
+    return replace(settings, history_age_max_s=2 * settings.finished_age_max_s, history_rows_max=rows_max)
+
+
+def check_purge(world: World, host: Host, row: TaskRow) -> None:
+    """A leader deletes this task."""
+    spec = spec_of(row.spec)
+    attempts = record_of(row.record).attempts
+    if spec.type != "command" or spec.is_from_schedule or spec.exec_of is not None or not attempts:
+        return
+    if decode_report(attempts[-1].report).files is None or host.settings.history_rows_max == FEW_ROWS:
+        return
+    if (age_s := world.clocks.age_s(row)) < host.settings.history_age_max_s - 0.01:
+        raise Violation("50", f"{host.name} deletes {short(row.id)}, which has returned files, after {age_s:.1f} s")
+
+
+def check_inputs(world: World, host: Host, row: TaskRow) -> None:
+    """A leader writes this row."""
+    holder = world.plan_of(row.id).inputs_on
+    if not holder or holder not in host.database.nodes:
+        return
+    for attempt in record_of(row.record).attempts:
+        error = decode_report(attempt.report).error
+        if error is not None and error.type == NO_INPUTS:
+            raise Violation("51", f"{host.name} fails {short(row.id)}, whose inputs are on scheduler {holder}")

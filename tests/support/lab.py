@@ -1,0 +1,217 @@
+"""Two schedulers with real file stores, in one process and on a simulated clock.
+
+The nodes are those of core_world.py. Each has the daemon's own retention of archives, and the code of a file process,
+which speaks TLS to the other one on loopback.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import cast
+
+import pytest
+from aiohttp import web, web_fileresponse
+
+from taskd.api.server.https import TlsListener
+from taskd.api.server.unix_listener import UnixListener
+from taskd.api.service import ApiResponse, CleanOrder
+from taskd.config.settings import Config, NetworkSection, NodeSection, SchedulerSection
+from taskd.core.events import Loaded
+from taskd.core.scheduler import Scheduler
+from taskd.core.settings import SchedulerSettings
+from taskd.core.tasks.archives import names_in
+from taskd.core.tasks.arrays import is_array, is_entry
+from taskd.core.tasks.spec import FilesSpec, Report, ReturnedFiles
+from taskd.daemon import archive_retention
+from taskd.daemon.archive_retention import ArchiveRetention
+from taskd.daemon.file_transfers import open_session, read_whole, url_of
+from taskd.daemon.files import Files
+from taskd.files.keys import task_key
+from taskd.fileserver import blob_store
+from taskd.fileserver.blob_store import Sender
+from taskd.fileserver.main import FileProcess, FilesConnection, Setup, sender_headers
+from taskd.fileserver.schedulers import Cluster, FilesPort
+from taskd.net.keyring import Keys
+from taskd.protocol.messages import TaskRow
+from taskd.store.base import Query, Store
+from tests.support.core_world import Host, World, info, offer
+from tests.support.file_nodes import KEY, named
+
+DAY_S = 86_400.0
+
+
+class RowsOfHost:
+    """The reads of store.base.Store that the retention of archives needs."""
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._rows = host.rows
+
+    async def load(self) -> Loaded:
+        return self._host.loaded()
+
+    async def rows(self, ids: Sequence[bytes]) -> list[TaskRow]:
+        return [self._rows[task_id] for task_id in ids if task_id in self._rows]
+
+    async def scan(self, query: Query) -> tuple[list[TaskRow], None]:
+        rows = [row for row in self._rows.values() if not query.states or row.state in query.states]
+        rows = [row for row in rows if not 0 < row.finished_s < query.ended_after_s]
+        if query.only_arrays:
+            return [row for row in rows if is_array(row.id)], None
+        return [row for row in rows if query.with_entries or not is_entry(row.id)], None
+
+
+class LabScheduler:
+    """The files of one scheduler. The lab takes the steps that its daemon and its file process take by timers."""
+
+    def __init__(self, world: World, node_id: int, home: Path, files_max: int) -> None:
+        home.mkdir(exist_ok=True)
+        node = info(node_id, "scheduler")
+        scheduler = SchedulerSection(free_disk_min_bytes=0)
+        config = Config(NodeSection(files_max=files_max), NetworkSection(listen=("127.0.0.1:0",)), scheduler=scheduler)
+        self._world = world
+        self.directory = home / "files"
+        self.files = Files(self.directory, f"{home}/taskd.sock", config, node, None)
+        self.port = FilesPort(node_id, node.name, "127.0.0.1", self.files.port, KEY.fingerprint, boot=1)
+        self.rows = world.hosts[node_id].rows
+        store = cast("Store", RowsOfHost(world.hosts[node_id]))
+        self.retention = ArchiveRetention(self.files, store, self.core.metadata)
+        self._control = socket.socket(socket.AF_UNIX)
+        setup = Setup(node, Keys(KEY).text, str(self.directory), config, self.files.secret)
+        process = self.process = FileProcess(setup, self._control)
+        http = self._http = web.Server(process._handle)
+        local = self.files._listeners[0].dup()  # Its listener closes this one.
+        remote = self.files._listeners[1]
+        assert process.ring.current.server is not None
+        self._listeners = (
+            UnixListener(local, lambda: FilesConnection(process, http), process.failures),
+            TlsListener(remote, process.ring.current.server, lambda: FilesConnection(process, http)),
+        )
+
+    @property
+    def core(self) -> Scheduler:
+        scheduler = self._world.hosts[self.port.node_id].node.scheduler
+        assert scheduler is not None
+        return scheduler
+
+    def stored(self) -> dict[str, int]:
+        """The sizes of all archives, safe or old."""
+        paths = [*self.directory.glob("?" * 64), *self.directory.glob("old-*/" + "?" * 64)]
+        return {path.name: path.stat().st_size for path in paths}
+
+    async def connect(self, cluster: Cluster) -> None:
+        self.files._cluster = cluster
+        await self.process._others.change(cluster)
+
+    async def compare(self) -> None:
+        await self.process._evictor.refresh()
+        await self.process._copies.complete(lambda comparison: None)
+        for port in self.files._cluster.schedulers:
+            await self.process._old_replicas.compare(port)
+
+    async def ask(self, method: str, name: str, content: bytes | None = None, **headers: str) -> ApiResponse:
+        async with (
+            open_session(self.files.socket) as session,
+            session.request(method, url_of(name), data=content, headers=headers) as response,
+        ):
+            return await read_whole(response)
+
+    async def close(self) -> None:
+        for listener in self._listeners:
+            listener.close()
+        await self._http.shutdown(1.0)
+        self._control.close()
+        self.files.close()
+
+
+class SimulatedLab:
+    """The schedulers 1 and 2, and a worker."""
+
+    def __init__(self, home: Path, files_max: Sequence[int], settings: SchedulerSettings) -> None:
+        self.world = World()
+        self.world.utc_offset_s = time.time()
+        self.world.cluster(settings=settings, offer=offer(8)).add(2, "scheduler", settings=settings)
+        self.world.run(2.0)
+        self.schedulers = [
+            LabScheduler(self.world, node_id, home / str(node_id), size) for node_id, size in enumerate(files_max, 1)
+        ]
+
+    @property
+    def running(self) -> list[LabScheduler]:
+        return [it for it in self.schedulers if self.world.hosts[it.port.node_id].exited is None]
+
+    @property
+    def leader(self) -> LabScheduler:
+        return next(it for it in self.running if it.core.leads)
+
+    async def connect(self) -> None:
+        """Let the cluster settle after a scheduler has come or gone."""
+        self.world.run(30.0)
+        for each in self.running:
+            others = tuple(it.port for it in self.running if it is not each)
+            await each.connect(Cluster(self.leader.port.node_id, others))
+
+    async def pass_days(self, days: int) -> None:
+        for _ in range(days):
+            self.world.leap(60.0)  # The leader stamps the work of the day.
+            self.world.leap(DAY_S - 65.0)
+            self.world.run(5.0)
+            for each in self.running:
+                await each.compare()
+            for each in self.running:
+                await each.retention.purge()
+
+    async def send(self, owner: str, content: bytes) -> str:
+        """Store the input of a task that is submitted now."""
+        answer = await self.leader.ask("PUT", named(content), content, **sender_headers(Sender(owner)))
+        assert answer.status == 200, answer.body
+        assert (await self.leader.ask("POST", named(content))).status == 200
+        return named(content)
+
+    async def finish(self, task: bytes, content: bytes) -> str:
+        """Let a running task return a file, and return the name of the archive."""
+        key = task_key(self.leader.files.secret, self.leader.rows[task].owner, "scheduler")
+        answer = await self.leader.ask("PUT", named(content), content, Authorization=f"Bearer {key}")
+        assert answer.status == 200, answer.body
+        self.world.run(0.1)
+        self.world.end(task, report=Report(files=ReturnedFiles(named(content), len(content), 1)))
+        return named(content)
+
+    async def run(self, owner: str, content: bytes, *sent: str) -> bytes:
+        """Run a task that returns this file."""
+        (task,) = self.world.submit(owner=owner, files=FilesSpec(sent, ("out",)))
+        await self.finish(task, content)
+        return task
+
+    async def clean(self, task: bytes) -> set[str]:
+        """Returns the archives that stay."""
+        self.world.run(0.1)
+        row = self.leader.rows[task]
+        archives = dict.fromkeys(names_in(row.spec, row.record), row.finished_s + 0.01)
+        cleaned = await self.leader.retention.clean(CleanOrder({task}, archives, {row.owner}))
+        self.world.run(0.1)
+        return cleaned.staying
+
+
+@asynccontextmanager
+async def simulated_lab(
+    home: Path, files_max: Sequence[int], settings: SchedulerSettings | None = None
+) -> AsyncIterator[SimulatedLab]:
+    """`files_max` has a size for each scheduler."""
+    lab = SimulatedLab(home, files_max, settings or SchedulerSettings())
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(time, "time", lambda: lab.world.utc)
+        patch.setattr(archive_retention, "monotonic", lambda: lab.world.now)
+        patch.setattr(blob_store, "RECOUNT_S", 0.0)
+        patch.setattr(web_fileresponse, "NOSENDFILE", True)
+        try:
+            await lab.connect()
+            yield lab
+        finally:
+            await asyncio.gather(*(each.connect(Cluster(None, ())) for each in lab.schedulers))
+            await asyncio.gather(*(each.close() for each in lab.schedulers))
