@@ -214,8 +214,8 @@ def limits_page() -> Iterator[str]:
         ],
         "Output, and how long things are kept": [
             ("finished tasks, with their results and returned files", setting("scheduler.finished_age_max")),
-            ("the output and the kept directories of ended tasks", setting("worker.output_age_max")),
-            ("all output on one worker; the oldest is deleted first", setting("worker.output_bytes_max")),
+            ("kept directories on one worker, and long outputs, while it has room", limits.KEPT_PER_WORKER_MAX),
+            ("all output on one worker", setting("worker.output_bytes_max")),
             ("one stream of one attempt; the oldest bytes are dropped", setting("worker.output_stream_bytes_max")),
             ("the end of the output, which stays with the task", format_size(spec.OUTPUT_TAIL_BYTES)),
         ],

@@ -27,6 +27,7 @@ from taskd.core.tasks.spec import (
 )
 from taskd.errors import Conflict, DirectoryGone, Forbidden, NotFound, Unavailable, WorkerUnreachable
 from taskd.files.directory_query import DirectoryId, DirectoryQuery, DirectoryState, StateQuery
+from taskd.formats.limits import KEPT_PER_WORKER_MAX
 from taskd.protocol.messages import TaskRow, id_text
 
 STATES_AT_ONCE = 1000
@@ -115,7 +116,10 @@ def gone_error(place: AttemptPlace, service: Service) -> DirectoryGone:
     if place.attempt.origin is not None and place.attempt.outcome not in (None, Outcome.OK):
         return DirectoryGone(f"{worker} has removed the directory of this attempt, or passed it on to a later attempt")
     if left is not None:
-        return DirectoryGone(f"the directory of the task is no longer on {worker}")
+        return DirectoryGone(
+            f"the directory of the task is no longer on {worker}. A worker deletes a directory only for `taskd clean`, "
+            f"when its disk needs the room, or above {KEPT_PER_WORKER_MAX:,} directories"
+        )
     if place.attempt.outcome is Outcome.SPAWN_FAILED:
         return DirectoryGone(f"the command of the task could not be started on {worker}, so it has left no files")
     if place.shared_directory and place.attempt.outcome is not Outcome.LOST:

@@ -16,6 +16,7 @@ from taskd.client import endpoints
 from taskd.client.errors import ApiError, ConnectionLost
 from taskd.client.output_stream import follow_output, read_output
 from taskd.client.request import IDLE_MAX
+from taskd.formats.limits import KEPT_PER_WORKER_MAX
 from taskd.system.standard_streams import TerminalFilter, discard
 
 BOTH = ("stdout", "stderr")
@@ -140,7 +141,8 @@ def save_output(session: Session, tasks: Mapping[str, str], streams: Collection[
 def _missing_text(stream: str, count: int) -> str:
     return (
         f"{count:,} bytes of {stream} are missing, because the worker has not kept them. "
-        "Write long output to a file, and get it with --fetch"
+        "A worker deletes output when its disk needs the room, above output_bytes_max or output_stream_bytes_max, "
+        f"or above {KEPT_PER_WORKER_MAX:,} long outputs. Write long output to a file, and get it with --fetch"
     )
 
 

@@ -149,7 +149,6 @@ class WorkerSection(Struct, frozen=True):
     task_processes_max: Annotated[int, rules.whole(1, 4_000_000)] = 16_384
     allow_exec: Annotated[bool, rules.switch()] = True
     secrets_dir: Annotated[str, rules.file_path()] = ""
-    output_age_max: Annotated[float, rules.duration(60, 3660 * _DAY_S)] = 7 * _DAY_S
     output_bytes_max: Annotated[int, rules.size(1 << 20, _PIB)] = 10 << 30
     output_stream_bytes_max: Annotated[int, rules.size(1 << 16, _PIB)] = 1 << 30
     stop_grace_s: Annotated[float, rules.number(0, 86400, "seconds")] = 10.0

@@ -41,7 +41,7 @@ from taskd.errors import ConfigError, DiskFull, FilesDamaged, FilesMissing, Over
 from taskd.files.verify import VerifyingReader
 from taskd.fileserver.attempt_claims import AttemptClaim, CheckedClaim, ClaimVerdict, judge_claim
 from taskd.fileserver.blob_store import NAME, ArchiveStore
-from taskd.fileserver.main import MESSAGE_BYTES_MAX, PING, Pong, Setup, machine_error
+from taskd.fileserver.main import MESSAGE_BYTES_MAX, PING, Pong, Setup, StoreLacksRoom, machine_error
 from taskd.fileserver.old_replication import LOOKUP_NAME, LOOKUP_NAMES_MAX, ArchiveLookup
 from taskd.fileserver.replication import CLEANED_HEADER, Comparison
 from taskd.fileserver.schedulers import Cluster, FilesPort
@@ -80,7 +80,7 @@ OWNER_COUNTING_MAX = 8
 SEE_LOG = "see the log there: journalctl -u 'taskd*'"
 # The errors of a connection whose cause is on this machine. EADDRNOTAVAIL means that all local ports are in use.
 _LOCAL_ERRNOS = (errno.EADDRNOTAVAIL, errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
-_decode_report = msgspec.msgpack.Decoder(Pong | Comparison | AttemptClaim).decode
+_decode_report = msgspec.msgpack.Decoder(Pong | Comparison | AttemptClaim | StoreLacksRoom).decode
 
 OnBytes = Callable[[int], None]
 
@@ -99,7 +99,7 @@ class Files:
         self.port = 0  # 0: this node is not a scheduler
         self.is_reachable = False  # whether the leader's port accepts connections from here
         self.config = config  # with finished_age_max from the last reload
-        self.on_lack_of_space: OnBytes = lambda free_bytes: None  # gets the free space that a download needs
+        self.make_room: Callable[[int], asyncio.Event] | None = None  # on a worker: see Evictor
         self._directory = directory
         self._node = node
         # The task user may lack access to the API, but tasks have keys. The file process itself rejects other users.
@@ -159,6 +159,10 @@ class Files:
     # -- For tasks -----------------------------------------------------------------------------------------------------
 
     @property
+    def directory(self) -> Path:
+        return self._directory
+
+    @property
     def is_cache(self) -> bool:
         """Whether the archives here are only copies of those on the schedulers."""
         return "scheduler" not in self._node.roles
@@ -195,8 +199,8 @@ class Files:
         until = math.inf
         while (response := await self.try_download(name)).status >= 400:
             problem = error_of(response)
-            if response.status == DiskFull.status:
-                self.on_lack_of_space(read_error(response.body).error.details.get("free_bytes_needed", 0))
+            if response.status == DiskFull.status and self.make_room is not None:
+                await self.make_room(read_error(response.body).error.details.get("free_bytes_needed", 0)).wait()
             until = min(until, monotonic() + DOWNLOAD_RETRY_S)
             if not isinstance(problem, Unavailable) or response.status == DiskFull.status or monotonic() > until:
                 raise problem
@@ -463,6 +467,9 @@ class Files:
             self._on_exit()
         elif isinstance(report := _decode_report(message), Pong):
             self._on_pong(report)
+        elif isinstance(report, StoreLacksRoom):
+            if self.make_room is not None:
+                self.make_room(report.free_bytes_needed)
         elif isinstance(report, AttemptClaim):
             if self._claims.full():
                 self._claims.get_nowait()  # The file process waits only for the answer to its last question.

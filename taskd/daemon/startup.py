@@ -481,7 +481,8 @@ def start_background_work(parts: Parts) -> None:
     if work is not None:
         start(work.gpus.run())
         start(work.usage.run(lambda usage: shell.post_event(ev.UsageMeasured(usage))))
-        start(work.keep_pruning())
+        assert shell.node.worker is not None
+        start(work.evictor.run(shell.node.worker.assigned))
         start(work.inputs.task_archives.keep_downloading_ahead())
         start(work.unpacked_data.keep_removing_archives())
         start(work.watch_health())

@@ -12,7 +12,7 @@ import contextlib
 import json
 import os
 import stat
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import NamedTuple
 
 import msgspec
@@ -33,10 +33,29 @@ _NO_RESULTS = frozenset({"__pycache__", ".pytest_cache", ".mypy_cache", ".ruff_c
 
 
 class DiskUsage(NamedTuple):
-    """What a directory takes of its disk."""
+    """An amount of room on a disk."""
 
     size_bytes: int = 0
     inodes: int = 0
+
+    @staticmethod
+    def total(usages: Iterable[DiskUsage]) -> DiskUsage:
+        listed = list(usages)
+        return DiskUsage(sum(usage.size_bytes for usage in listed), sum(usage.inodes for usage in listed))
+
+    def minus(self, other: DiskUsage) -> DiskUsage:
+        """Never below zero."""
+        return DiskUsage(max(0, self.size_bytes - other.size_bytes), max(0, self.inodes - other.inodes))
+
+    def times(self, factor: float) -> DiskUsage:
+        return DiskUsage(int(self.size_bytes * factor), int(self.inodes * factor))
+
+    def exceeds(self, other: DiskUsage) -> bool:
+        """Whether this has more bytes or more inodes."""
+        return self.size_bytes > other.size_bytes or self.inodes > other.inodes
+
+
+NO_USAGE = DiskUsage()
 
 
 class KnownFiles(Struct):

@@ -430,7 +430,8 @@ class ArchiveStore:
 
     def _make_space(self, size: int, sender: Sender, is_result: bool) -> None:
         if self._is_cache:
-            self._evict(size, self._disk_room())
+            disk = self._disk()
+            self._evict(size, disk.f_bavail * disk.f_frsize)
             return
         for name in self._require_room(size, sender, is_result):
             if self._refusal(size, sender, is_result) is None:
@@ -558,10 +559,10 @@ class ArchiveStore:
         is_tight = self._taken[None, None] + size > self.bytes_max or free < 2 * size
         if is_tight and (size > RECOUNT_BYTES or time.monotonic() - self._counted_at > RECOUNT_S):
             self.recount()  # The daemon removes old archives, and those of unpacked data.
-        free += self._taken[None, None] - size
-        limit = min(self.bytes_max, free)
-        if free < size:
-            raise self._nearly_full(size, free)
+        room = free + self._taken[None, None] - size
+        limit = min(self.bytes_max, room)
+        if room < size <= self.bytes_max:
+            raise self._nearly_full(2 * size, free)  # The archive is unpacked on this disk too.
         if size <= limit < self._taken[None, None] + size:
             for old, _, _ in self.all():
                 if self._taken[None, None] + size > limit:

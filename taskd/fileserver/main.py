@@ -107,6 +107,12 @@ class Pong(Struct, frozen=True, tag=True):
     problems: tuple[Problem, ...] = ()
 
 
+class StoreLacksRoom(Struct, frozen=True, tag=True):
+    """A scheduler has refused an archive for lack of disk space. A worker on the same node may be able to make room."""
+
+    free_bytes_needed: int
+
+
 class FilesConnection(HttpConnection):
     """One connection, and who is at the other end."""
 
@@ -236,7 +242,7 @@ class FileProcess:
                 self._old_replicas.compare_now.set()
                 self._copies.compare_now.set()
 
-    def _report(self, message: Pong | replication.Comparison | AttemptClaim) -> None:
+    def _report(self, message: Pong | replication.Comparison | AttemptClaim | StoreLacksRoom) -> None:
         with contextlib.suppress(OSError):
             self._control.send(msgspec.msgpack.encode(message))
 
@@ -258,6 +264,8 @@ class FileProcess:
                 self.failures.succeeded(kind)
             return response
         self.failures.failed(kind, failure)
+        if not self._is_cache and (needed_bytes := failure.details.get("free_bytes_needed")):
+            self._report(StoreLacksRoom(needed_bytes))
         return web.json_response(error_document(failure), status=failure.status)
 
     async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:

@@ -37,6 +37,7 @@ from taskd.runner.base import EndBuffer, OnProgress, WorkerContext, ended
 from taskd.runner.output.capture import Capture
 from taskd.runner.output.output import Output
 from taskd.runner.output.printed_result import with_printed_result
+from taskd.runner.output.retention import OutputAuthor
 from taskd.runner.start_message import command_line, start_message
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.messages import (
@@ -46,6 +47,7 @@ from taskd.supervisor.messages import (
     ProcessEnded,
     SignalProcess,
 )
+from taskd.supervisor.private_directories import owner_digest
 from taskd.supervisor.shim.task_files import INPUTS_VARIABLE
 from taskd.system.programs import SHELL
 
@@ -163,6 +165,7 @@ class CommandRunner:
             return
         files = streams + files
         capture.keeps_short = spec.retries >= REPORTS_KEPT or spec.resumes
+        capture.author = OutputAuthor(owner_digest(spec.owner, spec.origin))
         self._running[key.fence] = capture
         if _prints_result(spec):
             self._printing_results.add(key.fence)
@@ -212,6 +215,7 @@ class CommandRunner:
         for name, (kept, started_s) in held_notes(self._supervisor).items():
             self._running[name] = self._output.resumed(kept.key)
             self._running[name].keeps_short = kept.spec.resumes
+            self._running[name].author = OutputAuthor(owner_digest(kept.spec.owner, kept.spec.origin))
             if _prints_result(kept.spec):
                 self._printing_results.add(name)
             self._supervisor.resume(name, self)
@@ -237,6 +241,8 @@ class CommandRunner:
 
     def _finish(self, name: str, outcome: Outcome, report: Report, started_s: float, ended_s: float | None) -> None:
         capture = self._running.pop(name)
+        if started_s and ended_s is not None:
+            capture.author = capture.author._replace(ran_s=ended_s - started_s)
         report = structs.replace(report, **capture.end()._asdict())
         for stream, error in capture.errors.items():
             warning = f"the worker could not read the {stream} of this attempt: {error.strerror}"
@@ -297,6 +303,7 @@ def note(key: AttemptKey, spec: TaskSpec) -> Note:
     kept = TaskSpec(
         spec.type,
         owner=spec.owner,
+        origin=spec.origin,
         resources=spec.resources,
         grace_s=spec.grace_s,
         env=env,

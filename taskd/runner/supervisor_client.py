@@ -20,6 +20,8 @@ import msgspec
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, encode, error_info
 from taskd.errors import ConfigError
 from taskd.files.directory_query import DirectoryState, LastUse, StateQuery, UseQuery
+from taskd.files.eviction import StoredItem
+from taskd.files.left_files import NO_USAGE
 from taskd.ipc.asyncio_loop import AsyncioWatcher
 from taskd.ipc.frames import FrameStream, close_all
 from taskd.ipc.loop import FrameChannel
@@ -75,6 +77,7 @@ class SupervisorClient:
         self.trouble = ""  # why the supervisor does not work at the moment
         self.no_groups_because = ""  # why the supervisor has no control groups to enforce limits
         self.held: dict[str, msg.HeldProcess] = {}  # the supervisor's processes when the worker started
+        self.on_room_wanted: Callable[[msg.RoomWanted], None] = self._make_no_room
         self._connect_message = connect
         self._configure_message = configure
         self._service = os.environ.get(ADDRESS_VARIABLE, "")
@@ -188,7 +191,7 @@ class SupervisorClient:
         """See PartsFound. The caller needs a timeout here too."""
         return await self._ask(msg.FindParts(next(self._calls), parts))
 
-    async def _ask(self, question: msg.CheckDirectories | msg.FindUses | msg.FindParts) -> list[Any]:
+    async def _ask(self, question: msg.CheckDirectories | msg.FindUses | msg.FindParts | msg.ListStored) -> list[Any]:
         self._answers[question.call] = self._loop.create_future()
         self._send(question)
         try:
@@ -196,10 +199,24 @@ class SupervisorClient:
         finally:
             del self._answers[question.call]
 
-    def make_room(self, free_bytes: int) -> None:
-        """See MakeRoom."""
+    async def list_stored(self, needs: list[msg.TaskNeeds]) -> list[msg.DiskContent]:
+        """See ListStored. Empty if the supervisor cannot be asked. The caller needs a timeout here too."""
+        if self._channel is None or self.problem() is not None:
+            return []
+        return await self._ask(msg.ListStored(next(self._calls), needs))
+
+    def remove_stored(self, items: list[StoredItem]) -> None:
+        """See RemoveStored."""
+        if items and self._channel is not None:
+            self._send(msg.RemoveStored(items))
+
+    def report_room(self, answer: msg.RoomMade) -> None:
+        """Answer a request that `on_room_wanted` has received."""
         if self._channel is not None:
-            self._send(msg.MakeRoom(free_bytes))
+            self._send(answer)
+
+    def _make_no_room(self, request: msg.RoomWanted) -> None:
+        self.report_room(msg.RoomMade(request.call, NO_USAGE, NO_USAGE))
 
     # -- Processes -----------------------------------------------------------------------------------------------------
 
@@ -443,9 +460,11 @@ class SupervisorClient:
         self._silent_probes = 0
         if isinstance(message, msg.MachineChecked):
             self._end_check(message.problems)
-        elif isinstance(message, msg.DirectoriesChecked | msg.UsesFound | msg.PartsFound):
+        elif isinstance(message, msg.DirectoriesChecked | msg.UsesFound | msg.PartsFound | msg.StoredListed):
             if (answer := self._answers.get(message.call)) is not None and not answer.done():
                 answer.set_result(message.answers)
+        elif isinstance(message, msg.RoomWanted):
+            self.on_room_wanted(message)
         elif isinstance(message, msg.GpuReport):
             self._on_gpus(message)
         elif isinstance(message, msg.News):

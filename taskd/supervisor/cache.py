@@ -15,22 +15,24 @@ import os
 import shutil
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
 
+from taskd.files.eviction import Rank, StoredItem
+from taskd.files.left_files import DiskUsage
 from taskd.supervisor import messages as msg
-from taskd.supervisor.shim.cache_entry import recorded_bytes
+from taskd.supervisor.shim.cache_entry import recorded_usage
 from taskd.supervisor.shim_pool import ShimKey
 from taskd.supervisor.workdirs import Workdirs
 from taskd.system.uv_program import find_uv
 
 UNUSED_MAX = 500  # Entries that no process uses. Reading them takes about 15 ms.
 UNUSED_S_MAX = 30 * 86400.0
-# The disk is short of space if less than this part of it is free, and less than ROOM_BYTES_MAX.
-ROOM_PART = 0.1
-ROOM_BYTES_MAX = 10 << 30
+# A task can record any size for its entries. With these bounds, their sum still fits into a message.
+ENTRY_BYTES_MAX = 1 << 46
+ENTRY_INODES_MAX = 1 << 32
 _UV = "uv"
 _PARTS_SUFFIX = ".parts"
 
@@ -44,6 +46,8 @@ class _StoredEntry(NamedTuple):
     sizes: dict[str, int]  # in bytes. Entries with the same key in here share those bytes.
     is_data: bool
     is_complete: bool
+    name: str
+    inodes: int
 
 
 class WorkerCache:
@@ -55,7 +59,6 @@ class WorkerCache:
         self._has_copied_uv = False
         self._in_use: dict[str, list[str]] = {}  # the paths of the entries that each process uses
         self._views: dict[str, str] = {}  # the path of the view, by process
-        self._leaving_views: set[str] = set()  # Their removal frees no space.
 
     def acquire(self, process: str, wanted: Wanted, shim: ShimKey) -> dict[msg.CacheKey, str]:
         """The paths of the wanted entries, which are kept until `release`. New entries are empty."""
@@ -71,7 +74,7 @@ class WorkerCache:
         for key, sizes in wanted.items():
             if sizes and not _read_parts(paths[key]):
                 self._write_parts(paths[key], {_digest(part, shim): size for part, size in sizes.items()})
-        if any(recorded_bytes(path) is None for path in paths.values()):
+        if any(recorded_usage(path) is None for path in paths.values()):
             self.trim(shim.common.settings.data_bytes_max)
         return paths
 
@@ -89,9 +92,8 @@ class WorkerCache:
         return path
 
     def _remove_view(self, path: str) -> None:
-        self._leaving_views &= self._workdirs.leaving
         with contextlib.suppress(OSError):
-            self._leaving_views.add(self._workdirs.discard(path, os.lstat(path).st_uid))
+            self._workdirs.discard(path, os.lstat(path).st_uid)
 
     def _write_parts(self, path: str, sizes: dict[str, int]) -> None:
         """A part comes without its size if the worker has only its unpacked files, in another entry."""
@@ -112,7 +114,7 @@ class WorkerCache:
 
         Such an entry may be removed at any time, so that an old version never keeps a new one from fitting.
         """
-        new = (sizes for key, sizes in wanted.items() if sizes and recorded_bytes(self._path_of(key, shim)) is None)
+        new = (sizes for key, sizes in wanted.items() if sizes and recorded_usage(self._path_of(key, shim)) is None)
         parts = {_digest(part, shim): part for sizes in new for part in sizes}
         entries = sorted(entry for entry in self._entries() if entry.is_complete) if parts else []
         return {parts[digest]: entry.path for entry in entries for digest in entry.sizes if digest in parts}
@@ -141,41 +143,54 @@ class WorkerCache:
     def trim(self, data_bytes_max: int) -> None:
         """Remove unused entries, the least recently used first.
 
-        Data is removed while all data together exceeds `data_bytes_max`. If the disk is short of space, environments
-        and their downloads are removed before data. Any entry is removed after UNUSED_S_MAX, or beyond UNUSED_MAX.
-        Data that a killed shim has left incomplete is always removed.
+        Data is removed while all data together exceeds `data_bytes_max`. Any entry is removed after UNUSED_S_MAX, or
+        beyond UNUSED_MAX. Data that a killed shim has left incomplete is always removed.
         """
         if not os.path.isdir(self._directory):
             return
         in_use = {path for paths in self._in_use.values() for path in paths}
-        entries = sorted(self._entries(), key=lambda entry: (entry.is_data, entry.used_s))
+        entries = sorted(self._entries())
         unused = [entry for entry in entries if entry.path not in in_use]
-        surplus = {entry.path for entry in sorted(unused)[:-UNUSED_MAX]}
+        surplus = {entry.path for entry in unused[:-UNUSED_MAX]}
         holders = Counter(share for entry in entries for share in entry.sizes)
         data = {share: size for entry in entries if entry.is_data for share, size in entry.sizes.items()}
         excess_bytes = sum(data.values()) - data_bytes_max
-        there = {share for entry in entries if entry.is_complete for share in entry.sizes}
-        coming = {share for entry in entries if entry.path in in_use for share in entry.sizes} - there
-        coming_bytes = sum(data.get(share, 0) for share in coming)
-        # Space that is being freed does not show yet, and would be freed a second time.
-        is_freeing = bool(self._workdirs.leaving - self._leaving_views)
-        missing_bytes = 0 if is_freeing else self._missing_bytes() + coming_bytes
         for entry in unused:
             is_abandoned = entry.is_data and not entry.is_complete
             is_expired = is_abandoned or entry.path in surplus or time.time() - entry.used_s > UNUSED_S_MAX
-            if is_expired or missing_bytes > 0 or (entry.is_data and excess_bytes > 0):
-                with contextlib.suppress(FileNotFoundError):
-                    os.unlink(entry.path + _PARTS_SUFFIX)
-                self._workdirs.discard(entry.path, entry.uid)
+            if is_expired or (entry.is_data and excess_bytes > 0):
+                self._remove(entry)
                 holders.subtract(entry.sizes.keys())
-                freed_bytes = sum(size for share, size in entry.sizes.items() if not holders[share])
-                missing_bytes -= freed_bytes
-                excess_bytes -= freed_bytes if entry.is_data else 0
+                if entry.is_data:
+                    excess_bytes -= sum(size for share, size in entry.sizes.items() if not holders[share])
 
-    def _missing_bytes(self) -> int:
-        """How much more of the disk should be free. Negative if it has enough space."""
-        disk = shutil.disk_usage(self._directory)
-        return min(int(disk.total * ROOM_PART), ROOM_BYTES_MAX) - disk.free
+    def items(self, needs: Sequence[msg.TaskNeeds] = ()) -> list[StoredItem]:
+        """The entries, for the worker's evictions. A shared part counts for the entry that would go last."""
+        entries = list(self._entries())
+        in_use = {os.path.basename(path) for paths in self._in_use.values() for path in paths}
+        for uid in {entry.uid for entry in entries}:
+            in_use.update(f"{key.kind}-{_hash(key, uid, it.owner, it.origin)}" for it in needs for key in it.cached)
+        counted: set[str] = set()
+        found = []
+        for entry in sorted(entries, key=lambda entry: (entry.name in in_use, entry.used_s), reverse=True):
+            size_bytes = sum(size for share, size in entry.sizes.items() if share not in counted)
+            counted.update(entry.sizes)
+            usage = DiskUsage(min(size_bytes, ENTRY_BYTES_MAX), entry.inodes)
+            found.append(StoredItem("cache entry", entry.name, Rank.CACHE, usage, entry.used_s, entry.name in in_use))
+        return found
+
+    def evict(self, items: Iterable[StoredItem]) -> None:
+        """Remove these entries, unless a process uses them by now."""
+        names = {item.name for item in items}
+        names.difference_update(os.path.basename(path) for paths in self._in_use.values() for path in paths)
+        for entry in list(self._entries()) if names else ():
+            if entry.name in names:
+                self._remove(entry)
+
+    def _remove(self, entry: _StoredEntry) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(entry.path + _PARTS_SUFFIX)
+        self._workdirs.discard(entry.path, entry.uid)
 
     def _entries(self) -> Iterator[_StoredEntry]:
         with os.scandir(self._directory) as found:
@@ -200,16 +215,18 @@ def _hash(what: object, uid: int, owner: str, origin: str) -> str:
 
 def _read_entry(entry: os.DirEntry[str]) -> _StoredEntry:
     status = entry.stat(follow_symlinks=False)
-    recorded = recorded_bytes(entry.path)
+    recorded = recorded_usage(entry.path)
     is_data = entry.name.startswith("data-")
     return _StoredEntry(
         # A task can set the first time to the future, but not the second.
         used_s=min(status.st_mtime, status.st_ctime),
         path=entry.path,
         uid=status.st_uid,
-        sizes=(_read_parts(entry.path) if is_data else {}) or {entry.name: recorded or 0},
+        sizes=(_read_parts(entry.path) if is_data else {}) or {entry.name: recorded.size_bytes if recorded else 0},
         is_data=is_data,
         is_complete=recorded is not None,
+        name=entry.name,
+        inodes=max(1, min(recorded.inodes, ENTRY_INODES_MAX)) if recorded else 1,
     )
 
 

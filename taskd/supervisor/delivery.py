@@ -9,6 +9,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import Outcome, error_info
+from taskd.files.left_files import DiskUsage
 from taskd.files.upload import DeliveryProgress
 from taskd.formats.sizes import format_size
 from taskd.protocol.messages import AttemptProgress
@@ -34,8 +35,10 @@ class Delivery:
         ended: How the command has ended, without its files.
     """
 
-    def __init__(self, ended: AssignmentEnded, shim_pid: int, now: float) -> None:
+    def __init__(self, ended: AssignmentEnded, shim_pid: int, now: float, owner: str) -> None:
         self.ended = ended
+        self.owner = owner
+        self.crowded_owners: set[str] = set()  # Their commands have lacked the room that these files take.
         self._was_reported = False
         self._shim_pid = shim_pid
         self._progress: DeliveryProgress | None = None  # None: the shim is still looking for the files.
@@ -43,8 +46,13 @@ class Delivery:
         self._tries = 0  # the uploads that have moved bytes, up to TRIES_COUNTED
         self._furthest = (0, 0.0)  # the furthest point so far: the try, which is 0 for packing, and the fraction
         self._search_cpu_s = 0.0
-        self._activity = 0
+        self.activity = 0
         self._report_at = now + REPORT_AFTER_S
+
+    @property
+    def usage(self) -> DiskUsage:
+        """What the files take of the disk, as far as the shim has found them."""
+        return DiskUsage() if self._progress is None else DiskUsage(self._progress.size_bytes, self._progress.files)
 
     @property
     def is_copying(self) -> bool:
@@ -67,7 +75,7 @@ class Delivery:
         if (point := (self._tries, progress.fraction)) > self._furthest:
             self._furthest = point
             self._advanced_at = now
-            self._activity += 1
+            self.activity += 1
 
     def take_report(self, now: float) -> AttemptProgress | None:
         """The progress for the worker, if a report is due."""
@@ -78,16 +86,16 @@ class Delivery:
         progress = self._progress
         if progress is None:
             cpu_s = process_tree.cpu_s(self._shim_pid)
-            self._activity += cpu_s != self._search_cpu_s
+            self.activity += cpu_s != self._search_cpu_s
             self._search_cpu_s = cpu_s
-            return AttemptProgress(None, "looks for the files to return", "sending_results", self._activity)
+            return AttemptProgress(None, "looks for the files to return", "sending_results", self.activity)
         if progress.waits_because:
             text = f"waits to send {_amount(progress)}: {progress.waits_because}"
-            return AttemptProgress(None, text, "sending_results", self._activity, progress.is_store_full).bounded()
+            return AttemptProgress(None, text, "sending_results", self.activity, progress.is_store_full).bounded()
         if now < self._advanced_at + _copy_s(progress):
-            self._activity += 1
+            self.activity += 1
         text = f"{progress.step} {_amount(progress)}"
-        return AttemptProgress(progress.fraction, text, "sending_results", self._activity)
+        return AttemptProgress(progress.fraction, text, "sending_results", self.activity)
 
     def why_stalled(self, told_to_end_at: float, now: float) -> str:
         """Why this delivery has to be given up; empty if it may go on.

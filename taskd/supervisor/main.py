@@ -195,8 +195,8 @@ class SupervisorServer:
             self._supervisor.on_query_gpus(message)
         elif isinstance(message, msg.CheckMemory | msg.SignalProcess | msg.EnterProcess):
             self._supervisor.pass_to_shim(message)
-        elif isinstance(message, msg.MakeRoom):
-            self._supervisor.on_make_room(message)
+        elif isinstance(message, msg.ListStored | msg.RemoveStored | msg.RoomMade):
+            self._supervisor.on_disk_message(message)
         elif isinstance(message, msg.Forget):
             self._supervisor.on_forget(message)
 

@@ -10,7 +10,6 @@ sides ignore fields and messages that they do not know.
 
 from __future__ import annotations
 
-import math
 from typing import Literal, TypeVar, get_args
 
 import msgspec
@@ -18,10 +17,13 @@ from msgspec import Struct
 
 from taskd.core.tasks.spec import SubmitDir
 from taskd.files.directory_query import DirectoryState, FileQuery, LastUse, StateQuery, UseQuery
+from taskd.files.eviction import DiskState, StoredItem
+from taskd.files.left_files import DiskUsage
 from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import AttemptProgress, CopyStatus, Problem, SignalTarget
 
-PROTOCOL = 17
+PROTOCOL = 18
+LISTING_S_MAX = 30.0  # see ListStored
 UMASK_DEFAULT = 0o022
 
 Kind = TypeVar("Kind")
@@ -99,7 +101,6 @@ class Configure(SupervisorMessage, frozen=True):
     # Size limit for each output stream of a command. Beyond it, the oldest output is dropped.
     output_bytes_max: int = 1 << 30
     data_bytes_max: int = 10 << 30  # limit for the unpacked data of all owners
-    kept_age_max_s: float = math.inf  # for the directories of commands that have ended
 
 
 class StartProcess(SupervisorMessage, frozen=True):
@@ -247,10 +248,37 @@ class FindParts(SupervisorMessage, frozen=True):
     parts: DataParts
 
 
-class MakeRoom(SupervisorMessage, frozen=True):
-    """Remove kept directories until so many bytes are free, if that is possible."""
+class TaskNeeds(SupervisorValue, frozen=True):
+    """What an attempt that is assigned to the worker will use."""
 
-    free_bytes: int
+    owner: str
+    origin: str
+    directory: str  # a fencing token or a chain, as in StartProcess; may be empty
+    cached: tuple[CacheKey, ...]
+
+
+class ListStored(SupervisorMessage, frozen=True):
+    """Asks for a StoredListed with the same `call`, in which `needs` count as in use.
+
+    The answer waits for removals and measurements that have begun. None comes if they take more than LISTING_S_MAX.
+    """
+
+    call: int
+    needs: list[TaskNeeds]
+
+
+class RemoveStored(SupervisorMessage, frozen=True):
+    """Remove these items of a StoredListed, unless they were used since."""
+
+    items: list[StoredItem]
+
+
+class RoomMade(SupervisorMessage, frozen=True):
+    """Answers RoomWanted."""
+
+    call: int
+    removed: DiskUsage
+    removable: DiskUsage  # what the worker could still delete from that disk, without the last rank
 
 
 # -- From the supervisor -----------------------------------------------------------------------------------------------
@@ -363,6 +391,28 @@ class UsesFound(SupervisorMessage, frozen=True):
     answers: list[LastUse | None]
 
 
+class DiskContent(SupervisorValue, frozen=True):
+    """Items that are stored on one disk."""
+
+    disk: DiskState
+    items: list[StoredItem]
+
+
+class StoredListed(SupervisorMessage, frozen=True):
+    """Answers ListStored. The room of copies and results that are on their way counts as free."""
+
+    call: int
+    answers: list[DiskContent]
+
+
+class RoomWanted(SupervisorMessage, frozen=True):
+    """A disk is short, or there are too many directories. Asks for a RoomMade with the same `call`."""
+
+    call: int
+    device: int  # of the private directories
+    need: DiskUsage  # the free room that a task needs there
+
+
 FromWorker = (
     Connect
     | Configure
@@ -380,10 +430,22 @@ FromWorker = (
     | CheckDirectories
     | FindUses
     | FindParts
-    | MakeRoom
+    | ListStored
+    | RemoveStored
+    | RoomMade
 )
 FromSupervisor = (
-    Welcome | Declined | News | Alive | GpuReport | MachineChecked | DirectoriesChecked | UsesFound | PartsFound
+    Welcome
+    | Declined
+    | News
+    | Alive
+    | GpuReport
+    | MachineChecked
+    | DirectoriesChecked
+    | UsesFound
+    | PartsFound
+    | StoredListed
+    | RoomWanted
 )
 
 encode = msgspec.msgpack.Encoder().encode

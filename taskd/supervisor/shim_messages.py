@@ -112,7 +112,8 @@ class AssignmentEnded(SupervisorMessage, frozen=True):
     ended_s: float
     report: Report
     kept: DiskUsage | None = None  # the size of the directory, if it is worth keeping
-    free_bytes_needed: int = 0  # if the attempt could not start for lack of disk space
+    lacks_room: bool = False  # True: the attempt could not start for lack of bytes or inodes.
+    free_bytes_needed: int = 0  # in that case, if the shim knows it
 
 
 class DeliveryBegan(SupervisorMessage, frozen=True):

@@ -11,12 +11,14 @@ import math
 import time
 import traceback
 from collections.abc import Callable, Iterator
+from functools import partial
 
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import DIRECTORY_GONE, ErrorInfo, Outcome, Report, encode, error_info
 from taskd.files.directory_query import DirectoryId
-from taskd.files.left_files import DiskUsage
+from taskd.files.eviction import DiskState, Rank, unused
+from taskd.files.left_files import NO_USAGE, DiskUsage
 from taskd.ipc.frames import close_all
 from taskd.protocol.messages import NO_PROGRESS, AttemptProgress, CopyStatus
 from taskd.supervisor import messages as msg
@@ -24,6 +26,7 @@ from taskd.supervisor import shim_messages as shim_msg
 from taskd.supervisor.cache import WorkerCache
 from taskd.supervisor.cgroups import Cgroups, Group
 from taskd.supervisor.delivery import STALLED_S, Delivery
+from taskd.supervisor.disk_room import DiskRoom
 from taskd.supervisor.machine_check import MACHINE_ERROR
 from taskd.supervisor.private_directories import PrivateDirectories, name_of
 from taskd.supervisor.setup_progress import STARTING, SetupProgress
@@ -39,13 +42,13 @@ BLOCKED = AttemptProgress(None, "does not hear from the process that looks after
 WAITS_FOR_DIRECTORY = AttemptProgress(
     None, "waits for its directory, which an earlier attempt, `taskd exec` or `taskd fetch` still uses", "starting"
 )
+WAITS_FOR_ROOM = AttemptProgress(None, "waits for room on its disk, until earlier results have left", "starting")
+_DISK_ERRORS = ("DiskFull", "OutputLost")
 READER_SILENT_S = 120.0  # A shim that only reads a directory is killed after this time without progress.
 GONE = error_info(DIRECTORY_GONE, "the directory of the earlier task was removed")
 JUST_GONE = error_info(MACHINE_ERROR, "the directory in which it was to continue can no longer be used")
 OF_OTHER_USER = error_info("OtherUser", "it belongs to the system user of an earlier setting of [worker] task_user")
-CROWDED_OUT = error_info(
-    MACHINE_ERROR, "it failed while the disk was full, before the worker had removed the directories of earlier tasks"
-)
+CROWDED_OUT = error_info(MACHINE_ERROR, "it failed while the disk was short of room that the files of other tasks took")
 
 
 class SupervisedProcess:
@@ -57,6 +60,7 @@ class SupervisedProcess:
         files: list[int],
         shims: ShimPool,
         private: PrivateDirectories,
+        room: DiskRoom,
         on_began: Callable[[msg.ProcessBegan], None],
         on_end: Callable[[SupervisedProcess, msg.ProcessEnded], None],
     ) -> None:
@@ -66,6 +70,12 @@ class SupervisedProcess:
         self._files = files
         self._shims = shims
         self._private = private
+        self._room = room
+        self._began_at = 0.0  # monotonic
+        self._free_at_start = NO_USAGE
+        self._lacks_room = False  # This and the next are from AssignmentEnded.
+        self._free_bytes_needed = 0
+        self._has_files_to_return = False
         self._directory = self._find_directory()
         self._waits = 0  # how often the directory was found in use
         self._top = ""  # the path of that directory, while this process uses it
@@ -122,6 +132,14 @@ class SupervisedProcess:
         self._report(replace(WAITS_FOR_DIRECTORY, activity=self._waits))
         return True
 
+    def waits_for_room(self) -> bool:
+        """Whether this command cannot begin yet, because results that still travel take its room. If so, the wait is
+        reported. It shows progress only while they do, so the worker gives the attempt back if they are stuck."""
+        awaited = self._room.awaited_deliveries(self.start) if self.start.is_command and not self._is_ending else []
+        if awaited:
+            self._report(replace(WAITS_FOR_ROOM, activity=sum(delivery.activity for delivery in awaited)))
+        return bool(awaited)
+
     def renew_directory(self) -> None:
         """Record that a command with `resume` still runs."""
         if self._copies is not None and self._delivery is None:
@@ -176,6 +194,8 @@ class SupervisedProcess:
                 self.refuse(error_info(MACHINE_ERROR, f"the worker cannot start it: {error}"))
                 return
             self.started_s = time.time()
+            self._began_at = time.monotonic()
+            self._free_at_start = self._room.measure().free
             self._setup = SetupProgress(self.shim.pid, time.monotonic())
             self._start_timeout()
             counted_in = str((self._group or cgroups.of_shim(self.shim.pid)).path) if cgroups is not None else ""
@@ -333,17 +353,19 @@ class SupervisedProcess:
                 self.report_again()
             elif isinstance(message, shim_msg.DeliveryBegan):
                 assert self.shim is not None
-                self._delivery = Delivery(message.ended, self.shim.pid, time.monotonic())
+                self._delivery = Delivery(message.ended, self.shim.pid, time.monotonic(), self.start.owner)
+                self._room.deliveries[self.start.name] = self._delivery
             elif isinstance(message, shim_msg.DeliveryAdvanced):
                 assert self._delivery is not None
                 self._delivery.advance(message.progress, time.monotonic())
+                self._has_files_to_return |= message.progress.files > 0
                 self.check_deadlines(time.monotonic())
             elif isinstance(message, shim_msg.AssignmentEnded):
                 self.shim = None  # The shim is free for the next assignment.
                 self._usage = message.kept
                 self._is_worth_keeping = message.kept is not None
-                if message.free_bytes_needed:
-                    self._private.trim(message.free_bytes_needed)
+                self._lacks_room = message.lacks_room
+                self._free_bytes_needed = message.free_bytes_needed
                 self._finish(message.outcome, message.report, self._slot_freed_s or message.ended_s)
             elif self._setup is not None:
                 self._on_setup_message(self._setup, message)
@@ -413,13 +435,51 @@ class SupervisedProcess:
             report = replace(report, cpu_s=group.cpu_s() or report.cpu_s)
             group.kill()  # Kill the processes that the shim could not end.
             group.remove()
-        if self._top:
-            if outcome is Outcome.EXIT_NONZERO and self._is_worth_keeping and self._private.were_in_the_way():
-                outcome = Outcome.LOST  # By hand it would have had room.
-                report = replace(report, error=CROWDED_OUT)
-            report = self._leave_directory(outcome, report, ended_s)
         if outcome is not Outcome.OK and self._error is not None:
             report = replace(report, error=self._error)
+        is_kept = bool(self._top) and self._leave_directory(outcome, report, ended_s)
+        self._room.end_delivery(self.start.name, is_kept=is_kept)
+        self._settle_room(outcome, report, ended_s)
+
+    def _settle_room(self, outcome: Outcome, report: Report, ended_s: float) -> None:
+        """Report the end. If the disk is short, first let the worker make room, because that can change the report.
+
+        The worker does not evict the inputs of this attempt meanwhile, so its next attempt finds them.
+        """
+        room = self._room
+        error_type = report.error.type if report.error is not None else ""
+        has_failed = self.start.is_command and (outcome is Outcome.EXIT_NONZERO or error_type in _DISK_ERRORS)
+        has_run_out = (self._lacks_room and not self._free_bytes_needed) or (
+            has_failed and (error_type == "DiskFull" or room.was_full(self._began_at))
+        )
+        if has_run_out or self._lacks_room or (self._usage is not None and room.is_worth_asking(self._usage)):
+            room.ask(DiskUsage(self._free_bytes_needed))
+        elif not (has_failed and room.is_being_made):
+            self._report_end(outcome, report, ended_s)
+            return
+        disk = room.measure()
+
+        def judge() -> None:
+            end = partial(self._report_end, outcome, report, ended_s)
+            # An eviction that was in progress may have hidden that the disk was full.
+            if has_run_out or (has_failed and room.was_full(self._began_at)):
+                is_crowded_out = self._clear_the_way(disk)
+                if is_crowded_out and has_failed:
+                    end = partial(self._report_end, Outcome.LOST, replace(report, error=CROWDED_OUT), ended_s)
+            room.when_made(end)
+
+        self._is_ending = True
+        room.when_made(judge)
+
+    def _clear_the_way(self, full: DiskState) -> bool:
+        """See `DiskRoom.clear_the_way`."""
+        kept = unused(self._private.items(), Rank.UNSAVED)
+        own = self._usage or NO_USAGE
+        return self._room.clear_the_way(self.start.owner, self._free_at_start, full, own=own, kept=kept)
+
+    def _report_end(self, outcome: Outcome, report: Report, ended_s: float) -> None:
+        if report.left is not None and self._private.state(self._directory) == "gone":
+            report = replace(report, left=replace(report.left, is_lost=True))
         if self._copies is not None:
             report = replace(report, copies=self._copies)
         started_s = 0.0 if outcome is Outcome.SPAWN_FAILED else self.started_s
@@ -429,8 +489,8 @@ class SupervisedProcess:
         self._is_ending = True
         self._on_end(self, ended)
 
-    def _leave_directory(self, outcome: Outcome, report: Report, ended_s: float) -> Report:
-        """Keep or remove the private directory. The returned report says if there was no room for it."""
+    def _leave_directory(self, outcome: Outcome, report: Report, ended_s: float) -> bool:
+        """Keep or remove the private directory. Returns whether it is kept."""
         self._top = ""
         # If the task has filled the disk, other tasks would fail while a helper measures its directory.
         cannot_wait = self._has_filled_disk and self._usage is None and not self.start.is_guest
@@ -438,20 +498,20 @@ class SupervisedProcess:
         if is_kept:
             ran_s = max(0.0, ended_s - self.started_s)
             self._private.keep(
-                self._directory, self._usage, ran_s, is_only_state=self._leaves_only_state(outcome, report)
+                self._directory, self._usage, ran_s, is_unsaved=self._leaves_unsaved_work(outcome, report)
             )
         elif self.start.owns_directory(has_resumed=self._copies is not None):
             self._private.give_up(self._directory)
         self._private.release(self._directory)
-        if self._is_worth_keeping:
-            self._private.trim()
-        if report.left is not None and self._private.state(self._directory) == "gone":
-            return replace(report, left=replace(report.left, is_lost=True))
-        return report
+        return is_kept
 
-    def _leaves_only_state(self, outcome: Outcome, report: Report) -> bool:
+    def _leaves_unsaved_work(self, outcome: Outcome, report: Report) -> bool:
+        """See `Rank.UNSAVED`."""
+        has_results = self._has_files_to_return or (self.start.returns_files and report.exit_code == 0)
+        if has_results and outcome is not Outcome.OK and report.files is None:
+            return True
         if self._copies is not None:
             newest = self._copies.newest
             return outcome is not Outcome.OK and (newest is None or not newest.is_final)
         is_repair = self.start.is_guest and self._is_resumable and not report.has_changed_no_file
-        return is_repair or self._private.is_only_state(self._directory)
+        return is_repair or self._private.is_unsaved(self._directory)

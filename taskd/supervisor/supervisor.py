@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from taskd.core.tasks.spec import NO_SUCH_USER, error_info
 from taskd.files.copies.chunks import SPOOL
 from taskd.files.directory_query import DirectoryState, LastUse, StateQuery, UseQuery
+from taskd.files.left_files import DiskUsage
 from taskd.ipc.frames import close_all
 from taskd.ipc.loop import Loop
 from taskd.protocol.messages import Problem
@@ -25,6 +26,7 @@ from taskd.supervisor.cache import WorkerCache
 from taskd.supervisor.cgroups import Cgroups
 from taskd.supervisor.children import ChildProcesses
 from taskd.supervisor.disk_guard import DiskGuard
+from taskd.supervisor.disk_room import DiskRoom, measure_disk
 from taskd.supervisor.gpus import GpuQueries
 from taskd.supervisor.largest_home import LargestHome
 from taskd.supervisor.machine_check import MACHINE_ERROR, SupervisorCheck
@@ -43,8 +45,7 @@ NICE_MAX = 19
 ANNOUNCE_S = 0.01  # A process that ends sooner is only reported as ended.
 MONITOR_S = 0.25
 TRIM_S = 10.0
-ROOM_WAIT_S = 5.0  # The longest that a start or a check waits for kept directories to be removed.
-ROOM_POLL_S = 0.01
+LISTING_POLL_S = 0.01
 STOP_GRACE_S = 10.0  # Time between TERM and KILL when the supervisor itself is stopped.
 
 
@@ -69,7 +70,7 @@ class Supervisor:
     def __init__(
         self,
         loop: Loop,
-        send: Callable[[msg.News | msg.GpuReport], None],
+        send: Callable[[msg.FromSupervisor], None],
         directory: str,
         task_user: TaskIdentity,
         owner_users: OwnerUsers | None,
@@ -91,7 +92,10 @@ class Supervisor:
         workdirs = Workdirs(children, directory)
         self._shims = ShimPool(loop, children, workdirs, cgroups)
         self._cache = WorkerCache(cache_directory, workdirs)
-        self._private = PrivateDirectories(children, workdirs, directory, self._spooled_bytes)
+        self._private = PrivateDirectories(children, workdirs, directory)
+        self._workdirs = workdirs
+        self._cache_directory = cache_directory
+        self._room = DiskRoom(loop, directory, cache_directory, send)
         self._check = SupervisorCheck(children, workdirs, directory, task_user)
         self._largest_home = LargestHome(children, owner_users.leases) if owner_users is not None else None
         self._gpus = GpuQueries(children, task_user, processes_max, send)
@@ -131,6 +135,7 @@ class Supervisor:
             self._send(msg.News(ended=(ended.end,)))
         for process in self._processes.values():
             process.report_again()
+        self._room.on_new_worker()
 
     def on_disconnect(self) -> None:
         """Kill the processes of handlers and functions, because no worker would read their results."""
@@ -154,7 +159,7 @@ class Supervisor:
     def close(self) -> None:
         """Let the idle shims exit, and remove their directories."""
         self._shims.retire_idle(0.0)
-        self._private.trim()
+        self._private.tidy()
         self._private.save()
 
     def _kill_all(self, reason: str) -> None:
@@ -176,16 +181,11 @@ class Supervisor:
         if is_withdrawn or message.name in self._processes or message.name in self._ended:
             close_all(files)
             return
-        process = SupervisedProcess(message, files, self._shims, self._private, self._on_began, self._on_end)
+        process = SupervisedProcess(
+            message, files, self._shims, self._private, self._room, self._on_began, self._on_end
+        )
         self._processes[message.name] = process
-        self._after_removals(lambda: self._start(process), time.monotonic() + ROOM_WAIT_S)
-
-    def _after_removals(self, action: Callable[[], None], until: float) -> None:
-        """Act now, unless the disk is short and kept directories are about to make room."""
-        if self._private.is_making_room and time.monotonic() < until:
-            self._loop.call_later(ROOM_POLL_S, lambda: self._after_removals(action, until))
-        else:
-            action()
+        self._room.when_made(lambda: self._start(process))
 
     def _start(self, process: SupervisedProcess) -> None:
         message = process.start
@@ -198,7 +198,7 @@ class Supervisor:
                 problem = f"tasks of {message.user!r} cannot run as this user here: {user}" if message.user else user
                 process.refuse(error_info(NO_SUCH_USER, problem))
                 return
-            if process.waits_for_directory():
+            if process.waits_for_directory() or process.waits_for_room():
                 self._loop.call_later(MONITOR_S, lambda: begin(user))
                 return
             process.begin(ShimKey(user, message.owner, message.origin, self._common), self._cgroups, self._cache)
@@ -242,8 +242,8 @@ class Supervisor:
         def check() -> None:
             self._check.run(margin, self._common.settings.processes_max, lambda problems: on_done(problems + of_homes))
 
-        self._private.trim()
-        self._after_removals(check, time.monotonic() + ROOM_WAIT_S)
+        self._room.check()
+        self._room.when_made(check)
 
     def unpacked_parts(self, parts: msg.DataParts) -> list[str]:
         """The answer to FindParts."""
@@ -265,9 +265,35 @@ class Supervisor:
         """See UseQuery."""
         return [self._private.last_use(self._private.find(directory)) for directory in query.directories]
 
-    def on_make_room(self, message: msg.MakeRoom) -> None:
-        """See MakeRoom."""
-        self._private.trim(message.free_bytes)
+    def on_disk_message(self, message: msg.ListStored | msg.RemoveStored | msg.RoomMade) -> None:
+        """Take part in an eviction, which the worker decides."""
+        if isinstance(message, msg.RoomMade):
+            self._room.on_made(message)
+        elif isinstance(message, msg.RemoveStored):
+            self._private.evict(item for item in message.items if item.kind == "directory")
+            with contextlib.suppress(OSError):  # The worker goes on with other items.
+                self._cache.evict(item for item in message.items if item.kind == "cache entry")
+        else:
+            self._private.tidy()
+            self._list_stored(message, self._unsettled(), time.monotonic() + msg.LISTING_S_MAX)
+
+    def _unsettled(self) -> set[str]:
+        """The directories that are being removed or measured."""
+        return self._workdirs.leaving | self._private.unmeasured
+
+    def _list_stored(self, request: msg.ListStored, awaited: set[str], until: float) -> None:
+        if not awaited.isdisjoint(self._unsettled()):
+            if time.monotonic() < until:
+                self._loop.call_later(LISTING_POLL_S, lambda: self._list_stored(request, awaited, until))
+            return
+        disk = self._room.measure()
+        # Nothing is evicted for files that are about to go. The bound keeps a full disk from looking free.
+        passing_bytes = min(self._spooled_bytes() + self._room.travelling.size_bytes, disk.free.size_bytes)
+        disk = replace(disk, free=DiskUsage(disk.free.size_bytes + passing_bytes, disk.free.inodes))
+        contents = [msg.DiskContent(disk, self._private.items(request.needs))]
+        with contextlib.suppress(OSError):  # The cache may not exist yet.
+            contents.append(msg.DiskContent(measure_disk(self._cache_directory), self._cache.items(request.needs)))
+        self._send(msg.StoredListed(request.call, contents))
 
     def on_forget(self, message: msg.Forget) -> None:
         """Forget attempts whose ends are in the worker's journal."""
@@ -293,8 +319,9 @@ class Supervisor:
         for process in list(self._processes.values()):
             process.check_deadlines(now)
         self._shims.retire_idle()
-        self._private.trim()
-        if self._private.is_making_room:
+        self._private.tidy()
+        self._room.check(has_too_many=self._private.are_too_many)
+        if self._room.is_being_made:
             return
         directories = {name: paths for name, it in self._processes.items() if (paths := it.written_directories)}
         for name, error in self._disk_guard.find(directories):
@@ -315,6 +342,6 @@ class Supervisor:
             process.renew_directory()
         if self._cgroups is not None:
             self._cgroups.remove_unused()
-        self._private.expire(self._common.settings.kept_age_max_s)
+        self._private.save()
         with contextlib.suppress(OSError):  # The next round tries again.
             self._cache.trim(self._common.settings.data_bytes_max)

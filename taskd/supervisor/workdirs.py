@@ -47,11 +47,8 @@ class Workdirs:
         os.chown(path, uid, gid)
         return path
 
-    def discard(self, path: str, uid: int) -> str:
-        """Remove another directory of this user. Raises OSError.
-
-        Its path is free at once. Returns the path that it has until it is gone.
-        """
+    def discard(self, path: str, uid: int) -> None:
+        """Remove another directory of this user. Its path is free at once. Raises OSError."""
         self._last_number += 1
         moved = f"{self._path}/{self._last_number}"
         try:
@@ -62,7 +59,6 @@ class Workdirs:
             moved = f"{path}.{self._last_number}"  # The directories of tasks have their own disk.
             os.rename(path, moved)
         self.remove(moved, uid)
-        return moved
 
     def remove(self, path: str, uid: int) -> None:
         """Remove a directory of this user: at once if it is empty, otherwise in the background."""

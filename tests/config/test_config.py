@@ -76,6 +76,7 @@ def test_every_kind_of_value_is_read_from_toml_and_from_text(write):
 [node]
 id = 7
 state_dir = "/var/lib/elsewhere/"
+key_grace = "1d12h"
 [network]
 listen = ["10.0.0.1", "[fe80::1%eth0]:7711", ":0"]
 mdns = false
@@ -87,7 +88,6 @@ software = { torch = "/opt/torch/" }
 labels = { room = "b12", disk = "fast=yes" }
 types = ["http"]
 handlers = ["myapp.tasks", "myapp.more"]
-output_age_max = "1d12h"
 output_bytes_max = 104857600
 [api]
 socket_mode = "0600"
@@ -109,7 +109,7 @@ socket_mode = "0600"
             "TASKD_WORKER_LABELS": "room=b12,disk=fast=yes",
             "TASKD_WORKER_TYPES": "http",
             "TASKD_WORKER_HANDLERS": "myapp.tasks,myapp.more,",
-            "TASKD_WORKER_OUTPUT_AGE_MAX": "36h",
+            "TASKD_NODE_KEY_GRACE": "36h",
             "TASKD_WORKER_OUTPUT_BYTES_MAX": "100MiB",
             "TASKD_API_SOCKET_MODE": "600",
         },
@@ -117,7 +117,7 @@ socket_mode = "0600"
     )
     assert from_file == from_text
     assert from_file.network.listen == ("10.0.0.1:7710", "[fe80::1%eth0]:7711", ":0")
-    assert from_file.worker.output_age_max == 36 * 3600
+    assert from_file.node.key_grace == 36 * 3600
     assert from_file.worker.output_bytes_max == 100 << 20
     assert from_file.worker.resources == {"tape": 2.0, "licence": 0.5}
     assert from_file.worker.labels == {"room": "b12", "disk": "fast=yes"}
@@ -188,8 +188,8 @@ def test_the_first_wrong_key_is_named_for_programs(write):
         ('[worker]\ncpus = "2"', 'cpus = "2": must be a number from 0 to 1000000'),
         ("[network]\nmdns = 1", "mdns = 1: must be true or false"),
         ('[worker]\nmemory = "lots"', 'memory = "lots": must be a size such as "512MiB"'),
-        ("[worker]\noutput_age_max = 1", 'output_age_max = 1: must be a duration such as "7d"'),
-        ('[worker]\noutput_age_max = "7 parsecs"', "must be a duration such as"),
+        ("[node]\nkey_grace = 1", 'key_grace = 1: must be a duration such as "7d"'),
+        ('[node]\nkey_grace = "7 parsecs"', "must be a duration such as"),
         ("[api]\nsocket_mode = 0o660", "socket_mode = 432: must be octal permissions in quotes"),
         ('[api]\nsocket_mode = "0060"', "must be octal permissions in quotes"),
         ('[api]\nsocket_mode = "0888"', "must be octal permissions in quotes"),

@@ -54,10 +54,9 @@ class Full(_AtPath):
     """The directory is a disk of its own, which another program fills. The repair frees that space."""
 
     free_bytes: int = 0
-    free_disk_min: str = "256MiB"  # the machine's setting
 
     def prepare(self, lab: Lab) -> None:
-        lab.settings[self.machine]["TASKD_SCHEDULER_FREE_DISK_MIN_BYTES"] = self.free_disk_min
+        lab.settings[self.machine]["TASKD_SCHEDULER_FREE_DISK_MIN_BYTES"] = "256MiB"
         run_or_skip("mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES},mode=711", "tmpfs", self.mount_point(lab))
 
     @contextmanager

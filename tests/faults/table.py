@@ -272,7 +272,6 @@ TABLE = {
                 WORKER,
                 "worker",
                 free_bytes=30 * MIB,
-                free_disk_min="0",
                 work=Work(data_bytes=20 * MIB),
                 variant="no_room_to_unpack",
             ),

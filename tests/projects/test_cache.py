@@ -6,15 +6,15 @@ import os
 import shutil
 import time
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from taskd.supervisor import cache
 from taskd.supervisor.cache import WorkerCache
-from taskd.supervisor.messages import CacheKey, Configure
+from taskd.supervisor.messages import CacheKey, Configure, TaskNeeds
 from taskd.supervisor.shim.cache_entry import MARKER
+from taskd.supervisor.shim.task_setup import needed_keys
 from taskd.supervisor.shim_messages import ProcessEnvironment
 from taskd.supervisor.shim_pool import ShimKey
 from taskd.supervisor.users import TaskIdentity
@@ -31,12 +31,11 @@ def shim_of(owner: str, origin: str = "scheduler") -> ShimKey:
 
 
 class Machine:
-    """A cache on a disk whose free space the test sets."""
+    """A cache whose entries are removed at once."""
 
     leaving = frozenset[str]()
 
     def __init__(self, directory: Path) -> None:
-        self.free_bytes = 1000
         self.paths: dict[str, Path] = {}
         self.cache = WorkerCache(str(directory / "cache"), self)
 
@@ -61,10 +60,8 @@ class Machine:
 
 
 @pytest.fixture
-def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
-    made = Machine(tmp_path)
-    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(total=1000, free=made.free_bytes))
-    return made
+def machine(tmp_path: Path) -> Machine:
+    return Machine(tmp_path)
 
 
 def test_owners_and_origins_never_share_an_entry(machine: Machine) -> None:
@@ -104,14 +101,13 @@ def test_parts_are_only_taken_from_complete_versions_of_the_same_owner(machine: 
     assert found == {"a": str(machine.paths["a b"]), "b": str(machine.paths["b c"])}
 
 
-def test_unused_environments_go_first_when_the_disk_is_short(machine: Machine) -> None:
-    machine.start("running", "environment", 30)
-    machine.used("data", "data", 30, ago_s=9)
-    machine.used("newer", "environment", 30, ago_s=1)
-    machine.used("older", "environment", 30, ago_s=2)
-    machine.free_bytes = 80
-    assert machine.kept() == ["running", "data", "newer"]
-    machine.free_bytes = 0
+def test_entries_of_running_and_assigned_tasks_are_in_use_and_have_the_shared_parts(machine: Machine) -> None:
+    machine.start("running", "environment", 5)
+    machine.used("a b", "data", 20, ago_s=9)
+    machine.used("a c", "data", 20, ago_s=1)
+    items = machine.cache.items([TaskNeeds("ada", "scheduler", "", needed_keys({"set": ("a", "b")}, None))])
+    assert [(item.usage.size_bytes, item.is_in_use) for item in items] == [(5, True), (40, True), (20, False)]
+    machine.cache.evict(items)
     assert machine.kept() == ["running"]
 
 

@@ -22,7 +22,7 @@ def try_and_fail(delivery: Delivery, now: float) -> int:
 
 
 def test_an_upload_that_fails_again_and_again_is_no_progress() -> None:
-    delivery = Delivery(AssignmentEnded(Outcome.OK, 0.0, Report()), os.getpid(), now=0.0)
+    delivery = Delivery(AssignmentEnded(Outcome.OK, 0.0, Report()), os.getpid(), now=0.0, owner="ann")
     times = range(0, round(2 * STALLED_S), 5)
     activities = [try_and_fail(delivery, now) for now in times]
     assert len(set(activities)) == TRIES_COUNTED

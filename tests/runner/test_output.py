@@ -6,26 +6,24 @@ import asyncio
 import errno
 import os
 import resource
-import shutil
 from collections.abc import AsyncIterator
 from contextlib import closing
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES, REPORTS_KEPT, Entry, Outcome
+from taskd.files.eviction import Rank
 from taskd.ipc.frames import close_all
 from taskd.protocol.messages import AttemptKey
 from taskd.runner.output.capture import Capture
 from taskd.runner.output.memory_capture import WrittenOutput
 from taskd.runner.output.output import Output
-from taskd.runner.output.retention import OutputRetention, Stream
+from taskd.runner.output.retention import POINTS_SUFFIX, OutputAuthor, OutputRetention, Stream
 from taskd.supervisor.messages import Configure
 from taskd.supervisor.shim.output import OutputCopier, OutputLost
 from tests.support.stage import WAIT_S, Stage, new_key
 
-NOW_S = 1_800_000_000.0
 shared = pytest.mark.asyncio(loop_scope="package")
 
 
@@ -268,48 +266,19 @@ async def test_follower_gets_a_short_output_whose_file_is_removed(output: Output
     _end(output, again)
 
 
-def _keep(archive: OutputRetention, tmp_path: Path, key: AttemptKey, age_s: float) -> None:
-    source = tmp_path / "new"
-    source.write_bytes(b"x" * 40_960)
-    archive.keep(str(source), key.task_id, 1, "stdout")
-    os.utime(archive.path(key.task_id, 1, "stdout"), (NOW_S - age_s, NOW_S - age_s))
-
-
-@pytest.mark.parametrize(
-    ("age_max_s", "bytes_max", "kept"),
-    [(9.5, 1 << 30, 10), (5.5, 1 << 30, 6), (9.5, 4 * 40_960 + 20_000, 4), (9.5, 0, 0)],
-)
-def test_output_that_is_old_or_too_much_is_removed(tmp_path: Path, age_max_s: float, bytes_max: int, kept: int) -> None:
-    archive = OutputRetention(tmp_path / "output")
-    archive.sweep(0.0, age_max_s, bytes_max)  # Before there is any.
-    keys = [new_key() for _ in range(10)]
-    for age_s in reversed(range(10)):
-        _keep(archive, tmp_path, keys[age_s], age_s)
-        archive.sweep(10.0 - age_s, age_max_s, bytes_max)
-    found = [os.path.exists(archive.path(key.task_id, 1, "stdout")) for key in keys]
-    assert found == [True] * kept + [False] * (10 - kept)
-
-
-def test_the_age_of_output_is_counted_over_restarts_and_without_the_clock(tmp_path: Path) -> None:
-    key = new_key()
-    _keep(OutputRetention(tmp_path / "output"), tmp_path, key, 365 * 86_400.0)
-    for is_kept in (True, True, False):
-        archive = OutputRetention(tmp_path / "output")
-        archive.sweep(NOW_S, 25.0, 1 << 30)
-        archive.sweep(NOW_S + 10.0, 25.0, 1 << 30)
-        assert os.path.exists(archive.path(key.task_id, 1, "stdout")) is is_kept
-
-
-def test_output_gives_way_when_its_disk_is_short(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    archive = OutputRetention(tmp_path / "output")
-    for age_s in range(10):
-        _keep(archive, tmp_path, new_key(), age_s)
-    disk = SimpleNamespace(free=2 << 30)
-    monkeypatch.setattr(shutil, "disk_usage", lambda path: disk)
-    assert not archive.is_too_large(1 << 30)
-    disk.free = 0
-    assert archive.is_too_large(1 << 30)
-    archive.sweep(0.0, 100.0, 1 << 30)
-    assert len(os.listdir(tmp_path / "output")) == 4
-    disk.free = 6 * 40_960
-    assert not archive.is_too_large(1 << 30)
+def test_kept_output_has_its_author_after_a_restart_and_goes_with_its_points(tmp_path: Path) -> None:
+    first = OutputRetention(tmp_path / "output")
+    task_id = new_key().task_id
+    (tmp_path / "new").write_bytes(b"x" * 40_960)
+    first.keep(str(tmp_path / "new"), task_id, 1, "stdout", OutputAuthor("ann", 7.0))
+    assert (first.is_too_much(40_000), first.is_too_much(50_000)) == (True, False)
+    first.save()
+    Path(first.path(task_id, 1, "stdout") + POINTS_SUFFIX).touch()
+    second = OutputRetention(tmp_path / "output")
+    second.open()
+    assert second.is_too_much(40_000)
+    points, output = sorted(second.items(), key=lambda item: item.rank)
+    assert (points.rank, output.rank, output.owner, output.ran_s) == (Rank.CACHE, Rank.RESULT, "ann", 7.0)
+    second.remove([output.name])
+    assert second.items() == []
+    assert not second.is_too_much(0)

@@ -20,6 +20,7 @@ from taskd.runner.base import PATH_DEFAULT, WorkerContext, base_environment
 from taskd.runner.commands import CommandRunner
 from taskd.runner.python import PythonRunner
 from taskd.runner.supervisor_client import SupervisorClient
+from taskd.supervisor.disk_room import DiskRoom
 from taskd.supervisor.machine_check import MACHINE_ERROR
 from taskd.supervisor.main import SUBMITTER, SupervisorSettings
 from taskd.supervisor.messages import Configure, Connect, ProcessEnded, StartProcess
@@ -146,7 +147,8 @@ def test_an_attempt_that_is_ended_while_its_user_is_looked_up_does_not_start() -
     unused = Mock()
     ends: list[ProcessEnded] = []
     start = StartProcess("attempt", b"", is_command=True, user=USER)
-    process = SupervisedProcess(start, [], unused, unused, unused, lambda _, end: ends.append(end))
+    room = DiskRoom(unused, "/", "/", unused)
+    process = SupervisedProcess(start, [], unused, unused, room, unused, lambda _, end: ends.append(end))
     process.terminate()
     process.begin(unused, None, unused)
     assert [(end.outcome, end.started_s) for end in ends] == [(Outcome.PREEMPTED, 0)]

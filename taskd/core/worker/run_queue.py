@@ -66,6 +66,9 @@ class RunQueue:
     def __len__(self) -> int:
         return len(self._specs)
 
+    def specs(self) -> dict[AttemptKey, TaskSpec]:
+        return dict(self._specs)
+
     def add(self, key: AttemptKey, spec: TaskSpec) -> None:
         self._specs[key] = self._with_whole_worker(spec) if spec.exclusive else spec
         if spec.type == NOTIFY:

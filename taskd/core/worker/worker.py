@@ -36,7 +36,7 @@ from taskd.core.epochs import is_absurd
 from taskd.core.tasks.bounds import bounded_end, bounded_start
 from taskd.core.tasks.constraints import EXEC_LABEL, EXEC_OFF
 from taskd.core.tasks.deliveries import owners_at_bound
-from taskd.core.tasks.spec import WORKER_RESTARTED, ErrorInfo, Outcome, Report, decode_spec, encode
+from taskd.core.tasks.spec import WORKER_RESTARTED, ErrorInfo, Outcome, Report, TaskSpec, decode_spec, encode
 from taskd.core.worker.begun_attempt import BegunAttempt
 from taskd.core.worker.failing_works import FailingWorks
 from taskd.core.worker.idle_time import IDLE_CHECK_S, IDLE_S_MAX, count_idle_time
@@ -475,6 +475,10 @@ class Worker:
 
     def _survives(self, running: BegunAttempt) -> bool:
         return self._keeps_tasks and running.spec.type == "command"
+
+    def assigned(self) -> dict[msg.AttemptKey, TaskSpec]:
+        """The attempts that run or wait here."""
+        return self._run_queue.specs() | {key: running.spec for key, running in self._running.items()}
 
     def awaited_deliveries(self) -> dict[msg.AttemptKey, msg.AttemptProgress]:
         """The attempts whose files a stop waits for, each with its progress."""

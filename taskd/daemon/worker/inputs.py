@@ -153,6 +153,7 @@ class Inputs:
                     planner = ResumePlanner(self._archives, self._supervisor, fetch.add)
                     plan, copy = await planner.plan(key.task_id, spec, await asyncio.shield(self._api))
                     stored += copy
+                    self.task_archives.on_copy_opened(key, plan.packs)
                     spec = replace(spec, files=replace(spec.files, plan=plan))
             if file is not None:
                 stored.append(os.open(spec.env[INPUTS_VARIABLE], os.O_RDONLY | os.O_CLOEXEC))

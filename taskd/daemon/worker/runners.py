@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import importlib.metadata
 import os
-import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from functools import cache
 from pathlib import Path
 
@@ -24,6 +23,7 @@ from taskd.daemon.worker.availability import Availability
 from taskd.daemon.worker.capacity import offer
 from taskd.daemon.worker.devices import Devices
 from taskd.daemon.worker.directories import DirectoryAnswers
+from taskd.daemon.worker.evictor import Evictor
 from taskd.daemon.worker.gpus import GpuMonitor
 from taskd.daemon.worker.health import WorkerHealth
 from taskd.daemon.worker.inputs import Inputs
@@ -57,9 +57,6 @@ from taskd.system.user_directory import UserDirectory
 from taskd.version import VERSION
 
 SELF = "self"  # A value of task_user: all tasks run as the daemon's own user.
-SWEEP_S = 600.0  # Interval between deletions of old output. Output is kept for days, so minutes do not matter.
-SWEEP_AGAIN_S = 30.0  # after an error
-DISK_CHECK_S = 5.0  # Other files can make the disk short, too.
 
 
 class WorkerRunners:
@@ -90,7 +87,6 @@ class WorkerRunners:
         context = WorkerContext(directory, socket, store_id.hex(), is_for_submitters)
         self.supervisor = _supervisor_client(context, settings, files.bytes_max)
         self.directories = DirectoryAnswers(context, self.supervisor, (files.socket, files.secret))
-        files.on_lack_of_space = self.supervisor.make_room
         self._devices = Devices(settings)
         self.software = Software(settings, name)
         self.gpus = GpuMonitor(self._devices, self.supervisor.query_gpus, self._check_gpus)
@@ -128,6 +124,11 @@ class WorkerRunners:
             self.unpacked_data,
             self.supervisor,
         )
+        self.evictor = Evictor(
+            files, self.inputs.task_archives, self.output.archive, self.supervisor, settings.output_bytes_max
+        )
+        files.make_room = self.evictor.make_room_for_archive
+        self.supervisor.on_room_wanted = self.evictor.on_room_wanted
         calls = CallsAsTaskUser(context, self.supervisor) if self.supervisor.is_for_others else DirectCalls()
         self.services = Services(settings.services, calls, self.report_offer)
         self.runner = Runner(
@@ -151,6 +152,7 @@ class WorkerRunners:
         This is a separate step, because the node is constructed from `offer`, which needs open runners.
         """
         self._post_event = post_event
+        self.output.archive.on_kept = self.evictor.on_output_kept
         post_event(self._load_journal())
 
     def report_offer(self) -> None:
@@ -294,26 +296,6 @@ class WorkerRunners:
             async for part in parts:
                 yield part
 
-    async def keep_pruning(self) -> None:
-        """Delete old output from time to time, and at once when there is too much. Runs until cancelled."""
-        archive = self.output.archive
-        age_max_s = self._settings.output_age_max
-        bytes_max = self._settings.output_bytes_max
-        has_grown = asyncio.Event()
-        archive.on_kept = has_grown.set
-        sweep_at = 0.0
-        while True:
-            has_grown.clear()
-            try:
-                if time.monotonic() >= sweep_at or await asyncio.to_thread(archive.is_too_large, bytes_max):
-                    sweep_at = time.monotonic() + SWEEP_S
-                    await asyncio.to_thread(archive.sweep, time.monotonic(), age_max_s, bytes_max)
-            except OSError as error:
-                log("error", "old output cannot be deleted", reason=str(error))
-                await asyncio.sleep(SWEEP_AGAIN_S)
-            with suppress(TimeoutError):
-                await asyncio.wait_for(has_grown.wait(), DISK_CHECK_S)
-
 
 async def task_user(settings: WorkerSection, users: UserDirectory) -> str:
     """The user that runs tasks. A daemon of root without this setting uses the packages' user, if it exists."""
@@ -348,7 +330,6 @@ def _supervisor_client(context: WorkerContext, settings: WorkerSection, files_ma
         nice=settings.nice,
         output_bytes_max=settings.output_stream_bytes_max,
         data_bytes_max=files_max,
-        kept_age_max_s=settings.output_age_max,
     )
     own = SupervisorSettings(str(context.directory.absolute()), user, processes_max=settings.task_processes_max)
     supervisor = SupervisorClient(context.directory, connect, configure, own)

@@ -24,6 +24,7 @@ VERIFY_S = 60.0  # A large file of functions is verified at most this often.
 QUICK_BYTES_MAX = 1 << 20  # So few bytes take a few milliseconds, and are verified for each attempt.
 SUSPECTED_MAX = 10_000
 AHEAD_MAX = 1000  # Further archives are downloaded when their task comes.
+AHEAD_S = 3600.0  # An archive that was downloaded ahead is in use for this time, or until its task comes.
 DOWNLOADS_AT_ONCE = 2  # For one attempt. One archive arrives while the other is synced to the disk.
 
 
@@ -35,6 +36,7 @@ class TaskArchives:
         self._unpacked_data = unpacked_data
         self._opened: dict[AttemptKey, list[str]] = {}  # for attempts that have not ended
         self._ahead = asyncio.Queue[str](AHEAD_MAX)
+        self._expected_at: dict[str, float] = {}  # when each archive was downloaded ahead; monotonic
         self._suspected: set[str] = set()
         self._verified_at: dict[str, float] = {}  # for large files of functions; monotonic
 
@@ -45,6 +47,8 @@ class TaskArchives:
         the attempt is returned, and the next one downloads the archive.
         """
         self._opened[key] = list(names)
+        for name in names:
+            self._expected_at.pop(name, None)
         unpacked = await self._unpacked_data.without_archive(spec)
         opened: dict[int, int] = {}
         waiting = enumerate(names)
@@ -87,7 +91,22 @@ class TaskArchives:
     async def keep_downloading_ahead(self) -> None:
         """Try each archive once, in turn. The task meets any error again. Runs until cancelled."""
         while True:
-            await self._files.try_download(await self._ahead.get())
+            name = await self._ahead.get()
+            self._forget_old_downloads()
+            self._expected_at[name] = monotonic()
+            await self._files.try_download(name)
+
+    def _forget_old_downloads(self) -> None:
+        self._expected_at = {name: at for name, at in self._expected_at.items() if monotonic() - at < AHEAD_S}
+
+    def on_copy_opened(self, key: AttemptKey, names: Iterable[str]) -> None:
+        """After `open`: an attempt with `resume` uses these archives too."""
+        self._opened[key] += names
+
+    def in_use(self) -> set[str]:
+        """The archives that attempts have opened, and those that were downloaded ahead."""
+        self._forget_old_downloads()
+        return set(self._expected_at).union(*self._opened.values())
 
     def on_ended(self, attempts: Iterable[AttemptEnded]) -> None:
         """Suspect the archives of the attempts that this machine could not start."""

@@ -14,7 +14,7 @@ from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES
 from taskd.ipc.frames import close_all
 from taskd.protocol.messages import AttemptKey
 from taskd.runner.output.memory_capture import WrittenOutput
-from taskd.runner.output.retention import STREAMS, Stream
+from taskd.runner.output.retention import STREAMS, UNKNOWN_AUTHOR, Stream
 from taskd.system.sparse_files import read_kept
 
 
@@ -25,6 +25,7 @@ class Capture:
         self.key = key
         self.paths = {stream: f"{directory}/{key.fence}.{stream}" for stream in STREAMS}
         self.keeps_short = False  # True: keep even short output, because the task's record may drop this report.
+        self.author = UNKNOWN_AUTHOR
         self.sizes: dict[Stream, int] = {}  # known when the attempt has ended
         self.errors: dict[Stream, OSError] = {}  # why a file could not be read when the attempt ended
         self.ended = asyncio.Event()

@@ -13,7 +13,7 @@ from pathlib import Path
 from taskd.curves.queries import StoredStream
 from taskd.protocol.messages import AttemptKey
 from taskd.runner.output.capture import Capture, attempt_of
-from taskd.runner.output.retention import STREAMS, OutputRetention, Stream
+from taskd.runner.output.retention import POINTS_SUFFIX, STREAMS, OutputRetention, Stream
 from taskd.system.sparse_files import read_kept
 
 CHUNK_BYTES = 64 << 10
@@ -33,6 +33,7 @@ class Output:
 
     async def open(self, held: Collection[AttemptKey]) -> None:
         """Get ready. `held` are the attempts of an earlier daemon that continue. Raises OSError."""
+        await asyncio.to_thread(self.archive.open)
         await asyncio.to_thread(self._archive_others, {key.fence for key in held})
 
     def _archive_others(self, held: set[str]) -> None:
@@ -65,16 +66,16 @@ class Output:
         for stream in STREAMS:
             if not capture.is_in_report(stream):
                 with contextlib.suppress(OSError):  # The disk is full. Readers can see how much is missing.
-                    self.archive.keep(capture.paths[stream], *key, stream)
+                    self.archive.keep(capture.paths[stream], *key, stream, capture.author)
             capture.remove(stream)
         if self._captures.get(key) is capture:  # Two leaders can give the same number to different attempts.
             del self._captures[key]
 
     def locate(self, task_id: bytes, number: int, stream: Stream) -> StoredStream:
-        """Where a stream is, if this worker has it. Its cached points are deleted like old output."""
+        """Where a stream is, if this worker has it. Its cached points are deleted with it."""
         kept = self.archive.path(task_id, number, stream)
         capture = self._captures.get((task_id, number))
-        return StoredStream(kept if capture is None else capture.paths[stream], f"{kept}.points", capture is None)
+        return StoredStream(kept if capture is None else capture.paths[stream], kept + POINTS_SUFFIX, capture is None)
 
     async def stream(
         self, task_id: bytes, number: int, stream: Stream, offset: int = 0, follow: bool = False

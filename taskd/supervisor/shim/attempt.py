@@ -9,6 +9,7 @@ A shim imports nothing after the fork, because its user may not be allowed to re
 from __future__ import annotations
 
 import contextlib
+import errno
 import math
 import os
 import signal
@@ -167,6 +168,7 @@ class ShimAttempt:
         self._known = KnownFiles()
         self._entered_checksum: int | None = None  # of a directory with `resume`, as `taskd exec` has found it
         self._results_bytes = 0
+        self._lacks_room = False
         self._is_in_setup = False  # True: the time limit is suspended.
         self._tools_end_at = math.inf
         self._unpacked_bytes = 0  # by the current step of the setup
@@ -195,6 +197,7 @@ class ShimAttempt:
             status = -self._ending.last_signal  # As if the signal had reached the command at its first instruction.
         except command.NotStarted as problem:
             status = problem.status
+            self._lacks_room = problem.lacks_room
             self._ending.abort(problem.error, Outcome.SPAWN_FAILED)
         except Exception as error:
             status = None
@@ -246,7 +249,10 @@ class ShimAttempt:
                 self._copier.start()
         except (OSError, TaskdError) as error:
             message = f"its files cannot be put in place: {describe(error)}"
-            raise command.NotStarted(error_type(error), message, command.SETUP_FAILED_STATUS) from None
+            lacks_room = isinstance(error, OSError) and error.errno == errno.ENOSPC
+            raise command.NotStarted(
+                error_type(error), message, command.SETUP_FAILED_STATUS, lacks_room=lacks_room
+            ) from None
         if self._is_in_setup:
             self._ending.restart_timeout(time.monotonic())
             self._supervisor.send(shim_msg.SetupEnded())
@@ -510,7 +516,9 @@ class ShimAttempt:
         if self._start.directory and self._start.owns_directory(has_resumed=self._copies is not None):
             self._directory.give_up_top()
         report = replace(ended.report, has_changed_no_file=self._start.is_guest and self._assignment.is_resumable)
-        return replace(ended, report=report, free_bytes_needed=self._staging.free_bytes_needed)
+        return replace(
+            ended, report=report, free_bytes_needed=self._staging.free_bytes_needed, lacks_room=self._lacks_room
+        )
 
     def _keep(self, found: DirectorySurvey) -> LeftFiles:
         remove_contents(self._directory.path)  # TMPDIR must not take the room that the private directory needs.

@@ -14,19 +14,20 @@ import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from taskd.files.left_files import DiskUsage
 from taskd.supervisor.shim.task_files import read_if_possible
 from taskd.system import linux
 from taskd.system.private_files import sync_directory
 
-MARKER = "complete"  # This file has the size of the entry in bytes; 0 for data.
+MARKER = "complete"  # This file has the bytes of the entry, which are 0 for data, and its inodes.
 _FILLING = "filling-"
-_MARKER_BYTES_MAX = 20
+_MARKER_BYTES_MAX = 40
 
 
-def recorded_bytes(path: str) -> int | None:
+def recorded_usage(path: str) -> DiskUsage | None:
     """The size of a complete entry; None if it is not complete."""
-    text = read_if_possible(f"{path}/{MARKER}", _MARKER_BYTES_MAX)
-    return int(text) if text.isdigit() else None
+    words = read_if_possible(f"{path}/{MARKER}", _MARKER_BYTES_MAX).split()[:2]
+    return DiskUsage(*map(int, words)) if words and all(word.isdigit() for word in words) else None
 
 
 @contextlib.contextmanager
@@ -88,16 +89,17 @@ def abandoned_marks(path: str) -> list[str]:
     return found
 
 
-def used_bytes(path: str) -> int:
+def measure(path: str) -> DiskUsage:
     """The size of an entry's content. Raises OSError."""
-    return sum(_share_of(os.path.join(parent, name)) for parent, _, names in os.walk(path) for name in names)
+    sizes = [_share_of(os.path.join(parent, name)) for parent, _, names in os.walk(path) for name in names]
+    return DiskUsage(sum(sizes), len(sizes))
 
 
-def mark_complete(path: str, size_bytes: int) -> None:
+def mark_complete(path: str, usage: DiskUsage) -> None:
     """Write the marker, after the content has reached the disk. Raises OSError."""
     with open(f"{path}/{MARKER}", "w", encoding="utf-8") as marker:
         linux.sync_file_system(marker.fileno())
-        marker.write(str(size_bytes))
+        marker.write(f"{usage.size_bytes} {usage.inodes}")
 
 
 def _share_of(path: str) -> int:

@@ -20,6 +20,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec import Struct
 
+from taskd.files.left_files import DiskUsage
 from taskd.files.tar import name_bytes
 from taskd.supervisor.shim import cache_entry
 from taskd.supervisor.shim.task_files import read_if_possible
@@ -115,7 +116,8 @@ def open_or_make(entry: str, make: Callable[[str], Description]) -> Copy:
         record = _Record(os.path.basename(path), make(path))
         with open(f"{entry}/{RECORD}", "wb") as file:
             file.write(msgspec.json.encode(record))
-        cache_entry.mark_complete(entry, 0)  # The supervisor knows the size of data from its parts.
+        # The supervisor knows the bytes of data from its parts.
+        cache_entry.mark_complete(entry, DiskUsage(0, record.description.names))
     except Exception:
         _remove_unused_copies(entry)  # Otherwise a disk that this copy has filled would stay full.
         raise
@@ -146,7 +148,7 @@ def _open(entry: str, *, checks_any_size: bool) -> Copy | None:
 
 
 def _read_record(entry: str) -> _Record | None:
-    if cache_entry.recorded_bytes(entry) is None:
+    if cache_entry.recorded_usage(entry) is None:
         return None
     try:
         return msgspec.json.decode(read_if_possible(f"{entry}/{RECORD}", _RECORD_BYTES_MAX), type=_Record)

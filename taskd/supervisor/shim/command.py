@@ -24,10 +24,11 @@ SETUP_FAILED_STATUS = 125  # as env(1) and timeout(1) report their own failures
 class NotStarted(Exception):
     """The command cannot be started. `status` is the exit code that a shell would give."""
 
-    def __init__(self, kind: str, message: str, status: int) -> None:
+    def __init__(self, kind: str, message: str, status: int, *, lacks_room: bool = False) -> None:
         super().__init__(message)
         self.error = error_info(kind, message)
         self.status = status
+        self.lacks_room = lacks_room  # True: the disk became full during the setup.
 
 
 def require_software(line: CommandLine) -> None:

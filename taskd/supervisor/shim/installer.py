@@ -160,7 +160,7 @@ class Installer:
                 if self._run(_Run(step, ["cache", "clean"], self._places.attempt.top, {})).status:
                     raise _machine_error(self._output())
                 shutil.rmtree(f"{downloads}/conda", ignore_errors=True)
-                if cache_entry.recorded_bytes(self.entry) is None:
+                if cache_entry.recorded_usage(self.entry) is None:
                     shutil.rmtree(f"{self.entry}/python", ignore_errors=True)
                 for mark in marks:
                     os.unlink(mark)
@@ -216,12 +216,12 @@ class Installer:
 
     def record_sizes(self, step: SetupStep, new_place: str) -> None:
         """Tell the supervisor how large the entries are, after a new environment was made in this directory."""
-        sizes = {self.entry: cache_entry.used_bytes(new_place) * len(glob.glob("[0-9]*", root_dir=self.entry))}
-        if self._has_downloaded or cache_entry.recorded_bytes(self._places.downloads) is None:
-            sizes[self._places.downloads] = cache_entry.used_bytes(self._places.downloads)
+        sizes = {self.entry: cache_entry.measure(new_place).times(len(glob.glob("[0-9]*", root_dir=self.entry)))}
+        if self._has_downloaded or cache_entry.recorded_usage(self._places.downloads) is None:
+            sizes[self._places.downloads] = cache_entry.measure(self._places.downloads)
         self._host.report_step(replace(step, text=f"{step.text}: writes to the disk", activity="disk"))
-        for entry, size_bytes in sizes.items():
-            cache_entry.mark_complete(entry, size_bytes)
+        for entry, usage in sizes.items():
+            cache_entry.mark_complete(entry, usage)
 
     def _run_until_success(self, run: _Run) -> float:
         """Try without the network, and then with it. Returns the CPU seconds of the run that succeeded."""
@@ -321,7 +321,7 @@ class Installer:
         # A build of the project can print anything. That must not take a worker with a good disk away from others.
         is_credible = not run.is_own_code or shutil.disk_usage(self.entry).free < BUILD_BYTES_MAX
         if cause := (is_credible and _lack_of_space_in(output)) or (problem and problem.text):
-            return _machine_error(cause)
+            return _machine_error(cause, lacks_room=cause == os.strerror(errno.ENOSPC))
         if run.is_own_code:
             what = "the project cannot be built" if run.is_uv else "the conda environment cannot be activated"
             if run.is_uv and "No module named" in output:
@@ -371,8 +371,10 @@ def not_built(message: str) -> NotStarted:
     return NotStarted("EnvironmentFailed", message, SETUP_FAILED_STATUS)
 
 
-def _machine_error(cause: str) -> NotStarted:
-    return NotStarted(MACHINE_ERROR, f"its packages cannot be installed: {cause}", SETUP_FAILED_STATUS)
+def _machine_error(cause: str, *, lacks_room: bool = False) -> NotStarted:
+    return NotStarted(
+        MACHINE_ERROR, f"its packages cannot be installed: {cause}", SETUP_FAILED_STATUS, lacks_room=lacks_room
+    )
 
 
 def _lack_of_space_in(output: str) -> str:

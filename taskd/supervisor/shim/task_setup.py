@@ -34,8 +34,16 @@ def cache_keys(transfer: FileTransfer, stored: Sequence[int]) -> dict[CacheKey, 
     wanted: dict[CacheKey, dict[str, int]] = {}
     if transfer.project is not None and files.environment is not None:
         data.append({transfer.project.environment: files.environment})
-        wanted = {_environment_key(transfer, transfer.project): {}, DOWNLOADS: {}}
+        wanted = {_environment_key(transfer.data, transfer.project): {}, DOWNLOADS: {}}
     return wanted | {_data_key(parts): _sizes_of(parts) for parts in data}
+
+
+def needed_keys(data: Mapping[str, tuple[str, ...]], project: ProjectSpec | None) -> tuple[CacheKey, ...]:
+    """The keys of `cache_keys`, for a task whose files are not open yet. `data` is `FilesSpec.data_parts`."""
+    keys = [_data_key(dict.fromkeys(parts)) for parts in data.values()]
+    if project is not None and project.environment:
+        keys += [_data_key([project.environment]), _environment_key(data, project), DOWNLOADS]
+    return tuple(keys)
 
 
 def _sizes_of(parts: Mapping[str, int]) -> dict[str, int]:
@@ -46,9 +54,9 @@ def _data_key(parts: Iterable[str]) -> CacheKey:
     return CacheKey("data", " ".join(parts))
 
 
-def _environment_key(transfer: FileTransfer, project: ProjectSpec) -> CacheKey:
+def _environment_key(data: Mapping[str, tuple[str, ...]], project: ProjectSpec) -> CacheKey:
     """The version of a local package is no part of the key, because it can change with each commit."""
-    wheelhouse = transfer.data.get(project.wheelhouse, ())
+    wheelhouse = data.get(project.wheelhouse, ())
     paths = [package.path for package in project.local_packages]
     return CacheKey("environment", ascii((project.environment, wheelhouse, project.pythons, paths)))
 
@@ -150,7 +158,7 @@ class TaskSetup:
                 f"the archive of its environment lacks {environment_archive.TOP}/{environment_archive.PACKAGES}"
             )
         cached = self._assignment.cached
-        entry = cached[_environment_key(self._transfer, project)]
+        entry = cached[_environment_key(self._transfer.data, project)]
         places = UvPlaces(self._assignment.uv, entry, cached[DOWNLOADS], self._directory, project.list_directory)
         variables = {**self._variables, environment_archive.TOP_VARIABLE: package_list}
         installer = Installer(self._host, places, variables, is_offline=bool(project.wheelhouse))

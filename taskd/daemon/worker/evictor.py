@@ -1,0 +1,201 @@
+"""Keeps room on the disks of a worker: lists all that it stores, and deletes what files/eviction.py chooses.
+
+The daemon has the archives and the output. The supervisor has the directories and the cache of data and environments;
+it lists and removes them on request. See docs/decisions/0133-one-order-for-a-workers-disk.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+from collections import Counter
+from collections.abc import Callable, Container, Mapping, Sequence
+
+from taskd.core.tasks.spec import TaskSpec
+from taskd.daemon.files import Files
+from taskd.daemon.logs import log
+from taskd.daemon.worker.task_archives import TaskArchives
+from taskd.files.eviction import DiskState, Rank, StoredItem, evict, surplus, unused
+from taskd.files.left_files import NO_USAGE, DiskUsage
+from taskd.fileserver.blob_store import ArchiveStore
+from taskd.formats.sizes import format_size
+from taskd.protocol.messages import AttemptKey
+from taskd.runner.output.retention import OutputRetention
+from taskd.runner.supervisor_client import SupervisorClient
+from taskd.supervisor.disk_guard import PAUSE_S
+from taskd.supervisor.disk_room import measure_disk
+from taskd.supervisor.messages import LISTING_S_MAX, DiskContent, RoomMade, RoomWanted, TaskNeeds
+from taskd.supervisor.shim.task_setup import needed_keys
+
+CHECK_S = 5.0  # for the disks of the daemon. The supervisor watches its own.
+STAYS_FULL_S = 2 * PAUSE_S  # By then the supervisor has ended a task that fills the disk.
+SCHEDULER_MARGIN = 1.25  # times the free space below which a scheduler on this node refuses tasks
+
+Assigned = Callable[[], Mapping[AttemptKey, TaskSpec]]
+
+
+class Evictor:
+    """Deletes what one worker stores, when its room is needed or there is too much of it."""
+
+    def __init__(
+        self,
+        files: Files,
+        archives: TaskArchives,
+        output: OutputRetention,
+        supervisor: SupervisorClient,
+        output_bytes_max: int,
+    ) -> None:
+        self._files = files
+        self._archives = archives
+        self._output = output
+        self._supervisor = supervisor
+        self._output_bytes_max = output_bytes_max
+        self._requests: list[RoomWanted] = []
+        self._for_archives: dict[DiskUsage, asyncio.Event] = {}  # by the free room that is needed
+        self._full_since: dict[int, float] = {}  # by device; monotonic
+        self._has_work = asyncio.Event()
+
+    def on_room_wanted(self, request: RoomWanted) -> None:
+        self._requests.append(request)
+        self._has_work.set()
+
+    def on_output_kept(self) -> None:
+        if self._output.is_too_much(self._output_bytes_max):
+            self._has_work.set()
+
+    def make_room_for_archive(self, free_bytes: int) -> asyncio.Event:
+        """The event is set when the disk of the archives has so much free space, or cannot get it."""
+        self._has_work.set()
+        return self._for_archives.setdefault(DiskUsage(free_bytes), asyncio.Event())
+
+    async def run(self, assigned: Assigned) -> None:
+        """Runs until cancelled. `assigned` returns the attempts that run or wait on this worker."""
+        while True:
+            self._has_work.clear()
+            requests = self._requests
+            self._requests = []
+            for_archives = self._for_archives
+            self._for_archives = {}
+            try:
+                await self._check(assigned, requests, list(for_archives))
+            except OSError as error:
+                log("error", "old files of tasks cannot be deleted", reason=str(error))
+            for is_done in for_archives.values():
+                is_done.set()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._has_work.wait(), CHECK_S)
+
+    async def _check(self, assigned: Assigned, requests: list[RoomWanted], of_archives: list[DiskUsage]) -> None:
+        """Make room if any is lacking, and answer the requests. Raises OSError."""
+        await asyncio.to_thread(self._output.save)
+        archives_disk, output_disk = await asyncio.to_thread(self._measure)
+        if not self._files.is_cache:
+            of_scheduler = DiskUsage(self._files.config.scheduler.free_disk_min_bytes).times(SCHEDULER_MARGIN)
+            of_archives = [*of_archives, of_scheduler]
+        is_short = archives_disk.is_short or output_disk.is_short or bool(self._full_since)
+        is_needed = bool(requests) or any(need.exceeds(archives_disk.free) for need in of_archives)
+        if not (is_short or is_needed or self._output.is_too_much(self._output_bytes_max)):
+            return
+        needs = {archives_disk.device: of_archives}
+        for request in requests:
+            needs.setdefault(request.device, []).append(request.need)
+        left, removed = await self._make_room(assigned, needs)
+        for request in requests:
+            removable = unused(left[request.device].items, Rank.RESULT) if request.device in left else NO_USAGE
+            freed = DiskUsage.total(item.usage for item in removed.pop(request.device, ()))
+            self._supervisor.report_room(RoomMade(request.call, freed, removable))
+
+    async def _make_room(
+        self, assigned: Assigned, needs: Mapping[int, Sequence[DiskUsage]]
+    ) -> tuple[dict[int, DiskContent], dict[int, list[StoredItem]]]:
+        """Delete until nothing more is chosen. Returns what is left and what was removed, by device. Raises OSError."""
+        removed: dict[int, list[StoredItem]] = {}
+        while True:
+            # An item that cannot be deleted must not keep the next ones from going.
+            tried = {item.name for items in removed.values() for item in items}
+            disks, is_complete = await self._list(assigned, tried)
+            has_removed = False
+            for device, content in disks.items():
+                chosen, reason = self._choose(content, needs.get(device, ()), is_complete=is_complete)
+                if chosen:
+                    await self._remove(chosen, reason)
+                    removed.setdefault(device, []).extend(chosen)
+                    has_removed = True
+            if not has_removed:
+                return disks, removed
+
+    def _choose(
+        self, content: DiskContent, needs: Sequence[DiskUsage], *, is_complete: bool
+    ) -> tuple[list[StoredItem], str]:
+        """What to delete next from one disk, and the reason for the log."""
+        items = content.items
+        if chosen := surplus([item for item in items if item.kind == "output"], self._output_bytes_max):
+            return chosen, "the worker has too much output"
+        if chosen := surplus([item for item in items if item.kind == "directory"]):
+            return chosen, "the worker has too many directories"
+        if not is_complete:  # The supervisor may have caches, which have to go before any output.
+            items = [item for item in items if item.rank is Rank.CACHE]
+        if self._stays_full(content.disk):
+            needs = [*needs, content.disk.minimum]
+        return evict(items, content.disk, needs), "their room is needed"
+
+    def _stays_full(self, disk: DiskState) -> bool:
+        if not disk.is_full:
+            self._full_since.pop(disk.device, None)
+            return False
+        now = time.monotonic()
+        return now - self._full_since.setdefault(disk.device, now) >= STAYS_FULL_S
+
+    async def _remove(self, items: list[StoredItem], reason: str) -> None:
+        self._supervisor.remove_stored([item for item in items if item.kind in ("directory", "cache entry")])
+        await asyncio.to_thread(self._output.remove, [item.name for item in items if item.kind == "output"])
+        if archives := [item.name for item in items if item.kind == "archive"]:
+            await asyncio.to_thread(self._files.remove_cached, archives)
+        for kind, count in Counter(item.kind for item in items).items():
+            size = format_size(sum(item.usage.size_bytes for item in items if item.kind == kind))
+            log("info", "stored files are deleted", kind=kind, count=count, size=size, reason=reason)
+
+    # -- Listing -------------------------------------------------------------------------------------------------------
+
+    async def _list(self, assigned: Assigned, left_out: Container[str]) -> tuple[dict[int, DiskContent], bool]:
+        """All stored items by device, and whether the supervisor has listed its items. Raises OSError."""
+        of_supervisor: list[DiskContent] = []
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LISTING_S_MAX):
+                needs = {_needs_of(key, spec) for key, spec in assigned().items()}
+                of_supervisor = await self._supervisor.list_stored(list(needs))
+        in_use = {name for spec in assigned().values() if spec.files is not None for name in spec.files.needed}
+        own = await asyncio.to_thread(self._list_own, in_use | self._archives.in_use())
+        disks: dict[int, DiskContent] = {}
+        for content in (*of_supervisor, *own):  # The supervisor's view of a shared disk counts: see StoredListed.
+            whole = disks.setdefault(content.disk.device, DiskContent(content.disk, []))
+            whole.items.extend(item for item in content.items if item.name not in left_out)
+        return disks, bool(of_supervisor)
+
+    def _list_own(self, archives_in_use: Container[str]) -> list[DiskContent]:
+        """On a node that is also a scheduler, the archives are not a cache. Blocks. Raises OSError."""
+        found = ArchiveStore(self._files.directory, self._files.config).all() if self._files.is_cache else []
+        archives = [
+            StoredItem("archive", name, Rank.CACHE, DiskUsage(size_bytes, 1), used_s, name in archives_in_use)
+            for name, used_s, size_bytes in found
+        ]
+        archives_disk, output_disk = self._measure()
+        return [DiskContent(archives_disk, archives), DiskContent(output_disk, self._output.items())]
+
+    def _measure(self) -> list[DiskState]:
+        """The disks of the archives and of the output. Blocks. Raises OSError."""
+        directories = (self._files.directory, self._output.directory)
+        return [measure_disk(path if os.path.exists(path) else path.parent) for path in directories]
+
+
+def _needs_of(key: AttemptKey, spec: TaskSpec) -> TaskNeeds:
+    files = spec.files
+    directory = ""
+    if spec.exec_of is not None:
+        directory = spec.exec_of.fence
+    elif files is not None and files.resume:
+        directory = (files.inherited.chain if files.inherited is not None else key.task_id).hex()
+    cached = needed_keys(files.data_parts, files.project) if files is not None else ()
+    return TaskNeeds(spec.owner, spec.origin, directory, cached)

@@ -1,0 +1,93 @@
+"""The order in which a worker deletes what it stores."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from taskd.files.eviction import DiskState, Rank, StoredItem, evict, free_bytes_wanted, surplus, unused
+from taskd.files.left_files import DiskUsage
+from taskd.formats.limits import KEPT_PER_WORKER_MAX
+
+TOTAL = DiskUsage(2000, 2000)
+USAGES = st.builds(DiskUsage, st.integers(0, 150), st.integers(1, 150))
+ROOMS = st.builds(DiskUsage, st.integers(0, 400), st.integers(0, 400))
+ITEM = st.builds(
+    StoredItem,
+    st.just("directory"),
+    st.uuids().map(str),
+    st.sampled_from(Rank),
+    USAGES,
+    st.integers(0, 9),
+    st.sampled_from([False, False, True]),
+    st.sampled_from(["ann", "bob"]),
+)
+
+
+def result(name: str, size_bytes: int, used_s: float, *, inodes: int = 1, ran_s: float = 1.0) -> StoredItem:
+    """The first word of the name is the owner."""
+    usage = DiskUsage(size_bytes, inodes)
+    return StoredItem("directory", name, Rank.RESULT, usage, used_s, owner=name.split(maxsplit=1)[0], ran_s=ran_s)
+
+
+def evicted(items: Sequence[StoredItem], free_bytes: int, free_inodes: int = 2000) -> list[str]:
+    return [item.name for item in evict(items, DiskState(0, TOTAL, DiskUsage(free_bytes, free_inodes)))]
+
+
+@given(st.lists(ITEM, max_size=12), ROOMS | USAGES, st.lists(ROOMS, max_size=2))
+def test_the_order(items: list[StoredItem], free: DiskUsage, needs: list[DiskUsage]) -> None:
+    disk = DiskState(0, TOTAL, free)
+    goals = [disk.threshold, *needs]
+
+    def reached(more: DiskUsage) -> set[tuple[int, int]]:
+        """The goals that this much more room would reach, each with 0 for bytes or 1 for inodes."""
+        wanted = ((unit, goal[unit]) for goal in goals for unit in (0, 1))
+        return {(unit, goal) for unit, goal in wanted if disk.free[unit] < goal <= disk.free[unit] + more[unit]}
+
+    while chosen := evict(items, disk, needs):
+        freed = DiskUsage.total(item.usage for item in chosen)
+        highest = max(item.rank for item in chosen)
+        assert not any(item.is_in_use for item in chosen)
+        assert any(goal.exceeds(disk.free) for goal in goals)
+        if highest > Rank.CACHE:
+            assert reached(freed), "deleting helps"
+            assert any(unused(items, Rank.CACHE)[unit] == 0 for unit, _ in reached(freed)), "no cache could help"
+        if highest is Rank.UNSAVED:
+            only_so = reached(freed) - reached(unused(items, Rank.RESULT))
+            assert any(need[unit] == goal for unit, goal in only_so for need in needs), "a task has no other way"
+        items = [item for item in items if item not in chosen]
+        disk = replace(disk, free=DiskUsage.total([disk.free, freed]))
+    assert not reached(unused(items, Rank.RESULT)), "each goal that can be reached is reached"
+
+
+def test_the_threshold_has_a_cap() -> None:
+    assert [free_bytes_wanted(size) for size in (1000, 4 << 40)] == [100, 10 << 30]
+
+
+def test_the_owner_who_has_most_loses_the_oldest() -> None:
+    items = [result("bob", 50, 0, inodes=900), *(result(f"ann {number}", 40, number) for number in (1, 2, 3))]
+    assert evicted(items, 190) == ["ann 1"]
+    assert evicted(items, 100) == ["ann 1", "ann 2", "bob"]
+    assert evicted(items, 2000, free_inodes=199) == ["bob"]
+    assert evicted(items, 29) == []
+    assert [item.name for item in surplus(items, bytes_max=169)] == ["ann 1"]
+
+
+def test_small_results_stay_if_a_large_one_has_to_go_anyway() -> None:
+    assert evicted([result("ann small", 1, 0), result("ann large", 500, 1)], 100) == ["ann large"]
+
+
+def test_unsaved_work_goes_only_for_a_need() -> None:
+    states = [replace(result(f"ann {number}", 900, number), rank=Rank.UNSAVED) for number in (1, 2)]
+    disk = DiskState(0, TOTAL, DiskUsage(0, 2000))
+    assert evict(states, disk, [DiskUsage(1900)]) == []
+    assert evict(states, disk, [DiskUsage(500)]) == states[:1]
+
+
+def test_above_the_count_short_tasks_go_first() -> None:
+    sweep = [result(f"ann {number}", 1, number) for number in range(KEPT_PER_WORKER_MAX)]
+    assert surplus(sweep) == []
+    assert surplus([result("ann long", 1, -1, ran_s=9000), result("bob", 1, -1, ran_s=0), *sweep]) == sweep[:102]

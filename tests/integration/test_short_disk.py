@@ -1,0 +1,192 @@
+"""What a worker deletes when its disk is short, with real daemons, real disks and two users."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from taskd.client import ApiError, Client
+from taskd.files.eviction import free_bytes_wanted
+from tests.support.cluster import Cluster, eventually
+from tests.support.file_processes import file_process
+from tests.support.https_cluster import access_of, https_cluster
+
+MIB = 1 << 20
+SMALL = "size=400m,nr_inodes=3000"
+NIGHT = "seq 30000 | tee model"
+NIGHT_OUTPUT = b"".join(b"%d\n" % number for number in range(1, 30_001))
+
+
+class TwoUsers(NamedTuple):
+    """The whole state of the worker is on `disk`."""
+
+    cluster: Cluster
+    disk: Path
+    ana: Client
+    bob: Client
+
+    def leave_free(self, size_bytes: int) -> None:
+        """Let another program take the rest of the disk."""
+        with open(self.disk / "other", "ab") as file:
+            os.posix_fallocate(file.fileno(), file.tell(), shutil.disk_usage(self.disk).free - size_bytes)
+
+    def caches(self) -> list[Path]:
+        return [*self.disk.glob("worker/files/" + "?" * 64), *self.disk.glob("worker/*/data-*/")]
+
+
+def run(*command: str | Path) -> None:
+    if not shutil.which(command[0]) or subprocess.run(command, check=False).returncode:
+        pytest.skip("no file system can be mounted here")
+
+
+@contextmanager
+def mounted(disk: Path, tmpfs_options: str) -> Iterator[Path]:
+    """Without options, the disk is a sparse ext4 of 200 GiB."""
+    disk.mkdir()
+    if tmpfs_options:
+        run("mount", "-t", "tmpfs", "-o", tmpfs_options, "none", disk)
+    else:
+        image = disk.with_name("image")
+        run("truncate", "-s", "200G", image)
+        run("mkfs.ext4", "-q", "-m", "0", "-O", "^has_journal", "-N", "100000", image)
+        run("mount", "-o", "loop", image, disk)
+        image.unlink()
+    try:
+        disk.chmod(0o700)
+        yield disk
+    finally:
+        subprocess.run(["umount", "--lazy", disk], check=True)
+
+
+@contextmanager
+def two_users(directory: Path, tmpfs_options: str, files_max: str = "1GiB") -> Iterator[TwoUsers]:
+    with ExitStack() as stack:
+        disk = stack.enter_context(mounted(directory / "hand", tmpfs_options))
+        cluster = stack.enter_context(https_cluster(directory, files_max))
+        ana = stack.enter_context(Client(access=access_of(cluster.head), fetch=["out"]))
+        yield TwoUsers(cluster, disk, ana, stack.enter_context(Client(cluster.head.socket, fetch=["out"])))
+
+
+@pytest.fixture(autouse=True)
+def _in_own_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize("options", [SMALL, ""], ids=["small", "large"])
+def test_caches_go_first_and_then_the_results_of_the_owner_who_has_most(tmp_path: Path, options: str) -> None:
+    with two_users(tmp_path, options) as lab:
+        total_bytes = shutil.disk_usage(lab.disk).total
+        threshold = free_bytes_wanted(total_bytes)
+        if not options:
+            lab.leave_free(total_bytes * 9 // 100)
+        night = lab.ana.submit_command(NIGHT)
+        night.result()
+        large = lab.bob.submit_command("fallocate -l 150M large")
+        large.result()
+        used_bytes = shutil.disk_usage(lab.disk).used
+        for name in ("sent", "set"):
+            Path(name).write_bytes(os.urandom(10 * MIB))
+        lab.bob.submit_command("true", send=["sent"], data=["set"]).result()
+        # The private directory goes, and so does the archive of the unpacked data.
+        eventually(lambda: shutil.disk_usage(lab.disk).used < used_bytes + 22 * MIB)
+        assert len(lab.caches()) == 2
+
+        lab.leave_free(threshold - 15 * MIB)
+        eventually(lambda: shutil.disk_usage(lab.disk).free >= threshold)
+        assert (lab.caches(), list(large.left_files())) == ([], ["large"])
+
+        lab.leave_free(threshold - 15 * MIB)
+        eventually(lambda: shutil.disk_usage(lab.disk).free >= threshold)
+        with pytest.raises(ApiError, match="when its disk needs the room"):
+            large.left_files()
+
+        lab.leave_free(threshold - 5 * MIB)  # Deleting the rest would not help.
+        lab.bob.submit_command("true", send=["sent"]).result()
+        eventually(lambda: not lab.caches(), 30)
+        assert (list(night.left_files()), night.output()) == (["model"], NIGHT_OUTPUT)
+
+
+def test_output_and_directories_count_together_for_their_owner(tmp_path: Path) -> None:
+    with two_users(tmp_path, SMALL) as lab:
+        night = lab.ana.submit_command("fallocate -l 15M model")
+        night.result()
+        lab.bob.submit_command("head -c 10M /dev/zero").result()
+        eventually(lambda: list(lab.disk.glob("worker/output/*")))
+        newer = lab.bob.submit_command("fallocate -l 10M model")
+        newer.result()
+        lab.leave_free(35 * MIB)
+        eventually(lambda: not list(lab.disk.glob("worker/output/*")))
+        assert night.left_files().keys() == newer.left_files().keys() == {"model"}
+
+
+def test_no_task_fails_for_the_inodes_of_kept_directories(tmp_path: Path) -> None:
+    with two_users(tmp_path, SMALL) as lab:
+        night = lab.ana.submit_command(NIGHT)
+        for _ in range(16):
+            lab.bob.submit_command("seq 500 | xargs touch").result(60)
+        Path("many").mkdir()
+        for number in range(1500):
+            Path(f"many/{number}").touch()
+        lab.bob.submit_command("true", send=["many"]).result(90)
+        assert list(night.left_files()) == ["model"]
+
+
+def test_kept_directories_give_way_to_a_download(tmp_path: Path) -> None:
+    with two_users(tmp_path, SMALL) as lab:
+        lab.bob.submit_command("fallocate -l 340M large").result()
+        Path("sent").write_bytes(os.urandom(70 * MIB))
+        lab.ana.submit_command("true", send=["sent"]).result(60)
+
+
+@pytest.mark.parametrize("need", ["task", "worker"])
+def test_a_result_that_was_not_delivered_goes_last(tmp_path: Path, need: str) -> None:
+    with two_users(tmp_path, SMALL, files_max="20MiB") as lab:
+        undelivered = lab.ana.submit_command("head -c 50M /dev/urandom >out", retries=0)
+        assert lab.cluster.head.wait([undelivered.id])[undelivered.id]["state"] == "failed"
+        lab.bob.submit_command("fallocate -l 20M other").result()
+        lab.leave_free(30 * MIB)
+        eventually(lambda: shutil.disk_usage(lab.disk).free >= 40 * MIB)
+        assert list(undelivered.left_files()) == ["out"]
+        if need == "task":
+            lab.bob.submit_command("head -c 70M /dev/zero >$TMPDIR/f", retries=0).result(60)
+        else:
+            lab.leave_free(0)
+            eventually(lambda: shutil.disk_usage(lab.disk).free >= 40 * MIB, 60)
+
+
+@pytest.mark.parametrize(("user", "attempts"), [("bob", 1), ("ana", 2)])
+def test_a_task_waits_for_the_room_of_a_result_that_still_travels(tmp_path: Path, user: str, attempts: int) -> None:
+    with two_users(tmp_path, SMALL) as lab:
+
+        def view(task_id: str) -> str:
+            return str(lab.cluster.head.ok("GET", f"/v1/tasks/{task_id}"))
+
+        lab.leave_free(95 * MIB)
+        lab.bob.submit_command("head -c 1M /dev/urandom >out").result()
+        os.kill(store := file_process(lab.cluster.head), signal.SIGSTOP)
+        travelling = lab.bob.submit_command("head -c 50M /dev/urandom >out")
+        eventually(lambda: "1 file (50MiB)" in view(travelling.id), 30)
+        client = lab.bob if user == "bob" else lab.ana
+        task = client.submit_command("head -c 60M /dev/zero >$TMPDIR/f && echo $TASKD_ATTEMPT", retries=0)
+        eventually(lambda: "waits for room" in view(task.id), 30)
+        os.kill(store, signal.SIGCONT)
+        task.result(60)
+        assert int(task.output()) == attempts
+
+
+def test_kept_directories_give_way_to_the_store_of_the_same_node(tmp_path: Path) -> None:
+    with mounted(tmp_path / "both", SMALL), closing(Cluster(tmp_path)) as cluster:
+        env = {"TASKD_NETWORK_MDNS": "false", "TASKD_SCHEDULER_FREE_DISK_MIN_BYTES": "24MiB"}
+        with Client(cluster.add("both", "scheduler,worker", env=env).start().socket, fetch=["out"]) as client:
+            stored = client.submit_command("head -c 1M /dev/urandom >out; fallocate -l 260M large")
+            stored.result()
+            client.submit_command("head -c 70M /dev/urandom >out").result(60)
+            assert stored.fetch()
