@@ -205,10 +205,10 @@ class SupervisorClient:
             return []
         return await self._ask(msg.ListStored(next(self._calls), needs))
 
-    def remove_stored(self, items: list[StoredItem]) -> None:
+    def remove_stored(self, device: int, items: list[StoredItem]) -> None:
         """See RemoveStored."""
-        if items and self._channel is not None:
-            self._send(msg.RemoveStored(items))
+        if self._channel is not None:
+            self._send(msg.RemoveStored(device, items))
 
     def report_room(self, answer: msg.RoomMade) -> None:
         """Answer a request that `on_room_wanted` has received."""
@@ -216,7 +216,7 @@ class SupervisorClient:
             self._send(answer)
 
     def _make_no_room(self, request: msg.RoomWanted) -> None:
-        self.report_room(msg.RoomMade(request.call, NO_USAGE, NO_USAGE))
+        self.report_room(msg.RoomMade(request.call, NO_USAGE))
 
     # -- Processes -----------------------------------------------------------------------------------------------------
 

@@ -113,9 +113,12 @@ class DiskRoom:
         else:
             action()
 
+    def on_eviction(self, message: msg.RemoveStored) -> None:
+        if message.device == self.measure().device:
+            self._note_freed(DiskUsage.total(item.usage for item in message.items))
+
     def on_made(self, answer: msg.RoomMade) -> None:
         self._removable = answer.removable
-        self._note_freed(answer.removed)
         self._end_wait(answer.call)
 
     def on_new_worker(self) -> None:
@@ -158,12 +161,13 @@ class DiskRoom:
     # -- Tasks that have failed ----------------------------------------------------------------------------------------
 
     def was_full(self, since: float) -> bool:
-        """Whether the disk was full a moment ago, or would be full without the room that was freed just now."""
+        """Whether the disk was full after a recent time, or would be full without the room that was freed since."""
         disk = self.measure()
-        is_seen = self._full_at >= max(since, time.monotonic() - FULL_DISK_S)
-        return is_seen or disk.minimum.exceeds(disk.free.minus(self._recently_freed(since)))
+        return self._full_at >= since or disk.minimum.exceeds(disk.free.minus(self._freed_since(since)))
 
-    def clear_the_way(self, owner: str, had: DiskUsage, full: DiskState, *, own: DiskUsage, kept: DiskUsage) -> bool:
+    def clear_the_way(
+        self, owner: str, had: DiskUsage, full: DiskState, *, since: float, own: DiskUsage, kept: DiskUsage
+    ) -> bool:
         """Whether taskd's own files were in the way of a task that ran out of room.
 
         If so, its next attempt waits for the results that travel. Without those, the worker is asked for more room.
@@ -171,6 +175,7 @@ class DiskRoom:
         Args:
             had: The free room when the task started.
             full: The disk when the task ended.
+            since: A moment before that. What was freed afterwards was still in the way.
             own: What the task has left.
             kept: What all unused directories take, including the last rank.
         """
@@ -186,7 +191,7 @@ class DiskRoom:
                 self.ask(DiskUsage(inodes=need) if lacks_inodes else DiskUsage(size_bytes=need))
 
         notable = max(amount(full.minimum), min(amount(had) * NOTABLE_PART, amount(full.threshold)))
-        removable = amount(self._removable) + amount(self._recently_freed()) - amount(own)
+        removable = amount(self._removable) + amount(self._freed_since(since)) - amount(own)
         directories = amount(kept) - amount(own)
         if amount(self.travelling) > notable:
             for delivery in self.deliveries.values():
@@ -202,9 +207,8 @@ class DiskRoom:
     def _note_freed(self, usage: DiskUsage) -> None:
         now = time.monotonic()
         self._freed.append((now, usage))
-        while self._freed[0][0] < now - FULL_DISK_S:
+        while self._freed[0][0] < now - FULL_DISK_S - 2 * ROOM_WAIT_S:
             self._freed.popleft()
 
-    def _recently_freed(self, since: float = -math.inf) -> DiskUsage:
-        since = max(since, time.monotonic() - FULL_DISK_S)
+    def _freed_since(self, since: float) -> DiskUsage:
         return DiskUsage.total(usage for at, usage in self._freed if at >= since)

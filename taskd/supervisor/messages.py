@@ -268,8 +268,9 @@ class ListStored(SupervisorMessage, frozen=True):
 
 
 class RemoveStored(SupervisorMessage, frozen=True):
-    """Remove these items of a StoredListed, unless they were used since."""
+    """These items of one disk are evicted. The supervisor removes its own, unless they were used since the listing."""
 
+    device: int
     items: list[StoredItem]
 
 
@@ -277,7 +278,6 @@ class RoomMade(SupervisorMessage, frozen=True):
     """Answers RoomWanted."""
 
     call: int
-    removed: DiskUsage
     removable: DiskUsage  # what the worker could still delete from that disk, without the last rank
 
 

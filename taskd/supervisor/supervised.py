@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from taskd.core.tasks.spec import DIRECTORY_GONE, ErrorInfo, Outcome, Report, encode, error_info
 from taskd.files.directory_query import DirectoryId
-from taskd.files.eviction import DiskState, Rank, unused
+from taskd.files.eviction import Rank, unused
 from taskd.files.left_files import NO_USAGE, DiskUsage
 from taskd.ipc.frames import close_all
 from taskd.protocol.messages import NO_PROGRESS, AttemptProgress, CopyStatus
@@ -26,7 +26,7 @@ from taskd.supervisor import shim_messages as shim_msg
 from taskd.supervisor.cache import WorkerCache
 from taskd.supervisor.cgroups import Cgroups, Group
 from taskd.supervisor.delivery import STALLED_S, Delivery
-from taskd.supervisor.disk_room import DiskRoom
+from taskd.supervisor.disk_room import FULL_DISK_S, DiskRoom
 from taskd.supervisor.machine_check import MACHINE_ERROR
 from taskd.supervisor.private_directories import PrivateDirectories, name_of
 from taskd.supervisor.setup_progress import STARTING, SetupProgress
@@ -449,33 +449,32 @@ class SupervisedProcess:
         room = self._room
         error_type = report.error.type if report.error is not None else ""
         has_failed = self.start.is_command and (outcome is Outcome.EXIT_NONZERO or error_type in _DISK_ERRORS)
-        has_run_out = (self._lacks_room and not self._free_bytes_needed) or (
-            has_failed and (error_type == "DiskFull" or room.was_full(self._began_at))
-        )
-        if has_run_out or self._lacks_room or (self._usage is not None and room.is_worth_asking(self._usage)):
-            room.ask(DiskUsage(self._free_bytes_needed))
-        elif not (has_failed and room.is_being_made):
-            self._report_end(outcome, report, ended_s)
+        since = max(self._began_at, time.monotonic() - FULL_DISK_S)
+        own = self._usage or NO_USAGE
+        end = partial(self._report_end, outcome, report, ended_s)
+
+        def has_run_out() -> bool:
+            """Whether the attempt has lacked an unknown amount of room. This is exact once removals have ended."""
+            if self._lacks_room:
+                return not self._free_bytes_needed
+            return has_failed and (error_type == "DiskFull" or room.was_full(since))
+
+        if not (has_run_out() or self._lacks_room or (self._usage is not None and room.is_worth_asking(own))):
+            end()
             return
         disk = room.measure()
 
         def judge() -> None:
-            end = partial(self._report_end, outcome, report, ended_s)
-            # An eviction that was in progress may have hidden that the disk was full.
-            if has_run_out or (has_failed and room.was_full(self._began_at)):
-                is_crowded_out = self._clear_the_way(disk)
-                if is_crowded_out and has_failed:
-                    end = partial(self._report_end, Outcome.LOST, replace(report, error=CROWDED_OUT), ended_s)
-            room.when_made(end)
+            kept = unused(self._private.items(), Rank.UNSAVED)
+            owner = self.start.owner
+            if room.clear_the_way(owner, self._free_at_start, disk, since=since, own=own, kept=kept) and has_failed:
+                room.when_made(partial(self._report_end, Outcome.LOST, replace(report, error=CROWDED_OUT), ended_s))
+            else:
+                room.when_made(end)
 
+        room.ask(DiskUsage(self._free_bytes_needed))
+        room.when_made(lambda: judge() if has_run_out() else end())
         self._is_ending = True
-        room.when_made(judge)
-
-    def _clear_the_way(self, full: DiskState) -> bool:
-        """See `DiskRoom.clear_the_way`."""
-        kept = unused(self._private.items(), Rank.UNSAVED)
-        own = self._usage or NO_USAGE
-        return self._room.clear_the_way(self.start.owner, self._free_at_start, full, own=own, kept=kept)
 
     def _report_end(self, outcome: Outcome, report: Report, ended_s: float) -> None:
         if report.left is not None and self._private.state(self._directory) == "gone":

@@ -270,6 +270,7 @@ class Supervisor:
         if isinstance(message, msg.RoomMade):
             self._room.on_made(message)
         elif isinstance(message, msg.RemoveStored):
+            self._room.on_eviction(message)
             self._private.evict(item for item in message.items if item.kind == "directory")
             with contextlib.suppress(OSError):  # The worker goes on with other items.
                 self._cache.evict(item for item in message.items if item.kind == "cache entry")

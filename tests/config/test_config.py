@@ -188,7 +188,7 @@ def test_the_first_wrong_key_is_named_for_programs(write):
         ('[worker]\ncpus = "2"', 'cpus = "2": must be a number from 0 to 1000000'),
         ("[network]\nmdns = 1", "mdns = 1: must be true or false"),
         ('[worker]\nmemory = "lots"', 'memory = "lots": must be a size such as "512MiB"'),
-        ("[node]\nkey_grace = 1", 'key_grace = 1: must be a duration such as "7d"'),
+        ("[node]\nkey_grace = -1", 'key_grace = -1: must be a duration such as "7d"'),
         ('[node]\nkey_grace = "7 parsecs"', "must be a duration such as"),
         ("[api]\nsocket_mode = 0o660", "socket_mode = 432: must be octal permissions in quotes"),
         ('[api]\nsocket_mode = "0060"', "must be octal permissions in quotes"),

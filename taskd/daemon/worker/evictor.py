@@ -101,30 +101,24 @@ class Evictor:
         needs = {archives_disk.device: of_archives}
         for request in requests:
             needs.setdefault(request.device, []).append(request.need)
-        left, removed = await self._make_room(assigned, needs)
+        left = await self._make_room(assigned, needs)
         for request in requests:
             removable = unused(left[request.device].items, Rank.RESULT) if request.device in left else NO_USAGE
-            freed = DiskUsage.total(item.usage for item in removed.pop(request.device, ()))
-            self._supervisor.report_room(RoomMade(request.call, freed, removable))
+            self._supervisor.report_room(RoomMade(request.call, removable))
 
-    async def _make_room(
-        self, assigned: Assigned, needs: Mapping[int, Sequence[DiskUsage]]
-    ) -> tuple[dict[int, DiskContent], dict[int, list[StoredItem]]]:
-        """Delete until nothing more is chosen. Returns what is left and what was removed, by device. Raises OSError."""
-        removed: dict[int, list[StoredItem]] = {}
+    async def _make_room(self, assigned: Assigned, needs: Mapping[int, Sequence[DiskUsage]]) -> dict[int, DiskContent]:
+        """Delete until nothing more is chosen. Returns what is left, by device. Raises OSError."""
+        tried: set[str] = set()  # A directory that cannot be removed must not keep the next ones from going.
         while True:
-            # An item that cannot be deleted must not keep the next ones from going.
-            tried = {item.name for items in removed.values() for item in items}
             disks, is_complete = await self._list(assigned, tried)
-            has_removed = False
+            count_before = len(tried)
             for device, content in disks.items():
                 chosen, reason = self._choose(content, needs.get(device, ()), is_complete=is_complete)
                 if chosen:
-                    await self._remove(chosen, reason)
-                    removed.setdefault(device, []).extend(chosen)
-                    has_removed = True
-            if not has_removed:
-                return disks, removed
+                    await self._remove(device, chosen, reason)
+                    tried.update(item.name for item in chosen)
+            if len(tried) == count_before:
+                return disks
 
     def _choose(
         self, content: DiskContent, needs: Sequence[DiskUsage], *, is_complete: bool
@@ -148,8 +142,8 @@ class Evictor:
         now = time.monotonic()
         return now - self._full_since.setdefault(disk.device, now) >= STAYS_FULL_S
 
-    async def _remove(self, items: list[StoredItem], reason: str) -> None:
-        self._supervisor.remove_stored([item for item in items if item.kind in ("directory", "cache entry")])
+    async def _remove(self, device: int, items: list[StoredItem], reason: str) -> None:
+        self._supervisor.remove_stored(device, items)
         await asyncio.to_thread(self._output.remove, [item.name for item in items if item.kind == "output"])
         if archives := [item.name for item in items if item.kind == "archive"]:
             await asyncio.to_thread(self._files.remove_cached, archives)
