@@ -75,6 +75,28 @@ def test_a_sweep_learns_from_a_running_entry(has_new_leader: bool) -> None:
     assert lab.where(*lab.submit(owner="ann")) == [11]
 
 
+@pytest.mark.parametrize("has_ended", [True, False])
+def test_one_large_entry_counts_only_until_ten_others_have_succeeded(has_ended: bool) -> None:
+    lab = MemoryLab(16, 16)
+    large = lab.sweep(60)[0]
+    lab.grow(large, 9)
+    if has_ended:
+        lab.succeed_at(large, 9)
+    counts = []
+    for _ in range(11):
+        lab.succeed_at(min(entry for entry in lab.running(11) + lab.running(12) if entry != large), 1)
+        counts.append(len(lab.running(11) + lab.running(12)))
+    assert (counts[8], counts[10]) == (2, 8)
+
+
+def test_large_entries_that_recur_keep_their_room() -> None:
+    lab = MemoryLab(16)
+    lab.sweep(60)
+    for gib in (9, 1, 1, 1, 1, 1, 1, 1) * 3:
+        lab.succeed_at(lab.running(11)[0], gib)
+    assert len(lab.running(11)) == 1
+
+
 def test_what_was_learned_never_stops_an_entry_on_an_empty_machine() -> None:
     lab = MemoryLab(4)
     lab.grow(lab.sweep(10)[0], 20)

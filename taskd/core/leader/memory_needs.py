@@ -5,9 +5,10 @@ An estimate only decides where a task starts. It is never a limit. All sizes are
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Container, Sequence
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from taskd.core.leader.array_counts import ArrayCounts
@@ -27,6 +28,7 @@ from taskd.protocol.messages import AttemptEnded
 
 # A killed entry was still growing. So its sweep counts it with a margin for this long, or until one has succeeded.
 MARGIN_S = 600.0
+RECENT_SUCCESSES = 10  # The size of an entry counts for its sweep until so many more entries have succeeded.
 COMPANY_S = 60.0  # A task that has ended this shortly before a kill may have caused the shortage.
 SETTLED_S = 600.0  # A task that is still small after this time is not expected to grow. It may never end.
 SAME_SIZE = 0.95  # Machines with the same memory modules differ by a few percent.
@@ -35,7 +37,8 @@ SAME_SIZE = 0.95  # Machines with the same memory modules differ by a few percen
 class SweepNeed(Struct):
     """What is known about the entries of one array."""
 
-    measured: int = 0  # the greatest peak
+    # The greatest size that an entry has reported since the last success, and before each of the recent successes.
+    recent: deque[int] = field(default_factory=lambda: deque([0], RECENT_SUCCESSES + 1))
     killed: int = 0  # the greatest size of a killed entry, with its margin
     killed_s: float = 0.0  # when that was last set, UTC
     succeeded: int = 0  # the greatest peak of an entry that has succeeded
@@ -60,7 +63,7 @@ class MemoryNeeds:
         """What a task without a reservation is expected to need; 0 if nothing is known, or if it is small."""
         own = max(self._after_kill(task), task.measured_bytes)
         sweep = self._sweep_of(task)
-        return own if sweep is None else max(own, sweep.measured, sweep.killed)
+        return own if sweep is None else max(own, sweep.killed, *sweep.recent)
 
     def _after_kill(self, task: Task) -> int:
         """The room that a task gets because it was killed; 0 if it never was."""
@@ -131,20 +134,25 @@ class MemoryNeeds:
 
     def on_measured(self, task: Task, size: int) -> None:
         """The open attempt of a task has lately had this size."""
+        if size != task.measured_bytes:  # A worker repeats the size with each report of progress.
+            self._learn(task, size)
+
+    def _learn(self, task: Task, size: int) -> None:
         task.measured_bytes = size if size >= NOTABLE_MEMORY_BYTES and not task.spec.memory_bytes else 0
         if task.measured_bytes and task.spec.entry is not None:
             sweep = self.sweeps.setdefault(task.spec.entry.array, SweepNeed())
-            sweep.measured = max(sweep.measured, size)
+            sweep.recent[-1] = max(sweep.recent[-1], size)
 
     def judge(self, task: Task, worker: KnownWorker, ended: AttemptEnded, now_s: float) -> AttemptEnded:
         """Learn from the end of a command's attempt, which has left the worker. Returns the end to record: that is
         `preempted` if the machine's memory was full, and another attempt can have more."""
         report = decode_report(ended.report)
         peak = report.memory_peak_bytes
-        self.on_measured(task, peak)
+        self._learn(task, peak)
         sweep = self._sweep_of(task)
         if sweep is not None and ended.outcome == Outcome.OK:
             sweep.killed = 0
+            sweep.recent.append(0)
             sweep.succeeded = max(sweep.succeeded, peak)
         if ended.outcome != Outcome.OOM or report.error is None or report.error.type != MEMORY_FULL:
             return ended
