@@ -28,9 +28,9 @@ _DAY_S = 86400.0
 _PIB = 1 << 50
 _AMOUNT = rules.number(0, 1_000_000)
 _SIZE = rules.size(0, _PIB)
-_COUNT_OR_SIZE = rules.Rule('a whole number, or a size such as "64GiB"', _SIZE.read, _SIZE.from_text)
 _CAPPED_NAME = rules.text(
-    r"(?!(gpu|cpu|slot|mem|GPUs?|CPUs?)$)[\w./-]+", "gpus, cpus, memory, slots, or a resource of yours"
+    r"(?!(gpu|cpu|slot|mem|memory|GPUs?|CPUs?)$)[\w./-]+",
+    "gpus, cpus, slots, or a resource of yours (not memory, which tasks use without reserving it)",
 )
 _AMOUNT_OR_NAMES = rules.one_or_list(
     _AMOUNT, rules.list_of(rules.text(r"[A-Za-z0-9_.:/-]{1,255}", "the name of a device"), 1000)
@@ -103,7 +103,7 @@ class SchedulerSection(Struct, frozen=True):
     free_disk_min_bytes: Annotated[int, rules.size(0, _PIB)] = 256 << 20
     fair_share: Annotated[bool, rules.switch()] = True
     preemption: Annotated[bool, rules.switch()] = False
-    user_max: Annotated[dict[str, int], rules.table_of(_COUNT_OR_SIZE, _CAPPED_NAME)] = {}
+    user_max: Annotated[dict[str, int], rules.table_of(rules.whole(0, 1_000_000), _CAPPED_NAME)] = {}
     trust_workers_about_users: Annotated[bool, rules.switch()] = False
 
 

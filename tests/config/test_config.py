@@ -199,6 +199,7 @@ def test_the_first_wrong_key_is_named_for_programs(write):
         ("[worker]\nsoftware = { torch = 1 }", "'torch' is wrong"),
         ("[worker]\ngpus = true", "must be a number from 0 to 1000000, or a list of at most 1000, each the name of"),
         ("[worker]\nresources = { memory = 1 }", "memory is a setting of its own"),
+        ('[scheduler]\nuser_max = { memory = "64GiB" }', "not memory, which tasks use without reserving it"),
         ("[worker]\nresources = { tape = -1 }", "'tape' is wrong"),
         ('[worker]\nlabels = { "a b" = "x" }', "'a b' is wrong"),
         ('[worker]\nlabels = { a = "x\\ny" }', "'a' is wrong"),

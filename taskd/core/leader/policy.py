@@ -19,7 +19,6 @@ from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
 from taskd.core.tasks.spec import TaskSpec, units
 from taskd.core.tasks.task import Task
 from taskd.errors import InvalidRequest
-from taskd.formats.sizes import format_size
 from taskd.protocol.messages import MetadataRow
 
 
@@ -211,9 +210,8 @@ class SchedulingPolicy:
     def user_max_text(self, name: str) -> str:
         """The setting for this resource, in words."""
         most = self.user_max[name] // 1000
-        amount = f"{format_size(most)} of memory" if name == "memory" else f"{most} {name}"
         exception = ", apart from tasks that can give way (--resume)" if self._has_preemption else ""
-        return f"one user may hold at most {amount} (user_max){exception}"
+        return f"one user may hold at most {most} {name} (user_max){exception}"
 
     def _counted(self, scheduling_class: SchedulingClass, name: str) -> int:
         """How much of a resource counts towards `user_max` for such a task."""
