@@ -126,7 +126,7 @@ test-applications: $(VENV)/.applications ## Django, FastAPI, Sentry, OpenTelemet
 test-web: $(VENV)/.browses $(WEB)/node_modules ## The dashboard in a real browser: chromium; a minute or two; skipped where there is none
 	$(BIN)/pytest -r sEf -m browser tests/web $(ARGS)
 
-test-guest: $(VENV)/.develops ## Limits of tasks in a real cgroup v2, and the installed service with full memory: guests of QEMU, in ten minutes; skipped where there is none
+test-guest: $(VENV)/.develops ## Limits of tasks in a real cgroup v2, and the installed service with full memory: guests of QEMU, in twenty minutes; skipped where there is none
 	@$(BIN)/python -m tests.guest $(ARGS); code=$$?; [ $$code = 77 ] || exit $$code
 
 test-deploy: executables | $(VENV)/.develops ## The how-to guides, installations, and node add, upgrade, remove and key rotate, on booted machines with sshd; needs root and micromamba; an hour

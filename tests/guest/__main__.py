@@ -5,7 +5,7 @@ or Debian's cloud kernel, which is fetched with apt-get. The guest has no disk a
 of it is one archive, made of this Python, taskd and the tests. It takes half a minute where there is no KVM.
 
 A second guest boots Debian from a disk, installs the service, and runs in_service.py. That needs root and debootstrap,
-and takes ten minutes. Arguments are passed to its pytest, and then only this guest runs.
+and takes twenty minutes. Arguments are passed to its pytest, and then only this guest runs.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from tests.support.machine import debian_root, why_impossible
 
 ROOT = Path(__file__).parents[2]
 CACHE = ROOT / ".guest"
-TIMEOUT_S = 1800
+TIMEOUT_S = 3600
 MEMORY_MIB = 1024
 ACCELERATOR = "tcg"  # Software, which works anywhere; TASKD_GUEST_ACCELERATOR=kvm is quicker where it works.
 SKIPPED = 77  # Said by exit code: it cannot be done here.

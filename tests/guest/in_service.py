@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import signal
 import subprocess
 import time
 from collections.abc import Iterator
@@ -14,12 +15,30 @@ from typing import Any
 import pytest
 
 from taskd import Client
+from taskd.system.memory import bytes_for_tasks
 
 MIB = 1 << 20
 SLOTS = 4
 TOTAL_MIB = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // MIB
 SETTINGS = f"[worker]\nslots = {SLOTS}\n"
 UNITS = "taskd@scheduler taskd@worker taskd-tasks"
+TRAINING_MIB = 240
+# Like PyTorch, this forks new helpers for each epoch. After USR1 it grows without end.
+TRAINING = f"""
+import os, signal, time
+kept = [b"x" * ({TRAINING_MIB} << 20)]
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+print(os.getpid(), flush=True)
+while True:
+    for _ in range(2):
+        if not os.fork():
+            time.sleep(2)
+            os._exit(0)
+    os.wait()
+    os.wait()
+    if signal.sigpending():
+        kept.append(b"x" * (10 << 20))
+"""
 
 
 def run(command: str) -> str:
@@ -107,6 +126,71 @@ def fill_the_memory(client: Client) -> None:
     assert [attempt["outcome"] for attempt in attempts_of(colleague)] == [None]
     run(f"taskd cancel {colleague}")
     assert killed <= SLOTS
+
+
+def start_old_run(client: Client) -> tuple[str, int]:
+    """The id and the pid of a task that has held its memory for so long that nine tenths of it count as steady."""
+    Path("/training.py").write_text(TRAINING)
+    task_id = client.submit_command(["python3", "-S", "/training.py"]).id
+    while not (pid := run(f"taskd logs {task_id}; true")).isdigit():
+        time.sleep(1)
+    steady_score = 1000 - 900 * TRAINING_MIB * MIB / bytes_for_tasks(TOTAL_MIB * MIB)
+    while int(Path(f"/proc/{pid}/oom_score_adj").read_text()) > steady_score:
+        time.sleep(1)
+    return task_id, int(pid)
+
+
+def kernel_kills() -> int:
+    return int(run("grep oom_kill /proc/vmstat").split()[1])
+
+
+def test_an_old_run_survives_new_sweeps_and_dies_when_it_grows_itself(client: Client) -> None:
+    """Each process of the old run is larger than any other, so the kernel would choose it by size."""
+    old, pid = start_old_run(client)
+    for number in range(1, 11):
+        kills = kernel_kills()
+        entry = hold(TRAINING_MIB * 3 // 4, "time.sleep(9999)")
+        array = run(f"runuser -u bert -- taskd submit --array 1-3 -- {entry} {{}}").split()[0]
+        while kernel_kills() == kills:
+            time.sleep(0.2)
+        client.find(array).cancel()
+        client.find(array).wait()
+        assert [attempt.outcome for attempt in client.find(old).info().attempts] == [None]
+        print(f"\nthe old run has survived sweep {number}; kills: {kernel_kills() - kills}")
+
+    assert_dies_alone_when_it_grows(client, old, pid)
+
+
+def test_an_old_run_that_grows_dies_first_if_another_program_takes_the_reserve(client: Client) -> None:
+    old, pid = start_old_run(client)
+    with subprocess.Popen(hold(250, "os.read(0, 1)"), shell=True, stdin=subprocess.PIPE):
+        assert_dies_alone_when_it_grows(client, old, pid)
+
+
+def assert_dies_alone_when_it_grows(client: Client, old: str, pid: int) -> None:
+    reserved = client.submit_command(hold(50, "time.sleep(9999)"), memory="70MiB")
+    small = client.submit_command(hold(10, "time.sleep(9999)"))
+    while any(handle.info().state != "running" for handle in (reserved, small)):
+        time.sleep(1)
+    os.kill(pid, signal.SIGUSR1)
+    while (first := attempts_of(old)[0])["outcome"] is None:
+        time.sleep(1)
+    assert first["error"]["type"] == "MemoryFull"
+    assert [attempt.outcome for handle in (reserved, small) for attempt in handle.info().attempts] == [None, None]
+    run(f"taskd cancel {old} {reserved.id} {small.id}")
+
+
+def test_a_reserved_task_that_grows_outlives_an_old_run(client: Client) -> None:
+    grows = f"while [ ! -e /grow ]; do sleep 1; done; {hold(420)}"
+    reserved = client.submit_command(grows, memory="450MiB")
+    while reserved.info().state != "running":
+        time.sleep(1)
+    old, _ = start_old_run(client)
+    Path("/grow").touch()
+    reserved.wait()
+    assert [attempt["outcome"] for attempt in attempts_of(reserved.id)] == ["ok"]
+    assert attempts_of(old)[0]["error"]["type"] == "MemoryFull"
+    run(f"taskd cancel {old}")
 
 
 @pytest.mark.usefixtures("stays_connected")

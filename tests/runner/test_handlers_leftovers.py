@@ -93,3 +93,10 @@ async def test_the_memory_limit_holds_for_its_call_only(stage: HandlerStage) -> 
     assert result_of(await take(100 * MIB, 0.05, {})) == 100 * MIB
     assert (await take(100 * MIB, 1000, limit)).outcome is Outcome.OOM
     assert result_of(await take(MIB, 0, limit)) == MIB
+
+
+async def test_a_reservation_protects_a_process_during_its_call_only(stage: HandlerStage) -> None:
+    for resources in ({"memory": units(500 * MIB)}, {}):
+        begin = stage.begin("wait_for_oom_score", is_high=not resources)
+        (key,) = stage.start_all(replace(begin, spec=replace(begin.spec, resources=resources)))
+        assert (await stage.end_of(key)).outcome is Outcome.OK

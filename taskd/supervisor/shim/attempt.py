@@ -55,9 +55,10 @@ from taskd.supervisor.shim.descendants import Descendants
 from taskd.supervisor.shim.ending import LEFTOVERS_S, AttemptEnding, EndingStage
 from taskd.supervisor.shim.installer import TOOL_S_MAX, ToolEnd, not_built
 from taskd.supervisor.shim.memory_meter import MemoryMeter
+from taskd.supervisor.shim.oom_score import OomScore
 from taskd.supervisor.shim.output import OutputCopier, OutputLost
 from taskd.supervisor.shim.pause import Freezer, GroupFreezer, Pauses, SignalFreezer
-from taskd.supervisor.shim.process import OomScore, SupervisorConnection
+from taskd.supervisor.shim.process import SupervisorConnection
 from taskd.supervisor.shim.reader import read_directory
 from taskd.supervisor.shim.resumed_directory import ResumedDirectory
 from taskd.supervisor.shim.sessions import Sessions
@@ -77,6 +78,7 @@ ATTACH_S_MAX = 60.0
 RECORD_AFTER_S = 0.05  # A shorter command needs a record of its known files only if its directory is kept.
 LAST_OUTPUT_S = 10.0  # Time for clients to read the last output of their sessions.
 MEMORY_STEP = 0.03  # The leader hears of a recent peak that has changed by this fraction.
+RESERVED_CALL_S = 3.0  # While a handler runs a call with a reservation, CheckMemory arrives at least once a second.
 USER_SIGNALS_MAX = 100
 WARNINGS_MAX = 10
 WARNING_CHARS_MAX = 1000
@@ -127,6 +129,7 @@ class ShimAttempt:
         self._oom_score = oom_score
         self._meter = MemoryMeter(assignment.memory_group)
         self._reported_bytes = 0
+        self._reserved_call_until = 0.0  # monotonic
         self._assignment = assignment
         self._cgroup = files[assignment.start.descriptors] if assignment.has_cgroup else None
         self._freezer = files[-1] if assignment.has_freezer else None
@@ -720,6 +723,7 @@ class ShimAttempt:
             if isinstance(message, msg.KillProcess):
                 self._ending.hurry()
             elif isinstance(message, msg.CheckMemory):
+                self._reserved_call_until = time.monotonic() + RESERVED_CALL_S
                 self._check_memory(message.limit_bytes)
             elif isinstance(message, msg.SignalProcess):
                 self._user_signals.append(message)
@@ -798,6 +802,9 @@ class ShimAttempt:
 
     def _sample_memory(self) -> None:
         self._meter.sample()
+        if self._reserved_bytes is None:
+            has_reservation = time.monotonic() < self._reserved_call_until
+            self._oom_score.update(self._meter.process_bytes, self._meter.growth_bytes, has_reservation=has_reservation)
         if self._meter.has_lost_large_process and self._start.is_command and PERHAPS_KILLED not in self._notices:
             self._notices.add(PERHAPS_KILLED)  # A pool may now wait for ever, so this cannot wait for the end.
             self._write_notice(PERHAPS_KILLED)

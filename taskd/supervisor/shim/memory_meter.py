@@ -23,12 +23,32 @@ RECENT_KILL_S = 10.0  # A large process takes seconds to die.
 LIKELY_VICTIM_BYTES = 64 << 20  # The kernel chooses a large process.
 
 
+class SteadySize:
+    """The memory that an attempt has steadily held: the average of its sizes, in which old ones fade."""
+
+    EMPTY_S = 10.0  # The average begins with this much time at size 0, so a new attempt has no steady memory.
+    FADING_S = 600.0  # the time constant
+
+    def __init__(self) -> None:
+        self.size_bytes = 0.0
+        self._age_s = 0.0
+
+    def add(self, size_bytes: int, age_s: float) -> None:
+        """The attempt has had this size since the last call."""
+        weight = (age_s - self._age_s) / min(self.EMPTY_S + age_s, self.FADING_S)
+        self.size_bytes += min(1.0, weight) * (size_bytes - self.size_bytes)
+        self._age_s = age_s
+
+
 class MemoryMeter:
     """The memory of one attempt. `group` is the path of a control group that it shares only with its shim, or empty."""
 
     def __init__(self, group: str) -> None:
         self.events: int | None = None  # a descriptor that `select` reports as exceptional until `kills` is called
         self.has_lost_large_process = False  # Only without a group: one has ended just when the kernel killed some.
+        self.process_bytes: dict[int, int] = {}  # by pid: all pages of each process at the last sample
+        self.growth_bytes = 0  # by how much the last sample exceeds the steady size
+        self._steady = SteadySize()
         self._group = group
         if group:
             with contextlib.suppress(OSError):
@@ -81,6 +101,10 @@ class MemoryMeter:
         self._sampled_bytes = max(self._sampled_bytes, used_bytes)
         self._period_peaks[-1] = max(self._period_peaks[-1], used_bytes)
         now = time.monotonic()
+        # With the recent peak, memory that is freed and taken again in each epoch does not count as growth.
+        self._steady.add(self.recent_peak_bytes, now - self._began_at)
+        self.growth_bytes = max(0, used_bytes - int(self._steady.size_bytes))
+        self.process_bytes = {pid: size.own_bytes + size.file_bytes for pid, size in sizes.items()}
         interval_s = min(INTERVAL_S, max(FIRST_INTERVAL_S, (now - self._began_at) / 20))
         self.due_at = now + max(interval_s, (time.thread_time() - cpu_s) / CPU_FRACTION_MAX)
 

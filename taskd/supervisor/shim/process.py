@@ -10,13 +10,14 @@ import select
 import signal
 import socket
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from taskd.ipc.frames import FrameStream
 from taskd.supervisor import messages as msg
 from taskd.supervisor import shim_messages as shim_msg
 from taskd.supervisor.cgroups import Cgroups
 from taskd.supervisor.shim.command import INHERITED_DESCRIPTORS
+from taskd.supervisor.shim.oom_score import OomScore
 from taskd.supervisor.shim.output import OutputCopier
 from taskd.supervisor.users import TaskIdentity
 from taskd.system import linux
@@ -38,7 +39,7 @@ def become_shim(
     """Give up the supervisor's rights, and set what all processes of tasks inherit. Raises OSError."""
     connection = _reserve_descriptors(connection)
     os.setsid()
-    oom_score = OomScore()
+    oom_score = OomScore(cgroups.path if cgroups is not None and "memory" in cgroups.controllers else None)
     if cgroups is not None:
         cgroups.enter_as_shim()
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -63,35 +64,6 @@ def _reserve_descriptors(connection: socket.socket) -> socket.socket:
     for number in INHERITED_DESCRIPTORS:
         os.dup2(0, number, inheritable=False)
     return socket.socket(fileno=moved)
-
-
-class OomScore:
-    """Decides whom the kernel kills when memory runs out: see oom_score_adj in proc(5). Make it while the shim still
-    has its rights. The shim and tasks with a reservation have the score of any program, not that of the supervisor."""
-
-    FIRST = 1000  # This outweighs any difference in size.
-
-    def __init__(self) -> None:
-        self._file: int | None = None
-        self._usual = 0
-        with contextlib.suppress(OSError):
-            self._file = os.open("/proc/self/oom_score_adj", os.O_RDWR | os.O_CLOEXEC)
-            self._usual = max(0, int(os.read(self._file, 16)))
-        self._set(self._usual)
-
-    @contextlib.contextmanager
-    def for_children(self, *, has_reservation: bool) -> Iterator[None]:
-        """Processes that start in this block inherit their score. Setting it later would miss their first children."""
-        self._set(self._usual if has_reservation else self.FIRST)
-        try:
-            yield
-        finally:
-            self._set(self._usual)
-
-    def _set(self, score: int) -> None:
-        if self._file is not None:
-            with contextlib.suppress(OSError):
-                os.write(self._file, b"%d" % score)
 
 
 class SupervisorConnection:

@@ -111,3 +111,9 @@ def take_memory(size_bytes: int, seconds: float) -> int:
     taken = b"x" * size_bytes
     time.sleep(seconds)
     return len(taken)
+
+
+@task("wait_for_oom_score")
+def wait_for_oom_score(is_high: bool) -> None:
+    while (int(Path("/proc/self/oom_score_adj").read_text()) > 900) != is_high:
+        time.sleep(0.05)
