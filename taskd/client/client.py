@@ -326,8 +326,8 @@ class Handle(TaskReference["Client"]):
         """Wait without a time limit until the task has ended, and write the files that it has returned.
 
         Some files go into a new directory task-ID inside `directory`: all of them, unless you give `patterns` or have
-        submitted the task on this machine; and those that cannot take their place. For example, a task that has not
-        succeeded replaces no file unless it resumes, and entries that return the same name each get task-ID/NUMBER.
+        submitted the task on this machine; and those that cannot take their place. So do all files of a task that has
+        not succeeded, unless it resumes. Entries that return the same name each get task-ID/NUMBER.
 
         Args:
             directory: Where to write the files. It is created if needed. For an array, "runs/{#}" gives each entry its

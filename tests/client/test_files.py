@@ -37,7 +37,7 @@ class Archives:
         file.seek(0)
 
     def resumes(self, task_id: str) -> bool:
-        return False
+        return task_id == "training"
 
 
 @pytest.fixture(autouse=True)
@@ -93,8 +93,9 @@ def test_entries_with_the_same_name_get_their_own_directories_in_any_order(
     fetched = fetch(*(entries[place] for place in order))
     aside = {"task-sweep/1/m": "m x", "task-sweep/1/x": "m x", "task-sweep/2/m": "m"}
     assert tree() == {"a": "a", "b": "b", **aside, **mine}
-    (sentence,) = fetched.sentences()
-    assert (fetched.problem, sentence.partition("the same name: ")[2]) == ("", ", ".join(aside))
+    of_failed, of_shared = sorted(fetched.sentences())
+    assert (fetched.problem, of_shared.partition("the same name: ")[2]) == ("", "task-sweep/1/m, task-sweep/1/x")
+    assert "may be incomplete: task-sweep/2/m." in of_failed
 
 
 def test_new_names_are_written_at_once_and_files_are_replaced_at_the_end() -> None:
@@ -133,9 +134,25 @@ def test_an_open_archive_of_a_running_task_replaces_nothing() -> None:
     assert tree() == {"m": "mine", "log": "m log", "task-one/m": "m log"}
 
 
+@pytest.mark.parametrize("state", ["failed", "cancelled", "timed_out", "retrying"])
+def test_no_file_of_a_failed_task_gets_the_name_of_a_result(state: str) -> None:
+    assert not fetch(task("out/a", state)).problem
+    fetch(entry(1, "1.mp4"), entry(2, "2.mp4", state), pattern="{#}.mp4")
+    assert sorted(tree()) == ["1.mp4", "task-one/out/a", "task-sweep/2/2.mp4"]
+    assert not Path("out").exists()
+
+
+@pytest.mark.parametrize(("task_id", "force"), [("training", False), ("one", True)])
+def test_checkpoints_and_forced_files_of_a_failed_task_take_their_places(task_id: str, force: bool) -> None:
+    Path("a").write_text("old")
+    with FetchedFiles(Archives(), Destination(["*"], force=force)) as fetched:
+        fetched.take(Result(task_id, "failed", files=FilesView("a b", 1, 1)))
+    assert tree() == {"a": "a b", "b": "a b"}
+
+
 def test_a_directory_of_a_failed_task_goes_elsewhere_if_a_local_file_has_its_name() -> None:
     Path("a").write_text("good")
-    assert fetch(task("a/x z", "failed")).written == ["./task-one/a/x", "./z"]
+    assert fetch(task("a/x z", "failed")).written == ["./task-one/a/x", "./task-one/z"]
     assert Path("a").read_text() == "good"
 
 

@@ -260,9 +260,10 @@ def test_whatever_a_program_leaves_by_hand_can_be_fetched(lab: Replicas, client:
     unchanged = ("sent", contents(Path())["sent"])
 
     def fetch_all() -> None:
-        for task, _, expected in cases:
+        for task, state, expected in cases:
             task.fetch("fetched", ["."])
-            assert contents(Path("fetched")).items() == expected.items() - {unchanged}
+            place = "fetched" if state == "succeeded" else f"fetched/task-{task.id[-8:]}"
+            assert contents(Path(place)).items() == expected.items() - {unchanged}
             shutil.rmtree("fetched")
 
     fetch_all()
@@ -283,7 +284,7 @@ def test_a_power_cut_leaves_the_files_of_the_lost_attempt(lab: Replicas, client:
     lab.workers[0].start()
     assert task.outcome().attempts == 2
     taskd(f"fetch {task.id} . --attempt 1 --to first")
-    assert {path.name: path.read_text() for path in Path("first").iterdir()} == {"checkpoint": "1\n"}
+    assert {path.name: path.read_text() for path in Path("first").glob("task-*/*")} == {"checkpoint": "1\n"}
     eventually(lambda: not temporary.exists())
 
 
@@ -295,7 +296,7 @@ def test_an_access_file_fetches_more_than_the_store_holds_and_only_its_own(
         task = ana.submit_command(MODEL, fetch=["model.pt"])
         assert task.outcome().state == "failed"
         task.fetch("here", ["model.pt"])
-        assert contents(Path("here")) == {"model.pt": task.output().split()[0].decode()}
+        assert contents(Path(f"here/task-{task.id[-8:]}")) == {"model.pt": task.output().split()[0].decode()}
         as_administrator = [
             ("GET", f"/v1/tasks/{task.id}/directory", None),
             ("POST", f"/v1/tasks/{task.id}/directory/archive", {"patterns": ["."]}),

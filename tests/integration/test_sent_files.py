@@ -51,7 +51,7 @@ def test_results_of_an_array_come_back_and_the_newest_of_what_was_retried(shared
         again = sweep.retry()
         again.wait()
         newest = list(again.results())[1].id
-        paths = sweep.fetch("runs/{#}")
+        paths = sweep.fetch("runs/{#}", force=True)
         assert sorted(paths) == [f"runs/{n}/out/{name}" for n in (1, 2, 3) for name in (f"{n}.txt", "id")]
         assert Path("runs/2/out/id").read_text() == f"{newest}\n"
 
@@ -141,7 +141,8 @@ def test_a_task_that_did_not_succeed_replaces_no_file(
             taskd(command)
         stated = capfd.readouterr().err
 
-    assert (Path("data/factor").read_text(), Path("log").read_text()) == ("5\n", "broken\n")
+    assert (Path("data/factor").read_text(), Path("log").exists()) == ("5\n", False)
+    assert [path.read_text() for path in Path().glob("task-*/**/log")] == ["broken\n"]
     (other,) = Path().glob("task-*/**/data/factor")
     assert (other.read_text(), str(other) in stated) == ("broken\n", True)
 
@@ -373,7 +374,7 @@ def test_a_name_that_comes_from_two_levels_of_a_project_is_not_lost(
     [
         ("ck/", "mkdir ck/2; echo new > ck/2/m; ln -sfn 2 ck/latest", 0, {"ck/1/m": "old", "ck/latest/m": "new"}),
         ("ck/", "rm ck/latest; mkdir ck/latest; echo new > ck/latest/m", 0, {"ck/1/m": "old", "ck/latest/m": "new"}),
-        ("ck/", "mkdir ck/2; echo new > ck/2/n; ln -sfn 2 ck/latest; false", 1, {"ck/1/n": None, "ck/2/n": "new"}),
+        ("ck/", "mkdir ck/2; echo new > ck/2/n; ln -sfn 2 ck/latest; false", 1, {"ck/1/n": None, "ck/2/n": None}),
         ("ck/*/m", "mkdir ck/2; echo new > ck/2/m; ln -sfn 2 ck/latest", 125, {"ck/1/m": "old", "ck/2/m": "new"}),
         ("ck/latest/", "echo new > ck/latest/m", 0, {"ck/1/m": "new"}),
         ("ck/", "rm ck/1/m; mkdir ck/1/m; echo new | tee ck/1/m/x ck/z", 0, {"ck/1/m/x": "new", "ck/z": "new"}),

@@ -38,7 +38,7 @@ to download any files in the task's directory, even while the task runs.
 To protect your files, results go into a new directory task-ID unless you
 typed their pattern, either now or when submitting on this machine. A file
 also goes there after a conflict, for example if several tasks return the
-same name, or if a failed task would replace your file.""",
+same name. All files of a failed task go there, unless it has --resume.""",
 )
 @click.argument("task_id", metavar="ID [NAME=VALUES]...", required=False, shell_complete=complete_id, callback=given_id)
 @click.argument("patterns", nargs=-1, metavar="[PATTERN]...")

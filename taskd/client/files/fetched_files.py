@@ -253,6 +253,8 @@ class FetchedFiles:
     def _must_wait(self, archive: IncomingArchive) -> bool:
         if self._is_single or _has_own_names(archive.result, self.destination):
             return False
+        if self._placement.sets_all_aside(archive.result):
+            return False
         places = archive.files.keys() - self._apart(archive).keys()
         is_first_entry = archive.result.index is not None and not (self._can_compare or _is_named_after_entry(archive))
         return any(is_first_entry or (path not in archive.identical and _is_taken(path)) for path in places)

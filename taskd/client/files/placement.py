@@ -59,7 +59,8 @@ class WhyAside(Enum):
     SAME_NAME = "several tasks have returned the same name"
     UNDECIDED = "other tasks of the sweep may still return the same name"
     NOT_TYPED = "you have not typed the patterns of this task here"
-    NOT_SUCCEEDED = "a task that has not succeeded replaces none of your files"
+    NOT_SUCCEEDED = "the files of a task that has not succeeded may be incomplete"
+    NOT_ENDED = "a task that has not ended replaces none of your files"
     NOT_RESUMED = "your own checkpoint was not sent, so the task has not continued from it"
     EDITED = "yours was changed after the task was submitted"
     OCCUPIED = "another file or directory is in the way"
@@ -163,6 +164,12 @@ class Placement:
         finally:
             self._record_fetched(archive.result)
 
+    def sets_all_aside(self, result: Result) -> bool:
+        """Whether a task's files are from an attempt that has failed or was stopped, and must not pass for results."""
+        if self._destination.force or result.state in ("succeeded", "assigned", "running"):
+            return False
+        return not self._resumes(result.array or result.id)
+
     def _record_fetched(self, result: Result) -> None:
         """A retry with `resume` must not take these files for changes of the user."""
         submitted_ns = self._resuming_submission(result.array or result.id)
@@ -175,6 +182,8 @@ class Placement:
     def _write_members(self, archive: IncomingArchive, file: BinaryIO, apart: Mapping[str, WhyAside]) -> None:
         directories: set[str] = set()  # These names are directories in the archive, and not the user's links.
         why_all = next(iter(apart.values()), None) if len(apart) == len(archive.files) else None
+        if self.sets_all_aside(archive.result):
+            why_all = WhyAside.NOT_SUCCEEDED
         for member, content in read_members(file):
             member.name = result_name(member.name)
             if member.is_directory:
@@ -231,14 +240,12 @@ class Placement:
         status = os.stat(path) if os.path.isfile(path) else os.lstat(path)
         if state_of(status) in self._written_states:
             return None  # We have written this very file a moment ago, perhaps under a name that a link gives it.
-        if not result.is_success and result.state not in UNFINISHED and not self._resumes(task_id):
-            return WhyAside.NOT_SUCCEEDED
         since_ns = destination.submitted_ns if name in archive.sent else destination.waits_since_ns
         is_edited = 0 < since_ns < status.st_mtime_ns <= time.time_ns() and path not in archive.identical
         if is_edited or result.state in UNFINISHED:
             if state_of(status) in archive.early_copies:
                 return None
-            return WhyAside.EDITED if is_edited else WhyAside.NOT_SUCCEEDED
+            return WhyAside.EDITED if is_edited else WhyAside.NOT_ENDED
         is_unsent = archive.is_at_start and destination.checkpoint is not None and name not in destination.checkpoint
         is_older = max(status.st_mtime_ns, status.st_ctime_ns) < destination.submitted_ns
         return WhyAside.NOT_RESUMED if is_unsent and is_older and self._resumes(task_id) else None
