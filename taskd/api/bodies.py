@@ -26,6 +26,7 @@ encode_lines = _encoder.encode_lines
 # Searching a small request for duplicate keys takes 4 microseconds. Lists of tasks are not searched, because it would
 # take a tenth of the time of a large submission.
 KEYS_CHECKED_BYTES_MAX = 64 << 10
+ERROR_END_CHARS = 500  # Kept at each end of an error of the decoder, which can quote megabytes of the request.
 
 _PLACE = re.compile(r"(?P<message>.*?)(?: - at (?P<key>`key` in )?`\$?(?P<path>[^`]*)`)?", re.DOTALL)
 
@@ -117,6 +118,8 @@ def locate(error: TaskdError, place: int) -> None:
 
 
 def _invalid(text: str) -> InvalidRequest:
+    if len(text) > 2 * ERROR_END_CHARS:
+        text = f"{text[:ERROR_END_CHARS]}…{text[-ERROR_END_CHARS:]}"
     found = _PLACE.fullmatch(text)
     assert found is not None, text
     message = found["message"]

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import asynccontextmanager
 from time import perf_counter
 from typing import TypeVar, cast
 
 STEP_S = 0.001
-FEW = 50  # Up to this many items are processed at once, because together they take less than one step.
+FEW = 50  # Up to this many items are processed at once, because together they usually take less than one step.
+FEW_S_MAX = 0.02  # If they take longer than this, the others wait for their turn.
 # Limits for lists of tasks, in bytes of JSON. In memory they take about ten times as much. A user can have one long
 # list in progress, or several short lists.
 LISTS_BYTES_MAX = 32 << 20
@@ -35,17 +36,15 @@ class TimeSlicer:
 
     async def each(self, do: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
         """What `do` returns for each item, in order. If it raises, the remaining items are skipped."""
-        if len(items) <= FEW:
+        if len(items) <= 1:
             return [do(item) for item in items]
         results: list[Result] = []
         left = iter(items)
+        if len(items) <= FEW:
+            _work_for(FEW_S_MAX, do, left, results)
         while len(results) < len(items):
             async with self._turn:
-                end = perf_counter() + STEP_S
-                for item in left:
-                    results.append(do(item))
-                    if perf_counter() > end:
-                        break
+                _work_for(STEP_S, do, left, results)
                 await asyncio.sleep(0)
         return results
 
@@ -73,6 +72,15 @@ class TimeSlicer:
                 del self._sharers[work]
                 if work.cancel() or work.cancelled() or work.exception() is not None:
                     self._shared = {key: kept for key, kept in self._shared.items() if kept[1] is not work}
+
+
+def _work_for(duration_s: float, do: Callable[[Item], Result], items: Iterator[Item], results: list[Result]) -> None:
+    """Append the results of the next items, at least one, until the time is over."""
+    end = perf_counter() + duration_s
+    for item in items:
+        results.append(do(item))
+        if perf_counter() > end:
+            break
 
 
 class FairShare:

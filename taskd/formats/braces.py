@@ -12,6 +12,7 @@ from itertools import chain, pairwise, product
 
 WORDS_MAX = 1000
 CHARACTERS_MAX = 200_000
+TOKENS_MAX = 30_000  # More than the 100 patterns of a submission can have. Reading so many takes a tenth of a second.
 _NUMBER = "[-+]?[0-9]{1,18}"
 _TOKEN = re.compile(
     r"\[(?P<quoted>[{,}])\]"
@@ -25,6 +26,13 @@ class ExpansionBudget:
 
     def __init__(self) -> None:
         self._characters = 0
+        self._tokens = 0
+
+    def spend_token(self) -> None:
+        """Count one brace, comma or other part of a text. Raises ValueError if there are too many."""
+        self._tokens += 1
+        if self._tokens > TOKENS_MAX:
+            raise ValueError(f"the text has more than {TOKENS_MAX:,} braces, commas and other parts")
 
     def spend(self, words: int, length: int) -> None:
         """Count this many words of up to `length` characters. Raises ValueError if that is too much."""
@@ -40,6 +48,7 @@ def expand(text: str, budget: ExpansionBudget | None = None) -> list[str]:
     parts: list[list[str]] = []  # A word has one choice from each part. Braces are text until their list is complete.
     open_lists: list[list[int]] = []  # for each, the places in `parts` of its brace and of its commas
     for token in _TOKEN.finditer(text):
+        budget.spend_token()
         place = len(parts)
         parts.append([token["quoted"] or token[0]])
         if token["ends"]:

@@ -30,7 +30,8 @@ async def test_others_have_their_turn_after_each_step(monkeypatch: pytest.Monkey
     assert await lists[1] == [-number for number in range(1000, 1100)]
 
 
-async def test_a_few_items_do_not_wait_for_a_time_slice() -> None:
+async def test_a_few_items_do_not_wait_for_a_time_slice(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(turns_module, "FEW_S_MAX", 60.0)
     time_slicer = TimeSlicer()
     async with time_slicer._turn:
         assert await time_slicer.each(abs, range(-FEW, 0)) == list(range(FEW, 0, -1))

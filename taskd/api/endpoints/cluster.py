@@ -214,20 +214,25 @@ async def reload(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def pause(request: ApiRequest, service: Service) -> ApiResponse:
     """Start no new tasks on this node for a while."""
+    _check_may_pause(request)
     return await _set_pause(request, service, decode(_pause_request, request.body or b"{}"))
 
 
 async def end_pause(request: ApiRequest, service: Service) -> ApiResponse:
     """Start new tasks on this node again."""
+    _check_may_pause(request)
     return await _set_pause(request, service, None)
 
 
-async def _set_pause(request: ApiRequest, service: Service, wanted: PauseRequest | None) -> ApiResponse:
+def _check_may_pause(request: ApiRequest) -> None:
     if not (request.caller.is_admin or request.caller.may_pause):
         raise Forbidden(
             "only administrators may pause or resume this worker, and on its own machine the members of the group "
             "that [worker] pause_group names"
         )
+
+
+async def _set_pause(request: ApiRequest, service: Service, wanted: PauseRequest | None) -> ApiResponse:
     own = await service.node.set_pause(request.caller.user, wanted)
     if wanted is None:
         did = "resumed"

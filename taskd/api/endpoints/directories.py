@@ -15,7 +15,7 @@ from taskd.core.tasks.spec import FilesSpec
 from taskd.errors import DirectoryGone, Forbidden, InvalidRequest, NotFound, TooLarge
 from taskd.files.directory_query import FileQuery, FoundFiles
 from taskd.files.patterns import expand_braces
-from taskd.protocol.messages import id_text
+from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.directories import (
     LOCATED_MAX,
     Directories,
@@ -34,7 +34,7 @@ _directories_request = msgspec.json.Decoder(DirectoriesRequest)
 
 async def list_files(request: ApiRequest, service: Service) -> ApiResponse:
     """The files that a command has left so far."""
-    worker, found = await _find_files(request, service)
+    worker, found = await _find_files(await _own_command(request, service), request, service)
     files = [ListedFile(name, size_bytes) for name, size_bytes in found.largest]
     return answer(
         DirectoryListing(worker, found.count, found.size_bytes, files, [RecentFile(*it) for it in found.newest])
@@ -43,12 +43,13 @@ async def list_files(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def pack_files(request: ApiRequest, service: Service) -> ApiResponse:
     """Let the worker pack the files that match. Only a small archive passes through the leader's daemon."""
+    row = await _own_command(request, service)
     patterns = decode(_pack_request, request.body).patterns
     for pattern in expand_braces(patterns):
         if pattern.startswith("/"):
             raise InvalidRequest(f"{pattern!r} is not below the directory of the task", field="patterns")
     stream = secrets.token_hex(16)
-    _, found = await _find_files(request, service, patterns, stream)
+    _, found = await _find_files(row, request, service, patterns, stream)
     named_stream = stream if found.is_streamed else None
     return answer(
         PackedFiles(
@@ -80,13 +81,17 @@ async def locate(request: ApiRequest, service: Service) -> ApiResponse:
     return answer(Directories(views))
 
 
+async def _own_command(request: ApiRequest, service: Service) -> TaskRow:
+    row = await find_row(request, service)
+    check_own_command(row, request)
+    return row
+
+
 async def _find_files(
-    request: ApiRequest, service: Service, patterns: tuple[str, ...] = (), stream: str = ""
+    row: TaskRow, request: ApiRequest, service: Service, patterns: tuple[str, ...] = (), stream: str = ""
 ) -> tuple[str, FoundFiles]:
     """The name of the task's worker, and its answer. Raises TaskdError."""
     number = ATTEMPT.read(request.query)
-    row = await find_row(request, service)
-    check_own_command(row, request)
     places = [place for place in places_of(row) if not number or place.attempt.number == number]
     if not places:
         raise DirectoryGone(f"attempt {number} of the task has not started" if number else "the task has not started")

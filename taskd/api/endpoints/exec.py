@@ -31,9 +31,9 @@ _exec_request = msgspec.json.Decoder(ExecRequest)
 
 async def exec_after_end(request: ApiRequest, service: Service) -> ApiResponse:
     """Submit the new task. It is not a retry, so nothing changes for the old task or for those that wait for it."""
-    plain = await _as_plain_task(request, service)
     row = await find_row(request, service)
     check_own_command(row, request)
+    plain = await _as_plain_task(request, service)
     if row.state not in FINAL:
         raise Conflict(f"the task has not ended: it is {TaskState(row.state).word}")
     if not (places := places_of(row)):

@@ -159,7 +159,8 @@ async def plan(request: ApiRequest, service: Service) -> ApiResponse:
     commands = _first_commands(tasks[0]) if len(tasks) == 1 else []
     examples = await service.time_slicer.each(_example, tasks)
     explanation = service.tasks.explain_spec(tasks[0].spec) if len(tasks) == 1 else None
-    return answer(Plan([planned(task, service) for task in tasks], count, commands, explanation, examples))
+    details = await service.time_slicer.each(lambda task: planned(task, service), tasks)
+    return answer(Plan(details, count, commands, explanation, examples))
 
 
 def _first_commands(task: NewTask) -> list[str]:

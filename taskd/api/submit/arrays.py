@@ -34,7 +34,7 @@ PLACEHOLDERS_MAX = 128  # In one task. The leader fills those of a thousand entr
 CHECKED_PARAMS = 1000  # Entries whose params are checked at submission. The worker checks those of later entries.
 LITERAL = "For the braces themselves, write {{}}"
 
-_RANGE = re.compile(r" *([0-9]{1,8})(?:-([0-9]{1,8}))? *")
+_RANGE = re.compile(r" *+([0-9]{1,8})(?:-([0-9]{1,8}))? *+")
 _STEP = re.compile(r"[0-9]{1,8} *")
 _SHELL = re.compile(r"(.*/)?(a|ba|c|da|fi|k|mk|rba|tc|ya|z)?sh")
 _OPTION_C = re.compile(r"-[A-Zabd-z]*c[A-Za-z]*|--command")
@@ -61,12 +61,12 @@ async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | 
         raise InvalidRequest("give one of `numbers`, `items` and `packed`", field="array")
     if spec.deadline_s:
         raise InvalidRequest("a sweep has no deadline; `timeout` limits each of its tasks", field="deadline")
+    if len(task.spec_bytes) > ENTRY_BYTES_MAX:
+        raise TooLarge(f"one task of a sweep takes at most {ENTRY_BYTES_MAX} bytes: put the rest into a file")
     if asked.names:
         spec = _with_parameters(spec, asked)
     else:
         _check_items_are_not_code(spec, asked)
-    if len(task.spec_bytes) > ENTRY_BYTES_MAX:
-        raise TooLarge(f"one task of a sweep takes at most {ENTRY_BYTES_MAX} bytes: put the rest into a file")
     copies = _count_placeholders(spec, submission)
     array = await (_read_numbers(asked.numbers, service) if asked.numbers else _read_items(asked, spec, copies))
     array = replace(array, at_once=asked.at_once, max_failures=asked.max_failures, names=asked.names)

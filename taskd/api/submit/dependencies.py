@@ -50,6 +50,7 @@ async def complete(
             raise InvalidRequest(f"no earlier task of this list has the name {name[1:]!r}", field=field)
         if name not in found:
             found[name] = await sweeps.current(await find_row(request, service, name or " ", field))
+            await asyncio.sleep(0)  # One task can name thousands of others.
         return found[name]
 
     seen = 0

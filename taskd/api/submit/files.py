@@ -20,7 +20,7 @@ from taskd.core.tasks.spec import FilesSpec, ProjectSpec, SubmitDir
 from taskd.errors import Forbidden, InvalidRequest, NotFound, TooLarge
 from taskd.files import after_files
 from taskd.files.archive import decompress
-from taskd.files.patterns import expand_braces, from_root
+from taskd.files.patterns import expand_braces, split_parents
 from taskd.formats.limits import INPUT_BYTES_MAX
 from taskd.schema.tasks import (
     FILES_MAX,
@@ -122,8 +122,11 @@ def files_of(task: Submission) -> FilesSpec:
         raise InvalidRequest("only commands have files", field=field)
     if task.input and task.input_file:
         raise InvalidRequest("give either `input` or `input_file`, not both", field="input_file")
+    start = _start_of(task)
+    depth = start.count("/") + 1 if start else 0
     for pattern in expand_braces(task.fetch):
-        if pattern.startswith("/") or ".." in from_root(_start_of(task), pattern).split("/"):
+        parents, rest = split_parents(pattern)
+        if pattern.startswith("/") or parents > depth or ".." in rest.split("/"):
             where = "inside the project" if task.project is not None else "below the directory of the task"
             raise InvalidRequest(f"{pattern!r} is not {where}", field="fetch")
     for link, parts in task.data.items():
