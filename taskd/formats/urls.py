@@ -53,9 +53,15 @@ def without_password(text: str) -> str:
 
 
 def without_login(text: str) -> str:
-    """The text with no user, password, query, or token of a conda channel in its HTTP URLs."""
+    """The text with no user, password, query, or token of a conda channel in its HTTP URLs, and with no password in
+    other URLs. Those need their user and their options, as in `ssh://git@host` or `?sslmode=require`."""
 
     def cleaned(url: re.Match[str]) -> str:
         return re.sub(r"(?<=://)[^/]*@|/t/[^/]+|\?[^#]*", "", url[0])
 
-    return re.sub(r"""https?://[^\s"'`]+""", cleaned, text)
+    def without_passwords(url: re.Match[str]) -> str:
+        rest = re.sub(r"(://[^:/]*):[^/]*@(?!sha256:)", r"\1@", url[0])  # not the tag of a container image
+        return re.sub(r"(?i)([?&;](?:\w*password|pwd)=)[^&;#]*", r"\1", rest)
+
+    text = re.sub(r"""https?://[^\s"'`]+""", cleaned, text)
+    return re.sub(r"""://[^\s"'`]+""", without_passwords, text)
