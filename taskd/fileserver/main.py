@@ -127,6 +127,7 @@ class FilesConnection(HttpConnection):
         self._counted_in: Counter[str] | None = None
         self._tls: ssl.SSLObject | None = None
         self._unknown_peer: socket.socket | None = None  # a local peer whose user is not looked up yet
+        self._early_admission: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Identify the peer. Connections above the limit are closed."""
@@ -153,6 +154,7 @@ class FilesConnection(HttpConnection):
         if tls is None:
             self.source = unix_auth.source_of(peer).partition("uid")[2]
             self._unknown_peer = peer
+            self._early_admission = asyncio.get_running_loop().create_task(self._admit_early())
         else:
             self._tls = tls
             self.source = source_of(plain_host(peer.getpeername()[0]))
@@ -161,6 +163,11 @@ class FilesConnection(HttpConnection):
             self.has_worker_key = key_role == "worker"
             # Disconnect a peer that stops reading.
             peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(replication.SILENCE_S * 1000))
+
+    async def _admit_early(self) -> None:
+        """Look up the user before the first request. By then, a user of the pool may be lent to another owner."""
+        with contextlib.suppress(DirectoryHangs, OSError):  # The request tries again, and reports the error.
+            await self.admit()
 
     async def admit(self) -> None:
         """Set `caller`, if the peer is a user of this machine who may use the API. Raises DirectoryHangs, OSError."""
@@ -181,6 +188,8 @@ class FilesConnection(HttpConnection):
     def connection_lost(self, exc: BaseException | None) -> None:
         """Stop counting this connection."""
         super().connection_lost(exc)
+        if self._early_admission is not None:
+            self._early_admission.cancel()
         self.count_in(None)
         self._file_process.of_workers.discard(self)
 

@@ -236,6 +236,21 @@ def test_the_key_of_a_task_only_stores_results(make: Make, monkeypatch: pytest.M
         assert head.ask(method, name, body, Authorization=f"Bearer {key}")[0] == status, (method, key)
 
 
+def test_a_local_user_is_identified_before_the_first_request(
+    make: Make, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """Otherwise a silent connection of a lent user would later act for the next owner of that user."""
+
+    async def admit(*_: object) -> None:
+        (tmp_path / "identified").touch()
+
+    monkeypatch.setattr(UnixAuthenticator, "admit", admit)
+    (head,) = cluster(make, 1, 0)
+    with socket.socket(socket.AF_UNIX) as silent:
+        silent.connect(head.socket)
+        eventually((tmp_path / "identified").exists)
+
+
 def test_a_result_stays_though_the_same_bytes_were_sent_before(make: Make) -> None:
     head, hand = cluster(make, 1, 1)
     hand.ask("PUT", NAME, CONTENT)
