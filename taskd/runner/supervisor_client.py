@@ -502,7 +502,8 @@ class SupervisorClient:
             advice = f"if it was stopped: {sudo}kill -CONT {self.pid}; otherwise end it with its tasks: {restart}"
             return Problem("supervisor", "the supervisor of tasks does not answer", advice)
         if self._has_other_protocol:
-            return Problem("supervisor", FROM_BEFORE_UPGRADE, f"wait, or end them so that they run again: {restart}")
+            advice = f"wait, or end them, which loses their work since their start or their last copy: {restart}"
+            return Problem("supervisor", FROM_BEFORE_UPGRADE, advice)
         return None
 
     def check_machine(self, margin: int) -> asyncio.Future[list[Problem]]:
