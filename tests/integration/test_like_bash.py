@@ -230,6 +230,9 @@ def assert_same(comparison: Comparison, argv: list[str], *options: str) -> None:
     stderr = without_wait_notes(found.stderr.decode("latin-1")).encode("latin-1")
     # The last two can follow output that does not end with a newline.
     stderr = re.sub(rb"taskd: (sending \d+ files|task \w+ waits:|replaced \d+ files?:) .*\n", b"", stderr)
+    if expected.exit_code:  # The files of a failed task arrive in its own directory.
+        stderr = re.sub(rb"taskd: wrote \d+ files? to a new directory, .*\n", b"", stderr)
+        found = found._replace(files={name.partition("/")[2]: file for name, file in found.files.items()})
     assert found._replace(stderr=stderr) == expected
 
 
