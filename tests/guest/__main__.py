@@ -36,7 +36,7 @@ ACCELERATOR = "tcg"  # Software, which works anywhere; TASKD_GUEST_ACCELERATOR=k
 SKIPPED = 77  # Said by exit code: it cannot be done here.
 # What the tests and taskd's runners import; the rest of what developing needs would only make the archive large.
 PACKAGES = ("msgspec", "click", "pytest", "_pytest", "pluggy", "iniconfig", "packaging", "pytest_asyncio", "pygments",
-            "typing_extensions.py", "uvloop", "py.py")  # fmt: skip
+            "typing_extensions.py", "uvloop", "blake3", "py.py")  # fmt: skip
 UNNEEDED = ("test", "idlelib", "tkinter", "lib2to3", "ensurepip", "turtledemo", "site-packages")
 # Names of every kind that a Debian has and tests use.
 USERS = "root:x:0:0:root:/root:/bin/sh\nnobody:x:65534:65534:nobody:/:/bin/sh\n"
