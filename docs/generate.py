@@ -34,6 +34,7 @@ from taskd.client.files import task_files
 from taskd.config.settings import RELOADABLE, SETTINGS
 from taskd.core.disk import metadata
 from taskd.core.leader import admission
+from taskd.core.settings import HISTORY_ROWS_MAX
 from taskd.core.tasks import arrays, bounds, scheduling_class, spec
 from taskd.daemon import file_transfers
 from taskd.errors import NO_DAEMON_EXIT_CODE
@@ -213,7 +214,8 @@ def limits_page() -> Iterator[str]:
             ("your own modules that an `Executor` sends", format_size(module_upload.BYTES_MAX)),
         ],
         "Output, and how long things are kept": [
-            ("finished tasks, with their results and returned files", setting("scheduler.finished_age_max")),
+            ("all finished tasks, with their files", setting("scheduler.finished_age_max")),
+            ("tasks of one owner that then [stay for a year](../how-to/old-results.md)", HISTORY_ROWS_MAX),
             ("kept directories on one worker, and long outputs, while it has room", limits.KEPT_PER_WORKER_MAX),
             ("all output on one worker", setting("worker.output_bytes_max")),
             ("one stream of one attempt; the oldest bytes are dropped", setting("worker.output_stream_bytes_max")),

@@ -32,7 +32,7 @@ class Rank(IntEnum):
     """Lower ranks are deleted first."""
 
     CACHE = 0  # can be made again: archives, data and environments
-    RESULT = 1  # output and kept directories
+    RESULT = 1  # output, kept directories, and the old results of a scheduler on the same node
     UNSAVED = 2  # a directory with results that were not delivered, or with the only state of a task with `resume`
 
 

@@ -33,6 +33,7 @@ from taskd.core.tasks.archives import AbsentArchives, Deletion
 from taskd.core.tasks.checkpoints import CopyId
 from taskd.errors import Conflict, DiskFull, FilesDeleted, NotFound, TooLarge
 from taskd.files.archive import HashingWriter
+from taskd.files.eviction import free_bytes_wanted
 from taskd.fileserver.tombstones import Tombstones
 from taskd.formats.deletions import deletion_text
 from taskd.formats.limits import ARCHIVE_NAME_PATTERN
@@ -59,6 +60,7 @@ SENDER_SUFFIX = ".sender"
 RECOUNT_S = 5.0  # How often a full store checks which archives the daemon has purged.
 OWNERS_SHOWN_MAX = 1000  # Owners in the usage report. Limited, because a worker key can invent any number of owners.
 FREE_ADVICE = "Fetch finished results, and delete them with `taskd clean ID`. Or raise files_max"
+DATABASE_MARGIN = 2  # Old archives leave this many times the space free below which the database refuses tasks.
 FREE_INODES_MIN = 100  # Below this, old archives are evicted.
 RECOUNT_BYTES = 1 << 20  # A cache that seems too full for a larger archive is always counted again.
 UNSYNCED_BYTES_MAX = 1 << 30  # Nothing shows progress during the last fsync, so that must not take minutes.
@@ -322,9 +324,11 @@ class ArchiveStore:
         return {owner: self._taken[None, owner] for owner in self.old_bytes}
 
     def has_free_room(self, size_bytes: int) -> bool:
-        """Whether an archive fits without any eviction."""
+        """Whether an archive fits without any eviction, also by a worker on the same disk."""
         is_within_limit = self._used_bytes() + size_bytes <= self.bytes_max
-        return is_within_limit and size_bytes + self._free_wanted_bytes() <= self._disk_room() + self._free_min_bytes
+        disk = self._disk()
+        wanted_bytes = max(DATABASE_MARGIN * self._free_min_bytes, free_bytes_wanted(disk.f_blocks * disk.f_frsize))
+        return is_within_limit and size_bytes + wanted_bytes <= disk.f_bavail * disk.f_frsize
 
     def bytes_to_evict(self, arriving_bytes: int) -> int:
         """How much must go before this many bytes of an upload are written. A disk that others have filled counts only
@@ -335,15 +339,11 @@ class ArchiveStore:
         disk = self._disk()
         if disk.f_files and disk.f_favail < FREE_INODES_MIN <= disk.f_favail + len(self._known_old):
             excess_bytes = max(excess_bytes, FILE_BYTES)
-        for wanted_bytes in (self._free_wanted_bytes(), self._free_min_bytes):
+        for wanted_bytes in (DATABASE_MARGIN * self._free_min_bytes, self._free_min_bytes):
             lacking_bytes = wanted_bytes + arriving_bytes - disk.f_bavail * disk.f_frsize
             if lacking_bytes <= self.old_bytes.total():
                 return max(excess_bytes, lacking_bytes)
         return excess_bytes
-
-    def _free_wanted_bytes(self) -> int:
-        """What old archives leave free on their disk. The database refuses tasks below its minimum."""
-        return 2 * self._free_min_bytes
 
     def _used_bytes(self) -> int:
         to_come = sum(upload.missing_bytes for upload in self._uploads)
@@ -431,7 +431,7 @@ class ArchiveStore:
     def _make_space(self, size: int, sender: Sender, is_result: bool) -> None:
         if self._is_cache:
             disk = self._disk()
-            self._evict(size, disk.f_bavail * disk.f_frsize)
+            self._shrink_cache(size, disk.f_bavail * disk.f_frsize)
             return
         for name in self._require_room(size, sender, is_result):
             if self._refusal(size, sender, is_result) is None:
@@ -551,7 +551,7 @@ class ArchiveStore:
             free_bytes[f"the share of {sender.user}{where}"] = user_share * (bytes_max - taken + own) - own
         return free_bytes
 
-    def _evict(self, size: int, free: int) -> None:
+    def _shrink_cache(self, size: int, free: int) -> None:
         """Free space in a cache.
 
         It shrinks if the disk is nearly full, because tasks unpack their files on that disk.

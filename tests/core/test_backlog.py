@@ -78,7 +78,7 @@ ELSEWHERE = {
     "runs_alone",  # The record says it.
     "array", "entry",  # The id says it.
     "files", "software", "terminal", "port", "exec_of",  # A constraint says it.
-    "input", "submit_dir", "umask", "job_number", "notify",
+    "input", "submit_dir", "umask", "job_number", "notify", "is_from_schedule",
 }  # fmt: skip
 NEEDS: dict[str, object] = {
     "constraints": ("gpu",), "resources": {"gpus": 1000}, "deadline_s": 9.0, "origin": "worker", "on_lost": "fail",

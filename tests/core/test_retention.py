@@ -128,7 +128,7 @@ def test_a_clock_that_jumps_ahead_does_not_end_the_wait_for_a_scheduler(world: W
 
 def test_the_stamps_stay_few(world: World) -> None:
     world.run(20 * AGE_S)
-    assert len(world.scheduler.ages.stamps.commits) <= AGE_S / SETTINGS.purge_wait_s + 2
+    assert len(world.scheduler.ages.stamps.commits) <= 2 * AGE_S / SETTINGS.purge_wait_s  # A review has two steps.
 
 
 def test_tasks_of_terms_without_stamps_are_deleted_too(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

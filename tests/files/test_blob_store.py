@@ -128,7 +128,7 @@ def test_a_full_disk_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.M
 
 def test_partial_files_of_a_dead_process_are_removed(tmp_path: Path) -> None:
     (tmp_path / "files").mkdir()
-    arrival = Upload(opened(tmp_path).path(named(b"x")), 0.0, Sender(), "head")
+    arrival = Upload(opened(tmp_path).path(named(b"x")), 1, 0.0, Sender(), "head")
     arrival.write(b"x")
     opened(tmp_path)
     assert list((tmp_path / "files").iterdir()) == []
@@ -167,7 +167,7 @@ def test_the_limit_that_is_shown_is_the_one_that_refuses(tmp_path: Path) -> None
             stack.callback(store.receive(f"{number:064}", mib * MIB - FILE_BYTES, sender=Sender(user)).drop)
         owners = [OwnerFiles("bob", 10 * MIB, 12 * MIB), OwnerFiles("ana", 4 * MIB, 7 * MIB)]
         assert store.usage() == FileStore(14 * MIB, 20 * MIB, owners)
-        with pytest.raises(DiskFull, match=r"the share of bob is full.*taskd cluster files --free"):
+        with pytest.raises(DiskFull, match=r"the share of bob is full.*taskd clean"):
             store.receive("2" * 64, 2 * MIB - FILE_BYTES + 1, sender=Sender("bob"))
         stack.callback(store.receive("2" * 64, 2 * MIB - FILE_BYTES, sender=Sender("bob")).drop)
 

@@ -23,6 +23,7 @@ from taskd.errors import DiskFull, Forbidden
 from taskd.files.keys import task_key
 from taskd.fileserver import blob_store, main, replication, schedulers
 from taskd.fileserver.blob_store import Sender
+from taskd.fileserver.eviction import StoreEvictor
 from taskd.fileserver.streams import SplicedEnd
 from taskd.ipc.stream_frames import request_head
 from taskd.net.keyring import Keys
@@ -207,7 +208,7 @@ async def test_an_archive_is_counted_although_its_client_leaves_at_the_last_mome
     ended = asyncio.Event()
     store.end.side_effect = lambda _: ended.set()
     loop = asyncio.get_running_loop()
-    filling = asyncio.create_task(replication.Copies(store, Mock()).fill(arrival, content))
+    filling = asyncio.create_task(replication.Copies(store, Mock(), StoreEvictor(store)).fill(arrival, content))
     arrival.drop.side_effect = lambda: loop.call_soon_threadsafe(filling.cancel)
     await asyncio.wait_for(ended.wait(), 20)
 

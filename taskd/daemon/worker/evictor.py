@@ -13,13 +13,14 @@ import time
 from collections import Counter
 from collections.abc import Callable, Container, Mapping, Sequence
 
+from taskd.core.settings import HISTORY_S
 from taskd.core.tasks.spec import TaskSpec
 from taskd.daemon.files import Files
 from taskd.daemon.logs import log
 from taskd.daemon.worker.task_archives import TaskArchives
 from taskd.files.eviction import DiskState, Rank, StoredItem, evict, surplus, unused
 from taskd.files.left_files import NO_USAGE, DiskUsage
-from taskd.fileserver.blob_store import ArchiveStore
+from taskd.fileserver.blob_store import OldArchive
 from taskd.formats.sizes import format_size
 from taskd.protocol.messages import AttemptKey
 from taskd.runner.output.retention import OutputRetention
@@ -48,6 +49,9 @@ class Evictor:
         output_bytes_max: int,
     ) -> None:
         self._files = files
+        self._store = files.archives
+        self._old: dict[str, OldArchive] = {}  # by name, as of `_old_version`
+        self._old_version: tuple[int, ...] = ()
         self._archives = archives
         self._output = output
         self._supervisor = supervisor
@@ -146,10 +150,18 @@ class Evictor:
         self._supervisor.remove_stored(device, items)
         await asyncio.to_thread(self._output.remove, [item.name for item in items if item.kind == "output"])
         if archives := [item.name for item in items if item.kind == "archive"]:
-            await asyncio.to_thread(self._files.remove_cached, archives)
+            await asyncio.to_thread(self._remove_archives, archives)
         for kind, count in Counter(item.kind for item in items).items():
             size = format_size(sum(item.usage.size_bytes for item in items if item.kind == kind))
             log("info", "stored files are deleted", kind=kind, count=count, size=size, reason=reason)
+
+    def _remove_archives(self, names: list[str]) -> None:
+        """Blocks. Raises OSError."""
+        if self._files.is_cache:
+            self._files.remove_cached(names)
+        else:
+            for name in names:
+                self._store.evict(self._old[name])
 
     # -- Listing -------------------------------------------------------------------------------------------------------
 
@@ -169,14 +181,27 @@ class Evictor:
         return disks, bool(of_supervisor)
 
     def _list_own(self, archives_in_use: Container[str]) -> list[DiskContent]:
-        """On a node that is also a scheduler, the archives are not a cache. Blocks. Raises OSError."""
-        found = ArchiveStore(self._files.directory, self._files.config).all() if self._files.is_cache else []
-        archives = [
-            StoredItem("archive", name, Rank.CACHE, DiskUsage(size_bytes, 1), used_s, name in archives_in_use)
-            for name, used_s, size_bytes in found
-        ]
+        """Blocks. Raises OSError."""
+        archives = self._cached_archives(archives_in_use) if self._files.is_cache else self._old_archives()
         archives_disk, output_disk = self._measure()
         return [DiskContent(archives_disk, archives), DiskContent(output_disk, self._output.items())]
+
+    def _cached_archives(self, in_use: Container[str]) -> list[StoredItem]:
+        return [
+            StoredItem("archive", name, Rank.CACHE, DiskUsage(size_bytes, 1), used_s, name in in_use)
+            for name, used_s, size_bytes in self._store.all()
+        ]
+
+    def _old_archives(self) -> list[StoredItem]:
+        """On a node that is also a scheduler, only the old results and states of its store may go; states first."""
+        if (version := self._store.old_version()) != self._old_version:
+            self._old = {archive.name: archive for archive in self._store.all_old()}
+            self._old_version = version
+        items = []
+        for name, kind, owner, ended_s, size_bytes in self._old.values():
+            used_s = ended_s if kind == "results" else ended_s - HISTORY_S
+            items.append(StoredItem("archive", name, Rank.RESULT, DiskUsage(size_bytes, 1), used_s, owner=owner))
+        return items
 
     def _measure(self) -> list[DiskState]:
         """The disks of the archives and of the output. Blocks. Raises OSError."""
