@@ -30,7 +30,7 @@ A sweep stands for its finished tasks, with all retries. The tasks stay in the
 list, with their results, their output, and returned files of a few KiB.
 Inputs that several tasks share go when you clean those together. A retry then
 needs your originals. Files in your own directories are never deleted.
-Workers keep their caches of sent files until those expire or need to give way.
+Workers keep their caches of sent files until those expire or must give way.
 The exit code is 1 if a worker does not answer.""",
 )
 @ids_argument

@@ -125,7 +125,6 @@ class ShimAttempt:
         self._common = common
         self._start = assignment.start
         self._line = msg.decode_command_line(assignment.start.command)
-        self._memory_bytes_max = assignment.memory_bytes
         self._oom_score = oom_score
         self._meter = MemoryMeter(assignment.memory_group)
         self._reported_bytes = 0
@@ -660,7 +659,7 @@ class ShimAttempt:
         tool = Descendants()
         cgroup = self._cgroup if has_limits else None
         tool.add_first(self._spawn(msg.CommandLine(tuple(argv), {}), variables, files, cgroup))
-        memory_bytes_max = self._memory_bytes_max if has_limits else None
+        memory_bytes_max = self._assignment.memory_bytes if has_limits else None
         self._tools_end_at = min(self._tools_end_at, time.monotonic() + TOOL_S_MAX)
         try:
             while tool.status is None:
@@ -783,8 +782,8 @@ class ShimAttempt:
         # The command must not wait for a supervisor that does not read.
         if self._start.is_command and self._supervisor.is_writable:
             self._report_progress()
-        if self._memory_bytes_max is not None:
-            self._check_memory(self._memory_bytes_max)
+        if self._assignment.memory_bytes is not None:
+            self._check_memory(self._assignment.memory_bytes)
         if self._needs_autogroup:
             self._set_autogroup()
 
