@@ -37,10 +37,11 @@ async def test_only_the_owner_uses_a_kept_directory(service: FakeService, caller
         ("GET", f"/v1/tasks/{task_id}/directory", None),
         ("POST", f"/v1/tasks/{task_id}/directory/archive", {"patterns": ["."]}),
         ("POST", f"/v1/tasks/{task_id}/exec", {"argv": ["true"]}),
-        ("POST", "/v1/tasks/clean", {"ids": [task_id]}),
     ):
         assert (await service.ask(*request, caller))[0] == 403
         assert (await service.ask(*request, ALICE))[0] != 403
+    status, _ = await service.ask("POST", "/v1/tasks/clean", {"ids": [task_id]}, caller)
+    assert status == (200 if caller == ROOT else 403)
     _, answer = await service.ask("POST", "/v1/tasks/directories", {"ids": [task_id]}, caller)
     assert [directory["state"] for directory in answer["directories"]] == ["forbidden"]
 

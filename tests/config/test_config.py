@@ -313,7 +313,7 @@ def test_changes_are_sorted_into_those_that_need_a_restart_and_those_that_do_not
 def test_the_core_has_the_same_settings_of_the_scheduler():
     ours = Config().scheduler
     for name, default in msgspec.structs.asdict(CoreSettings()).items():
-        if name in ("window", "is_shared", "preemption_wait_s", "preemption_exempt_s"):
+        if name in ("window", "is_shared", "preemption_wait_s", "preemption_exempt_s") or name.startswith("history_"):
             continue  # Of no concern to operators.
         # Of durations that may be written as text the key does not name the unit.
         key = name if hasattr(ours, name) else name.removesuffix("_s")

@@ -15,7 +15,14 @@ from taskd.errors import ConfigError
 
 # Settings of [scheduler] that a leader does not need, and the other way round.
 NOT_THE_LEADERS = {"free_disk_min_bytes"}  # looked at before a request reaches it
-NOT_SET = {"preemption_wait_s", "preemption_exempt_s", "is_shared", "window"}  # for tests
+NOT_SET = {
+    "history_age_max_s",
+    "history_rows_max",
+    "preemption_wait_s",
+    "preemption_exempt_s",
+    "is_shared",
+    "window",
+}  # for tests
 OTHER_NAMES = {"finished_age_max": "finished_age_max_s"}
 
 
