@@ -89,6 +89,16 @@ def test_one_large_entry_counts_only_until_ten_others_have_succeeded(has_ended: 
     assert (counts[8], counts[10]) == (2, 8)
 
 
+def test_two_large_entries_count_for_as_long_as_they_run() -> None:
+    lab = MemoryLab(16)
+    large = lab.sweep(60)[:2]
+    for entry in large:
+        lab.grow(entry, 5)
+    for _ in range(15):
+        lab.succeed_at(min(entry for entry in lab.running(11) if entry not in large), 0)
+    assert len(lab.running(11)) == 3
+
+
 def test_large_entries_that_recur_keep_their_room() -> None:
     lab = MemoryLab(16)
     lab.sweep(60)

@@ -5,6 +5,7 @@ An estimate only decides where a task starts. It is never a limit. All sizes are
 
 from __future__ import annotations
 
+import heapq
 from collections import deque
 from collections.abc import Container, Sequence
 
@@ -42,6 +43,14 @@ class SweepNeed(Struct):
     killed: int = 0  # the greatest size of a killed entry, with its margin
     killed_s: float = 0.0  # when that was last set, UTC
     succeeded: int = 0  # the greatest peak of an entry that has succeeded
+    measured: dict[bytes, Task] = {}  # by id: running entries that have reported a size. A lost one has the size 0.
+
+    def on_success(self, peak: int) -> None:
+        """One large entry may be an exception, but a size that two running entries have stays recent."""
+        self.killed = 0
+        self.succeeded = max(self.succeeded, peak)
+        sizes = [it.measured_bytes for it in self.measured.values()]
+        self.recent.append(heapq.nlargest(2, [*sizes, 0, 0])[1])
 
     def covers(self, size: int) -> bool:
         """Whether an entry has succeeded that was about this large, or larger. Then this size needs no margin."""
@@ -142,6 +151,7 @@ class MemoryNeeds:
         if task.measured_bytes and task.spec.entry is not None:
             sweep = self.sweeps.setdefault(task.spec.entry.array, SweepNeed())
             sweep.recent[-1] = max(sweep.recent[-1], size)
+            sweep.measured[task.id] = task
 
     def judge(self, task: Task, worker: KnownWorker, ended: AttemptEnded, now_s: float) -> AttemptEnded:
         """Learn from the end of a command's attempt, which has left the worker. Returns the end to record: that is
@@ -150,10 +160,10 @@ class MemoryNeeds:
         peak = report.memory_peak_bytes
         self._learn(task, peak)
         sweep = self._sweep_of(task)
-        if sweep is not None and ended.outcome == Outcome.OK:
-            sweep.killed = 0
-            sweep.recent.append(0)
-            sweep.succeeded = max(sweep.succeeded, peak)
+        if sweep is not None:
+            sweep.measured.pop(task.id, None)
+            if ended.outcome == Outcome.OK:
+                sweep.on_success(peak)
         if ended.outcome != Outcome.OOM or report.error is None or report.error.type != MEMORY_FULL:
             return ended
         room = _with_margin(peak, worker.memory_bytes)
