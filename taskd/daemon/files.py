@@ -14,7 +14,7 @@ import secrets
 import shlex
 import socket
 import subprocess
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from http import HTTPStatus
 from pathlib import Path
 
@@ -100,6 +100,7 @@ class Files:
         self.is_reachable = False  # whether the leader's port accepts connections from here
         self.config = config  # with finished_age_max from the last reload
         self.make_room: Callable[[int], asyncio.Event] | None = None  # on a worker: see Evictor
+        self.wait_for_room: Callable[[int], Awaitable[None]] | None = None  # likewise
         self._directory = directory
         self._node = node
         # The task user may lack access to the API, but tasks have keys. The file process itself rejects other users.
@@ -199,8 +200,8 @@ class Files:
         until = math.inf
         while (response := await self.try_download(name)).status >= 400:
             problem = error_of(response)
-            if response.status == DiskFull.status and self.make_room is not None:
-                await self.make_room(read_error(response.body).error.details.get("free_bytes_needed", 0)).wait()
+            if response.status == DiskFull.status and self.wait_for_room is not None:
+                await self.wait_for_room(read_error(response.body).error.details.get("free_bytes_needed", 0))
             until = min(until, monotonic() + DOWNLOAD_RETRY_S)
             if not isinstance(problem, Unavailable) or response.status == DiskFull.status or monotonic() > until:
                 raise problem

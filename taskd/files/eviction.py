@@ -9,11 +9,12 @@ import heapq
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import IntEnum
+from itertools import islice
 from typing import Literal
 
 from msgspec import Struct
 
-from taskd.files.left_files import DiskUsage
+from taskd.files.left_files import NO_USAGE, DiskUsage
 from taskd.formats.limits import KEPT_PER_WORKER_MAX
 
 FREE_BYTES_MAX = 10 << 30
@@ -49,6 +50,13 @@ class StoredItem(Struct, array_like=True, frozen=True, gc=False):
     ran_s: float = 0.0  # how long its command ran
 
 
+class RoomNeed(Struct, frozen=True):
+    """Free room that a task, the worker or a scheduler needs, and the highest rank that may be deleted for it."""
+
+    free: DiskUsage
+    rank_max: Rank = Rank.RESULT
+
+
 class DiskState(Struct, array_like=True, frozen=True):
     """A file system at one moment. Some do not count inodes, and have a total of 0."""
 
@@ -80,32 +88,34 @@ def free_bytes_wanted(disk_bytes: int) -> int:
     return min(disk_bytes // 10, FREE_BYTES_MAX)
 
 
-def evict(items: Sequence[StoredItem], disk: DiskState, needs: Sequence[DiskUsage] = ()) -> list[StoredItem]:
+def evict(
+    items: Sequence[StoredItem], disk: DiskState, needs: Sequence[RoomNeed] = (), passing: DiskUsage = NO_USAGE
+) -> list[StoredItem]:
     """What to delete next from one disk. The caller deletes it, measures again, and repeats until the list is empty.
 
     Only caches are deleted for a goal that cannot be reached, and the last rank is not deleted for the threshold.
 
     Args:
-        needs: Amounts of free room without which a task or the worker cannot go on.
+        passing: What copies and results take that are about to leave. Only caches are deleted for that room.
     """
-    for_bytes = _evict_for(lambda usage: usage.size_bytes, items, disk, needs)
-    return for_bytes or _evict_for(lambda usage: usage.inodes, items, disk, needs)
+    for_bytes = _evict_for(lambda usage: usage.size_bytes, items, disk, needs, passing)
+    return for_bytes or _evict_for(lambda usage: usage.inodes, items, disk, needs, passing)
 
 
 def surplus(items: Sequence[StoredItem], bytes_max: int | None = None) -> list[StoredItem]:
     """What to delete of one kind of items, however much room the disk has.
 
-    Above KEPT_PER_WORKER_MAX, an owner loses the items whose commands ran shortest. So a sweep of small tasks does not
-    displace the files of a long run.
+    Above KEPT_PER_WORKER_MAX, the owner who has most loses items: by rank, and then those whose commands ran shortest.
+    So a sweep of small tasks displaces neither the files of a long run nor those of other people.
     """
     chosen = []
-    if bytes_max is not None and (total_bytes := sum(item.usage.size_bytes for item in items)) > bytes_max:
+    if bytes_max is not None and (total_bytes := sum(map(_size_bytes, items))) > bytes_max:
         excess_bytes = total_bytes - int(bytes_max * (1 - EXTRA_PART))
-        chosen = _take(items, excess_bytes, lambda item: item.usage.size_bytes, lambda item: item.used_s)
+        chosen = _take(_by_rank(items, Rank, _size_bytes), excess_bytes, _size_bytes)
     if (count := len(items) - len(chosen)) > KEPT_PER_WORKER_MAX:
         excess_count = count - int(KEPT_PER_WORKER_MAX * (1 - EXTRA_PART))
-        oldest_first = sorted(set(items).difference(chosen), key=lambda item: item.used_s)
-        chosen += _take(oldest_first, excess_count, lambda item: 1, lambda item: item.ran_s)
+        left = sorted(set(items).difference(chosen), key=lambda item: (item.rank, item.ran_s, item.used_s))
+        chosen += islice(_by_owner(left, lambda item: 1), excess_count)
     return chosen
 
 
@@ -115,33 +125,32 @@ def unused(items: Iterable[StoredItem], rank_max: Rank) -> DiskUsage:
 
 
 def _evict_for(
-    amount: Callable[[DiskUsage], int], items: Sequence[StoredItem], disk: DiskState, needs: Sequence[DiskUsage]
+    amount: Callable[[DiskUsage], int],
+    items: Sequence[StoredItem],
+    disk: DiskState,
+    needs: Sequence[RoomNeed],
+    passing: DiskUsage,
 ) -> list[StoredItem]:
     """See `evict`. `amount` chooses bytes or inodes."""
 
-    def take(rank_max: Rank, goal: int) -> list[StoredItem]:
-        candidates = [item for item in items if item.rank <= rank_max]
-        return _take(candidates, goal - free, lambda item: amount(item.usage), lambda item: item.used_s)
-
-    def greatest_reachable(goals: Sequence[int], rank_max: Rank) -> int:
-        free_max = free + amount(unused(items, rank_max))
-        return max((goal for goal in goals if goal <= free_max), default=0)
+    def size(item: StoredItem) -> int:
+        return amount(item.usage)
 
     free = amount(disk.free)
+    soon_free = free + amount(passing)
     threshold = amount(disk.threshold)
-    needed = [amount(need) for need in needs]
-    reserve = [threshold, int(threshold * (1 + EXTRA_PART))] if free < threshold else []
-    goal = max(greatest_reachable(needed, Rank.UNSAVED), greatest_reachable(reserve, Rank.RESULT))
+    if soon_free < threshold:
+        needs = [*needs, RoomNeed(disk.threshold), RoomNeed(disk.threshold.times(1 + EXTRA_PART))]
+    free_max = {rank: soon_free + amount(unused(items, rank)) for rank in Rank}
+    goal = max((amount(need.free) for need in needs if amount(need.free) <= free_max[need.rank_max]), default=0)
     # The sizes of caches are estimates, so the disk is measured again before anything else goes.
-    return take(Rank.CACHE, max(goal, threshold)) or take(Rank.UNSAVED, goal)
+    caches = _take(_by_rank(items, [Rank.CACHE], size), max(goal, threshold) - free, size)
+    return caches or _take(_by_rank(items, Rank, size), goal - soon_free, size)
 
 
-def _take(
-    items: Sequence[StoredItem], wanted: int, amount: Callable[[StoredItem], int], order: Callable[[StoredItem], float]
-) -> list[StoredItem]:
-    """The first unused items whose amounts reach `wanted`, or all if they do not."""
+def _take(candidates: Iterator[StoredItem], wanted: int, amount: Callable[[StoredItem], int]) -> list[StoredItem]:
+    """The first candidates whose amounts reach `wanted`, or all if they do not."""
     taken = []
-    candidates = _in_order(items, amount, order)
     while wanted > 0 and (candidate := next(candidates, None)) is not None:
         taken.append(candidate)
         wanted -= amount(candidate)
@@ -155,21 +164,31 @@ def _take(
     return needed[::-1]
 
 
-def _in_order(
-    items: Sequence[StoredItem], amount: Callable[[StoredItem], int], order: Callable[[StoredItem], float]
+def _by_rank(
+    items: Sequence[StoredItem], ranks: Iterable[Rank], amount: Callable[[StoredItem], int]
 ) -> Iterator[StoredItem]:
-    """The unused items by rank. Within a rank, the owner who still has most loses the first item by `order`."""
-    for rank in Rank:
-        totals = Counter[str]()
-        stacks = defaultdict[str, list[StoredItem]](list)  # by owner; the next to go is on top
-        for item in sorted((item for item in items if item.rank == rank), key=order)[::-1]:
-            totals[item.owner] += amount(item)
-            if not item.is_in_use:
-                stacks[item.owner].append(item)
-        largest_first = sorted((-totals[owner], owner) for owner in stacks)
-        while largest_first:
-            negative_total, owner = heapq.heappop(largest_first)
-            item = stacks[owner].pop()
-            yield item
-            if stacks[owner]:
-                heapq.heappush(largest_first, (negative_total + amount(item), owner))
+    """The unused items of these ranks. Within a rank, the owner who still has most loses their oldest."""
+    for rank in ranks:
+        oldest_first = sorted((item for item in items if item.rank == rank), key=lambda item: item.used_s)
+        yield from _by_owner(oldest_first, amount)
+
+
+def _by_owner(items: Sequence[StoredItem], amount: Callable[[StoredItem], int]) -> Iterator[StoredItem]:
+    """The unused items. In each step, the owner who still has most loses their first."""
+    totals = Counter[str]()
+    stacks = defaultdict[str, list[StoredItem]](list)  # by owner; the next to go is on top
+    for item in reversed(items):
+        totals[item.owner] += amount(item)
+        if not item.is_in_use:
+            stacks[item.owner].append(item)
+    largest_first = sorted((-totals[owner], owner) for owner in stacks)
+    while largest_first:
+        negative_total, owner = heapq.heappop(largest_first)
+        item = stacks[owner].pop()
+        yield item
+        if stacks[owner]:
+            heapq.heappush(largest_first, (negative_total + amount(item), owner))
+
+
+def _size_bytes(item: StoredItem) -> int:
+    return item.usage.size_bytes

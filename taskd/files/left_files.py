@@ -43,6 +43,9 @@ class DiskUsage(NamedTuple):
         listed = list(usages)
         return DiskUsage(sum(usage.size_bytes for usage in listed), sum(usage.inodes for usage in listed))
 
+    def plus(self, other: DiskUsage) -> DiskUsage:
+        return DiskUsage.total((self, other))
+
     def minus(self, other: DiskUsage) -> DiskUsage:
         """Never below zero."""
         return DiskUsage(max(0, self.size_bytes - other.size_bytes), max(0, self.inodes - other.inodes))

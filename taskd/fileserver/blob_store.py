@@ -499,9 +499,6 @@ class ArchiveStore:
         self, size: int, sender: Sender, is_result: bool, deleted: Sequence[str] = (), uncounted: Sequence[str] = ()
     ) -> DiskFull | None:
         """Why an archive does not fit, if some archives were `deleted`, and others counted for no limit."""
-        free = self._disk_room() + self.old_bytes.total() + sum(self._sizes[name][0] for name in deleted)
-        if free < size:
-            return self._nearly_full(size, free)
         left_out = {name: self._forget(name) for name in (*deleted, *uncounted)}
         try:
             free_by_limit = self._free_bytes(sender, is_result)
@@ -511,7 +508,9 @@ class ArchiveStore:
         for part, free_bytes in free_by_limit.items():
             if size > free_bytes:
                 return self._full(size, part, FREE_ADVICE, {} if part == _WHOLE_STORE else {"owner": sender.user})
-        return None
+        # The disk comes last, because a worker on this node deletes files after that refusal.
+        free = self._disk_room() + self.old_bytes.total() + sum(self._sizes[name][0] for name in deleted)
+        return self._nearly_full(size, free) if free < size else None
 
     def _begin(self, name: str, size: int, sender: Sender, used_s: float) -> Upload:
         with _explained(self.node_name):
@@ -591,11 +590,12 @@ class ArchiveStore:
         )
 
     def _nearly_full(self, size: int, free: int) -> DiskFull:
+        """`free` includes the old archives. The need does not rely on them, because a worker may delete them for it."""
         disk = self._disk()
         return DiskFull(
             f"the disk of {self._directory} on {self.node_name} is nearly full: these files need "
             f"{format_size(size)}, and it has room for {format_size(max(0, free))}. Make room there",
-            details={"free_bytes_needed": disk.f_bavail * disk.f_frsize + size - free},
+            details={"free_bytes_needed": disk.f_bavail * disk.f_frsize + size - free + self.old_bytes.total()},
         )
 
     def end(self, upload: Upload) -> None:

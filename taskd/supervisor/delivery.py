@@ -38,7 +38,8 @@ class Delivery:
     def __init__(self, ended: AssignmentEnded, shim_pid: int, now: float, owner: str) -> None:
         self.ended = ended
         self.owner = owner
-        self.crowded_owners: set[str] = set()  # Their commands have lacked the room that these files take.
+        # The owners whose commands have lacked the room that these files take, with the free room that they wait for.
+        self.crowded_owners: dict[str, DiskUsage] = {}
         self._was_reported = False
         self._shim_pid = shim_pid
         self._progress: DeliveryProgress | None = None  # None: the shim is still looking for the files.

@@ -60,6 +60,7 @@ class DiskRoom:
         self._ask_again_at = 0.0
         self._answered_free = NO_USAGE  # the free room at the last answer
         self._removable = NO_USAGE  # from the last answer
+        self._short_at = -math.inf
         self._full_at = -math.inf
         self._freed = deque[tuple[float, DiskUsage]]()  # when evictions and deliveries have recently freed how much
 
@@ -67,6 +68,8 @@ class DiskRoom:
         """The disk now, or when it last answered."""
         with contextlib.suppress(OSError):
             self._disk = measure_disk(self._directory)
+        if self._disk.is_short:
+            self._short_at = time.monotonic()
         if self._disk.is_full:
             self._full_at = time.monotonic()
         return self._disk
@@ -148,7 +151,8 @@ class DiskRoom:
     def awaited_deliveries(self, start: msg.StartProcess) -> list[Delivery]:
         """The deliveries that have to end before a command starts.
 
-        These are its owner's results if there is no room for as much again, and those that have crowded its owner out.
+        These are its owner's results if there is no room for as much again, and those that have crowded its owner
+        out, while that room is still lacking.
         """
         own = [it for it in self.deliveries.values() if it.owner == start.owner]
         if own and start.returns_files:
@@ -156,18 +160,31 @@ class DiskRoom:
             usage = DiskUsage.total(it.usage for it in own)
             if usage.size_bytes > disk.free.size_bytes or (disk.total.inodes and usage.inodes > disk.free.inodes):
                 return own
-        return [it for it in self.deliveries.values() if start.owner in it.crowded_owners]
+        crowding = [it for it in self.deliveries.values() if start.owner in it.crowded_owners]
+        return [it for it in crowding if it.crowded_owners[start.owner].exceeds(self.measure().free)]
+
+    def hold_back(self, owner: str, need: DiskUsage) -> None:
+        """Let an owner's commands wait until so much room is free, or the present deliveries have ended."""
+        for delivery in self.deliveries.values():
+            delivery.crowded_owners[owner] = need
+
+    def is_about_to_be_free(self, need: DiskUsage) -> bool:
+        """Whether so much room is lacking only because of results that still travel."""
+        free = self.measure().free
+        return need.exceeds(free) and not need.exceeds(free.plus(self.travelling))
 
     # -- Tasks that have failed ----------------------------------------------------------------------------------------
+
+    def was_short(self, since: float) -> bool:
+        """Whether a measurement after this time has found the disk short."""
+        return self.measure().is_short or self._short_at >= since
 
     def was_full(self, since: float) -> bool:
         """Whether the disk was full after a recent time, or would be full without the room that was freed since."""
         disk = self.measure()
         return self._full_at >= since or disk.minimum.exceeds(disk.free.minus(self._freed_since(since)))
 
-    def clear_the_way(
-        self, owner: str, had: DiskUsage, full: DiskState, *, since: float, own: DiskUsage, kept: DiskUsage
-    ) -> bool:
+    def clear_the_way(self, owner: str, had: DiskUsage, full: DiskState, *, since: float, own: DiskUsage) -> bool:
         """Whether taskd's own files were in the way of a task that ran out of room.
 
         If so, its next attempt waits for the results that travel. Without those, the worker is asked for more room.
@@ -177,32 +194,25 @@ class DiskRoom:
             full: The disk when the task ended.
             since: A moment before that. What was freed afterwards was still in the way.
             own: What the task has left.
-            kept: What all unused directories take, including the last rank.
         """
         lacks_inodes = full.free.inodes * full.total.size_bytes < full.free.size_bytes * full.total.inodes
 
         def amount(usage: DiskUsage) -> int:
             return usage.inodes if lacks_inodes else usage.size_bytes
 
-        def ask_for_part_of(in_the_way: int, available: DiskUsage) -> None:
-            more = min(GROWTH * max(amount(had), amount(full.threshold)), int(in_the_way * FREED_PART_MAX))
-            need = amount(had) + more
-            if need <= amount(self.measure().free) + amount(available):  # Otherwise other programs took the room.
-                self.ask(DiskUsage(inodes=need) if lacks_inodes else DiskUsage(size_bytes=need))
+        def with_more(more: int) -> DiskUsage:
+            return DiskUsage(inodes=had.inodes + more) if lacks_inodes else DiskUsage(had.size_bytes + more)
 
         notable = max(amount(full.minimum), min(amount(had) * NOTABLE_PART, amount(full.threshold)))
-        removable = amount(self._removable) + amount(self._freed_since(since)) - amount(own)
-        directories = amount(kept) - amount(own)
         if amount(self.travelling) > notable:
-            for delivery in self.deliveries.values():
-                delivery.crowded_owners.add(owner)
-        elif removable > notable:
-            ask_for_part_of(removable, self._removable)
-        elif directories > notable:
-            ask_for_part_of(directories, kept)
-        else:
-            return False
-        return True
+            self.hold_back(owner, with_more(amount(self.travelling)))
+            return True
+        stored = amount(self._removable.plus(self._freed_since(since)).minus(own))
+        if stored > notable:
+            growth = GROWTH * max(amount(had), amount(full.threshold))
+            self.ask(with_more(min(growth, int(stored * FREED_PART_MAX))))
+            return True
+        return False
 
     def _note_freed(self, usage: DiskUsage) -> None:
         now = time.monotonic()

@@ -18,7 +18,7 @@ from msgspec import Struct
 from taskd.core.tasks.spec import SubmitDir
 from taskd.files.directory_query import DirectoryState, FileQuery, LastUse, StateQuery, UseQuery
 from taskd.files.eviction import DiskState, StoredItem
-from taskd.files.left_files import DiskUsage
+from taskd.files.left_files import NO_USAGE, DiskUsage
 from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import AttemptProgress, CopyStatus, Problem, SignalTarget
 
@@ -396,10 +396,11 @@ class DiskContent(SupervisorValue, frozen=True):
 
     disk: DiskState
     items: list[StoredItem]
+    passing: DiskUsage = NO_USAGE  # what copies and results take that are on their way
 
 
 class StoredListed(SupervisorMessage, frozen=True):
-    """Answers ListStored. The room of copies and results that are on their way counts as free."""
+    """Answers ListStored."""
 
     call: int
     answers: list[DiskContent]

@@ -47,8 +47,8 @@ class KeptDirectory(Struct, array_like=True, gc=False):
     is_unsaved: bool = False  # see `Rank.UNSAVED`
 
 
-class _Index(Struct):
-    """What is known about the directories. If this is lost, they are measured again."""
+class _Index(Struct, forbid_unknown_fields=True):
+    """What is known about the directories. If this is lost or has another format, they count as unsaved work."""
 
     kept: dict[str, KeptDirectory] = {}
 
@@ -94,7 +94,7 @@ class PrivateDirectories:
             if name in index.kept:
                 self._kept[name] = index.kept[name]
             else:  # It has probably lost its supervisor, and may hold the work of days.
-                self.keep(name, None, math.inf, is_unsaved=name in self.holders)
+                self.keep(name, None, math.inf, is_unsaved=True)
 
     def find(self, directory: DirectoryId) -> str:
         """The name of the directory that an attempt has now."""

@@ -17,7 +17,6 @@ from msgspec.structs import replace
 
 from taskd.core.tasks.spec import DIRECTORY_GONE, ErrorInfo, Outcome, Report, encode, error_info
 from taskd.files.directory_query import DirectoryId
-from taskd.files.eviction import Rank, unused
 from taskd.files.left_files import NO_USAGE, DiskUsage
 from taskd.ipc.frames import close_all
 from taskd.protocol.messages import NO_PROGRESS, AttemptProgress, CopyStatus
@@ -226,6 +225,12 @@ class SupervisedProcess:
     def _has_filled_disk(self) -> bool:
         return self._error is not None and self._error.type == "DiskFull"
 
+    @property
+    def _forfeits_directory(self) -> bool:
+        """If the task has filled the disk, other tasks would fail while a helper measures its directory. But one that
+        may hold earlier work stays."""
+        return self._has_filled_disk and self._usage is None and not (self.start.is_guest or self._is_resumable)
+
     def _start_timeout(self) -> None:
         if self.start.timeout_s:
             until_kill_s = self.start.timeout_s + self.start.term_delay_s + self.start.grace_s
@@ -316,7 +321,7 @@ class SupervisedProcess:
         if reason := self._drops_files_because or delivery.why_stalled(self._told_to_end_at, now):
             ended = delivery.ended
             if (self.start.returns_files and ended.report.files is None) or delivery.is_copying:
-                ended = delivery.given_up(reason, is_kept=not self._has_filled_disk)
+                ended = delivery.given_up(reason, is_kept=not self._forfeits_directory)
             is_own_fault = self._has_filled_disk and ended.outcome is Outcome.PREEMPTED
             self._abort(Outcome.EXCEPTION if is_own_fault else ended.outcome, ended.report, ended.ended_s)
         else:
@@ -447,34 +452,40 @@ class SupervisedProcess:
         The worker does not evict the inputs of this attempt meanwhile, so its next attempt finds them.
         """
         room = self._room
-        error_type = report.error.type if report.error is not None else ""
-        has_failed = self.start.is_command and (outcome is Outcome.EXIT_NONZERO or error_type in _DISK_ERRORS)
         since = max(self._began_at, time.monotonic() - FULL_DISK_S)
         own = self._usage or NO_USAGE
-        end = partial(self._report_end, outcome, report, ended_s)
-
-        def has_run_out() -> bool:
-            """Whether the attempt has lacked an unknown amount of room. This is exact once removals have ended."""
-            if self._lacks_room:
-                return not self._free_bytes_needed
-            return has_failed and (error_type == "DiskFull" or room.was_full(since))
-
-        if not (has_run_out() or self._lacks_room or (self._usage is not None and room.is_worth_asking(own))):
-            end()
+        leaves_much = self._usage is not None and room.is_worth_asking(own)
+        if not (leaves_much or self._free_bytes_needed or self._has_run_out(outcome, report, since)):
+            self._report_end(outcome, report, ended_s)
             return
         disk = room.measure()
+        need = DiskUsage(self._free_bytes_needed)
 
         def judge() -> None:
-            kept = unused(self._private.items(), Rank.UNSAVED)
-            owner = self.start.owner
-            if room.clear_the_way(owner, self._free_at_start, disk, since=since, own=own, kept=kept) and has_failed:
+            is_crowded_out = False
+            if room.is_about_to_be_free(need):
+                room.hold_back(self.start.owner, need)
+            elif self._has_run_out(outcome, report, since):
+                is_crowded_out = room.clear_the_way(self.start.owner, self._free_at_start, disk, since=since, own=own)
+            if is_crowded_out and outcome is not Outcome.SPAWN_FAILED:
                 room.when_made(partial(self._report_end, Outcome.LOST, replace(report, error=CROWDED_OUT), ended_s))
             else:
-                room.when_made(end)
+                room.when_made(partial(self._report_end, outcome, report, ended_s))
 
-        room.ask(DiskUsage(self._free_bytes_needed))
-        room.when_made(lambda: judge() if has_run_out() else end())
         self._is_ending = True
+        room.ask(need)
+        room.when_made(judge)
+
+    def _has_run_out(self, outcome: Outcome, report: Report, since: float) -> bool:
+        """Whether the attempt has lacked an unknown amount of room. This is exact once removals have ended.
+
+        The supervisor's own measurement has to confirm it, because an error may be about another disk, or invented.
+        """
+        if self._lacks_room:  # An installer removes its files when it fails, so the disk was full only for a moment.
+            return not self._free_bytes_needed and self._room.was_short(self._began_at)
+        has_disk_error = report.error is not None and report.error.type in _DISK_ERRORS
+        has_failed = self.start.is_command and (outcome is Outcome.EXIT_NONZERO or has_disk_error)
+        return has_failed and (self._has_filled_disk or self._room.was_full(since))
 
     def _report_end(self, outcome: Outcome, report: Report, ended_s: float) -> None:
         if report.left is not None and self._private.state(self._directory) == "gone":
@@ -491,9 +502,7 @@ class SupervisedProcess:
     def _leave_directory(self, outcome: Outcome, report: Report, ended_s: float) -> bool:
         """Keep or remove the private directory. Returns whether it is kept."""
         self._top = ""
-        # If the task has filled the disk, other tasks would fail while a helper measures its directory.
-        cannot_wait = self._has_filled_disk and self._usage is None and not self.start.is_guest
-        is_kept = self._is_worth_keeping and not cannot_wait
+        is_kept = self._is_worth_keeping and not self._forfeits_directory
         if is_kept:
             ran_s = max(0.0, ended_s - self.started_s)
             self._private.keep(

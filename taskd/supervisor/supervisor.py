@@ -287,11 +287,8 @@ class Supervisor:
             if time.monotonic() < until:
                 self._loop.call_later(LISTING_POLL_S, lambda: self._list_stored(request, awaited, until))
             return
-        disk = self._room.measure()
-        # Nothing is evicted for files that are about to go. The bound keeps a full disk from looking free.
-        passing_bytes = min(self._spooled_bytes() + self._room.travelling.size_bytes, disk.free.size_bytes)
-        disk = replace(disk, free=DiskUsage(disk.free.size_bytes + passing_bytes, disk.free.inodes))
-        contents = [msg.DiskContent(disk, self._private.items(request.needs))]
+        passing = self._room.travelling.plus(DiskUsage(self._spooled_bytes()))
+        contents = [msg.DiskContent(self._room.measure(), self._private.items(request.needs), passing)]
         with contextlib.suppress(OSError):  # The cache may not exist yet.
             contents.append(msg.DiskContent(measure_disk(self._cache_directory), self._cache.items(request.needs)))
         self._send(msg.StoredListed(request.call, contents))
@@ -343,6 +340,7 @@ class Supervisor:
             process.renew_directory()
         if self._cgroups is not None:
             self._cgroups.remove_unused()
+        self._workdirs.retry_removals()
         self._private.save()
         with contextlib.suppress(OSError):  # The next round tries again.
             self._cache.trim(self._common.settings.data_bytes_max)

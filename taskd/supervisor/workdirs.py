@@ -31,6 +31,7 @@ class Workdirs:
         self._last_number = 0
         self._unwanted: defaultdict[int, list[str]] = defaultdict(list)  # by user id
         self._removing: set[int] = set()  # user ids for which a helper runs
+        self._left_over: dict[str, int] = {}  # the user id of each path that its helper has not emptied
         os.makedirs(path, 0o711, exist_ok=True)
         os.chmod(path, 0o711)  # noqa: S103  # the user of a task passes through to the task's own directory
         for entry in os.scandir(path):
@@ -70,6 +71,11 @@ class Workdirs:
                 self.leaving.add(path)
                 self._start_helper(uid)
 
+    def retry_removals(self) -> None:
+        """Remove what helpers have left. A task of the same user can stop or kill them."""
+        while self._left_over:
+            self.remove(*self._left_over.popitem())
+
     def _start_helper(self, uid: int) -> None:
         if uid in self._removing or uid not in self._unwanted:
             return
@@ -82,8 +88,10 @@ class Workdirs:
 
         def on_end() -> None:
             for path in paths:
-                with contextlib.suppress(OSError):  # The next supervisor tries again.
+                try:
                     os.rmdir(path)
+                except OSError:
+                    self._left_over[path] = uid
             self.leaving.difference_update(paths)
             self._removing.discard(uid)
             self._start_helper(uid)

@@ -15,7 +15,8 @@ import pytest
 
 from taskd.client import ApiError, Client
 from taskd.files.eviction import free_bytes_wanted
-from tests.support.cluster import Cluster, eventually
+from tests.integration.test_kept_directories import taskd
+from tests.support.cluster import Cluster, Daemon, eventually
 from tests.support.file_processes import file_process
 from tests.support.https_cluster import access_of, https_cluster
 
@@ -37,6 +38,20 @@ class TwoUsers(NamedTuple):
         """Let another program take the rest of the disk."""
         with open(self.disk / "other", "ab") as file:
             os.posix_fallocate(file.fileno(), file.tell(), shutil.disk_usage(self.disk).free - size_bytes)
+
+    def view(self, task_id: str) -> str:
+        return str(self.cluster.head.ok("GET", f"/v1/tasks/{task_id}"))
+
+    @contextmanager
+    def stuck_delivery(self) -> Iterator[None]:
+        """A result of Bob takes 50 MiB of the last 95."""
+        self.leave_free(95 * MIB)
+        self.bob.submit_command("head -c 1M /dev/urandom >out").result()
+        os.kill(store := file_process(self.cluster.head), signal.SIGSTOP)
+        travelling = self.bob.submit_command("head -c 50M /dev/urandom >out")
+        eventually(lambda: "1 file (50MiB)" in self.view(travelling.id), 30)
+        yield
+        os.kill(store, signal.SIGCONT)
 
     def caches(self) -> list[Path]:
         return [*self.disk.glob("worker/files/" + "?" * 64), *self.disk.glob("worker/*/data-*/")]
@@ -73,6 +88,19 @@ def two_users(directory: Path, tmpfs_options: str, files_max: str = "1GiB") -> I
         cluster = stack.enter_context(https_cluster(directory, files_max))
         ana = stack.enter_context(Client(access=access_of(cluster.head), fetch=["out"]))
         yield TwoUsers(cluster, disk, ana, stack.enter_context(Client(cluster.head.socket, fetch=["out"])))
+
+
+@contextmanager
+def both_roles(directory: Path, **env: str) -> Iterator[tuple[Daemon, Client]]:
+    env = {"TASKD_NETWORK_MDNS": "false", "TASKD_SCHEDULER_FREE_DISK_MIN_BYTES": "24MiB", **env}
+    with mounted(directory / "both", SMALL), closing(Cluster(directory)) as cluster:
+        node = cluster.add("both", "scheduler,worker", env=env).start()
+        with Client(node.socket, fetch=["out"]) as client:
+            yield node, client
+
+
+def state_at_end(head: Daemon, task_id: str) -> str:
+    return str(head.wait([task_id], 60)[task_id]["state"])
 
 
 @pytest.fixture(autouse=True)
@@ -146,17 +174,21 @@ def test_kept_directories_give_way_to_a_download(tmp_path: Path) -> None:
         lab.ana.submit_command("true", send=["sent"]).result(60)
 
 
-@pytest.mark.parametrize("need", ["task", "worker"])
+@pytest.mark.parametrize("need", ["download", "worker"])
 def test_a_result_that_was_not_delivered_goes_last(tmp_path: Path, need: str) -> None:
     with two_users(tmp_path, SMALL, files_max="20MiB") as lab:
         undelivered = lab.ana.submit_command("head -c 50M /dev/urandom >out", retries=0)
-        assert lab.cluster.head.wait([undelivered.id])[undelivered.id]["state"] == "failed"
+        assert state_at_end(lab.cluster.head, undelivered.id) == "failed"
         lab.bob.submit_command("fallocate -l 20M other").result()
         lab.leave_free(30 * MIB)
         eventually(lambda: shutil.disk_usage(lab.disk).free >= 40 * MIB)
         assert list(undelivered.left_files()) == ["out"]
-        if need == "task":
-            lab.bob.submit_command("head -c 70M /dev/zero >$TMPDIR/f", retries=0).result(60)
+        assert state_at_end(lab.cluster.head, lab.bob.submit_command("yes >f", retries=0).id) == "failed"
+        assert list(undelivered.left_files()) == ["out"]
+        if need == "download":
+            Path("sent").write_bytes(os.urandom(12 * MIB))
+            lab.leave_free(15 * MIB)
+            lab.bob.submit_command("true", send=["sent"]).result(60)
         else:
             lab.leave_free(0)
             eventually(lambda: shutil.disk_usage(lab.disk).free >= 40 * MIB, 60)
@@ -165,28 +197,91 @@ def test_a_result_that_was_not_delivered_goes_last(tmp_path: Path, need: str) ->
 @pytest.mark.parametrize(("user", "attempts"), [("bob", 1), ("ana", 2)])
 def test_a_task_waits_for_the_room_of_a_result_that_still_travels(tmp_path: Path, user: str, attempts: int) -> None:
     with two_users(tmp_path, SMALL) as lab:
-
-        def view(task_id: str) -> str:
-            return str(lab.cluster.head.ok("GET", f"/v1/tasks/{task_id}"))
-
-        lab.leave_free(95 * MIB)
-        lab.bob.submit_command("head -c 1M /dev/urandom >out").result()
-        os.kill(store := file_process(lab.cluster.head), signal.SIGSTOP)
-        travelling = lab.bob.submit_command("head -c 50M /dev/urandom >out")
-        eventually(lambda: "1 file (50MiB)" in view(travelling.id), 30)
-        client = lab.bob if user == "bob" else lab.ana
-        task = client.submit_command("head -c 60M /dev/zero >$TMPDIR/f && echo $TASKD_ATTEMPT", retries=0)
-        eventually(lambda: "waits for room" in view(task.id), 30)
-        os.kill(store, signal.SIGCONT)
+        with lab.stuck_delivery():
+            client = lab.bob if user == "bob" else lab.ana
+            task = client.submit_command("head -c 60M /dev/zero >$TMPDIR/f && echo $TASKD_ATTEMPT", retries=0)
+            eventually(lambda: "waits for room" in lab.view(task.id), 30)
         task.result(60)
         assert int(task.output()) == attempts
 
 
+def test_a_known_need_waits_for_a_delivery_only_while_the_room_is_lacking(tmp_path: Path) -> None:
+    with two_users(tmp_path, SMALL) as lab:
+        Path("sent").write_bytes(os.urandom(40 * MIB))
+        kept = lab.ana.submit_command("fallocate -l 60M model", send=["sent"])
+        kept.result()
+        with lab.stuck_delivery():
+            task = lab.ana.submit_command("true", send=["sent"])
+            eventually(lambda: "waits for room" in lab.view(task.id), 30)
+            (lab.disk / "other").unlink()
+            task.result(20)
+        assert list(kept.left_files()) == ["model"]
+
+
+@pytest.mark.filterwarnings("ignore:taskd.* only pip reads that")
+def test_an_error_about_another_disk_deletes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir("project")
+    with two_users(tmp_path, SMALL) as lab:
+        kept = lab.ana.submit_command("fallocate -l 100M model")
+        kept.result()
+        Path("backend.py").write_text("raise OSError(28, 'No space left on device')")
+        Path("pyproject.toml").write_text(
+            "project = {name = 'p', version = '1'}\n"
+            "build-system = {requires = [], build-backend = 'backend', backend-path = ['.']}\n"
+        )
+        task = lab.bob.submit_command("true", project=True)
+        eventually(lambda: "cannot be installed: No space" in lab.view(task.id), 30)
+        assert list(kept.left_files()) == ["model"]
+
+
+def test_a_task_that_is_ended_for_a_full_disk_keeps_its_only_state(tmp_path: Path) -> None:
+    with two_users(tmp_path, SMALL) as lab:
+        lab.leave_free(100 * MIB)
+        lab.bob.submit_command("head -c 1M /dev/urandom >out").result()  # This starts the file process.
+        os.kill(store := file_process(lab.cluster.head), signal.SIGSTOP)  # No last copy can be made.
+        line = "head -c 1M /dev/urandom >state; fallocate -l 94M $TMPDIR/f; exec sleep 600"
+        task = lab.ana.submit_command(line, resume=True, retries=0)
+        assert state_at_end(lab.cluster.head, task.id) == "failed"
+        os.kill(store, signal.SIGCONT)
+        assert list(task.left_files()) == ["state"]
+
+
 def test_kept_directories_give_way_to_the_store_of_the_same_node(tmp_path: Path) -> None:
-    with mounted(tmp_path / "both", SMALL), closing(Cluster(tmp_path)) as cluster:
-        env = {"TASKD_NETWORK_MDNS": "false", "TASKD_SCHEDULER_FREE_DISK_MIN_BYTES": "24MiB"}
-        with Client(cluster.add("both", "scheduler,worker", env=env).start().socket, fetch=["out"]) as client:
-            stored = client.submit_command("head -c 1M /dev/urandom >out; fallocate -l 260M large")
-            stored.result()
-            client.submit_command("head -c 70M /dev/urandom >out").result(60)
-            assert stored.fetch()
+    with both_roles(tmp_path) as (_, client):
+        stored = client.submit_command("head -c 1M /dev/urandom >out; fallocate -l 240M large")
+        stored.result()
+        client.submit_command("head -c 70M /dev/urandom >out").result(60)
+        assert stored.fetch()
+
+
+def test_unsaved_work_does_not_give_way_to_the_minimum_of_a_scheduler(tmp_path: Path) -> None:
+    with both_roles(tmp_path, TASKD_NODE_FILES_MAX="20MiB") as (node, client):
+        undelivered = client.submit_command("head -c 50M /dev/urandom >out", retries=0)
+        assert state_at_end(node, undelivered.id) == "failed"
+        size_bytes = shutil.disk_usage(node.home).free - 15 * MIB
+        client.submit_command(f"fallocate -l {size_bytes} $TMPDIR/f; sleep 2").result(60)
+        assert list(undelivered.left_files()) == ["out"]
+
+
+def test_old_results_of_the_same_node_go_after_caches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # With this minimum, the store itself deletes nothing above 2 MiB.
+    env = {"TASKD_SCHEDULER_FINISHED_AGE_MAX": "3s", "TASKD_SCHEDULER_FREE_DISK_MIN_BYTES": "1MiB"}
+    with both_roles(tmp_path, **env) as (node, client):
+
+        def run_until_room_is_made() -> None:
+            size_bytes = shutil.disk_usage(node.home).free - 30 * MIB
+            has_room = "[ $(df -m --output=avail . | tail -1) -ge 40 ]"
+            client.submit_command(f"fallocate -l {size_bytes} f; until {has_room}; do sleep 0.1; done; rm f").result(60)
+
+        monkeypatch.setenv("TASKD_SOCKET", str(node.socket))
+        Path("set").write_bytes(os.urandom(20 * MIB))
+        old = client.submit_command("head -c 40M /dev/urandom >out", data=["set"])
+        old.result()
+        eventually(lambda: not list(node.home.glob("scheduler/files/" + "?" * 64)), 60)
+        assert list(node.home.glob("worker/*/data-*/"))
+        run_until_room_is_made()
+        assert not list(node.home.glob("worker/*/data-*/"))
+        assert "stored until the room is needed" in taskd(f"show {old.id}").stdout
+        run_until_room_is_made()
+        assert "their room was needed" in taskd(f"show {old.id}").stdout

@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any, cast
+
+import msgspec
+import pytest
 
 from taskd.files.directory_query import DirectoryId
 from taskd.files.eviction import Rank
@@ -83,3 +88,38 @@ def test_a_directory_that_was_used_after_the_listing_stays(tmp_path: Path) -> No
     directories.keep(changed, DiskUsage(), 1.0)
     directories.evict(listed)
     assert [directories.state(name) for name in (idle, entered, changed)] == ["gone", "in_use", "kept"]
+
+
+@pytest.mark.parametrize("has_other_format", [False, True])
+def test_an_unknown_directory_counts_as_unsaved(tmp_path: Path, has_other_format: bool) -> None:
+    name = keep(directories_in(tmp_path), "1")
+    if has_other_format:
+        index = {"clock_s": 9.0, "kept": {name: ["ann", [5, 1], 1.0, 9.0, True]}}
+        (tmp_path / "tasks.index").write_bytes(msgspec.msgpack.encode(index))
+    assert [item.rank for item in directories_in(tmp_path).items()] == [Rank.UNSAVED]
+
+
+STOPS_FIRST_HELPER = """
+import os, signal
+from taskd.ipc.loop import Loop
+from taskd.supervisor.children import ChildProcesses
+from taskd.supervisor.workdirs import Workdirs
+
+def check():
+    workdirs.retry_removals()
+    loop.call_later(0.01, check if workdirs.leaving else loop.stop)
+
+is_first = True
+os.register_at_fork(after_in_child=lambda: is_first and signal.raise_signal(signal.SIGSTOP))
+loop = Loop()
+workdirs = Workdirs(ChildProcesses(loop), "tasks")
+is_first = False
+check()
+loop.run()
+"""
+
+
+def test_a_removal_ends_although_its_helper_was_stopped(tmp_path: Path) -> None:
+    (tmp_path / "tasks/1/work").mkdir(parents=True)
+    subprocess.run([sys.executable, "-c", STOPS_FIRST_HELPER], cwd=tmp_path, check=True, timeout=30)
+    assert not (tmp_path / "tasks/1").exists()

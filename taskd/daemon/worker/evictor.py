@@ -18,7 +18,7 @@ from taskd.core.tasks.spec import TaskSpec
 from taskd.daemon.files import Files
 from taskd.daemon.logs import log
 from taskd.daemon.worker.task_archives import TaskArchives
-from taskd.files.eviction import DiskState, Rank, StoredItem, evict, surplus, unused
+from taskd.files.eviction import DiskState, Rank, RoomNeed, StoredItem, evict, surplus, unused
 from taskd.files.left_files import NO_USAGE, DiskUsage
 from taskd.fileserver.blob_store import OldArchive
 from taskd.formats.sizes import format_size
@@ -31,6 +31,7 @@ from taskd.supervisor.messages import LISTING_S_MAX, DiskContent, RoomMade, Room
 from taskd.supervisor.shim.task_setup import needed_keys
 
 CHECK_S = 5.0  # for the disks of the daemon. The supervisor watches its own.
+DOWNLOAD_CHECK_S = 1.0  # while a download waits for files to leave
 STAYS_FULL_S = 2 * PAUSE_S  # By then the supervisor has ended a task that fills the disk.
 SCHEDULER_MARGIN = 1.25  # times the free space below which a scheduler on this node refuses tasks
 
@@ -58,6 +59,7 @@ class Evictor:
         self._output_bytes_max = output_bytes_max
         self._requests: list[RoomWanted] = []
         self._for_archives: dict[DiskUsage, asyncio.Event] = {}  # by the free room that is needed
+        self._passing = NO_USAGE  # on the disk of the archives, as of the last listing: see DiskContent
         self._full_since: dict[int, float] = {}  # by device; monotonic
         self._has_work = asyncio.Event()
 
@@ -73,6 +75,15 @@ class Evictor:
         """The event is set when the disk of the archives has so much free space, or cannot get it."""
         self._has_work.set()
         return self._for_archives.setdefault(DiskUsage(free_bytes), asyncio.Event())
+
+    async def make_room_for_download(self, free_bytes: int) -> None:
+        """Like `make_room_for_archive`, but also wait for files that are about to free the room. Raises OSError."""
+        while True:
+            await self.make_room_for_archive(free_bytes).wait()
+            disk, _ = await asyncio.to_thread(self._measure)
+            if not 0 < free_bytes - disk.free.size_bytes <= self._passing.size_bytes:
+                return
+            await asyncio.sleep(DOWNLOAD_CHECK_S)
 
     async def run(self, assigned: Assigned) -> None:
         """Runs until cancelled. `assigned` returns the attempts that run or wait on this worker."""
@@ -102,22 +113,37 @@ class Evictor:
         is_needed = bool(requests) or any(need.exceeds(archives_disk.free) for need in of_archives)
         if not (is_short or is_needed or self._output.is_too_much(self._output_bytes_max)):
             return
-        needs = {archives_disk.device: of_archives}
-        for request in requests:
-            needs.setdefault(request.device, []).append(request.need)
-        left = await self._make_room(assigned, needs)
+
+        def needs_on(content: DiskContent) -> list[RoomNeed]:
+            needs = [RoomNeed(request.need) for request in requests if request.device == content.disk.device]
+            if content.disk.device == archives_disk.device:
+                needs += self._archive_needs(of_archives, content)
+            return needs
+
+        left = await self._make_room(assigned, needs_on)
+        self._passing = left[archives_disk.device].passing if archives_disk.device in left else NO_USAGE
         for request in requests:
             removable = unused(left[request.device].items, Rank.RESULT) if request.device in left else NO_USAGE
             self._supervisor.report_room(RoomMade(request.call, removable))
 
-    async def _make_room(self, assigned: Assigned, needs: Mapping[int, Sequence[DiskUsage]]) -> dict[int, DiskContent]:
+    def _archive_needs(self, wanted: Sequence[DiskUsage], content: DiskContent) -> list[RoomNeed]:
+        """A download has a known size. But an upload is only announced, and a scheduler's minimum is a precaution."""
+        if self._files.is_cache:
+            return [RoomNeed(free, Rank.UNSAVED) for free in wanted]
+        # Passing files free no room for the store, because they are on their way into it.
+        passing = DiskUsage(content.passing.size_bytes)
+        return [RoomNeed(free.plus(passing)) for free in wanted if free.exceeds(content.disk.free)]
+
+    async def _make_room(
+        self, assigned: Assigned, needs_on: Callable[[DiskContent], list[RoomNeed]]
+    ) -> dict[int, DiskContent]:
         """Delete until nothing more is chosen. Returns what is left, by device. Raises OSError."""
         tried: set[str] = set()  # A directory that cannot be removed must not keep the next ones from going.
         while True:
             disks, is_complete = await self._list(assigned, tried)
             count_before = len(tried)
             for device, content in disks.items():
-                chosen, reason = self._choose(content, needs.get(device, ()), is_complete=is_complete)
+                chosen, reason = self._choose(content, needs_on(content), is_complete=is_complete)
                 if chosen:
                     await self._remove(device, chosen, reason)
                     tried.update(item.name for item in chosen)
@@ -125,7 +151,7 @@ class Evictor:
                 return disks
 
     def _choose(
-        self, content: DiskContent, needs: Sequence[DiskUsage], *, is_complete: bool
+        self, content: DiskContent, needs: Sequence[RoomNeed], *, is_complete: bool
     ) -> tuple[list[StoredItem], str]:
         """What to delete next from one disk, and the reason for the log."""
         items = content.items
@@ -136,8 +162,8 @@ class Evictor:
         if not is_complete:  # The supervisor may have caches, which have to go before any output.
             items = [item for item in items if item.rank is Rank.CACHE]
         if self._stays_full(content.disk):
-            needs = [*needs, content.disk.minimum]
-        return evict(items, content.disk, needs), "their room is needed"
+            needs = [*needs, RoomNeed(content.disk.minimum, Rank.UNSAVED)]
+        return evict(items, content.disk, needs, content.passing), "their room is needed"
 
     def _stays_full(self, disk: DiskState) -> bool:
         if not disk.is_full:
@@ -175,8 +201,8 @@ class Evictor:
         in_use = {name for spec in assigned().values() if spec.files is not None for name in spec.files.needed}
         own = await asyncio.to_thread(self._list_own, in_use | self._archives.in_use())
         disks: dict[int, DiskContent] = {}
-        for content in (*of_supervisor, *own):  # The supervisor's view of a shared disk counts: see StoredListed.
-            whole = disks.setdefault(content.disk.device, DiskContent(content.disk, []))
+        for content in (*of_supervisor, *own):  # Only the supervisor knows what is passing.
+            whole = disks.setdefault(content.disk.device, DiskContent(content.disk, [], content.passing))
             whole.items.extend(item for item in content.items if item.name not in left_out)
         return disks, bool(of_supervisor)
 

@@ -128,6 +128,7 @@ class WorkerRunners:
             files, self.inputs.task_archives, self.output.archive, self.supervisor, settings.output_bytes_max
         )
         files.make_room = self.evictor.make_room_for_archive
+        files.wait_for_room = self.evictor.make_room_for_download
         self.supervisor.on_room_wanted = self.evictor.on_room_wanted
         calls = CallsAsTaskUser(context, self.supervisor) if self.supervisor.is_for_others else DirectCalls()
         self.services = Services(settings.services, calls, self.report_offer)

@@ -515,7 +515,8 @@ class ShimAttempt:
                 announce()
                 report = replace(ended.report, left=self._keep(found), has_changed_no_file=self._is_as_entered())
                 return replace(ended, report=report, kept=found.usage)
-        if self._start.directory and self._start.owns_directory(has_resumed=self._copies is not None):
+        is_own = self._start.directory and self._start.owns_directory(has_resumed=self._copies is not None)
+        if is_own and not self._lacks_room:  # Otherwise the supervisor removes it, after it has seen the full disk.
             self._directory.give_up_top()
         report = replace(ended.report, has_changed_no_file=self._start.is_guest and self._assignment.is_resumable)
         return replace(
