@@ -137,7 +137,7 @@ class FilesMissing(Conflict):
         problem = f"the leader lacks files of this task: {short_list(archives, 1)}"
         super().__init__(
             problem,
-            advice="sent files are deleted after finished_age_max, and by `taskd clean`: submit it again",
+            advice="sent files are deleted after finished_age_max, and by `taskd clean`: send them again",
             details={"archives": list(archives)},
         )
 

@@ -406,7 +406,10 @@ class ArchiveStore:
         """The error for an archive that neither this node has, nor any other that was asked."""
         if (deletion := self.tombstones.get(name)) is not None:
             return FilesDeleted(f"the files were {deletion_text(deletion.reason, deletion.at_s)}")
-        return NotFound(f"no scheduler that answers has an intact copy of the files {name}")
+        return NotFound(
+            f"no scheduler that answers has an intact copy of the files {name}",
+            advice="if no other scheduler has one, submit the task again",
+        )
 
     # -- Uploads -------------------------------------------------------------------------------------------------------
 

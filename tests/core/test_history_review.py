@@ -9,7 +9,7 @@ from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.history import HAS_FILES
-from taskd.core.tasks.spec import LeftFiles, Outcome, Report, ReturnedFiles
+from taskd.core.tasks.spec import FilesSpec, LeftFiles, Outcome, Report, ReturnedFiles
 from tests.support.core_world import World
 
 AGE_S = 100.0
@@ -58,6 +58,12 @@ def test_commands_with_files_or_a_minute_of_work_stay_for_a_year(world: World) -
     assert listed(world) == notable
     world.run(AGE_S + LATE_S)
     assert listed(world) == set()
+
+
+def test_a_name_does_not_fall_back_on_an_older_result(world: World) -> None:
+    both = {finished(world, report, name="model", files=FilesSpec(fetch=("out",))) for report in (RETURNED, Report())}
+    world.run(3 * AGE_S)
+    assert listed(world) == both
 
 
 def test_a_clock_that_is_years_ahead_does_not_shorten_the_year(world: World) -> None:

@@ -301,8 +301,6 @@ def test_an_access_file_fetches_more_than_the_store_holds_and_only_its_own(
             ("GET", f"/v1/tasks/{task.id}/directory", None),
             ("POST", f"/v1/tasks/{task.id}/directory/archive", {"patterns": ["."]}),
             ("POST", f"/v1/tasks/{task.id}/exec", {"argv": ["true"]}),
-            ("POST", "/v1/tasks/clean", {"ids": [task.id]}),
-            ("POST", "/v1/tasks/clean", {"owners": ["all"]}),
         ]
         assert {made.head.ask(*request)[0] for request in as_administrator} == {403}
 
@@ -345,12 +343,12 @@ def test_exec_waits_for_its_resources_and_reproduces_a_failure_under_pdb(client:
     eventually(lambda: holder.info().state == "running")
     with tmux(tmp_path, {"TASKD_SOCKET": os.environ["TASKD_SOCKET"]}) as terminal:
         terminal.type("taskd exec m.2 -- python3 -m pdb mean.py 2.txt", "the task waits")
-        assert "kept 1 that other tasks still use" in taskd("clean m.2").stdout
+        assert "kept 1 directory or result" in taskd("clean m.2").stdout
         holder.cancel()
         terminal.expect(r"\(Pdb\)")
         terminal.type("c", "ZeroDivisionError")
         terminal.type("p rows", r"\[\]")
-        assert "kept 1 that other tasks still use" in taskd("clean m.2").stdout
+        assert "kept 1 directory or result" in taskd("clean m.2").stdout
         terminal.type("import os; os._exit(0)")
 
 

@@ -58,8 +58,11 @@ def statuses(name: str) -> dict[str, str]:
 def test_a_result_waits_for_its_owner_until_its_room_is_needed(start: Start) -> None:
     cluster = start(2, TASKD_NODE_FILES_MAX="10MiB", **SHORT_WEEK)
     Path("code").write_bytes(os.urandom(100_000))
-    taskd("submit --name short --delay 3s -- true")
-    returning("first", "3M", "--send code --after short")
+    taskd("queue pause default")
+    taskd("submit --name short -- true")
+    taskd("submit --name first --after short --send code --fetch first --shell 'head -c 3M /dev/urandom >first'")
+    taskd("queue resume default")
+    taskd("wait first")
     returning("second", "3M")
     wait_until_all_is_old(*cluster.schedulers)
     eventually(lambda: cluster.head.ask("GET", "/v1/tasks/short")[0] == 404)
@@ -70,6 +73,7 @@ def test_a_result_waits_for_its_owner_until_its_room_is_needed(start: Start) -> 
     assert "their room was needed" in taskd("fetch first", code=1).stderr
     assert "their room was needed" in taskd("submit --after first --after-files -- true", code=1).stderr
     assert taskd("run --after second --after-files --shell 'wc -c <inputs/second/second'").stdout == f"{3 << 20}\n"
+    wait_until_all_is_old(*cluster.schedulers)
     assert "--after is no longer listed" in taskd("retry first --wait").stderr
     assert Path("first").stat().st_size == 3 << 20
     eventually(lambda: not cluster.head.ok("GET", "/v1/cluster")["problems"], WAIT_S)
@@ -120,6 +124,15 @@ def test_what_worked_before_a_clean_still_works_or_is_refused_at_once(start: Sta
     assert taskd("logs training").stdout == "1\n"
     taskd("retry sweep.1-2")
     taskd("retry step --wait")
+
+
+def test_the_rest_of_a_sweep_is_fetched_although_some_of_its_results_are_gone(start: Start) -> None:
+    start(1)
+    taskd("submit --name sweep --array 1-4 --fetch 'out{#}' --shell 'head -c 1M /dev/urandom >out{#}'")
+    taskd("wait sweep")
+    taskd("clean sweep.1-2")
+    said = taskd("fetch sweep", code=1).stderr
+    assert (".1: the files were deleted" in said, sorted(os.listdir())) == (True, ["out3", "out4"])
 
 
 def test_an_administrator_cleans_for_a_user_and_spares_what_waiting_tasks_need(tmp_path: Path) -> None:

@@ -111,8 +111,8 @@ def test_an_unchanged_pack_stays_until_the_retry_has_succeeded(start: Start, opt
         retry = first.retry()
         if removal == "clean":
             taskd(["clean", old_id])
-        elif not options:  # The tasks of a sweep stay until its last retry has ended.
-            eventually(lambda: cluster.head.ask("GET", f"/v1/tasks/{old_id}")[0] == 404, WAIT_S)
+        elif not options:  # The tasks of a sweep stay young until its last retry has ended.
+            eventually(lambda: list(cluster.head.home.glob("scheduler/files/old-results/*")), WAIT_S)  # its output
         assert all(inherited <= stored(it) for it in cluster.schedulers)
 
         cluster.add_worker(2, host=0).start()

@@ -254,8 +254,9 @@ def test_only_its_owner_reaches_a_kept_directory(machine: Machine) -> None:
     directory = machine.run(f"runuser -u anna -- taskd run --shell '{work}'")
     task = json.loads(machine.run("runuser -u anna -- taskd show last --json"))["id"]
     for user in ("carl", "root"):
-        for attack in (f"fetch {task} data", f"exec {task} -- cat data", f"clean {task}"):
+        for attack in (f"fetch {task} data", f"exec {task} -- cat data"):
             assert "belongs to anna" in machine.fails(f"cd ~{user} && runuser -u {user} -- taskd {attack} </dev/null")
+    assert "belongs to anna" in machine.fails(f"runuser -u carl -- taskd clean {task}")
     for user in ("carl", "taskd"):
         assert "Permission denied" in machine.fails(f"runuser -u {user} -- cat {directory}/data")
     machine.run(f"runuser -u carl -- taskd run -- ln -s {directory} {directory}/data .")
@@ -266,6 +267,7 @@ def test_only_its_owner_reaches_a_kept_directory(machine: Machine) -> None:
     machine.until(f"cd ~anna && runuser -u anna -- taskd fetch {task} data")
     machine.run("seq 100000 | cmp - ~anna/data")
     assert machine.run(f"runuser -u anna -- taskd exec {task} -- tail -1 data </dev/null") == "100000"
+    assert "deleted 1 directory" in machine.run(f"taskd clean {task}")
 
 
 @pytest.fixture

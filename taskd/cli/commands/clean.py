@@ -53,7 +53,8 @@ def _report(cleaned: Cleaned) -> list[str]:
     """A line for what was deleted, and one for each kind of files that has stayed."""
     directories = "1 directory" if cleaned.directories == 1 else f"{cleaned.directories:,} directories"
     stored = f", and {size_text(cleaned.stored_bytes)} of files on the schedulers" if cleaned.stored_bytes else ""
-    in_use = f"; kept {cleaned.in_use:,} that other tasks still use" if cleaned.in_use else ""
+    kinds = "directory or result" if cleaned.in_use == 1 else "directories or results"
+    in_use = f"; kept {cleaned.in_use:,} {kinds} that other tasks still use" if cleaned.in_use else ""
     lines = [f"deleted {directories}{stored}{in_use}"]
     if cleaned.shared_inputs:
         lines.append("kept sent files that other tasks share: they go when you clean those together")

@@ -51,6 +51,7 @@ def status(session: Session, as_json: bool) -> int:
 @cluster.command(
     "files",
     epilog="""\b
+LIMIT is how much an owner may have after sending more files.
 OLD are results and states beyond finished_age_max. They count for no limit,
 and are deleted when their room is needed. To make more room, use taskd clean.
 

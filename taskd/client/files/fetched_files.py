@@ -36,6 +36,7 @@ NOT_OWN = "only the owner of a task and administrators can fetch its files"
 NAMED_MAX = 4  # The most files that one sentence names.
 # With these reasons the command fails, because a script would go on with another file than the task's.
 _UNEXPECTED = (WhyAside.NOT_RESUMED, WhyAside.EDITED, WhyAside.OCCUPIED, WhyAside.HIDDEN)
+_NOT_STORED = (NotFound.code, FilesDeleted.code)
 _IN_SPITE_OF_FORCE = (WhyAside.SAME_NAME, WhyAside.OCCUPIED, WhyAside.HIDDEN)
 
 
@@ -69,6 +70,7 @@ class FetchedFiles:
         self.unavailable = Counter[str]()  # how many tasks have wanted files that could not be fetched, by reason
         self.with_left_files: list[Result] = []  # among the tasks of `take`
         self._copied_s: dict[str, float] = {}  # by the id of each task whose files came from a copy: its time, UTC
+        self._not_stored: dict[str, str] = {}  # why returned files are gone, by the short name of the task
         self._files = files
         self._is_single = is_single
         self._placement = Placement(destination, cache(files.resumes), task_id)
@@ -103,7 +105,8 @@ class FetchedFiles:
     @property
     def problem(self) -> str:
         """A sentence about a file that is not where the user expects it; empty if there is none."""
-        return self._placement.refusal or next(iter([*self.unavailable, *self._about_files_aside(_UNEXPECTED)]), "")
+        problems = [*self._about_not_stored(), *self.unavailable, *self._about_files_aside(_UNEXPECTED)]
+        return self._placement.refusal or next(iter(problems), "")
 
     def sentences(self) -> list[str]:
         """Describe the files that were replaced, written elsewhere or are missing: one sentence for each reason."""
@@ -112,7 +115,7 @@ class FetchedFiles:
         sentences += filter(None, [*self._about_files_aside(list(WhyAside)), self._placement.refusal])
         gaps = (f"{count:,} task{'s have' if count > 1 else ' has'} {why}" for why, count in self.gaps.items())
         sentences += (why if count == 1 else f"{count:,} tasks: {why}" for why, count in self.unavailable.items())
-        return [*self._about_copies(), *sentences, *gaps]
+        return [*self._about_copies(), *sentences, *self._about_not_stored(), *gaps]
 
     def _about_copies(self) -> list[str]:
         if not self._copied_s:
@@ -136,8 +139,31 @@ class FetchedFiles:
             return
         directory = directory_for(self.destination.to, result)
         os.makedirs(directory, exist_ok=True)
-        with _advising(result, directory), self._open(result.files, directory) as file:
-            self.write(result, file)
+        try:
+            with _advising(result, directory), self._open(result.files, directory) as file:
+                self.write(result, file)
+        except ApiError as error:
+            if error.code not in _NOT_STORED:
+                raise
+            self._note_not_stored(result, error)
+
+    def _note_not_stored(self, result: Result, error: ApiError) -> None:
+        """Raises ApiError for a single task. Otherwise the files of the other tasks are still fetched."""
+        name = short_id(result.id) if result.index is None else f"{short_id(result.array or '')}.{result.index}"
+        if result.left is not None:
+            advice = f"its worker may still have them: taskd fetch {name} PATTERN"
+            error = ApiError(error.status, error.code, error.problem, advice=advice)
+        if self._is_single:
+            raise error
+        self.compare(replace(result, files=None))
+        self._not_stored[name] = error.message
+
+    def _about_not_stored(self) -> list[str]:
+        names = list(self._not_stored)
+        sentences = [f"{name}: {self._not_stored[name]}" for name in names[:1]]
+        if len(names) > 1:
+            sentences.append(f"the files of these tasks are not stored either: {short_list(names[1:], NAMED_MAX)}")
+        return sentences
 
     def take_from_copy(self, result: Result, patterns: Sequence[str] = ()) -> bool:
         """Write files from the newest copy of a task's directory, and return whether there were any.
@@ -153,7 +179,7 @@ class FetchedFiles:
             with _advising(result, directory):
                 return self._write_from_copy(result, patterns, directory)
         except ApiError as error:
-            if error.code not in (NotFound.code, FilesDeleted.code):
+            if error.code not in _NOT_STORED:
                 raise
             self.warnings[f"the copy of the task's directory is not available: {error.message}"] += 1
             return False

@@ -17,7 +17,7 @@ from taskd.core.events import NotableRead
 from taskd.core.leader.retention import Retention
 from taskd.core.leader.sweep_reads import count_entries, read_arrays
 from taskd.core.tasks.arrays import is_array
-from taskd.core.tasks.history import HAS_FILES, ORDINARY, RAN_LONG, NotableRow
+from taskd.core.tasks.history import HAS_FILES, ORDINARY, WITHOUT_FILES, NotableRow
 from taskd.core.tasks.sweeps import Sweep
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import CommitId, TaskRow
@@ -40,7 +40,7 @@ class HistoryReview:
         self._counted_before_s = context.utc(now) - settings.finished_age_max_s  # Younger tasks stay in any case.
         self._expired_before_s = context.utc(now) - settings.history_age_max_s
         self._expired_commits = VersionVector(retention.commits_older_than(settings.history_age_max_s))
-        self._marks_left = deque((HAS_FILES, RAN_LONG))
+        self._marks_left = deque((HAS_FILES, WITHOUT_FILES))
         self._before = b""  # where the next page with the first of these marks begins
         self._kept_rows = Counter[str]()  # by owner
         self._judged_arrays: set[bytes] = set()

@@ -14,7 +14,7 @@ from taskd.protocol.messages import CommitId, Term
 NOTABLE_RUN_S = 60.0
 # The values of `TaskRow.notability`. If an owner has too many notable tasks, those with files stay.
 ORDINARY = 0
-RAN_LONG = 1
+WITHOUT_FILES = 1
 HAS_FILES = 2
 
 
@@ -46,7 +46,9 @@ def notability_of(spec: TaskSpec, record: Record, finished_s: float) -> int:
         return HAS_FILES
     else:
         run_s = sum(attempt.ended_s - attempt.started_s for attempt in record.attempts if attempt.started_s)
-    return RAN_LONG if run_s >= NOTABLE_RUN_S else ORDINARY
+    # If such a task went first, `taskd fetch NAME` would silently get the files of an older task with its name.
+    is_fetched_by_name = bool(spec.name) and spec.returns_files
+    return WITHOUT_FILES if run_s >= NOTABLE_RUN_S or is_fetched_by_name else ORDINARY
 
 
 def _has_files(spec: TaskSpec, attempt: Attempt) -> bool:
