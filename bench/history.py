@@ -17,6 +17,7 @@ from msgspec.structs import astuple, replace
 
 from bench import figures
 from bench.figures import Figure, seconds
+from bench.takeover import NEVER_BACK
 from taskd.core.settings import HISTORY_ROWS_MAX
 from taskd.core.tasks.history import HAS_FILES
 from taskd.core.tasks.id_times import last_id_of
@@ -36,13 +37,12 @@ from taskd.protocol.messages import CommitId, TaskRow
 from taskd.store.sqlite import changes, queries, wire
 from taskd.store.sqlite.schema import open_writer
 from taskd.store.sqlite.store import ENDED_IDS_MAX
-from tests.support.cluster import eventually
-from tests.support.replicas import Replicas, replicas
+from tests.support.replicas import Replicas, leader_at, replicas
 
 DAY_S = 86_400.0
 OWNERS = 10
 PURGED = 20_000
-TURNS = 7
+TURNS = 5
 LISTS = {
     "the newest tasks": "limit=100",
     "one owner's failed tasks": "owner=user3&state=failed&limit=100",
@@ -100,18 +100,24 @@ def list_s(query: str, cluster: Replicas) -> float:
 
 def take_over_s(cluster: Replicas) -> float:
     """From the death of the leader until the standby has accepted a task."""
-    leader, standby = cluster.schedulers
+    number = leader_at(cluster.head)
+    assert number is not None
+    leader, standby = cluster.schedulers if number == 1 else reversed(cluster.schedulers)
     leader.kill()
-    took_s = seconds(eventually, lambda: standby.ask("POST", "/v1/tasks", {"argv": ["true"]})[0] == 200)
+    took_s = seconds(standby.submit, {"argv": ["true"]})
     leader.start()
-    cluster.wait_until_whole()
+    cluster.wait_leader(3 - number)
+    cluster.wait_in_sync(number)
     return took_s
 
 
 def sqlite(directory: Path, scale: float) -> Iterator[Figure]:
     for name in ("history", "young"):
         (directory / name).mkdir()
-    with replicas(directory / "history", 2, 0) as history, replicas(directory / "young", 2, 0) as young:
+    with (
+        replicas(directory / "history", 2, 0, env=NEVER_BACK) as history,
+        replicas(directory / "young", 2, 0, env=NEVER_BACK) as young,
+    ):
 
         def compare(name: str, measure: Callable[[Replicas], float]) -> Figure:
             with_history, without = zip(*((measure(history), measure(young)) for _ in range(TURNS)), strict=True)

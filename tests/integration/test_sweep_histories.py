@@ -219,7 +219,7 @@ class SweepHistory:
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replicas]:
-    settings = {"TASKD_SCHEDULER_FINISHED_AGE_MAX": "3s", "TASKD_WORKER_SLOTS": "6"}
+    settings = {"TASKD_SCHEDULER_FINISHED_AGE_MAX": "3s", "ALTERED_HISTORY_S": "5", "TASKD_WORKER_SLOTS": "6"}
     with replicas(tmp_path_factory.mktemp("sweeps"), 2, 2, env=settings) as made:
         yield made
 
@@ -249,4 +249,7 @@ def test_every_view_of_a_sweep_agrees_with_the_model(
         raise
     finally:
         history.taskd("cancel", history.name, history.keeper)
-    eventually(history.is_purged)
+    if lab.head.process is None:
+        lab.head.start()  # The year of a sweep does not end while a scheduler is waited for.
+    lab.wait_until_whole()
+    eventually(history.is_purged, 60)

@@ -2,7 +2,7 @@
 
 The server is Python's own, of `multiprocessing`. It starts with the first daemon. The supervisor of a worker's tasks is
 forked off as well. ALTERED_COPY_S is the length of a minute for its copies of checkpoints. ALTERED_CGROUP is
-a control group that counts as delegated to it.
+a control group that counts as delegated to it. ALTERED_HISTORY_S is the length of the year of notable tasks.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import NoReturn
 
 import msgspec
 
-from taskd.daemon import archive_retention, files, old_copies
+from taskd.daemon import archive_retention, files, old_copies, startup
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor import main as supervisor
 from taskd.supervisor import main as supervisor_main
@@ -102,6 +102,9 @@ def _run(arguments: list[str], env: dict[str, str], log: Path, directory: str, n
         archive_retention.UNNAMED_S = 20 * minute_s  # type: ignore[attr-defined]  # only for the purge
         old_copies.UNUSED_S *= minute_s / 60
         copier.COPY_SHARE = 1.0  # On a busy machine one copy can take seconds, and the pause after it minutes.
+    if year_s := float(env.get("ALTERED_HISTORY_S", 0)):
+        usual = startup.scheduler_settings
+        startup.scheduler_settings = lambda config: msgspec.structs.replace(usual(config), history_age_max_s=year_s)
     if group := env.get("ALTERED_CGROUP"):
         supervisor_main.delegated = lambda *_: Cgroups(Path(group), frozenset())  # type: ignore[attr-defined]
     _fork_supervisor()
