@@ -18,8 +18,7 @@ from msgspec.structs import astuple, replace
 from bench import figures
 from bench.figures import Figure, seconds
 from bench.takeover import NEVER_BACK
-from taskd.core.settings import HISTORY_ROWS_MAX
-from taskd.core.tasks.history import HAS_FILES
+from taskd.core.tasks.history import HAS_FILES, HISTORY_ROWS_MAX
 from taskd.core.tasks.id_times import last_id_of
 from taskd.core.tasks.spec import (
     Attempt,

@@ -34,8 +34,8 @@ from taskd.client.files import task_files
 from taskd.config.settings import RELOADABLE, SETTINGS
 from taskd.core.disk import metadata
 from taskd.core.leader import admission
-from taskd.core.settings import HISTORY_ROWS_MAX
 from taskd.core.tasks import arrays, bounds, scheduling_class, spec
+from taskd.core.tasks.history import HISTORY_ROWS_MAX
 from taskd.daemon import file_transfers
 from taskd.errors import NO_DAEMON_EXIT_CODE
 from taskd.files import archive

@@ -27,7 +27,6 @@ TOKENS_NAME = "tokens.json"
 _DAY_S = 86400.0
 _PIB = 1 << 50
 _AMOUNT = rules.number(0, 1_000_000)
-_SIZE = rules.size(0, _PIB)
 _CAPPED_NAME = rules.text(
     r"(?!(gpu|cpu|slot|mem|memory|GPUs?|CPUs?)$)[\w./-]+",
     "gpus, cpus, slots, or a resource of yours (not memory, which tasks use without reserving it)",

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from taskd.core.tasks.history import HISTORY_ROWS_MAX, HISTORY_S
+
 STANDBY_GRACE_S = 2.5
 # How long to wait for a node to reconnect after its connection broke. A redial takes at least 0.05 s.
 LOST_WAIT_S = 0.15
-HISTORY_S = 365 * 86_400.0
-HISTORY_ROWS_MAX = 100_000
 REVIEWS_PER_AGE = 7  # Reviews of the history within `finished_age_max`: by default, one a day.
 PURGE_S = 60.0
 PURGE_MIN_S = 1.0  # The shortest time between two purges. It applies if finished tasks are kept for only seconds.

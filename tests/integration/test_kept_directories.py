@@ -24,6 +24,7 @@ from tests.support.cluster import Cluster, Daemon, eventually
 from tests.support.https_cluster import access_of, https_cluster
 from tests.support.replicas import Replicas, replicas
 from tests.support.stage import descendants
+from tests.support.typed_command import taskd
 
 MODEL = "echo 1 >debug.log; mkdir out; echo 2 >out/a.csv; head -c 5000000 /dev/urandom >model.pt; sha256sum model.pt"
 NAMES = ("a.csv", "b c.txt", "-rf", ".hidden", "[1].pt", "{a,b}", "*", "new\nline", "größe", "\udcff.bin", "x" * 250)
@@ -60,13 +61,6 @@ def lab(cluster: Replicas, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> R
 def client(lab: Replicas) -> Iterator[Client]:
     with Client(send=["sent"]) as opened:
         yield opened
-
-
-def taskd(line: str, *more: str, code: int = 0, stdin: str = "") -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "taskd", *shlex.split(line), *more]
-    done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=100, check=False)
-    assert done.returncode == code, done.stderr
-    return done
 
 
 def contents(top: Path) -> dict[str, str]:

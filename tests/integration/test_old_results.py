@@ -15,10 +15,10 @@ import pytest
 
 from taskd.client import Client
 from taskd.core.tasks.arrays import is_entry, number_of
-from tests.integration.test_kept_directories import taskd
 from tests.support.cluster import Daemon, eventually
 from tests.support.https_cluster import access_of, https_cluster
 from tests.support.replicas import Replicas, store_of
+from tests.support.typed_command import taskd
 
 pytestmark = pytest.mark.timeout(300)
 

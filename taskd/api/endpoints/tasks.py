@@ -37,8 +37,8 @@ from taskd.api.time_left import time_left_s
 from taskd.api.unwritten_entries import check_cancellable, explain_to_come
 from taskd.api.visibility import check_visible, viewer
 from taskd.core.events import NewTask
-from taskd.core.settings import HISTORY_ROWS_MAX
 from taskd.core.tasks.arrays import Entries, count_of, is_array, is_entry, number_of, numbers_from
+from taskd.core.tasks.history import HISTORY_ROWS_MAX
 from taskd.core.tasks.spec import FINAL, NOTIFY, TaskSpec, TaskState, decode_record
 from taskd.core.tasks.sweeps import running_text
 from taskd.errors import Conflict, DiskFull, InvalidRequest, NotFound, TaskdError, TooLarge, Unavailable

@@ -11,7 +11,7 @@ from taskd.core.disk.ages import Ages
 from taskd.core.disk.metadata import MetadataTable
 from taskd.core.disk.outbox import Outbox
 from taskd.core.disk.version_vector import VersionVector
-from taskd.core.settings import HISTORY_S
+from taskd.core.tasks.history import HISTORY_S
 from taskd.protocol.messages import CommitId, NodeInfo, NodeRow
 
 AWAY_MAX_S = 7 * 86_400.0  # A scheduler that has been out of sync for this long is no longer waited for.

@@ -11,6 +11,8 @@ from msgspec import Struct
 from taskd.core.tasks.spec import Attempt, Record, TaskSpec, decode_report
 from taskd.protocol.messages import CommitId, Term
 
+HISTORY_S = 365 * 86_400.0
+HISTORY_ROWS_MAX = 100_000  # for each owner
 NOTABLE_RUN_S = 60.0
 # The values of `TaskRow.notability`. If an owner has too many notable tasks, those with files stay.
 ORDINARY = 0

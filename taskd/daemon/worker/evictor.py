@@ -13,7 +13,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Container, Mapping, Sequence
 
-from taskd.core.settings import HISTORY_S
+from taskd.core.tasks.history import HISTORY_S
 from taskd.core.tasks.spec import TaskSpec
 from taskd.daemon.files import Files
 from taskd.daemon.logs import log

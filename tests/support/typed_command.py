@@ -1,0 +1,14 @@
+"""Runs a command of taskd as a user types it, in a process of its own."""
+
+from __future__ import annotations
+
+import shlex
+import subprocess
+import sys
+
+
+def taskd(line: str, *more: str, code: int = 0, stdin: str = "") -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "taskd", *shlex.split(line), *more]
+    done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=100, check=False)
+    assert done.returncode == code, done.stderr
+    return done
