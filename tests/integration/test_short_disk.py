@@ -15,10 +15,10 @@ import pytest
 
 from taskd.client import ApiError, Client
 from taskd.files.eviction import free_bytes_wanted
-from tests.integration.test_kept_directories import taskd
 from tests.support.cluster import Cluster, Daemon, eventually
 from tests.support.file_processes import file_process
 from tests.support.https_cluster import access_of, https_cluster
+from tests.support.typed_command import taskd
 
 MIB = 1 << 20
 SMALL = "size=400m,nr_inodes=3000"
