@@ -498,11 +498,11 @@ async def test_the_server_stops_gracefully(service: FakeService, path: Path) -> 
     is_durable = asyncio.Event()
     submit = service.submit
 
-    async def slow_submit(tasks: Any, **options: Any) -> set[bytes]:
+    async def slow_submit(*arguments: Any, **options: Any) -> set[bytes]:
         service.looked.clear()
         service.looked.set()
         await is_durable.wait()
-        return await submit(tasks, **options)
+        return await submit(*arguments, **options)
 
     service.looked.clear()
     service.submit = slow_submit  # type: ignore[method-assign]
