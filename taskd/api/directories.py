@@ -13,6 +13,7 @@ from typing import Literal, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from taskd.api.selection import find_row
 from taskd.api.service import ApiRequest, Service
 from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.spec import (
@@ -84,14 +85,16 @@ def without_private_output(row: TaskRow, request: ApiRequest) -> TaskRow:
     return replace(row, record=encode(replace(record, attempts=[replace(it, report=b"") for it in record.attempts])))
 
 
-def check_own_command(row: TaskRow, request: ApiRequest) -> None:
-    """Raises Forbidden, and Conflict unless this is a single command."""
+async def find_own_command(request: ApiRequest, service: Service) -> TaskRow:
+    """Like `find_row`. Also raises Forbidden, and Conflict unless the task is a single command."""
+    row = await find_row(request, service)
     if why := why_forbidden(row, request):
         raise Forbidden(why)
     if row.type != "command":
         raise Conflict("only a command has a directory and can be entered, because other tasks share their processes")
     if is_array(row.id):
         raise Conflict(f"this is a sweep: name one of its tasks, such as {id_text(row.id)[-8:]}.1")
+    return row
 
 
 def places_of(row: TaskRow) -> list[AttemptPlace]:

@@ -178,10 +178,10 @@ class Sweeps:
     async def _is_being_purged(self, sweep: Sweep) -> bool:
         """A purge takes several steps. For users, the sweep is gone after the first."""
         age_max_s = self._service.cluster.finished_age_max_s()
+        if not age_max_s or any(part.row.notability for part in sweep.parts):
+            return False
         before_s = self._service.node.now_s() - age_max_s
-        if not (
-            age_max_s and all(0 < part.row.finished_s < before_s and not part.row.notability for part in sweep.parts)
-        ):
+        if not all(0 < part.row.finished_s < before_s for part in sweep.parts):
             return False
         firsts = [part.first_entry for part in sweep.parts if _has_had_entries(part)]
         return not sweep.has_all_arrays or len(await self._service.tasks.states(firsts)) < len(firsts)

@@ -587,7 +587,7 @@ class RetriedTasks(AffectedTasks, frozen=True):
     """The new tasks. `retry_of` has the old task for each of `ids`. `old_files` are the new tasks that run with the
     files that were sent before, even if these have changed since. `without_state` counts the tasks with `resume` that
     start from the beginning, because their state was deleted. `without_upstream` counts those that lack the result of a
-    task in `after`, because that is no longer listed."""
+    task in `after`, because that task is no longer listed."""
 
     retry_of: list[str] = []
     old_files: list[str] = []

@@ -148,9 +148,9 @@ class WorkerCache:
         """
         if not os.path.isdir(self._directory):
             return
-        in_use = {path for paths in self._in_use.values() for path in paths}
+        in_use = self._names_in_use()
         entries = sorted(self._entries())
-        unused = [entry for entry in entries if entry.path not in in_use]
+        unused = [entry for entry in entries if entry.name not in in_use]
         surplus = {entry.path for entry in unused[:-UNUSED_MAX]}
         holders = Counter(share for entry in entries for share in entry.sizes)
         data = {share: size for entry in entries if entry.is_data for share, size in entry.sizes.items()}
@@ -167,7 +167,7 @@ class WorkerCache:
     def items(self, needs: Sequence[msg.TaskNeeds] = ()) -> list[StoredItem]:
         """The entries, for the worker's evictions. A shared part counts for the entry that would go last."""
         entries = list(self._entries())
-        in_use = {os.path.basename(path) for paths in self._in_use.values() for path in paths}
+        in_use = self._names_in_use()
         for uid in {entry.uid for entry in entries}:
             in_use.update(f"{key.kind}-{_hash(key, uid, it.owner, it.origin)}" for it in needs for key in it.cached)
         counted: set[str] = set()
@@ -181,11 +181,15 @@ class WorkerCache:
 
     def evict(self, items: Iterable[StoredItem]) -> None:
         """Remove these entries, unless a process uses them by now."""
-        names = {item.name for item in items}
-        names.difference_update(os.path.basename(path) for paths in self._in_use.values() for path in paths)
-        for entry in list(self._entries()) if names else ():
+        names = {item.name for item in items} - self._names_in_use()
+        if not names:
+            return
+        for entry in list(self._entries()):
             if entry.name in names:
                 self._remove(entry)
+
+    def _names_in_use(self) -> set[str]:
+        return {os.path.basename(path) for paths in self._in_use.values() for path in paths}
 
     def _remove(self, entry: _StoredEntry) -> None:
         with contextlib.suppress(FileNotFoundError):

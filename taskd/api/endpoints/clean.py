@@ -125,7 +125,7 @@ async def _finished_tasks(selection: Selection, request: ApiRequest, service: Se
 
 
 async def _idle_owners(selection: Selection, request: ApiRequest, service: Service) -> list[str]:
-    """The owners of whom everything is selected, and who have no task whose result may be stored before its report."""
+    """The owners whose tasks are all selected and finished. An unfinished task may have stored its result already."""
     if selection != Selection(owners=selection.owners) or request.origin == "worker":
         return []
     owners = find_owners(selection.owners, request)

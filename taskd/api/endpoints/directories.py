@@ -7,9 +7,9 @@ import secrets
 import msgspec
 
 from taskd.api.bodies import answer, decode
-from taskd.api.directories import ask_worker, check_own_command, gone_error, places_of, states_of, why_forbidden
+from taskd.api.directories import ask_worker, find_own_command, gone_error, places_of, states_of, why_forbidden
 from taskd.api.endpoints.output import ATTEMPT
-from taskd.api.selection import find_ids, find_row
+from taskd.api.selection import find_ids
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.core.tasks.spec import FilesSpec
 from taskd.errors import DirectoryGone, Forbidden, InvalidRequest, NotFound, TooLarge
@@ -34,7 +34,7 @@ _directories_request = msgspec.json.Decoder(DirectoriesRequest)
 
 async def list_files(request: ApiRequest, service: Service) -> ApiResponse:
     """The files that a command has left so far."""
-    worker, found = await _find_files(await _own_command(request, service), request, service)
+    worker, found = await _find_files(await find_own_command(request, service), request, service)
     files = [ListedFile(name, size_bytes) for name, size_bytes in found.largest]
     return answer(
         DirectoryListing(worker, found.count, found.size_bytes, files, [RecentFile(*it) for it in found.newest])
@@ -43,7 +43,7 @@ async def list_files(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def pack_files(request: ApiRequest, service: Service) -> ApiResponse:
     """Let the worker pack the files that match. Only a small archive passes through the leader's daemon."""
-    row = await _own_command(request, service)
+    row = await find_own_command(request, service)
     patterns = decode(_pack_request, request.body).patterns
     for pattern in expand_braces(patterns):
         if pattern.startswith("/"):
@@ -79,12 +79,6 @@ async def locate(request: ApiRequest, service: Service) -> ApiResponse:
         for task, it in places.items()
     ]
     return answer(Directories(views))
-
-
-async def _own_command(request: ApiRequest, service: Service) -> TaskRow:
-    row = await find_row(request, service)
-    check_own_command(row, request)
-    return row
 
 
 async def _find_files(

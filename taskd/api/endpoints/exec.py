@@ -6,10 +6,9 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from taskd.api import bodies
-from taskd.api.directories import AttemptPlace, ask_worker, check_own_command, gone_error, places_of
+from taskd.api.directories import AttemptPlace, ask_worker, find_own_command, gone_error, places_of
 from taskd.api.endpoints.streams import check_allows_exec
 from taskd.api.ids import RequestIds
-from taskd.api.selection import find_row
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.stored_files import submit_with_inputs
 from taskd.api.submit.files import constraints_of
@@ -31,8 +30,7 @@ _exec_request = msgspec.json.Decoder(ExecRequest)
 
 async def exec_after_end(request: ApiRequest, service: Service) -> ApiResponse:
     """Submit the new task. It is not a retry, so nothing changes for the old task or for those that wait for it."""
-    row = await find_row(request, service)
-    check_own_command(row, request)
+    row = await find_own_command(request, service)
     plain = await _as_plain_task(request, service)
     if row.state not in FINAL:
         raise Conflict(f"the task has not ended: it is {TaskState(row.state).word}")

@@ -391,9 +391,13 @@ class _Repeats:
 
     async def _has_been_released(self, retry: TaskSpec) -> bool:
         """Whether the conditions of the old task have held."""
-        for row in await self._service.tasks.rows([retry.retry_of if retry.array is None else retry.array.sweep]):
-            return SweepPart(row).has_opened if is_array(row.id) else bool(decode_record(row.record).attempts)
-        return False
+        old_id = retry.retry_of if retry.array is None else retry.array.sweep
+        rows = await self._service.tasks.rows([old_id])
+        if not rows:
+            return False
+        if is_array(old_id):
+            return SweepPart(rows[0]).has_opened
+        return bool(decode_record(rows[0].record).attempts)
 
     async def _newest(self, old: bytes) -> bytes:
         """The newest retry of a task, also among those of this request."""

@@ -5,8 +5,7 @@ from __future__ import annotations
 import secrets
 
 from taskd.api.bodies import answer
-from taskd.api.directories import check_own_command
-from taskd.api.selection import find_row
+from taskd.api.directories import find_own_command
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.core.tasks.constraints import EXEC_LABEL, EXEC_OFF, FILES_LABEL
 from taskd.core.tasks.spec import TaskState, decode_record
@@ -18,8 +17,7 @@ from taskd.schema.tasks import NewStream
 
 async def open_stream(request: ApiRequest, service: Service) -> ApiResponse:
     """Ask the shim of the task to connect to a new stream, and answer with the secret name of that stream."""
-    row = await find_row(request, service)
-    check_own_command(row, request)
+    row = await find_own_command(request, service)
     if request.caller.is_remote or request.caller.token:  # A standby relays only the id of a token.
         raise Forbidden("a task cannot be entered over HTTPS: log in to a machine of the cluster, for example with ssh")
     attempt = decode_record(row.record).open_attempt

@@ -23,7 +23,7 @@ from taskd.protocol.messages import CheckpointCopy, TaskRow
 
 _NAMES = re.compile(ARCHIVE_NAME_PATTERN.encode())
 
-# By `taskd clean`; because the room was needed; or because the task of an old archive is no longer listed.
+# "cleaned": by `taskd clean`. "evicted": the room was needed. "purged": its old task is no longer listed.
 DeletionReason = Literal["cleaned", "evicted", "purged"]
 
 

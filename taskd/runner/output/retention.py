@@ -79,8 +79,11 @@ class OutputRetention:
         """All files. Cached points can be made again. Blocks. Raises OSError."""
         kept_bytes = self._kept_bytes
         known = set(self._authors)
+        names = []
+        if self.directory.exists():
+            names = os.listdir(self.directory)
         found = []
-        for name in os.listdir(self.directory) if self.directory.exists() else ():
+        for name in names:
             with contextlib.suppress(FileNotFoundError):
                 status = os.stat(f"{self.directory}/{name}")
                 rank = Rank.RESULT if name.endswith(STREAMS) else Rank.CACHE
