@@ -37,7 +37,7 @@ def _duration(text: str) -> float:
 
 
 def _size(text: str) -> int:
-    from taskd.formats.values import size_bytes
+    from taskd.formats.sizes import size_bytes
 
     return size_bytes(text)
 

@@ -14,9 +14,9 @@ from typing import Any
 
 from msgspec import Struct
 
-from taskd.formats.sizes import format_size
+from taskd.formats.sizes import format_size, size_bytes
 from taskd.formats.urls import is_http_url
-from taskd.formats.values import duration_s, format_duration, size_bytes
+from taskd.formats.values import duration_s, format_duration
 
 PATH_BYTES_MAX = 4095  # PATH_MAX of Linux, without its closing zero.
 # Every cluster key contains this text. If a user gives a key instead of the path of its file, errors must not show the

@@ -1,6 +1,31 @@
-"""Sizes in words. Unlike values.py, this needs no clock, so the core can use it."""
+"""Reads and writes sizes. Unlike values.py, this needs no clock, so the core can use it."""
 
 from __future__ import annotations
+
+import re
+
+SIZE_BYTES_MAX = 1 << 50
+NUMBER = r"[0-9]{1,20}(?:\.[0-9]{1,20})?|\.[0-9]{1,20}"
+_SIZE = re.compile(rf"({NUMBER})\s*(?:([kmgtp])(i?))?(b?)")
+_PREFIXES = "kmgtp"
+
+
+def size_bytes(text: str) -> int:
+    """Bytes from "4096", "2GiB", "1.5 MiB", "500MB", "512k".
+
+    KiB and so on are powers of 1024, KB and so on powers of 1000. A single k, M or G counts in 1024, as in Slurm,
+    ulimit and systemd. Case does not matter. Raises ValueError.
+    """
+    found = _SIZE.fullmatch(text.strip().lower())
+    if found is None:
+        raise ValueError(f"{text!r} is not a size: write bytes, or text such as 2GiB, 500MB, 512k")
+    number, prefix, binary, unit = found.groups()
+    base = 1000 if unit and not binary else 1024
+    factor = base ** (_PREFIXES.index(prefix) + 1) if prefix else 1
+    size: float = float(number) * factor
+    if size > SIZE_BYTES_MAX:
+        raise ValueError(f"{text!r} is too much for a size: at most 1 PiB")
+    return round(size)
 
 
 def format_size(size: int) -> str:

@@ -1,6 +1,6 @@
-"""Reads and writes durations, sizes and times as people write them. Pure: the clock is passed as `now_s`.
+"""Reads and writes durations and times as people write them. Pure: the clock is passed as `now_s`.
 
-Durations are seconds, sizes are bytes, times are UTC seconds since 1970. All functions that read text raise ValueError,
+Durations are seconds, times are UTC seconds since 1970. All functions that read text raise ValueError,
 which says what is wrong and what is allowed.
 """
 
@@ -10,18 +10,16 @@ import math
 import re
 from datetime import UTC, datetime, timedelta, tzinfo
 
+from taskd.formats.sizes import NUMBER
+
 DURATION_S_MAX = 10 * 366 * 86400.0  # Ten years. Longer values are typing errors.
-SIZE_BYTES_MAX = 1 << 50
 INSTANT_S_MAX = 1e11  # The year 5138. Later values are probably milliseconds.
 
-_NUMBER = r"[0-9]{1,20}(?:\.[0-9]{1,20})?|\.[0-9]{1,20}"
 # Each unit at most once, from long to short: "1h1h" and "5s 3h" are probably mistakes.
 _UNITS = ("w(?:eeks?)?", "d(?:ays?)?", "h(?:ours?)?", "(?:min(?:ute)?s?|m(?!s))", "(?:sec(?:ond)?s?|s)", "ms")
-_DURATION = re.compile("".join(rf"(?:({_NUMBER})\s*{unit}\s*)?" for unit in _UNITS))
+_DURATION = re.compile("".join(rf"(?:({NUMBER})\s*{unit}\s*)?" for unit in _UNITS))
 _DURATION_UNITS_S = (7 * 86400.0, 86400.0, 3600.0, 60.0, 1.0, 0.001)
-_SECONDS = re.compile(_NUMBER)
-_SIZE = re.compile(rf"({_NUMBER})\s*(?:([kmgtp])(i?))?(b?)")
-_PREFIXES = "kmgtp"
+_SECONDS = re.compile(NUMBER)
 _DAY_WORD = re.compile(r"(?:(today|tomorrow)(?:\s+|$))?(?:(\d{1,2}):(\d{2})(?::(\d{2}))?)?")
 
 
@@ -78,24 +76,6 @@ def format_duration(seconds: float) -> str:
         if count:
             parts.append(f"{count}{name}")
     return sign + "".join(parts)
-
-
-# -- Sizes -------------------------------------------------------------------------------------------------------------
-
-
-def size_bytes(text: str) -> int:
-    """Bytes from "4096", "2GiB", "1.5 MiB", "500MB", "512k".
-
-    KiB and so on are powers of 1024, KB and so on powers of 1000. A single k, M or G counts in 1024, as in Slurm,
-    ulimit and systemd. Case does not matter.
-    """
-    found = _SIZE.fullmatch(text.strip().lower())
-    if found is None:
-        raise ValueError(f"{text!r} is not a size: write bytes, or text such as 2GiB, 500MB, 512k")
-    number, prefix, binary, unit = found.groups()
-    base = 1000 if unit and not binary else 1024
-    factor = base ** (_PREFIXES.index(prefix) + 1) if prefix else 1
-    return round(_bounded(float(number) * factor, SIZE_BYTES_MAX, text, "a size", "1 PiB"))
 
 
 # -- Times -------------------------------------------------------------------------------------------------------------

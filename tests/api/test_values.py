@@ -10,15 +10,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskd.formats.sizes import format_size
+from taskd.formats.sizes import SIZE_BYTES_MAX, format_size, size_bytes
 from taskd.formats.values import (
     DURATION_S_MAX,
-    SIZE_BYTES_MAX,
     duration_s,
     format_duration,
     format_instant,
     instant_s,
-    size_bytes,
 )
 
 NOW_S = datetime(2026, 3, 1, 12, 0, 0, tzinfo=UTC).timestamp()

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskd.core.tasks.constraints import VALUES_MAX, Constraint, is_label_key, matches, parse
+from taskd.core.tasks.constraints import VALUES_MAX, Constraint, is_label_key, matches, parse, parse_new
 
 
 @pytest.mark.parametrize(
@@ -99,3 +99,21 @@ def test_any_text_round_trips_or_is_refused(text: str) -> None:
     except ValueError:
         return
     assert parse(constraint.text) == constraint
+
+
+FACTORS = {"B": 1, "MB": 10**6, "MiB": 1 << 20, "GB": 10**9, "G": 1 << 30, " GiB": 1 << 30}
+SIZES = st.tuples(st.sampled_from([1, 9, 40, 1024, 40960]), st.sampled_from(list(FACTORS)))
+
+
+@given(SIZES, SIZES)
+def test_sizes_are_compared_as_bytes(label, wanted):
+    labels = {"gpu.memory": f"{label[0]}{label[1]}"}
+    difference = label[0] * FACTORS[label[1]] - wanted[0] * FACTORS[wanted[1]]
+    for sign, is_met in {">=": difference >= 0, "=": difference == 0, "!=": difference != 0}.items():
+        assert matches(parse(parse_new(f"gpu.memory{sign}{wanted[0]}{wanted[1]}").text), labels) == is_met
+
+
+@pytest.mark.parametrize("comparison", [">=40", "=40", "!=40", " in 40GiB,80", "=large"])
+def test_the_memory_of_a_gpu_needs_a_unit(comparison):
+    with pytest.raises(ValueError, match="needs a size with a unit"):
+        parse_new(f"gpu.memory{comparison}")

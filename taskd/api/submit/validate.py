@@ -23,7 +23,15 @@ from taskd.api.submit.names import check_name, checked, limits_of
 from taskd.api.submit.notifications import check_whole
 from taskd.core.events import NewTask
 from taskd.core.tasks.bounds import check_spec_size
-from taskd.core.tasks.constraints import EXEC_LABEL, EXEC_OFF, FILES_LABEL, SOFTWARE_LABEL, is_label_key, parse
+from taskd.core.tasks.constraints import (
+    EXEC_LABEL,
+    EXEC_OFF,
+    FILES_LABEL,
+    SOFTWARE_LABEL,
+    is_label_key,
+    parse,
+    parse_new,
+)
 from taskd.core.tasks.spec import (
     NOTIFY,
     PARAMS_BYTES_MAX,
@@ -40,8 +48,9 @@ from taskd.core.tasks.spec import (
 from taskd.errors import InvalidRequest, TaskdError, TooLarge
 from taskd.formats.limits import DURATION_S_MAX
 from taskd.formats.notify_address import check_form
+from taskd.formats.sizes import size_bytes
 from taskd.formats.urls import is_http_url, without_password
-from taskd.formats.values import duration_s, instant_s, require_zone, size_bytes
+from taskd.formats.values import duration_s, instant_s, require_zone
 from taskd.protocol.messages import Role
 from taskd.schema.tasks import CONSTRAINTS_MAX, BackoffRequest, RetryRequest, Submission
 
@@ -425,7 +434,7 @@ def _amount(amount: float, field: str) -> int:
 
 
 def _constraints(texts: tuple[str, ...]) -> tuple[str, ...]:
-    return tuple(parsed(parse, text, f"constraints[{place}]").text for place, text in enumerate(texts))
+    return tuple(parsed(parse_new, text, f"constraints[{place}]").text for place, text in enumerate(texts))
 
 
 # -- When --------------------------------------------------------------------------------------------------------------

@@ -1,5 +1,5 @@
 """Constraints on labels: `key=value`, `key!=value`, `key in a,b`, `key not in a,b`, `key` (has that label), `!key`
-(has not), `key|other` (has one of these labels), and `key>=2.28` (for versions and whole numbers)."""
+(has not), `key|other` (has one of these labels), and `key>=2.28` (for versions, whole numbers and sizes)."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from typing import Literal
 
 from msgspec import Struct
 
+from taskd.formats.sizes import size_bytes
+
 Operator = Literal["=", "!=", ">=", "in", "not in", "has", "lacks"]
 
 VALUES_MAX = 64  # The most values in one `key in a,b` constraint.
@@ -17,6 +19,9 @@ EXEC_LABEL = "exec"  # A worker with the value EXEC_OFF allows no streams into i
 EXEC_OFF = "off"
 SOFTWARE_LABEL = "software."  # The prefix of the label for each software that a worker has.
 PYTHON_LABEL = "python."  # The prefix of the label for each Python version that a worker has.
+GPU_MODEL_LABEL = "gpu.model"
+GPU_MEMORY_LABEL = "gpu.memory"
+RANGE_SIGN = ".."  # A worker whose GPUs differ in size has a label such as 24GiB..48GiB.
 MIXED = "(mixed)"  # The value of a label that differs between the GPUs of a worker. It does not fulfil `!=`.
 
 _KEY = r"[A-Za-z0-9_](?:[A-Za-z0-9._/-]*[A-Za-z0-9_])?"
@@ -26,8 +31,8 @@ _CONSTRAINT = re.compile(
 _LABEL_KEY = re.compile(_KEY)
 _ANY_KEY = re.compile(rf"{_KEY}(?:\|{_KEY})+")
 _VERSION = re.compile(r"[0-9]{1,18}(?:\.[0-9]{1,18})*")
-_AT_LEAST = re.compile(rf"({_KEY})\s*>=\s*({_VERSION.pattern})")
-_FORMS = "write key=value, key!=value, key>=1.2, key in a,b, key not in a,b, key, or !key"
+_AT_LEAST = re.compile(rf"({_KEY})\s*>=\s*(.+)")
+_FORMS = "write key=value, key!=value, key>=1.2, key>=40GiB, key in a,b, key not in a,b, key, or !key"
 
 
 class Constraint(Struct, frozen=True):
@@ -64,7 +69,10 @@ def parse(text: str) -> Constraint:
     if _ANY_KEY.fullmatch(stripped):
         return Constraint(stripped, "has")
     if at_least := _AT_LEAST.fullmatch(stripped):
-        return Constraint(at_least[1], ">=", (at_least[2],))
+        key, least = at_least.groups()
+        if not _numbers(least) and _size(least) is None:
+            raise ValueError(f"{text!r} is not a constraint: {_FORMS}")
+        return Constraint(key, ">=", (least,))
     found = _CONSTRAINT.fullmatch(stripped)
     if found is None or (found["lacks"] and (found["sign"] or found["word"])):
         raise ValueError(f"{text!r} is not a constraint: {_FORMS}")
@@ -77,6 +85,14 @@ def parse(text: str) -> Constraint:
     if found["word"]:
         return Constraint(key, "in" if found["word"] == "in" else "not in", _values(text, found["list"] or ""))
     return Constraint(key, "lacks" if found["lacks"] else "has")
+
+
+def parse_new(text: str) -> Constraint:
+    """Like `parse`, but also raises ValueError if the memory of GPUs is compared with anything but a size."""
+    constraint = parse(text)
+    if constraint.key == GPU_MEMORY_LABEL and any(_size_range(value) is None for value in constraint.values):
+        raise ValueError(f"{text!r} needs a size with a unit, as in '{GPU_MEMORY_LABEL}>=40GiB'")
+    return constraint
 
 
 def _values(text: str, listed: str) -> tuple[str, ...]:
@@ -98,11 +114,60 @@ def matches(constraint: Constraint, labels: Mapping[str, str]) -> bool:
         case "lacks":
             return value is None
         case ">=":
-            return _numbers(value or "") >= _numbers(constraint.values[0])
+            return value is not None and _is_at_least(value, constraint.values[0])
         case "!=" | "not in":
-            return value not in (*constraint.values, MIXED)
+            return value is None or not any(_may_equal(value, other) for other in constraint.values)
         case _:
-            return value in constraint.values
+            return value is not None and any(_equals(value, other) for other in constraint.values)
+
+
+def mixes_size_and_number(constraint: Constraint, labels: Mapping[str, str]) -> bool:
+    """Whether `>=` has a size on one side and a bare number on the other. Such a constraint is never met."""
+    if constraint.op != ">=":
+        return False
+    sides = (labels.get(constraint.key, ""), constraint.values[0])
+    return any(map(_size_range, sides)) and any(map(_numbers, sides))
+
+
+def _is_at_least(value: str, least: str) -> bool:
+    least_bytes = _size(least)
+    if least_bytes is None:
+        return _numbers(value) >= _numbers(least)
+    sizes = _size_range(value)
+    return sizes is not None and sizes.start >= least_bytes
+
+
+def _equals(value: str, other: str) -> bool:
+    size = _size(value)
+    return value == other if size is None else size == _size(other)
+
+
+def _may_equal(value: str, other: str) -> bool:
+    sizes = _size_range(value)
+    other_bytes = _size(other)
+    if sizes is None or other_bytes is None:
+        return value in (other, MIXED)
+    return other_bytes in sizes
+
+
+def _size_range(value: str) -> range | None:
+    """The bytes that a size or a range of sizes stands for. None for any other text."""
+    first, _, last = value.partition(RANGE_SIGN)
+    least = _size(first)
+    most = _size(last or first)
+    if least is None or most is None:
+        return None
+    return range(least, most + 1)
+
+
+def _size(text: str) -> int | None:
+    """The bytes of a number with a unit. None for any other text."""
+    if not text[:1].isdecimal() or not text[-1].isalpha():
+        return None
+    try:
+        return size_bytes(text)
+    except ValueError:
+        return None
 
 
 def _numbers(version: str) -> list[int]:
