@@ -158,7 +158,7 @@ def _units(source: Traversable) -> list[tuple[str, str]]:
     for entry in source.iterdir():
         if entry.is_dir() and entry.name.endswith(".d"):
             found += [(f"{entry.name}/{part.name}", part.read_text()) for part in entry.iterdir()]
-        elif entry.name.endswith((".service", ".socket", ".slice")):
+        elif entry.name.endswith((".service", ".socket", ".slice", ".path")):
             found.append((entry.name, entry.read_text()))
     return sorted(found)
 

@@ -15,7 +15,7 @@ from msgspec import Meta, Struct, json, structs
 
 from taskd.formats.limits import CONCURRENCY_MAX, METRIC_NAME_CHARS_MAX, METRICS_MAX, RETRIES_MAX, SIGNAL_MAX
 
-PROTOCOL_VERSION = 19  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
+PROTOCOL_VERSION = 20  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
 
 TaskId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 StoreId = Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -291,15 +291,16 @@ class Offer(Part, frozen=True):
     # Why the worker takes no tasks now, such as "paused by alice until 17:30". The text follows the word "is" in
     # messages. While it is set, `slots` is 0.
     closed: Text = ""
-    withheld_gpus: Unsigned = 0  # GPUs that are in use outside taskd, and therefore not in `capacity`.
+    withheld_gpus: Unsigned = 0  # GPUs that no task can use now, and that are therefore not in `capacity`.
     # If the worker is stopped now, nobody misses it before this time (UTC), because it is paused or outside its hours.
     excused_until_s: Moment = 0.0
     closed_by: ClosedBy = ""
     task_user: Name = ""  # the user of handlers, and of commands unless they run as lent users or as their submitters
+    withheld_because: Text = ""  # Follows the words "GPUs are", such as "in use outside taskd by python".
 
     @property
     def full_capacity(self) -> dict[str, int]:
-        """The capacity when no GPU is in use outside taskd."""
+        """The capacity when no GPU is withheld."""
         if not self.withheld_gpus:
             return self.capacity
         return {**self.capacity, "gpus": self.capacity.get("gpus", 0) + self.withheld_gpus}

@@ -107,6 +107,10 @@ class Runner:
         else:
             self._start_prepared([begin])
 
+    def refuse(self, key: AttemptKey, error: ErrorInfo) -> None:
+        """End an attempt without starting it."""
+        self._refused.add(not_started(key, error))
+
     def _start_prepared(self, begins: list[Begin]) -> None:
         by_kind: dict[TaskRunner, list[Begin]] = {}
         for begin in begins:
@@ -122,7 +126,7 @@ class Runner:
             for begin in begins:
                 prepared = step(begin)
                 if isinstance(prepared, ErrorInfo):
-                    self._refused.add(not_started(begin.key, prepared))
+                    self.refuse(begin.key, prepared)
                 else:
                     passed.append(prepared)
             begins = passed

@@ -94,7 +94,7 @@ class SupervisorClient:
         self._signals: dict[str, msg.SupervisorMessage] = {}
         self._abandoned: set[str] = set()  # processes that were reported as lost, and were found again
         self._ended: list[str] = []  # processes whose ends are in the journal
-        self._on_gpus: Callable[[msg.GpuReport], None] = lambda report: None
+        self._on_gpus: Callable[[msg.GpusChecked], None] = lambda report: None
         self._keeper: asyncio.Task[None] | None = None
         self._lost = asyncio.Event()
         self._dismiss_again_at = -math.inf  # monotonic
@@ -173,7 +173,14 @@ class SupervisorClient:
 
     def limit_data(self, bytes_max: int) -> None:
         """Change the limit for unpacked data."""
-        self._configure_message = msgspec.structs.replace(self._configure_message, data_bytes_max=bytes_max)
+        self._configure(msgspec.structs.replace(self._configure_message, data_bytes_max=bytes_max))
+
+    def name_gpus(self, names: tuple[str, ...] | None) -> None:
+        """Change `Configure.gpus`."""
+        self._configure(msgspec.structs.replace(self._configure_message, gpus=names))
+
+    def _configure(self, message: msg.Configure) -> None:
+        self._configure_message = message
         if self._channel is not None and not self._has_other_protocol:
             self._send(self._configure_message)
 
@@ -293,11 +300,10 @@ class SupervisorClient:
         if self._channel is not None:
             self._send(msg.CheckMemory(name, limit_bytes))
 
-    def query_gpus(self, message: msg.QueryGpus, on_report: Callable[[msg.GpuReport], None]) -> None:
-        """Ask the supervisor to run nvidia-smi. No report comes if the supervisor is disconnected, or if its last
-        nvidia-smi still runs."""
+    def query_gpus(self, message: msg.QueryGpus, on_report: Callable[[msg.GpusChecked], None]) -> None:
+        """Ask the supervisor to check the GPUs. No report comes while it cannot start tasks either."""
         self._on_gpus = on_report
-        if self._channel is not None:
+        if self._channel is not None and not self._has_other_protocol:
             self._send(message)
 
     def _signal(self, name: str, message: msg.SupervisorMessage) -> None:
@@ -465,7 +471,7 @@ class SupervisorClient:
                 answer.set_result(message.answers)
         elif isinstance(message, msg.RoomWanted):
             self.on_room_wanted(message)
-        elif isinstance(message, msg.GpuReport):
+        elif isinstance(message, msg.GpusChecked):
             self._on_gpus(message)
         elif isinstance(message, msg.News):
             for began in message.began:

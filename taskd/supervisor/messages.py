@@ -22,7 +22,7 @@ from taskd.files.left_files import NO_USAGE, DiskUsage
 from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import AttemptProgress, CopyStatus, Problem, SignalTarget
 
-PROTOCOL = 18
+PROTOCOL = 19
 LISTING_S_MAX = 30.0  # see ListStored
 UMASK_DEFAULT = 0o022
 
@@ -101,6 +101,7 @@ class Configure(SupervisorMessage, frozen=True):
     # Size limit for each output stream of a command. Beyond it, the oldest output is dropped.
     output_bytes_max: int = 1 << 30
     data_bytes_max: int = 10 << 30  # limit for the unpacked data of all owners
+    gpus: tuple[str, ...] | None = None  # the GPUs that the settings name; None: all that are found
 
 
 class StartProcess(SupervisorMessage, frozen=True):
@@ -200,7 +201,7 @@ class Forget(SupervisorMessage, frozen=True):
 
 
 class QueryGpus(SupervisorMessage, frozen=True):
-    """Asks for a GpuReport. Each call of nvidia-smi is killed after `time_max_s`."""
+    """Asks for GpusChecked. Each call of nvidia-smi is killed after `time_max_s`."""
 
     time_max_s: float
 
@@ -341,6 +342,17 @@ class News(SupervisorMessage, frozen=True):
     ended: tuple[ProcessEnded, ...] = ()
 
 
+GpuPlatform = Literal["", "nvidia", "wsl", "jetson", "amd"]  # Empty: the kernel has none of these drivers.
+
+
+class GpuProcess(SupervisorValue, frozen=True):
+    """A compute process on a GPU. None or empty: the driver does not know."""
+
+    pid: int | None
+    program: str
+    memory_mib: int | None
+
+
 class FoundGpu(SupervisorValue, frozen=True):
     """One GPU as nvidia-smi lists it. None or empty: the driver does not know."""
 
@@ -350,14 +362,28 @@ class FoundGpu(SupervisorValue, frozen=True):
     memory_mib: int | None
     memory_used_mib: int | None
     load_percent: int | None
-    is_used_outside: bool  # by a process that does not belong to a task
+    is_in_mig_mode: bool
+    processes: tuple[GpuProcess, ...]  # The worker gets only those that occupy the GPU from outside taskd.
 
 
-class GpuReport(SupervisorMessage, frozen=True):
-    """Answers QueryGpus. Without nvidia-smi, it has no GPUs and no error."""
+class GpuListing(SupervisorValue, frozen=True):
+    """The answer of nvidia-smi: either GPUs or a fault. Without that program, it has neither."""
 
     gpus: tuple[FoundGpu, ...] = ()
-    error: str = ""
+    mig_instances: tuple[str, ...] | None = None  # their UUIDs; None if they are unknown
+    fault: Problem | None = None
+    lacks_driver: bool = False  # A machine without a GPU has this fault too.
+
+
+class GpusChecked(SupervisorMessage, frozen=True):
+    """Answers QueryGpus."""
+
+    platform: GpuPlatform
+    numbers: tuple[str, ...]  # all GPUs that were found, whether they work or not
+    is_checked: bool = True  # False: the check is still running, or has failed with `error`.
+    file_fault: Problem | None = None  # a device file that tasks cannot open
+    listing: GpuListing | None = None  # None: nvidia-smi has not answered.
+    error: str = ""  # why the check or nvidia-smi has not answered
 
 
 class Alive(SupervisorMessage, frozen=True):
@@ -440,7 +466,7 @@ FromSupervisor = (
     | Declined
     | News
     | Alive
-    | GpuReport
+    | GpusChecked
     | MachineChecked
     | DirectoriesChecked
     | UsesFound

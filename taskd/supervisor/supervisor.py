@@ -27,7 +27,7 @@ from taskd.supervisor.cgroups import Cgroups
 from taskd.supervisor.children import ChildProcesses
 from taskd.supervisor.disk_guard import DiskGuard
 from taskd.supervisor.disk_room import DiskRoom, measure_disk
-from taskd.supervisor.gpus import GpuQueries
+from taskd.supervisor.gpus.check import GpuChecks
 from taskd.supervisor.largest_home import LargestHome
 from taskd.supervisor.machine_check import MACHINE_ERROR, SupervisorCheck
 from taskd.supervisor.owner_users import OwnerUsers
@@ -98,7 +98,7 @@ class Supervisor:
         self._room = DiskRoom(loop, directory, cache_directory, send)
         self._check = SupervisorCheck(children, workdirs, directory, task_user)
         self._largest_home = LargestHome(children, owner_users.leases) if owner_users is not None else None
-        self._gpus = GpuQueries(children, task_user, processes_max, send)
+        self._gpus = GpuChecks(children, task_user, processes_max, send)
         self._disk_guard = DiskGuard(directory)
         self._common = ProcessEnvironment({}, msg.Configure(processes_max=processes_max))
         self._processes: dict[str, SupervisedProcess] = {}
@@ -173,6 +173,7 @@ class Supervisor:
         processes_max = max(1, min(message.processes_max, self._processes_max))  # -1 would mean no limit
         settings = replace(message, processes_max=processes_max, nice=max(0, min(message.nice, NICE_MAX)))
         self._common = replace(self._common, settings=settings)
+        self._gpus.configure(message.gpus)
 
     def on_start(self, message: msg.StartProcess, files: list[int]) -> None:
         """Start a process, unless the worker has withdrawn the request, or a process with this name is already
@@ -201,7 +202,8 @@ class Supervisor:
             if process.waits_for_directory() or process.waits_for_room():
                 self._loop.call_later(MONITOR_S, lambda: begin(user))
                 return
-            process.begin(ShimKey(user, message.owner, message.origin, self._common), self._cgroups, self._cache)
+            key = ShimKey(self._gpus.with_groups(user), message.owner, message.origin, self._common)
+            process.begin(key, self._cgroups, self._cache)
             self._loop.call_later(ANNOUNCE_S, process.announce)
 
         if self._is_stopping:
@@ -231,7 +233,7 @@ class Supervisor:
             process.pass_to_shim(message)
 
     def on_query_gpus(self, message: msg.QueryGpus) -> None:
-        """Run nvidia-smi with the environment of tasks, because the task user must not see the supervisor's
+        """Check the GPUs with the environment of tasks, because the task user must not see the supervisor's
         variables."""
         self._gpus.query(self._common.variables, message.time_max_s)
 

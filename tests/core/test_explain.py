@@ -340,8 +340,18 @@ def test_the_shares_of_two_users(world: World) -> None:
     assert why(world, first[-1]).position == 15
 
 
+def test_a_size_cannot_be_compared_with_a_bare_number(world: World) -> None:
+    world.cluster(offer=replace(offer(), labels={"disk": "2TB"}))
+    (task,) = world.submit(constraints=("disk>=500",))
+    assert "has disk=2TB, which cannot be compared with 500" in why(world, task).text
+
+
 def test_a_gpu_that_is_in_use_outside_taskd_is_waited_for(world: World) -> None:
-    world.cluster(offer=replace(offer(), capacity={"cpus": 2000, "gpus": 0}, withheld_gpus=1000))
+    world.cluster(
+        offer=replace(
+            offer(), capacity={"cpus": 2000, "gpus": 0}, withheld_gpus=1000, withheld_because="in use outside taskd"
+        )
+    )
     (task,) = world.submit(resources={"gpus": 1000})
     assert why(world, task).reason == "Resources"
     assert why(world, task).text == "it waits while GPUs are in use outside taskd on node11"

@@ -12,7 +12,7 @@ import pytest
 from taskd.config.settings import Config, WorkerSection, load
 from taskd.core.tasks.constraints import matches, parse
 from taskd.daemon.worker import runners
-from taskd.daemon.worker.capacity import default_labels, offer, resources, usable_cpus, usable_memory_bytes, usable_pids
+from taskd.daemon.worker.capacity import default_labels, offer, usable_cpus, usable_memory_bytes, usable_pids
 from taskd.daemon.worker.runners import task_user
 from taskd.errors import ConfigError
 from taskd.protocol.messages import HandlerInfo
@@ -89,22 +89,6 @@ def test_an_unlimited_group_gives_no_memory_size(machine):
     assert usable_memory_bytes(machine(files)) == 0
 
 
-def test_gpus_are_found_where_the_kernel_lists_them(machine):
-    assert "gpus" not in offer(WorkerSection(), (), machine()).capacity
-    node = "sys/class/kfd/kfd/topology/nodes/{}"
-    memory = "mem_banks/0/properties"
-    root = machine({
-        f"{node.format(0)}/gpu_id": "0\n",
-        f"{node.format(1)}/gpu_id": "5\n", f"{node.format(1)}/{memory}": f"heap_type 1\nsize_in_bytes {16 << 30}\n",
-        f"{node.format(2)}/gpu_id": "6\n", f"{node.format(2)}/{memory}": f"heap_type 1\nsize_in_bytes {1 << 29}\n",
-        f"{node.format(10)}/gpu_id": "7\n", f"{node.format(10)}/{memory}": f"heap_type 2\nsize_in_bytes {8 << 30}\n",
-    })  # fmt: skip
-    assert resources(WorkerSection(), root) == {"gpus": ("0", "2")}, "the second one is a part of the processor"
-    root = machine({f"proc/driver/nvidia/gpus/0000:0{bus}:00.0/information": "" for bus in (1, 2, 3)})
-    assert offer(WorkerSection(), (), root).capacity["gpus"] == 3000
-    assert "gpus" not in offer(WorkerSection(gpus=()), (), root).capacity
-
-
 def test_every_worker_has_labels_to_be_chosen_by(machine):
     labels = default_labels(machine({"etc/os-release": 'NAME="Debian"\nVERSION_ID="12"\nID=debian\n'}))
     assert labels["host"] == socket.gethostname()
@@ -140,14 +124,14 @@ def test_settings_override_detected_capacity(machine):
         Path("/dev/null"),
         {},
         {
-            "worker.cpus": 2.5, "worker.memory": "2GiB", "worker.gpus": 0.5, "worker.resources": {"tape": 2},
+            "worker.cpus": 2.5, "worker.memory": "2GiB", "worker.resources": {"tape": 2},
             "worker.labels": {"room": "b12", "host": "other"}, "worker.types": ["http"],
         },
     ).worker  # fmt: skip
-    found = offer(settings, (), machine({"proc/driver/nvidia/gpus/0000:01:00.0/information": ""}))
+    found = offer(settings, (), machine())
     assert found.slots == 2  # one for each whole cpu
     pids = 32_768_000
-    assert found.capacity == {"cpus": 2500, "memory": (2 << 30) * 1000, "pids": pids, "gpus": 500, "tape": 2000}
+    assert found.capacity == {"cpus": 2500, "memory": (2 << 30) * 1000, "pids": pids, "tape": 2000}
     assert (found.labels["room"], found.labels["host"]) == ("b12", "other")
     assert found.types == ("http",)
     assert offer(WorkerSection(slots=7), (), machine()).slots == 7

@@ -10,15 +10,14 @@ from pathlib import Path
 import pytest
 
 from taskd.config.settings import WorkerSection
-from taskd.core.tasks.constraints import matches, parse
 from taskd.daemon.worker.devices import Devices
 from taskd.daemon.worker.gpus import GpuMonitor
-from taskd.protocol.messages import GpuUsage
+from taskd.protocol.messages import NOTHING_OFFERED, GpuUsage
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor import messages as msg
 from taskd.supervisor.main import SupervisorSettings
 from taskd.version import VERSION
-from tests.support.nvidia_smi import RTX, T4, NvidiaSmi
+from tests.support.nvidia_smi import NvidiaSmi
 
 NO_SUCH_PID = 1 << 23
 
@@ -37,78 +36,53 @@ async def supervisor(tmp_path: Path, smi: NvidiaSmi) -> AsyncIterator[Supervisor
     await client.close()
 
 
-def monitor_of(supervisor: SupervisorClient, *names: str, query_s_max: float = 60.0) -> tuple[GpuMonitor, Devices]:
-    devices = Devices(WorkerSection(gpus=names or ("0", "1")), Path("/nonexistent"))
-    return GpuMonitor(devices, supervisor.query_gpus, lambda: None, query_s_max), devices
-
-
-async def test_only_living_programs_outside_taskd_hold_a_gpu(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:
-    monitor, devices = monitor_of(supervisor)
-    smi.processes((0, os.getpid(), "/usr/lib/xorg/Xorg"), (0, NO_SUCH_PID, "python"), (1, os.getpid(), "a, b"))
-    await monitor.refresh()
-    assert monitor.usage() == (
-        GpuUsage("0", "GeForce-RTX-4090", 24564 << 20, 1200 << 20, 0.35, is_used_outside=False),
-        GpuUsage("1", "GeForce-RTX-4090", 24564 << 20, 1200 << 20, 0.35, is_used_outside=True),
+def monitor_of(supervisor: SupervisorClient, query_s_max: float = 60.0) -> tuple[GpuMonitor, Devices]:
+    devices = Devices(WorkerSection())
+    monitor = GpuMonitor(
+        2.0,
+        devices,
+        supervisor,
+        on_change=lambda: None,
+        restart_handlers=lambda: asyncio.sleep(0),
+        query_s_max=query_s_max,
     )
-    assert (devices.withheld_amount, monitor.problems()) == (1000, [])
-    smi.processes()
-    await monitor.refresh()
-    assert devices.withheld_amount == 0
+    return monitor, devices
 
 
-async def test_labels_are_true_of_every_gpu_that_a_task_can_get(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:
-    async def labels(*names: str) -> dict[str, str]:
-        monitor, _ = monitor_of(supervisor, *names)
-        await monitor.refresh()
-        return monitor.labels()
-
-    smi.gpus(RTX, T4, "[N/A], [N/A], [Not Supported], [Unknown Error]")
-    assert await labels("0") == {"gpu.model": "GeForce-RTX-4090", "gpu.memory": "24GiB"}
-    assert await labels("GPU-1f") == {"gpu.model": "Tesla-T4", "gpu.memory": "15GiB"}
-    assert await labels("2") == await labels("MIG-8f1c") == {}
-    for mixed in (await labels("0", "1"), await labels("1", "2")):
-        for text in ("gpu.model=Tesla-T4", "gpu.model!=Tesla-T4", "gpu.memory in 15GiB,80GiB", "gpu.memory!=15GiB"):
-            assert not matches(parse(text), mixed), text
-
-
-async def test_a_gpu_that_vanishes_is_withheld_and_is_a_problem(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:
-    monitor, devices = monitor_of(supervisor, "0", "1")
-    smi.gpus(T4)
-    await monitor.refresh()
-    assert [problem.text for problem in monitor.problems()] == ["nvidia-smi does not list GPU 1, so no task gets it"]
-    assert (devices.withheld_amount, monitor.labels()["gpu.model"]) == (1000, "Tesla-T4")
-    smi.gpus(T4, T4)
-    await monitor.refresh()
-    assert (devices.withheld_amount, monitor.problems()) == (0, [])
-
-
-async def test_nonsense_is_a_problem_and_the_last_report_counts(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:
+async def test_only_large_living_programs_outside_taskd_hold_a_gpu(
+    supervisor: SupervisorClient, smi: NvidiaSmi
+) -> None:
     monitor, devices = monitor_of(supervisor)
-    smi.processes((1, "[N/A]", "[N/A]"))
-    await monitor.refresh()
-    for script, words in (
-        ("echo 'Driver/library version mismatch'; exit 18", "status 18: 'Driver/library version mismatch'"),
-        (r"printf '\377\033[2J\n'", "unexpected line"),
-        ("echo a,b,c,d,e,f", "unexpected line: 'a,b,c,d,e,f'"),
-        ("exit 0", "lists no GPU"),
-        ("exec yes", "fails with status"),
-    ):
+    pid = os.getpid()
+    harmless = [(0, pid, 900, "/usr/lib/xorg/Xorg"), (0, NO_SUCH_PID, 900, "python"), (0, pid, 256, "ptyxis")]
+    for process, name in {
+        (1, pid, 257, "/home/anna/tra\x1bin --password a,b"): "train",
+        (1, pid, "[N/A]", "python"): "python",
+        (1, "[N/A]", "[N/A]", "[N/A]"): "an unknown program",
+    }.items():
+        smi.processes(*harmless, process)
+        await monitor.refresh()
+        assert monitor.usage() == (
+            GpuUsage("0", "GeForce-RTX-4090", 24564 << 20, 1200 << 20, 0.35, is_used_outside=False),
+            GpuUsage("1", "GeForce-RTX-4090", 24564 << 20, 1200 << 20, 0.35, is_used_outside=True),
+        )
+        assert (devices.withheld_amount, monitor.inventory.problems()) == (1000, [])
+        assert devices.applied(NOTHING_OFFERED).withheld_because == f"in use outside taskd by {name}"
+    for script in ("exec yes", "kill -KILL $PPID"):  # Without an answer, the last one counts.
         smi.before(script)
         await monitor.refresh()
-        (problem,) = monitor.problems()
-        assert (problem.kind, words in problem.text, problem.text.isprintable()) == ("gpu", True, True), problem
-        assert (devices.withheld_amount, monitor.labels()["gpu.memory"]) == (1000, "24GiB")
-    smi.before("")
+        assert (devices.withheld_amount, len(monitor.inventory.problems())) == (1000, 1)
+    smi.heal()
     await monitor.refresh()
-    assert monitor.problems() == []
+    assert (devices.withheld_amount, monitor.inventory.problems()) == (0, [])
 
 
 async def test_a_hanging_nvidia_smi_is_killed(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:
     monitor, devices = monitor_of(supervisor, query_s_max=0.1)
     smi.before("sleep 3600")
-    await monitor.open()
-    await monitor.refresh()
-    assert "does not answer" in monitor.problems()[0].text
+    while not monitor.inventory.problems():
+        await monitor.open()
+    assert "does not answer" in monitor.inventory.problems()[0].text
     assert devices.withheld_amount == 0
     smi.before("")
     monitor, _ = monitor_of(supervisor)
@@ -116,12 +90,16 @@ async def test_a_hanging_nvidia_smi_is_killed(supervisor: SupervisorClient, smi:
         await monitor.refresh()
 
 
-async def test_only_one_nvidia_smi_runs_at_a_time(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:
+async def test_only_one_check_runs_at_a_time_and_each_query_is_answered(
+    supervisor: SupervisorClient, smi: NvidiaSmi
+) -> None:
     os.mkfifo(smi.directory / "pipe")
-    smi.before("echo >>starts; cat pipe; exit 1")
-    reports: asyncio.Queue[msg.GpuReport] = asyncio.Queue()
-    for _ in range(5):
-        supervisor.query_gpus(msg.QueryGpus(60.0), reports.put_nowait)
+    smi.before("echo >>starts; cat pipe; exit")
+    reports: asyncio.Queue[msg.GpusChecked] = asyncio.Queue()
+    for time_max_s in (60.0, 60.0, 0.0):
+        supervisor.query_gpus(msg.QueryGpus(time_max_s), reports.put_nowait)
+    assert (await reports.get()).error == ""
+    assert "the GPU driver does not answer" in (await reports.get()).error
     await asyncio.to_thread((smi.directory / "pipe").write_text, "late")
     assert "late" in (await reports.get()).error
     assert (smi.directory / "starts").read_text() == "\n"

@@ -226,7 +226,7 @@ TABLE = {
     "command": left_out(USER_CODE),
     "executor_process": left_out(USER_CODE),
     "http_process": left_out("a sweep with files makes no HTTP calls; tests/runner tests this process"),
-    "nvidia_smi": left_out("a sweep needs no GPU; see tests/daemon/test_gpus.py"),
+    "nvidia_smi": left_out("a sweep needs no GPU; see tests/service/test_booted_gpus.py"),
     # -- Disks and directories -----------------------------------------------------------------------------------------
     "leader_disk": scheduler_disk(LEADER)._replace(
         power_cut=[PowerCut((LEADER,), variant="alone"), PowerCut((LEADER, STANDBY, WORKER), variant="whole_lab")]

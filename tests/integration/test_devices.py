@@ -32,7 +32,7 @@ def test_a_worker_that_died_gives_no_gpu_twice(fresh: Cluster, tmp_path: Path) -
 
 def test_a_gpu_that_another_program_holds_is_waited_for(fresh: Cluster, tmp_path: Path, taskd: Taskd) -> None:  # noqa: F811
     smi = NvidiaSmi(tmp_path / "bin")
-    smi.processes((0, os.getpid(), "python"))
+    smi.processes((0, os.getpid(), 9000, "python"))
     settings = {"TASKD_WORKER_GPUS": "2", "PATH": smi.path, "TASKD_NETWORK_MDNS": "false"}
     node = fresh.add("node", "scheduler,worker", env=settings).start()
     socket = ("--socket", str(node.socket))
@@ -41,7 +41,7 @@ def test_a_gpu_that_another_program_holds_is_waited_for(fresh: Cluster, tmp_path
         index, pid = next(first.follow()).data.split()
         assert index == b"1"
         both = client.submit_command(["sh", "-c", "echo $CUDA_VISIBLE_DEVICES"], gpus=2)
-        assert "waits while GPUs are in use outside taskd" in taskd("explain", *socket, both.id).out
+        assert "waits while GPUs are in use outside taskd by python" in taskd("explain", *socket, both.id).out
         eventually(lambda: client.nodes()[0].usage)
         for words in (["status"], ["node", "list"]):
             assert "GPU 0: in use outside taskd" in taskd(*words, *socket).out
@@ -52,7 +52,7 @@ def test_a_gpu_that_another_program_holds_is_waited_for(fresh: Cluster, tmp_path
             assert usage is not None
             return [gpu.is_used_outside for gpu in usage.gpus]
 
-        smi.processes((1, int(pid), "sleep"))  # The process of a task does not count.
+        smi.processes((1, int(pid), 9000, "sleep"))  # The process of a task does not count.
         eventually(lambda: outside() == [False, False])
         eventually(lambda: "held by" in taskd("node", "show", *socket, str(client.nodes()[0].node_id)).out)
         first.cancel()

@@ -62,6 +62,8 @@ def test_a_dry_run_says_every_step_and_does_none(image: Path) -> None:
         "write    /etc/tmpfiles.d/taskd.conf",
         "write    /etc/needrestart/conf.d/taskd.conf",
         "write    /etc/systemd/system/taskd-forward@.service",
+        "write    /etc/systemd/system/taskd-gpus.path",
+        "write    /etc/systemd/system/taskd-gpus.service",
         "write    /etc/systemd/system/taskd-tasks.service",
         "write    /etc/systemd/system/taskd-tasks.socket",
         "write    /etc/systemd/system/taskd.slice",
@@ -205,7 +207,7 @@ def test_files_of_the_system_package_are_not_written_again(image: Path) -> None:
         path.write_text(file.text)
     said = taskd("install", "--role", "scheduler", "--root", str(image), "--program", "/usr/bin/taskd", "--verbose")
     assert not (image / "etc/systemd/system/taskd@.service").exists()
-    assert sum("the system's package has it" in line for line in said) == 9
+    assert sum("the system's package has it" in line for line in said) == 11
 
 
 @needs_root

@@ -39,7 +39,14 @@ def ran(*command: str) -> subprocess.CompletedProcess[str]:
 
 @needs_systemd
 def test_systemd_knows_every_directive(units: Path) -> None:
-    names = [*EXPOSURE_MAX, "taskd-tasks.socket", "taskd.slice", "taskd_daemons.slice"]
+    names = [
+        *EXPOSURE_MAX,
+        "taskd-tasks.socket",
+        "taskd.slice",
+        "taskd_daemons.slice",
+        "taskd-gpus.path",
+        "taskd-gpus.service",
+    ]
     done = ran("systemd-analyze", "verify", "--man=no", *(str(units / name) for name in names))
     ours = [line for line in done.stdout.splitlines() if "taskd" in line]
     assert ours == []
@@ -93,6 +100,8 @@ def test_needrestart_leaves_tasks_alone(tmp_path: Path) -> None:
 def test_every_unit_starts_the_program_that_is_named() -> None:
     for file in files(["/opt/my tools/100%/python", "-m", "taskd"], is_package=False):
         assert PROGRAM not in file.text
+        if file.path.endswith("taskd-gpus.service"):  # It runs only NVIDIA's program.
+            continue
         for line in file.text.splitlines():
             if line.startswith(("ExecStart=", "ExecReload=")) and "/bin/sh" not in line:
                 assert '="/opt/my tools/100%%/python" -m taskd ' in line

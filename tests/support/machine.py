@@ -51,7 +51,8 @@ def debian_root(packages: str = PACKAGES, suite: str = SUITE) -> Path | str:
     making = root.with_name(f"{root.name}.{os.getpid()}")
     making.parent.mkdir(parents=True, exist_ok=True)
     # Without Debian's keys, as on Ubuntu, debootstrap would only warn and install packages that it has not verified.
-    command = ["debootstrap", "--force-check-gpg", "--variant=minbase", f"--include={packages}", suite, str(making)]
+    command = ["debootstrap", "--force-check-gpg", "--variant=minbase", "--components=main,contrib"]
+    command += [f"--include={packages}", suite, str(making)]
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=MAKE_TIMEOUT_S, check=False)
         if done.returncode:

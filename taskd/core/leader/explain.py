@@ -20,7 +20,7 @@ from taskd.core.leader.stalls import deadlock_of
 from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.arrays import number_of
-from taskd.core.tasks.constraints import FILES_LABEL, PYTHON_LABEL, Constraint, matches
+from taskd.core.tasks.constraints import FILES_LABEL, PYTHON_LABEL, Constraint, matches, mixes_size_and_number
 from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
 from taskd.core.tasks.spec import Outcome, TaskState, decode_report
 from taskd.core.tasks.task import Task
@@ -209,8 +209,8 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
         text = f"no connected worker has a handler for {scheduling_class.type!r}{hint}"
         return WaitReason("NoHandler", text, position, fits=fits)
     able = [worker for worker in connected if worker.could_run(scheduling_class)]
-    if not able and (outside := _gpus_outside(connected, scheduling_class, no_files)):
-        return WaitReason("Resources", f"it waits while {outside}", position, fits=fits)
+    if not able and (withheld := _withheld_gpus(connected, scheduling_class, no_files)):
+        return WaitReason("Resources", f"it waits while {withheld}", position, fits=fits)
     if not able:
         of_type = [worker for worker in connected if scheduling_class.type in worker.types]
         return WaitReason("NoMatchingNode", _none_able(of_type, scheduling_class, no_files), position, fits=fits)
@@ -227,8 +227,8 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
         text = "another scheduler is away and may know that it has run, and on_lost is fail"
         return WaitReason("MayHaveRun", text, position, queue.kept_until_s, fits)
     why = _explain_turn(scheduler, scheduling_class, task or queue.first_task(scheduling_class), position, fits)
-    if why.reason == "Resources" and (outside := _gpus_outside(connected, scheduling_class, no_files)):
-        why = replace(why, text=f"{why.text}; {outside}")
+    if why.reason == "Resources" and (withheld := _withheld_gpus(connected, scheduling_class, no_files)):
+        why = replace(why, text=f"{why.text}; {withheld}")
     if task is not None and scheduler.leader is not None and why.reason in ("Resources", "Reservation", "Share"):
         return _with_holders(why, task, scheduling_class, able, scheduler.leader)
     return why
@@ -323,16 +323,16 @@ def _explain_turn(
     return WaitReason("Resources", text, position, fits=fits)
 
 
-def _gpus_outside(workers: list[KnownWorker], scheduling_class: SchedulingClass, no_files: str) -> str:
-    """Where other programs hold GPUs that tasks of this scheduling class could use. Empty if nowhere."""
-    names = [
-        worker.name
+def _withheld_gpus(workers: list[KnownWorker], scheduling_class: SchedulingClass, no_files: str) -> str:
+    """Where and why GPUs are withheld that tasks of this scheduling class could use. Empty if nowhere."""
+    places = [
+        f"{worker.offer.withheld_because} on {worker.name}"
         for worker in workers
         if worker.offer.withheld_gpus and not _lacks(worker, scheduling_class, no_files)
     ]
-    if not names or not scheduling_class.needs_gpus:
+    if not places or not scheduling_class.needs_gpus:
         return ""
-    return f"GPUs are in use outside taskd on {short_list(names, NAMED_MAX)}"
+    return f"GPUs are {short_list(places, NAMED_MAX)}"
 
 
 def _explain_rules(
@@ -470,7 +470,7 @@ def _room(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str)
     elif offer.closed:
         why = f"is {offer.closed}"
     elif not worker.could_run(scheduling_class):  # The worker lacks only the withheld GPUs.
-        why = f"has {_amount('gpus', offer.withheld_gpus)} of its GPUs in use outside taskd"
+        why = f"has {_amount('gpus', offer.withheld_gpus)} of its GPUs {offer.withheld_because}"
     elif scheduling_class.is_notify:
         if worker.could_start(scheduling_class):
             return WorkerFit(worker.node_id, worker.name, True, True, "has room")
@@ -498,7 +498,7 @@ def _lacks(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str
     if scheduling_class.type not in worker.types:
         return f"does not run type {scheduling_class.type!r}"
     if unmet := [constraint for constraint in scheduling_class.constraints if not matches(constraint, offer.labels)]:
-        return no_files if _HAS_FILES in unmet else _unmet_text(unmet)
+        return no_files if _HAS_FILES in unmet else _unmet_text(unmet, offer.labels)
     capacity = offer.full_capacity
     if short := [(name, amount) for name, amount in scheduling_class.needs if capacity.get(name, 0) < amount]:
         return ", ".join(
@@ -524,11 +524,14 @@ def _phase_text(progress: AttemptProgress) -> str:
     return f"{text}: no progress for {progress.idle_s} s" if progress.idle_s else text
 
 
-def _unmet_text(unmet: list[Constraint]) -> str:
+def _unmet_text(unmet: list[Constraint], labels: dict[str, str]) -> str:
     """Why a worker does not meet these constraints."""
     for constraint in unmet:
         if constraint.op == "has" and all(key.startswith(PYTHON_LABEL) for key in constraint.keys):
             return "does not have Python " + " or ".join(key.removeprefix(PYTHON_LABEL) for key in constraint.keys)
+        if mixes_size_and_number(constraint, labels):
+            label = f"{constraint.key}={labels[constraint.key]}"
+            return f"has {label}, which cannot be compared with {constraint.values[0]}: only one of them has a unit"
     return "does not meet: " + ", ".join(constraint.text for constraint in unmet)
 
 

@@ -1,4 +1,4 @@
-"""Finds out what this machine can give to tasks: processors, memory, GPUs and labels, unless the settings name them.
+"""Finds out what this machine can give to tasks: processors, memory and labels, unless the settings name them.
 
 Limits of control groups (cgroup v2) count, because a container or a service may only use a part of the machine. Their
 files are expected at their usual paths.
@@ -6,7 +6,6 @@ files are expected at their usual paths.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import platform
 import re
@@ -21,16 +20,14 @@ from taskd.protocol.messages import HandlerInfo, Offer
 from taskd.system.memory import bytes_for_tasks
 
 PIDS_DEFAULT = 32_768  # The kernel's process limit, used if no lower limit is found.
-GPU_BYTES_MIN = 3 << 30  # A GPU with less memory of its own is taken to be the display GPU that AMD processors contain.
-_OWN_MEMORY = re.compile(r"^heap_type [12]\nsize_in_bytes (\d+)$", re.MULTILINE)
 
 
 def offer(settings: WorkerSection, handlers: tuple[HandlerInfo, ...], root: Path = Path("/")) -> Offer:
-    """What the worker offers. Tests pass another `root` of the file system."""
+    """What the worker offers, apart from GPUs. Tests pass another `root` of the file system."""
     cpus = settings.cpus or usable_cpus(root)
     memory = settings.memory or usable_memory_bytes(root)
     capacity = {"cpus": units(cpus), "memory": memory * 1000, "pids": units(usable_pids(root))}
-    for name, given in resources(settings, root).items():
+    for name, given in settings.resources.items():
         capacity[name] = units(len(given) if isinstance(given, tuple) else given)
     labels = default_labels(root) | settings.labels
     types = (*settings.types, "python", NOTIFY) if "command" in settings.types else settings.types
@@ -61,27 +58,6 @@ def usable_pids(root: Path = Path("/")) -> int:
     less."""
     limits = map(_number, (_read(root / "proc/sys/kernel/pid_max"), *_limits(root, "pids.max")))
     return min((limit for limit in limits if limit is not None), default=PIDS_DEFAULT)
-
-
-def resources(settings: WorkerSection, root: Path = Path("/")) -> dict[str, float | tuple[str, ...]]:
-    """GPUs and the resources of the settings: how many there are, or their names."""
-    gpus = settings.gpus if settings.gpus != 0 else nvidia_gpus(root) or amd_gpus(root)
-    return {"gpus": gpus, **settings.resources} if gpus else settings.resources
-
-
-def nvidia_gpus(root: Path = Path("/")) -> tuple[str, ...]:
-    """The numbers of NVIDIA's GPUs in the order of the bus, without asking the tools of the driver, which may hang."""
-    with contextlib.suppress(OSError):
-        return tuple(map(str, range(len(os.listdir(root / "proc/driver/nvidia/gpus")))))
-    return ()
-
-
-def amd_gpus(root: Path = Path("/")) -> tuple[str, ...]:
-    """The numbers of AMD's GPUs as ROCm counts them, without those for the screen."""
-    nodes = (root / "sys/class/kfd/kfd/topology/nodes").glob("*/gpu_id")
-    found = [path.parent for path in sorted(nodes, key=lambda path: int(path.parent.name)) if _number(_read(path))]
-    memory = (_OWN_MEMORY.search(_read(path / "mem_banks/0/properties")) for path in found)
-    return tuple(str(number) for number, size in enumerate(memory) if size and int(size[1]) >= GPU_BYTES_MIN)
 
 
 def default_labels(root: Path = Path("/")) -> dict[str, str]:

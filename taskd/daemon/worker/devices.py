@@ -8,18 +8,16 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable
 from math import ceil
-from pathlib import Path
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from taskd.config.settings import WorkerSection
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import TaskSpec, units
-from taskd.daemon.worker.capacity import amd_gpus, nvidia_gpus, resources
+from taskd.core.tasks.spec import ErrorInfo, TaskSpec, error_info, units
 from taskd.protocol.messages import AttemptKey, Offer
+from taskd.supervisor.machine_check import MACHINE_ERROR
 
 ONE = units(1)
 NONE = "-1"  # A GPU number that does not exist. It hides all GPUs from a task.
@@ -33,67 +31,94 @@ class Picked(Struct, frozen=True):
     owner: str
 
 
+class GpuSet(Struct, frozen=True):
+    """The GPUs of a worker at one moment."""
+
+    names: tuple[str, ...] = ()
+    amount: int = 0  # in thousandths, including the withheld GPUs
+    withheld: frozenset[str] = frozenset()  # No new attempt gets these.
+    withheld_because: str = ""  # see Offer
+    variables: tuple[str, ...] = ()  # The environment variables by which libraries select these GPUs.
+    uuids: dict[str, str] = {}  # by name, where they are known
+
+
 class Devices:
     """The devices of one worker."""
 
-    def __init__(self, settings: WorkerSection, root: Path = Path("/")) -> None:
-        """Tests pass another `root` of the file system."""
-        self._root = root
+    def __init__(self, settings: WorkerSection) -> None:
         self.held: dict[AttemptKey, dict[str, Picked]] = {}
-        self._withheld: frozenset[str] = frozenset()  # GPUs that no new attempt gets
+        self._gpus = GpuSet()
         self.change(settings)
 
     def change(self, settings: WorkerSection) -> None:
         """The settings were read again. Attempts keep what they have."""
-        self._names = {
-            name: given if isinstance(given, tuple) else tuple(map(str, range(ceil(given))))
-            for name, given in resources(settings, self._root).items()
-            if isinstance(given, tuple) or name == "gpus"
-        }
-        # The libraries of AMD also obey CUDA_VISIBLE_DEVICES, and would count twice.
-        is_amd = not nvidia_gpus(self._root) and amd_gpus(self._root)
-        self._visible = ("ROCR_VISIBLE_DEVICES",) if is_amd else ("CUDA_VISIBLE_DEVICES", "ZE_AFFINITY_MASK")
-        self.nvidia_gpus = () if is_amd else self._names.get("gpus", ())  # the names that nvidia-smi may know
+        self._other_devices = {name: given for name, given in settings.resources.items() if isinstance(given, tuple)}
 
-    def withhold_gpus(self, names: Iterable[str]) -> None:
-        """Withhold exactly these GPUs from new attempts. Running attempts keep their GPUs."""
-        self._withheld = frozenset(names)
+    def change_gpus(self, gpus: GpuSet) -> None:
+        """Attempts keep their cards, even if the numbers shift because another card has come or gone."""
+        names_by_uuid = {uuid: name for name, uuid in gpus.uuids.items()}
+
+        def new_name(name: str) -> str:
+            uuid = self._gpus.uuids.get(name, name)
+            return names_by_uuid.get(uuid, uuid)  # A card that is gone is known by its UUID until it returns.
+
+        for held in self.held.values():
+            if "gpus" in held:
+                held["gpus"] = replace(held["gpus"], names=tuple(map(new_name, held["gpus"].names)))
+        self._gpus = gpus
 
     @property
     def withheld_amount(self) -> int:
         """The thousandths of GPUs that are not offered. The share of a withheld GPU that attempts use stays in the
         offer until they end. Otherwise that share would count twice, and another GPU would stay idle."""
-        if not self._withheld:
+        if not self._gpus.withheld:
             return 0
         taken = self._taken("gpus")
-        return sum(max(0, ONE - taken[name]) for name in self._withheld.intersection(self.nvidia_gpus))
+        return min(self._gpus.amount, sum(max(0, ONE - taken[name]) for name in self._gpus.withheld))
 
     def applied(self, offer: Offer) -> Offer:
-        """The offer without the GPUs that are withheld."""
-        gpus = offer.capacity.get("gpus", 0)
-        withheld = min(gpus, self.withheld_amount)
-        if not withheld:
+        """The offer with the GPUs."""
+        if not self._gpus.amount:
             return offer
-        return replace(offer, capacity={**offer.capacity, "gpus": gpus - withheld}, withheld_gpus=withheld)
+        withheld = self.withheld_amount
+        return replace(
+            offer,
+            capacity={**offer.capacity, "gpus": self._gpus.amount - withheld},
+            withheld_gpus=withheld,
+            withheld_because=self._gpus.withheld_because if withheld else "",
+        )
 
-    def into(self, begin: Begin) -> Begin:
+    def into(self, begin: Begin) -> Begin | ErrorInfo:
         """The same attempt with variables for its devices. A command without GPUs sees none, so that a forgotten --gpus
         is an error at once. A handler process may have used its GPU before, so there the call has to choose."""
         spec = begin.spec
-        if not self._names or spec.http is not None:
+        if spec.http is not None or not (spec.resources or self._gpus.variables):
             return begin
         held = self.held.get(begin.key) or self._pick(begin.key, spec.resources, spec.owner)
         numbers = {_variable(name): ",".join(picked.names) for name, picked in held.items()}
         visible: dict[str, str] = {}
-        if spec.type in ("command", "python") and "gpus" in self._names:
-            visible = dict.fromkeys(self._visible, numbers.get(_variable("gpus"), NONE))
+        if spec.type in ("command", "python") and self._gpus.variables:
+            visible = dict.fromkeys(self._gpus.variables, numbers.get(_variable("gpus"), NONE))
             visible["CUDA_DEVICE_ORDER"] = "PCI_BUS_ID"
         variables = {**visible, **spec.env, **numbers}
-        return begin if variables == spec.env else Begin(begin.key, replace(spec, env=variables))
+        if variables != spec.env:
+            begin = Begin(begin.key, replace(spec, env=variables))
+        return self.gpu_obstacle(begin) or begin
+
+    def gpu_obstacle(self, begin: Begin) -> ErrorInfo | None:
+        """The error that returns an attempt to the leader, if it cannot use the GPUs that `into` has given it."""
+        picked = self.held.get(begin.key, {}).get("gpus")
+        if picked is None:
+            return None
+        are_enough = len(picked.names) * ONE >= begin.spec.resources["gpus"]
+        have_same_names = ",".join(picked.names) == begin.spec.env[_variable("gpus")]
+        if are_enough and have_same_names and self._gpus.withheld.isdisjoint(picked.names):
+            return None
+        return error_info(MACHINE_ERROR, "its GPU is no longer available")
 
     def hold(self, key: AttemptKey, spec: TaskSpec) -> None:
-        """An attempt of an earlier daemon is still running."""
-        for name in self._names:
+        """An attempt of an earlier daemon is still running. Its GPUs count even if they have not been found yet."""
+        for name in ("gpus", *self._other_devices):
             if names := spec.env.get(_variable(name)):
                 share = min(spec.resources.get(name, ONE), ONE)
                 self.held.setdefault(key, {})[name] = Picked(tuple(names.split(",")), share, spec.owner)
@@ -109,10 +134,12 @@ class Devices:
 
     def _pick(self, key: AttemptKey, wanted: dict[str, int], owner: str) -> dict[str, Picked]:
         picked: dict[str, Picked] = {}
-        for name in self._names.keys() & wanted.keys():
+        gpus = tuple(gpu for gpu in self._gpus.names if gpu not in self._gpus.withheld)
+        for name, offered in {"gpus": gpus, **self._other_devices}.items():
+            if name not in wanted:
+                continue
             share = min(wanted[name], ONE)
             used = self._taken(name)
-            offered = [device for device in self._names[name] if name != "gpus" or device not in self._withheld]
             # Prefer the fullest device that has enough free capacity, otherwise the emptiest. The leader counts only
             # totals, so a task can fit although no single device has enough.
             best = sorted(offered, key=lambda device: -used[device] if used[device] + share <= ONE else used[device])

@@ -35,7 +35,7 @@ from taskd.daemon.worker.usage import UsageMeter
 from taskd.errors import ConfigError
 from taskd.formats.limits import HANDLER_ENTRY_POINTS
 from taskd.handler.declaration import LoadProblem
-from taskd.protocol.messages import AttemptEnded, AttemptStarted, Offer, Problem
+from taskd.protocol.messages import NOTHING_OFFERED, AttemptEnded, AttemptStarted, Offer, Problem
 from taskd.runner.base import WorkerContext, base_environment
 from taskd.runner.commands import CommandRunner
 from taskd.runner.handlers.pool import HandlerPool
@@ -89,8 +89,14 @@ class WorkerRunners:
         self.directories = DirectoryAnswers(context, self.supervisor, (files.socket, files.secret))
         self._devices = Devices(settings)
         self.software = Software(settings, name)
-        self.gpus = GpuMonitor(self._devices, self.supervisor.query_gpus, self._check_gpus)
-        self._offered_gpus: tuple[int, dict[str, str]] = (0, {})  # in the last offer: the withheld amount, and labels
+        self.gpus = GpuMonitor(
+            settings.gpus,
+            self._devices,
+            self.supervisor,
+            on_change=self._check_gpus,
+            restart_handlers=self.reload_handlers,
+        )
+        self._offered_gpus = NOTHING_OFFERED  # the part of the last offer that is about GPUs
         tasks_directory = Path(user_pool.DIRECTORY).parent if self.supervisor.is_service else directory
         self.usage = UsageMeter(tasks_directory, self.gpus.usage)
         # whether this worker accepts tasks of all users
@@ -162,7 +168,10 @@ class WorkerRunners:
             self._post_event(ev.OfferChanged(self.offer()))
 
     def _start_with_inputs(self, begin: Begin, archives: list[int]) -> None:
-        self.runner.start_with_inputs(begin, archives)
+        if obstacle := self._devices.gpu_obstacle(begin):  # The download may have taken hours.
+            self.runner.refuse(begin.key, obstacle)
+        else:
+            self.runner.start_with_inputs(begin, archives)
 
     def _progressed(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
         self.inputs.task_archives.on_ended(ended)
@@ -184,8 +193,11 @@ class WorkerRunners:
     def _check_gpus(self) -> None:
         """Send a new offer only if its GPUs or labels differ, because a new offer gives back the attempts that wait
         here."""
-        if (self._devices.withheld_amount, self.gpus.labels()) != self._offered_gpus:
+        if self._with_gpus(NOTHING_OFFERED) != self._offered_gpus:
             self.report_offer()
+
+    def _with_gpus(self, offer: Offer) -> Offer:
+        return self._devices.applied(replace(offer, labels=self.gpus.inventory.labels() | offer.labels))
 
     def _load_journal(self) -> ev.JournalLoaded:
         """The journal of this worker's previous daemon, and the attempts that are still running."""
@@ -200,6 +212,7 @@ class WorkerRunners:
         """The settings were read again."""
         self._current_settings = settings
         self._devices.change(settings)
+        self.gpus.change(settings.gpus)
         self.software.change(settings)
         self.services.change(settings.services)
 
@@ -237,8 +250,8 @@ class WorkerRunners:
         found = self.availability.applied(found, self._current_settings.hours)
         pythons = {PYTHON_LABEL + version: "yes" for version in self.python.pythons}
         found = replace(found, labels={"node": self._name} | found.labels | pythons | self.software.labels)
-        found = self._devices.applied(replace(found, labels=self.gpus.labels() | found.labels))
-        self._offered_gpus = (self._devices.withheld_amount, self.gpus.labels())
+        found = self._with_gpus(found)
+        self._offered_gpus = self._with_gpus(NOTHING_OFFERED)
         if self.files.is_reachable:
             found = replace(found, labels={**found.labels, FILES_LABEL: "yes"})
         if not self._current_settings.allow_exec:
@@ -259,7 +272,7 @@ class WorkerRunners:
             *self.software.problems,
             *self._secrets.disk.problems(),
             *self.python.path_disk.problems(),
-            *self.gpus.problems(),
+            *self.gpus.inventory.problems(),
         ]
 
     def handler_problems(self) -> list[Problem]:

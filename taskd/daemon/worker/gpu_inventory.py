@@ -1,0 +1,193 @@
+"""Decides from the settings and the supervisor's reports which GPUs a worker has, and which of them tasks can use."""
+
+from __future__ import annotations
+
+import re
+from math import ceil
+
+from taskd.core.tasks.constraints import GPU_MEMORY_LABEL, GPU_MODEL_LABEL, MIXED, RANGE_SIGN
+from taskd.core.tasks.spec import units
+from taskd.daemon.worker.devices import GpuSet
+from taskd.errors import short_list
+from taskd.formats.natural_order import natural_key
+from taskd.protocol.messages import Problem
+from taskd.supervisor.messages import FoundGpu, GpuListing, GpuPlatform, GpusChecked
+
+MODEL_CHARS_MAX = 64
+PROGRAMS_NAMED_MAX = 5
+BEING_CHECKED = "still being checked"
+OUT_OF_ORDER = "out of order (see `taskd status`)"
+_UNKNOWN_ADVICE = (
+    "type `nvidia-smi` on that machine. If it hangs or fails too, repair the driver or restart the machine"
+)
+_MISSING_ADVICE = "see why with `sudo dmesg`. If that GPU is gone for good, list the other GPUs in [worker] gpus"
+_MIG_ADVICE = 'list its instances with `nvidia-smi -L`, and name them in the settings: [worker] gpus = ["MIG-…"]'
+
+GpuSetting = float | tuple[str, ...]  # [worker] gpus
+
+
+def named_gpus(setting: GpuSetting) -> tuple[str, ...] | None:
+    """The GPUs that the setting names, by a list or by their count. None: all that are found."""
+    if isinstance(setting, tuple):
+        return setting
+    return tuple(str(number) for number in range(ceil(setting))) or None
+
+
+class GpuInventory:
+    """What is known about the GPUs of one worker. A check without an answer changes none of it."""
+
+    def __init__(self, setting: GpuSetting) -> None:
+        self.setting = setting
+        self.has_verdict = False  # whether the first check has ended, or is overdue
+        self._platform: GpuPlatform = ""
+        self._present: tuple[str, ...] = ()
+        self._ever_seen: set[str] = set()  # A GPU that vanishes is a problem, and not just one GPU fewer.
+        self._listing = GpuListing()
+        self._described: tuple[FoundGpu, ...] = ()  # the last healthy listing, so that labels outlast a fault
+        self._file_fault: Problem | None = None
+        self._error = ""
+
+    def take(self, report: GpusChecked) -> None:
+        """Add what a report says."""
+        if not report.is_checked and not report.error and self.has_verdict:
+            return  # The check is still running.
+        self.has_verdict = report.is_checked or bool(report.error)
+        self._platform = report.platform or self._platform
+        self._error = report.error
+        if report.is_checked:
+            self._file_fault = report.file_fault
+        if report.listing is not None:
+            self._listing = report.listing
+            self._described = report.listing.gpus or self._described
+        if report.listing is not None or self._listing.fault is None:
+            self._present = report.numbers
+        if self._listing.fault is None:  # Without a driver, the numbers are only those of the cards on the bus.
+            self._ever_seen.update(report.numbers)
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The GPUs of this worker, as CUDA_VISIBLE_DEVICES names them."""
+        named = named_gpus(self.setting)
+        if named is not None:
+            return named
+        return tuple(sorted(self._ever_seen.union(self._present), key=natural_key))
+
+    @property
+    def usable(self) -> list[str]:
+        """The GPUs that work, even if they are busy. One lost GPU can stop CUDA on all others too."""
+        if not self.has_verdict or self._faults():
+            return []
+        return [name for name in self.names if self._own_problem(name) is None]
+
+    def gpu_set(self) -> GpuSet:
+        """The GPUs for the offer and for attempts."""
+        names = self.names
+        usable = self.usable
+        listed = self.listed()
+        busy = {name: gpu for name, gpu in listed.items() if name in usable and gpu.processes}
+        reasons = []
+        if len(usable) < len(names):
+            reasons.append(OUT_OF_ORDER if self.has_verdict else BEING_CHECKED)
+        if busy:
+            programs = {process.program or "an unknown program" for gpu in busy.values() for process in gpu.processes}
+            reasons.append(f"in use outside taskd by {short_list(sorted(programs), PROGRAMS_NAMED_MAX)}")
+        count: float = len(names)
+        if not isinstance(self.setting, tuple) and self.setting > 0:
+            count = self.setting  # It may be a fraction.
+        return GpuSet(
+            names=names,
+            amount=units(count),
+            withheld=frozenset(name for name in names if name not in usable or name in busy),
+            withheld_because=", or ".join(reasons),
+            variables=self._variables(),
+            uuids={name: gpu.uuid for name, gpu in self._describe(self._described).items() if gpu.uuid},
+        )
+
+    def listed(self) -> dict[str, FoundGpu]:
+        """This worker's GPUs in the last answer of nvidia-smi, by name."""
+        return self._describe(self._listing.gpus)
+
+    def labels(self) -> dict[str, str]:
+        """The model and the memory of the GPUs. A task can get any of them, so a label must be true of all."""
+        described = self._describe(self._described)
+        gpus = [described.get(name) for name in self.names if self._faults() or self._own_problem(name) is None]
+        labels = {GPU_MODEL_LABEL: _model_label(gpus), GPU_MEMORY_LABEL: _memory_label(gpus)}
+        return {label: value for label, value in labels.items() if value}
+
+    def problems(self) -> list[Problem]:
+        """Why GPUs cannot be used, or cannot be checked."""
+        # Many machines without a GPU have nvidia-smi, because they were installed like those with one.
+        has_no_gpu = not self.names and (self._listing.fault is None or self._listing.lacks_driver)
+        if has_no_gpu or self.setting == ():
+            return []
+        found = self._faults()
+        if not found:
+            found = [problem for problem in map(self._own_problem, self.names) if problem is not None]
+        if self._error:
+            text = f"{self._error}, so taskd does not notice if a GPU breaks, recovers, or is used by another program"
+            found.append(Problem("gpu", text, _UNKNOWN_ADVICE))
+        return found
+
+    def _faults(self) -> list[Problem]:
+        return [fault for fault in (self._listing.fault, self._file_fault) if fault is not None]
+
+    def _own_problem(self, name: str) -> Problem | None:
+        """Why this GPU cannot be used although the driver works."""
+        if self._is_missing(name):
+            return Problem("gpu", f"the driver does not list GPU {name}, so no task gets it", _MISSING_ADVICE, name)
+        gpu = _find(name, self._listing.gpus)
+        if gpu is not None and gpu.is_in_mig_mode:
+            return Problem("gpu", f"GPU {name} is in MIG mode, so no task gets it as a whole", _MIG_ADVICE, name)
+        return None
+
+    def _is_missing(self, name: str) -> bool:
+        if name.startswith("MIG-"):
+            instances = self._listing.mig_instances
+            if instances is None or name.startswith("MIG-GPU-"):  # CUDA accepts this old form, which is not listed.
+                return False
+            return not any(uuid.startswith(name) for uuid in instances)
+        if self._listing.gpus:
+            return _find(name, self._listing.gpus) is None
+        return name in self._ever_seen and name not in self._present
+
+    def _describe(self, gpus: tuple[FoundGpu, ...]) -> dict[str, FoundGpu]:
+        found = {name: _find(name, gpus) for name in self.names}
+        return {name: gpu for name, gpu in found.items() if gpu is not None}
+
+    def _variables(self) -> tuple[str, ...]:
+        """The variables that select GPUs. A task that starts before a late driver must not see its GPUs either."""
+        may_get_gpus = not self.has_verdict or self._listing.fault is not None or bool(self._error)
+        if self.setting == () or not (self.names or may_get_gpus):
+            return ()
+        if self._platform == "amd":  # Its libraries also obey CUDA_VISIBLE_DEVICES, and would select twice.
+            return ("ROCR_VISIBLE_DEVICES",)
+        return ("CUDA_VISIBLE_DEVICES", "ZE_AFFINITY_MASK")
+
+
+def model_word(gpu: FoundGpu) -> str:
+    """A word that needs no quotes in a shell, such as "GeForce-RTX-4090". Empty if the model is unknown."""
+    words = re.findall(r"[A-Za-z0-9.]+", gpu.model.removeprefix("NVIDIA "))
+    return "-".join(words)[:MODEL_CHARS_MAX]
+
+
+def _find(name: str, gpus: tuple[FoundGpu, ...]) -> FoundGpu | None:
+    """The settings name a GPU as CUDA_VISIBLE_DEVICES does: by its index, or by the beginning of its UUID."""
+    if name.isdecimal():
+        return next((gpu for gpu in gpus if gpu.index == name), None)
+    return next((gpu for gpu in gpus if gpu.uuid.startswith(name)), None)
+
+
+def _model_label(gpus: list[FoundGpu | None]) -> str:
+    models = {"" if gpu is None else model_word(gpu) for gpu in gpus}
+    return MIXED if len(models) > 1 else next(iter(models), "")
+
+
+def _memory_label(gpus: list[FoundGpu | None]) -> str:
+    sizes_gib = [round(gpu.memory_mib / 1024) for gpu in gpus if gpu is not None and gpu.memory_mib is not None]
+    if not sizes_gib:
+        return ""
+    if len(sizes_gib) < len(gpus):
+        return MIXED
+    if min(sizes_gib) == max(sizes_gib):
+        return f"{sizes_gib[0]}GiB"
+    return f"{min(sizes_gib)}GiB{RANGE_SIGN}{max(sizes_gib)}GiB"

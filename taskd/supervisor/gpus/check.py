@@ -1,0 +1,196 @@
+"""Checks the GPUs as the user of tasks. A helper process does this, because each call of a driver can hang."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import resource
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from taskd.supervisor import messages as msg
+from taskd.supervisor import process_tree
+from taskd.supervisor.children import ChildProcesses
+from taskd.supervisor.gpus import device_files
+from taskd.supervisor.gpus.hardware import GpuHardware, find_hardware, nvidia_cards_on_bus
+from taskd.supervisor.gpus.nvidia_smi import PROGRAM, NoListing, NvidiaSmi
+from taskd.supervisor.users import TaskIdentity
+from taskd.system import linux
+
+ROOT = Path("/")
+OUTPUT_BYTES_MAX = 1 << 20
+CALLS_PER_CHECK = 3  # A whole check is overdue after the time limits of so many calls of nvidia-smi.
+IDLE_MIB_MAX = 256  # Terminals and editors hold up to about 100 MiB. The context of a CUDA program usually takes more.
+# Display servers, and NVIDIA's own server for shared GPUs. They never end, and can hold more than IDLE_MIB_MAX.
+IGNORED_PROGRAMS = (
+    "X",
+    "Xorg",
+    "Xwayland",
+    "cinnamon",
+    "gnome-shell",
+    "gnome-remote-desktop-daemon",
+    "kwin_wayland",
+    "kwin_x11",
+    "mutter",
+    "plasmashell",
+    "sway",
+    "nvidia-cuda-mps-server",
+)
+
+_decode_report = msgspec.msgpack.Decoder(msg.GpusChecked).decode
+
+
+class GpuChecks:
+    """Answers QueryGpus, and knows which groups the GPUs need."""
+
+    def __init__(
+        self, children: ChildProcesses, user: TaskIdentity, processes_max: int, send: Callable[[msg.GpusChecked], None]
+    ) -> None:
+        """The helper runs as `user`, whose processes are limited to `processes_max`."""
+        self._children = children
+        self._user = user
+        self._processes_max = processes_max
+        self._send = send
+        self._permitted_groups = device_files.gpu_group_ids()
+        self._groups: set[int] = set()
+        self._named: tuple[str, ...] | None = None
+        self._hardware = GpuHardware("")
+        self._started_at: float | None = None  # monotonic; None while no helper runs
+
+    def configure(self, named: tuple[str, ...] | None) -> None:
+        """Take `Configure.gpus`. Processes that start before the first check need the groups too."""
+        self._named = named
+        self._scan()
+
+    def with_groups(self, user: TaskIdentity) -> TaskIdentity:
+        """The same user with the groups that the device files need."""
+        if not self._groups:
+            return user
+        return replace(user, groups=tuple(sorted(self._groups.union(user.groups))))
+
+    def query(self, environment: dict[str, str], time_max_s: float) -> None:
+        """Start a helper, unless the previous helper still runs. A helper waits for its nvidia-smi even after killing
+        it, so at most one process can be stuck in the driver."""
+        self._scan()
+        check_s_max = CALLS_PER_CHECK * time_max_s
+        if self._started_at is None:
+            try:
+                self._start_helper(environment, time_max_s)
+            except OSError as error:
+                self._send_unchecked(f"the check of the GPUs cannot be started: {error.strerror}")
+        elif time.monotonic() - self._started_at > check_s_max:
+            self._send_unchecked(f"the GPU driver does not answer within {check_s_max:g} s")
+        else:
+            self._send_unchecked("")
+
+    def _scan(self) -> None:
+        if self._named == ():
+            self._hardware = GpuHardware("")
+        else:
+            self._hardware = find_hardware(ROOT, are_gpus_named=self._named is not None)
+        self._groups = device_files.required_group_ids(self._hardware) & self._permitted_groups
+
+    def _send_unchecked(self, error: str) -> None:
+        self._send(msg.GpusChecked(self._hardware.platform, self._hardware.numbers, is_checked=False, error=error))
+
+    def _start_helper(self, environment: dict[str, str], time_max_s: float) -> None:
+        answer = linux.memfd_create("gpus")
+
+        def work() -> None:
+            resource.setrlimit(resource.RLIMIT_FSIZE, (OUTPUT_BYTES_MAX, OUTPUT_BYTES_MAX))
+            if self._hardware.platform == "nvidia":
+                device_files.prepare_nvidia_files(self._hardware)
+            self.with_groups(self._user).become(self._processes_max)
+            linux.prctl(linux.PR_SET_DUMPABLE, 0)  # The memory of this process is a copy of the supervisor's.
+            smi = NvidiaSmi(environment, time_max_s, is_wsl=self._hardware.platform == "wsl")
+            os.write(answer, msg.encode(check_gpus(ROOT, self._hardware, smi, self._named, self._user.name)))
+
+        def on_exit(status: int) -> None:
+            self._started_at = None
+            encoded = os.pread(answer, OUTPUT_BYTES_MAX, 0)
+            os.close(answer)
+            try:
+                report = _decode_report(encoded)
+            except msgspec.DecodeError:
+                self._send_unchecked(f"the check of the GPUs ended with status {status}, and without a report")
+            else:
+                self._send(_with_outside_processes_only(report))
+
+        try:
+            self._children.fork(work, on_exit, (answer,))
+        except OSError:
+            os.close(answer)
+            raise
+        self._started_at = time.monotonic()
+
+
+def check_gpus(
+    root: Path, hardware: GpuHardware, smi: NvidiaSmi, named: tuple[str, ...] | None, user: str
+) -> msg.GpusChecked:
+    """Open the device files and ask the driver, with the rights of this process. `named` is `Configure.gpus`."""
+    report = msg.GpusChecked(hardware.platform, hardware.numbers, listing=msg.GpuListing())
+    # The files stay open while nvidia-smi runs. Otherwise the driver may start each GPU again for each call.
+    with contextlib.ExitStack() as opened:
+        errors = device_files.open_files(hardware.control_files, opened)
+        card_errors = device_files.open_files(hardware.card_files, opened)
+        if hardware.platform != "amd":
+            report = _with_listing(report, root, smi, named or ())
+    if len(hardware.card_files) - len(card_errors) < _cards_needed(hardware, report, named):
+        errors += card_errors
+    if errors:
+        return replace(report, file_fault=device_files.file_problem(errors[0], hardware, user))
+    return report
+
+
+def _with_listing(report: msg.GpusChecked, root: Path, smi: NvidiaSmi, named: tuple[str, ...]) -> msg.GpusChecked:
+    try:
+        listing = smi.list_gpus(with_mig_instances=any(name.startswith("MIG-") for name in named))
+    except NoListing as error:
+        return replace(report, listing=None, error=f"{PROGRAM} {error}")
+    numbers = tuple(dict.fromkeys([*report.numbers, *(gpu.index for gpu in listing.gpus)]))
+    if listing.fault is not None and not numbers:
+        numbers = nvidia_cards_on_bus(root)
+    return replace(report, numbers=numbers, listing=listing)
+
+
+def _cards_needed(hardware: GpuHardware, report: msg.GpusChecked, named: tuple[str, ...] | None) -> int:
+    """How many of the cards' files must open. A container may be allowed to use only some of the machine's GPUs."""
+    if report.listing is not None and report.listing.gpus:
+        return len(report.listing.gpus)
+    if named is not None:
+        return min(len(named), len(hardware.numbers))
+    return len(hardware.card_files) if hardware.platform == "amd" else len(hardware.numbers)
+
+
+def _with_outside_processes_only(report: msg.GpusChecked) -> msg.GpusChecked:
+    """The supervisor does this itself, because /proc may hide the processes of other users from the helper."""
+    if report.listing is None:
+        return report
+    gpus = [replace(gpu, processes=tuple(filter(_occupies_gpu, gpu.processes))) for gpu in report.listing.gpus]
+    return replace(report, listing=replace(report.listing, gpus=tuple(gpus)))
+
+
+def _occupies_gpu(process: msg.GpuProcess) -> bool:
+    """Whether a process is outside taskd, and holds so much of its GPU that no task should get it."""
+    is_small = process.memory_mib is not None and process.memory_mib <= IDLE_MIB_MAX
+    if is_small or process.program in IGNORED_PROGRAMS:
+        return False
+    if process.pid is None:
+        return True
+    # Check existence last, so that a task that ends at this moment does not count as an outside process.
+    return not process_tree.is_descendant(process.pid, os.getpid()) and _exists(process.pid)
+
+
+def _exists(pid: int) -> bool:
+    """Whether a process exists. This also works where /proc hides the processes of other users."""
+    try:
+        os.kill(pid, 0)  # Signal 0 only checks.
+    except PermissionError:
+        return True
+    except ProcessLookupError:
+        return False
+    return True

@@ -1,0 +1,109 @@
+"""The GPUs that the kernel lists, and their device files. Nothing here waits for a GPU, so it cannot hang."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from pathlib import Path
+
+from msgspec import Struct
+
+from taskd.supervisor.messages import GpuPlatform
+
+AMD_BYTES_MIN = 3 << 30  # A GPU with less memory of its own is taken to be the display GPU that AMD processors contain.
+_AMD_MEMORY = re.compile(r"^heap_type [12]\nsize_in_bytes (\d+)$", re.MULTILINE)
+_AMD_RENDER_MINOR = re.compile(r"^drm_render_minor (\d+)$", re.MULTILINE)
+_RENDER_FILES = "dev/dri/renderD*"
+_PCI_VENDOR_NVIDIA = "0x10de"
+_PCI_CLASS_DISPLAY = "0x03"
+
+
+class GpuHardware(Struct, frozen=True):
+    """The GPUs of one machine. If it has those of several makers, NVIDIA's count."""
+
+    platform: GpuPlatform
+    numbers: tuple[str, ...] = ()  # as CUDA or ROCm counts. In WSL, only nvidia-smi knows them.
+    control_files: tuple[Path, ...] = ()  # Each program opens all of these.
+    card_files: tuple[Path, ...] = ()  # one for each GPU
+    optional_files: tuple[Path, ...] = ()  # Some programs open these.
+
+    @property
+    def files(self) -> tuple[Path, ...]:
+        return (*self.control_files, *self.card_files, *self.optional_files)
+
+
+def find_hardware(root: Path, *, are_gpus_named: bool) -> GpuHardware:
+    """Read /proc, /sys and /dev below `root`. `are_gpus_named`: the settings say that this machine has GPUs."""
+    # A Jetson comes first, because it loads the usual driver too, for its display only.
+    if found := _jetson(root) or _nvidia(root) or _amd(root) or _wsl(root):
+        return found
+    if are_gpus_named:  # They may be Intel's, or a part of the processor.
+        return GpuHardware("", optional_files=_existing(root, "dev/kfd", _RENDER_FILES))
+    return GpuHardware("")
+
+
+def nvidia_cards_on_bus(root: Path) -> tuple[str, ...]:
+    """The numbers that NVIDIA's cards would have if their driver were loaded."""
+    cards = [
+        device
+        for device in _existing(root, "sys/bus/pci/devices/*")
+        if _read(device / "vendor") == _PCI_VENDOR_NVIDIA and _read(device / "class").startswith(_PCI_CLASS_DISPLAY)
+    ]
+    return _numbers(len(cards))
+
+
+def _jetson(root: Path) -> GpuHardware | None:
+    controls = _existing(root, "dev/nvgpu/igpu0/ctrl", "dev/nvhost-ctrl-gpu")  # JetPack 6 has only the first.
+    if not controls:
+        return None
+    return GpuHardware("jetson", _numbers(1), controls, optional_files=_existing(root, "dev/nvmap", _RENDER_FILES))
+
+
+def _nvidia(root: Path) -> GpuHardware | None:
+    numbers = _numbers(len(_existing(root, "proc/driver/nvidia/gpus/*")))
+    if not numbers:
+        return None
+    cards = {root / f"dev/nvidia{number}" for number in numbers}
+    cards.update(_existing(root, "dev/nvidia[0-9]*"))  # In a container, the files keep the numbers of the host.
+    return GpuHardware("nvidia", numbers, (root / "dev/nvidiactl", root / "dev/nvidia-uvm"), tuple(sorted(cards)))
+
+
+def _amd(root: Path) -> GpuHardware | None:
+    nodes = sorted(_existing(root, "sys/class/kfd/kfd/topology/nodes/[0-9]*"), key=lambda node: int(node.name))
+    gpus = [node for node in nodes if _read(node / "gpu_id") not in ("", "0")]  # The other nodes are processors.
+    numbers = []
+    cards = []
+    for number, node in enumerate(gpus):
+        memory = _AMD_MEMORY.search(_read(node / "mem_banks/0/properties"))
+        if memory is not None and int(memory[1]) >= AMD_BYTES_MIN:
+            numbers.append(str(number))
+        # The file of a display GPU is needed too. ROCm skips a GPU that it cannot open, which shifts the numbers.
+        if minor := _AMD_RENDER_MINOR.search(_read(node / "properties")):
+            cards.append(root / f"dev/dri/renderD{minor[1]}")
+    if not numbers:
+        return None
+    return GpuHardware("amd", tuple(numbers), (root / "dev/kfd",), tuple(cards))
+
+
+def _wsl(root: Path) -> GpuHardware | None:
+    controls = _existing(root, "dev/dxg")
+    return GpuHardware("wsl", control_files=controls) if controls else None
+
+
+def _numbers(count: int) -> tuple[str, ...]:
+    return tuple(str(number) for number in range(count))
+
+
+def _existing(root: Path, *patterns: str) -> tuple[Path, ...]:
+    found: list[Path] = []
+    for pattern in patterns:
+        with contextlib.suppress(OSError):  # A driver can be unloaded at any moment.
+            found += sorted(root.glob(pattern))
+    return tuple(found)
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text(errors="replace").strip()
+    except OSError:
+        return ""

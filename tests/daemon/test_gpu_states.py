@@ -1,0 +1,243 @@
+"""Which GPUs a worker offers in each state of its machine. The machine is a directory, and nvidia-smi is a script."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from taskd.core.tasks.constraints import matches, parse
+from taskd.daemon.worker.gpu_inventory import GpuInventory, named_gpus
+from taskd.supervisor.gpus import nvidia_smi
+from taskd.supervisor.gpus.check import check_gpus
+from taskd.supervisor.gpus.device_files import required_group_ids
+from taskd.supervisor.gpus.hardware import find_hardware
+from taskd.supervisor.messages import GpusChecked
+from tests.support import nvidia_smi as said
+from tests.support.package_index import fill
+
+NVIDIA_FILES = ("dev/nvidiactl", "dev/nvidia-uvm", "dev/nvidia0", "dev/nvidia1")
+ON_THE_BUS = {"sys/bus/pci/devices/01/vendor": "0x10de\n", "sys/bus/pci/devices/01/class": "0x030200\n"}
+
+
+class GpuMachine:
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.smi = said.NvidiaSmi(root / "bin")
+        self.environment = {"PATH": self.smi.path}
+        self.inventory = GpuInventory(0.0)
+
+    def add(self, *paths: str) -> None:
+        fill(self.root, dict.fromkeys(paths, ""))
+
+    def load_nvidia_driver(self) -> None:
+        self.add("proc/driver/nvidia/gpus/01/information", "proc/driver/nvidia/gpus/02/information", *NVIDIA_FILES)
+
+    def add_amd_gpu(self, node: int, size_bytes: int) -> None:
+        files = {
+            "gpu_id": f"{node}\n",
+            "properties": f"drm_render_minor {128 + node}\n",
+            "mem_banks/0/properties": f"heap_type 1\nsize_in_bytes {size_bytes}\n",
+        }
+        fill(self.root / f"sys/class/kfd/kfd/topology/nodes/{node}", {**files})
+        self.add("dev/kfd", f"dev/dri/renderD{128 + node}")
+
+    def remove_nvidia_smi(self) -> None:
+        self.environment = {"PATH": "/nonexistent"}
+
+    def check(self) -> tuple[list[str], str]:
+        """The GPUs that are offered, and the problems with their advice."""
+        named = named_gpus(self.inventory.setting)
+        hardware = find_hardware(self.root, are_gpus_named=named is not None)
+        smi = nvidia_smi.NvidiaSmi(self.environment, 60.0, is_wsl=hardware.platform == "wsl")
+        self.inventory.take(check_gpus(self.root, hardware, smi, named, "anna"))
+        gpus = self.inventory.gpu_set()
+        problems = "; ".join(f"{problem.text}: {problem.advice}" for problem in self.inventory.problems())
+        assert problems.isprintable()
+        return [name for name in gpus.names if name not in gpus.withheld], problems
+
+    def assert_offers(self, names: list[str], *words: str) -> None:
+        """`words` are parts of the problems. Without words, there is no problem."""
+        offered, problems = self.check()
+        assert (offered, bool(problems)) == (names, bool(words)), problems
+        for part in words:
+            assert part in problems
+
+
+@pytest.fixture
+def machine(tmp_path: Path) -> GpuMachine:
+    return GpuMachine(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("script", "words", "remedy"),
+    [
+        (said.MISMATCH, "Driver/library version mismatch", "restart"),
+        (said.NO_DRIVER, "couldn't communicate", "modprobe nvidia"),
+        (said.ONE_OFF_THE_BUS, "0000:17:00.0: Unknown Error", "restart"),
+        (f"{said.ONE_OFF_THE_BUS} >&2", "0000:17:00.0: Unknown Error", "restart"),
+        (said.ALL_OFF_THE_BUS, "No devices were found", "restart"),
+        (f"echo '2, GPU-2, {said.NEEDS_RESET}'", "[GPU requires reset]", "--gpu-reset"),
+        ("echo '2, [GPU is lost], [GPU is lost], 0, 0, T4'", "[GPU is lost]", "restart"),
+        ("echo 'words of a later driver'; exit 255", "words of a later driver", "restart"),
+    ],
+)
+def test_a_broken_driver_withholds_all_gpus_until_it_answers_well(machine, script, words, remedy):
+    machine.load_nvidia_driver()
+    machine.assert_offers(["0", "1"])
+    machine.smi.before(script)
+    machine.assert_offers([], words, remedy)
+    assert machine.inventory.labels()["gpu.memory"] == "24GiB", "so that a task with a constraint waits for it"
+    machine.smi.before("kill -SEGV $$")
+    machine.assert_offers([], words, "does not notice")
+    machine.smi.heal()
+    machine.assert_offers(["0", "1"])
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "echo 'WARNING: infoROM is corrupted at gpu 0000:17:00.0'; status=14",
+        "case $1 in *mig*) echo 'Field is not a valid field to query.'; exit 2; esac",
+        "case $1 in *apps*) echo 'GPU-0f00d, [Not Supported], [Not Supported], [Not Supported]'; esac",
+        "case $1 in *apps*) echo 'GPU is lost, says the name of a process'; esac",
+        "sed -i 's/1200, 35/[Not Supported], [N\\/A]/' gpus",
+    ],
+)
+def test_warnings_and_unsupported_fields_are_no_problem(machine, script):
+    machine.load_nvidia_driver()
+    machine.smi.before(script)
+    machine.assert_offers(["0", "1"])
+
+
+@pytest.mark.parametrize(
+    "script", ["kill -SEGV $$", "exit 0", r"printf '\377\033[2J\n'; exit", "exit 2", "case $1 in *apps*) exit 1; esac"]
+)
+def test_a_program_that_tells_nothing_withholds_nothing(machine, script):
+    machine.load_nvidia_driver()
+    machine.smi.before(script)
+    machine.assert_offers(["0", "1"], "does not notice")
+
+
+def test_gpus_wait_for_their_first_check_but_not_for_ever(machine):
+    assert "CUDA_VISIBLE_DEVICES" in machine.inventory.gpu_set().variables
+    machine.inventory.take(GpusChecked("nvidia", ("0",), is_checked=False))
+    assert machine.inventory.gpu_set().withheld == {"0"}
+    machine.inventory.take(GpusChecked("nvidia", ("0",), is_checked=False, error="it does not answer"))
+    assert machine.inventory.usable == ["0"]
+
+
+def test_a_driver_that_comes_late_goes_and_returns(machine):
+    machine.smi.before(said.NO_DRIVER)
+    machine.assert_offers([])  # No card is known, so nothing is missing.
+    assert "CUDA_VISIBLE_DEVICES" in machine.inventory.gpu_set().variables
+    fill(machine.root, {**ON_THE_BUS})
+    for _ in range(2):
+        machine.assert_offers([], "couldn't communicate")
+        machine.load_nvidia_driver()
+        machine.smi.heal()
+        machine.assert_offers(["0", "1"])
+        shutil.rmtree(machine.root / "proc")
+        machine.smi.before(said.NO_DRIVER)
+
+
+def test_a_gpu_that_vanishes_is_a_problem(machine):
+    machine.assert_offers(["0", "1"])
+    machine.smi.gpus(said.T4)
+    machine.assert_offers(["0"], "does not list GPU 1")
+    assert machine.inventory.labels()["gpu.model"] == "Tesla-T4"
+    machine.inventory.setting = ("0",)
+    machine.assert_offers(["0"])
+
+
+@pytest.mark.parametrize("path", NVIDIA_FILES)
+def test_each_device_file_is_opened(machine, path):
+    machine.load_nvidia_driver()
+    (machine.root / path).unlink()
+    machine.assert_offers([], path, "nvidia-modprobe")
+    machine.remove_nvidia_smi()
+    machine.assert_offers([], path)
+    machine.add(path)
+    machine.assert_offers(["0", "1"])
+
+
+def test_a_container_needs_only_the_files_of_its_own_gpus(machine):
+    machine.load_nvidia_driver()
+    (machine.root / "dev/nvidia0").unlink()
+    machine.smi.gpus(said.T4)
+    machine.inventory.setting = 1.0
+    machine.assert_offers(["0"])
+
+
+def test_without_nvidia_smi_the_settings_are_believed(machine):
+    machine.remove_nvidia_smi()
+    machine.assert_offers([])
+    assert machine.inventory.gpu_set().variables == ()
+    machine.inventory.setting = ("a", "MIG-b")
+    machine.assert_offers(["a", "MIG-b"])
+    machine.inventory.setting = 0.5
+    assert machine.inventory.gpu_set().amount == 500
+
+
+def test_amd_needs_its_files_and_no_nvidia_smi(machine):
+    machine.smi.before(said.NO_DRIVER)
+    for node, size_bytes in {0: 64 << 30, 1: 16 << 30, 2: 1 << 29, 10: 8 << 30}.items():
+        machine.add_amd_gpu(node, size_bytes)
+    machine.assert_offers(["0", "2"])  # Node 0 is the processor, and node 2 its display GPU.
+    assert machine.inventory.gpu_set().variables == ("ROCR_VISIBLE_DEVICES",)
+    (machine.root / "dev/dri/renderD138").unlink()
+    machine.assert_offers([], "renderD138")
+
+
+def test_a_group_is_required_only_if_it_gives_access(machine):
+    machine.add_amd_gpu(1, 16 << 30)
+    hardware = find_hardware(machine.root, are_gpus_named=False)
+    for mode, is_required in {0o666: False, 0o600: False, 0o660: True, 0o664: True}.items():
+        for path in hardware.files:
+            path.chmod(mode)
+        assert bool(required_group_ids(hardware)) == is_required
+
+
+def test_a_card_in_mig_mode_is_offered_only_in_instances_that_exist(machine):
+    machine.smi.gpus(said.A100_IN_MIG_MODE, said.T4)
+    machine.assert_offers(["1"], "GPU 0 is in MIG mode", "nvidia-smi -L")
+    assert machine.inventory.labels()["gpu.memory"] == "15GiB"
+    machine.inventory.setting = ("MIG-8f", "MIG-02")
+    machine.smi.mig_instances("MIG-8f1c", "MIG-02ab")
+    machine.assert_offers(["MIG-8f", "MIG-02"])
+    assert machine.inventory.labels() == {}
+    machine.smi.mig_instances()  # as after a boot
+    machine.assert_offers([], "does not list GPU MIG-8f")
+
+
+def test_wsl(machine):
+    machine.add("dev/dxg")
+    machine.smi.gpus("8192, 900, [Unknown Error], NVIDIA GeForce RTX 3070")
+    machine.assert_offers(["0"])
+
+
+def test_jetson(machine):
+    machine.add("dev/nvgpu/igpu0/ctrl", "proc/driver/nvidia/gpus/display/information")
+    machine.smi.write("gpus", "0, 1f0c6e2a-77b1, [N/A], [N/A], [N/A], Orin (nvgpu)\n")
+    machine.smi.write("processes", "1f0c6e2a-77b1, [N/A], [N/A], [N/A]\n")
+    machine.assert_offers(["0"])
+    assert machine.inventory.labels() == {"gpu.model": "Orin-nvgpu"}
+    machine.remove_nvidia_smi()
+    machine.assert_offers(["0"])
+
+
+def test_labels_are_true_of_every_gpu_that_a_task_can_get(machine):
+    def labels(*names: str) -> dict[str, str]:
+        machine.inventory.setting = names
+        return machine.inventory.labels()
+
+    machine.smi.gpus(said.RTX, said.T4, "[N/A], [N/A], [Not Supported], [N/A]")
+    machine.check()
+    assert labels("0") == {"gpu.model": "GeForce-RTX-4090", "gpu.memory": "24GiB"}
+    assert labels("GPU-1f") == {"gpu.model": "Tesla-T4", "gpu.memory": "15GiB"}
+    assert labels("2") == {}
+    assert matches(parse("gpu.memory>=15GiB"), labels("0", "1"))
+    unmet = ("model=Tesla-T4", "model!=Tesla-T4", "memory in 15GiB,80GiB", "memory!=15GiB", "memory>=16GiB")
+    for mixed in (labels("0", "1"), labels("1", "2")):
+        assert [text for text in unmet if matches(parse(f"gpu.{text}"), mixed)] == []
