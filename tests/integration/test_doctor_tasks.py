@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from taskd.cli.commands import doctor_tasks
+from taskd.cli.commands import doctor_tasks, doctor_trial
 from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK
 from taskd.cli.commands.doctor_tasks import run_tasks
 from taskd.cli.session import Session, as_answer
@@ -50,7 +50,7 @@ def test_without_workers_nothing_is_run(lab: Cluster) -> None:
 
 
 def test_a_busy_worker_is_a_note(lab: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doctor_tasks, "WAIT_S", 0.1)
+    monkeypatch.setattr(doctor_trial, "WAIT_S", 0.1)
     (long,) = lab.head.submit({"argv": ["sleep", "600"], "constraints": ["node=worker1"]})
     eventually(lambda: lab.head.ok("GET", f"/v1/tasks/{long}")["state"] == "running")
     found = findings(lab)

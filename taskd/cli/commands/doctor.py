@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 import click
 
+from taskd.cli.commands import doctor_gpus
 from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK, WARN, Finding, Installation, look_at_machine
 from taskd.cli.commands.doctor_service import look_at_installation
 from taskd.cli.commands.doctor_tasks import run_tasks
@@ -38,6 +39,7 @@ Examples:
   taskd doctor --access laptop.access   from another machine
 
 This command checks the installed service, and runs a small task as you on each worker that is not busy.
+On a worker with GPUs, a second task starts the CUDA driver.
 Use sudo to check the system service.
 The exit code is 1 if a check fails, or if the cluster has a problem.""",
 )
@@ -72,8 +74,8 @@ def doctor(session: Session, *, config: str | None, state_dir: str | None, as_js
 
 
 def _print(findings: list[Finding]) -> None:
-    """Print what is not in order, and count the rest."""
-    shown = [finding for finding in findings if finding.level != OK]
+    """Print what is not in order and what the GPUs have answered, and count the rest."""
+    shown = [finding for finding in findings if finding.level != OK or finding.what == doctor_gpus.WHAT]
     width = max((len(finding.what) for finding in shown), default=0)
     for finding in shown:
         padding = " " * (LEVEL_CHARS - len(finding.level))
@@ -123,6 +125,7 @@ def _daemon(session: Session, found: ClusterView) -> Iterator[Finding]:
         return
     yield from _workers(nodes)
     yield from run_tasks(session, nodes)
+    yield from doctor_gpus.run_gpu_tasks(session, nodes)
     yield from _kept_away(nodes)
     yield _keys(nodes)
     if len(read := found.read) > 1:

@@ -1,0 +1,97 @@
+"""The part of `taskd doctor` that initialises the CUDA driver in a real task, on each worker with GPUs."""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec import Struct
+
+from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK, Finding
+from taskd.cli.commands.doctor_trial import TaskVerdict, listed_workers, open_workers, run_trial
+from taskd.cli.output import clean
+from taskd.cli.session import Session
+from taskd.client.answers import Result
+from taskd.client.request import Json
+from taskd.schema.cluster import NodeView
+
+WHAT = "GPU"
+
+# The steps with which each CUDA program begins (NVIDIA's CUDA Driver API). They need no toolkit, and Python 3.6 is
+# enough. The result is a _CudaResult.
+_PROGRAM = """
+import ctypes, json, os, sys
+
+def finish(**result):
+    with open(os.environ["TASKD_RESULT_FILE"], "w") as file:
+        json.dump(dict(result, gpu=os.environ["TASKD_RESOURCE_GPUS"]), file)
+    sys.exit()
+
+def call(function, *arguments):
+    status = getattr(cuda, function)(*arguments)
+    if status != 0:
+        name = ctypes.c_char_p()
+        cuda.cuGetErrorName(status, ctypes.byref(name))
+        finish(error="%s returns %d (%s)" % (function, status, (name.value or b"unknown error").decode()))
+
+if "CUDA_VISIBLE_DEVICES" not in os.environ:
+    finish(is_nvidia=False)
+try:
+    cuda = ctypes.CDLL("libcuda.so.1")
+except OSError as error:
+    finish(error=str(error), is_nvidia=os.path.exists("/proc/driver/nvidia"))
+version = ctypes.c_int()
+device = ctypes.c_int()
+model = ctypes.create_string_buffer(100)
+call("cuInit", 0)
+call("cuDriverGetVersion", ctypes.byref(version))
+call("cuDeviceGet", ctypes.byref(device), 0)
+call("cuDeviceGetName", model, len(model), device)
+call("cuDevicePrimaryCtxRetain", ctypes.byref(ctypes.c_void_p()), device)
+finish(model=model.value.decode(), version="%d.%d" % (version.value // 1000, version.value % 1000 // 10))
+"""
+_SCRIPT = 'command -v python3 >/dev/null || exit 0; exec python3 -I -c "$1"'
+
+
+class _CudaResult(Struct, frozen=True):
+    gpu: str
+    is_nvidia: bool = True
+    error: str = ""
+    model: str = ""
+    version: str = ""  # the newest CUDA that the driver supports
+
+
+def run_gpu_tasks(session: Session, nodes: list[NodeView]) -> list[Finding]:
+    """Run a task with one GPU as the caller on each open worker among `nodes` that has GPUs."""
+    return run_trial(session, [worker for worker in open_workers(nodes) if worker.capacity.get("gpus")], _CudaCheck())
+
+
+class _CudaCheck:
+    """See TrialCheck."""
+
+    what = WHAT
+
+    def tasks(self, workers: list[NodeView]) -> list[Json]:
+        argv = ["sh", "-c", _SCRIPT, "sh", _PROGRAM]
+        return [{"argv": argv, "gpus": min(1, worker.capacity["gpus"])} for worker in workers]
+
+    def judge(self, result: Result, worker: NodeView) -> TaskVerdict:
+        if result.result is None:
+            return TaskVerdict(NOTE, "the test needs python3 on the worker")
+        try:
+            seen = msgspec.convert(result.result, _CudaResult)
+        except msgspec.ValidationError as error:
+            return TaskVerdict(FAIL, f"its result cannot be read: {error}")
+        is_listed_by_nvidia = worker.usage is not None and bool(worker.usage.gpus)
+        if not seen.is_nvidia and not is_listed_by_nvidia:
+            return TaskVerdict(NOTE, "the test needs NVIDIA's CUDA driver, which the worker does not have")
+        if seen.error:
+            return TaskVerdict(FAIL, f"CUDA does not start on GPU {seen.gpu}: {seen.error}")
+        return TaskVerdict(OK, f"a task started CUDA {seen.version} on GPU {seen.gpu} ({seen.model})")
+
+    def success_text(self, names: list[str], reason: str) -> str:
+        return clean(f"{listed_workers(names)}: {reason}")
+
+    def advice(self, name: str) -> str:
+        return (
+            f"try a CUDA program by hand on {name}. Until it works, set [worker] gpus = [] there and reload the "
+            "worker, because tasks still get this GPU"
+        )

@@ -1,0 +1,219 @@
+"""Runs one test task of `taskd doctor` on each of several workers, and sums up their outcomes."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import threading
+from collections import defaultdict
+from concurrent.futures import Future
+from typing import NamedTuple, Protocol
+
+from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK, Finding
+from taskd.cli.exit_codes import text_of
+from taskd.cli.output import clean
+from taskd.cli.session import Session
+from taskd.client import endpoints
+from taskd.client.answers import Result, decode_wait_line
+from taskd.client.errors import ApiError
+from taskd.client.ids import new_id
+from taskd.client.request import Deadline, Json
+from taskd.errors import TaskdError
+from taskd.formats.natural_order import natural_key
+from taskd.schema.cluster import Nodes, NodeView
+from taskd.schema.tasks import Explanation
+
+# The time limit for the test tasks. It is longer than a worker needs to find out that it is out of order.
+TIME_S_MAX = 30.0
+WAIT_S = 2.0  # The interval at which the tasks of busy workers are given up.
+CANCEL_S_MAX = 5.0
+NAMES_SHOWN_MAX = 10
+ID_START = "00000000-d0c7"  # See DOCTOR_ID_START in store/base.py.
+
+
+class TaskVerdict(NamedTuple):
+    """The level of a finding about one worker, and its reason."""
+
+    level: str
+    reason: str
+
+
+class TrialCheck(Protocol):
+    """What one kind of test task does, and what its result means."""
+
+    what: str  # see Finding
+
+    def tasks(self, workers: list[NodeView]) -> list[Json]:
+        """A task for each worker, without its id, constraints and time limits. Raises TaskdError, OSError."""
+
+    def judge(self, result: Result, worker: NodeView) -> TaskVerdict:
+        """The verdict on a task that has succeeded."""
+
+    def success_text(self, names: list[str], reason: str) -> str:
+        """The finding about the workers that have passed with this reason."""
+
+    def advice(self, name: str) -> str:
+        """What to do if this worker has failed."""
+
+
+def open_workers(nodes: list[NodeView]) -> list[NodeView]:
+    """The workers that take tasks."""
+    return [node for node in nodes if "worker" in node.roles and node.state == "up" and not node.closed]
+
+
+def run_trial(session: Session, workers: list[NodeView], check: TrialCheck) -> list[Finding]:
+    """Run a task as the caller on each worker, all at once. Takes at most about TIME_S_MAX."""
+    if not workers:
+        return []
+    trial = _Trial(session, check)
+    try:
+        trial.run(workers)
+    except ApiError as error:
+        if error.status == 403:
+            return [Finding(NOTE, check.what, f"no test task was run: {clean(error.message)}")]
+        return [Finding(FAIL, check.what, f"test tasks cannot be run: {clean(error.message)}")]
+    except (TaskdError, OSError) as error:
+        return [Finding(FAIL, check.what, f"test tasks cannot be run: {clean(str(error))}")]
+    finally:
+        trial.cancel()
+    return trial.findings()
+
+
+class _Trial:
+    """One test task for each worker, and their outcomes."""
+
+    def __init__(self, session: Session, check: TrialCheck) -> None:
+        self._session = session
+        self._check = check
+        self._submitted: list[str] = []
+        self._open: dict[str, NodeView] = {}  # workers without a verdict, by the id of their task
+        self._why_open: dict[str, str] = {}  # the last explanation, by the id of the task
+        # The names of workers, by level and reason.
+        self._verdicts: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
+        self._is_over = False
+
+    def run(self, workers: list[NodeView]) -> None:
+        """Submit the tasks and collect their outcomes. Raises TaskdError, OSError."""
+        done = Future[None]()
+
+        def work() -> None:
+            try:
+                self._run(workers)
+            except Exception as error:
+                done.set_exception(error)
+            else:
+                done.set_result(None)
+
+        # In a thread, because requests for files have no time limit, and the file process may hang.
+        threading.Thread(target=work, daemon=True).start()
+        try:
+            done.result(TIME_S_MAX)
+        except TimeoutError:
+            if not self._submitted:
+                raise TimeoutError(f"their file was not stored within {TIME_S_MAX:g} s") from None
+        finally:
+            self._is_over = True
+        for task_id in list(self._open):
+            why = self._why_open.get(task_id, "the daemon does not answer")
+            self._decide(task_id, FAIL, f"it was not complete after {TIME_S_MAX:g} s: {why}")
+
+    def cancel(self) -> None:
+        """Cancel the tasks that have not ended. If that fails, their deadline ends them."""
+        if self._submitted:
+            with contextlib.suppress(TaskdError, TimeoutError):
+                self._session.ask(endpoints.cancel({"ids": self._submitted}), Deadline(CANCEL_S_MAX))
+
+    def findings(self) -> list[Finding]:
+        """One finding for each reason."""
+        what = self._check.what
+        found = []
+        for (level, reason), names in sorted(self._verdicts.items()):
+            names.sort(key=natural_key)
+            if level == OK:
+                found.append(Finding(OK, what, self._check.success_text(names, reason)))
+            elif level == NOTE:
+                found.append(Finding(NOTE, what, clean(f"{listed_workers(names)}: not tested: {reason}")))
+            else:
+                advice = clean(self._check.advice(names[0]))
+                found.append(
+                    Finding(FAIL, what, clean(f"{listed_workers(names)}: a test task failed: {reason}"), advice)
+                )
+        return found
+
+    def _run(self, workers: list[NodeView]) -> None:
+        self._submit(workers)
+        while self._open and not self._is_over:
+            for line in self._session.transport.lines(endpoints.wait(list(self._open), WAIT_S)):
+                if "progress" not in json.loads(line):  # A wait for one task also reports its progress.
+                    self._take_result(line)
+            if self._open:
+                self._give_up_waiting()
+
+    def _submit(self, workers: list[NodeView]) -> None:
+        for worker in workers:
+            self._open[ID_START + new_id()[len(ID_START) :]] = worker
+        works = zip(self._open.items(), self._check.tasks(workers), strict=True)
+        tasks = [_task(task_id, worker, work) for (task_id, worker), work in works]
+        # Record the ids first, because an interrupted request may still reach the daemon.
+        self._submitted = list(self._open)
+        self._session.ask(endpoints.submit(endpoints.encode(tasks)))
+
+    def _take_result(self, line: bytes) -> None:
+        result = decode_wait_line(line)
+        worker = self._open.get(result.id)
+        if worker is None:
+            return
+        if not result.is_success:
+            self._decide(result.id, FAIL, text_of(json.loads(line)))
+            return
+        self._why_open[result.id] = "its file has not arrived here"
+        self._decide(result.id, *self._check.judge(result, worker))
+
+    def _give_up_waiting(self) -> None:
+        """Record a verdict for each worker whose task cannot start now."""
+        nodes = {node.node_id: node for node in self._session.read(endpoints.nodes(), Nodes).nodes}
+        for task_id, worker in list(self._open.items()):
+            node = nodes.get(worker.node_id, worker)
+            explanation = self._session.read(endpoints.explain(task_id), Explanation)
+            self._why_open[task_id] = explanation.text
+            if verdict := _verdict_of_waiting(explanation, node):
+                self._decide(task_id, *verdict)
+
+    def _decide(self, task_id: str, level: str, reason: str) -> None:
+        if (worker := self._open.pop(task_id, None)) is not None:
+            self._verdicts[level, reason].append(worker.name)
+
+
+def _task(task_id: str, worker: NodeView, work: Json) -> Json:
+    return {
+        "id": task_id,
+        "name": "taskd doctor",
+        **work,
+        "constraints": [f"node={worker.labels['node']}"],
+        # The task ends even if this command is killed.
+        "deadline": 2 * TIME_S_MAX,
+        "timeout": 2 * TIME_S_MAX,
+    }
+
+
+def _verdict_of_waiting(explanation: Explanation, node: NodeView) -> tuple[str, str] | None:
+    """The level and the reason for a worker whose task has not ended. None if waiting can still help."""
+    reason = explanation.reason
+    if closed := node.closed:
+        return FAIL if node.closed_by == "fault" else NOTE, f"the worker is {closed}"
+    if reason == "Resources" and not node.running:  # Its GPUs are withheld.
+        return NOTE, explanation.text
+    if reason in ("Resources", "Share", "Priority") or (reason == "Assigned" and node.running >= node.slots):
+        return NOTE, "busy with other tasks"
+    if reason in ("NoMatchingNode", "NoHandler"):
+        own = [fit.why for fit in explanation.nodes if fit.node_id == node.node_id]
+        return NOTE, f"the worker {own[0]}" if own else explanation.text
+    if reason in ("QueuePaused", "QueueFull", "QueueRate"):
+        return NOTE, explanation.text
+    return None
+
+
+def listed_workers(names: list[str]) -> str:
+    """The first names, and the number of the others."""
+    more = len(names) - NAMES_SHOWN_MAX
+    return ", ".join(names[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
