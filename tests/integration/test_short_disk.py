@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -174,8 +175,7 @@ def test_kept_directories_give_way_to_a_download(tmp_path: Path) -> None:
         lab.ana.submit_command("true", send=["sent"]).result(60)
 
 
-@pytest.mark.parametrize("need", ["download", "worker"])
-def test_a_result_that_was_not_delivered_goes_last(tmp_path: Path, need: str) -> None:
+def test_a_result_that_was_not_delivered_goes_last(tmp_path: Path) -> None:
     with two_users(tmp_path, SMALL, files_max="20MiB") as lab:
         undelivered = lab.ana.submit_command("head -c 50M /dev/urandom >out", retries=0)
         assert state_at_end(lab.cluster.head, undelivered.id) == "failed"
@@ -185,13 +185,31 @@ def test_a_result_that_was_not_delivered_goes_last(tmp_path: Path, need: str) ->
         assert list(undelivered.left_files()) == ["out"]
         assert state_at_end(lab.cluster.head, lab.bob.submit_command("yes >f", retries=0).id) == "failed"
         assert list(undelivered.left_files()) == ["out"]
-        if need == "download":
-            Path("sent").write_bytes(os.urandom(12 * MIB))
-            lab.leave_free(15 * MIB)
-            lab.bob.submit_command("true", send=["sent"]).result(60)
-        else:
-            lab.leave_free(0)
-            eventually(lambda: shutil.disk_usage(lab.disk).free >= 40 * MIB, 60)
+        Path("sent").write_bytes(os.urandom(12 * MIB))
+        lab.leave_free(15 * MIB)
+        lab.bob.submit_command("true", send=["sent"]).result(60)
+
+
+def test_unsaved_work_stays_on_a_disk_that_another_program_has_filled(tmp_path: Path) -> None:
+    with two_users(tmp_path, SMALL, files_max="20MiB") as lab:
+        head = lab.cluster.head
+        undelivered = lab.ana.submit_command("head -c 50M /dev/urandom >out", retries=0)
+        assert state_at_end(head, undelivered.id) == "failed"
+        lab.bob.submit_command("seq 150 | xargs touch").result()
+        lab.leave_free(0)
+        # The worker frees bytes before inodes. So when Bob's empty files go, it has decided about Ana's result.
+        with suppress(OSError):
+            for number in itertools.count():
+                (lab.disk / f"other-{number}").touch()
+        eventually(lambda: os.statvfs(lab.disk).f_favail >= 150, 60)
+        assert list(undelivered.left_files()) == ["out"]
+
+        waiting = lab.bob.submit_command("true", retries=0)
+        eventually(lambda: "is full" in str(head.ok("GET", "/v1/cluster")["problems"]), 30)
+        (fetched,) = undelivered.fetch(patterns=["out"])
+        assert Path(fetched).stat().st_size == 50 * MIB
+        undelivered.clean()
+        waiting.result(60)
 
 
 @pytest.mark.parametrize(("user", "attempts"), [("bob", 1), ("ana", 2)])

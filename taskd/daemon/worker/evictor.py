@@ -162,7 +162,8 @@ class Evictor:
         if not is_complete:  # The supervisor may have caches, which have to go before any output.
             items = [item for item in items if item.rank is Rank.CACHE]
         if self._stays_full(content.disk):
-            needs = [*needs, RoomNeed(content.disk.minimum, Rank.UNSAVED)]
+            # Unsaved work stays, because whatever has filled the disk may take that room too.
+            needs = [*needs, RoomNeed(content.disk.minimum)]
         return evict(items, content.disk, needs, content.passing), "their room is needed"
 
     def _stays_full(self, disk: DiskState) -> bool:
