@@ -63,10 +63,18 @@ class OldReplicas:
         if lookup.keeps:
             await asyncio.to_thread(self._store.keep_for_task, lookup.names)
         absent = await asyncio.to_thread(self._store.absent, lookup.names)
-        if asks_others:
-            for port in self._others.cluster.schedulers:
-                with contextlib.suppress(Unavailable):
-                    await self._look_up_at(port, absent, keeps=lookup.keeps)
+        if not asks_others:
+            return absent
+        have_all_answered = True
+        for port in self._others.cluster.schedulers:
+            try:
+                await self._look_up_at(port, absent, keeps=lookup.keeps)
+            except Unavailable:
+                have_all_answered = False
+        if not have_all_answered:
+            for name, deletion in absent.items():
+                if deletion is not None and deletion.reason == "evicted":
+                    absent[name] = None  # The silent scheduler may still have this archive.
         return absent
 
     async def _look_up_at(self, port: FilesPort, absent: AbsentArchives, *, keeps: bool) -> None:

@@ -8,10 +8,13 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from taskd.core import events as ev
 from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.spec import Condition, FilesSpec
+from taskd.fileserver.schedulers import Cluster
+from tests.support.cluster import free_port
 from tests.support.file_nodes import named
 from tests.support.lab import DAY_S, SimulatedLab, simulated_lab
 
@@ -123,6 +126,16 @@ async def test_an_old_tombstone_does_not_delete_the_same_bytes_of_a_new_task(lab
     await lab.connect()
     await lab.pass_days(2)
     assert stored(lab) == {named(b"model")}
+
+
+async def test_an_eviction_proves_nothing_if_a_connected_scheduler_does_not_answer(lab: SimulatedLab) -> None:
+    name = await result(lab, "ana", 100)
+    await lab.pass_days(9)
+    files = lab.leader.files
+    files.archives.evict(*files.archives.all_old())
+    assert await files.absent({name}) == {}
+    await lab.leader.connect(Cluster(1, (replace(lab.schedulers[1].port, port=free_port()),)))
+    assert await files.absent({name}) == {name: None}
 
 
 async def test_a_new_disk_gets_the_old_results_too(lab: SimulatedLab) -> None:
