@@ -287,6 +287,9 @@ class ClusterService(Protocol):
     def is_excluded(self, worker: int, spec: TaskSpec) -> bool:
         """Whether a worker is connected and not drained, but could never run this task."""
 
+    def is_scheduler_away(self) -> bool:
+        """Whether a task whose files are missing would wait for another scheduler."""
+
     def finished_age_max_s(self) -> float:
         """How long finished tasks are kept; 0 means for ever."""
 

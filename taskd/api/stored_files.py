@@ -98,15 +98,24 @@ async def submit_with_inputs(
     if not specs:
         return await service.tasks.submit(tasks, run, may_use_reserve=may_use_reserve)
     required = await _required_archives(specs, service)
-    _refuse_deleted(required, await service.node.absent_archives(set(required)))  # A refusal must keep nothing.
+    # A refusal must keep nothing, so the first check comes before the archives are made safe.
+    _refuse_deleted(required, await service.node.absent_archives(set(required)), service)
     async with service.node.keeping_archives(required.keys() | await _kept_by_retries(specs, service)) as absent:
-        _refuse_deleted(required, absent)
+        _refuse_deleted(required, absent, service)
         return await service.tasks.submit(tasks, run, may_use_reserve=may_use_reserve)
 
 
-def _refuse_deleted(required: dict[str, bytes], absent: AbsentArchives) -> None:
-    for name, deletion in absent.items():
-        if deletion is not None and name in required:
+def final_deletions(absent: AbsentArchives, service: Service) -> dict[str, Deletion]:
+    """The archives that no scheduler will bring back. An eviction does not hold for a scheduler that is away."""
+    deletions = {name: deletion for name, deletion in absent.items() if deletion is not None}
+    if deletions and service.cluster.is_scheduler_away():
+        return {name: deletion for name, deletion in deletions.items() if deletion.reason != "evicted"}
+    return deletions
+
+
+def _refuse_deleted(required: dict[str, bytes], absent: AbsentArchives, service: Service) -> None:
+    for name, deletion in final_deletions(absent, service).items():
+        if name in required:
             source = id_text(required[name])
             raise FilesDeleted(
                 f"the files of task {source} are needed, but they were {deletion_text(deletion.reason, deletion.at_s)}",

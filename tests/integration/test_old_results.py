@@ -203,3 +203,34 @@ def test_a_task_waits_for_files_until_their_scheduler_is_back_or_forgotten(start
         taskd("node forget 2")
         assert eventually(lambda: first.ok("GET", "/v1/tasks/step")["state"] == "failed", WAIT_S)
         assert first.ok("GET", "/v1/tasks/step")["error"]["type"] == "NoInputs"
+
+
+@pytest.mark.parametrize("comes_back", [True, False])
+def test_an_eviction_is_not_final_while_a_scheduler_is_away(start: Start, comes_back: bool) -> None:
+    cluster = start(2, TASKD_NODE_FILES_MAX="10MiB", **SHORT_WEEK)
+    first, second = cluster.schedulers
+    returning("model", "4M")
+    taskd("run --name training --resume --retries 0 --shell", COUNTING, code=1)
+    wait_until_all_is_old(first, second)
+    second.stop()
+    (state,) = cluster.workers[0].home.glob("**/work/state")
+    shutil.rmtree(state.parent.parent)
+    returning("large", "6500K")
+    assert (statuses("model"), statuses("training")) == ({"returned": "evicted"}, {"state": "evicted"})
+    taskd("clean large")
+    assert "taskd clean" in taskd("submit --after large --after-files -- true", code=1).stderr
+
+    assert "from the beginning" not in taskd("retry training").stderr
+    taskd("submit --name step --after model --after-files -- test -s inputs/model/model")
+    wait_for_problem(first, "The task waits for")
+    if comes_back:
+        second.start()
+        taskd("wait step")
+        taskd("wait training", code=1)
+        assert taskd("logs training").stdout == "2\n"
+    else:
+        taskd("node forget 2")
+        for name in ("step", "training"):
+            taskd(f"wait {name}", code=1)
+            assert "their room was needed" in first.ok("GET", f"/v1/tasks/{name}")["error"]["message"]
+        assert "1 task starts from the beginning" in taskd("retry training").stderr

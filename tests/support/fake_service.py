@@ -621,6 +621,9 @@ class FakeService:
     def is_excluded(self, worker: int, spec: TaskSpec) -> bool:
         return False
 
+    def is_scheduler_away(self) -> bool:
+        return False
+
     def finished_age_max_s(self) -> float:
         return 7 * 86_400.0
 

@@ -10,7 +10,7 @@ from taskd.api.bodies import answer
 from taskd.api.directories import places_of, states_of
 from taskd.api.selection import find_own_row, scan_rows
 from taskd.api.service import ApiRequest, ApiResponse, Service
-from taskd.api.stored_files import deletion_among
+from taskd.api.stored_files import deletion_among, final_deletions
 from taskd.core.tasks.checkpoints import resume_state
 from taskd.core.tasks.spec import KeptCopy, Outcome, ResumeState, decode_record, decode_report, decode_spec
 from taskd.protocol.messages import TaskRow
@@ -61,12 +61,14 @@ async def without_deleted_copies(
     """What is left of the states of finished tasks, by their ids. `rows` are those of the tasks that have one.
 
     If the newest copy was deleted, the retry continues in the directory on its worker. If that is gone too, the state
-    is left out. A copy that is only missing stays, because a scheduler that is away may have it.
+    is left out, unless a scheduler that is away may still have the copy. A copy that is only missing stays too.
     """
     newest = {task: set(state.newest.copy.archives) for task, state in states.items() if state.newest is not None}
     absent = await service.node.absent_archives(set[str]().union(*newest.values()))
     deleted = {task for task, names in newest.items() if deletion_among(names, absent) is not None}
-    left = {task: state for task, state in states.items() if task not in deleted}
+    final = final_deletions(absent, service)
+    lost = {task for task in deleted if any(name in final for name in newest[task])}
+    left = {task: state for task, state in states.items() if task not in lost}
     places = {row.id: it for row in rows if row.id in deleted for it in places_of(row) if it.attempt.origin is not None}
     directories = await states_of({place.directory: place.attempt.worker for place in places.values()}, service)
     for task, place in places.items():

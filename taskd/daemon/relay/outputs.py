@@ -11,7 +11,7 @@ from taskd.api.bodies import read_error
 from taskd.api.failed_requests import FailedRequests
 from taskd.api.service import ApiRequest, ApiResponse, Caller
 from taskd.api.streams import close_stream
-from taskd.errors import FilesDeleted, InvalidRequest, NotFound, TaskdError, Unavailable
+from taskd.errors import InvalidRequest, NotFound, TaskdError, Unavailable
 from taskd.ipc.frames import framed, take_frames
 
 PREFIX = "/internal/output/"
@@ -87,7 +87,5 @@ def error_of(response: ApiResponse) -> TaskdError:
         body = read_error(response.body).error
     except msgspec.DecodeError:
         return Unavailable(f"another node answered with status {response.status}")
-    if body.code == FilesDeleted.code:
-        return FilesDeleted(body.message, advice=body.advice)
     kind = NotFound if response.status == 404 else Unavailable
     return kind(body.message, advice=body.advice)

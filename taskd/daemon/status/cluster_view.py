@@ -348,6 +348,12 @@ class ClusterViews:
             return False
         return not known.could_run(SchedulingClass(spec))
 
+    def is_scheduler_away(self) -> bool:
+        leader = self._scheduler.leader
+        in_sync = leader.standbys.in_sync if leader is not None else []
+        present = (self._node.info.node_id, *in_sync)
+        return bool(self._scheduler.nodes.recently_seen(self._shell.utc(), but=present))
+
     def finished_age_max_s(self) -> float:
         return self._scheduler.settings.finished_age_max_s
 

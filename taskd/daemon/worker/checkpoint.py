@@ -62,7 +62,7 @@ class ResumePlanner:
             except NotFound as error:
                 errors.append(error)
             why = ", because no scheduler has the newest copy"
-        raise type(errors[0])(errors[0].problem, advice="to start afresh, submit the task again")
+        raise NotFound(errors[0].problem, advice="to start afresh, submit the task again")
 
     async def _find_directory(self, state: Checkpoint, spec: TaskSpec) -> tuple[UsedDirectoryView, LastUse] | None:
         if not state.directories:

@@ -40,7 +40,7 @@ from taskd.daemon.worker.after_files import open_after_files
 from taskd.daemon.worker.checkpoint import ResumePlanner
 from taskd.daemon.worker.task_archives import TaskArchives
 from taskd.daemon.worker.unpacked_data import UnpackedData
-from taskd.errors import DiskFull, FilesDeleted, NotFound, TaskdError, TooLarge, Unavailable
+from taskd.errors import DiskFull, NotFound, TaskdError, TooLarge, Unavailable
 from taskd.formats.sizes import format_size
 from taskd.ipc.frames import close_all
 from taskd.protocol.messages import AttemptKey, AttemptProgress, AttemptStarted, id_text
@@ -233,7 +233,7 @@ class _FetchProgress:
 def _error_type(error: TaskdError) -> str:
     if isinstance(error, (Unavailable, DiskFull)):
         return MACHINE_ERROR
-    return INPUTS_MISSING if isinstance(error, NotFound) and not isinstance(error, FilesDeleted) else NO_INPUTS
+    return INPUTS_MISSING if isinstance(error, NotFound) else NO_INPUTS
 
 
 def _unlink(path: str) -> None:
