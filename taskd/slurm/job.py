@@ -222,7 +222,11 @@ def _wait_for_script(pid: int, job: JobInput, started: float, error_file: int) -
                     os.mknod(job_processes.termination_marker(os.environ["TASKD_TASK_DIR"]))
                 _report_cancellation(error_file, is_time_up=time.monotonic() > limit_at - LIMIT_MARGIN_S)
         elif (ended := os.waitpid(pid, os.WNOHANG))[0]:
-            return os.waitstatus_to_exitcode(ended[1])
+            if not os.WIFSTOPPED(ended[1]):
+                return os.waitstatus_to_exitcode(ended[1])
+            from taskd.system import linux  # ctypes would slow down the start of each job.
+
+            linux.stop_tracing(*ended)
 
 
 def _report_cancellation(error_file: int, *, is_time_up: bool) -> None:

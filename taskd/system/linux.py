@@ -8,6 +8,7 @@ from __future__ import annotations
 import ctypes
 import fcntl
 import os
+import signal
 import struct
 
 PR_SET_PDEATHSIG = 1
@@ -21,6 +22,7 @@ _FALLOC_KEEP_SIZE = 1
 _FALLOC_PUNCH_HOLE = 2
 _BLOCK_BYTES = 4096
 _USUAL_GROUPS_MAX = 64
+_PTRACE_DETACH = 17
 _KCMP_VM = 1
 # The C library has no function for kcmp(2), and its number depends on the processor.
 _KCMP_NUMBERS = {"x86_64": 312, "aarch64": 272, "riscv64": 272, "armv7l": 378, "armv6l": 378, "ppc64le": 354}
@@ -88,6 +90,16 @@ def lock_code() -> None:
 def share_memory(pid: int, other_pid: int) -> bool:
     """Whether two processes have one address space, as between vfork and exec. False if the kernel does not say."""
     return _KCMP is not None and _syscall(_KCMP, pid, other_pid, _KCMP_VM, 0, 0) == 0
+
+
+def stop_tracing(pid: int, status: int) -> None:
+    """Let a child continue that has made this process its tracer with PTRACE_TRACEME, and has stopped with `status`.
+
+    The child receives the signal at which it has stopped, except the TRAP that tracing adds to each exec.
+    """
+    number = os.WSTOPSIG(status)
+    passed_on = 0 if number == signal.SIGTRAP else number
+    _libc.ptrace(_PTRACE_DETACH, pid, None, ctypes.c_void_p(passed_on))  # This fails if the child was just killed.
 
 
 def pidfd_open(pid: int) -> int:

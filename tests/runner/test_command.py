@@ -48,6 +48,14 @@ async def test_an_end_is_reported_with_its_times_and_output(stage: Stage) -> Non
     assert long.stdout.endswith("119998\n119999\n")
 
 
+async def test_a_program_that_asks_its_parent_to_trace_it_gets_its_signals(stage: Stage) -> None:
+    trace_me = "import ctypes, os; ctypes.CDLL(None).ptrace(0, 0, 0, 0)"
+    killed = await stage.run(PYTHON, "-c", f"{trace_me}; os.kill(os.getpid(), {signal.SIGUSR1})")
+    assert (killed.outcome, killed.report.signal) == (Outcome.SIGNAL, signal.SIGUSR1)
+    replaced = await stage.run(PYTHON, "-c", f"{trace_me}; os.execlp('true', 'true')")
+    assert replaced.outcome is Outcome.OK
+
+
 async def test_input_is_empty_or_as_given(stage: Stage) -> None:
     assert (await stage.run("cat")).stdout == ""
     assert (await stage.run("cat", input=b"5\n")).stdout == "5\n"

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 
 from taskd.supervisor import process_tree
+from taskd.system import linux
 
 
 class Descendants:
@@ -39,6 +40,9 @@ class Descendants:
                 return
             if pid == 0:
                 return
+            if os.WIFSTOPPED(status):
+                linux.stop_tracing(pid, status)
+                continue
             self._count(usage)
             self.on_child_ended(pid, os.waitstatus_to_exitcode(status))
             if pid == self.first_pid and self.status is None:
