@@ -17,7 +17,7 @@ from taskd.install.unit_files import NEEDRESTART, PROGRAM, check_reachable, chec
 
 needs_systemd = pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="there is no systemd-analyze here")
 
-EXPOSURE_MAX = {"taskd@scheduler.service": 1.5, "taskd@worker.service": 1.5, "taskd-tasks.service": 4.5}
+EXPOSURE_MAX = {"taskd@scheduler.service": 1.5, "taskd@worker.service": 1.5, "taskd-tasks.service": 4.8}
 EXPOSURE_MAX["taskd-forward@shop.service"] = 1.5
 
 

@@ -21,6 +21,8 @@ from tests.support.stage import descendants
 SUITE = "bookworm"
 PACKAGES = "systemd,systemd-sysv,dbus,python3"  # Python is for clients and tasks. The package does not need it.
 TOOLS = ("debootstrap", "systemd-nspawn", "nsenter")
+# Real machines permit these system calls, and nspawn by default does not.
+MORE_CALLS = "@debug @pkey landlock_create_ruleset"
 MAKE_TIMEOUT_S = 900
 BOOT_TIMEOUT_S = 120.0
 COMMAND_TIMEOUT_S = 300.0  # One block of a guide may install on several machines.
@@ -92,7 +94,7 @@ class Machine:
             "systemd-nspawn", "--quiet", "--boot", f"--directory={root}", network,
             "--volatile=no" if keeps_changes else "--volatile=overlay",
             "--register=no", "--keep-unit", "--console=pipe", f"--machine={name}-{os.getpid()}",
-            f"--bind-ro={shared}:/mnt", "--link-journal=no",
+            f"--bind-ro={shared}:/mnt", "--link-journal=no", f"--system-call-filter={MORE_CALLS}",
         ]  # fmt: skip
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(

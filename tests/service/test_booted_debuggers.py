@@ -1,0 +1,118 @@
+"""Under the system's service, debuggers, profilers and sanitizers work as by hand, and only on the owner's tasks."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.installed import as_user, machine_with_service
+from tests.support.machine import PACKAGES, Machine
+from tests.support.package_index import fill
+
+pytestmark = pytest.mark.timeout(1200)  # The first time, a Debian is fetched.
+
+# gdb needs Boost through a virtual package, which debootstrap does not resolve.
+TOOL_PACKAGES = "gdb,libboost-regex1.74.0,strace,valgrind,linux-perf,gcc,libc6-dev"
+FILES = {
+    "empty.c": "int main(void) { return 0; }",
+    "leak.c": "#include <stdlib.h>\nint main(void) { for (int i = 0; i < 9; i++) malloc(7); }",
+    "crash.c": "void broken(void) { *(int *)0 = 1; }\nint main(void) { broken(); }",
+    "call.c": """
+        #include <errno.h>
+        #include <stdio.h>
+        #include <sys/syscall.h>
+        #include <unistd.h>
+        int main(void) { syscall(CALL, -1, 0, 0, 0); puts(errno == EPERM ? "refused" : "permitted"); }
+    """,
+    "silent_server.py": """
+import signal, socket
+connection = socket.create_server(("127.0.0.1", 8000)).accept()
+open("/run/called", "w")
+signal.pause()
+""",
+    "tracer.py": Path(__file__).with_name("tracer.py").read_text(),
+}
+# A command, and a part of its output.
+TOOLS = {
+    "gdb": ("gcc -g /mnt/crash.c && gdb -batch -ex run -ex backtrace ./a.out", "#0  broken ()"),
+    "gdb without random addresses": ("gdb -batch -ex run --args cat /proc/self/personality", "00040000"),
+    "strace": ("strace -f --seccomp-bpf -e trace=chdir sh -c '(cd /usr)'", 'chdir("/usr")'),
+    "AddressSanitizer": ("gcc -fsanitize=address /mnt/empty.c && setarch -R ./a.out && echo clean", "clean"),
+    "LeakSanitizer": ("gcc -fsanitize=leak /mnt/leak.c && setarch -R ./a.out", "detected memory leaks"),
+    "ThreadSanitizer": ("gcc -fsanitize=thread /mnt/empty.c && setarch -R ./a.out && echo clean", "clean"),
+    "valgrind": ("gcc /mnt/leak.c && valgrind ./a.out", "definitely lost: 63 bytes"),
+    "perf": ("perf record -o data -e task-clock python3 -c 'sum(range(10**7))' && perf report -i data", "# Samples"),
+    **{
+        call: (f"gcc -DCALL=SYS_{call} /mnt/call.c && ./a.out", "permitted")
+        for call in ("mincore", "pidfd_getfd", "pkey_alloc", "seccomp", "landlock_create_ruleset")
+    },
+}
+
+
+@pytest.fixture(scope="module")
+def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
+    shared = tmp_path_factory.mktemp("machine") / "shared"
+    fill(shared, FILES)
+    with machine_with_service(shared, f"{PACKAGES},{TOOL_PACKAGES}") as booted:
+        yield booted
+
+
+def start_sleeper(machine: Machine, user: str, name: str) -> str:
+    """Start a task that stays, and return the id of its process."""
+    machine.run(as_user(user, f"taskd submit --name {name} -- sh -c 'echo $$; exec sleep infinity'"))
+    return machine.until(as_user(user, f"taskd logs {name} | grep -Ex '[0-9]+'"))
+
+
+def ways_by_hand(machine: Machine) -> list[str]:
+    """The ways into another process of the same user. They depend on the settings of the kernel."""
+    found = machine.run(as_user("anna", "sleep infinity & python3 /mnt/tracer.py $!; kill $!"))
+    (ways,) = json.loads(found).values()
+    return ways
+
+
+@pytest.mark.parametrize("tool", TOOLS)
+def test_a_tool_works_as_by_hand(machine: Machine, tool: str) -> None:
+    command, expected = TOOLS[tool]
+    script = f"exec 2>&1; {command}; true"
+    by_hand = machine.run(as_user("anna", script))
+    if "perf_event_paranoid setting is" in by_hand:
+        pytest.skip("this kernel permits perf only to root")
+    assert expected in by_hand
+    assert expected in machine.run(as_user("anna", f"taskd run --shell {shlex.quote(script)}"))
+
+
+def test_gdb_attaches_to_a_running_task(machine: Machine) -> None:
+    if "ptrace" not in ways_by_hand(machine):
+        pytest.skip("this kernel lets a debugger trace only its own children")
+    pid = start_sleeper(machine, "anna", "stuck")
+    assert "#0 " in machine.run(as_user("anna", f"taskd exec stuck -- gdb -batch -ex backtrace -p {pid}"))
+    machine.run(as_user("anna", "taskd cancel stuck"))
+    machine.until(f"test ! -e /proc/{pid}")
+
+
+def test_a_task_traces_only_the_tasks_of_its_owner(machine: Machine) -> None:
+    own = start_sleeper(machine, "anna", "own")
+    foreign = start_sleeper(machine, "bert", "foreign")
+    machine.run("systemd-run python3 /mnt/silent_server.py")
+    machine.run(as_user("anna", "taskd submit --retries 9 --http http://127.0.0.1:8000/"))
+    machine.until("test -e /run/called")
+
+    # The shell's parent is the shim of the tracer itself.
+    script = "exec python3 /mnt/tracer.py $PPID $(find /sys/fs/cgroup/taskd* -name cgroup.procs | xargs cat)"
+    ways = json.loads(machine.run(as_user("anna", f"taskd run --shell {shlex.quote(script)}")))
+
+    main_pids = machine.run("systemctl show --property=MainPID --value taskd-tasks taskd@worker taskd@scheduler")
+    shims = machine.run(f"cut -d ' ' -f 4 /proc/{own}/stat /proc/{foreign}/stat")
+    caller = machine.run("grep -ls 'runner[.]http_program' /proc/[0-9]*/cmdline | cut -d / -f 3")
+    assert {foreign, caller, *shims.split(), *main_pids.split()} < ways.keys()
+    assert {pid: found for pid, found in ways.items() if found} == {own: ways_by_hand(machine)}
+
+
+def test_a_task_still_gains_no_rights(machine: Machine) -> None:
+    status = machine.run(as_user("anna", "taskd run -- grep -E 'CapPrm|NoNewPrivs' /proc/self/status"))
+    assert status.split() == ["CapPrm:", "0" * 16, "NoNewPrivs:", "1"]
+    assert "not permitted" in machine.fails(as_user("anna", "taskd run -- unshare --user true"))

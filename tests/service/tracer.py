@@ -1,0 +1,47 @@
+"""Tries each way to look into the processes whose ids are the arguments, and prints the ways that are open as JSON."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import errno
+import json
+import os
+import struct
+import sys
+
+PTRACE_SEIZE = 0x4206
+PIDFD_GETFD = 438
+PERF_EVENT_OPEN = {"x86_64": 298, "aarch64": 241}[os.uname().machine]
+# struct perf_event_attr for the software counter task-clock, without the time in the kernel.
+TASK_CLOCK = struct.pack("=IIQ24xQ16x", 1, 64, 1, 0b1100000)
+
+libc = ctypes.CDLL(None, use_errno=True)
+
+
+def open_ways(pid: int) -> list[str]:
+    # One byte at address 0. The kernel checks the permission first, so EFAULT means that the way is open.
+    byte = struct.pack("PN", 0, 1)
+    calls = {
+        "ptrace": (libc.ptrace, PTRACE_SEIZE, pid, 0, 0),
+        "pidfd_getfd": (libc.syscall, PIDFD_GETFD, os.pidfd_open(pid), 0, 0),
+        "process_vm_readv": (libc.process_vm_readv, pid, byte, 1, byte, 1, 0),
+        "process_vm_writev": (libc.process_vm_writev, pid, byte, 1, byte, 1, 0),
+        "mem": (libc.open, f"/proc/{pid}/mem".encode(), os.O_RDONLY),
+        "environ": (libc.open, f"/proc/{pid}/environ".encode(), os.O_RDONLY),
+        "perf": (libc.syscall, PERF_EVENT_OPEN, TASK_CLOCK, pid, -1, -1, 0),
+    }
+    ways = []
+    for name, (function, *arguments) in calls.items():
+        returned = function(*(ctypes.c_long(value) if isinstance(value, int) else value for value in arguments))
+        if returned >= 0 or ctypes.get_errno() == errno.EFAULT:
+            ways.append(name)
+    return ways
+
+
+if __name__ == "__main__":
+    found = {}
+    for target in set(map(int, sys.argv[1:])) - {os.getpid()}:
+        with contextlib.suppress(ProcessLookupError):
+            found[target] = open_ways(target)
+    json.dump(found, sys.stdout)

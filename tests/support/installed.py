@@ -1,0 +1,44 @@
+"""A booted machine on which the system's service runs from this checkout. It needs no built executable."""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+import sysconfig
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from taskd.deploy.program import Program
+from tests.support.machine import PACKAGES, Machine, debian_root, why_impossible
+from tests.support.package_index import fill
+
+PYTHON = "/opt/taskd/bin/python"
+
+
+@contextlib.contextmanager
+def machine_with_service(shared: Path, packages: str = PACKAGES) -> Iterator[Machine]:
+    """The users anna and bert may submit there, and `shared` is /mnt. Skips the test where no machine can boot."""
+    if sysconfig.get_python_version() != "3.11":
+        pytest.skip("the machine needs packages for Python 3.11")
+    root = why_impossible() or debian_root(packages)
+    if isinstance(root, str):
+        pytest.skip(root)
+    fill(shared, {"taskd.tar.gz": Program().archive(), "taskd": f'#!/bin/sh\nexec {PYTHON} -P -m taskd "$@"\n'})
+    machine = Machine(root, shared)
+    try:
+        machine.run("python3 -m venv --without-pip /opt/taskd && tar -xf /mnt/taskd.tar.gz -o -C /opt/taskd")
+        machine.run("python3 -m compileall -q /opt/taskd/lib && install /mnt/taskd /usr/bin")
+        machine.run("taskd service install --role scheduler,worker")
+        machine.run("sed -i 's/^#slots = 0/slots = 8/' /etc/taskd/taskd.toml")
+        machine.run("useradd --create-home --groups taskd anna && useradd --create-home --groups taskd bert")
+        machine.run("systemctl start taskd@scheduler taskd@worker")
+        yield machine
+    finally:
+        machine.power_off()
+
+
+def as_user(name: str, command: str) -> str:
+    """The line with which root runs a shell command as a user, in that user's home."""
+    return f"runuser --login {name} --command {shlex.quote(command)}"
