@@ -69,6 +69,15 @@ async def test_missing_software_is_not_offered(tmp_path: Path, caplog: pytest.Lo
     assert "'it'" in problem.message
 
 
+async def test_an_image_must_exist_but_not_the_paths_inside_it(tmp_path: Path) -> None:
+    image = tmp_path / "box.sif"
+    software = await checked(WorkerSection(software={"box": ("env", "--pwd", "/in/box", str(image), "/in/box/run")}))
+    assert [problem.subject for problem in software.problems] == ["box"]
+    image.touch()
+    await software.check()
+    assert "software.box" in software.labels
+
+
 async def test_software_on_a_disk_that_hangs_is_withdrawn_until_the_disk_answers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -102,7 +102,7 @@ IN_THE_CLUSTER = {
         files={"software.toml": block("conda-and-containers.md", "torch ="), "train.py": ""},
         before={
             "taskd run": "sudo python3 -m venv --without-pip /opt/envs/torch && sudo mkdir -p /nas/wing && "
-            + setting("software.toml")
+            "sudo touch /nas/cfd.sif && " + setting("software.toml")
         },
     ),
     "configuration.md": Story(

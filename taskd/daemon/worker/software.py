@@ -153,11 +153,19 @@ def _job_environment(spec: TaskSpec, node_name: str) -> dict[str, str]:
 
 def _look_at(given: Given, path: str) -> _Finding:
     """Blocks if a disk hangs."""
-    program = "".join(given[:1])
-    needed = f"{given}/bin" if isinstance(given, str) else shutil.which(program, path=path) or program
-    if _is_missing(needed):
-        return _Finding(f"{needed!r} does not exist")
+    for needed in _needed_paths(given, path):
+        if _is_missing(needed):
+            return _Finding(f"{needed!r} does not exist")
     return _Finding(is_venv=isinstance(given, str) and os.path.exists(f"{given}/pyvenv.cfg"))
+
+
+def _needed_paths(given: Given, path: str) -> list[str]:
+    """Of the arguments, only images count. Any other path may be one inside the container."""
+    if isinstance(given, str):
+        return [f"{given}/bin"]
+    program = "".join(given[:1])
+    images = [word for word in given[1:] if os.path.isabs(word) and word.endswith(".sif")]
+    return [shutil.which(program, path=path) or program, *images]
 
 
 def _is_missing(path: str) -> bool:
