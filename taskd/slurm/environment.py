@@ -74,6 +74,8 @@ def of_submitter(environ: Mapping[str, str]) -> dict[str, str]:
     inherited = {name: value for name, value in environ.items() if not _OF_THE_WORKER.fullmatch(name)}
     if "TASKD_TASK_DIR" in environ:
         inherited.pop("TMPDIR", None)  # That directory is removed when the submitting task ends.
+        for name in ("APPTAINER_MOUNT", "APPTAINER_HOME"):  # These name directories of the submitting task's worker.
+            inherited.pop(name, None)
     if "SLURM_JOB_ID" in environ:
         return {name: value for name, value in inherited.items() if not _OF_ANOTHER_JOB.fullmatch(name)}
     return inherited

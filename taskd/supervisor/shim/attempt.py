@@ -49,7 +49,7 @@ from taskd.supervisor import messages as msg
 from taskd.supervisor import shim_messages as shim_msg
 from taskd.supervisor.children import KILL_POLL_S, KILL_S_MAX
 from taskd.supervisor.machine_check import MACHINE_ERROR, check_space, error_type
-from taskd.supervisor.shim import command, directories
+from taskd.supervisor.shim import apptainer, command, directories
 from taskd.supervisor.shim.copier import Copier, briefly_for_room
 from taskd.supervisor.shim.descendants import Descendants
 from taskd.supervisor.shim.ending import LEFTOVERS_S, AttemptEnding, EndingStage
@@ -337,6 +337,7 @@ class ShimAttempt:
         command.require_software(line)
         working_directory = self._enter_working_directory()
         environment = {
+            **apptainer.variables(self._directory.path, self._common.variables.get("HOME", "")),
             **self._common.variables,
             "PWD": working_directory,
             "TMPDIR": self._directory.tmp,

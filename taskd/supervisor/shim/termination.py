@@ -15,6 +15,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
 from taskd.supervisor import process_tree
+from taskd.supervisor.shim import apptainer
 
 POLL_S = 0.05  # Only a parent is told when a process ends.
 DRAIN_S = 1.0  # After the end of a program, `tee` or `gzip` gets this time to read the rest of its pipe.
@@ -32,6 +33,7 @@ class LivingProcess(NamedTuple):
     program: str  # the name of its executable file
     name: str  # as `ps` shows it
     has_handler: bool  # for TERM
+    is_runtime: bool  # of a container
 
     @property
     def catches_term(self) -> bool:
@@ -71,7 +73,9 @@ class Termination:
             self._send_round(_living_processes(), now)
 
     def _send_round(self, processes: Mapping[int, LivingProcess], now: float) -> None:
-        waiting = self._without_signal(processes)
+        runtime = _container_runtime(processes)
+        waiting = self._without_signal(processes) - runtime
+        catchers = {pid for pid, process in processes.items() if process.catches_term} - runtime
         programs = _topmost_programs(waiting, processes)
         launchers = {pid for pid in waiting if processes[pid].name in _GROUP_LAUNCHERS}
         if programs:
@@ -80,19 +84,28 @@ class Termination:
             self._awaited = programs
         else:
             # A shell runs its trap only after its present command has ended. So it can only keep its `| tee`.
-            catchers = {pid for pid, process in processes.items() if process.catches_term}
             targets = waiting - _readers_of(catchers, waiting - catchers)
             self._awaited = catchers if targets != waiting else set()
+        # A container is removed when its first process ends. So that process is stopped while a program below it saves.
+        first_of = _first_processes_above(programs or catchers, runtime, processes)
+        held = set(first_of.values())
+        if held and not programs:
+            self._awaited = first_of.keys() - held  # A shell outside the container would wait for the held process.
+        targets -= held
         self.due_at = now + POLL_S if self._awaited else math.inf
         self._signalled |= targets
+
+        _signal_each(held, signal.SIGSTOP)
         if not programs and len(targets) == len(processes):
             process_tree.signal_groups(processes, signal.SIGTERM)
         else:
-            for pid in processes:  # Parents come first, so that no script goes on to its next command.
-                if pid in targets:
-                    with contextlib.suppress(ProcessLookupError, PermissionError):
-                        os.kill(pid, signal.SIGTERM)
-        process_tree.signal_groups(processes, signal.SIGCONT)  # A stopped process would not handle TERM.
+            # Parents come first, so that no script goes on to its next command.
+            _signal_each([pid for pid in processes if pid in targets], signal.SIGTERM)
+        # A stopped process would not handle TERM.
+        if held:
+            _signal_each(processes.keys() - held - runtime, signal.SIGCONT)  # The runtime would pass CONT on.
+        else:
+            process_tree.signal_groups(processes, signal.SIGCONT)
         if self._hangs_up and not programs:
             process_tree.signal_groups(processes, signal.SIGHUP)
 
@@ -113,9 +126,38 @@ def _living_processes() -> dict[int, LivingProcess]:
             process_tree.program_of(pid),
             process_tree.name_of(pid),
             process_tree.catches(pid, signal.SIGTERM),
+            apptainer.is_runtime(pid),
         )
         for pid in process_tree.descendants()
         if process_tree.is_running(pid)
+    }
+
+
+def _signal_each(pids: Collection[int], number: int) -> None:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.kill(pid, number)
+
+
+def _container_runtime(processes: Mapping[int, LivingProcess]) -> set[int]:
+    """The processes that keep containers running. They need no TERM, because they end with the container's processes.
+
+    The runtime of a container that is still starting is not included.
+    """
+    runtimes = {pid for pid, process in processes.items() if process.is_runtime}
+    servers = {pid for pid, process in processes.items() if process.name in apptainer.IMAGE_SERVERS}
+    others = processes.keys() - runtimes - servers
+    in_use = runtimes & {ancestor for pid in others for ancestor in _ancestors(pid, processes)}
+    return in_use | {pid for pid in servers if processes[pid].parent in in_use}
+
+
+def _first_processes_above(pids: set[int], runtime: set[int], processes: Mapping[int, LivingProcess]) -> dict[int, int]:
+    """For each of these processes that is below the first process of a container: that first process."""
+    return {
+        pid: ancestor
+        for pid in pids
+        for ancestor in _ancestors(pid, processes)
+        if ancestor not in runtime and processes[ancestor].parent in runtime
     }
 
 
