@@ -1,0 +1,127 @@
+"""The guide's recipe for Apptainer, with the real program, under the system's service."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.installed import as_user, machine_with_service
+from tests.support.machine import Machine
+from tests.support.markdown import fences
+from tests.support.package import ROOT
+from tests.support.package_index import fill
+
+APPTAINER = ROOT / "build/apptainer"
+GUIDE = ROOT / "docs/how-to/conda-and-containers.md"
+# After TERM, it saves a file of the image that nobody has read yet. Saving takes longer than one round of TERM.
+TRAIN = """
+#include <signal.h>
+#include <stdlib.h>
+#include <unistd.h>
+void save(int number) { _exit(system("sleep 2; cat /weights > saved") != 0); }
+int main(void) { signal(SIGTERM, save); write(1, "ready\\n", 6); pause(); }
+"""
+SCRIPT = "trap 'sleep 2; cat /weights > saved; exit' TERM; sh -c 'echo ready; exec sleep 1000'"
+
+pytestmark = [
+    pytest.mark.skipif(not APPTAINER.exists(), reason="there is no build/apptainer: .ci/setup --all"),
+    pytest.mark.skipif(not Path("/dev/fuse").exists(), reason="there is no /dev/fuse"),
+    pytest.mark.timeout(1200),  # The first time, a Debian is fetched.
+]
+
+
+def block_of_guide(words: str) -> str:
+    return next(fence.text for fence in fences(GUIDE.read_text()) if words in fence.text)
+
+
+def make_image_tree(image: Path) -> None:
+    fill(image, {"weights": "weights", "script": SCRIPT, "etc/passwd": "", "etc/group": ""})
+    (image / "bin").mkdir()
+    shutil.copy("/bin/busybox", image / "bin")
+    for name in ("sh", "cat", "mktemp", "sleep", "tee"):
+        (image / "bin" / name).symlink_to("busybox")
+    subprocess.run(["gcc", "-static", "-x", "c", "-o", image / "bin/train", "-"], input=TRAIN.encode(), check=True)
+
+
+@pytest.fixture(scope="module")
+def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
+    shared = tmp_path_factory.mktemp("machine") / "shared"
+    fill(shared, {"software.toml": block_of_guide("cfd ="), "override.conf": block_of_guide("[Service]")})
+    make_image_tree(shared / "image")
+    shutil.copytree(APPTAINER, shared / "apptainer", symlinks=True)
+    with machine_with_service(shared) as booted:
+        booted.run("test -e /dev/fuse || mknod --mode=666 /dev/fuse c 10 229")
+        booted.run("echo 127.0.0.1 localhost > /etc/hosts")
+        booted.run("ln -s /mnt/apptainer/bin/* /usr/local/bin")
+        booted.run("mkdir /nas && PATH=/usr/local/bin:$PATH apptainer build /nas/cfd.sif /mnt/image")
+        booted.run("install -D --mode=644 -t /etc/systemd/system/taskd-tasks.service.d /mnt/override.conf")
+        booted.run("cat /mnt/software.toml >> /etc/taskd/taskd.toml")
+        booted.run("systemctl daemon-reload && systemctl restart taskd-tasks taskd@worker")
+        yield booted
+
+
+def in_container(machine: Machine, script: str, options: str = "") -> str:
+    return machine.run(as_user("anna", f"taskd run --software cfd {options} --shell {shlex.quote(script)}"))
+
+
+@pytest.mark.parametrize("option", ["--send", "--data"])
+def test_files_arrive_and_return(machine: Machine, option: str) -> None:
+    machine.run(as_user("anna", "rm -f out && mkdir -p set && echo 7 > set/a"))
+    in_container(machine, "cat set/a /weights > out", f"{option} set --fetch out")
+    assert machine.run("cat /home/anna/out") == "7\nweights"
+
+
+def test_tmpdir_is_that_of_the_task(machine: Machine) -> None:
+    assert in_container(machine, "mktemp").startswith("/var/lib/taskd-tasks/")
+
+
+def test_the_home_is_the_same_as_outside(machine: Machine) -> None:
+    in_container(machine, "echo kept > ~/note")
+    assert machine.run(as_user("anna", "taskd run --shell 'cat ~/note'")) == "kept"
+
+
+def test_the_result_file_is_read(machine: Machine) -> None:
+    in_container(machine, 'echo 7 > "$TASKD_RESULT_FILE"')
+    assert json.loads(machine.run(as_user("anna", "taskd show last --json")))["result"] == 7
+
+
+def test_an_image_travels_with_its_task_and_keeps_its_own_options(machine: Machine) -> None:
+    machine.run(as_user("anna", "cp /nas/cfd.sif ."))
+    command = "apptainer exec --home /srv cfd.sif sh -c 'test -e /nas/cfd.sif && test -w $TMPDIR && echo $HOME'"
+    assert machine.run(as_user("anna", f"taskd run --data cfd.sif --env APPTAINER_BIND=/nas -- {command}")) == "/srv"
+
+
+@pytest.mark.parametrize(
+    "task",
+    [
+        "--software cfd -- train",
+        "--software cfd -- sh /script",
+        "--software cfd --shell 'train; echo next'",
+        "--software cfd --shell '(train; echo next) | tee log; echo next'",
+        "--software cfd --shell 'sh /script; echo next'",
+        "--software cfd --shell 'trap exit TERM; train & wait; echo next'",
+        "--software cfd --shell 'cat /weights > saved; echo ready; sleep 1000; echo next'",
+        "-- apptainer exec --pid /nas/cfd.sif sh -c 'train; echo next'",
+        """--shell 'apptainer exec /nas/cfd.sif sh -c "train; echo next" | tee log; echo next'""",
+    ],
+)
+def test_the_program_saves_at_term_and_no_script_goes_on(machine: Machine, task: str) -> None:
+    machine.run(as_user("anna", f"rm -f saved && taskd submit --resume --grace 1h --fetch saved {task}"))
+    machine.until(as_user("anna", "taskd logs last | grep ready"))
+    machine.run(as_user("anna", "taskd cancel last; taskd wait last; taskd fetch last"), check=False)
+    assert machine.run("cat /home/anna/saved") == "weights"
+    assert machine.run(as_user("anna", "taskd logs last")) == "ready"
+    machine.fails("grep -s squashfuse /proc/[0-9]*/comm")
+
+
+def test_a_missing_image_is_a_problem_until_it_is_back(machine: Machine) -> None:
+    machine.run("mv /nas/cfd.sif /nas/away")
+    machine.until("taskd status | grep /nas/cfd.sif")
+    machine.run("mv /nas/away /nas/cfd.sif")
+    assert in_container(machine, "cat /weights") == "weights"
