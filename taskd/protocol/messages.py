@@ -297,6 +297,12 @@ class Offer(Part, frozen=True):
     closed_by: ClosedBy = ""
     task_user: Name = ""  # the user of handlers, and of commands unless they run as lent users or as their submitters
     withheld_because: Text = ""  # Follows the words "GPUs are", such as "in use outside taskd by python".
+    draining_gpus: Unsigned = 0  # GPUs in `capacity` that running tasks have, and that are withheld when they end.
+
+    @property
+    def usable_gpus(self) -> int:
+        """The GPUs that a new task could get if the worker were idle."""
+        return self.capacity.get("gpus", 0) - self.draining_gpus
 
     @property
     def full_capacity(self) -> dict[str, int]:

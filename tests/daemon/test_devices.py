@@ -5,7 +5,7 @@ from __future__ import annotations
 from taskd.config.settings import WorkerSection
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import TaskSpec, units
-from taskd.daemon.worker.devices import Devices, GpuSet
+from taskd.daemon.worker.devices import UUIDS_VARIABLE, Devices, GpuSet
 from taskd.protocol.messages import AttemptKey, Offer, Term
 from taskd.supervisor.machine_check import MACHINE_ERROR
 
@@ -58,7 +58,9 @@ def test_libraries_see_the_gpus_of_the_task_and_no_others() -> None:
     own = {"CUDA_VISIBLE_DEVICES": "3", GPUS: "3"}
     env = devices.into(begin(4, env=own, gpus=1)).spec.env
     assert (env[GPUS], env["CUDA_VISIBLE_DEVICES"]) == ("3", "3")
-    assert devices.into(begin(5, "train", gpus=0.5)).spec.env.keys() == {GPUS}, "a handler process sees all"
+    assert devices.into(begin(5, "train", gpus=0.5)).spec.env.keys() == {GPUS, UUIDS_VARIABLE}, (
+        "a handler process sees all"
+    )
 
 
 def test_a_worker_without_gpus_adds_nothing() -> None:
@@ -92,6 +94,10 @@ def test_a_task_keeps_its_card_when_the_numbers_shift() -> None:
     assert devices.into(begin(3, gpus=1)).spec.env[GPUS] == "1"
     devices.change_gpus(cards("dabc"))
     assert [devices.held[key(number)]["gpus"].names for number in (1, 2, 3)] == [("1",), ("2",), ("3",)]
+    restarted = worker()
+    restarted.change_gpus(cards("bc"))
+    restarted.hold(second.key, second.spec)
+    assert restarted.into(begin(4, gpus=1)).spec.env[UUIDS_VARIABLE] == "c"
 
 
 def test_a_task_never_starts_without_its_gpu() -> None:
@@ -109,7 +115,9 @@ def test_a_withheld_gpu_is_neither_offered_nor_given_and_never_counts_twice() ->
     whole = Offer(4, {"gpus": units(2)}, {}, ())
     assert devices.into(begin(1, gpus=0.5)).spec.env[GPUS] == "0"
     devices.change_gpus(cards("ab", withheld="0"))
-    assert devices.applied(whole) == Offer(4, {"gpus": units(1.5)}, {}, (), withheld_gpus=units(0.5))
+    assert devices.applied(whole) == Offer(
+        4, {"gpus": units(1.5)}, {}, (), withheld_gpus=units(0.5), draining_gpus=units(0.5)
+    )
     assert devices.into(begin(2, gpus=0.5)).spec.env[GPUS] == "1"
     devices.release(key(1))
     assert devices.applied(whole).capacity == {"gpus": units(1)}

@@ -145,10 +145,25 @@ def test_a_driver_that_comes_late_goes_and_returns(machine):
 def test_a_gpu_that_vanishes_is_a_problem(machine):
     machine.assert_offers(["0", "1"])
     machine.smi.gpus(said.T4)
-    machine.assert_offers(["0"], "does not list GPU 1")
+    machine.assert_offers(["0"], "no longer lists what was GPU 1")
     assert machine.inventory.labels()["gpu.model"] == "Tesla-T4"
     machine.inventory.setting = ("0",)
     machine.assert_offers(["0"])
+
+
+def test_a_number_in_the_settings_does_not_move_to_an_excluded_card(machine):
+    machine.assert_offers(["0", "1"])
+    machine.smi.write("gpus", f"0, GPU-1f00d, {said.RTX}\n")
+    machine.assert_offers(["0"], "what was GPU 0 (GPU-0f00d)")
+    machine.inventory.setting = ("0",)
+    machine.assert_offers([], "now means another card")
+    machine.smi.heal()
+    machine.assert_offers(["0"])
+
+
+def test_a_card_with_two_names_counts_once(machine):
+    machine.inventory.setting = ("0", "GPU-0f")
+    machine.assert_offers(["0"], "name one GPU twice")
 
 
 @pytest.mark.parametrize("path", NVIDIA_FILES)
@@ -186,8 +201,11 @@ def test_amd_needs_its_files_and_no_nvidia_smi(machine):
         machine.add_amd_gpu(node, size_bytes)
     machine.assert_offers(["0", "2"])  # Node 0 is the processor, and node 2 its display GPU.
     assert machine.inventory.gpu_set().variables == ("ROCR_VISIBLE_DEVICES",)
-    (machine.root / "dev/dri/renderD138").unlink()
-    machine.assert_offers([], "renderD138")
+    (machine.root / "dev/dri/renderD129").unlink()
+    machine.inventory = GpuInventory(0.0)
+    machine.assert_offers(["1"])  # as in a container
+    shutil.rmtree(machine.root / "dev/dri")
+    machine.assert_offers([], "renderD129")
 
 
 def test_a_group_is_required_only_if_it_gives_access(machine):

@@ -15,6 +15,7 @@ from taskd.daemon.worker.gpus import GpuMonitor
 from taskd.protocol.messages import NOTHING_OFFERED, GpuUsage
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor import messages as msg
+from taskd.supervisor.gpus.outside_use import sees_all_processes
 from taskd.supervisor.main import SupervisorSettings
 from taskd.version import VERSION
 from tests.support.nvidia_smi import NvidiaSmi
@@ -54,7 +55,7 @@ async def test_only_large_living_programs_outside_taskd_hold_a_gpu(
 ) -> None:
     monitor, devices = monitor_of(supervisor)
     pid = os.getpid()
-    harmless = [(0, pid, 900, "/usr/lib/xorg/Xorg"), (0, NO_SUCH_PID, 900, "python"), (0, pid, 256, "ptyxis")]
+    harmless = [(0, pid, 900, "/usr/lib/xorg/Xorg"), (0, pid, 256, "ptyxis")]
     for process, name in {
         (1, pid, 257, "/home/anna/tra\x1bin --password a,b"): "train",
         (1, pid, "[N/A]", "python"): "python",
@@ -75,6 +76,15 @@ async def test_only_large_living_programs_outside_taskd_hold_a_gpu(
     smi.heal()
     await monitor.refresh()
     assert (devices.withheld_amount, monitor.inventory.problems()) == (0, [])
+
+
+async def test_a_dead_process_counts_only_if_it_keeps_its_memory(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:
+    monitor, devices = monitor_of(supervisor)
+    smi.processes((0, NO_SUCH_PID, 9000, "[Not Found]"))
+    await monitor.refresh()
+    assert devices.withheld_amount == 0
+    await monitor.refresh()
+    assert devices.withheld_amount == (1000 if sees_all_processes() else 0)
 
 
 async def test_a_hanging_nvidia_smi_is_killed(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:

@@ -73,13 +73,18 @@ def test_a_running_task_continues_and_the_next_one_waits(fresh: Cluster, tmp_pat
     with Client(node.socket, gpus=2, constraints=["gpu.memory>=20GiB"]) as client:
         first = client.submit_command(["sh", "-c", f"echo; cat {tmp_path}/pipe"])
         next(first.follow())
-        second = client.submit_command(["nvidia-smi", "-L"])
+        second = client.submit_command(["nvidia-smi", "-L"], cpus=1)
         smi.before(MISMATCH)
         eventually(lambda: has_gpu_problem(node))
-        (tmp_path / "pipe").write_text("")
-        first.result()
         eventually(lambda: "GPUs are out of order" in taskd("explain", "--socket", str(node.socket), second.id).out)
-        smi.heal()
+        with Client(node.socket) as cpu_client:
+            exclusive = cpu_client.submit_command(["nvidia-smi", "-L"], exclusive=True)
+            cpu_client.submit_command(["true"], cpus=1).result()  # Emptying the worker would not help the others.
+            (tmp_path / "pipe").write_text("")
+            first.result()
+            cpu_client.submit_command(["true"], cpus=1).result()
+            smi.heal()
+            exclusive.result()
         second.result()
 
 

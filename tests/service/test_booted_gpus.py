@@ -119,23 +119,23 @@ def become_wsl(server: GpuServer) -> None:
 
 STATES = {
     "healthy": GpuState(lambda _: None, "0,1", "all well"),
-    "late driver": GpuState(start_before_driver, "-1", "t communicate.*modprobe nvidia", LOAD_DRIVER),
-    "driver unloaded": GpuState(unload_driver, "-1", "t communicate.*modprobe nvidia", LOAD_DRIVER),
-    "version mismatch": GpuState(lambda it: it.smi.before(said.MISMATCH), "-1", "library version mismatch.*restart"),
-    "off the bus": GpuState(lambda it: it.smi.before(said.ONE_OFF_THE_BUS), "-1", "device handle.*restart"),
-    "needs a reset": GpuState(lambda it: it.smi.gpus(said.RTX, said.NEEDS_RESET), "-1", "requires reset.*gpu-reset"),
+    "late driver": GpuState(start_before_driver, "", "t communicate.*modprobe nvidia", LOAD_DRIVER),
+    "driver unloaded": GpuState(unload_driver, "", "t communicate.*modprobe nvidia", LOAD_DRIVER),
+    "version mismatch": GpuState(lambda it: it.smi.before(said.MISMATCH), "", "library version mismatch.*restart"),
+    "off the bus": GpuState(lambda it: it.smi.before(said.ONE_OFF_THE_BUS), "", "device handle.*restart"),
+    "needs a reset": GpuState(lambda it: it.smi.gpus(said.RTX, said.NEEDS_RESET), "", "requires reset.*gpu-reset"),
     "hanging nvidia-smi": GpuState(lambda it: it.smi.before("sleep 600"), "0,1", "does not answer within 10 s"),
     "desktop": GpuState(open_desktop, "0,1", "all well"),
     "foreign training": GpuState(lambda it: it.smi.processes((0, 1, 9000, "python")), "1", "GPU 0: in use outside"),
     "no device file": GpuState(
         lambda it: it.machine.run("rm /usr/bin/nvidia-modprobe /dev/nvidia-uvm"),
-        "-1",
+        "",
         "cannot open /dev/nvidia-uvm.*install nvidia-modprobe",
         INSTALL_MODPROBE,
     ),
     "no group": GpuState(
         lambda it: it.machine.run("chgrp disk /dev/nvidiactl && chmod 660 /dev/nvidiactl"),
-        "-1",
+        "",
         "cannot open /dev/nvidiactl: Permission denied.*chgrp render",
         "chgrp render /dev/nvidiactl",
     ),
@@ -151,13 +151,16 @@ def test_what_is_offered_what_the_status_says_and_that_it_heals(server: GpuServe
     state.enter(server)
     processes = machine.run("systemctl show --property MainPID taskd@worker taskd-tasks")
     machine.until(f"taskd status | tr -s ' \\n' ' ' | grep '{state.status}'")
-    if state.offered != "-1":  # This task also waits for the first check after a restart.
-        server.run_task("--gpus 1", "true")
-    assert server.run_task("--exclusive", "echo $CUDA_VISIBLE_DEVICES") == state.offered
+    if state.offered:
+        server.run_task("--gpus 1", "true")  # This waits for the first check after a restart.
+        assert server.run_task("--exclusive", "echo $CUDA_VISIBLE_DEVICES") == state.offered
     opens_files = 'for file in /dev/nvidia*; do test ! -e "$file" || : <>$file; done'
-    waiting = machine.run(f"runuser -u bert -- taskd submit --gpus 2 --shell '{opens_files}'")
+    wanted = 2 if state.offered else 1
+    waiting = machine.run(f"runuser -u bert -- taskd submit --gpus {wanted} --shell '{opens_files}'")
     if state.offered != "0,1":
         assert json.loads(machine.run(f"taskd show --json {waiting}"))["attempts"] == []
+        assert "waits while GPUs are" in machine.run(f"taskd explain {waiting}")
+    assert server.run_task("", "echo $CUDA_VISIBLE_DEVICES") == "-1"
     machine.run(state.repair)
     server.smi.heal()
     machine.run(f"taskd wait --timeout 1m {waiting}")

@@ -328,9 +328,9 @@ def _withheld_gpus(workers: list[KnownWorker], scheduling_class: SchedulingClass
     places = [
         f"{worker.offer.withheld_because} on {worker.name}"
         for worker in workers
-        if worker.offer.withheld_gpus and not _lacks(worker, scheduling_class, no_files)
+        if worker.offer.withheld_because and not _lacks(worker, scheduling_class, no_files)
     ]
-    if not places or not scheduling_class.needs_gpus:
+    if not places or not (scheduling_class.needs_gpus or scheduling_class.is_exclusive):
         return ""
     return f"GPUs are {short_list(places, NAMED_MAX)}"
 
@@ -470,7 +470,7 @@ def _room(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str)
     elif offer.closed:
         why = f"is {offer.closed}"
     elif not worker.could_run(scheduling_class):  # The worker lacks only the withheld GPUs.
-        why = f"has {_amount('gpus', offer.withheld_gpus)} of its GPUs {offer.withheld_because}"
+        why = f"has {_amount('gpus', offer.withheld_gpus + offer.draining_gpus)} of its GPUs {offer.withheld_because}"
     elif scheduling_class.is_notify:
         if worker.could_start(scheduling_class):
             return WorkerFit(worker.node_id, worker.name, True, True, "has room")

@@ -127,6 +127,7 @@ class KnownWorker:
             or not (offer.slots or offer.closed)
             or scheduling_class.kinds & self.refuses
             or (scheduling_class.is_exclusive and self.is_too_large_for(scheduling_class))
+            or (offer.withheld_because and self._lacks_withheld_gpus(scheduling_class))
         ):
             return False
         for name, amount in scheduling_class.needs:
@@ -135,6 +136,11 @@ class KnownWorker:
         return not scheduling_class.constraints or all(
             matches(constraint, offer.labels) for constraint in scheduling_class.constraints
         )
+
+    def _lacks_withheld_gpus(self, scheduling_class: SchedulingClass) -> bool:
+        if scheduling_class.is_exclusive and self.offer.usable_gpus <= 0:
+            return True  # Such a task expects the GPUs of its worker, and would silently compute without them.
+        return self.offer.usable_gpus < dict(scheduling_class.needs).get("gpus", 0)
 
     def is_too_large_for(self, exclusive: SchedulingClass) -> bool:
         """Whether `user_max` keeps these exclusive tasks away."""

@@ -20,6 +20,7 @@ from taskd.protocol.messages import AttemptKey, Offer
 from taskd.supervisor.machine_check import MACHINE_ERROR
 
 ONE = units(1)
+UUIDS_VARIABLE = "TASKD_RESOURCE_GPU_UUIDS"
 NONE = "-1"  # A GPU number that does not exist. It hides all GPUs from a task.
 
 
@@ -29,6 +30,7 @@ class Picked(Struct, frozen=True):
     names: tuple[str, ...]
     share: int
     owner: str
+    uuids: tuple[str, ...] = ()  # of GPUs, if all are known
 
 
 class GpuSet(Struct, frozen=True):
@@ -40,6 +42,12 @@ class GpuSet(Struct, frozen=True):
     withheld_because: str = ""  # see Offer
     variables: tuple[str, ...] = ()  # The environment variables by which libraries select these GPUs.
     uuids: dict[str, str] = {}  # by name, where they are known
+
+    def uuids_of(self, names: tuple[str, ...]) -> tuple[str, ...]:
+        """Empty unless all are known."""
+        if any(name not in self.uuids for name in names):
+            return ()
+        return tuple(self.uuids[name] for name in names)
 
 
 class Devices:
@@ -56,16 +64,17 @@ class Devices:
 
     def change_gpus(self, gpus: GpuSet) -> None:
         """Attempts keep their cards, even if the numbers shift because another card has come or gone."""
-        names_by_uuid = {uuid: name for name, uuid in gpus.uuids.items()}
-
-        def new_name(name: str) -> str:
-            uuid = self._gpus.uuids.get(name, name)
-            return names_by_uuid.get(uuid, uuid)  # A card that is gone is known by its UUID until it returns.
-
+        self._gpus = gpus
         for held in self.held.values():
             if "gpus" in held:
-                held["gpus"] = replace(held["gpus"], names=tuple(map(new_name, held["gpus"].names)))
-        self._gpus = gpus
+                held["gpus"] = self._renumbered(held["gpus"])
+
+    def _renumbered(self, picked: Picked) -> Picked:
+        if not picked.uuids or not self._gpus.uuids:
+            return picked
+        # If the settings name one card twice, its first name counts. A card that is gone has only its UUID.
+        names_by_uuid = {uuid: name for name, uuid in reversed(self._gpus.uuids.items())}
+        return replace(picked, names=tuple(names_by_uuid.get(uuid, uuid) for uuid in picked.uuids))
 
     @property
     def withheld_amount(self) -> int:
@@ -85,7 +94,8 @@ class Devices:
             offer,
             capacity={**offer.capacity, "gpus": self._gpus.amount - withheld},
             withheld_gpus=withheld,
-            withheld_because=self._gpus.withheld_because if withheld else "",
+            withheld_because=self._gpus.withheld_because,
+            draining_gpus=min(self._gpus.amount, ONE * len(self._gpus.withheld)) - withheld,
         )
 
     def into(self, begin: Begin) -> Begin | ErrorInfo:
@@ -96,6 +106,8 @@ class Devices:
             return begin
         held = self.held.get(begin.key) or self._pick(begin.key, spec.resources, spec.owner)
         numbers = {_variable(name): ",".join(picked.names) for name, picked in held.items()}
+        if "gpus" in held and held["gpus"].uuids:
+            numbers[UUIDS_VARIABLE] = ",".join(held["gpus"].uuids)
         visible: dict[str, str] = {}
         if spec.type in ("command", "python") and self._gpus.variables:
             visible = dict.fromkeys(self._gpus.variables, numbers.get(_variable("gpus"), NONE))
@@ -121,7 +133,10 @@ class Devices:
         for name in ("gpus", *self._other_devices):
             if names := spec.env.get(_variable(name)):
                 share = min(spec.resources.get(name, ONE), ONE)
-                self.held.setdefault(key, {})[name] = Picked(tuple(names.split(",")), share, spec.owner)
+                picked = Picked(tuple(names.split(",")), share, spec.owner)
+                if name == "gpus" and UUIDS_VARIABLE in spec.env:
+                    picked = self._renumbered(replace(picked, uuids=tuple(spec.env[UUIDS_VARIABLE].split(","))))
+                self.held.setdefault(key, {})[name] = picked
 
     def release(self, key: AttemptKey) -> None:
         """The processes of an attempt have ended."""
@@ -143,7 +158,8 @@ class Devices:
             # Prefer the fullest device that has enough free capacity, otherwise the emptiest. The leader counts only
             # totals, so a task can fit although no single device has enough.
             best = sorted(offered, key=lambda device: -used[device] if used[device] + share <= ONE else used[device])
-            picked[name] = Picked(tuple(best[: ceil(wanted[name] / ONE)]), share, owner)
+            names = tuple(best[: ceil(wanted[name] / ONE)])
+            picked[name] = Picked(names, share, owner, self._gpus.uuids_of(names) if name == "gpus" else ())
         if picked:
             self.held[key] = picked
         return picked

@@ -20,7 +20,9 @@ OUT_OF_ORDER = "out of order (see `taskd status`)"
 _UNKNOWN_ADVICE = (
     "type `nvidia-smi` on that machine. If it hangs or fails too, repair the driver or restart the machine"
 )
-_MISSING_ADVICE = "see why with `sudo dmesg`. If that GPU is gone for good, list the other GPUs in [worker] gpus"
+_MISSING_ADVICE = (
+    "see why with `sudo dmesg`. To do without that GPU, list the others in [worker] gpus, and restart the worker"
+)
 _MIG_ADVICE = 'list its instances with `nvidia-smi -L`, and name them in the settings: [worker] gpus = ["MIG-…"]'
 
 GpuSetting = float | tuple[str, ...]  # [worker] gpus
@@ -44,6 +46,7 @@ class GpuInventory:
         self._ever_seen: set[str] = set()  # A GPU that vanishes is a problem, and not just one GPU fewer.
         self._listing = GpuListing()
         self._described: tuple[FoundGpu, ...] = ()  # the last healthy listing, so that labels outlast a fault
+        self._fullest: tuple[FoundGpu, ...] = ()  # the last listing from which no known card was missing
         self._file_fault: Problem | None = None
         self._error = ""
 
@@ -59,6 +62,8 @@ class GpuInventory:
         if report.listing is not None:
             self._listing = report.listing
             self._described = report.listing.gpus or self._described
+            if len(report.listing.gpus) >= len(self._fullest):
+                self._fullest = report.listing.gpus
         if report.listing is not None or self._listing.fault is None:
             self._present = report.numbers
         if self._listing.fault is None:  # Without a driver, the numbers are only those of the cards on the bus.
@@ -134,11 +139,31 @@ class GpuInventory:
     def _own_problem(self, name: str) -> Problem | None:
         """Why this GPU cannot be used although the driver works."""
         if self._is_missing(name):
-            return Problem("gpu", f"the driver does not list GPU {name}, so no task gets it", _MISSING_ADVICE, name)
+            return Problem("gpu", self._missing_text(name), _MISSING_ADVICE, name)
         gpu = _find(name, self._listing.gpus)
-        if gpu is not None and gpu.is_in_mig_mode:
+        if gpu is None:
+            return None
+        meant = _find(name, self._fullest)
+        if isinstance(self.setting, tuple) and meant is not None and meant.uuid != gpu.uuid:
+            text = (
+                f"a GPU has vanished, so the number {name} in the settings now means another card, which no task gets"
+            )
+            return Problem("gpu", text, _MISSING_ADVICE, name)
+        first_name = next(other for other in self.names if _find(other, (gpu,)))
+        if first_name != name:
+            text = f"the settings name one GPU twice, as {first_name} and as {name}"
+            return Problem("gpu", text, "remove one of these names from [worker] gpus", name)
+        if gpu.is_in_mig_mode:
             return Problem("gpu", f"GPU {name} is in MIG mode, so no task gets it as a whole", _MIG_ADVICE, name)
         return None
+
+    def _missing_text(self, name: str) -> str:
+        """The remaining cards move up, so the number that is missing need not be that of the missing card."""
+        listed = {gpu.uuid for gpu in self._listing.gpus}
+        lost = [f"GPU {gpu.index} ({gpu.uuid})" for gpu in self._fullest if gpu.uuid not in listed]
+        if lost and name in self._ever_seen:
+            return f"the driver no longer lists what was {' and '.join(lost)}"
+        return f"the driver does not list GPU {name}, so no task gets it"
 
     def _is_missing(self, name: str) -> bool:
         if name.startswith("MIG-"):

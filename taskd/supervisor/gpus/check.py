@@ -13,33 +13,17 @@ import msgspec
 from msgspec.structs import replace
 
 from taskd.supervisor import messages as msg
-from taskd.supervisor import process_tree
 from taskd.supervisor.children import ChildProcesses
 from taskd.supervisor.gpus import device_files
 from taskd.supervisor.gpus.hardware import GpuHardware, find_hardware, nvidia_cards_on_bus
 from taskd.supervisor.gpus.nvidia_smi import PROGRAM, NoListing, NvidiaSmi
+from taskd.supervisor.gpus.outside_use import OutsideUse
 from taskd.supervisor.users import TaskIdentity
 from taskd.system import linux
 
 ROOT = Path("/")
 OUTPUT_BYTES_MAX = 1 << 20
 CALLS_PER_CHECK = 3  # A whole check is overdue after the time limits of so many calls of nvidia-smi.
-IDLE_MIB_MAX = 256  # Terminals and editors hold up to about 100 MiB. The context of a CUDA program usually takes more.
-# Display servers, and NVIDIA's own server for shared GPUs. They never end, and can hold more than IDLE_MIB_MAX.
-IGNORED_PROGRAMS = (
-    "X",
-    "Xorg",
-    "Xwayland",
-    "cinnamon",
-    "gnome-shell",
-    "gnome-remote-desktop-daemon",
-    "kwin_wayland",
-    "kwin_x11",
-    "mutter",
-    "plasmashell",
-    "sway",
-    "nvidia-cuda-mps-server",
-)
 
 _decode_report = msgspec.msgpack.Decoder(msg.GpusChecked).decode
 
@@ -59,6 +43,7 @@ class GpuChecks:
         self._groups: set[int] = set()
         self._named: tuple[str, ...] | None = None
         self._hardware = GpuHardware("")
+        self._outside_use = OutsideUse()
         self._started_at: float | None = None  # monotonic; None while no helper runs
 
     def configure(self, named: tuple[str, ...] | None) -> None:
@@ -118,7 +103,7 @@ class GpuChecks:
             except msgspec.DecodeError:
                 self._send_unchecked(f"the check of the GPUs ended with status {status}, and without a report")
             else:
-                self._send(_with_outside_processes_only(report))
+                self._send(self._outside_use.filtered(report))
 
         try:
             self._children.fork(work, on_exit, (answer,))
@@ -164,33 +149,3 @@ def _cards_needed(hardware: GpuHardware, report: msg.GpusChecked, named: tuple[s
     if named is not None:
         return min(len(named), len(hardware.numbers))
     return len(hardware.card_files) if hardware.platform == "amd" else len(hardware.numbers)
-
-
-def _with_outside_processes_only(report: msg.GpusChecked) -> msg.GpusChecked:
-    """The supervisor does this itself, because /proc may hide the processes of other users from the helper."""
-    if report.listing is None:
-        return report
-    gpus = [replace(gpu, processes=tuple(filter(_occupies_gpu, gpu.processes))) for gpu in report.listing.gpus]
-    return replace(report, listing=replace(report.listing, gpus=tuple(gpus)))
-
-
-def _occupies_gpu(process: msg.GpuProcess) -> bool:
-    """Whether a process is outside taskd, and holds so much of its GPU that no task should get it."""
-    is_small = process.memory_mib is not None and process.memory_mib <= IDLE_MIB_MAX
-    if is_small or process.program in IGNORED_PROGRAMS:
-        return False
-    if process.pid is None:
-        return True
-    # Check existence last, so that a task that ends at this moment does not count as an outside process.
-    return not process_tree.is_descendant(process.pid, os.getpid()) and _exists(process.pid)
-
-
-def _exists(pid: int) -> bool:
-    """Whether a process exists. This also works where /proc hides the processes of other users."""
-    try:
-        os.kill(pid, 0)  # Signal 0 only checks.
-    except PermissionError:
-        return True
-    except ProcessLookupError:
-        return False
-    return True

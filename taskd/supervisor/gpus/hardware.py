@@ -56,7 +56,8 @@ def _jetson(root: Path) -> GpuHardware | None:
     controls = _existing(root, "dev/nvgpu/igpu0/ctrl", "dev/nvhost-ctrl-gpu")  # JetPack 6 has only the first.
     if not controls:
         return None
-    return GpuHardware("jetson", _numbers(1), controls, optional_files=_existing(root, "dev/nvmap", _RENDER_FILES))
+    controls += _existing(root, "dev/nvmap")
+    return GpuHardware("jetson", _numbers(1), controls, optional_files=_existing(root, _RENDER_FILES))
 
 
 def _nvidia(root: Path) -> GpuHardware | None:
@@ -71,6 +72,9 @@ def _nvidia(root: Path) -> GpuHardware | None:
 def _amd(root: Path) -> GpuHardware | None:
     nodes = sorted(_existing(root, "sys/class/kfd/kfd/topology/nodes/[0-9]*"), key=lambda node: int(node.name))
     gpus = [node for node in nodes if _read(node / "gpu_id") not in ("", "0")]  # The other nodes are processors.
+    files = {node: _amd_card_file(root, node) for node in gpus}
+    # A container may have the files of only some GPUs, and ROCm counts only these.
+    gpus = [node for node, file in files.items() if file is None or file.exists()] or gpus
     numbers = []
     cards = []
     for number, node in enumerate(gpus):
@@ -78,11 +82,16 @@ def _amd(root: Path) -> GpuHardware | None:
         if memory is not None and int(memory[1]) >= AMD_BYTES_MIN:
             numbers.append(str(number))
         # The file of a display GPU is needed too. ROCm skips a GPU that it cannot open, which shifts the numbers.
-        if minor := _AMD_RENDER_MINOR.search(_read(node / "properties")):
-            cards.append(root / f"dev/dri/renderD{minor[1]}")
+        if file := files[node]:
+            cards.append(file)
     if not numbers:
         return None
     return GpuHardware("amd", tuple(numbers), (root / "dev/kfd",), tuple(cards))
+
+
+def _amd_card_file(root: Path, node: Path) -> Path | None:
+    minor = _AMD_RENDER_MINOR.search(_read(node / "properties"))
+    return root / f"dev/dri/renderD{minor[1]}" if minor is not None else None
 
 
 def _wsl(root: Path) -> GpuHardware | None:
