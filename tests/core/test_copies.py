@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from taskd.core import events as ev
 from taskd.core.tasks.checkpoints import after_repairs, resume_state
@@ -23,7 +24,7 @@ from taskd.files.directory_query import LastUse
 from taskd.protocol import messages as msg
 from taskd.schema.tasks import UsedDirectoryView
 from tests.core.schedulers import cluster
-from tests.support.core_world import World
+from tests.support.core_world import World, offer
 
 RESUMING = FilesSpec(fetch=("ckpt",), resume=True)
 IN_DIRECTORY = msg.AttemptOrigin("directory", "", "")
@@ -81,6 +82,23 @@ def test_a_repair_counts_until_it_is_copied(world: World) -> None:
     assert (state().only_on, [it.is_repaired for it in state().directories]) == (11, [True, True])
     take_copy(world, open_key(world, task), 1)
     assert (state().only_on, state().is_repaired) == (0, False)
+
+
+def test_the_only_state_is_waited_for_while_its_worker_has_no_gpu_driver(world: World) -> None:
+    healthy = replace(offer(), capacity={"cpus": 2000, "gpus": 1000}, labels={"gpu.memory": "24GiB"})
+    booting = replace(offer(), capacity={"cpus": 2000, "gpus": 0}, withheld_gpus=1000, withheld_because="out of order")
+    world.cluster(workers=2, offer=healthy)
+    world.post(11, ev.OfferChanged(booting))
+    world.run(1)
+    old = KeptCopy(copy_of(0, 1, 60), 60)
+    failed = ResumeState(bytes(16), old, (old,), old, directories=(UsedDirectory("fence", 60, False),), work_s=60)
+    files = FilesSpec(resume=True, inherited=after_repairs(failed, {"fence": 11}))
+    (task,) = world.submit(files=files, resources={"gpus": 1000}, constraints=("gpu.memory>=20GiB",))
+    world.run(600)
+    assert world.record(task).attempts == []
+    world.post(11, ev.OfferChanged(healthy))
+    world.run(1)
+    assert [attempt.worker for attempt in world.record(task).attempts] == [11]
 
 
 def test_earlier_copies_stay_until_an_attempt_has_run_for_ten_minutes(world: World) -> None:

@@ -209,7 +209,7 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
         text = f"no connected worker has a handler for {scheduling_class.type!r}{hint}"
         return WaitReason("NoHandler", text, position, fits=fits)
     able = [worker for worker in connected if worker.could_run(scheduling_class)]
-    if not able and (withheld := _withheld_gpus(connected, scheduling_class, no_files)):
+    if not able and (withheld := _withheld_gpus(connected, scheduling_class)):
         return WaitReason("Resources", f"it waits while {withheld}", position, fits=fits)
     if not able:
         of_type = [worker for worker in connected if scheduling_class.type in worker.types]
@@ -227,7 +227,7 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
         text = "another scheduler is away and may know that it has run, and on_lost is fail"
         return WaitReason("MayHaveRun", text, position, queue.kept_until_s, fits)
     why = _explain_turn(scheduler, scheduling_class, task or queue.first_task(scheduling_class), position, fits)
-    if why.reason == "Resources" and (withheld := _withheld_gpus(connected, scheduling_class, no_files)):
+    if why.reason == "Resources" and (withheld := _withheld_gpus(connected, scheduling_class)):
         why = replace(why, text=f"{why.text}; {withheld}")
     if task is not None and scheduler.leader is not None and why.reason in ("Resources", "Reservation", "Share"):
         return _with_holders(why, task, scheduling_class, able, scheduler.leader)
@@ -323,12 +323,12 @@ def _explain_turn(
     return WaitReason("Resources", text, position, fits=fits)
 
 
-def _withheld_gpus(workers: list[KnownWorker], scheduling_class: SchedulingClass, no_files: str) -> str:
+def _withheld_gpus(workers: list[KnownWorker], scheduling_class: SchedulingClass) -> str:
     """Where and why GPUs are withheld that tasks of this scheduling class could use. Empty if nowhere."""
     places = [
         f"{worker.offer.withheld_because} on {worker.name}"
         for worker in workers
-        if worker.offer.withheld_because and not _lacks(worker, scheduling_class, no_files)
+        if worker.offer.withheld_because and worker.could_run_later(scheduling_class)
     ]
     if not places or not (scheduling_class.needs_gpus or scheduling_class.is_exclusive):
         return ""
@@ -352,6 +352,9 @@ def _explain_rules(
     awaited_worker = rules.awaited_by(task)
     if awaited_worker is not None and awaited_worker not in against:
         text = f"it waits for {awaited_worker.name}, which alone has the newest state of its directory"
+        if awaited_worker not in able and awaited_worker.offer.withheld_because:
+            text += f". Its GPUs are {awaited_worker.offer.withheld_because}"
+            text += ". If that worker is stopped, the task starts from its last copy"
         return WaitReason(PlacementRule.STATE.value, text, position, fits=fits)
     if full := [worker for worker, rule in against.items() if rule is PlacementRule.MEMORY]:
         return WaitReason("Memory", _memory_text(rules.memory, task, full), position, fits=fits)

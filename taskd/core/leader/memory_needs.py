@@ -137,7 +137,7 @@ class MemoryNeeds:
     def _able(self, task: Task) -> list[KnownWorker]:
         assert task.scheduling_class is not None
         in_use = (worker for worker in self._registry if worker.is_connected and worker.drain_reason is None)
-        return [worker for worker in in_use if worker.could_run(task.scheduling_class)]
+        return [worker for worker in in_use if worker.could_run_later(task.scheduling_class)]
 
     # -- Learning ------------------------------------------------------------------------------------------------------
 

@@ -94,7 +94,7 @@ class PlacementRules:
         assert task.scheduling_class is not None
         node_id = resume_state(task.id, task.spec, task.record).only_on
         worker = self._registry.get(node_id) if node_id else None
-        if worker is None or not worker.is_connected or not worker.could_run(task.scheduling_class):
+        if worker is None or not worker.is_connected or not worker.could_run_later(task.scheduling_class):
             return None
         return None if node_id in self.memory.too_small(task, {}) else worker
 

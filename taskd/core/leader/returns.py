@@ -160,7 +160,7 @@ class Returns:
             # The row of a worker that has not stopped may be a day old.
             seen_s = self._began_s if is_unmet and not worker.has_stopped else worker.seen_s
             is_expected = worker.is_connected or self._now_s <= seen_s + AWAITED_S
-            may_fit = is_unmet or worker.could_run(task.scheduling_class)
+            may_fit = is_unmet or worker.could_run_later(task.scheduling_class)
             if is_expected and may_fit and worker.node_id not in search.misses:
                 yield worker
 

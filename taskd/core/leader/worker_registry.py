@@ -9,7 +9,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from taskd.core.leader.policy import SchedulingPolicy
-from taskd.core.tasks.constraints import matches
+from taskd.core.tasks.constraints import GPU_MEMORY_LABEL, GPU_MODEL_LABEL, matches
 from taskd.core.tasks.deliveries import owners_at_bound
 from taskd.core.tasks.scheduling_class import Needs, SchedulingClass
 from taskd.core.tasks.slots import parts_by_type, slots_for
@@ -136,6 +136,21 @@ class KnownWorker:
         return not scheduling_class.constraints or all(
             matches(constraint, offer.labels) for constraint in scheduling_class.constraints
         )
+
+    def could_run_later(self, scheduling_class: SchedulingClass) -> bool:
+        """Like `could_run`, once the withheld GPUs have returned. Rules that would give up work ask this instead."""
+        offer = self.offer
+        if not offer.withheld_because:
+            return self.could_run(scheduling_class)
+        # After a boot without a driver, the labels of the GPUs are still unknown.
+        unknown = {GPU_MODEL_LABEL, GPU_MEMORY_LABEL} - offer.labels.keys()
+        constraints = [constraint for constraint in scheduling_class.constraints if constraint.key not in unknown]
+        is_refused = bool(scheduling_class.kinds & self.refuses)
+        is_too_large = scheduling_class.is_exclusive and self.is_too_large_for(scheduling_class)
+        if scheduling_class.type not in self.types or is_refused or is_too_large:
+            return False
+        has_enough = all(offer.full_capacity.get(name, 0) >= amount for name, amount in scheduling_class.needs)
+        return has_enough and all(matches(constraint, offer.labels) for constraint in constraints)
 
     def _lacks_withheld_gpus(self, scheduling_class: SchedulingClass) -> bool:
         if scheduling_class.is_exclusive and self.offer.usable_gpus <= 0:

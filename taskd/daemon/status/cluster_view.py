@@ -346,7 +346,7 @@ class ClusterViews:
         known = self._scheduler.registry.get(worker)
         if known is None or not known.is_connected or known.drain_reason is not None:
             return False
-        return not known.could_run(SchedulingClass(spec))
+        return not known.could_run_later(SchedulingClass(spec))
 
     def is_scheduler_away(self) -> bool:
         leader = self._scheduler.leader
