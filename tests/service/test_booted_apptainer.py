@@ -20,12 +20,25 @@ from tests.support.package_index import fill
 APPTAINER = ROOT / "build/apptainer"
 GUIDE = ROOT / "docs/how-to/conda-and-containers.md"
 # After TERM, it saves a file of the image that nobody has read yet. Saving takes longer than one round of TERM.
+# With an argument, it first needs an answer from its parent.
 TRAIN = """
 #include <signal.h>
 #include <stdlib.h>
+#include <sys/socket.h>
 #include <unistd.h>
-void save(int number) { _exit(system("sleep 2; cat /weights > saved") != 0); }
-int main(void) { signal(SIGTERM, save); write(1, "ready\\n", 6); pause(); }
+int ends[2];
+char byte;
+void save(int number) {
+    if (ends[0]) { write(ends[0], "?", 1); read(ends[0], &byte, 1); }
+    _exit(system("sleep 2; cat /weights > saved") != 0);
+}
+int main(int count, char **arguments) {
+    if (count > 1 && socketpair(AF_UNIX, SOCK_STREAM, 0, ends) == 0 && fork())
+        while (read(ends[1], &byte, 1)) write(ends[1], "!", 1);
+    signal(SIGTERM, save);
+    write(1, "ready\\n", 6);
+    pause();
+}
 """
 SCRIPT = "trap 'sleep 2; cat /weights > saved; exit' TERM; sh -c 'echo ready; exec sleep 1000'"
 
@@ -101,6 +114,7 @@ def test_an_image_travels_with_its_task_and_keeps_its_own_options(machine: Machi
     "task",
     [
         "--software cfd -- train",
+        "--software cfd -- train with-parent",
         "--software cfd -- sh /script",
         "--software cfd --shell 'train; echo next'",
         "--software cfd --shell '(train; echo next) | tee log; echo next'",

@@ -86,7 +86,7 @@ class Termination:
             # A shell runs its trap only after its present command has ended. So it can only keep its `| tee`.
             targets = waiting - _readers_of(catchers, waiting - catchers)
             self._awaited = catchers if targets != waiting else set()
-        # A container is removed when its first process ends. So that process is stopped while a program below it saves.
+        # A container is removed when its first process ends. So that process waits while a program below it saves.
         first_of = _first_processes_above(programs or catchers, runtime, processes)
         held = set(first_of.values())
         if held and not programs:
@@ -95,7 +95,9 @@ class Termination:
         self.due_at = now + POLL_S if self._awaited else math.inf
         self._signalled |= targets
 
-        _signal_each(held, signal.SIGSTOP)
+        # A shell would go on to its next command. Any other parent may have to read the program's output, or answer it.
+        stopped = {pid for pid in held if processes[pid].is_shell}
+        _signal_each(stopped, signal.SIGSTOP)
         if not programs and len(targets) == len(processes):
             process_tree.signal_groups(processes, signal.SIGTERM)
         else:
@@ -103,7 +105,7 @@ class Termination:
             _signal_each([pid for pid in processes if pid in targets], signal.SIGTERM)
         # A stopped process would not handle TERM.
         if held:
-            _signal_each(processes.keys() - held - runtime, signal.SIGCONT)  # The runtime would pass CONT on.
+            _signal_each(processes.keys() - stopped - runtime, signal.SIGCONT)  # The runtime would pass CONT on.
         else:
             process_tree.signal_groups(processes, signal.SIGCONT)
         if self._hangs_up and not programs:
