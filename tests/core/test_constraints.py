@@ -117,3 +117,7 @@ def test_sizes_are_compared_as_bytes(label, wanted):
 def test_the_memory_of_a_gpu_needs_a_unit(comparison):
     with pytest.raises(ValueError, match="needs a size with a unit"):
         parse_new(f"gpu.memory{comparison}")
+
+
+def test_other_labels_are_equal_only_as_text():
+    assert not matches(parse("model=1.5b"), {"model": "2b"})

@@ -115,10 +115,12 @@ def matches(constraint: Constraint, labels: Mapping[str, str]) -> bool:
             return value is None
         case ">=":
             return value is not None and _is_at_least(value, constraint.values[0])
+        case _ if constraint.key == GPU_MEMORY_LABEL and (sizes := _size_range(value or "")):
+            return _matches_sizes(constraint, sizes)  # Other labels may only look like sizes, such as model=7b.
         case "!=" | "not in":
-            return value is None or not any(_may_equal(value, other) for other in constraint.values)
+            return value not in (*constraint.values, MIXED)
         case _:
-            return value is not None and any(_equals(value, other) for other in constraint.values)
+            return value in constraint.values
 
 
 def mixes_size_and_number(constraint: Constraint, labels: Mapping[str, str]) -> bool:
@@ -137,17 +139,11 @@ def _is_at_least(value: str, least: str) -> bool:
     return sizes is not None and sizes.start >= least_bytes
 
 
-def _equals(value: str, other: str) -> bool:
-    size = _size(value)
-    return value == other if size is None else size == _size(other)
-
-
-def _may_equal(value: str, other: str) -> bool:
-    sizes = _size_range(value)
-    other_bytes = _size(other)
-    if sizes is None or other_bytes is None:
-        return value in (other, MIXED)
-    return other_bytes in sizes
+def _matches_sizes(constraint: Constraint, sizes: range) -> bool:
+    named = [found for found in map(_size_range, constraint.values) if found is not None]
+    if constraint.op in ("=", "in"):
+        return sizes in named
+    return not any(other.start in sizes for other in named)
 
 
 def _size_range(value: str) -> range | None:
