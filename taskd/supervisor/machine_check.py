@@ -153,7 +153,8 @@ def unkillable_problems(pids: Sequence[int]) -> list[Problem]:
         return []
     text = f"{len(pids)} killed process{'es of tasks do' if len(pids) > 1 else ' of a task does'} not end"
     command = f"ps -o pid,user,wchan:20,args -p {','.join(map(str, pids[:PIDS_SHOWN_MAX]))}"
-    return [Problem("no_progress", text, f"repair the disk or device that hangs, or reboot: {command}", "unkillable")]
+    advice = f"repair the disk or device that hangs, end the debugger that holds them, or reboot: {command}"
+    return [Problem("no_progress", text, advice, "unkillable")]
 
 
 class SupervisorCheck:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -15,7 +16,7 @@ from taskd.daemon.worker.gpus import GpuMonitor
 from taskd.protocol.messages import NOTHING_OFFERED, GpuUsage
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor import messages as msg
-from taskd.supervisor.gpus.outside_use import sees_all_processes
+from taskd.supervisor.gpus.outside_use import OutsideUse, sees_all_processes
 from taskd.supervisor.main import SupervisorSettings
 from taskd.version import VERSION
 from tests.support.nvidia_smi import NvidiaSmi
@@ -69,7 +70,11 @@ async def test_only_large_living_programs_outside_taskd_hold_a_gpu(
         )
         assert (devices.withheld_amount, monitor.inventory.problems()) == (1000, [])
         assert devices.applied(NOTHING_OFFERED).withheld_because == f"in use outside taskd by {name}"
-    for script in ("exec yes", "kill -KILL $PPID"):  # Without an answer, the last one counts.
+    for script in (
+        "exec yes",
+        "seq -f %g,GPU-1,1,1,1,T4 7000",
+        "kill -KILL $PPID",
+    ):  # Without an answer, the last one counts.
         smi.before(script)
         await monitor.refresh()
         assert (devices.withheld_amount, len(monitor.inventory.problems())) == (1000, 1)
@@ -85,6 +90,14 @@ async def test_a_dead_process_counts_only_if_it_keeps_its_memory(supervisor: Sup
     assert devices.withheld_amount == 0
     await monitor.refresh()
     assert devices.withheld_amount == (1000 if sees_all_processes() else 0)
+
+
+def test_a_process_that_survives_its_task_keeps_the_gpu() -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
+        gpu = msg.FoundGpu("0", "GPU-0", "T4", 15360, 9000, 0, False, (msg.GpuProcess(child.pid, "python", 9000),))
+        report = msg.GpusChecked("nvidia", ("0",), listing=msg.GpuListing((gpu,)))
+        assert OutsideUse(list).filtered(report).listing.gpus[0].processes == ()
+        assert OutsideUse(lambda: [child.pid]).filtered(report) == report
 
 
 async def test_a_hanging_nvidia_smi_is_killed(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:

@@ -43,7 +43,7 @@ class GpuChecks:
         self._groups: set[int] = set()
         self._named: tuple[str, ...] | None = None
         self._hardware = GpuHardware("")
-        self._outside_use = OutsideUse()
+        self._outside_use = OutsideUse(lambda: children.unkillable)
         self._started_at: float | None = None  # monotonic; None while no helper runs
 
     def configure(self, named: tuple[str, ...] | None) -> None:

@@ -13,7 +13,7 @@ import signal
 import subprocess
 from typing import NamedTuple
 
-from taskd.protocol.messages import Problem
+from taskd.protocol.messages import GPUS_MAX, Problem
 from taskd.supervisor.messages import FoundGpu, GpuListing, GpuProcess
 from taskd.system import linux
 
@@ -24,6 +24,7 @@ MIG_QUERY = "--query-gpu=uuid,mig.mode.current"  # A query of its own, because d
 PROCESS_QUERY = "--query-compute-apps=gpu_uuid,pid,used_memory,process_name"
 CSV = "--format=csv,noheader,nounits"
 QUOTED_CHARS_MAX = 200
+UUID_CHARS_MAX = 96  # as in NVML
 PROGRAM_CHARS_MAX = 40
 
 _SUCCESS_STATUSES = (0, 14)  # 14 only warns of a damaged infoROM.
@@ -82,6 +83,8 @@ class NvidiaSmi:
         rows = [row for row in _rows(text, 6) if _number(row[0]) is not None]  # Other lines are warnings.
         if not rows:
             raise NoListing(f"lists no GPU, and prints {_quoted(text)}")
+        if len(rows) > GPUS_MAX:
+            raise NoListing(f"lists more than {GPUS_MAX} GPUs")
         in_mig_mode = {uuid for uuid, mode in _rows(self._further_query(MIG_QUERY), 2) if mode == "Enabled"}
         processes = _rows(self._further_query(PROCESS_QUERY), 4)
         return GpuListing(
@@ -155,7 +158,7 @@ def _gpu(row: list[str], in_mig_mode: set[str], process_rows: list[list[str]]) -
         processes = [process for process in processes if process.pid is not None]
     return FoundGpu(
         index=index,
-        uuid=_known(uuid),
+        uuid=_known(uuid)[:UUID_CHARS_MAX],
         model=_known(model),
         memory_mib=_number(memory_mib),
         memory_used_mib=_number(memory_used_mib),

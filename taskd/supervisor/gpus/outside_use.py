@@ -6,6 +6,7 @@ The supervisor decides this itself, because /proc may hide the processes of othe
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 
 from msgspec.structs import replace
 
@@ -34,7 +35,9 @@ _HOST_PID_NAMESPACE = "pid:[4026531836]"  # PROC_PID_INIT_INO in the kernel
 class OutsideUse:
     """Judges the processes of one report after the other."""
 
-    def __init__(self) -> None:
+    def __init__(self, unkillable: Callable[[], list[int]]) -> None:
+        """`unkillable` returns the processes that are left of tasks which have ended."""
+        self._unkillable = unkillable
         self._dead_pids: set[int] = set()  # The last report listed these, although they had ended.
 
     def filtered(self, report: GpusChecked) -> GpusChecked:
@@ -53,6 +56,8 @@ class OutsideUse:
         if is_small or process.program in IGNORED_PROGRAMS:
             return False
         if process.pid is None or process.pid in self._dead_pids:  # The memory of a dead process can stay taken.
+            return True
+        if any(process.pid == left or process_tree.is_descendant(process.pid, left) for left in self._unkillable()):
             return True
         # Check existence last, so that a task that ends at this moment does not count as an outside process.
         return not process_tree.is_descendant(process.pid, os.getpid()) and _exists(process.pid)
