@@ -16,6 +16,7 @@ from tests.deploy.lab import COUNT, PACKAGES, Lab, address, booted_lab, share_ch
 from tests.deploy.mirror import download_wheels
 from tests.deploy.reader import Reader, Story
 from tests.deploy.stories import IN_THE_CLUSTER, ON_NEW_MACHINES, PROGRAMS, SERVICE
+from tests.support.cuda_driver import build_cuda_driver
 from tests.support.machine import debian_root, why_impossible
 from tests.support.package import PROGRAM, ran, why_not
 from tests.support.package_index import fill
@@ -74,8 +75,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, wheels: Path) -> Iterator[
     with new_lab(tmp_path_factory.mktemp("lab"), wheels) as lab:
         fill(lab.shared / "bin", {name: f"#!/bin/sh\n{script}\n" for name, script in PROGRAMS.items()})
         fill(lab.shared, {"large.conf": LARGE_MACHINE})
+        build_cuda_driver(lab.shared)
         for number in MACHINES:
-            lab[number].run("install /mnt/bin/* /usr/local/bin")
+            lab[number].run("install /mnt/bin/* /usr/local/bin && install /mnt/libcuda.so.1 /usr/lib")
             lab[number].run("install -D /mnt/large.conf /etc/systemd/system/taskd@worker.service.d/large.conf")
         for number in (1, 4):
             lab.anna("uv tool install --quiet ./taskd", number=number)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -12,6 +11,7 @@ import pytest
 from taskd.client import Client
 from tests.cli.conftest import Taskd, taskd  # noqa: F401  # a fixture
 from tests.support.cluster import Cluster, Daemon, eventually, free_port
+from tests.support.cuda_driver import build_cuda_driver
 from tests.support.nvidia_smi import MISMATCH, NvidiaSmi
 
 NO_MDNS = {"TASKD_NETWORK_MDNS": "false"}
@@ -23,16 +23,6 @@ STATUS = os.system("nvidia-smi -L")
 @taskd.task("infer")
 def infer():
     return STATUS
-"""
-CUDA_DRIVER = r"""
-#include <string.h>
-#include <unistd.h>
-int cuInit(unsigned flags) { return access(BROKEN, F_OK) ? 0 : 802; }
-int cuGetErrorName(int status, const char **name) { *name = "CUDA_ERROR_SYSTEM_NOT_READY"; return 0; }
-int cuDriverGetVersion(int *version) { *version = 12040; return 0; }
-int cuDeviceGet(int *device, int number) { *device = number; return 0; }
-int cuDeviceGetName(char *name, int size, int device) { strncpy(name, "Tesla T4", size); return 0; }
-int cuDevicePrimaryCtxRetain(void **context, int device) { return 0; }
 """
 
 
@@ -108,8 +98,7 @@ def test_doctor_says_what_cuda_has_answered_in_a_task(fresh: Cluster, tmp_path: 
         return " ".join(taskd("doctor", "--socket", str(node.socket)).out.split())
 
     smi = NvidiaSmi(tmp_path / "bin")
-    build = ["cc", "-shared", "-fPIC", f'-DBROKEN="{tmp_path}/broken"', "-xc", "-", "-o", f"{tmp_path}/libcuda.so.1"]
-    subprocess.run(build, input=CUDA_DRIVER, text=True, check=True)
+    build_cuda_driver(tmp_path)
     smi.write("python3", f'#!/bin/sh\nLD_LIBRARY_PATH={tmp_path} exec {shutil.which("python3")} "$@"')
     (smi.directory / "python3").chmod(0o755)
     node = fresh.add("node", "scheduler,worker", env={**NO_MDNS, "PATH": smi.path}).start()
