@@ -325,12 +325,14 @@ def _explain_turn(
 
 def _withheld_gpus(workers: list[KnownWorker], scheduling_class: SchedulingClass) -> str:
     """Where and why GPUs are withheld that tasks of this scheduling class could use. Empty if nowhere."""
+    if not scheduling_class.needs_gpus and not scheduling_class.is_exclusive:
+        return ""
     places = [
         f"{worker.offer.withheld_because} on {worker.name}"
         for worker in workers
         if worker.offer.withheld_because and worker.could_run_later(scheduling_class)
     ]
-    if not places or not (scheduling_class.needs_gpus or scheduling_class.is_exclusive):
+    if not places:
         return ""
     return f"GPUs are {short_list(places, NAMED_MAX)}"
 

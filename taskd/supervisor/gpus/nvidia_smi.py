@@ -52,7 +52,7 @@ _REMEDIES = {
 
 
 class NoListing(Exception):
-    """nvidia-smi has not told the state of the GPUs. The message is a phrase that follows the program's name."""
+    """nvidia-smi did not report the state of the GPUs. The message is a phrase that follows the program's name."""
 
 
 class _SmiOutput(NamedTuple):
