@@ -284,6 +284,12 @@ def test_the_quick_suite_starts_only_one_cluster(pytestconfig: pytest.Config):
     assert [name_of(path) for path in paths if starters & {it.module for it in imports(path.read_text())}] == []
 
 
+def test_no_fixture_outlives_the_tests_of_its_folder():
+    """Chance decides which files share a process. A browser's event loop would break each async test after it."""
+    paths = (ROOT / "tests").glob("*/**/*.py")
+    assert [name_of(path) for path in paths if 'scope="session"' in path.read_text()] == []
+
+
 def test_there_are_modules_to_look_at():
     assert {path.parent.name for path in MODULES} >= {"core", "protocol", "daemon", "net", "store", "runner", "api"}
     assert set(ALLOWED) == {layer_of(name_of(path)) for path in MODULES}

@@ -8,15 +8,8 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from tests.support import forked
 from tests.support.handler_stage import HandlerStage
 from tests.support.stage import USER, Stage, end_supervisors, needs_root, open_directory
-
-
-@pytest.fixture(scope="package", autouse=True)
-def no_other_children() -> None:
-    """Tests here look for processes that are left over: daemons of other tests must have ended, and their server."""
-    forked.stop_server()
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

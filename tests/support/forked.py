@@ -16,7 +16,6 @@ import os
 import signal
 import subprocess
 import sys
-from multiprocessing import forkserver, resource_tracker
 from pathlib import Path
 from typing import NoReturn
 
@@ -38,13 +37,6 @@ _PR_SET_NAME = 15
 
 _context = multiprocessing.get_context("forkserver")
 _context.set_forkserver_preload(PRELOADED)
-
-
-def stop_server() -> None:
-    """End the server and its helper; the next daemon starts them again. No daemon may be running."""
-    # As Python's own tests do: there is no public way.
-    forkserver._forkserver._stop()  # type: ignore[attr-defined]
-    resource_tracker._resource_tracker._stop()  # type: ignore[attr-defined]
 
 
 class ForkedProcess:

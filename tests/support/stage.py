@@ -293,7 +293,7 @@ def descendants(pid: int) -> list[int]:
 
 
 def own_children() -> list[int]:
-    """Child processes of this process, zombies included; not those that fork test daemons (integration/forked.py)."""
+    """Child processes of this process, zombies included; not those that fork test daemons (forked.py)."""
     own = os.getpid()
     found = []
     for name in filter(str.isdigit, os.listdir("/proc")):

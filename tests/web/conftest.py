@@ -73,7 +73,7 @@ class Visitor:
         return faults if wide <= 0 else [*faults, f"{wide} pixels too wide"]
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def browser() -> Iterator[Any]:
     """Chromium without a window."""
     program = os.environ.get("CHROMIUM") or shutil.which("chromium") or shutil.which("google-chrome")
@@ -89,7 +89,7 @@ def browser() -> Iterator[Any]:
         opened.close()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replicas]:
     """Two schedulers and two workers."""
     with replicas(tmp_path_factory.mktemp("lab"), 2, 2) as made:
@@ -122,7 +122,7 @@ def made_up(*options: str) -> Iterator[str]:
             process.terminate()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def session(browser: Any, lab: Replicas) -> Iterator[tuple[str, Any]]:
     """The address of a dashboard, and what a browser keeps after it has signed in."""
     with dashboard(lab.workers[0]) as address:

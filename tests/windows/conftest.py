@@ -79,7 +79,7 @@ def wine_environment() -> dict[str, str]:
     }
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def wine() -> Iterator[None]:
     """Windows Python is installed, and the background processes of Wine run."""
     if platform.machine() != "x86_64":
@@ -101,7 +101,7 @@ def wine() -> Iterator[None]:
         subprocess.run(["wineserver", "--kill"], env=wine_environment(), check=False)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def packages(wine: None) -> Path:
     """The dependencies in pyproject.toml, as Windows gets them. pip would evaluate their markers for Linux."""
     install = [sys.executable, "-m", "uv", "pip", "install", "--quiet", "--only-binary", ":all:", *UV_PINS]
@@ -110,7 +110,7 @@ def packages(wine: None) -> Path:
     return KEPT / "packages"
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def access(wine: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """The access file of an administrator, for a daemon that runs."""
     home = tmp_path_factory.mktemp("daemon")
