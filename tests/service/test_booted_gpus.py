@@ -178,10 +178,11 @@ def test_tasks_get_the_group_that_an_amd_gpu_needs_and_no_other(server: GpuServe
     machine.run(f"{UNLOAD_DRIVER} && mknod -m 660 /dev/kfd c 1 3 && chgrp disk /dev/kfd")
     machine.run(f"mkdir -p {AMD_NODE}/mem_banks/0 && echo 7 >{AMD_NODE}/gpu_id")
     machine.run(f"printf 'heap_type 1\\nsize_in_bytes {16 << 30}\\n' >{AMD_NODE}/mem_banks/0/properties")
+    machine.run("groupdel render")  # It can come with the driver's package.
     server.restart()
     machine.until("taskd status | grep /dev/kfd")
     assert groups("") == set()
-    machine.run("chgrp render /dev/kfd")
+    machine.run("groupadd render && chgrp render /dev/kfd")
     assert groups("--gpus 1") == groups("--gpus 1", "bert") == {"render"}
     script = ": <>/dev/kfd; echo $ROCR_VISIBLE_DEVICES; grep NoNewPrivs /proc/self/status"
     assert server.run_task("--gpus 1", script).split() == ["0", "NoNewPrivs:", "1"]

@@ -39,8 +39,8 @@ class GpuChecks:
         self._user = user
         self._processes_max = processes_max
         self._send = send
-        self._permitted_groups = device_files.gpu_group_ids()
-        self._groups: set[int] = set()
+        self._required_groups: set[int] = set()  # by the device files
+        self._groups: set[int] = set()  # the required groups that tasks may get
         self._named: tuple[str, ...] | None = None
         self._hardware = GpuHardware("")
         self._outside_use = OutsideUse(lambda: children.unkillable)
@@ -77,7 +77,10 @@ class GpuChecks:
             self._hardware = GpuHardware("")
         else:
             self._hardware = find_hardware(ROOT, are_gpus_named=self._named is not None)
-        self._groups = device_files.required_group_ids(self._hardware) & self._permitted_groups
+        required = device_files.required_group_ids(self._hardware)
+        if required != self._required_groups:  # Looking up a group can be slow.
+            self._required_groups = required
+            self._groups = set(filter(device_files.is_gpu_group, required))
 
     def _send_unchecked(self, error: str) -> None:
         self._send(msg.GpusChecked(self._hardware.platform, self._hardware.numbers, is_checked=False, error=error))

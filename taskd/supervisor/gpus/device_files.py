@@ -25,13 +25,12 @@ _GROUP_ACCESS = stat.S_IRGRP | stat.S_IWGRP
 _PUBLIC_ACCESS = stat.S_IROTH | stat.S_IWOTH
 
 
-def gpu_group_ids() -> set[int]:
-    """The ids of those GPU_GROUPS that exist. May have to wait for a directory server."""
-    found = set()
-    for name in GPU_GROUPS:
-        with contextlib.suppress(KeyError):
-            found.add(grp.getgrnam(name).gr_gid)
-    return found - {0}
+def is_gpu_group(group_id: int) -> bool:
+    """Whether this is one of the GPU_GROUPS. May have to wait for a directory server."""
+    try:
+        return group_id != 0 and grp.getgrgid(group_id).gr_name in GPU_GROUPS
+    except KeyError:
+        return False
 
 
 def required_group_ids(hardware: GpuHardware) -> set[int]:
@@ -113,7 +112,7 @@ def file_problem(error: OSError, hardware: GpuHardware, user: str) -> Problem:
 def _access_advice(path: str, user: str) -> str:
     with contextlib.suppress(OSError):
         group = os.stat(path).st_gid
-        if group in gpu_group_ids() and group not in os.getgroups():
+        if is_gpu_group(group) and group not in os.getgroups():
             command = f"sudo usermod --append --groups {grp.getgrgid(group).gr_name} {user}"
             return f"type on that machine: {command}; then restart it, so that taskd gets the new group"
     return f"type on that machine: sudo chgrp render {path} && sudo chmod g+rw {path}; a udev rule makes this permanent"
