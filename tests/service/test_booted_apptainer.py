@@ -72,6 +72,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
         booted.run("test -e /dev/fuse || mknod --mode=666 /dev/fuse c 10 229")
         booted.run("echo 127.0.0.1 localhost > /etc/hosts")
         booted.run("ln -s /mnt/apptainer/bin/* /usr/local/bin")
+        booted.run("taskd slurm install /opt/slurm")
         booted.run("mkdir /nas && PATH=/usr/local/bin:$PATH apptainer build /nas/cfd.sif /mnt/image")
         booted.run("install -D --mode=644 -t /etc/systemd/system/taskd-tasks.service.d /mnt/override.conf")
         booted.run("cat /mnt/software.toml >> /etc/taskd/taskd.toml")
@@ -132,6 +133,26 @@ def test_the_program_saves_at_term_and_no_script_goes_on(machine: Machine, task:
     assert machine.run("cat /home/anna/saved") == "weights"
     assert machine.run(as_user("anna", "taskd logs last")) == "ready"
     machine.fails("grep -s squashfuse /proc/[0-9]*/comm")
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "apptainer exec /nas/cfd.sif train",
+        "apptainer exec /nas/cfd.sif sh /script",
+        "apptainer exec /nas/cfd.sif sh -c 'train; echo next'",
+        "srun apptainer exec /nas/cfd.sif sh -c 'train; echo next'",
+        "trap 'wait; exit' TERM; apptainer exec /nas/cfd.sif sh -c 'train; echo next' & wait",
+    ],
+)
+def test_the_program_of_a_slurm_job_saves_at_term(machine: Machine, line: str) -> None:
+    script = shlex.quote(f"{line}; echo next")
+    home = machine.run(as_user("anna", "taskd run --shell 'rm -f ~/log ~/saved; echo ~'"))
+    machine.run(as_user("anna", f"/opt/slurm/sbatch --chdir={home} --output=log --wrap {script}"))
+    machine.until(f"grep ready {home}/log")
+    machine.run(as_user("anna", "taskd cancel last; taskd wait last"), check=False)
+    assert machine.run(f"cat {home}/saved") == "weights"
+    assert "next" not in machine.run(f"cat {home}/log")
 
 
 def test_a_missing_image_is_a_problem_until_it_is_back(machine: Machine) -> None:

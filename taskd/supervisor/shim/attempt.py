@@ -849,13 +849,11 @@ class ShimAttempt:
             self._copier.close()
         if number == signal.SIGKILL:
             self.processes.kill()
-        elif self._start.is_command and self.processes.first_pid and not self._line.is_slurm_job:
-            self._termination = Termination(hangs_up=self._line.has_terminal)
-            self._termination.begin(time.monotonic())
         else:
-            self.processes.terminate()
-            if self._line.has_terminal:
-                self.processes.send_signal(signal.SIGHUP)  # An interactive shell ignores TERM.
+            runs_command = self._start.is_command and self.processes.first_pid != 0
+            all_at_once = self._line.is_slurm_job or not runs_command
+            self._termination = Termination(hangs_up=self._line.has_terminal, all_at_once=all_at_once)
+            self._termination.begin(time.monotonic())
 
     def _kill_all(self, processes: Descendants) -> None:
         """Kill processes, and wait up to KILL_S_MAX until they are gone."""

@@ -49,11 +49,13 @@ class Termination:
 
     Args:
         hangs_up: Whether HUP follows when no program is waited for. An interactive shell ignores TERM.
+        all_at_once: Whether all processes outside containers get TERM in the first round, as Slurm jobs expect.
     """
 
-    def __init__(self, *, hangs_up: bool) -> None:
+    def __init__(self, *, hangs_up: bool, all_at_once: bool) -> None:
         self.due_at = math.inf  # monotonic; when `advance` has to be called again
         self._hangs_up = hangs_up
+        self._all_at_once = all_at_once
         self._first_processes: set[int] = set()
         self._signalled: set[int] = set()
         self._awaited: set[int] = set()
@@ -74,8 +76,13 @@ class Termination:
 
     def _send_round(self, processes: Mapping[int, LivingProcess], now: float) -> None:
         runtime = _container_runtime(processes)
-        waiting = self._without_signal(processes) - runtime
-        catchers = {pid for pid, process in processes.items() if process.catches_term} - runtime
+        others = processes.keys() - runtime
+        in_rounds = others
+        if self._all_at_once:
+            in_rounds = {pid for pid in others if not runtime.isdisjoint(_ancestors(pid, processes))}
+        without_signal = self._without_signal(processes) & others
+        waiting = without_signal & in_rounds
+        catchers = {pid for pid in in_rounds if processes[pid].catches_term}
         programs = _topmost_programs(waiting, processes)
         launchers = {pid for pid in waiting if processes[pid].name in _GROUP_LAUNCHERS}
         if programs:
@@ -92,6 +99,7 @@ class Termination:
         if held and not programs:
             self._awaited = first_of.keys() - held  # A shell outside the container would wait for the held process.
         targets -= held
+        targets |= without_signal - in_rounds
         self.due_at = now + POLL_S if self._awaited else math.inf
         self._signalled |= targets
 
