@@ -384,6 +384,7 @@ class GpusChecked(SupervisorMessage, frozen=True):
     file_fault: Problem | None = None  # a device file that tasks cannot open
     listing: GpuListing | None = None  # None: nvidia-smi has not answered.
     error: str = ""  # why the check or nvidia-smi has not answered
+    card_ids: dict[str, str] = {}  # By number, for AMD. They serve as UUIDs, which not all of its cards have.
 
 
 class Alive(SupervisorMessage, frozen=True):

@@ -7,8 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from taskd.config.settings import WorkerSection
+from taskd.core.effects import Begin
 from taskd.core.tasks.constraints import matches, parse
+from taskd.core.tasks.spec import TaskSpec, units
+from taskd.daemon.worker.devices import Devices
 from taskd.daemon.worker.gpu_inventory import GpuInventory, named_gpus
+from taskd.protocol.messages import AttemptKey, Term
 from taskd.supervisor.gpus import nvidia_smi
 from taskd.supervisor.gpus.check import check_gpus
 from taskd.supervisor.gpus.device_files import required_group_ids
@@ -42,6 +47,9 @@ class GpuMachine:
         }
         fill(self.root / f"sys/class/kfd/kfd/topology/nodes/{node}", {**files})
         self.add("dev/kfd", f"dev/dri/renderD{128 + node}")
+
+    def remove_amd_gpu(self, node: int) -> None:
+        shutil.rmtree(self.root / f"sys/class/kfd/kfd/topology/nodes/{node}")
 
     def remove_nvidia_smi(self) -> None:
         self.environment = {"PATH": "/nonexistent"}
@@ -206,6 +214,34 @@ def test_amd_needs_its_files_and_no_nvidia_smi(machine):
     machine.assert_offers(["1"])  # as in a container
     shutil.rmtree(machine.root / "dev/dri")
     machine.assert_offers([], "renderD129")
+
+
+def test_a_task_keeps_its_amd_card_when_another_card_vanishes_and_returns(machine):
+    def gpus_of_new_task(number: int) -> str:
+        devices.change_gpus(machine.inventory.gpu_set())
+        key = AttemptKey(number.to_bytes(16), 1, Term(1, 2, 3), 4)
+        begin = Begin(key, TaskSpec("command", resources={"gpus": units(1)}))
+        return devices.into(begin).spec.env["ROCR_VISIBLE_DEVICES"]
+
+    devices = Devices(WorkerSection())
+    for node, size_bytes in {1: 16 << 30, 2: 1 << 29, 3: 16 << 30, 4: 16 << 30}.items():
+        machine.add_amd_gpu(node, size_bytes)
+    machine.assert_offers(["0", "2", "3"])
+    assert [gpus_of_new_task(1), gpus_of_new_task(2)] == ["0", "2"]
+    machine.remove_amd_gpu(1)
+    machine.assert_offers(["1", "2"], "GPU 0")
+    assert gpus_of_new_task(3) == "2"  # The card of the second task is now number 1.
+    machine.add_amd_gpu(1, 16 << 30)
+    machine.assert_offers(["0", "2", "3"])
+
+
+def test_a_number_in_the_settings_does_not_move_to_an_excluded_amd_card(machine):
+    machine.inventory.setting = ("0",)
+    machine.add_amd_gpu(1, 16 << 30)
+    machine.add_amd_gpu(2, 16 << 30)
+    machine.assert_offers(["0"])
+    machine.remove_amd_gpu(1)
+    machine.assert_offers([], "now means another card")
 
 
 def test_a_group_is_required_only_if_it_gives_access(machine):

@@ -43,10 +43,12 @@ class GpuInventory:
         self.has_verdict = False  # whether the first check has ended, or is overdue
         self._platform: GpuPlatform = ""
         self._present: tuple[str, ...] = ()
-        self._ever_seen: set[str] = set()  # A GPU that vanishes is a problem, and not just one GPU fewer.
+        self._uuids: dict[str, str] = {}  # by number
+        # The same two, as of the last report from which no card was missing. A card that vanishes is a problem.
+        self._expected: tuple[str, ...] = ()
+        self._expected_uuids: dict[str, str] = {}
         self._listing = GpuListing()
         self._described: tuple[FoundGpu, ...] = ()  # the last healthy listing, so that labels outlast a fault
-        self._fullest: tuple[FoundGpu, ...] = ()  # the last listing from which no known card was missing
         self._file_fault: Problem | None = None
         self._error = ""
 
@@ -62,12 +64,14 @@ class GpuInventory:
         if report.listing is not None:
             self._listing = report.listing
             self._described = report.listing.gpus or self._described
-            if len(report.listing.gpus) >= len(self._fullest):
-                self._fullest = report.listing.gpus
+        self._uuids = report.card_ids or {gpu.index: gpu.uuid for gpu in self._described}
+        if len(self._uuids) >= len(self._expected_uuids):
+            self._expected_uuids = self._uuids
         if report.listing is not None or self._listing.fault is None:
             self._present = report.numbers
-        if self._listing.fault is None:  # Without a driver, the numbers are only those of the cards on the bus.
-            self._ever_seen.update(report.numbers)
+        # Without a driver, the numbers are only those of the cards on the bus.
+        if self._listing.fault is None and len(report.numbers) >= len(self._expected):
+            self._expected = report.numbers
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -75,7 +79,7 @@ class GpuInventory:
         named = named_gpus(self.setting)
         if named is not None:
             return named
-        return tuple(sorted(self._ever_seen.union(self._present), key=natural_key))
+        return tuple(sorted({*self._expected, *self._present}, key=natural_key))
 
     @property
     def usable(self) -> list[str]:
@@ -105,7 +109,7 @@ class GpuInventory:
             withheld=frozenset(name for name in names if name not in usable or name in busy),
             withheld_because=", or ".join(reasons),
             variables=self._variables(),
-            uuids={name: gpu.uuid for name, gpu in self._describe(self._described).items() if gpu.uuid},
+            uuids={name: uuid for name in names if (uuid := self._uuid_of(name))},
         )
 
     def listed(self) -> dict[str, FoundGpu]:
@@ -140,15 +144,14 @@ class GpuInventory:
         """Why this GPU cannot be used although the driver works."""
         if self._is_missing(name):
             return Problem("gpu", self._missing_text(name), _MISSING_ADVICE, name)
-        gpu = _find(name, self._listing.gpus)
-        if gpu is None:
-            return None
-        meant = _find(name, self._fullest)
-        if isinstance(self.setting, tuple) and meant is not None and meant.uuid != gpu.uuid:
+        if isinstance(self.setting, tuple) and self._uuids.get(name) != self._expected_uuids.get(name):
             text = (
                 f"a GPU has vanished, so the number {name} in the settings now means another card, which no task gets"
             )
             return Problem("gpu", text, _MISSING_ADVICE, name)
+        gpu = _find(name, self._listing.gpus)
+        if gpu is None:
+            return None
         first_name = next(other for other in self.names if _find(other, (gpu,)))
         if first_name != name:
             text = f"the settings name one GPU twice, as {first_name} and as {name}"
@@ -159,9 +162,9 @@ class GpuInventory:
 
     def _missing_text(self, name: str) -> str:
         """The remaining cards move up, so the number that is missing need not be that of the missing card."""
-        listed = {gpu.uuid for gpu in self._listing.gpus}
-        lost = [f"GPU {gpu.index} ({gpu.uuid})" for gpu in self._fullest if gpu.uuid not in listed]
-        if lost and name in self._ever_seen:
+        listed = self._uuids.values()
+        lost = [f"GPU {number} ({uuid})" for number, uuid in self._expected_uuids.items() if uuid not in listed]
+        if lost and name in self._expected:
             return f"the driver no longer lists what was {' and '.join(lost)}"
         return f"the driver does not list GPU {name}, so no task gets it"
 
@@ -173,7 +176,13 @@ class GpuInventory:
             return not any(uuid.startswith(name) for uuid in instances)
         if self._listing.gpus:
             return _find(name, self._listing.gpus) is None
-        return name in self._ever_seen and name not in self._present
+        return name in self._expected and name not in self._present
+
+    def _uuid_of(self, name: str) -> str:
+        """Empty if it is unknown."""
+        if name.isdecimal():
+            return self._uuids.get(name, "")
+        return next((uuid for uuid in self._uuids.values() if uuid.startswith(name)), "")
 
     def _describe(self, gpus: tuple[FoundGpu, ...]) -> dict[str, FoundGpu]:
         found = {name: _find(name, gpus) for name in self.names}

@@ -83,7 +83,7 @@ class GpuChecks:
             self._groups = set(filter(device_files.is_gpu_group, required))
 
     def _send_unchecked(self, error: str) -> None:
-        self._send(msg.GpusChecked(self._hardware.platform, self._hardware.numbers, is_checked=False, error=error))
+        self._send(replace(_report_of(self._hardware), is_checked=False, error=error))
 
     def _start_helper(self, environment: dict[str, str], time_max_s: float) -> None:
         answer = linux.memfd_create("gpus")
@@ -120,7 +120,7 @@ def check_gpus(
     root: Path, hardware: GpuHardware, smi: NvidiaSmi, named: tuple[str, ...] | None, user: str
 ) -> msg.GpusChecked:
     """Open the device files and ask the driver, with the rights of this process. `named` is `Configure.gpus`."""
-    report = msg.GpusChecked(hardware.platform, hardware.numbers, listing=msg.GpuListing())
+    report = replace(_report_of(hardware), listing=msg.GpuListing())
     # The files stay open while nvidia-smi runs. Otherwise the driver may start each GPU again for each call.
     with contextlib.ExitStack() as opened:
         errors = device_files.open_files(hardware.control_files, opened)
@@ -132,6 +132,10 @@ def check_gpus(
     if errors:
         return replace(report, file_fault=device_files.file_problem(errors[0], hardware, user))
     return report
+
+
+def _report_of(hardware: GpuHardware) -> msg.GpusChecked:
+    return msg.GpusChecked(hardware.platform, hardware.numbers, card_ids=hardware.card_ids)
 
 
 def _with_listing(report: msg.GpusChecked, root: Path, smi: NvidiaSmi, named: tuple[str, ...]) -> msg.GpusChecked:

@@ -26,6 +26,7 @@ class GpuHardware(Struct, frozen=True):
     control_files: tuple[Path, ...] = ()  # Each program opens all of these.
     card_files: tuple[Path, ...] = ()  # one for each GPU
     optional_files: tuple[Path, ...] = ()  # Some programs open these.
+    card_ids: dict[str, str] = {}  # see GpusChecked
 
     @property
     def files(self) -> tuple[Path, ...]:
@@ -77,7 +78,9 @@ def _amd(root: Path) -> GpuHardware | None:
     gpus = [node for node, file in files.items() if file is None or file.exists()] or gpus
     numbers = []
     cards = []
+    card_ids = {}
     for number, node in enumerate(gpus):
+        card_ids[str(number)] = f"AMD-{_read(node / 'gpu_id')}"  # The driver derives this id from the card's slot.
         memory = _AMD_MEMORY.search(_read(node / "mem_banks/0/properties"))
         if memory is not None and int(memory[1]) >= AMD_BYTES_MIN:
             numbers.append(str(number))
@@ -86,7 +89,7 @@ def _amd(root: Path) -> GpuHardware | None:
             cards.append(file)
     if not numbers:
         return None
-    return GpuHardware("amd", tuple(numbers), (root / "dev/kfd",), tuple(cards))
+    return GpuHardware("amd", tuple(numbers), (root / "dev/kfd",), tuple(cards), card_ids=card_ids)
 
 
 def _amd_card_file(root: Path, node: Path) -> Path | None:
