@@ -244,6 +244,15 @@ def test_a_number_in_the_settings_does_not_move_to_an_excluded_amd_card(machine)
     machine.assert_offers([], "now means another card")
 
 
+def test_a_display_gpu_that_the_settings_count_can_vanish_too(machine):
+    machine.inventory.setting = 2.0
+    machine.add_amd_gpu(1, 1 << 29)
+    machine.add_amd_gpu(2, 16 << 30)
+    machine.assert_offers(["0", "1"])
+    machine.remove_amd_gpu(1)
+    machine.assert_offers(["0"], "does not list GPU 1")
+
+
 def test_a_group_is_required_only_if_it_gives_access(machine):
     machine.add_amd_gpu(1, 16 << 30)
     hardware = find_hardware(machine.root, are_gpus_named=False)

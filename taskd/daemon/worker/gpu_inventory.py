@@ -176,6 +176,8 @@ class GpuInventory:
             return not any(uuid.startswith(name) for uuid in instances)
         if self._listing.gpus:
             return _find(name, self._listing.gpus) is None
+        if name in self._expected_uuids and name not in self._uuids:
+            return True
         return name in self._expected and name not in self._present
 
     def _uuid_of(self, name: str) -> str:
