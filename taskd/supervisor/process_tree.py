@@ -269,6 +269,12 @@ def parent_of(pid: int) -> int:
     return int(fields[1]) if fields else 0
 
 
+def group_of(pid: int) -> int:
+    """The id of the process group. 0 if the process has ended."""
+    fields = _fields_after_name(pid)
+    return int(fields[2]) if fields else 0
+
+
 def _fields_after_name(pid: int) -> list[bytes]:
     return _read(pid, "stat").rpartition(b")")[2].split()
 

@@ -19,7 +19,7 @@ from tests.support.package_index import fill
 
 APPTAINER = ROOT / "build/apptainer"
 GUIDE = ROOT / "docs/how-to/conda-and-containers.md"
-# After TERM, it saves a file of the image that nobody has read yet. Saving takes longer than one round of TERM.
+# After TERM, it prints, and saves a file of the image that nobody has read yet. That outlasts one round of TERM.
 # With an argument, it first needs an answer from its parent.
 TRAIN = """
 #include <signal.h>
@@ -30,7 +30,7 @@ int ends[2];
 char byte;
 void save(int number) {
     if (ends[0]) { write(ends[0], "?", 1); read(ends[0], &byte, 1); }
-    _exit(system("sleep 2; cat /weights > saved") != 0);
+    _exit(system("sleep 2; echo && cat /weights > saved") != 0);
 }
 int main(int count, char **arguments) {
     if (count > 1 && socketpair(AF_UNIX, SOCK_STREAM, 0, ends) == 0 && fork())
@@ -124,6 +124,8 @@ def test_an_image_travels_with_its_task_and_keeps_its_own_options(machine: Machi
         "--software cfd --shell 'cat /weights > saved; echo ready; sleep 1000; echo next'",
         "-- apptainer exec --pid /nas/cfd.sif sh -c 'train; echo next'",
         """--shell 'apptainer exec /nas/cfd.sif sh -c "train; echo next" | tee log; echo next'""",
+        """--shell 'timeout 1h apptainer exec /nas/cfd.sif sh -c "train; echo next"; echo next'""",
+        "--shell 'timeout 1h apptainer exec /nas/cfd.sif sh /script; echo next'",
     ],
 )
 def test_the_program_saves_at_term_and_no_script_goes_on(machine: Machine, task: str) -> None:
@@ -141,6 +143,8 @@ def test_the_program_saves_at_term_and_no_script_goes_on(machine: Machine, task:
         "apptainer exec /nas/cfd.sif train",
         "apptainer exec /nas/cfd.sif sh /script",
         "apptainer exec /nas/cfd.sif sh -c 'train; echo next'",
+        "apptainer exec /nas/cfd.sif train | tee copy",
+        "timeout 1h apptainer exec /nas/cfd.sif sh -c 'train; echo next'",
         "srun apptainer exec /nas/cfd.sif sh -c 'train; echo next'",
         "trap 'wait; exit' TERM; apptainer exec /nas/cfd.sif sh -c 'train; echo next' & wait",
     ],

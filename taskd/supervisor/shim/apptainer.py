@@ -25,6 +25,11 @@ def variables(shim_directory: str, home: str) -> dict[str, str]:
     return found
 
 
+def runs_container() -> bool:
+    """Whether a container runs below this process."""
+    return any(map(is_runtime, process_tree.descendants()))
+
+
 def is_runtime(pid: int) -> bool:
     """Whether a process starts the first process of a container, and removes the container when that process ends."""
     if process_tree.name_of(pid) not in _RUNTIME_NAMES:

@@ -849,11 +849,19 @@ class ShimAttempt:
             self._copier.close()
         if number == signal.SIGKILL:
             self.processes.kill()
-        else:
-            runs_command = self._start.is_command and self.processes.first_pid != 0
-            all_at_once = self._line.is_slurm_job or not runs_command
-            self._termination = Termination(hangs_up=self._line.has_terminal, all_at_once=all_at_once)
+        elif self._gets_term_in_rounds():
+            self._termination = Termination(hangs_up=self._line.has_terminal)
             self._termination.begin(time.monotonic())
+        else:
+            self.processes.terminate()
+            if self._line.has_terminal:
+                self.processes.send_signal(signal.SIGHUP)  # An interactive shell ignores TERM.
+
+    def _gets_term_in_rounds(self) -> bool:
+        if not self._start.is_command or not self.processes.first_pid:
+            return False
+        # Slurm signals all processes at once. That would take a container's image away from a program that saves.
+        return not self._line.is_slurm_job or apptainer.runs_container()
 
     def _kill_all(self, processes: Descendants) -> None:
         """Kill processes, and wait up to KILL_S_MAX until they are gone."""

@@ -49,6 +49,12 @@ class Descendants:
                 self.status = os.waitstatus_to_exitcode(status)
                 self.ended_s = time.time()
 
+    def terminate(self) -> None:
+        """Send TERM to all processes, and also CONT, because a stopped process would not handle TERM."""
+        pids = process_tree.descendants()
+        process_tree.signal_groups(pids, signal.SIGTERM)
+        process_tree.signal_groups(pids, signal.SIGCONT)
+
     def kill(self) -> None:
         """Send KILL to all processes. A process that has just made a new process group can be missed, so repeat the
         call until no process is alive."""

@@ -30,6 +30,7 @@ class LivingProcess(NamedTuple):
     """A living process of a task."""
 
     parent: int
+    group: int  # its process group
     program: str  # the name of its executable file
     name: str  # as `ps` shows it
     has_handler: bool  # for TERM
@@ -49,13 +50,11 @@ class Termination:
 
     Args:
         hangs_up: Whether HUP follows when no program is waited for. An interactive shell ignores TERM.
-        all_at_once: Whether all processes outside containers get TERM in the first round, as Slurm jobs expect.
     """
 
-    def __init__(self, *, hangs_up: bool, all_at_once: bool) -> None:
+    def __init__(self, *, hangs_up: bool) -> None:
         self.due_at = math.inf  # monotonic; when `advance` has to be called again
         self._hangs_up = hangs_up
-        self._all_at_once = all_at_once
         self._first_processes: set[int] = set()
         self._signalled: set[int] = set()
         self._awaited: set[int] = set()
@@ -76,17 +75,12 @@ class Termination:
 
     def _send_round(self, processes: Mapping[int, LivingProcess], now: float) -> None:
         runtime = _container_runtime(processes)
-        others = processes.keys() - runtime
-        in_rounds = others
-        if self._all_at_once:
-            in_rounds = {pid for pid in others if not runtime.isdisjoint(_ancestors(pid, processes))}
-        without_signal = self._without_signal(processes) & others
-        waiting = without_signal & in_rounds
-        catchers = {pid for pid in in_rounds if processes[pid].catches_term}
+        waiting = self._without_signal(processes) - runtime
+        catchers = {pid for pid, process in processes.items() if process.catches_term} - runtime
         programs = _topmost_programs(waiting, processes)
         launchers = {pid for pid in waiting if processes[pid].name in _GROUP_LAUNCHERS}
         if programs:
-            ancestors = {ancestor for pid in programs for ancestor in _ancestors(pid, processes)}
+            ancestors = _all_ancestors(programs, processes)
             targets = (waiting - launchers) & (programs | ancestors)
             self._awaited = programs
         else:
@@ -98,8 +92,9 @@ class Termination:
         held = set(first_of.values())
         if held and not programs:
             self._awaited = first_of.keys() - held  # A shell outside the container would wait for the held process.
+        held |= _parents_of_groups(held, processes) - runtime
         targets -= held
-        targets |= without_signal - in_rounds
+        targets -= launchers & _all_ancestors(runtime, processes)  # They would pass TERM on to the image's server.
         self.due_at = now + POLL_S if self._awaited else math.inf
         self._signalled |= targets
 
@@ -133,6 +128,7 @@ def _living_processes() -> dict[int, LivingProcess]:
     return {
         pid: LivingProcess(
             process_tree.parent_of(pid),
+            process_tree.group_of(pid),
             process_tree.program_of(pid),
             process_tree.name_of(pid),
             process_tree.catches(pid, signal.SIGTERM),
@@ -157,7 +153,7 @@ def _container_runtime(processes: Mapping[int, LivingProcess]) -> set[int]:
     runtimes = {pid for pid, process in processes.items() if process.is_runtime}
     servers = {pid for pid, process in processes.items() if process.name in apptainer.IMAGE_SERVERS}
     others = processes.keys() - runtimes - servers
-    in_use = runtimes & {ancestor for pid in others for ancestor in _ancestors(pid, processes)}
+    in_use = runtimes & _all_ancestors(others, processes)
     return in_use | {pid for pid in servers if processes[pid].parent in in_use}
 
 
@@ -171,6 +167,19 @@ def _first_processes_above(pids: set[int], runtime: set[int], processes: Mapping
     }
 
 
+def _parents_of_groups(pids: set[int], processes: Mapping[int, LivingProcess]) -> set[int]:
+    """The ancestors whose end would orphan a process group above these processes, such as the group of `timeout`.
+
+    The kernel sends HUP to all members of an orphaned group if one of them is stopped.
+    """
+    parents = set()
+    for pid in _all_ancestors(pids, processes):
+        child = processes[pid]
+        if child.parent in processes and processes[child.parent].group != child.group:
+            parents.add(child.parent)
+    return parents
+
+
 def _topmost_programs(pids: Collection[int], processes: Mapping[int, LivingProcess]) -> set[int]:
     """Of several programs in one pipeline, only the first counts."""
     programs = {pid for pid in pids if processes[pid].catches_term and not processes[pid].is_shell}
@@ -181,6 +190,10 @@ def _topmost_programs(pids: Collection[int], processes: Mapping[int, LivingProce
 def _ancestors(pid: int, processes: Mapping[int, LivingProcess]) -> Iterator[int]:
     while (pid := processes[pid].parent) in processes:
         yield pid
+
+
+def _all_ancestors(pids: set[int], processes: Mapping[int, LivingProcess]) -> set[int]:
+    return {ancestor for pid in pids for ancestor in _ancestors(pid, processes)}
 
 
 def _readers_of(writers: Collection[int], others: set[int]) -> set[int]:
