@@ -13,6 +13,9 @@ TOP_VARIABLE = "TASKD_PACKAGE_FILES"
 # Optional. JSON with the digests of some modules of each package that the user has. An environment does not record its
 # indexes, so only these show that an index has a stranger's package of the same name and version.
 MODULES = "modules.json"
+# Optional. JSON with the paths of the project's packages whose build sees the listed packages, as it did by hand with
+# `python setup.py install`. Many such files import torch or numpy.
+NOT_ISOLATED = "not-isolated.json"
 CONDA = "conda.json"  # Optional: a CondaList. PACKAGES then has only what pip has added.
 MICROMAMBA = "micromamba"  # The program that installs CONDA.
 

@@ -1,8 +1,12 @@
 from __future__ import annotations
 
+import io
+import itertools
 import os
+import platform
 import subprocess
 import sys
+import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,7 +14,7 @@ import pytest
 
 from taskd.client import Client
 from tests.support.cluster import Cluster, cluster
-from tests.support.package_index import Index, Taskd, running_index
+from tests.support.package_index import Index, Taskd, fill, running_index, wheel
 
 
 @pytest.fixture(scope="module")
@@ -39,6 +43,20 @@ def root(tmp_path: Path, index: Index, monkeypatch: pytest.MonkeyPatch) -> Path:
     (tmp_path / "project/.git").mkdir(parents=True)
     monkeypatch.chdir(tmp_path / "project")
     return tmp_path / "project"
+
+
+@pytest.fixture(scope="module")
+def full_home(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A home directory with other versions of the tests' packages for each Python, and with libraries for R."""
+    home = tmp_path_factory.mktemp("home")
+    for minor, name in itertools.product(range(10, 16), ("alpha", "beta", "numpy", "own", "six", "torch")):
+        _, content = wheel(name, "99.0")
+        with zipfile.ZipFile(io.BytesIO(content)) as archive:
+            archive.extractall(home / f".local/lib/python3.{minor}/site-packages")
+    usual = [f"R/{platform.machine()}-conda-linux-gnu-library/4.{minor}" for minor in range(10)]
+    for library in (*usual, "R/first", "R/second"):
+        (home / library).mkdir(parents=True)
+    return fill(home, {".Renviron": f"R_LIBS={home}/R/first\n", ".Rprofile": f".libPaths('{home}/R/second')\n"})
 
 
 @pytest.fixture(scope="module")

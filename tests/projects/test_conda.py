@@ -101,7 +101,7 @@ eval "$1"; } | sed "s|$CONDA_PREFIX|PREFIX|g"
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("sample", SAMPLES.values(), ids=SAMPLES)
 def test_a_task_sees_what_the_same_command_sees_by_hand(
-    root: Path, prefix: Path, index: Index, taskd: Taskd, sample: CondaSample
+    root: Path, prefix: Path, index: Index, taskd: Taskd, full_home: Path, sample: CondaSample
 ) -> None:
     def mamba(*arguments: str) -> str:
         command = ["micromamba", "--root-prefix", str(PACKAGE_CACHE), arguments[0], "-p", str(prefix), *arguments[1:]]
@@ -113,8 +113,8 @@ def test_a_task_sees_what_the_same_command_sees_by_hand(
     mamba("run", "sh", "-c", sample.by_hand)
     by_hand = mamba("run", "sh", "observe.sh", sample.command).removeprefix("hello\n")
     assert sample.expected in by_hand
-    for _ in range(2):
-        ran = taskd("run", "--project", "--", "sh", "observe.sh", sample.command)
+    for home in ([], ["--env", f"HOME={full_home}"]):
+        ran = taskd("run", "--project", *home, "--", "sh", "observe.sh", sample.command)
         assert (ran.returncode, ran.stdout) == (0, by_hand), ran.stderr
         assert "other packages" not in ran.stderr
     assert "installs" not in ran.stderr

@@ -34,14 +34,27 @@ def private(index: Index) -> Iterator[Index]:
 
 @pytest.mark.parametrize("sample", SAMPLES.values(), ids=SAMPLES)
 def test_a_task_sees_what_the_same_command_sees_by_hand(
-    root: Path, index: Index, private: Index, taskd: Taskd, sample: Sample, monkeypatch: pytest.MonkeyPatch
+    root: Path,
+    index: Index,
+    private: Index,
+    taskd: Taskd,
+    full_home: Path,
+    sample: Sample,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     files = {"ROOT": "", "tools/observe.py": OBSERVER, ".gitignore": ".venv\n*.egg-info\n_version.py\nuv.lock\n*.so\n"}
     texts = {name: it.replace("PRIVATE", private.url) for name, it in sample.files.items() if isinstance(it, str)}
     _commit(fill(root, {**files, **sample.files, **texts}))
     monkeypatch.chdir(root / sample.directory)
     command = [*sample.command.split(), *sample.modules.split()]
-    task = ["run", "--project", "--", *(["python"] if command[0].endswith(".py") else []), *command]
+    task = [
+        "run",
+        "--project",
+        f"--env=HOME={full_home}",
+        "--",
+        *(["python"] if command[0].endswith(".py") else []),
+        *command,
+    ]
 
     # Before, the client resolves alone. Afterwards there is an environment, and perhaps a lock file.
     before = [taskd(*task)] if sample.is_listed else []

@@ -104,6 +104,7 @@ class Index(ThreadingHTTPServer):
         self.worker_url = f"http://127.0.0.1:{self.server_port}/worker"
         self.wheels: dict[str, bytes] = {}
         self.hidden_from_workers: set[str] = set()  # names of packages
+        self.changing: set[str] = set()  # the names of the packages whose files must not be cached
         self.held_wheels: set[str] = set()  # the names of the packages for whose files workers have to wait
         self.worker_requests = Counter[str]()  # by the name of the package
         self.worker_downloads = Counter[str]()  # by the name of the file
@@ -138,7 +139,8 @@ class _IndexHandler(BaseHTTPRequestHandler):
         self.send_response(200 if body else 404)
         self.send_header("Content-Type", "application/octet-stream" if file else "text/html")
         self.send_header("Content-Length", str(len(body)))
-        self.send_header("Cache-Control", "max-age=86400, immutable" if file else "max-age=0")
+        is_immutable = file and name not in self.server.changing
+        self.send_header("Cache-Control", "max-age=86400, immutable" if is_immutable else "max-age=0")
         self.end_headers()
         if self.command == "GET":
             self.wfile.write(body)

@@ -17,7 +17,7 @@ from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, UV_SETTINGS,
 from taskd.client.project.local_environment import LocalEnvironment, activated_path, find_environment
 from taskd.client.project.local_packages import LocalDirectory, local_directories
 from taskd.client.project.notes import ProjectNote
-from taskd.client.project.package_list import pytorch_index
+from taskd.client.project.package_list import pytorch_indexes
 from taskd.client.project.pythons import wanted_python
 from taskd.client.project.requirements import Pin, options_in, with_hashes_of
 from taskd.client.project.resolution import Resolution, resolution_of, versions_in_other_lists
@@ -106,7 +106,7 @@ def environment_of(
         resolution = resolution_of(project, wheelhouse, workers, local, choice.python)
     python = next(iter(resolution.pythons), "")
     all_pins = resolution.pins(project)
-    pins = [pin for pin in all_pins if pin.path is None or not pin.path.is_dir()]
+    pins = [pin for pin in all_pins if not pin.is_directory]
     if project.manifest.name == REQUIREMENTS and not resolution.why_not_declared:
         pins = with_hashes_of(project.manifest, pins, python)
     needed = [pin for pin in pins if pin.applies(python)]
@@ -119,8 +119,7 @@ def environment_of(
     sources = [listed_in] if project.manifest.exists() and not resolution.why_not_declared else []
     sources += [local.path.name] if local.path and (resolution.has_unlisted or local.conda or not sources) else []
     contents = _contents(project, options, pins, [] if wheelhouse else _own_indexes(project, directories, pins))
-    contents |= local.conda.contents() if local.conda else {}
-    contents |= {environment_archive.MODULES: json.dumps(resolution.modules).encode()} if resolution.modules else {}
+    contents |= _from_environment(project, local, resolution)
     environment = ProjectEnvironment(
         listed_in=" and ".join(sources),
         contents={f"{environment_archive.TOP}/{name}": content for name, content in contents.items()},
@@ -137,6 +136,7 @@ def environment_of(
     notes += not_carried.missing_variables("\n".join([*options, *downloads]), variables)
     notes += not_carried.other_python(wanted_python(project, local), resolution, local)
     notes += not_carried.other_packages(needed, local, resolution.why_not_declared)
+    notes += not_carried.doubtful_origins(needed, project, local)
     if project.lock is None:
         resolved = [pin for pin in needed if pin.name not in local.packages]
         notes += not_carried.other_versions_than_locked(resolved, versions_in_other_lists(project))
@@ -181,7 +181,7 @@ def _option_lines(project: Project, *, has_wheelhouse: bool) -> list[str]:
 
 
 def _own_indexes(project: Project, directories: list[LocalDirectory], pins: list[Pin]) -> list[indexes.Index]:
-    of_pytorch = ({"url": url} for pin in pins if (url := pytorch_index(pin.requirement)))
+    of_pytorch = ({"url": url} for url in pytorch_indexes(pins))
     return [*indexes.own_indexes(project, [directory.path for directory in directories]), *of_pytorch]
 
 
@@ -207,6 +207,17 @@ def _contents(
         contents[environment_archive.EQUAL_INDEXES] = b""
     if index_pins := indexes.index_pins(pins, own_indexes):
         contents[environment_archive.INDEX_PINS] = index_pins.encode()
+    return contents
+
+
+def _from_environment(project: Project, local: LocalEnvironment, resolution: Resolution) -> dict[str, bytes | Path]:
+    """The optional files of the archive that describe the user's environment."""
+    contents = local.conda.contents() if local.conda else {}
+    if resolution.modules:
+        contents[environment_archive.MODULES] = json.dumps(resolution.modules).encode()
+    not_isolated = filter(local.has_built_without_isolation, local.directories)
+    if paths := [_in_project(path, Path(project.sent_root)) for path in not_isolated]:
+        contents[environment_archive.NOT_ISOLATED] = json.dumps(paths).encode()
     return contents
 
 

@@ -15,6 +15,7 @@ from typing import NamedTuple
 from packaging.utils import canonicalize_name
 from packaging.version import InvalidVersion, Version
 
+from taskd.client.project import eggs
 from taskd.client.project.conda import CondaEnvironment, environment_file, is_base
 from taskd.client.project.discovery import ENVIRONMENTS, Project, why_unreadable
 from taskd.client.project.indexes import plain_url
@@ -25,6 +26,7 @@ from taskd.system.uv_program import refuse_foreign_files
 IN_EACH_ENVIRONMENT = frozenset({"pip", "setuptools", "wheel", "pkg-resources"})
 MODULES_COMPARED = 5
 OWN_DISTRIBUTION = "taskd-cluster"  # No index has it, so one that offers this name has a stranger's program.
+_FIRST_SETUPTOOLS_WITH_EDITABLE_WHEELS = Version("64")  # uv needs them for an editable installation (PEP 660).
 
 
 class InstalledPackage(NamedTuple):
@@ -35,7 +37,18 @@ class InstalledPackage(NamedTuple):
     url: str = ""  # as in a requirements.txt; empty for a package from an index
     is_editable: bool = False
     commit: str = ""  # of a package from a git repository
-    info: Path | None = None  # its .dist-info directory
+    info: Path | None = None  # its .dist-info, .egg-info, .egg or .egg-link
+    archive_hash: str = ""  # the SHA-256 of the file at `url`, if the installer has recorded it
+
+    @property
+    def is_egg(self) -> bool:
+        """Whether `python setup.py install` has installed it. That command records no origin."""
+        return self.info is not None and self.info.suffix in eggs.SUFFIXES
+
+    @property
+    def has_record(self) -> bool:
+        """Whether it lists its files in RECORD. The installers that write this list also record any URL."""
+        return self.info is not None and (self.info / "RECORD").is_file()
 
     @property
     def exact(self) -> str:
@@ -49,14 +62,15 @@ class InstalledPackage(NamedTuple):
         """Whether a line of the same name installs what the user has."""
         if pin.version:
             return pin.version == self.version and not (self.url and self.exact)
+        if self.archive_hash and pin.hash_options and self.archive_hash not in pin.hash_options:
+            return False
         return pin.commit == self.commit and bool(self.url)
 
     def largest_modules(self) -> list[str]:
-        """The digests of its largest Python files, as its RECORD has them."""
-        record = self.info / "RECORD" if self.info is not None else None
-        text = record.read_text("utf-8", "replace") if record is not None and record.is_file() else ""
-        modules = re.findall(r"^\w.*\.py,(sha256=[\w-]+),([1-9][0-9]*)$", text, re.MULTILINE)
-        return [digest for digest, _ in sorted(modules, key=lambda module: -int(module[1]))[:MODULES_COMPARED]]
+        """The digests of its largest Python files, in the form of a RECORD."""
+        assert self.info is not None
+        sizes = eggs.module_sizes(self.info) if self.is_egg else _recorded_module_sizes(self.info / "RECORD")
+        return sorted(sizes, key=sizes.__getitem__, reverse=True)[:MODULES_COMPARED]
 
     def requirement(self, directory: Path) -> str:
         """The line of a requirements.txt that installs it from this directory."""
@@ -78,6 +92,22 @@ class LocalEnvironment(NamedTuple):
     def brings_python(self) -> bool:
         """Whether workers need no Python of their own."""
         return self.conda is not None and self.conda.has_python
+
+    @property
+    def own_names(self) -> set[str]:
+        """The packages that were built from the project."""
+        return {package.name for package in self.directories.values()}
+
+    def has_built_without_isolation(self, directory: Path) -> bool:
+        """Whether a setup.py of the project ran in this environment, and a worker can repeat that."""
+        package = self.directories.get(directory)
+        if package is None or package.info is None or not self.gives_packages:
+            return False
+        if package.info.suffix == ".egg-link":
+            setuptools = self.packages.get("setuptools")
+            version = setuptools.version if setuptools else self.from_conda.get("setuptools")
+            return Version(version or "0") >= _FIRST_SETUPTOOLS_WITH_EDITABLE_WHEELS
+        return package.is_egg
 
 
 def activated_path() -> str:
@@ -120,23 +150,37 @@ def _read(project: Project, path: Path, conda: CondaEnvironment | None, *, gives
     python = _python_of(path)
     root = Path(project.sent_root if gives_packages or path.is_relative_to(project.root) else project.root)
     found = LocalEnvironment(path, python, gives_packages, {}, {}, {}, conda)
+    egg_sources = eggs.EggSources(root)
+    newest: dict[str, InstalledPackage] = {}
     for site in _site_directories(path, python, is_conda=conda is not None):
-        # An interrupted upgrade leaves the metadata of two versions.
-        for package, info in sorted(
-            _packages_in(site, Path(project.root)), key=lambda it: (it[0].name, _installed_ns(it[1]))
-        ):
-            source = path_of_url(package.url).resolve() if package.url.startswith("file:") else path.resolve()
-            # pip clones repositories into the environment.
-            is_in_project = source.is_relative_to(root.resolve()) and not source.is_relative_to(path.resolve())
+        # An interrupted upgrade leaves the metadata of two versions, and so does `python setup.py install`.
+        for package, info in sorted(_packages_in(site), key=lambda it: (it[0].name, _installed_ns(it[1]))):
             if conda is not None and conda.has_installed(info):
                 found.from_conda[package.name] = package.version
-            elif is_in_project and source.is_dir():
-                found.directories[root / source.relative_to(root.resolve())] = package
             else:
-                found.packages[package.name] = package._replace(info=info)
-    for name in found.packages:
+                newest[package.name] = package._replace(info=info)
+    for name, package in newest.items():
         found.from_conda.pop(name, None)
+        if package.info is not None and package.is_egg:
+            source = egg_sources.source_of(name, package.info)
+        else:
+            source = _directory_in_project(package.url, root, path)
+        if source is None:
+            found.packages[name] = package
+        else:
+            found.directories[source] = package
     return found
+
+
+def _directory_in_project(url: str, root: Path, environment: Path) -> Path | None:
+    """The directory below `root` that a URL names; None for any other URL."""
+    if not url.startswith("file:"):
+        return None
+    source = path_of_url(url).resolve()
+    is_clone_of_pip = source.is_relative_to(environment.resolve())
+    if source.is_dir() and source.is_relative_to(root.resolve()) and not is_clone_of_pip:
+        return root / source.relative_to(root.resolve())
+    return None
 
 
 def _site_directories(environment: Path, python: str, *, is_conda: bool) -> list[Path]:
@@ -159,22 +203,23 @@ def _python_of(environment: Path) -> str:
     return found[1] if found else ""
 
 
-def _packages_in(site_packages: Path, project: Path) -> Iterator[tuple[InstalledPackage, Path]]:
+def _packages_in(site_packages: Path) -> Iterator[tuple[InstalledPackage, Path]]:
     """Each package, with the path of its metadata."""
-    for path in site_packages.glob("*-*.*-info"):  # NAME-VERSION.dist-info, or NAME-VERSION-py3.11.egg-info
+    # NAME-VERSION.dist-info, NAME-VERSION-py3.11.egg-info, or NAME-VERSION-py3.11.egg
+    for path in (*site_packages.glob("*-*.*-info"), *site_packages.glob("*-*.egg")):
         if found := re.fullmatch(r"([A-Za-z0-9][\w.-]*?)-([0-9][^-]*)(?:-py.+)?", path.stem):
             with contextlib.suppress(InvalidVersion):
                 yield _with_origin(InstalledPackage(canonicalize_name(found[1]), str(Version(found[2]))), path), path
     for path in site_packages.glob("*.egg-link"):  # Older versions of pip write this for a setup.py.
         directory = Path(*path.read_text("utf-8", "replace").splitlines()).absolute()
         yield InstalledPackage(canonicalize_name(path.stem), "", directory.as_uri(), is_editable=True), path
-    for path in site_packages.glob("*-*.egg"):  # from `python setup.py install`, which does not record its source
-        name = path.stem.partition("-")[0]
-        was_built_here = any((top / f"{name}.egg-info").is_dir() for top in (project, project / "src"))
-        yield (
-            InstalledPackage(canonicalize_name(name), "", (project if was_built_here else site_packages).as_uri()),
-            path,
-        )
+
+
+def _recorded_module_sizes(record: Path) -> dict[str, int]:
+    """The sizes in bytes of the Python files in a RECORD, by their digests."""
+    text = record.read_text("utf-8", "replace") if record.is_file() else ""
+    modules = re.findall(r"^\w.*\.py,(sha256=[\w-]+),([1-9][0-9]*)$", text, re.MULTILINE)
+    return {digest: int(size) for digest, size in modules}
 
 
 def _installed_ns(info: Path) -> int:
@@ -192,5 +237,10 @@ def _with_origin(package: InstalledPackage, info: Path) -> InstalledPackage:
             url = f"{origin['vcs_info'].get('vcs', 'git')}+{url}@{commit}"
         if subdirectory := origin.get("subdirectory"):
             url += f"#subdirectory={subdirectory}"
-        return package._replace(url=url, is_editable=bool(origin.get("dir_info", {}).get("editable")), commit=commit)
+        return package._replace(
+            url=url,
+            is_editable=bool(origin.get("dir_info", {}).get("editable")),
+            commit=commit,
+            archive_hash=str(origin.get("archive_info", {}).get("hashes", {}).get("sha256", "")),
+        )
     return package

@@ -81,7 +81,7 @@ def local_directories(
     found = {
         Path(os.path.normpath(pin.path)): pin.is_editable
         for pin in pins
-        if pin.path is not None and pin.path.is_dir() and pin.applies(python)
+        if pin.path is not None and pin.is_directory and pin.applies(python)
     }
     assert project.manifest is not None
     if (own := project.manifest.parent) in local.directories:

@@ -16,6 +16,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 
+from taskd.client.project import eggs
 from taskd.client.project.conda import environment_file, is_base
 from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, UV_SETTINGS, Project, read_metadata, uv_settings
 from taskd.client.project.indexes import INDEX_OPTIONS, plain_url
@@ -106,14 +107,9 @@ def other_packages(pins: Iterable[Pin], local: LocalEnvironment, why_not_declare
     by_name = {pin.name: pin for pin in pins}
     own = {name: package.commit[:8] or package.version for name, package in local.packages.items()} | local.from_conda
     changed = [
-        f"{name} {pin.commit[:8] or pin.version or 'from a URL'} instead of {own[name]}"
+        f"{name} {pin.commit[:8] or pin.version or 'as its URL has it now'} instead of {own[name]}"
         for name, pin in by_name.items()
         if name in local.from_conda or (name in local.packages and not local.packages[name].is_pinned_by(pin))
-    ]
-    changed += [
-        f"{name} from an index instead of {package.url}"
-        for name, package in local.packages.items()
-        if package.url and not package.exact and name in by_name and package.is_pinned_by(by_name[name])
     ]
     parts = [short_list(changed, NAMED_MAX)] if changed else []
     missing = sorted(local.packages.keys() - by_name.keys() - IN_EACH_ENVIRONMENT - {OWN_DISTRIBUTION})
@@ -134,6 +130,29 @@ def other_packages(pins: Iterable[Pin], local: LocalEnvironment, why_not_declare
     if "taskd" in by_name and by_name["taskd"].version:
         yield ProjectNote(
             f"the package taskd of an index is another program: depend on the wheel of {OWN_DISTRIBUTION}"
+        )
+
+
+def doubtful_origins(pins: Iterable[Pin], project: Project, local: LocalEnvironment) -> Iterator[ProjectNote]:
+    """Notes on packages that the task gets from an index, although the user's copy may be other code.
+
+    They appear at each submission, because such a task succeeds.
+    """
+    from_index = [local.packages[pin.name] for pin in pins if pin.version and pin.name in local.packages]
+    built_here = eggs.names_built_in(Path(project.root)) if from_index else set()
+    by_reason: defaultdict[str, list[str]] = defaultdict(list)
+    for package in from_index:
+        if package.url:
+            by_reason[f"yours is from {package.url}"].append(package.name)
+        elif package.name in built_here:
+            by_reason["the project builds a package of that name"].append(package.name)
+        elif not package.has_record and package.name not in IN_EACH_ENVIRONMENT:
+            by_reason["your environment does not record where yours came from"].append(package.name)
+    for reason, names in by_reason.items():
+        yield ProjectNote(
+            f"the task gets {short_list(names, MISSING_NAMED_MAX)} from an index, but {reason}. "
+            "To use other code, put its source into the project, and install it from there with pip",
+            is_repeated=True,
         )
 
 

@@ -1,7 +1,8 @@
 """The exact packages of a project for one Python on Linux: what the user has installed, and what the project declares.
 
-uv resolves only what is declared. Installed packages are merely looked up, without their dependencies, because many
-environments that work are not consistent.
+The project's environment is the list. Its packages are merely looked up, without their dependencies, because many
+environments that work are not consistent. A resolution only tells where declared packages come from, and adds those
+that the environment lacks. It never removes a package.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import re
 import tomllib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from taskd.client.project import uv_commands
 from taskd.client.project.discovery import Project, read_metadata, uv_settings, why_unreadable
@@ -20,7 +21,8 @@ from taskd.errors import InvalidRequest
 
 # An environment does not record its indexes. This one can be told from a version such as 2.5.1+cu121.
 PYTORCH_INDEX = "https://download.pytorch.org/whl/"
-_PYTORCH_BUILD = re.compile(r"(?:torch|torchvision|torchaudio)===.+\+(cpu|xpu|cu[0-9]+|rocm[0-9.]+)")
+_BUILD = r"(cpu|xpu|cu[0-9]+|rocm[0-9.]+)"
+_PYTORCH_BUILD = re.compile(rf"(?:torch|torchvision|torchaudio)===.+\+{_BUILD}")
 _IN_UV_LOCK = re.compile(r'^name = "(.+)"\nversion = "(.+)"\nsource = \{ registry = "(.+)" \}', re.MULTILINE)
 
 
@@ -42,6 +44,8 @@ class PackageLists:
         # As by hand, a package of the project is installed if the user has installed it, even if no file lists it.
         self._own = [package.requirement(path) for path, package in local.directories.items()]
         self._exported: list[Pin] | None = None  # for all systems, if uv has a lock
+        # The index of the user's torch also has packages that belong to that build, such as triton and xformers.
+        self._pytorch_index = _index_of_build(local.packages["torch"].exact) if "torch" in local.packages else ""
 
     def as_installed(self, target: Target) -> list[Pin]:
         """The list that comes closest to the user's environment."""
@@ -49,20 +53,9 @@ class PackageLists:
         if self._project.lock is not None or has_own_settings:
             return self._locked(target)
         declared = self._declared(target)
-        by_name = {pin.name: pin for pin in declared}
-        wanted = [
-            package
-            for name, package in self._local.packages.items()
-            if (not package.is_pinned_by(by_name[name]) if name in by_name else self._local.gives_packages)
-        ]
-        installed = self._look_up(wanted, target)
-        self.has_unlisted = any(pin.name not in by_name for pin in installed)
-        # Another build than the installed one may need further packages.
-        substitutes = [pin for pin in installed if not self._local.packages[pin.name].is_pinned_by(pin)]
-        if self.why_not_declared or substitutes or any(pin.name in by_name for pin in installed):
-            declared = self._declared(target, installed, [pin.requirement for pin in substitutes])
-        names = {pin.name for pin in installed}
-        return [*(pin for pin in declared if pin.name not in names), *installed]
+        installed = self._installed(declared, target)
+        additions = self._needed_beside(installed, declared, target)
+        return _merged(installed, additions, self._needed_by_builds(installed, target))
 
     def is_same_for(self, pins: Sequence[Pin], first: Target, other: Target) -> bool:
         """Whether another Python or processor needs just the list that was made for the first, and finds wheels."""
@@ -70,12 +63,13 @@ class PackageLists:
         locked = self._exported or []
         if any(pin.applies(first.python) != pin.applies(other.python) for pin in locked):
             return False
-        unlocked = [pin for pin in pins if pin.name and pin not in locked and not (pin.path and pin.path.is_dir())]
+        unlocked = [pin for pin in pins if pin.name and pin not in locked and not pin.is_directory]
         overrides = [pin for pin in pins if pin.version] if self._local.packages or locked else []
         try:
             found = self._resolve(other, overrides, [pin.requirement for pin in unlocked])
-            for pin in filter(_is_from_pytorch, unlocked):
-                uv_commands.look_up(self._project, [pin.requirement], other, pytorch_index(pin.requirement))
+            for index in set(pytorch_indexes(unlocked)):
+                requirements = [pin.requirement for pin in unlocked if index in pin.indexes]
+                uv_commands.look_up(self._project, requirements, other, index)
         except InvalidRequest:
             return False
         return _versions(found) <= _versions(pins) and self._has_locked_wheels(pins, other.python)
@@ -92,23 +86,70 @@ class PackageLists:
 
     # -- Without a lock file -------------------------------------------------------------------------------------------
 
-    def _declared(self, target: Target, installed: Sequence[Pin] = (), more: Sequence[str] = ()) -> list[Pin]:
+    def _installed(self, declared: Sequence[Pin], target: Target) -> list[Pin]:
+        """The pins of the user's packages. A declared pin that fits is kept, because it names the right source."""
+        by_name = {pin.name: pin for pin in declared}
+        as_declared = []
+        others = []
+        for name, package in self._local.packages.items():
+            if name in by_name and package.is_pinned_by(by_name[name]):
+                as_declared.append(by_name[name])
+            elif name in by_name or self._local.gives_packages:
+                others.append(package)
+        looked_up = self._look_up(others, target)
+        self.has_unlisted = any(pin.name not in by_name for pin in looked_up)
+        return [*as_declared, *looked_up]
+
+    def _needed_beside(self, installed: Sequence[Pin], declared: Sequence[Pin], target: Target) -> list[Pin]:
+        """The project's directories; and all declared packages, unless the project's environment has them already."""
+        lacking = [pin for pin in declared if pin not in installed and not pin.is_directory]
+        if not lacking and not self.why_not_declared:
+            return list(declared)
+        if self._local.gives_packages:
+            present = {pin.name for pin in installed} | self._local.own_names
+            rest = self._declared(target, excluded=present)
+            if all(pin.is_directory for pin in rest):
+                return [*rest, *self._read("\n".join(self._own))]
+        overrides = [pin for pin in installed if pin not in declared]
+        return self._declared(target, overrides) if overrides else list(declared)
+
+    def _needed_by_builds(self, installed: Sequence[Pin], target: Target) -> list[Pin]:
+        """The dependencies of special builds, where neither the environment nor the declaration gives them."""
+        substitutes = [it for it in installed if it.version and not self._local.packages[it.name].is_pinned_by(it)]
+        of_pytorch = [] if self._local.gives_packages else list(filter(_is_from_pytorch, installed))
+        requirements = [pin.requirement for pin in (*substitutes, *of_pytorch)]
+        others = [pin.name for pin in installed if pin.requirement not in requirements]
+        text = uv_commands.resolve(
+            self._project,
+            requirements,
+            target,
+            is_declared=False,
+            preferred=self._preferred,
+            overrides=requirements,
+            excluded=[*self._local.from_conda, *self._local.own_names, *others],
+            extra_indexes=sorted(set(pytorch_indexes(of_pytorch))),
+        )
+        return self._read(text)
+
+    def _declared(self, target: Target, overrides: Sequence[Pin] = (), excluded: Collection[str] = ()) -> list[Pin]:
         """What the project declares. If that cannot be resolved, the user's environment is enough, as it is by hand."""
         self.why_not_declared = ""
         try:
-            return self._resolve(target, installed, more)
+            return self._resolve(target, overrides, (), excluded)
         except InvalidRequest as error:
-            has_packages = (self._local.packages.keys() | self._local.from_conda.keys()) - IN_EACH_ENVIRONMENT
-            if target.wheelhouse or not (self._local.gives_packages and has_packages):
+            names = self._local.packages.keys() | self._local.from_conda.keys() | self._local.own_names
+            if target.wheelhouse or not (self._local.gives_packages and names - IN_EACH_ENVIRONMENT):
                 raise
             self.why_not_declared = error.message
-            return self._resolve(target, installed, more)
+            return self._read("\n".join(self._own))
 
-    def _resolve(self, target: Target, overrides: Sequence[Pin], more: Sequence[str]) -> list[Pin]:
+    def _resolve(
+        self, target: Target, overrides: Sequence[Pin], more: Sequence[str], excluded: Collection[str] = ()
+    ) -> list[Pin]:
         is_declared = not self.why_not_declared and self._exported is None
         if is_declared and (why := why_unreadable(self._project)):
             raise InvalidRequest(why)
-        # uv may not see PyTorch's index here. The environment has the dependencies of its packages.
+        # This resolution does not see PyTorch's index, so the dependencies of its packages are not in the answer.
         elsewhere = list(filter(_is_from_pytorch, overrides))
         text = uv_commands.resolve(
             self._project,
@@ -117,7 +158,7 @@ class PackageLists:
             is_declared=is_declared,
             preferred=self._preferred,
             overrides=[pin.requirement for pin in overrides if pin not in elsewhere],
-            excluded=[*self._local.from_conda, *(pin.name for pin in elsewhere)],
+            excluded=[*excluded, *self._local.from_conda, *(pin.name for pin in elsewhere)],
         )
         return self._read(text if is_declared else "\n".join([text, *self._own]))
 
@@ -132,7 +173,8 @@ class PackageLists:
                 if (name := error.unavailable(wanted)) is None:
                     raise
             requirement = wanted.pop(name)
-            if (index := pytorch_index(requirement)) and not target.wheelhouse:
+            index = _index_of_build(requirement) or self._pytorch_index
+            if index and "===" in requirement and not target.wheelhouse:
                 with contextlib.suppress(UvFailed):
                     found += self._read(uv_commands.look_up(self._project, [requirement], target, index))
                     continue
@@ -158,6 +200,8 @@ class PackageLists:
         pins = [pin for pin in self._exported if pin.applies(target.python)]
         names = {pin.name for pin in pins}
         pins = [pin for pin in pins if self._local.from_conda.get(pin.name) != pin.version]
+        if self._local.gives_packages:
+            pins = [pin for pin in pins if pin.is_directory or pin.name not in self._local.own_names]
         if target.wheelhouse:  # Packages from git and other URLs have to be there as wheels.
             wanted = [pin.line if pin.version else pin.name for pin in pins if pin.path is None]
             found = self._read(uv_commands.look_up(self._project, wanted, target))
@@ -210,14 +254,30 @@ class PackageLists:
         return all(fitting.search(str(it["wheels"])) for it in needed if "wheels" in it)
 
 
-def pytorch_index(requirement: str) -> str:
+def pytorch_indexes(pins: Iterable[Pin]) -> list[str]:
+    """The URLs of PyTorch's indexes from which these packages come. Its pages for --find-links are not indexes."""
+    index = re.compile(rf"{re.escape(PYTORCH_INDEX)}(nightly/)?{_BUILD}/?")
+    return [url for pin in pins for url in pin.indexes if index.fullmatch(url)]
+
+
+def _index_of_build(requirement: str) -> str:
     """The index for a special build of PyTorch; empty for any other requirement."""
     build = _PYTORCH_BUILD.fullmatch(requirement)
-    return PYTORCH_INDEX + build[1] if build else ""
+    channel = "nightly/" if ".dev" in requirement else ""
+    return f"{PYTORCH_INDEX}{channel}{build[1]}" if build else ""
 
 
 def _is_from_pytorch(pin: Pin) -> bool:
-    return pytorch_index(pin.requirement) in pin.indexes
+    return bool(pytorch_indexes([pin]))
+
+
+def _merged(*lists: Sequence[Pin]) -> list[Pin]:
+    """All packages, sorted by name. If several lists have a name, the first list wins."""
+    merged: list[Pin] = []
+    for pins in lists:
+        taken = {pin.name for pin in merged if pin.name}
+        merged += [pin for pin in pins if pin.name not in taken]
+    return sorted(merged, key=lambda pin: pin.name)
 
 
 def _versions(pins: Iterable[Pin]) -> set[tuple[str, str]]:

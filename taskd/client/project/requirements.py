@@ -42,6 +42,11 @@ class Pin(NamedTuple):
         return self.line.startswith("-e ")
 
     @property
+    def is_directory(self) -> bool:
+        """Whether the package is built from a directory of this machine."""
+        return self.path is not None and self.path.is_dir()
+
+    @property
     def version(self) -> str:
         """The exact version; empty for a URL or a path."""
         found = re.match(r"[^ ;=]+==([^ ;]+)", self.line)

@@ -1,7 +1,7 @@
 """The exact versions of a project's packages, and the versions of Python that they are for.
 
 uv needs the network to resolve versions. So its answer is kept until the project's files or the user's environment
-change, and all tasks of the project get the same packages.
+change, and all tasks of the project get the same packages. Only a branch or a URL is asked for at each submission.
 """
 
 from __future__ import annotations
@@ -40,6 +40,8 @@ _OTHER_LISTS = {
 # Patterns of the files that can list the dependencies of a package.
 _PACKAGE_FILES = (PYPROJECT, UV_SETTINGS, "setup.py", "setup.cfg", "*requirements*", "requirements/*", *_OTHER_LISTS)
 _CODE_AND_TEXT = (".py", ".pyx", ".c", ".cpp", ".cu", ".h", ".md", ".rst")
+_COMMIT_OR_HASH = re.compile(r"(?:@|sha256[:=])([0-9a-f]{40,})")
+_SHORT_COMMIT_CHARS = 7  # as git abbreviates
 
 DOUBTFUL_KEPT_S = 60.0  # An answer that a fault of the network may have caused is kept only so long.
 
@@ -93,6 +95,12 @@ def resolution_of(
     is_doubtful = lists.why_not_declared or any(
         it.exact and (it.url or "+" in it.version) and it not in kept for it in installed
     )
+    if any(_can_move(pin, project, local) for pin in found.pins):
+        expires_s = 0.0  # The record still keeps the versions of the other packages.
+    elif is_doubtful:
+        expires_s = time.time() + DOUBTFUL_KEPT_S
+    else:
+        expires_s = math.inf
     resolution = Resolution(
         write_pins(found.pins),
         found.pythons,
@@ -101,7 +109,7 @@ def resolution_of(
         lists.has_unlisted,
         lists.why_not_declared,
         {it.name: modules for it in kept if not it.url and (modules := it.largest_modules())},
-        time.time() + DOUBTFUL_KEPT_S if is_doubtful else math.inf,
+        expires_s,
     )
     _RESOLUTIONS.remember({key: [_digest(project, resolution, conditions), bool(python), *resolution]})
     return resolution
@@ -116,6 +124,19 @@ def versions_in_other_lists(project: Project) -> dict[str, str]:
             found = re.findall(pattern, path.read_text("utf-8", "replace"), re.MULTILINE)
             versions |= {canonicalize_name(package): version for package, version in found}
     return versions
+
+
+def _can_move(pin: Pin, project: Project, local: LocalEnvironment) -> bool:
+    """Whether a package comes from a branch, a tag or a URL, and nothing of the user's fixes its content."""
+    assert project.manifest is not None
+    is_from_url = not pin.version and pin.path is None
+    is_installed = pin.name in local.packages and local.packages[pin.name].is_pinned_by(pin)
+    if not is_from_url or is_installed or project.lock is not None:
+        return False
+    files = with_includes(project.manifest) if project.manifest.name == REQUIREMENTS else [project.manifest]
+    declaration = "".join(file.read_text("utf-8", "replace") for file in files if file.is_file())
+    fixed_by = _COMMIT_OR_HASH.findall(pin.line)
+    return not any(digest[:_SHORT_COMMIT_CHARS] in declaration for digest in fixed_by)
 
 
 def _digest(project: Project, resolution: Resolution, conditions: object) -> str:

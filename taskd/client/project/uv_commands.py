@@ -87,7 +87,7 @@ def resolve_script(project: Project) -> str:
     """
     arguments = ["export", "--script", str(project.manifest), *_PLAIN_OUTPUT, *_own_python(project)]
     what = f"{project.manifest} cannot be resolved"
-    requirements = _run(project, arguments, what)
+    requirements = _run(project, [*arguments, "--refresh"], what)
     # Only this format names the index of each package. It is noted below the package, as `uv pip compile` does it.
     for package in tomllib.loads(_run(project, [*arguments, "--format", "pylock.toml"], what)).get("packages", ()):
         if "index" in package:
@@ -105,6 +105,7 @@ def resolve(
     preferred: Mapping[str, str],
     overrides: Sequence[str],
     excluded: Sequence[str],
+    extra_indexes: Sequence[str] = (),
 ) -> str:
     """The versions of packages and of their dependencies. Raises UvFailed.
 
@@ -116,6 +117,7 @@ def resolve(
         preferred: Versions by name, which are kept if they fit.
         overrides: Requirements that replace all others of their name.
         excluded: The names of packages that come from elsewhere, with their dependencies.
+        extra_indexes: URLs that are searched too, as by pip's --extra-index-url.
     """
     inputs = _inputs(project) if is_declared else []
     if not (inputs or more):
@@ -127,9 +129,11 @@ def resolve(
     }
     # Without --refresh, uv would use old metadata of a project that reads its dependencies from another file.
     arguments = [*inputs, *([] if target.wheelhouse or target.only_wheels else ["--refresh"])]
+    arguments += [f"--index={url}" for url in extra_indexes]
     requirements = more if inputs else [*option_lines(project), *more]
     source = project.manifest if inputs else "what the project needs"
-    return _compile(project, requirements, arguments, lists, target, f"{source} cannot be resolved")
+    what = f"{source} cannot be resolved"
+    return _compile(project, requirements, arguments, lists, target, what, are_indexes_equal=bool(extra_indexes))
 
 
 def look_up(project: Project, requirements: Sequence[str], target: Target, index: str = "") -> str:
@@ -209,6 +213,8 @@ def _compile(
     lists: Mapping[str, Sequence[str]],
     target: Target,
     what: str,
+    *,
+    are_indexes_equal: bool = False,
 ) -> str:
     """Resolve these lines of a requirements.txt, and the files among the arguments.
 
@@ -216,7 +222,7 @@ def _compile(
     """
     assert project.manifest is not None
     options = [*arguments, *_PLAIN_OUTPUT, *_options_for(target)]
-    if project.manifest.name == "requirements.txt":
+    if are_indexes_equal or project.manifest.name == "requirements.txt":
         options += ["--index-strategy", "unsafe-best-match"]  # as pip does, for which this file was written
     if name := _own_name(project):
         # A group or a dependency may need the project itself. uv would look for it on the index.

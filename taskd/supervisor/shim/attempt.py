@@ -63,7 +63,7 @@ from taskd.supervisor.shim.reader import read_directory
 from taskd.supervisor.shim.resumed_directory import ResumedDirectory
 from taskd.supervisor.shim.sessions import Sessions
 from taskd.supervisor.shim.task_files import INPUTS_VARIABLE, AttemptDirectory
-from taskd.supervisor.shim.task_setup import TaskSetup
+from taskd.supervisor.shim.task_setup import WITHOUT_USER_PACKAGES, TaskSetup
 from taskd.supervisor.shim.termination import Termination
 from taskd.supervisor.shim_messages import ProcessEnvironment, memory_full, out_of_memory
 from taskd.supervisor.workdirs import remove_contents
@@ -293,11 +293,18 @@ class ShimAttempt:
             self._transfer,
             self._staging,
             directory=self._directory,
-            worker_variables={**self._common.variables, "TMPDIR": self._directory.tmp},
+            worker_variables=self._worker_variables(),
             task_variables=self._line.environment,
         )
         self._activation = setup.run(self._stored)
         self._close_early({archive for parts in self._stored.data.values() for archive in parts.values()})
+
+    def _worker_variables(self) -> dict[str, str]:
+        """What the task gets from its worker. Its own variables, and those of its environment, replace these."""
+        variables = {**self._common.variables, "TMPDIR": self._directory.tmp}
+        if self._transfer.project is not None and not self._line.software:
+            variables |= WITHOUT_USER_PACKAGES
+        return variables
 
     def _close_early(self, archives: Collection[int]) -> None:
         """Removing an archive frees no space while it is open."""
@@ -338,9 +345,8 @@ class ShimAttempt:
         working_directory = self._enter_working_directory()
         environment = {
             **apptainer.variables(self._directory.path, self._common.variables.get("HOME", "")),
-            **self._common.variables,
+            **self._worker_variables(),
             "PWD": working_directory,
-            "TMPDIR": self._directory.tmp,
             **line.environment,
             **self._activation,
         }

@@ -8,6 +8,7 @@ docs/decisions/0071-projects.md.
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import os
 import shlex
@@ -177,7 +178,7 @@ class PythonEnvironment:
         self._installer.make_venv(step, [*arguments, self._pythons[present]])
 
     def _add_local_packages(self, venv: str) -> None:
-        """Build the project's own packages. Those with a version from git need a run of uv for each version."""
+        """Build the project's own packages. Those that need the same variables share a run of uv."""
         step = SetupStep("installing", "builds the project")
         # uv leaves this bytecode, and Python would take it for that of a new module of the same size and second.
         for bytecode in Path(venv).glob("lib/*/site-packages/__pycache__"):
@@ -185,22 +186,36 @@ class PythonEnvironment:
         installed: list[LocalPackage] = []
         cpu_s = 0.0
         earlier = installed_files.local_packages(venv)
-        for version in sorted({package.version for package in self._project.local_packages}):
-            group = [package for package in self._project.local_packages if package.version == version]
+        for variables, members in itertools.groupby(self._in_order_of_building(), self._build_variables):
+            group = list(members)
             installed += group
             # uv would keep an earlier build from a directory of the same path, unless its `cache-keys` have changed.
             again = _again([*(package.name for package in group if package.name), *earlier])
             earlier = []
             arguments = [*self._sync_arguments(venv, self._requirements_for(installed)), *again]
-            cpu_s += self._installer.build(
-                step, arguments, dict.fromkeys(VERSION_VARIABLES, version) if version else {}
-            )
+            cpu_s += self._installer.build(step, arguments, variables)
         if cpu_s > SLOW_BUILD_CPU_S:
             paths = shlex.join(package.path or "." for package in installed)
             self._host.warn(
                 f"each attempt builds {paths} again, which took {cpu_s:.0f} s of CPU time. To build it once, "
                 "make a wheel with `uv build --wheel`, and depend on that file"
             )
+
+    def _in_order_of_building(self) -> list[LocalPackage]:
+        """A build without isolation comes last, because it may import the project's other packages."""
+        return sorted(self._project.local_packages, key=lambda it: (it.path in self._not_isolated, it.version))
+
+    def _build_variables(self, package: LocalPackage) -> dict[str, str]:
+        variables = dict.fromkeys(VERSION_VARIABLES, package.version) if package.version else {}
+        if package.path in self._not_isolated:
+            # With --no-build-isolation, uv would not add the package `wheel`, which an older setuptools needs.
+            variables["PYTHONPATH"] = ":".join(map(str, Path(self._for_uv).glob("lib/*/site-packages")))
+        return variables
+
+    @functools.cached_property
+    def _not_isolated(self) -> list[str]:
+        path = Path(self._package_list, environment_archive.NOT_ISOLATED)
+        return msgspec.json.decode(path.read_bytes(), type=list[str]) if path.exists() else []
 
     def _requirements_for(self, packages: Sequence[LocalPackage]) -> str:
         """The path of a new requirements file with these packages."""

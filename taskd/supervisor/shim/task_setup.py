@@ -25,6 +25,14 @@ from taskd.supervisor.shim_messages import Assign, SetupStep
 from taskd.system.programs import find_pythons
 
 DOWNLOADS = CacheKey("downloads")  # uv's own cache. With it, a new environment downloads only the changed packages.
+# With these variables, a project does not see what somebody has installed into the home directory on the worker.
+WITHOUT_USER_PACKAGES = {
+    "PYTHONNOUSERSITE": "1",
+    "R_LIBS_USER": "NULL",
+    # R's files in the home directory often add libraries. Relative names leave only the files of the project.
+    "R_ENVIRON_USER": ".Renviron",
+    "R_PROFILE_USER": ".Rprofile",
+}
 
 
 def cache_keys(transfer: FileTransfer, stored: Sequence[int]) -> dict[CacheKey, dict[str, int]]:

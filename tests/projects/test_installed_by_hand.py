@@ -1,0 +1,241 @@
+"""The user fills an environment with the commands of a README. A task sees the same packages, from the same sources."""
+
+from __future__ import annotations
+
+import ensurepip
+import os
+import subprocess
+import sys
+import warnings
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from taskd.client import Client
+from taskd.client.project import package_list
+from taskd.system.uv_program import find_uv
+from tests.projects.samples import FLIT, OBSERVER, OWN, Files, below, script
+from tests.support.package_index import (
+    Index,
+    Taskd,
+    fill,
+    installed_wheels,
+    pyproject,
+    running_index,
+    source_files,
+    wheel,
+)
+
+OBSERVE = ["python", "tools/observe.py", "alpha", "beta", "torch", "kernels", "own"]
+# Python 3.11 brings a setuptools that still installs eggs.
+OLD_SETUPTOOLS = next(Path(ensurepip.__file__).parent.glob("_bundled/setuptools-*.whl"), None)
+COMMIT = "git init -q -b main; git add .; git -c user.name=A -c user.email=a@example.org commit -qm a"
+
+
+class Readme(NamedTuple):
+    files: Files
+    commands: str  # for the shell, with the environment activated. CUDA stands for the URL of PyTorch's index.
+    expected: str  # a part of the output by hand
+    environment: str = ".venv"
+    command: list[str] = OBSERVE
+
+
+def setup_py(name: str, more: str = "", first: str = "") -> str:
+    return f"{first}\nfrom setuptools import setup\nsetup(name='{name}', version='1.0', py_modules=['{name}'], {more})"
+
+
+def with_torch(files: Files, then: str = "true") -> Readme:
+    return Readme(files, f"pip install torch --index-url CUDA; {then}", "torch 2.0+cu121")
+
+
+LISTED = "pip install -r requirements.txt"
+TORCH_SOURCE = (
+    "[[tool.uv.index]]\nname = 'cuda'\nurl = 'CUDA'\nexplicit = true\n"
+    "[tool.uv.sources]\ntorch.index = 'cuda'\nkernels.index = 'cuda'"
+)
+WITH_SOURCE: Files = {"pyproject.toml": pyproject("own", "torch", "kernels", more=TORCH_SOURCE)}
+TORCH = {
+    "not-declared": with_torch({}),
+    "name": with_torch({"requirements.txt": "torch\nbeta"}, LISTED),
+    "version": with_torch({"requirements.txt": "torch==2.0"}),
+    "stale-version": with_torch({"requirements.txt": "torch==0.4"}),
+    "build": with_torch({"requirements.txt": "torch==2.0+cu121"}),
+    "frozen": with_torch({}, "pip freeze > requirements.txt"),
+    "index-url": with_torch({"requirements.txt": "--index-url CUDA\ntorch"}),
+    "extra-index-url": with_torch({"requirements.txt": "--extra-index-url CUDA\ntorch"}),
+    "find-links": with_torch({"requirements.txt": "-f CUDA/torch/\ntorch==2.0+cu121"}),
+    "by-a-dependency": with_torch({"requirements.txt": "trainer"}, LISTED),
+    "pyproject": with_torch({"pyproject.toml": pyproject("own", "torch>=2")}),
+    "package": with_torch({"pyproject.toml": pyproject("own", "torch", more=FLIT), "own.py": OWN}, "pip install -e ."),
+    "setup-py": with_torch(
+        {"setup.py": setup_py("own", "install_requires=['torch']"), "own.py": OWN}, "pip install -e ."
+    ),
+    "source-of-uv": with_torch(WITH_SOURCE),
+    "lock-file": with_torch(WITH_SOURCE, "uv sync"),
+    "script": with_torch(script(f"dependencies = ['torch', 'kernels', 'alpha<2']\n{TORCH_SOURCE}"))._replace(
+        command=["python", "main.py", "torch"]
+    ),
+    "environment-outside": with_torch({"requirements.txt": "torch"})._replace(environment="../shared"),
+}
+
+# The index has other code as alpha 1.0.
+ALPHA = {"setup.py": setup_py("alpha", "zip_safe=False"), "alpha.py": OWN}
+IMPORTS_BETA = ALPHA | {"setup.py": setup_py("alpha", "zip_safe=False", first="import beta")}
+IN_SRC = {"setup.py": setup_py("alpha", "zip_safe=False, package_dir={'': 'src'}"), "src/alpha.py": OWN}
+INSTALL = "python setup.py install"
+SETUP_PY: dict[str, tuple[Files, str]] = {
+    "install": ({**ALPHA}, INSTALL),
+    "develop": ({**ALPHA}, "python setup.py develop"),
+    "src": ({**IN_SRC}, INSTALL),
+    "cleaned-up": ({**ALPHA}, f"{INSTALL}; rm -rf build dist *.egg-info"),
+    "imports-a-package": ({**IMPORTS_BETA}, f"pip install beta; {INSTALL}"),
+    "also-declared": ({**below("lib/fork", ALPHA), "requirements.txt": "alpha"}, f"cd lib/fork; {INSTALL}"),
+    "also-a-dependency": (
+        {**ALPHA, "requirements.txt": "torch"},
+        f"{INSTALL}; pip install --no-deps torch cublas",
+    ),
+}
+FORK = below("fork", {"pyproject.toml": pyproject("alpha", more=FLIT), "alpha.py": OWN})
+OTHERS = {
+    "fork-of-a-declared-package": Readme({**FORK, "requirements.txt": "alpha==2.0"}, "pip install ./fork", "alpha own"),
+    "fork-of-a-locked-package": Readme(
+        {**FORK, "pyproject.toml": pyproject("own", "alpha")}, "uv sync; pip install ./fork", "alpha own"
+    ),
+    "fork-and-an-environment-outside": Readme(
+        {**FORK, "requirements.txt": "alpha"}, "pip install ./fork", "alpha own", "../shared"
+    ),
+    "dependency-removed-on-purpose": Readme(
+        {"requirements.txt": "trainer"}, "pip install --no-deps trainer", "torch is missing"
+    ),
+}
+READMES = {f"torch-{name}": readme for name, readme in TORCH.items()} | OTHERS
+
+
+@pytest.fixture(scope="module")
+def cuda(index: Index) -> Iterator[str]:
+    """The URL of an index like PyTorch's. Its torch needs other packages than the public one."""
+    index.wheels |= installed_wheels("setuptools", "wheel", "flit-core", "pip")
+    index.wheels.update([wheel("alpha", "1.0"), wheel("alpha", "2.0"), wheel("beta", "1.0"), wheel("cublas", "1.0")])
+    index.add("torch", "2.0", "Requires-Dist: alpha", "Requires-Dist: cublas")
+    index.add("trainer", "1.0", "Requires-Dist: torch")
+    with running_index() as special:
+        special.add("torch", "2.0+cu121", "Requires-Dist: alpha", "Requires-Dist: kernels")
+        special.wheels.update([wheel("alpha", "1.0"), wheel("kernels", "1.0")])
+        yield special.url.replace("client", "cu121")
+
+
+@pytest.fixture(autouse=True)
+def with_cuda(cuda: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(package_list, "PYTORCH_INDEX", cuda.removesuffix("cu121"))
+
+
+@pytest.mark.parametrize("readme", READMES.values(), ids=READMES)
+def test_a_task_has_the_packages_of_the_environment(client: Client, cuda: str, readme: Readme, monkeypatch) -> None:
+    monkeypatch.setenv("VIRTUAL_ENV", os.path.abspath(readme.environment))
+    by_hand = _follow(readme, cuda)
+    assert _as_task(client, readme.command) == (by_hand, [])
+
+
+@pytest.mark.parametrize("is_old", [False, True], ids=["egg-info", "egg"])
+@pytest.mark.parametrize("way", SETUP_PY)
+def test_what_setup_py_has_installed_comes_from_the_project(
+    client: Client, index: Index, cuda: str, way: str, is_old: bool
+) -> None:
+    setuptools = "setuptools"
+    if is_old:
+        if OLD_SETUPTOOLS is None:
+            pytest.skip("this Python brings no setuptools")
+        index.wheels[OLD_SETUPTOOLS.name] = OLD_SETUPTOOLS.read_bytes()
+        setuptools += f"=={OLD_SETUPTOOLS.name.split('-')[1]}"
+    files, commands = SETUP_PY[way]
+    by_hand = _follow(Readme(files, f"uv pip install pip {setuptools}; {commands}", "alpha own"), cuda)
+    egg = f"alpha-1.0-py3.{sys.version_info.minor}.egg/"
+    assert _as_task(client) == (by_hand.replace(egg, ""), [])
+
+
+def test_a_declared_package_that_is_missing_is_added_and_nothing_is_dropped(client: Client, cuda: str) -> None:
+    _follow(with_torch({"requirements.txt": "torch\nbeta"}), cuda)
+    output, notes = _as_task(client)
+    assert "[('alpha', '1.0'), ('beta', '1.0'), ('kernels', '1.0'), ('torch', '2.0+cu121')]" in output
+    assert [note.rpartition(": ")[2] for note in notes] == ["also beta, which the project needs"]
+
+
+@pytest.mark.parametrize(
+    ("commands", "reason", "status"),
+    [
+        (f"cd ../fork; {INSTALL}", "does not record where yours came from", 125),
+        ("pip install -e ../fork", "yours is from file://", 0),
+    ],
+)
+def test_a_package_of_another_origin_is_named_each_time_and_the_advice_works(
+    taskd: Taskd, cuda: str, commands: str, reason: str, status: int
+) -> None:
+    files = {**below("../fork", ALPHA), "requirements.txt": "alpha"}
+    _follow(Readme(files, f"uv pip install setuptools; {commands}", "", command=["true"]), cuda)
+    for _ in range(2):
+        ran = taskd("run", "--project", "--", *OBSERVE)
+        assert (ran.returncode, reason in ran.stderr) == (status, True), ran.stderr
+    by_hand = _follow(Readme({}, "cp -r ../fork .; pip install ./fork", "alpha own"), cuda)
+    ran = taskd("run", "--project", "--", *OBSERVE)
+    assert (ran.stdout, "index" in ran.stderr) == (by_hand, False), ran.stderr
+
+
+def test_a_project_without_an_environment_does_not_see_the_workers_home(taskd: Taskd, full_home: Path) -> None:
+    command = [
+        "--env",
+        f"HOME={full_home}",
+        "--",
+        os.path.realpath(sys.executable),
+        "-c",
+        "import own; print(own.VERSION)",
+    ]
+    assert taskd("run", *command).stdout == "99.0\n"
+    assert "No module named 'own'" in taskd("run", "--project", *command).stderr
+    assert taskd("run", "--project", "--env", "PYTHONNOUSERSITE=", *command).stdout == "99.0\n"
+
+
+@pytest.mark.parametrize("reference", ["", "@main", "@latest"])
+def test_a_task_gets_the_commit_that_a_branch_or_a_tag_has_now(root: Path, client: Client, reference: str) -> None:
+    upstream = root.parent / "upstream"
+    fill(root, {"requirements.txt": f"moved @ git+{upstream.as_uri()}{reference}"})
+    for value in "12":
+        fill(upstream, {**source_files("moved", value)})
+        subprocess.run(f"{COMMIT}; git tag -f latest", cwd=upstream, shell=True, check=True)
+        assert _as_task(client, ["python", "-c", "import moved; print(moved.VERSION)"]) == (f"{value}\n", [])
+
+
+def test_a_task_gets_the_file_that_a_url_has_now(root: Path, index: Index, client: Client) -> None:
+    index.changing.add("nightly")
+    fill(root, {"requirements.txt": f"nightly @ {index.url}/nightly/nightly-1.0-py3-none-any.whl"})
+    for value in "12":
+        index.wheels.update([wheel("nightly", "1.0", says=value)])
+        assert _as_task(client, ["python", "-c", "import nightly; print(nightly.VERSION)"]) == (f"{value}\n", [])
+
+
+def _follow(readme: Readme, cuda: str) -> str:
+    """Set the project up in the current directory, and return the output of its command."""
+    files: Files = {name: str(text).replace("CUDA", cuda) for name, text in readme.files.items()}
+    fill(Path.cwd(), {"ROOT": "", "tools/observe.py": OBSERVER, ".gitignore": "*.egg-info\nbuild\ndist\n", **files})
+    lines = f"""
+        uv() {{ {find_uv()} "$@"; }}
+        pip() {{ {sys.executable} -m pip --python "$VIRTUAL_ENV" "$@"; }}
+        export PIP_INDEX_URL=$UV_DEFAULT_INDEX
+        {sys.executable} -m venv --without-pip {readme.environment}
+        . {readme.environment}/bin/activate
+        ({readme.commands.replace("CUDA", cuda)}) >&2
+        "$@"
+    """
+    output = subprocess.check_output(["bash", "-ec", lines, "readme", *readme.command], text=True, timeout=120)
+    assert readme.expected in output
+    return output
+
+
+def _as_task(client: Client, command: list[str] = OBSERVE) -> tuple[str, list[str]]:
+    """The output of the command, and the notes at its submission."""
+    with warnings.catch_warnings(record=True) as notes:
+        warnings.simplefilter("always")
+        task = client.submit_command(command)
+    task.result()
+    return task.output().decode(), [str(note.message) for note in notes if "not sent" not in str(note.message)]
