@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import posixpath
 import re
@@ -33,6 +34,8 @@ BAR_DELAY_S = 0.5  # A shorter transfer shows no bar.
 REDRAW_S = 0.1
 IN_MEMORY_BYTES = 1 << 20
 FIRST_LINE_BYTES_MAX = 256  # Linux reads this much of a script to find its interpreter.
+HEADER_BYTES_MAX = 16 << 10  # #SBATCH lines are looked for in this part of a file,
+SCRIPT_WORDS_MAX = 32  # and in the files that this many words of a command name.
 SILENCE_S = 3.0  # After this time without input, print what the command is waiting for.
 # Matches interpreters. The word after an interpreter is a program file.
 INTERPRETER = re.compile(r"(.*/)?(python|bash$|sh$|perl$|Rscript$|julia$|node$)")
@@ -179,6 +182,7 @@ def check_command(
     if not words:
         return []
     _check_line_ends(words[0], words[1:])
+    _check_sbatch_lines(task, words, directory)
     missing = [] if "cwd" in task else list(_missing_arguments(task, words, inputs, directory))
     if "argv" in task and not directory:
         _check_executable(words[0], task)
@@ -284,6 +288,32 @@ def _check_executable(program: str, task: Json) -> None:
     if "." in program and os.path.isfile(program) and not _is_program(program) and not may_differ:
         name = program.removeprefix("./")
         raise click.UsageError(f"{program} is a file, not a program. To run it: chmod +x {name}; write ./{name}")
+
+
+def _check_sbatch_lines(task: Json, words: list[str], directory: str) -> None:
+    """Warn if the command names a job script of Slurm. Any word counts, because a wrapper may run the script."""
+    if any(os.path.basename(word) == "sbatch" for word in words):
+        return
+    if "array" in task and any("{" in word for word in words):
+        from taskd.client.files.entry_files import of_first_entry
+
+        words = of_first_entry(words, task["array"])
+    start = os.path.join(directory, str(task.get("cwd", "")))
+    for word in words[:SCRIPT_WORDS_MAX]:
+        script = word.rstrip(";&")
+        if _has_sbatch_lines(os.path.join(start, script)):
+            warn(clean(f"the #SBATCH lines of {script} have no effect: only sbatch reads them"))
+            return
+
+
+def _has_sbatch_lines(path: str) -> bool:
+    if not os.path.isfile(path):
+        return False
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        # Files of the kernel have the size 0, and reading one can block.
+        header = file.read(min(os.fstat(file.fileno()).st_size, HEADER_BYTES_MAX))
+        return header.lstrip().startswith(b"#") and re.search(rb"(?m)^#SBATCH\s", header) is not None
+    return False
 
 
 def _check_line_ends(program: str, arguments: list[str]) -> None:

@@ -35,7 +35,7 @@ HOSTS_MAX = 64
 HOSTS_CHARS_MAX = 240
 NOT_AS_SUBMITTER = (
     "the job will not see this directory, and its files will not appear here, because no worker runs it as you. "
-    "To send the directory, use `taskd submit --project`; to share it, see docs/how-to/slurm-scripts.md"
+    "To share it, see docs/how-to/slurm-scripts.md"
 )
 # Usual names of partitions with GPUs: general words, and models and architectures of NVIDIA and AMD.
 _GPU_PARTITION = re.compile(
@@ -178,11 +178,11 @@ def input_of(options: GivenOptions, script: str, arguments: Sequence[str], varia
     )
 
 
-def check_machines(transport: Transport, task: Json, command: str) -> None:
+def check_machines(transport: Transport, task: Json, command: str, other_way: Callable[[], str] | None = None) -> None:
     """Refuse a job that no known machine could ever run, and warn if it has to wait for a machine that is away.
 
-    Also warns if only the name of its partition asks for a GPU, or if the job cannot get this directory.
-    Raises InvalidRequest, ApiError.
+    Also warns if only the name of its partition asks for a GPU, or if the job cannot get this directory. In that case
+    `other_way` gives the lines that follow the warning. Raises InvalidRequest, ApiError.
     """
     if _GPU_PARTITION.search(task["queue"]) and not (task["gpus"] or task["exclusive"]):
         warn(command, f"the job will see no GPU, because the partition {task['queue']} does not give one: add --gpus=1")
@@ -195,7 +195,7 @@ def check_machines(transport: Transport, task: Json, command: str) -> None:
         raise
     able = [node for node in why["nodes"] if node["ever"] is not False]
     if able and "cwd" not in task and all(node.get("runs_as_owner") is False for node in able):
-        warn(command, NOT_AS_SUBMITTER)
+        warn(command, f"{NOT_AS_SUBMITTER}\n{other_way()}" if other_way else NOT_AS_SUBMITTER)
     if why["reason"] != "NoMatchingNode":
         return
     if why["nodes"] and all(node["ever"] is False for node in why["nodes"]):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from taskd.errors import InvalidRequest
@@ -87,6 +87,9 @@ class GivenOptions:
 
     def __contains__(self, option: Option[Any]) -> bool:
         return option in self._texts
+
+    def __iter__(self) -> Iterator[Option[Any]]:
+        return iter(self._texts)
 
     def get(self, option: Option[Value]) -> Value | None:
         """The value of an option; None if it was not given."""

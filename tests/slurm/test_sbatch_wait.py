@@ -55,4 +55,4 @@ def test_sbatch_says_if_no_worker_can_write_into_this_directory(
 ) -> None:
     daemon.service.runs_as_owner = runs_as_owner
     assert sbatch.run(["--wrap=true"]) == 0
-    assert ["files will not appear here" in line for line in capsys.readouterr().err.splitlines()] == [True] * lines
+    assert capsys.readouterr().err.count("files will not appear here") == lines

@@ -38,7 +38,7 @@ def run(arguments: Sequence[str]) -> int:
     task, job = job_of(script, options, os.environ)
     with connect() as transport:
         task = job_submission.after_earlier_jobs(transport, task, options)
-        job_submission.check_machines(transport, task, COMMAND.name)
+        job_submission.check_machines(transport, task, COMMAND.name, lambda: _as_submit(task, options, script, words))
         if options.get(opt.TEST_ONLY):
             print("sbatch: the job would be accepted")
             return 0
@@ -50,6 +50,12 @@ def run(arguments: Sequence[str]) -> int:
         if options.get(opt.WAIT):
             return _wait(transport, task_id, number, is_array=opt.ARRAY in options)
     return 0
+
+
+def _as_submit(task: Json, options: GivenOptions, script: JobScript, words: Sequence[str]) -> str:
+    from taskd.slurm.submit_command import SubmitCommand
+
+    return SubmitCommand(task, options, script.text, words, os.environ).advice()
 
 
 def _wait(transport: Transport, task_id: str, number: int, *, is_array: bool) -> int:
