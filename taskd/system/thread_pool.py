@@ -10,12 +10,12 @@ from contextlib import suppress
 THREADS = min(32, (os.cpu_count() or 1) + 4)  # as in the default pool of asyncio
 
 
-def started_thread_pool() -> ThreadPoolExecutor:
+def started_thread_pool(threads: int = THREADS, name: str = "") -> ThreadPoolExecutor:
     """An ordinary pool starts a thread when a call needs one, and raises RuntimeError in the caller if that fails."""
-    pool = ThreadPoolExecutor(THREADS)
+    pool = ThreadPoolExecutor(threads, thread_name_prefix=name)
     all_started = threading.Event()
     with suppress(RuntimeError):  # The limit is reached already. The pool starts the rest when it needs them.
-        for _ in range(THREADS):
+        for _ in range(threads):
             pool.submit(all_started.wait)
     all_started.set()
     return pool

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import resource
@@ -16,6 +17,7 @@ import pytest
 
 from taskd import Executor
 from taskd.client import Client
+from taskd.store.journal.journal import Journal
 from taskd.supervisor.process_tree import descendants
 from tests.support.cluster import HANDLERS, Cluster, Daemon, eventually, supervisor_pid
 from tests.support.problems import assert_all_well, assert_shown
@@ -246,6 +248,7 @@ def without_new_processes(pid: int) -> Iterator[None]:
     finally:
         for member in (group / "cgroup.procs").read_text().split():
             (top / "cgroup.procs").write_text(member)
+        eventually(lambda: not (group / "tasks").read_text())  # A thread that is just ending is not moved.
         group.rmdir()
 
 
@@ -256,6 +259,12 @@ def test_too_few_processes_by_a_control_group(lab: Cluster, who: str) -> None:
         run_entries(lab, 16)
         wait_until_out_of_order(lab, "cannot start processes")
     wait_until_it_returns(lab)
+
+
+def test_a_journal_is_synced_while_no_thread_can_be_started(tmp_path: Path) -> None:
+    """A worker syncs its journal only if a result waits for the leader, so the first time can come late."""
+    with contextlib.closing(Journal.open(tmp_path / "journal")) as journal, without_new_processes(os.getpid()):
+        asyncio.run(journal.sync())
 
 
 # -- Other kinds of tasks ----------------------------------------------------------------------------------------------

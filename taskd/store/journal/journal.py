@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import msgspec
@@ -23,6 +22,7 @@ from taskd.errors import StoreError
 from taskd.protocol.messages import AttemptEnded, AttemptKey, Term
 from taskd.store.journal.records import MAGIC, Ending, RecordReader, pack
 from taskd.system.private_files import sync_directory
+from taskd.system.thread_pool import started_thread_pool
 
 # The file is rewritten from this size on, or from twice its size after the last rewrite, if that is larger.
 COMPACT_BYTES = 8 << 20
@@ -121,7 +121,7 @@ class Journal:
         self._is_behind = False  # a write failed: the file lacks something that is in memory
         self._has_failed_fsync = False  # after a failed fsync, it is unknown which parts of this file are on disk
         self._is_entry_durable = False  # whether the directory entry of this file is durable
-        self._executor = ThreadPoolExecutor(1, thread_name_prefix="journal")
+        self._executor = started_thread_pool(1, "journal")
         self._work: asyncio.Future[None] | None = None  # the job in the thread
         self._rewrite: _Rewrite | None = None
 
