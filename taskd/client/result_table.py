@@ -82,6 +82,14 @@ def columns_of(rows: Iterable[Row]) -> list[str]:
     return sorted(columns, key=lambda column: (column == "reason", column == "worker_name"))
 
 
+def equal_columns(rows: Sequence[Row]) -> list[str]:
+    """The parameters and results that have the same value in all of several rows."""
+    if len(rows) < 2:
+        return []
+    candidates = (column for column, value in rows[0].items() if column not in OWN_COLUMNS and value is not None)
+    return [column for column in candidates if all(row.get(column) == rows[0][column] for row in rows)]
+
+
 def sorted_by(rows: Sequence[Row], column: str, *, is_descending: bool = False) -> list[Row]:
     """The rows in the order of a column: numbers, then other values as text, then rows without a value or with NaN."""
     numbers: list[tuple[float, Row]] = []

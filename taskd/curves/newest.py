@@ -1,4 +1,4 @@
-"""The newest metrics of a running command. Its shim reads them, so a flood of output costs no daemon any time."""
+"""The newest and the final metrics of a command. Its shim reads them, so a flood of output costs no daemon time."""
 
 from __future__ import annotations
 
@@ -7,9 +7,11 @@ from collections import deque
 from msgspec.structs import replace
 
 from taskd.curves.queries import StreamSeries
-from taskd.curves.series import MetricReader, most_telling, of_both_streams, shown
+from taskd.curves.series import MetricReader, Series, most_telling, of_both_streams, shown
+from taskd.formats.limits import METRIC_NAME_CHARS_MAX, METRICS_MAX
 
 TAIL_BYTES = 32 << 10  # Only so much of what a stream has written since the last look is read: about 10 ms of work.
+FINAL_ROOM_MIN = 8  # So many final numbers are kept even if the curves alone would reach METRICS_MAX.
 POINTS_KEPT = 16
 POINTS_COPIED = 250  # For a command with `resume`.
 
@@ -33,11 +35,12 @@ class StreamTail:
     def read(self, *, has_ended: bool) -> None:
         if self._unread_bytes > TAIL_BYTES:
             self.reader.skip()
+            self.reader.last_lines.clear()  # The skipped part may have newer values.
         if self._unread:
             self.reader.feed(b"".join(self._unread)[-TAIL_BYTES:])
             self._unread.clear()
             self._unread_bytes = 0
-        if has_ended and self.reader.series:
+        if has_ended and self.reader.rest.strip():
             self.reader.end()
 
     def series(self) -> StreamSeries:
@@ -61,9 +64,24 @@ class OutputTails:
         if not (stdout.reader.series or stderr.reader.series):
             return False
         series = shown(of_both_streams(stdout.reader.series, stderr.reader.series))
-        if not series:
+        final = self._final_numbers(series) if has_ended else {}
+        if not (series or final):
             return False
+        newest = {name: it.points[-1].value for name, it in most_telling(series, METRICS_MAX - len(final)).items()}
         before = self.metrics
         position = stdout.reader.newest_position or stderr.reader.newest_position
-        self.metrics = dict([*sorted(position.items()), *((name, it.points[-1].value) for name, it in series.items())])
+        # Final numbers come first, because a narrow table leaves out its last columns.
+        self.metrics = dict([*sorted(position.items()), *final.items(), *newest.items()])
         return self.metrics != before
+
+    def _final_numbers(self, curves: dict[str, Series]) -> dict[str, float]:
+        """The last final numbers that fit. A name with another value in the other stream is marked with its stream."""
+        stdout, stderr = (tail.reader.final_numbers() for tail in self.streams)
+        found = {}
+        for suffix, own, other in ((" (stderr)", stderr, stdout), (" (stdout)", stdout, stderr)):
+            for name, value in own.items():
+                rival = curves[name].points[-1].value if name in curves else other.get(name)
+                is_contested = rival is not None and rival != value
+                found[(name + suffix)[-METRIC_NAME_CHARS_MAX:] if is_contested else name] = value
+        room = max(FINAL_ROOM_MIN, METRICS_MAX - len(curves))
+        return dict(list(found.items())[-room:])

@@ -14,7 +14,8 @@ from msgspec import Meta, Struct
 from taskd.curves.lines import Axis, read_line
 from taskd.formats.limits import CURVE_POINTS_MAX, METRICS_MAX
 
-POINTS_MIN = 3  # A name with fewer points is not shown: it is usually a setting.
+POINTS_MIN = 3  # A name with fewer points has no curve.
+FINAL_LINES = 50  # So many lines are "near the end" of a stream. Progress bars and lines without letters do not count.
 NAMES_MAX = 200
 LINE_BYTES_MAX = 8 << 10  # Longer lines are skipped.
 BAR_INDENT = " " * 20
@@ -22,6 +23,7 @@ BAR_INDENT = " " * 20
 _ESCAPES = re.compile(r"\x1b\[[0-9;?]{0,40}[A-Za-z]|\x08+")
 _lines = re.compile(r"[^\r\n]{3,}").finditer
 _has_letter = re.compile(r"[^\W\d]").search
+_is_python_problem = re.compile(r'  File ".*", line [0-9]|\S+:[0-9]+: \w*Warning: |[\w.]+Error: (?![0-9]+\.)').match
 
 
 class Point(Struct, array_like=True, frozen=True, gc=False):
@@ -76,6 +78,9 @@ class MetricReader(Struct):
     rest: bytes = b""  # the unfinished line, after the character that has ended the line before it
     is_skipping: bool = False  # The start of the unfinished line is missing.
     is_in_bar: bool = False  # The last line was redrawn. Indented lines after it belong to the same progress bar.
+    is_after_problem: bool = False  # After a warning or a place in a traceback, Python quotes a line of source code.
+    line_count: int = 0
+    last_lines: dict[str, int] = {}  # for each name: `line_count` when it was last printed
 
     def feed(self, data: bytes) -> None:
         """Read the next bytes of the stream."""
@@ -103,6 +108,20 @@ class MetricReader(Struct):
         """The stream has ended."""
         self.feed(b"\n")
 
+    def final_numbers(self) -> dict[str, float]:
+        """The names near the end of the stream that have too few points for a curve, with their last values."""
+        found = {}
+        for name, line in self.last_lines.items():
+            series = self.series[name]
+            first, last = series.points[0], series.points[-1]
+            is_near_end = self.line_count - line < FINAL_LINES
+            precedes_training = bool(self.newest_position) and last.epoch is None and last.step is None
+            # Two values in one epoch and step may belong to two models, or to two sets of data.
+            is_ambiguous = series.has_varied and (first.epoch, first.step) == (last.epoch, last.step)
+            if series.size < POINTS_MIN and is_near_end and not precedes_training and not is_ambiguous:
+                found[name] = last.value
+        return found
+
     def _read(self, data: bytes) -> None:
         text = _ESCAPES.sub("", data.decode(errors="replace"))
         for match in _lines(text):
@@ -111,7 +130,12 @@ class MetricReader(Struct):
                 self.is_in_bar = text.endswith("\r", 0, match.start()) or (
                     self.is_in_bar and line.startswith(BAR_INDENT)
                 )
-                self._add_line(line)
+                if not self.is_in_bar:
+                    self.line_count += 1
+                is_quoted_code = self.is_after_problem and line.startswith("  ")
+                self.is_after_problem = _is_python_problem(line) is not None
+                if not (self.is_after_problem or is_quoted_code):
+                    self._add_line(line)
 
     def _add_line(self, line: str) -> None:
         metrics, position, counter = read_line(line)
@@ -124,6 +148,7 @@ class MetricReader(Struct):
             if series is None:
                 self._begin(name, Point(1, epoch, step, value))
                 continue
+            self.last_lines[name] = self.line_count
             series.add(epoch, step, value, is_redrawn=self.is_in_bar)
             if len(series.points) > 2 * self.points_max:
                 series.points = thinned(series.points, self.points_max)
@@ -136,13 +161,15 @@ class MetricReader(Struct):
             if constant is None:
                 return
             del self.series[constant]
+            self.last_lines.pop(constant, None)
         self.series[name] = Series([point])
+        self.last_lines[name] = self.line_count
 
 
-def most_telling(series: dict[str, Series]) -> dict[str, Series]:
-    """At most METRICS_MAX series, in their order. Those that have varied are preferred, and then the longer ones."""
+def most_telling(series: dict[str, Series], count_max: int = METRICS_MAX) -> dict[str, Series]:
+    """At most `count_max` series, in their order. Those that have varied are preferred, and then the longer ones."""
     ranked = sorted(series, key=lambda name: (not series[name].has_varied, series[name].size < POINTS_MIN))
-    kept = set(ranked[:METRICS_MAX])
+    kept = set(ranked[:count_max])
     return {name: one for name, one in series.items() if name in kept}
 
 
@@ -152,7 +179,7 @@ def of_both_streams(stdout: dict[str, Series], stderr: dict[str, Series]) -> dic
 
 
 def shown(series: dict[str, Series]) -> dict[str, Series]:
-    """The series that users see."""
+    """The series that have a curve."""
     return most_telling({name: one for name, one in series.items() if one.size >= POINTS_MIN})
 
 

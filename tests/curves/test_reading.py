@@ -94,9 +94,50 @@ def test_it_does_not_matter_how_the_output_is_cut(path: Path) -> None:
     assert bytewise.series == whole.series
 
 
-def test_a_name_needs_three_points() -> None:
-    assert (curves(epochs(1, 2)), newest(epochs(1, 2))) == ({}, {})
+def test_a_curve_needs_three_points() -> None:
+    assert (curves(epochs(1, 2)), newest(epochs(1, 2))) == ({}, {"epoch": 2, "loss": 1})
     assert newest("seed=1\n" + epochs(1, 3).rstrip()) == {"epoch": 3, "loss": 1}
+
+
+FINAL_SCORES = {
+    "test_accuracy=0.815": {"test_accuracy": 0.815},
+    "Best accuracy: 91.2%": {"Best accuracy": 91.2},
+    "best loss=0.2": {"best loss": 0.2},
+    "Test MSE 12.3\nTest NLL 3.1\nerror 404": {"Test MSE": 12.3, "Test NLL": 3.1},
+    "{'fdr': np.float64(0.1), 'tpr': tensor(0.9, device='cuda:0'), 'all': array([1, 2])}": {"fdr": 0.1, "tpr": 0.9},
+    "INFO:root:{'train': {'f1': 0.9}, 'test': {'f1': np.float64(0.8)}}": {"train f1": 0.9, "test f1": 0.8},
+    "[2026-01-31 12:30:05,123][__main__][INFO] - AUC: 0.91±0.02": {"AUC": 0.91},
+    "2026-01-31 12:30:05.123 | INFO     | __main__:main:12 - R^2: -0.5": {"R^2": -0.5},
+    "Test set: Average loss: 0.03, Accuracy: 9812/10000 (98%)": {"Test Average loss": 0.03, "Test Accuracy": 98.12},
+    "Loss on test set: 0.3\nF1 on test set: 0.9": {"Loss on test set": 0.3, "F1 on test set": 0.9},
+    "Finished training, accuracy is 0.83.": {"accuracy": 0.83},
+    "Accuracy (%): 91.5": {"Accuracy (%)": 91.5},
+    "│    test_acc    │    0.91    │": {"test_acc": 0.91},
+    "gap: array(1.e-05)": {"gap": 1e-5},
+    "acc: 0.31, 120.5 examples/s": {"acc": 0.31},
+    "acc: 0.9\n" + "\rsaving" * 99: {"acc": 0.9},
+    "acc: 0.9\n" + "saving\n" * 99: {},
+    "Forest\nacc: 0.9\nBaseline\nacc: 0.5": {},
+    "precision, recall: 0.3, 0.9\ntrain/test acc: 0.9/0.8\nf1: tensor([0.1, 0.2])": {},
+    "dev=0,333\nmAP@.5:.95 = 0.3\np = 3 x 10^-5\ntime: 2 min 3 s\nparams: 1.2 M": {},
+    '  File "a.py", line 3, in f\n    fit(alpha=0.5)\nKeyError: 3': {},
+    "/lib/a.py:12: ConvergenceWarning: stopped (status=1)\n  warn(text, stacklevel=2)": {},
+}
+
+
+@pytest.mark.parametrize(("text", "scores"), FINAL_SCORES.items(), ids=range(len(FINAL_SCORES)))
+def test_final_scores_are_read_unless_they_are_ambiguous(text: str, scores: dict[str, float]) -> None:
+    assert newest(text) == scores
+    assert newest(epochs(1, 3) + text) == newest(epochs(1, 3), text) == {"epoch": 3, "loss": 1, **scores}
+
+
+def test_a_final_score_survives_a_long_output_with_many_curves() -> None:
+    lines = (f"m{name}={step}\n" for step in range(500) for name in range(50))
+    assert newest("".join(lines) + "score: 7\n")["score"] == 7
+
+
+def test_a_final_score_is_told_from_a_curve_in_the_other_stream() -> None:
+    assert newest("loss: 7", epochs(1, 3)) == {"epoch": 3, "loss (stdout)": 7, "loss": 1}
 
 
 def test_a_bar_that_is_stuck_at_nan_is_shown_before_its_line_ends() -> None:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 import math
 import sys
+import textwrap
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext
 from functools import cache
 from shutil import get_terminal_size
@@ -40,7 +41,7 @@ from taskd.client import endpoints
 from taskd.client.answers import Result, decode_result
 from taskd.client.left_files import has_left_files
 from taskd.client.request import is_worth_repeating
-from taskd.client.result_table import FROM_OUTPUT, OWN_COLUMNS, Row, columns_of, row_of, sorted_by
+from taskd.client.result_table import FROM_OUTPUT, OWN_COLUMNS, Row, columns_of, equal_columns, row_of, sorted_by
 from taskd.errors import TaskdError
 from taskd.schema.tasks import UNFINISHED
 
@@ -70,8 +71,9 @@ shows the newest result.
 
 \b
 A task without a result shows the newest value of each number that it has
-printed at least three times, such as loss=0.31, marked with *. In CSV and
-JSON, that column is output.loss.
+printed repeatedly or near its end, such as loss=0.31, marked with *. In CSV
+and JSON, that column is output.loss. At a terminal, values that are equal in
+all rows are printed once, above the table.
 
 \b
 In CSV, text that a spreadsheet would run as a formula, such as =A1 or --fast,
@@ -159,7 +161,15 @@ def _sort_column(columns: Sequence[str], sort: str) -> str | None:
     name = sort.removeprefix("-")
     spellings = (name, FROM_OUTPUT + name, name.removeprefix(FROM_OUTPUT))
     own = next((column for column, heading in HEADINGS.items() if heading == name), None)
-    return next((column for column in spellings if column in columns), own)
+    if exact := next((column for column in spellings if column in columns), own):
+        return exact
+    similar = [column for column in columns if _plain_name(column) == _plain_name(name)]
+    return similar[0] if len(similar) == 1 else None
+
+
+def _plain_name(column: str) -> str:
+    """The same text for "Test accuracy" and "test_accuracy"."""
+    return column.removeprefix(FROM_OUTPUT).lower().replace(" ", "_")
 
 
 def _no_such_column(columns: Sequence[str], sort: str) -> str:
@@ -185,7 +195,11 @@ def _exact(value: object) -> object:
 def _table(found: Sequence[Result], rows: list[Row], sort: str | None) -> tuple[list[str], list[str]]:
     """The lines of the table for people, and the notes below it. Results and metrics share their columns."""
     columns = columns_of(rows)
-    headings = {it: clean(_heading(it, columns)) for it in columns if any(row.get(it) is not None for row in rows)}
+    sort_column = None if sort is None else _sort_column(columns, sort)
+    # In a pipe, the place of a column must not depend on its values.
+    equal = [it for it in equal_columns(rows) if it != sort_column] if sys.stdout.isatty() else []
+    shown = [it for it in columns if it not in equal]
+    headings = {it: clean(_heading(it, columns)) for it in shown if any(row.get(it) is not None for row in rows)}
     marked = {result.index for result in found if result.metrics}
     formats: dict[str, Callable[[Any], str]] = {
         "state": cache(state_text) if sys.stdout.isatty() else str,
@@ -194,14 +208,17 @@ def _table(found: Sequence[Result], rows: list[Row], sort: str | None) -> tuple[
         "reason": lambda reason: cut(clean(reason), REASON_CHARS_MAX),
     }
 
-    def cells(row: Row) -> list[str]:
+    def cells(row: Row, wanted: Iterable[str]) -> list[str]:
         plain = _metric_cell if row["index"] in marked else _cell
-        return ["" if row.get(it) is None else formats.get(it, plain)(row[it]) for it in headings]
+        return ["" if row.get(it) is None else formats.get(it, plain)(row[it]) for it in wanted]
 
-    sort_column = None if sort is None else _sort_column(columns, sort)
-    optional = [headings[it] for it in _optional_columns(rows, columns) if it in headings and it != sort_column]
+    optional = [headings[it] for it in _optional_columns(rows, shown) if it in headings and it != sort_column]
     names = list(headings.values())
-    lines, left_out = table_lines(names, map(cells, _sorted(rows, columns, sort)), flexible=names, optional=optional)
+    body = (cells(row, headings) for row in _sorted(rows, columns, sort))
+    lines, left_out = table_lines(names, body, flexible=names, optional=optional)
+    if equal:
+        values = ", ".join(f"{clean(it)}={text}" for it, text in zip(equal, cells(rows[0], equal), strict=True))
+        lines[:0] = textwrap.wrap(f"in all rows: {values}", get_terminal_size().columns, break_on_hyphens=False)
     notes = []
     if left_out:
         notes.append(f"no room for {plural(len(left_out), 'column')}: to see all, add | less -S")

@@ -100,6 +100,14 @@ function jsonOf(value) {
   return typeof value === "string" ? JSON.stringify(value) : String(value);
 }
 
+/** The parameters and results that have the same value in all of several rows. */
+export function equalColumns(rows) {
+  if (rows.length < 2) return [];
+  const candidates = [...rows[0]].filter(([column, value]) => !OWN_COLUMNS.includes(column) && value != null);
+  const isEqual = (one, other) => (typeof one === "object" ? jsonOf(one) === jsonOf(other) : one === other);
+  return candidates.filter(([column, value]) => rows.every((row) => isEqual(value, row.get(column)))).map(([column]) => column);
+}
+
 /** The rows in the order of a column: numbers, then other values as text, then rows without a value or with NaN. */
 export function sortedBy(rows, column, isDescending) {
   const numbers = [];

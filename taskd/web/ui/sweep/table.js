@@ -4,6 +4,7 @@ import { html, live, ref, repeat } from "../lib/lit.js";
 import { changed } from "../api.js";
 import { icon, many, toneOf } from "../parts.js";
 import { clipped, decimalsOf, entryAddress, headingOf, valueText } from "./labels.js";
+import { equalColumns } from "./rows.js";
 
 const ROW_PX = 28; // as in app.css
 const EXTRA_ROWS = 12; // above and below the view, for scrolling and for the keyboard
@@ -18,7 +19,9 @@ const styled = (style) => ref((element) => element && Object.assign(element.styl
 /** `sort` is [column, isDescending] or null. `onSort` gets the next such value. `tones` has the colour of each row
  * that has a line in `charts`, by its number. */
 export function resultTable(results, rows, { sort, onSort, selection, charts, tones }) {
-  const all = columnsOf(results);
+  const equal = results.memo("equal", [], () => (results.isComplete ? equalColumns(results.rows) : []))
+    .filter((column) => column !== sort?.[0]).slice(0, COLUMNS_MAX);
+  const all = columnsOf(results).filter((column) => !equal.includes(column));
   const columns = all.slice(0, COLUMNS_MAX);
   const { first, count, style } = windowOf(rows.length);
   const shown = rows.slice(first, first + count);
@@ -34,11 +37,20 @@ export function resultTable(results, rows, { sort, onSort, selection, charts, to
       ${columns.map((column, at) => cell(results, row, column, decimals[at]))}<td></td></tr>`;
   };
   if (charts.pointed?.name) showRow(rows.findIndex((row) => row.get("index") === charts.pointed.number));
-  return html`<div class="scroller" tabindex="0" role="region" aria-label="Table of results" @scroll=${scroll}>
+  return html`${equalValues(results.rows[0], equal)}
+    <div class="scroller" tabindex="0" role="region" aria-label="Table of results" @scroll=${scroll}>
       <div ${styled(style)}><table class="results" aria-rowcount=${rows.length + 1}>
         <thead><tr aria-rowindex="1"><td class="choice"></td>${columns.map((it) => heading(results, it, sort, onSort))}<td></td></tr></thead>
         <tbody>${repeat(shown, (row) => row.get("index"), rowView)}</tbody></table></div></div>
     ${all.length > COLUMNS_MAX ? html`<p>The CSV file has ${many(all.length - COLUMNS_MAX, "more column")}.</p>` : ""}`;
+}
+
+/** One line in place of the columns that are equal in all rows. */
+function equalValues(row, columns) {
+  if (!columns.length) return "";
+  const pair = (column, place) => html`${place ? ", " : ""}${clipped(column, CELL_CHARS_MAX)}=<span
+    class=${row.printed.has(column) ? "printed" : ""}>${clipped(valueText(column, row.get(column)), CELL_CHARS_MAX)}</span>`;
+  return html`<p class="calm">In all rows: ${columns.map(pair)}</p>`;
 }
 
 /** Scroll the table, but not the page, as far as the row at this place needs. */
