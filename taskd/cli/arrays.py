@@ -13,11 +13,13 @@ from taskd.cli.output import clean, note, warn
 from taskd.cli.work import json_of, objects_in
 from taskd.client.arrays import packed
 from taskd.client.request import Json
+from taskd.formats.placeholders import item_placeholders
 
+FOR_NEW_FILES = 'For new files, let your crontab run `taskd submit`: see "A folder that grows" in how-to/cron-jobs.md'
 _NOTED = "taskd.noted_sweep"  # A key in click's `Context.meta`.
 
 
-def grid_array(task: Json, each: Sequence[str], directory: str = "") -> Json:
+def grid_array(task: Json, each: Sequence[str], directory: str = "", *, is_scheduled: bool = False) -> Json:
     """The value of the field `array` for the texts of --each. `task` has all options. Raises UsageError, OSError."""
     from taskd.client.grid import Grid, check_use
 
@@ -25,6 +27,11 @@ def grid_array(task: Json, each: Sequence[str], directory: str = "") -> Json:
         raise click.UsageError("--each is for one command. For a handler, give its params with --each-line")
     try:
         grid = Grid(each, directory)
+        if is_scheduled and grid.pattern:
+            raise ValueError(
+                f"a schedule would expand {grid.pattern} only once, and never see a new file. {FOR_NEW_FILES}. "
+                f"If the value is plain text, write \"NAME='{grid.pattern}'\""
+            )
         _note_once(check_use(grid.names, task) or grid.note)
         return {"names": grid.names, "packed": packed(grid.rows(), json_of)}
     except ValueError as error:
@@ -39,6 +46,7 @@ def array_of(
     numbers: str | None,
     each_line: str | None,
     null: bool,
+    is_scheduled: bool = False,
     **limits: int | None,
 ) -> Json:
     """The field `array` for these options; empty without them. Raises UsageError."""
@@ -46,7 +54,7 @@ def array_of(
     if each and (numbers or each_line or null):
         raise click.UsageError("--each does not go with --array and --each-line: for numbers, add --each seed=1-5")
     if each:
-        return {"array": grid_array({**task, **options}, each) | limits}
+        return {"array": grid_array({**task, **options}, each, is_scheduled=is_scheduled) | limits}
     if null and (each_line is None or "type" in task):
         raise click.UsageError("--null goes with --each-line, for a command")
     if numbers is None and each_line is None:
@@ -75,8 +83,10 @@ def _note_on_items(task: Json, options: Json, numbers: str | None) -> str:
     """What looks most like a mistake in a command with --array or --each-line. Empty if nothing does."""
     command = task.get("argv", ["{}"])
     uses = [*command, *options.get("send", ())]
-    is_used = any(re.search(r"\{#?\}|TASKD_(ITEM|INDEX)", word.replace("{{}}", "")) for word in uses)
-    if any(re.search(r"\{#?\}", text) for text in (*options.get("env", {}).values(), options.get("cwd", ""))):
+    is_used = any(item_placeholders(word) or re.search(r"\{#\}|TASKD_(ITEM|INDEX)", word) for word in uses)
+    if any(
+        item_placeholders(text) or "{#}" in text for text in (*options.get("env", {}).values(), options.get("cwd", ""))
+    ):
         return "{} and {#} are not replaced in --env and --cwd. The task has $TASKD_ITEM and $TASKD_INDEX"
     if not (is_used or numbers):
         return "each task gets the same arguments. For its line, write {}, or let the program read $TASKD_ITEM"

@@ -31,6 +31,7 @@ class Axis(NamedTuple):
     names: tuple[str, ...]
     rows: Sequence[Sequence[str]]
     note: str = ""  # about a value that may be meant in another way
+    pattern: str = ""  # the first value that is a pattern of files
 
 
 class Grid:
@@ -46,6 +47,7 @@ class Grid:
         self.names = tuple(name for axis in self._axes for name in axis.names)
         self.count = math.prod(len(axis.rows) for axis in self._axes)
         self.note = next((axis.note for axis in self._axes if axis.note), "")
+        self.pattern = next((axis.pattern for axis in self._axes if axis.pattern), "")
         if twice := next((name for name in self.names if self.names.count(name) > 1), ""):
             raise ValueError(f"the name {twice} is there twice: give all its values at once, as in {twice}=1,2")
         if len(self.names) > NAMES_MAX:
@@ -94,8 +96,19 @@ def _read_axis(text: str, directory: str) -> Axis:
         raise ValueError(f"{text!r} has no name: write NAME=VALUES, such as lr=0.1,0.01 or seed=1-5, or a CSV file")
     _check_name(name)
     parts = read_values(listed)
-    values = [value for part in parts for value in _values_of(part, directory)]
-    return Axis((name,), [(value,) for value in values], _note_on(name, parts, values, directory))
+    expanded = [(part, _values_of(part, directory)) for part in parts]
+    values = [value for _, found in expanded for value in found]
+    pattern = next((part.text for part, found in expanded if _is_pattern(part, found)), "")
+    return Axis((name,), [(value,) for value in values], _note_on(name, parts, values, directory), pattern)
+
+
+def _is_pattern(part: ListedValue, values: Sequence[str]) -> bool:
+    """Whether an item of a list has matched files, or looks like a pattern for files that do not exist yet."""
+    if part.is_quoted or not re.search(r"[*?[]", part.text):
+        return False
+    has_matched = list(values) != [_with_slashes(part.text)]
+    is_like_file = "://" not in part.text and re.search(r"[*/]|\.[A-Za-z]\w*\Z", part.text) is not None
+    return has_matched or is_like_file
 
 
 def _check_name(name: str) -> None:

@@ -13,7 +13,9 @@ NAME_PATTERN = "[A-Za-z_][A-Za-z0-9_]{0,63}"  # A name can also be that of a var
 NAMES_MAX = 64
 NUMBER = "#"
 PARTS = ("stem", "name", "dir")
-ITEM_BRACES = re.compile(r"\{\{#?\}\}|\{\}|(?<!\$)\{#\}")  # The placeholders of an array without names.
+_ITEM_PART = rf"\.(?:{'|'.join(PARTS)})"
+# The placeholders of an array without names.
+ITEM_BRACES = re.compile(rf"\{{\{{(?:#|{_ITEM_PART})?\}}\}}|\{{\}}|(?<!\$)\{{(?:#|{_ITEM_PART})\}}")
 _SPECIAL_IN_PATTERN = re.compile(r"[*?[{,}]")
 
 
@@ -42,10 +44,7 @@ class Placeholders:
             if found["key"] == NUMBER:
                 return str(number)
             name, _, part = found["key"].partition(".")
-            value = part_of(values[name], part)
-            # The name of a file, such as "-rf" from "./-rf.png", must not become an option.
-            is_option = not found.start() and value.startswith("-") and not values[name].startswith("-")
-            return convert(f"./{value}" if is_option else value)
+            return convert(_part_at(found.start(), values[name], part))
 
         return self._pattern.sub(replacement, text) if "{" in text else text
 
@@ -60,10 +59,31 @@ def part_of(path: str, part: str) -> str:
     return name if part == "name" else name.rpartition(".")[0] or name
 
 
+def _part_at(position: int, path: str, part: str) -> str:
+    """A part of a path, for this position in an argument. "-rf" from "./-rf.png" must not become an option."""
+    value = part_of(path, part)
+    is_option = position == 0 and value.startswith("-") and not path.startswith("-")
+    return f"./{value}" if is_option else value
+
+
 def fill_item(text: str, number: int, item: str) -> str:
-    """The text for one entry of an array without names: `{}` is its item, and `{#}` its number."""
-    values = {"{}": item, "{#}": str(number), "{{}}": "{}", "{{#}}": "{#}"}
-    return ITEM_BRACES.sub(lambda found: values[found[0]], text) if "{" in text else text
+    """The text for one entry of an array without names: `{}` is its item, `{.stem}` a part of it, `{#}` its number."""
+
+    def replacement(found: re.Match[str]) -> str:
+        key = found[0][1:-1]
+        if not key:
+            return item
+        if key == NUMBER:
+            return str(number)
+        is_literal = key.startswith("{")
+        return key if is_literal else _part_at(found.start(), item, key.removeprefix("."))
+
+    return ITEM_BRACES.sub(replacement, text) if "{" in text else text
+
+
+def item_placeholders(text: str) -> list[str]:
+    """Each placeholder in a text that `fill_item` replaces with the item, or with a part of it."""
+    return [found for found in ITEM_BRACES.findall(text) if found != "{#}" and not found.startswith("{{")]
 
 
 def as_pattern(value: str) -> str:

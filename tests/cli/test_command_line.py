@@ -496,3 +496,16 @@ def test_submit_loads_little(daemon: FakeDaemon) -> None:
         "sys.exit(', '.join(sorted(heavy & (set(sys.modules) - before))) or 0)"
     )
     subprocess.run([sys.executable, "-c", code], check=True, cwd=ROOT)
+
+
+@pytest.mark.parametrize("pattern", ["*.toml", "tasks.tom?", "a,empty/*", "day-??.csv"])
+def test_a_schedule_refuses_a_pattern_of_files(
+    taskd: Taskd, daemon: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pattern: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("tasks.toml").write_text(f'task.one = {{ each = "f={pattern}", argv = ["cat", "{{f}}"] }}')
+    add = ("schedule", "add", "nightly", "--every", "1h")
+    for work in (("--each", f"f={pattern}", "cat", "{f}"), ("--from-toml", "tasks.toml")):
+        ran = taskd(*add, *work)
+        assert (ran.code, "crontab" in ran.err) == (2, True)
+    assert "crontab" not in taskd(*add, "--each", f"f='{pattern}',1-3,[1,2],why?", "cat", "{f}").err

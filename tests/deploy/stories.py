@@ -236,6 +236,8 @@ IN_THE_CLUSTER = {
             "report.py": "import json, os\n" + block("pipelines.md", "TASKD_INPUTS"),
             "nightly.toml": block("pipelines.md", "[task.fetch]").replace("1-40", "1-4"),
             "parts/a": "",
+            "raw/a.fastq": "ACGT",
+            "sample.sh": 'wc -c "$1" > counts.tsv',
         },
         changes={
             "1-40": "1-4",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import fcntl
 import json
 import os
 import random
@@ -16,6 +17,7 @@ import pytest
 
 from taskd.client import ApiError, Client
 from tests.support.cluster import Cluster
+from tests.support.markdown import fences
 
 Taskd = Callable[..., subprocess.CompletedProcess[str]]
 
@@ -257,3 +259,53 @@ def test_the_cause_of_a_failed_pipeline_is_its_last_line(taskd: Taskd) -> None:
     assert count.startswith("25 of 25  12 failed  13 cancelled")
     assert effects == "cancelled because of an earlier task: count, merge"
     assert cause == "  all 12 failed: S{n}.fq is damaged"
+
+
+def test_a_line_has_the_parts_of_a_path(taskd: Taskd) -> None:
+    Path("in").mkdir()
+    Path("in/a [1].txt").touch()
+    Path("b.txt").touch()
+    Path("list").write_text("in/a [1].txt\nb.txt\n")
+    copy = "{.dir}/{.stem}.copy"
+    taskd("submit", "--each-line=list", "--send={.dir}/{.name}", "--fetch", copy, "--wait", "--", "cp", "{}", copy)
+    assert sorted(map(str, Path().rglob("*.copy"))) == ["b.copy", "in/a [1].copy"]
+    assert "`{.stem}` is not filled" in taskd("submit", "--each-line=list", "--shell", "echo {.stem}").stderr
+
+
+def test_the_recipe_for_a_growing_folder(shared: Cluster, tmp_path: Path) -> None:
+    def night(*new: str, socket: Path = shared.head.socket) -> tuple[bool, set[str]]:
+        """Whether the line of the crontab succeeds after these photos have arrived, and which results it brings."""
+        for name in new:
+            (photos / f"in/{name}.png").write_text("damaged" if name == "bad" else "photo")
+            os.utime(photos / f"in/{name}.png", (1, 1))
+        variables = {"HOME": str(tmp_path), "PATH": "/usr/bin:/bin", "TASKD_SOCKET": str(socket)}
+        ran = subprocess.run(["sh", "-c", line], env=variables, stdin=subprocess.DEVNULL, check=False)
+        results = list(photos.glob("out/*.jpg"))
+        for path in results:
+            path.unlink()
+        return ran.returncode == 0, {path.stem for path in results}
+
+    blocks = fences((Path(__file__).parents[2] / "docs/how-to/cron-jobs.md").read_text())
+    line = next(it.text for it in blocks if "nightly.sh" in it.text).split(maxsplit=5)[5]
+    photos = tmp_path / "photos"
+    photos.mkdir()
+    (photos / "nightly.sh").write_text(next(it.text for it in blocks if "flock" in it.text))
+    programs = tmp_path / ".local/bin"
+    programs.mkdir(parents=True)
+    for name, code in {
+        "convert": 'cp "$1" "$2" && grep -q photo "$1"',
+        "taskd": f'shift; exec {sys.executable} -m taskd submit --env PATH "$@"',  # The workers have no `convert`.
+    }.items():
+        (programs / name).write_text(f"#!/bin/sh\n{code}\n")
+        (programs / name).chmod(0o755)
+
+    assert night() == (False, set())  # The folder is missing.
+    (photos / "in").mkdir()
+    odd = {"a b", "-rf", "Jürgen's $(id) [1] {a,b}*", "two\nlines"}
+    assert night(*odd, "bad", os.fsdecode(b"\xff")) == (False, odd)
+    assert night() == (True, set())
+    with open(photos / ".lock") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        assert night("late") == (True, set())
+    assert night(socket=tmp_path / "off") == (False, set())
+    assert night("new") == (True, {"late", "new"})

@@ -24,7 +24,7 @@ from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.spec import ArraySpec, TaskSpec, encode
 from taskd.errors import InvalidRequest, TooLarge
 from taskd.formats.limits import ENTRIES_MAX, ITEMS_BYTES_MAX
-from taskd.formats.placeholders import ITEM_BRACES, NAME_PATTERN, Placeholders
+from taskd.formats.placeholders import ITEM_BRACES, NAME_PATTERN, Placeholders, item_placeholders
 from taskd.schema.tasks import ArrayRequest, Submission
 
 RANGES_MAX = 30_000
@@ -32,7 +32,6 @@ COMMAS_MAX = 100_000  # Commas in the JSON of `items`, because decoding more ite
 ENTRY_BYTES_MAX = 64 << 10  # Size of one entry of an array. Small, because the leader makes a thousand at once.
 PLACEHOLDERS_MAX = 128  # In one task. The leader fills those of a thousand entries at once.
 CHECKED_PARAMS = 1000  # Entries whose params are checked at submission. The worker checks those of later entries.
-LITERAL = "For the braces themselves, write {{}}"
 
 _RANGE = re.compile(r" *+([0-9]{1,8})(?:-([0-9]{1,8}))? *+")
 _STEP = re.compile(r"[0-9]{1,8} *")
@@ -93,9 +92,12 @@ async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | 
 
 
 def _check_items_are_not_code(spec: TaskSpec, asked: ArrayRequest) -> None:
-    if not asked.numbers and any("{}" in arrays.placeholders(code) for code in (spec.shell, *shell_code(spec.argv))):
-        text = "`{}` is not filled into the code of a shell, where a line could run as code"
-        raise InvalidRequest(f'{text}: write "$TASKD_ITEM". {LITERAL}', field="shell" if spec.shell else "argv")
+    if asked.numbers:
+        return
+    for placeholder in item_placeholders("\n".join([spec.shell, *shell_code(spec.argv)])):
+        text = f"`{placeholder}` is not filled into the code of a shell, where a line could run as code"
+        literal = f"For the braces themselves, write {{{placeholder}}}"
+        raise InvalidRequest(f'{text}: write "$TASKD_ITEM". {literal}', field="shell" if spec.shell else "argv")
 
 
 def _with_parameters(spec: TaskSpec, asked: ArrayRequest) -> TaskSpec:
@@ -250,9 +252,9 @@ def _count_placeholders(spec: TaskSpec, submission: Submission) -> int:
         count = placeholders.count_in(text)
         copies = max(Counter(placeholders.names_in(text)).values(), default=0)
     else:
-        found = ITEM_BRACES.findall("\n".join(texts))
-        count = len(found)
-        copies = found.count("{}")
+        text = "\n".join(texts)
+        count = len(ITEM_BRACES.findall(text))
+        copies = len(item_placeholders(text))
     if count > PLACEHOLDERS_MAX:
         raise TooLarge(
             f"a task of a sweep can have {PLACEHOLDERS_MAX} placeholders, and this has {count}", field="argv"

@@ -12,6 +12,7 @@ from typing import Any, ClassVar
 import click
 import msgspec
 
+from taskd.cli.arrays import FOR_NEW_FILES
 from taskd.cli.commands.submit import read_work, work_options
 from taskd.cli.files import hint_at_missing
 from taskd.cli.grouped_help import GroupedCommand
@@ -40,6 +41,7 @@ from taskd.schema.schedules import ScheduleList, ScheduleRequest, ScheduleView
 from taskd.schema.tasks import Accepted
 
 EXAMPLE = "taskd schedule add nightly --cron '30 2 * * *' -- /srv/backup.sh"
+FILE_FIELDS = {"send", "send_each", "data", "project"}
 
 _local_zone = cache(local_zone)  # `taskd schedule list` needs the zone for each schedule.
 _owner = click.option("--owner", default="", metavar="USER", help="Whose schedule it is. For administrators.")
@@ -81,8 +83,11 @@ Examples:
 
 \b
 A pattern is: minute, hour, day of the month, month, day of the week.
-All options of `taskd submit` work here too. An existing schedule is replaced;
-without a command, only its times change.""",
+An existing schedule is replaced; without a command, only its times change.
+
+\b
+Files and lists are read once, when you add the schedule, so --each takes no
+pattern of files. Download the results of a run with `taskd fetch NAME`.""",
 )
 @click.option("--schedule", "called", hidden=True)
 @click.option("--cron", metavar="PATTERN", help="When it runs, such as '30 2 * * *' for 02:30 every night.")
@@ -126,14 +131,16 @@ def add(
     work["options"].pop("parent", None)  # The leader starts the runs, not the task that adds the schedule.
     has_work = any({**work, "options": work["options"].keys() - {"submit_dir", "umask"}}.values())
     found = PreparedWork(())
+    has_files = False
     if before is not None and not has_work:
         body = _request_of(before)
     else:
-        found = read_work(session, verb=f"schedule add {called} --cron '30 2 * * *'", **work)
+        found = read_work(session, verb=f"schedule add {called} --cron '30 2 * * *'", is_scheduled=True, **work)
         hint_at_missing(found.missing)
         tasks = list(found.tasks) if found.is_list else {"name": called, **found.task}
         zone = zone or default_zone(has_cron=cron is not None)
         body = {"tasks": tasks}
+        has_files = any(task.keys() & FILE_FIELDS for task in (tasks if isinstance(tasks, list) else [tasks]))
     given = {"cron": cron or "", "every": every or 0.0, "zone": zone, "missed": missed, "overlap": overlap}
     body.update((field, value) for field, value in given.items() if value is not None)
     try:
@@ -144,6 +151,8 @@ def add(
     replaced = f" (replaces {_when(before)})" if before else ""
     then = f"still paused: taskd schedule resume {called}" if view.paused else f"next run {_next(view)}"
     click.echo(f"{called}: {_when(view)}{replaced}; {then}")
+    if has_files or work["each_line"]:
+        warn(f"every run gets your {'files' if has_files else 'lines'} as they are now. {FOR_NEW_FILES}")
     _warn_of_origin(before, view)
 
 

@@ -96,18 +96,19 @@ def read_work(
     toml: str | None,
     to: str = "",
     verb: str = "submit",
+    is_scheduled: bool = False,
     **work: Any,
 ) -> PreparedWork:
     """What the command line asks for. Raises UsageError."""
     array = {name: work.pop(name) for name in ("each", "numbers", "each_line", "null", "at_once", "max_failures")}
     task = what_to_do(command, from_json=source, from_toml=toml, verb=verb, **work)
-    fields = {**options, **array_of(task, options, **array)}
+    fields = {**options, **array_of(task, options, is_scheduled=is_scheduled, **array)}
     input_path = fields.pop("input", None)
     if input_path == "-" and "-" in (source, array["each_line"]):
         raise click.UsageError("standard input can only be read once: name a file for --input")
     fields = conditions(session, fields)
     if toml is not None:
-        tasks = _tasks_of_toml(toml, fields)
+        tasks = _tasks_of_toml(toml, fields, is_scheduled=is_scheduled)
         steps = prepare(session, tasks, to=to, directory=os.path.dirname(toml), input_path=input_path)
         return steps._replace(is_list=True, names=[task["name"] for task in tasks], run=tasks[0]["labels"]["run"])
     prepared = prepare(session, [task | fields], to=to, input_path=input_path)
@@ -117,7 +118,7 @@ def read_work(
     return prepared._replace(tasks=(prepared.task | line for line in lines), is_list=True)
 
 
-def _tasks_of_toml(toml: str, options: Json) -> list[Json]:
+def _tasks_of_toml(toml: str, options: Json, *, is_scheduled: bool) -> list[Json]:
     """The tasks of a file. Paths in --send and --data are added to those of each task."""
     from taskd.cli.task_file import read_tasks
 
@@ -130,7 +131,7 @@ def _tasks_of_toml(toml: str, options: Json) -> list[Json]:
         task.update({name: [*task.get(name, ()), *more] for name, more in paths.items()})
         if (each := task.pop("each", None)) is not None:
             texts = [each] if isinstance(each, str) else [str(text) for text in each]
-            task["array"] = task.get("array", {}) | grid_array(task, texts, directory)
+            task["array"] = task.get("array", {}) | grid_array(task, texts, directory, is_scheduled=is_scheduled)
     return tasks
 
 
@@ -158,7 +159,8 @@ To download the --fetch files, add --wait, or run `taskd fetch` later.
 
 \b
 For the value in/a.avi, {NAME.name} is a.avi, {NAME.stem} is a, and {NAME.dir}
-is in. Write {{NAME}} to pass {NAME} unchanged. Quoted values are taken
+is in. With --each-line, these are {.name}, {.stem} and {.dir}.
+Write {{NAME}} to pass {NAME} unchanged. Quoted values are taken
 literally, for example --each "size='64-128','a,b'".
 
 \b

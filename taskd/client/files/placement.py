@@ -25,7 +25,7 @@ from taskd.files.patterns import ANY_DIRECTORIES, for_any_entry, matches, split_
 from taskd.files.results import State, result_name, state_of
 from taskd.files.tar import PERMISSIONS, Header
 from taskd.files.writing import replace_file
-from taskd.formats.placeholders import Placeholders
+from taskd.formats.placeholders import Placeholders, item_placeholders
 from taskd.schema.tasks import UNFINISHED
 
 
@@ -332,15 +332,15 @@ def _obstacle_to(member: Header, archive: IncomingArchive, directories: Collecti
 
 
 def _with_items_for_names(pattern: str, result: Result) -> str:
-    """The pattern with `{}` for each named placeholder.
+    """The pattern with `{}` for each named placeholder, and for each part of an item.
 
     The values come from the daemon, so they must not choose which files are overwritten.
     """
     names = valid_names(result.parameters)
-    whole_directories = {f"{{{name}.dir}}" for name in names}  # Such a step may also be ".".
+    whole_directories = {f"{{{name}.dir}}" for name in ("", *names)}  # Such a step may also be ".".
     pattern = "/".join(ANY_DIRECTORIES if step in whole_directories else step for step in pattern.split("/"))
-    for directory in whole_directories:
-        pattern = pattern.replace(directory, "{}")
+    for placeholder in (*whole_directories, *item_placeholders(pattern)):
+        pattern = pattern.replace(placeholder, "{}")
     return Placeholders(names).fill(pattern.replace("{#}", "{}"), dict.fromkeys(names, "{}"), 0) if names else pattern
 
 

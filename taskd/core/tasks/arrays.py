@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from taskd.core.tasks.job_numbers import later_number
 from taskd.core.tasks.spec import ArraySpec, Entry, TaskSpec
-from taskd.formats.placeholders import ITEM_BRACES, Placeholders, as_pattern, fill_item, parameters_text
+from taskd.formats.placeholders import Placeholders, as_pattern, fill_item, parameters_text
 
 NUMBER_MAX = (1 << 24) - 1
 NAME_CHARS_MAX = 255
@@ -222,11 +222,6 @@ class Entries:
         if self._block[0] != index:
             self._block = (index, unpacked(self._blocks[index]))
         return self._block[1][place]
-
-
-def placeholders(text: str) -> list[str]:
-    """Each `{}` and `{#}` in a text that an entry replaces."""
-    return [found for found in ITEM_BRACES.findall(text) if not found.startswith("{{")]
 
 
 def unpacked(block: bytes) -> list[msgspec.Raw]:
