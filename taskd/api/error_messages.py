@@ -20,7 +20,7 @@ _TYPES = {
 _PATTERNS = {  # The regular expressions of tasks.py, in words.
     "^https?://": "begin with http:// or https://",
     f"^{ARCHIVE_NAME_PATTERN}$": "be a SHA-256",
-    f"^{placeholders.NAME_PATTERN}$": "be a name of letters, digits and _ that does not begin with a digit",
+    f"^{placeholders.NAME_PATTERN}$": "be a name of letters, digits, _ and . that begins with a letter",
     "^/": "be an absolute path",
     "^3[.][0-9]{1,2}$": 'be a version of Python such as "3.11"',
     "^([0-9][.][0-9]{1,3})?$": 'be a version of glibc such as "2.28"',

@@ -52,7 +52,7 @@ def entry_ids(array: dict[str, Any]) -> Iterator[str]:
 
 def may_name_several(text: str) -> bool:
     """Whether a text has the form of `last.1-20` or `grid lr=0.1`. It can still be the name of a task."""
-    return re.search(r"\.[0-9]+-[0-9]+\Z| \w+=", text) is not None
+    return re.search(r"\.[0-9]+-[0-9]+\Z| [\w.]+=", text) is not None
 
 
 def packed(items: Iterable[Item], encode: Callable[[list[Item]], bytes]) -> list[str]:

@@ -13,7 +13,7 @@ from itertools import chain, product
 from typing import Any, NamedTuple
 
 from taskd.formats.limits import ENTRIES_MAX
-from taskd.formats.placeholders import NAME_PATTERN, NAMES_MAX, PARTS, Placeholders
+from taskd.formats.placeholders import NAME_PATTERN, NAMES_MAX, PARTS, Placeholders, variable_of
 from taskd.formats.value_lists import ListedValue, read_values
 
 _NUMBER = r"-?[0-9]+(?:[.][0-9]+)?(?:e-?[0-9]+)?"
@@ -76,14 +76,14 @@ def check_use(names: Sequence[str], task: Mapping[str, Any]) -> str:
                 f"{{{name}}} is not replaced in --{option.removesuffix('s')}, which is the same for all tasks"
             )
     for word, part in _WITH_PART.findall(text):
-        if word in names and part.removeprefix(".") not in PARTS:
+        if word in names and word + part not in names and part.removeprefix(".") not in PARTS:
             known = ", ".join(f"{{{word}.{other}}}" for other in PARTS)
             return f"the command gets {{{word}{part}}} as it is. taskd replaces {{{word}}}, {known}"
     shell_code = task.get("shell") or (" ".join(argv) if has_shell else "")
     used = {*Placeholders(names).names_in(text), *re.findall(r"(?<![\w-])\w+", shell_code)}
-    unused = next((name for name in names if name not in used), "")
+    unused = next((name for name in names if used.isdisjoint((name, variable_of(name)))), "")
     if unused and shell_code:
-        return f"the line has no ${unused}, so only a program that reads this variable gets the value"
+        return f"the line has no ${variable_of(unused)}, so only a program that reads this variable gets the value"
     return unused and f"the command does not get the value of {unused}. To pass it, write {{{unused}}}"
 
 
@@ -113,7 +113,7 @@ def _is_pattern(part: ListedValue, values: Sequence[str]) -> bool:
 
 def _check_name(name: str) -> None:
     if not re.fullmatch(NAME_PATTERN, name):
-        raise ValueError(f"{name!r} cannot be a name: use letters, digits and _, and begin with a letter")
+        raise ValueError(f"{name!r} cannot be a name: use letters, digits, _ and dots, and begin with a letter")
 
 
 def _values_of(part: ListedValue, directory: str) -> list[str]:

@@ -9,13 +9,13 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping
 
-NAME_PATTERN = "[A-Za-z_][A-Za-z0-9_]{0,63}"  # A name can also be that of a variable in a shell.
+NAME_PATTERN = "[A-Za-z_][A-Za-z0-9_.]{0,63}"  # Dots are for nested settings, such as Hydra's optim.lr.
 NAMES_MAX = 64
 NUMBER = "#"
 PARTS = ("stem", "name", "dir")
-_ITEM_PART = rf"\.(?:{'|'.join(PARTS)})"
+_PART = rf"\.(?:{'|'.join(PARTS)})"
 # The placeholders of an array without names.
-ITEM_BRACES = re.compile(rf"\{{\{{(?:#|{_ITEM_PART})?\}}\}}|\{{\}}|(?<!\$)\{{(?:#|{_ITEM_PART})\}}")
+ITEM_BRACES = re.compile(rf"\{{\{{(?:#|{_PART})?\}}\}}|\{{\}}|(?<!\$)\{{(?:#|{_PART})\}}")
 _SPECIAL_IN_PATTERN = re.compile(r"[*?[{,}]")
 
 
@@ -23,13 +23,14 @@ class Placeholders:
     """Finds and fills the placeholders for these names, each of which matches NAME_PATTERN."""
 
     def __init__(self, names: Iterable[str]) -> None:
-        key = "|".join([NUMBER, *(rf"{name}(?:\.(?:{'|'.join(PARTS)}))?" for name in names)])
+        self._names = tuple(names)
+        key = "|".join([NUMBER, *(f"{re.escape(name)}(?:{_PART})?" for name in self._names)])
         self._pattern = re.compile(rf"\{{(?P<literal>\{{(?:{key})\}})\}}|(?<!\$)\{{(?P<key>{key})\}}")
 
     def names_in(self, text: str) -> list[str]:
         """The name in each placeholder of a text, without NUMBER."""
         keys = (found["key"] for found in self._pattern.finditer(text))
-        return [key.partition(".")[0] for key in keys if key and key != NUMBER]
+        return [self._name_and_part(key)[0] for key in keys if key and key != NUMBER]
 
     def count_in(self, text: str) -> int:
         """How many places of a text `fill` replaces."""
@@ -43,10 +44,22 @@ class Placeholders:
                 return found["literal"]
             if found["key"] == NUMBER:
                 return str(number)
-            name, _, part = found["key"].partition(".")
+            name, part = self._name_and_part(found["key"])
             return convert(_part_at(found.start(), values[name], part))
 
         return self._pattern.sub(replacement, text) if "{" in text else text
+
+    def _name_and_part(self, key: str) -> tuple[str, str]:
+        """A declared name such as "model.name" counts before that part of "model"."""
+        if key in self._names:
+            return key, ""
+        name, _, part = key.rpartition(".")
+        return name, part
+
+
+def variable_of(name: str) -> str:
+    """The variable in which a shell gets the value of a name."""
+    return name.replace(".", "_")
 
 
 def part_of(path: str, part: str) -> str:

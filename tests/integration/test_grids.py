@@ -309,3 +309,16 @@ def test_the_recipe_for_a_growing_folder(shared: Cluster, tmp_path: Path) -> Non
         assert night("late") == (True, set())
     assert night(socket=tmp_path / "off") == (False, set())
     assert night("new") == (True, {"late", "new"})
+
+
+def test_names_can_have_dots(taskd: Taskd) -> None:
+    each = ["--each=optim.lr=0.1,0.2", "--each=net=a/b.c", "--each=net.name=d/e.f"]
+    ran = taskd("submit", *each, "--dry-run", "echo", "{optim.lr},{net.stem},{net.name},{net.name.stem}", "{optim_lr}")
+    assert ran.stdout.splitlines()[0] == "echo 0.1,b,d/e.f,e '{optim_lr}'"
+    assert ran.stderr == "taskd: 2 tasks would be submitted\n"
+    taskd("submit", *each, "--name=dots", "--fetch=out", "--wait", "--shell", 'echo "Test score: $optim_lr" | tee out')
+    assert taskd("fetch", "dots", "optim.lr=0.2", "--to", "{optim.lr}/{net.name.stem}").stdout == "0.2/e/out\n"
+    for column in ("-optim.lr", "-test_score"):
+        rows = csv.DictReader(taskd("results", "dots", "--sort", column, "--csv").stdout.splitlines())
+        assert [row["output.Test score"] for row in rows] == ["0.2", "0.1"]
+    assert "two names are one variable" in taskd("submit", "--each=a.b=1", "--each=a_b=2", "--shell", "true").stderr

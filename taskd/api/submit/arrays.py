@@ -24,7 +24,7 @@ from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.spec import ArraySpec, TaskSpec, encode
 from taskd.errors import InvalidRequest, TooLarge
 from taskd.formats.limits import ENTRIES_MAX, ITEMS_BYTES_MAX
-from taskd.formats.placeholders import ITEM_BRACES, NAME_PATTERN, Placeholders, item_placeholders
+from taskd.formats.placeholders import ITEM_BRACES, NAME_PATTERN, Placeholders, item_placeholders, variable_of
 from taskd.schema.tasks import ArrayRequest, Submission
 
 RANGES_MAX = 30_000
@@ -112,10 +112,14 @@ def _with_parameters(spec: TaskSpec, asked: ArrayRequest) -> TaskSpec:
     for name in Placeholders(asked.names).names_in("\n".join(codes)):
         text = f"{{{name}}} is not filled into the code of a shell, where a value could run as a command"
         literal = f"For the braces themselves, write {{{{{name}}}}}"
-        raise InvalidRequest(f'{text}: write "${name}". {literal}', field="shell" if spec.shell else "argv")
-    for name in filter(_SHELL_VARIABLE.fullmatch, asked.names):
+        raise InvalidRequest(
+            f'{text}: write "${variable_of(name)}". {literal}', field="shell" if spec.shell else "argv"
+        )
+    variables = {variable_of(name): f"{{{name}}}" for name in asked.names}
+    if len(variables) < len(asked.names):
+        raise InvalidRequest("two names are one variable for the shell, where . is _: rename one", field="array.names")
+    for name in filter(_SHELL_VARIABLE.fullmatch, variables):
         raise InvalidRequest(f"the shell needs its own variable {name}: choose another name", field="array.names")
-    variables = {name: f"{{{name}}}" for name in asked.names}
     for name, placeholder in variables.items():
         if name in spec.secrets or spec.env.get(name, placeholder) != placeholder:
             raise InvalidRequest(

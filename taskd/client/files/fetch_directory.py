@@ -10,7 +10,7 @@ from taskd.client.answers import Result
 from taskd.errors import InvalidRequest
 from taskd.formats.placeholders import NAME_PATTERN, PARTS, Placeholders
 
-_PLACEHOLDER = re.compile(rf"(?<!\{{)\{{((?:{NAME_PATTERN})?)(?:\.(?:{'|'.join(PARTS)}))?\}}")
+_PLACEHOLDER = re.compile(rf"(?<!\{{)\{{((?:{NAME_PATTERN})?(?:\.(?:{'|'.join(PARTS)}))?)\}}")
 
 
 def directory_for(template: str, result: Result) -> str:
@@ -46,7 +46,7 @@ def check_template(template: str, names: Sequence[str] | None) -> None:
 
 def _check_names(template: str, names: Sequence[str]) -> None:
     for word in _PLACEHOLDER.findall(template):
-        if word not in names:
+        if not Placeholders(names).names_in(f"{{{word}}}"):
             known = ", ".join(f"{{{name}}}" for name in ("#", *names))
             raise InvalidRequest(f"--to {template}: {{{word}}} is not known; these are: {known}")
 
