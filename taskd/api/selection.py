@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import chain, islice
 from typing import cast
 
 from msgspec.structs import replace
@@ -23,7 +23,7 @@ from taskd.core.tasks.sweeps import Sweep
 from taskd.errors import Ambiguous, Forbidden, InvalidRequest, NotFound, TooLarge, short_list
 from taskd.formats.limits import IDS_MAX
 from taskd.formats.placeholders import NAMES_MAX
-from taskd.formats.value_lists import NEXT_CHOICE, ListedValue, as_listed, read_choices
+from taskd.formats.value_lists import NEXT_CHOICE, NUMBER_CHOICE, ListedValue, as_listed, read_choices
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.tasks import Selection
 from taskd.store.base import Query, Store
@@ -37,7 +37,6 @@ CHOICES_SHOWN = 10  # Tasks that an error lists if several have the same job num
 _JOB_NUMBER = re.compile(r"[0-9]{9,10}")
 _ENDING = re.compile(r"[0-9a-f-]{4,36}")
 _SHOWN_ID = re.compile(r"(?=.*[0-9])(?=.*[a-f])[0-9a-f]{8,}")
-_NUMBERS = re.compile(r"(?<=.)\.[0-9]+(-[0-9]+)?\Z")
 _FORMS = "give a name, an id, at least the last 4 characters of an id, or `last` for your newest task"
 _STATE_WORDS = {
     state.word: tuple(int(same) for same in TaskState if same.word == state.word) for state in TaskState
@@ -101,12 +100,12 @@ async def _find_each(text: str, request: ApiRequest, service: Service, field: st
 async def find_entries(
     text: str, request: ApiRequest, service: Service, field: str
 ) -> tuple[Sweep, Iterator[int]] | None:
-    """The sweep and the numbers for `ID.17`, `ID.1-20` or `ID lr=0.1 seed=1-3`. None if the text names a whole task.
+    """The sweep and the numbers for `ID.17`, `ID.1-20,25` or `ID lr=0.1 seed=1-3`. None for a whole task.
 
     Raises the same as find_row, also if the sweep has no such entry.
     """
     ends = [found.start() for found in islice(NEXT_CHOICE.finditer(text), NAMES_MAX)]
-    ends += [found.start() for found in _NUMBERS.finditer(text)]
+    ends += [found.start() for found in NUMBER_CHOICE.finditer(text)]
     if not ends:
         return None
     name = text[: ends[0]]
@@ -119,14 +118,24 @@ async def find_entries(
         return None
     sweep = await Sweeps(service).of(await find_array(name or " ", request, service, field))
     choice = text[len(name) + 1 :]
-    if text[len(name)] == ".":
-        bounds = read_range(choice, field)
-        if next(sweep.numbers(*bounds), None) is None:
-            raise NotFound(f"there is no task {choice} in this sweep", field=field)
-        return sweep, sweep.numbers(*bounds)
     if len(choice) > CHOICES_CHARS_MAX:
         raise TooLarge(f"at most {CHOICES_CHARS_MAX} characters can choose the tasks of a sweep", field=field)
+    if text[len(name)] == ".":
+        return sweep, _numbers_in(choice, sweep, field)
     return sweep, iter(await _numbers_with(read_choices(choice), sweep, service, field))
+
+
+def _numbers_in(text: str, sweep: Sweep, field: str) -> Iterator[int]:
+    """The numbers of a sweep in a list such as "1-20,25", in order. Raises NotFound if an item names no entry."""
+    ranges = []
+    start = 0  # Ranges may overlap, and each number counts once.
+    for (first, last), item in sorted((read_range(item, field), item) for item in text.split(",")):
+        if next(sweep.numbers(first, last), None) is None:
+            raise NotFound(f"there is no task {item} in this sweep", field=field)
+        if last >= start:
+            ranges.append(sweep.numbers(max(first, start), last))
+            start = last + 1
+    return chain.from_iterable(ranges)
 
 
 async def _numbers_with(

@@ -13,8 +13,8 @@ import click
 from taskd.cli.output import short
 from taskd.cli.parameters import PAIR, without_conflicts
 from taskd.cli.session import Session, completion
-from taskd.client.arrays import may_name_several
-from taskd.formats.value_lists import CHOICE
+from taskd.client.arrays import SHORT_ID_CHARS, may_name_several
+from taskd.formats.value_lists import CHOICE, NEXT_CHOICE, NUMBER_CHOICE
 
 STATES = (
     "unfinished",
@@ -113,6 +113,21 @@ def references(words: Iterable[str]) -> tuple[str, ...]:
         else:
             found.append(_task_id(word))
     return tuple(found)
+
+
+def listed_references(text: str) -> tuple[str, ...]:
+    """The tasks in the value of an option. Commas separate tasks, except in `grid.1,3` and in `grid lr=1,2`."""
+    if NEXT_CHOICE.search(text):
+        return (text,)
+    found: list[str] = []
+    for word in text.split(","):
+        is_id = word.isdigit() and len(word) >= SHORT_ID_CHARS
+        continues_numbers = bool(found) and "." not in word and NUMBER_CHOICE.search(f"{found[-1]},{word}") is not None
+        if continues_numbers and not is_id:
+            found[-1] += f",{word}"
+        else:
+            found.append(word)
+    return tuple(map(_task_id, found))
 
 
 def ids_argument(function: Function) -> Function:

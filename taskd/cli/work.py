@@ -29,6 +29,7 @@ from taskd.cli.parameters import (
     count,
     without_conflicts,
 )
+from taskd.cli.selection import listed_references, references
 from taskd.cli.session import Session
 from taskd.client import endpoints
 from taskd.client.directory import current_directory, current_umask
@@ -295,13 +296,13 @@ def conditions(session: Session, options: Json) -> Json:
     """
     found = []
     for given in options.get("after", ()):
-        for text in [given] if "=" in given else given.split(","):  # The commas in `grid lr=1,2` separate values.
+        for text in listed_references(given):
             task = re.sub(r"^\w+:", "", text)
             kind = text.removesuffix(task)
             if kind not in ("", "any:", "failed:"):
                 ways = f"--after {task}, --after any:{task} or --after failed:{task}"
                 raise click.UsageError(f"--after {text}: write {ways}")
-            found += [kind + task_id for task_id in session.whole_ids([task])]
+            found += [kind + task_id for task_id in session.whole_ids(references([task]))]
     return {**options, "after": found} if found else options
 
 

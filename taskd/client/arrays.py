@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import binascii
-import re
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any, TypeVar
 
 from taskd.formats.limits import ENTRIES_MAX, ITEMS_BYTES_MAX
+from taskd.formats.value_lists import NEXT_CHOICE, NUMBER_CHOICE
 
 SHORT_ID_CHARS = 8
 BLOCK_ITEMS = 1000
@@ -52,7 +52,9 @@ def entry_ids(array: dict[str, Any]) -> Iterator[str]:
 
 def may_name_several(text: str) -> bool:
     """Whether a text has the form of `last.1-20` or `grid lr=0.1`. It can still be the name of a task."""
-    return re.search(r"\.[0-9]+-[0-9]+\Z| [\w.]+=", text) is not None
+    numbers = NUMBER_CHOICE.search(text)
+    has_several_numbers = numbers is not None and not numbers[0].removeprefix(".").isdigit()
+    return has_several_numbers or NEXT_CHOICE.search(text) is not None
 
 
 def packed(items: Iterable[Item], encode: Callable[[list[Item]], bytes]) -> list[str]:

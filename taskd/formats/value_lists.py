@@ -14,6 +14,8 @@ from taskd.formats.placeholders import NAME_PATTERN
 
 CHOICE = re.compile(f"({NAME_PATTERN})=")  # how a choice of tasks by a parameter begins
 NEXT_CHOICE = re.compile(f" (?={NAME_PATTERN}=)")
+_NUMBERS = "[0-9]+(?:-[0-9]+)?"
+NUMBER_CHOICE = re.compile(rf"(?<=.)\.{_NUMBERS}(?:,{_NUMBERS})*\Z")  # the end of grid.17 and of grid.1-5,9
 
 _QUOTED = re.compile(r""""(?:[^"]|"")*"|'(?:[^']|'')*'""")
 _END_IN_LIST = re.compile(r",|\Z")

@@ -11,6 +11,7 @@ from math import inf
 import click
 
 from taskd.cli.output import clean, json_text, short, state_text, warn
+from taskd.cli.selection import listed_references
 from taskd.cli.session import Session, as_answer, pass_session
 from taskd.client import endpoints
 from taskd.client.errors import ConnectionLost
@@ -63,7 +64,11 @@ def events(
 ) -> None:
     """Print what happens: tasks begin and end, nodes come and go, a leader takes over, copies are lost or complete."""
     names: dict[int, str] = {}
-    with closing(_read(session, endpoints.events(kinds=kind, tasks=task), follow)) as found:
+    ids: list[str] = []
+    for text in (text for given in task for text in listed_references(given)):
+        # In the query of a URL, each comma would begin another task.
+        ids += session.whole_ids([text]) if "," in text else [text]
+    with closing(_read(session, endpoints.events(kinds=kind, tasks=ids), follow)) as found:
         for number, event in enumerate(found, 1):
             if as_json:
                 click.echo(json_text(event))

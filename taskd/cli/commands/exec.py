@@ -13,6 +13,7 @@ import click
 
 from taskd.cli.following import Printer
 from taskd.cli.output import clean, note, warn
+from taskd.cli.selection import references
 from taskd.cli.session import Session, check_local, pass_session
 from taskd.client import endpoints
 from taskd.client.request import Json
@@ -46,7 +47,7 @@ Exit code: that of the command; 125 if the connection fails.""",
 def exec_in_task(session: Session, task_id: str, command: tuple[str, ...], port: int | None) -> int:
     """Open a shell or run a command in the directory of your task, during or after its run."""
     choices = list(takewhile(CHOICE.match, command))
-    task_id = " ".join([task_id, *choices])
+    (task_id,) = references([task_id, *choices])
     command = command[len(choices) :]
     whole_id, *others = session.whole_ids([task_id])
     if others:
