@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from taskd.api.service import Service
 from taskd.core.tasks.arrays import count_of, entry_id, is_array, is_entry, number_of
-from taskd.core.tasks.spec import CANCELLED, QUEUED, SUCCEEDED, TaskState, decode_record, encode
+from taskd.core.tasks.spec import CANCELLED, OPEN, QUEUED, SUCCEEDED, TaskState, decode_record, encode
 from taskd.core.tasks.sweeps import Sweep, SweepPart, linked_arrays
 from taskd.errors import NotFound
 from taskd.protocol.messages import TaskRow, id_text
@@ -95,8 +95,9 @@ class Sweeps:
             return row
         sweep = await self.of(row.id)
         deciding = await self._deciding_part(sweep)
+        state = await self._shown_state(deciding.row)
         if len(sweep.parts) == 1:
-            return deciding.row
+            return replace(deciding.row, state=state)
         record = decode_record(deciding.row.record)
         is_telling = record.reason_code == "administrator" or (record.reason_code and deciding is sweep.newest)
         if deciding.has_ended and not is_telling:
@@ -105,13 +106,13 @@ class Sweeps:
             record.reason_code = ""
         last = max((part.row for part in sweep.parts), key=lambda row: row.changed_s)
         finished_s = 0.0 if sweep.unfinished else max(part.row.finished_s for part in sweep.parts)
-        row = replace(row, state=deciding.row.state, changed_s=last.changed_s, finished_s=finished_s)
+        row = replace(row, state=state, changed_s=last.changed_s, finished_s=finished_s)
         return replace(row, record=encode(record)).at(last.commit_id)
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
         """Like `TaskService.scan`, with one array for each sweep, and only its current entries.
 
-        That array has the state of its sweep, so filters by state need nothing more. `query.array` names a sweep.
+        That array has the state of its sweep, and filters by state use that state. `query.array` names a sweep.
         """
         rest = None
         if query.array:
@@ -123,8 +124,23 @@ class Sweeps:
             rest = entry_id(query.array, 0) if arrays else None
         elif len(self._known) > query.limit:
             self._known = {array: sweep for array, sweep in self._known.items() if len(sweep.parts) > 1}
+        wanted = query.states
+        if QUEUED in wanted and not query.array:
+            query = replace(query, states=tuple(sorted({*wanted, int(OPEN)})))
         rows, before = await self._service.tasks.scan(query)
-        return [row for row in rows if await self._is_listed(row)], before or rest
+        rows = [row for row in rows if await self._is_listed(row)]
+        rows = [replace(row, state=await self._shown_state(row)) if row.state == OPEN else row for row in rows]
+        return [row for row in rows if not wanted or row.state in wanted], before or rest
+
+    async def _shown_state(self, array: TaskRow) -> int:
+        """An open array counts as queued while no task of its sweep runs, has succeeded or has failed."""
+        if array.state != OPEN or decode_record(array.record).cancel_wanted:
+            return array.state
+        sweep = await self.of(array.id)
+        in_memory = self._service.tasks.progress(array.id) if len(sweep.parts) == 1 else None
+        count = in_memory or await self.count(sweep)
+        has_started = count["running"] or count["succeeded"] or count["failed"]
+        return array.state if has_started else int(QUEUED)
 
     async def _is_listed(self, row: TaskRow) -> bool:
         if is_entry(row.id):

@@ -59,11 +59,16 @@ def _head(live: Live, machine_count: int, width: int) -> list[str]:
     words = [""] if live.cluster == "default" else ["", f"cluster {clean(live.cluster)}"]
     if live.health != "down":
         words.append(plural(machine_count, "machine"))
+    health = _HEALTH[live.health]
     if stuck := sum(wait.count for wait in live.waits if wait.never):
-        words.append(f"{plural(stuck, 'task')} stuck")
+        text = f"{plural(stuck, 'task')} stuck"
+        if live.health == "ok":
+            health = (f"▲ {text}", "yellow")
+        else:
+            words.append(text)
     words.append(f"{clean(live.leader)} leads" if live.leader else "nobody leads")
     words.append(time.strftime("%H:%M:%S", time.localtime(live.at)))
-    return [_line([_HEALTH[live.health], ("   ".join(words), None)], width)]
+    return [_line([health, ("   ".join(words), None)], width)]
 
 
 def _machines(live: Live) -> list[_Machine]:

@@ -69,7 +69,7 @@ def test_a_machine_whose_worker_has_a_new_id_is_shown_once() -> None:
 def test_the_picture_answers_all_questions_on_80_columns() -> None:
     at = time.strftime("%H:%M:%S", time.localtime(AT_S))
     assert drawn(LIVE) == drawn(LIVE, height=None) == [
-        f"● all well   cluster lab   7 machines   4 tasks stuck   ada leads   {at}",
+        f"▲ 4 tasks stuck   cluster lab   7 machines   ada leads   {at}",
         "tasks: 25 running, 812,004 waiting, 1,203 ending per second",
         "reserved  cpus ████████░░ 78%   memory █░░░░░░░░░ 0%    gpus ██████████ 100%",
         "used      cpus █░░░░░░░░░ 10%   memory ████░░░░░░ 40%   gpus █████░░░░░ 50%",

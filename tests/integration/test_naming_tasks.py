@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from taskd.cli import main
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, eventually
 
 Taskd = Callable[[str], str]
 
@@ -78,3 +79,36 @@ def test_each_command_reports_a_missing_task_alike(taskd: Taskd, choice: str) ->
     lines = [f"{command} two{choice}" for command in commands]
     for line in (*lines, f"events --task 'two{choice}'", f"run --after 'two{choice}' true"):
         assert re.search("there is no task 7 in this sweep|no task of this sweep has k=7", taskd(line)), line
+
+
+def test_a_sweep_is_queued_until_a_task_starts(taskd: Taskd) -> None:
+    def states() -> set[str]:
+        shown = {json.loads(taskd(f"{it} --json"))["state"] for it in ("show held", "explain held", "list --name held")}
+        return shown | {it for it in ("queued", "running") if taskd(f"list --json --name held --state {it}")}
+
+    taskd("queue pause held")
+    taskd("submit --name held --queue held --array 1-2 sleep 100{}")
+    assert "cancelled 0" in taskd("cancel --name held --state running")
+    assert states() == {"queued"}
+    taskd("queue resume held")
+    eventually(lambda: states() == {"running"})
+    assert "cancelled the whole sweep" in taskd("cancel held")
+    taskd("wait held")
+
+
+def test_the_status_gives_one_reason_once(taskd: Taskd) -> None:
+    for queue in ("one", "other"):
+        taskd(f"submit --name unfit --queue {queue} --constraint host=atlantis --array 1-2 true")
+    eventually(lambda: re.search(r"stuck +4 tasks", taskd("status")))
+    assert "all well" not in taskd("status")
+    assert "cancelled 2 tasks" in taskd("cancel --name unfit --state queued")
+
+
+def test_a_terminal_shows_equal_columns_once(taskd: Taskd, monkeypatch: pytest.MonkeyPatch) -> None:
+    taskd("submit --each k=1-2 --each b=x --wait echo {b} score={k} acc=1")
+    assert "in all rows" not in taskd("results last")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    equal, heading, *_ = taskd("results last").splitlines()
+    assert (equal, "score" in heading, "acc" in heading) == ("in all rows: b=x, acc=1*", True, False)
+    assert taskd("results last --sort acc").startswith("in all rows: b=x\n")
+    assert "in all rows" not in taskd("results last.1")

@@ -139,7 +139,7 @@ def test_entries_that_never_started_are_cancelled_with_their_array(visit: Visit,
 
 def test_the_page_of_a_task_shows_its_project_and_data(open_sweep: Visit) -> None:
     page = open_sweep("12").page
-    page.get_by_text("reads the data images").wait_for()
+    page.get_by_text("reads images").wait_for()
     page.get_by_role("link", name="details").click()
     page.get_by_text("starts in its root, 31 packages, Python 3.12").wait_for()
     page.get_by_text("each attempt continues with all files of the one before it").wait_for()

@@ -19,6 +19,7 @@ from taskd.api.submit.arrays import array_ids
 from taskd.api.submit.dependencies import WHOLE_TASKS
 from taskd.api.submit.notifications import notifications_for
 from taskd.api.submit.validate import new_tasks
+from taskd.api.sweeps import Sweeps
 from taskd.core.events import NewTask, RunLeftOut
 from taskd.core.tasks.schedule import OVERLAPS, Access, Schedule, ScheduledRun, decode_schedule, watermark_name
 from taskd.core.tasks.spec import SUCCEEDED, TaskState
@@ -219,6 +220,9 @@ async def _view(row: MetadataRow, service: Service) -> ScheduleView:
     dealt_s = max(service.cluster.metadata.watermark(row.owner, watermark_name("dealt", row)), schedule.since_s)
     last_s = _last_s(row, schedule, service)
     states = await _states(row, schedule, last_s, service) if last_s else {}
+    if open_arrays := [task_id for task_id, state in states.items() if state == TaskState.OPEN]:
+        sweeps = Sweeps(service)
+        states |= {array.id: (await sweeps.whole(array)).state for array in await service.tasks.rows(open_arrays)}
     # An unfinished state if there is one, otherwise the worst final state.
     state = max(states.values(), key=lambda state: (state < SUCCEEDED, state), default=None)
     # The last run that was due. If it is later than the last run that started, it was skipped.

@@ -336,7 +336,8 @@ async def _explain_sweep(array_id: bytes, sweeps: Sweeps, service: Service) -> E
     if len(found) > 1 and why.reason == "Entries":
         count = await sweeps.count(sweep)
         why = replace(why, text=running_text(count["running"], count["queued"] + count["to_come"]))
-    return replace(why, id=id_text(sweep.id))
+    state = TaskState((await sweeps.whole(sweep.root.row)).state)
+    return replace(why, id=id_text(sweep.id), state=state.word)
 
 
 # -- Cancelling --------------------------------------------------------------------------------------------------------

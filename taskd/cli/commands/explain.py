@@ -29,7 +29,7 @@ def explain(session: Session, task_id: str, as_json: bool) -> None:
     if as_json:
         print_json(why)
         return
-    is_open_array = is_array(why.id) and why.state == "running"
+    is_open_array = is_array(why.id) and why.state in ("queued", "running")
     is_held_by_array = why.reason == "Entries"
     text = clean(why.text)
     name = task_id if "." in task_id else short(why.id)

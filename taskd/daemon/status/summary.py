@@ -191,11 +191,13 @@ def why_tasks_wait(scheduler: Scheduler, tasks: dict[str, int], *, hides_types: 
 
 
 def _merged(waits: Iterable[LiveWait]) -> Iterable[LiveWait]:
-    """Merge the entries that differ only in their count."""
-    found: dict[tuple[str, ...], LiveWait] = {}
+    """One entry for each reason. It names a type or a queue only if all its tasks have that one."""
+    found: dict[tuple[str, str, bool], LiveWait] = {}
     for wait in waits:
-        key = (wait.type, wait.queue, wait.reason, wait.text)
+        key = (wait.reason, wait.text, wait.never)
         one = found.setdefault(key, wait)
         if one is not wait:
-            found[key] = replace(one, count=one.count + wait.count, never=one.never and wait.never)
+            type = one.type if one.type == wait.type else ""
+            queue = one.queue if one.queue == wait.queue else ""
+            found[key] = replace(one, type=type, queue=queue, count=one.count + wait.count)
     return found.values()

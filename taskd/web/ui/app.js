@@ -4,7 +4,7 @@ import { html, render } from "./lib/lit.js";
 import { follow, live, on, signIn } from "./api.js";
 import { page as nodes } from "./nodes.js";
 import { page as overview } from "./overview.js";
-import { command, overlay, short, stateOf, tabIcon, warning } from "./parts.js";
+import { command, many, overlay, short, stateOf, tabIcon, warning } from "./parts.js";
 import { problems } from "./problems.js";
 import { page as queues } from "./queues.js";
 import { page as schedules } from "./schedules.js";
@@ -57,8 +57,10 @@ const frame = () => html`<header class="top"><a class="brand" href="#/">${LOGO} 
 /** The state of the cluster and its leader, or the state of the connection to it. */
 function health() {
   if (live.state !== "live") return stateOf("retrying", live.state);
-  const { health: state, cluster, leader } = live.digest;
-  return html`<b>${stateOf(state, state === "ok" ? "all well" : state)}</b>
+  const { health: state, cluster, leader, waits } = live.digest;
+  const stuck = waits.filter((wait) => wait.never).reduce((sum, wait) => sum + wait.count, 0);
+  const withoutProblems = stuck ? stateOf("degraded", `${many(stuck, "task")} stuck`) : stateOf("ok", "all well");
+  return html`<b>${state === "ok" ? withoutProblems : stateOf(state)}</b>
     ${cluster === "default" ? "" : html`<span>cluster ${short(cluster, 24)}</span>`}
     ${leader ? html`<span>${short(leader, 24)} leads</span>` : ""}`;
 }

@@ -33,10 +33,10 @@ function remembered(path, version, isFinal) {
 /** A sweep of a list, with its count and its time left. */
 export const inDetail = (task) => remembered(`/v1/tasks/${task.id}`, task.changed, (it) => FINAL.includes(it?.state)) ?? task;
 
-/** A bar with a part for each state. */
+/** A bar with a part for each way to end. Running tasks do not fill it, because that would look like progress. */
 export function stateBar(count) {
   let start = 0;
-  const parts = ["succeeded", "failed", "cancelled", "running"].map((kind) => {
+  const parts = ["succeeded", "failed", "cancelled"].map((kind) => {
     start += count[kind];
     return svg`<rect class=${kind} x=${start - count[kind]} width=${count[kind]} height="1" />`;
   });

@@ -192,7 +192,7 @@ function summary(task) {
     html`by ${short(owner)}`, queue !== "default" && html`in queue ${short(queue)}`, node && html`on ${short(node)}`, html`submitted ${when(submitted)}`,
     started && !count && `waited ${span(started - submitted - task.earlier_seconds)}`,
     ranFor(task) && `ran ${ranFor(task)}`,
-    task.project && "runs in a project", data.length && html`reads the data ${short(data.join(", "), 60)}`,
+    task.project && "runs in a project", data.length && html`reads <code>${short(data.join(", "), 60)}</code>`,
     task.resume && (task.copied ? html`checkpoint copied ${when(task.copied)}` : task.count ? "resumes from checkpoints" : "no checkpoint copied"),
     peak && `used ${size(peak)} of memory`, progress && html`${progress.fraction === null ? "" : bar(progress.fraction, 1, "done")} ${progress.text}`,
     retry && !count && html`retried as <a href="#/task/${retry}">${shortId(retry)}</a>`,
