@@ -74,6 +74,7 @@ nodes = partial(HttpRequest, "GET", "/v1/nodes")  # all nodes that the leader kn
 queues = partial(HttpRequest, "GET", "/v1/queues")  # queues that have settings or unfinished tasks
 limits = partial(HttpRequest, "GET", "/v1/limits")  # the limits that unfinished tasks name
 file_store = partial(HttpRequest, "GET", "/v1/files")  # the space that each owner uses
+me = partial(HttpRequest, "GET", "/v1/me")  # the caller's name and rights
 handlers = partial(HttpRequest, "GET", "/v1/handlers")  # all types of tasks that have a handler
 schedules = partial(HttpRequest, "GET", "/v1/schedules")  # this user's schedules; for administrators, all
 failures = partial(HttpRequest, "GET", "/v1/failures")  # the newest failures that were not retried, by cause

@@ -187,7 +187,7 @@ def test_thousands_go_in_few_requests_and_a_refusal_says_how_far_it_came(
 
 
 def test_a_dry_run_submits_nothing(taskd: Taskd, daemon: FakeDaemon) -> None:
-    ran = taskd("submit", "--dry-run", "--cpus", "2", "--", "true")
+    ran = taskd("submit", "--dry-run", "--json", "--cpus", "2", "--", "true")
     assert json.loads(ran.out)["argv"] == ["true"]
     assert not daemon.tasks
     assert daemon.requests == ["POST /v1/tasks/plan"]

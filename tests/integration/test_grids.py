@@ -83,6 +83,7 @@ def test_the_table_has_entries_that_have_no_row_yet(shared: Cluster) -> None:
 def test_a_dry_run_prints_the_commands_and_a_file_of_tasks_has_grids(taskd: Taskd) -> None:
     ran = taskd("submit", "--array", "0-20:10", "--dry-run", "--", "echo", "a {}")
     assert (ran.stdout, ran.stderr) == ("echo 'a 0'\necho 'a 10'\necho 'a 20'\n", "taskd: 3 tasks would be submitted\n")
+    assert taskd("submit", "--dry-run", "--", "echo", "a b").stdout == "echo 'a b'\n"
     Path("run.toml").write_text("""task.squares = { each = ["n=2,3"], shell = 'echo "{\\"square\\": $((n * n))}"' }""")
     ran = taskd("submit", "--from-toml", "run.toml", "--wait")
     assert ran.returncode == 0, ran.stderr

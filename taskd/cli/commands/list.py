@@ -69,7 +69,9 @@ def list_tasks(session: Session, *, filters: dict[str, Any], count: int, is_all:
         return
     shown = tasks[:wanted]
     if shown:
-        _print(_without_common_words(shown) if "array" in filters else shown, _why_stuck(session, shown))
+        named = _without_common_words(shown) if "array" in filters else shown
+        user = session.ask(endpoints.me())["user"]
+        _print(named, _why_stuck(session, shown), user)
     if unlisted:
         click.echo(unlisted)
     if len(shown) < len(tasks):
@@ -120,10 +122,10 @@ def _why_stuck(session: Session, tasks: list[TaskView]) -> dict[str, str]:
     return found
 
 
-def _print(tasks: list[TaskView], stuck: dict[str, str]) -> None:
+def _print(tasks: list[TaskView], stuck: dict[str, str], user: str) -> None:
     now_s = time.time()
     rows = [_row(task, now_s, stuck.get(task.id, "")) for task in tasks]
-    has_owners = len({task.owner for task in tasks}) > 1
+    has_owners = any(task.owner != user for task in tasks)
     columns = [column for column in rows[0] if column != "OWNER" or has_owners]
     cells = ([row[column] for column in columns] for row in rows)
     print_table(columns, cells, flexible=[] if tasks[0].array else ["TASK"], optional=["TOOK", "MACHINE", "OWNER"])

@@ -332,13 +332,13 @@ def _show_plan(session: Session, tasks: list[Json], *, as_json: bool) -> int:
             click.echo(clean(command))
         shown = f"; these are the first {len(commands)}" if plan["count"] > len(commands) else ""
         warn(f"{plural(plan['count'], 'task')} would be submitted{shown}")
-    elif len(tasks) > 1 and not as_json:
+    elif not as_json:
         for task, example in zip(plan["tasks"], plan["examples"], strict=True):
             first = f"the first of {example['count']:,} tasks" if example["count"] > 1 else ""
             if comment := ", ".join(filter(None, (task["name"], first))):
                 click.echo(f"# {clean(comment)}")
             click.echo(clean(example["command"]))
-        warn(f"{plural(plan['count'], 'task')} would be submitted; --json shows all their options")
+        warn(f"{plural(plan['count'], 'task')} would be submitted; --json shows all options")
     else:
         print_json(plan["tasks"] if len(tasks) > 1 else plan["tasks"][0])
     return 0
