@@ -28,6 +28,7 @@ SLICE = 200
 CLOSED_AT_ONCE = 5000  # Tasks that a watch releases in one turn of the loop.
 
 _KINDS = {state: f"task.{state.word}" for state in TaskState}
+_KINDS[TaskState.OPEN] = "task.queued"  # When an array opens, none of its entries has started.
 
 
 class TaskWatch:
