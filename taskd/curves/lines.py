@@ -27,11 +27,11 @@ _AXES: dict[str, Axis] = {
 }
 _NOT_AN_AXIS = frozenset({"best", "per", "max", "min", "num", "n", "start", "last", "s", "ms", "sec", "time"})
 _SPLITS = frozenset({"train", "training", "val", "valid", "validation", "test", "testing", "eval", "evaluation"})
-_WITHOUT_SPLIT = _SPLITS | {"lr", "learning", "grad"}  # These names have their own, or belong to none.
+_WITHOUT_SPLIT = _SPLITS | {"dev", "lr", "learning", "grad"}  # These names have their own, or belong to none.
 # After these words, a space is enough: "loss 0.31".
 _USUAL = frozenset({"loss", "acc", "accuracy", "lr", "ppl", "perplexity", "reward", "auc", "mse", "rmse", "mae"})
 # After these, a space is enough if the number has a fraction: "error 0.31", but not "error 404".
-_SCORES = _USUAL | {"score", "error", "f1", "r2", "precision", "recall", "auroc", "nll", "elbo", "bleu", "psnr", "iou"}
+_SCORES = _USUAL | {"score", "error", "f1", "r2", "precision", "recall", "roc", "nll", "elbo", "bleu", "psnr", "iou"}
 _QUALIFIERS = frozenset({"best", "final", "mean", "std", "min", "max"})  # "best acc=0.9" is not a point of "acc".
 _PREPOSITIONS = frozenset({"of", "on", "for", "in", "at", "over", "after", "with"})
 _LOG_LEVELS = frozenset({"DEBUG", "INFO", "WARNING"})
@@ -51,8 +51,8 @@ _is_continued = re.compile(r"[-:.][0-9]|/[0-9]+/|%\||(?!(?:[mu]?s|[kKMG]i?B|x)\b
 # number of a list or a range, a multiplier, or the rest of a duration.
 _is_ambiguous = re.compile(
     rf",[0-9]|%? ?/ ?[-.0-9]| ?(?:\^|\*\*?|[x\u00d7]) ?[0-9]"
-    rf"|[.%]?(?:,?\s+| (?:-|->|to) )(?>{_NUMBER})\.?%?(?:\s*\Z|\s*[,;)\]]|\s+[-|0-9]|\s+\w+ ?[:=])"
-    r"| (?:[kKM]|million)(?:\Z|[ ,])| (?:days?|h|hours?|m|mins?|minutes?),? [0-9]"
+    rf"|[.%]?(?:,?\s+| (?:-|--?>|→|to|out of) )(?>{_NUMBER})\.?%?(?:\s*\Z|\s*[,;)\]]|\s+[-|0-9]|\s+\w+ ?[:=])"
+    r"|[ -]fold\b| (?:[kKM]|million)(?:\Z|[ ,])| (?:days?|h|hours?|m|mins?|minutes?),? [0-9]"
 ).match
 _total_and_percentage = re.compile(r" ?/ ?([1-9][0-9]{0,14}) *\( *([0-9]+(?:\.[0-9]+)?) ?%\)").match
 _ends_in_range = re.compile(r"\.[0-9]+:\Z").search  # "mAP@0.5:", before "0.95"
@@ -64,6 +64,8 @@ _WORD = r"[^\W\d][\w./@^-]*(?:'s)?"
 _LAST_WORDS = re.compile(rf"(?<![\w./@-]){_WORD}(?: {_WORD}){{0,9}}\Z")
 _whole_words = re.compile(r"[\w./-]+(?:'s)?").findall
 _END_OF_TRAINING = re.compile(r"(?:finished|done|after) training|training (?:finished|done|completed?)", re.IGNORECASE)
+_COUNT_IN_NAME = re.compile(r" (the|after|over) [0-9]+(?= [a-z ]{1,30}:)")  # "Accuracy on the 10000 test images:"
+_split_behind = re.compile(rf"%? ?\(({'|'.join(sorted(_SPLITS))})\)", re.IGNORECASE).match
 _two_cells = re.compile(r"\s*[|│] *([^\s|│]+(?: [^\s|│]+)*) *[|│] *([^\s|│]+) *[|│]\s*").fullmatch
 _split_name = re.compile("[ _./-]").split
 _SPACES = re.compile(r"\s{3,}")
@@ -115,14 +117,18 @@ def _pairs(line: str) -> Iterator[tuple[str, Axis | None, str]]:
         return
     if cells := _two_cells(line):
         line = f"{cells[1]}: {cells[2]}"
-    line = f" {line}"
+    line = _COUNT_IN_NAME.sub(lambda found: f" {found[1]}", f" {line}")
     parts = _split_at_numbers(line)
     split = ""
+    has_splits_behind = _split_behind(parts[-1]) is not None  # "acc: 0.9 (train) acc: 0.8 (test)"
     end = 0
     for before, text, after in zip(parts[::2], parts[1::2], parts[2::2], strict=False):
         end += len(before) + len(text)
         label = _label(before[-_CONTEXT_CHARS:])
         split = label.split or split
+        if has_splits_behind:
+            behind = _split_behind(after)
+            split = behind[1] if behind else ""
         if not label.name or after == ":" or _is_continued(after) or (label.needs_fraction and text.isdigit()):
             continue
         if label.axis and after[:1].isalpha():  # "Step: 33ms" is a duration.

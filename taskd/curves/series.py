@@ -110,12 +110,14 @@ class MetricReader(Struct):
 
     def final_numbers(self) -> dict[str, float]:
         """The names near the end of the stream that have too few points for a curve, with their last values."""
+        # The counter of a bar holds only for its own line, so it does not show what came before the training.
+        has_training = bool(self.position and self.newest_position)
         found = {}
         for name, line in self.last_lines.items():
             series = self.series[name]
             first, last = series.points[0], series.points[-1]
             is_near_end = self.line_count - line < FINAL_LINES
-            precedes_training = bool(self.newest_position) and last.epoch is None and last.step is None
+            precedes_training = has_training and last.epoch is None and last.step is None
             # Two values in one epoch and step may belong to two models, or to two sets of data.
             is_ambiguous = series.has_varied and (first.epoch, first.step) == (last.epoch, last.step)
             if series.size < POINTS_MIN and is_near_end and not precedes_training and not is_ambiguous:

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from taskd.api.service import ApiResponse
 from taskd.client import endpoints
 from taskd.core.tasks.spec import Attempt, Outcome, Report, TaskState, encode
 from taskd.protocol.messages import Term
@@ -191,6 +192,13 @@ def test_a_dry_run_submits_nothing(taskd: Taskd, daemon: FakeDaemon) -> None:
     assert json.loads(ran.out)["argv"] == ["true"]
     assert not daemon.tasks
     assert daemon.requests == ["POST /v1/tasks/plan"]
+
+
+def test_a_list_names_the_owner_of_tasks_that_are_not_yours(taskd: Taskd, daemon: FakeDaemon) -> None:
+    taskd("submit", "--", "true")
+    assert "OWNER" not in taskd("list").out
+    daemon.answer("/v1/me", ApiResponse(body=b'{"user": "bert"}'))
+    assert "OWNER" in taskd("list").out
 
 
 def test_submit_and_wait(taskd: Taskd, daemon: FakeDaemon, stdin: Callable[[str], None]) -> None:

@@ -113,6 +113,9 @@ FINAL_SCORES = {
     "Finished training, accuracy is 0.83.": {"accuracy": 0.83},
     "Accuracy (%): 91.5": {"Accuracy (%)": 91.5},
     "│    test_acc    │    0.91    │": {"test_acc": 0.91},
+    "Accuracy on the 10000 test images: 53 %": {"Accuracy on the test images": 53},
+    "acc: 0.9 (train) acc: 0.8 (test)": {"train acc": 0.9, "test acc": 0.8},
+    "mse: 0.5 --> 0.4\nAccuracy: 98 out of 120": {},
     "gap: array(1.e-05)": {"gap": 1e-5},
     "acc: 0.31, 120.5 examples/s": {"acc": 0.31},
     "acc: 0.9\n" + "\rsaving" * 99: {"acc": 0.9},
@@ -129,6 +132,13 @@ FINAL_SCORES = {
 def test_final_scores_are_read_unless_they_are_ambiguous(text: str, scores: dict[str, float]) -> None:
     assert newest(text) == scores
     assert newest(epochs(1, 3) + text) == newest(epochs(1, 3), text) == {"epoch": 3, "loss": 1, **scores}
+
+
+@pytest.mark.parametrize("path", RECORDINGS, ids=lambda path: path.stem)
+def test_a_final_score_is_read_after_the_output_of_real_programs(path: Path) -> None:
+    recording = json.loads(path.read_text())
+    for stream in ("stdout", "stderr"):
+        assert newest("\n".join([*recording[stream], "ROC: 0.5"]))["ROC"] == 0.5
 
 
 def test_a_final_score_survives_a_long_output_with_many_curves() -> None:

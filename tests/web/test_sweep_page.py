@@ -102,6 +102,13 @@ def test_keys_and_values_of_results_are_text(visit: Visit, odd_results: str, sch
     assert not visitor.faults()
 
 
+def test_equal_columns_are_shown_once(visit: Visit, lab: Replicas) -> None:
+    [array] = lab.head.submit({"shell": "echo score=$n acc=1", "array": {"names": ["n"], "items": [["1"], ["2"]]}})
+    page = visit(f"/task/{array}").page
+    page.get_by_text("In all rows: acc=1").wait_for()
+    assert [page.get_by_role("columnheader", name=name).count() for name in ("score", "acc")] == [1, 0]
+
+
 def test_only_unfinished_entries_are_read_again(visit: Visit, lab: Replicas, tmp_path: Path) -> None:
     script = f"""
         test $n = 1 -a ! -e {tmp_path}/mended && exit 1

@@ -6,7 +6,7 @@ import {
   FAILED, FINAL, PENDING, bar, changeTasks, curve, listOf, load, many, mayChange, naturally, number, outside, percent,
   ranFor, short, shortId, stateOf, table, taskState, titleOf, trouble, when,
 } from "./parts.js";
-import { countText, inDetail, isListed, isSweep, leftText, stateBar } from "./sweeps.js";
+import { countText, inDetail, isEntryOf, isListed, isSweep, leftText, stateBar } from "./sweeps.js";
 
 const ROWS = 12;
 const SWEEPS = 6;
@@ -73,7 +73,8 @@ function workRow(inList) {
   if (finished) time = html`ended ${when(finished)}`;
   else if (left_s) time = html`<b>${leftText(left_s)}</b>`;
   else if (!count && ranFor(task)) time = `for ${ranFor(task)}`;
-  const isStuck = live.digest.waits.some((wait) => wait.never && wait.first === id);
+  const isStuck = task.state === "queued" &&
+    live.digest.waits.some((wait) => wait.never && (wait.first === id || isEntryOf(wait.first, task)));
   const text = count ? countText(task) : short(progress?.text || reason || (exit ? `exit code ${exit}` : ""), 100);
   const fraction = progress?.fraction == null ? "" : bar(progress.fraction, 1, "done");
   return html`<li class="work"><a href="#/task/${id}">${short(titleOf(task), 56)}</a>

@@ -12,6 +12,9 @@ const answers = new Map(); // by path
 
 export const isSweep = ({ id }) => id[14] === "8" && id[15] < "8";
 
+/** Whether this is the id of an entry of the sweep. The two ids differ in one bit, and in their last six digits. */
+export const isEntryOf = (id, sweep) => isSweep(sweep) && Boolean(id?.startsWith(sweep.id.slice(0, 15))) && id.slice(16, -6) === sweep.id.slice(16, -6);
+
 /** Whether a list shows this task: it is not an ended test task of taskd. */
 export function isListed(task, filter = {}) {
   return !(PROBE_NAMES.includes(task.name) && FINAL.includes(task.state)) || Boolean(filter.name);
