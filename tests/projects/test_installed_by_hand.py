@@ -182,6 +182,18 @@ def test_a_package_of_another_origin_is_named_each_time_and_the_advice_works(
     assert (ran.stdout, "index" in ran.stderr) == (by_hand, False), ran.stderr
 
 
+@pytest.mark.parametrize(
+    "files",
+    [{"pyproject.toml": pyproject("alpha", more=FLIT)}, {**IN_SRC, "requirements.txt": "-e ."}],
+    ids=["pyproject", "setup-py"],
+)
+def test_the_published_package_of_the_project_stays_if_the_user_has_it(client: Client, cuda: str, files: Files) -> None:
+    by_hand = _follow(Readme({**files, "src/alpha.py": OWN}, "pip install alpha==1.0", "alpha 1.0"), cuda)
+    output, (note,) = _as_task(client)
+    assert output == by_hand
+    assert "gets alpha from an index, but the project has a package of that name" in note
+
+
 def test_a_project_without_an_environment_does_not_see_the_workers_home(taskd: Taskd, full_home: Path) -> None:
     command = [
         "--env",

@@ -11,6 +11,8 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from packaging.utils import canonicalize_name
+
 from taskd.errors import InvalidRequest
 
 LOCK = "uv.lock"
@@ -48,6 +50,13 @@ class Project(NamedTuple):
             if (directory / UV_SETTINGS).is_file() or "uv" in read_metadata(directory / PYPROJECT).get("tool", {}):
                 return directory
         return root
+
+    @property
+    def name(self) -> str:
+        """The canonical name in the table [project] of its pyproject.toml; empty if it has none."""
+        if self.manifest is None or self.manifest.name != PYPROJECT:
+            return ""
+        return canonicalize_name(str(read_metadata(self.manifest).get("project", {}).get("name", "")))
 
     @property
     def is_script(self) -> bool:

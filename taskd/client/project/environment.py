@@ -135,7 +135,7 @@ def environment_of(
     downloads = [pin.line for pin in needed if pin.path is None]
     notes += not_carried.missing_variables("\n".join([*options, *downloads]), variables)
     notes += not_carried.other_python(wanted_python(project, local), resolution, local)
-    notes += not_carried.other_packages(needed, local, resolution.why_not_declared)
+    notes += not_carried.other_packages(needed, [it.name for it in directories], local, resolution.why_not_declared)
     notes += not_carried.doubtful_origins(needed, project, local)
     if project.lock is None:
         resolved = [pin for pin in needed if pin.name not in local.packages]

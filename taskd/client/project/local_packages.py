@@ -6,7 +6,7 @@ import hashlib
 import os
 import re
 import subprocess
-from collections.abc import Iterable
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -75,7 +75,7 @@ class LocalDirectory(NamedTuple):
 
 
 def local_directories(
-    project: Project, pins: Iterable[Pin], python: str, local: LocalEnvironment
+    project: Project, pins: Sequence[Pin], python: str, local: LocalEnvironment
 ) -> list[LocalDirectory]:
     """The directories that are installed on Linux with this minor version of Python."""
     found = {
@@ -89,9 +89,12 @@ def local_directories(
     if _is_package(project.manifest):
         found.setdefault(own, True)
     names = {path: package.name for path, package in local.directories.items()} | _listed_names(project)
-    return [
+    directories = [
         LocalDirectory(path, is_editable, _own_name(path) or names.get(path, "")) for path, is_editable in found.items()
     ]
+    # The user may run the examples of a repository with its published package.
+    released = {pin.name for pin in pins if pin.version and pin.name in local.packages}
+    return [directory for directory in directories if directory.name not in released]
 
 
 def _own_name(directory: Path) -> str:

@@ -102,8 +102,13 @@ def other_python(wanted: str, resolution: Resolution, local: LocalEnvironment) -
         )
 
 
-def other_packages(pins: Iterable[Pin], local: LocalEnvironment, why_not_declared: str) -> Iterator[ProjectNote]:
-    """One note with all differences between the packages of the task and those of the user."""
+def other_packages(
+    pins: Iterable[Pin], built: Collection[str], local: LocalEnvironment, why_not_declared: str
+) -> Iterator[ProjectNote]:
+    """One note with all differences between the packages of the task and those of the user.
+
+    `built` are the names of the packages that the worker builds from the project.
+    """
     by_name = {pin.name: pin for pin in pins}
     own = {name: package.commit[:8] or package.version for name, package in local.packages.items()} | local.from_conda
     changed = [
@@ -111,8 +116,9 @@ def other_packages(pins: Iterable[Pin], local: LocalEnvironment, why_not_declare
         for name, pin in by_name.items()
         if name in local.from_conda or (name in local.packages and not local.packages[name].is_pinned_by(pin))
     ]
+    changed += [f"{name} from the project instead of {own[name]}" for name in built if name in local.packages]
     parts = [short_list(changed, NAMED_MAX)] if changed else []
-    missing = sorted(local.packages.keys() - by_name.keys() - IN_EACH_ENVIRONMENT - {OWN_DISTRIBUTION})
+    missing = sorted(local.packages.keys() - by_name.keys() - IN_EACH_ENVIRONMENT - {OWN_DISTRIBUTION, *built})
     by_reason: defaultdict[str, list[str]] = defaultdict(list)
     for name in missing:
         by_reason[_why_missing(local.packages[name], local)].append(name)
@@ -139,19 +145,19 @@ def doubtful_origins(pins: Iterable[Pin], project: Project, local: LocalEnvironm
     They appear at each submission, because such a task succeeds.
     """
     from_index = [local.packages[pin.name] for pin in pins if pin.version and pin.name in local.packages]
-    built_here = eggs.names_built_in(Path(project.root)) if from_index else set()
+    built_here = {project.name, *eggs.names_built_in(Path(project.root))} if from_index else set()
     by_reason: defaultdict[str, list[str]] = defaultdict(list)
     for package in from_index:
         if package.url:
             by_reason[f"yours is from {package.url}"].append(package.name)
         elif package.name in built_here:
-            by_reason["the project builds a package of that name"].append(package.name)
+            by_reason["the project has a package of that name"].append(package.name)
         elif not package.has_record and package.name not in IN_EACH_ENVIRONMENT:
             by_reason["your environment does not record where yours came from"].append(package.name)
     for reason, names in by_reason.items():
         yield ProjectNote(
             f"the task gets {short_list(names, MISSING_NAMED_MAX)} from an index, but {reason}. "
-            "To use other code, put its source into the project, and install it from there with pip",
+            "To use other code, install it with pip from a directory of the project",
             is_repeated=True,
         )
 

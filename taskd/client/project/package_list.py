@@ -102,7 +102,7 @@ class PackageLists:
 
     def _needed_beside(self, installed: Sequence[Pin], declared: Sequence[Pin], target: Target) -> list[Pin]:
         """The project's directories; and all declared packages, unless the project's environment has them already."""
-        lacking = [pin for pin in declared if pin not in installed and not pin.is_directory]
+        lacking = [pin for pin in declared if pin not in installed and pin.path not in self._local.directories]
         if not lacking and not self.why_not_declared:
             return list(declared)
         if self._local.gives_packages:
@@ -198,7 +198,7 @@ class PackageLists:
             for pin in self._export_as_installed(target)
         ]
         pins = [pin for pin in self._exported if pin.applies(target.python)]
-        names = {pin.name for pin in pins}
+        names = {pin.name for pin in pins} | {self._project.name}
         pins = [pin for pin in pins if self._local.from_conda.get(pin.name) != pin.version]
         if self._local.gives_packages:
             pins = [pin for pin in pins if pin.is_directory or pin.name not in self._local.own_names]

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from packaging.specifiers import SpecifierSet
 
-from taskd.client.project.discovery import PYPROJECT, Project, read_metadata
+from taskd.client.project.discovery import Project, read_metadata
 from taskd.client.project.indexes import default_index, option_lines
 from taskd.errors import InvalidRequest
 from taskd.system import paths
@@ -224,7 +224,9 @@ def _compile(
     options = [*arguments, *_PLAIN_OUTPUT, *_options_for(target)]
     if are_indexes_equal or project.manifest.name == "requirements.txt":
         options += ["--index-strategy", "unsafe-best-match"]  # as pip does, for which this file was written
-    if name := _own_name(project):
+    name = project.name
+    asks_for_release = any(line.startswith(f"{name}===") for line in requirements)
+    if name and not asks_for_release:
         # A group or a dependency may need the project itself. uv would look for it on the index.
         lists = {**lists, "--constraints": [f"{name} @ {project.manifest.parent.as_uri()}"]}
         paths_of_user = os.environ.get("UV_CONSTRAINT", "").split()  # The option replaces the variable.
@@ -247,13 +249,6 @@ def _compile(
             if not error.is_about_python:
                 raise
             return _run(project, [*command, f"{target.python}.{_LATE_PATCH}"], what, variables)
-
-
-def _own_name(project: Project) -> str:
-    """The name in the project's pyproject.toml; empty if it has none."""
-    assert project.manifest is not None
-    metadata = read_metadata(project.manifest) if project.manifest.name == PYPROJECT else {}
-    return str(metadata.get("project", {}).get("name", ""))
 
 
 def _own_python(project: Project) -> list[str]:
