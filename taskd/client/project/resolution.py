@@ -30,6 +30,7 @@ from taskd.client.project.package_list import PackageLists
 from taskd.client.project.pythons import PythonChooser
 from taskd.client.project.requirements import Pin, read_pins, with_includes, write_pins
 from taskd.client.user_cache import Records
+from taskd.version import VERSION
 
 _LOCKED_PACKAGE = r'^name = "([\w.-]+)"\nversion = "([\w.!]+)"'
 _OTHER_LISTS = {
@@ -78,7 +79,7 @@ def resolution_of(
     key = hashlib.sha256(ascii((project.manifest, Resolution._fields)).encode()).hexdigest()
     wheels = sorted(os.listdir(wheelhouse)) if wheelhouse else None
     uv_variables = sorted(item for item in os.environ.items() if item[0].startswith("UV_"))
-    conditions = (project, list(map(sorted, workers)), local._replace(conda=None), wheels, uv_variables)
+    conditions = (VERSION, project, list(map(sorted, workers)), local._replace(conda=None), wheels, uv_variables)
     preferred = versions_in_other_lists(project)
     if remembered := _RESOLUTIONS.recall(key):
         digest, was_decided, *fields = remembered
