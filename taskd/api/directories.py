@@ -93,7 +93,7 @@ async def find_own_command(request: ApiRequest, service: Service) -> TaskRow:
     if row.type != "command":
         raise Conflict("only a command has a directory and can be entered, because other tasks share their processes")
     if is_array(row.id):
-        raise Conflict(f"this is a sweep: name one of its tasks, such as {id_text(row.id)[-8:]}.1")
+        raise Conflict(f"this is a sweep: name one of its tasks, as in {id_text(row.id)[-8:]}.NUMBER")
     return row
 
 

@@ -148,7 +148,7 @@ def _check(route: Route, request: ApiRequest, *, is_relayed: bool) -> None:
         raise Forbidden(f"{route.path} is only for clients of this node: use its own socket")
     if route.changes and not request.caller.may_change:
         role = "admin" if route.needs_admin else "user"
-        raise Forbidden(f"this token may only read; `taskd token create --role {role}` makes one that may do this")
+        raise Forbidden(f"this token may only read; `taskd token create NAME --role {role}` makes one that may do this")
     if route.needs_admin and not request.caller.is_admin:
         raise Forbidden()
     if route.refuses_tasks and request.caller.is_task:

@@ -52,7 +52,9 @@ class FailedRequests:
         if not kinds:
             return []
         text = f"{self._process} has failed {IN_A_ROW} or more requests in a row ({', '.join(kinds)})"
-        advice = "remove the cause. Administrators see the last error here; for more, there: journalctl -u 'taskd*'"
+        advice = (
+            "remove the cause. Administrators see the last error here; for more, there: sudo journalctl -u 'taskd*'"
+        )
         reason = max((self._last[kind] for kind in kinds), key=lambda failure: failure.at).reason
         return [Problem("failed_requests", text, advice, subject=self._process, detail=reason)]
 

@@ -92,7 +92,7 @@ def _note_on_items(task: Json, options: Json, numbers: str | None) -> str:
         return "each task gets the same arguments. For its line, write {}, or let the program read $TASKD_ITEM"
     if any(re.search(r'":\s*\{\}|-exec.* \{\}', word) for word in (*command, task.get("shell", ""))):
         return "taskd replaces each {}, also in JSON and for find. For the braces themselves, write {{}}"
-    if numbers and numbers.isdecimal():
+    if numbers and numbers.isdecimal() and numbers not in ("0", "1"):
         return f"this is one task, number {numbers}; for {numbers} tasks: --array 1-{numbers}"
     return ""
 

@@ -115,7 +115,7 @@ def open_input(path: str, directory: str = "") -> BinaryIO | None:
         if not _can_seek(file):
             from tempfile import SpooledTemporaryFile
 
-            file = _fill(keep(SpooledTemporaryFile(IN_MEMORY_BYTES)), file)  # noqa: SIM115  # closed by `keep`
+            file = _fill(keep(SpooledTemporaryFile(IN_MEMORY_BYTES)), file, path)  # noqa: SIM115  # closed by `keep`
         start = file.tell()
         is_empty = not file.read(1)
         file.seek(start)
@@ -134,9 +134,11 @@ def _can_seek(file: BinaryIO) -> bool:
     return file.seekable()
 
 
-def _fill(file: Any, pipe: BinaryIO) -> BinaryIO:
+def _fill(file: Any, pipe: BinaryIO, path: str) -> BinaryIO:
     """Copy a pipe to a file. The pipe may never end: some services and CI jobs have an unused pipe as their input."""
-    text = "waiting for the end of standard input; if the command needs none: taskd run -n"
+    text = f"waiting for the end of {path}"
+    if path == "-":
+        text = f"waiting for the end of standard input. If the task needs none, add < {os.devnull}"
     waiting = Timer(SILENCE_S, warn, (text,))
     waiting.daemon = True
     waiting.start()
@@ -286,7 +288,7 @@ def _unsent(path: str, typed: str, *, is_ignored: bool) -> MissingFile:
 def _check_executable(program: str, task: Json) -> None:
     may_differ = "/" in program and ("cwd" in task or "project" in task or os.path.isabs(program))
     if "." in program and os.path.isfile(program) and not _is_program(program) and not may_differ:
-        name = program.removeprefix("./")
+        name = shlex.quote(program.removeprefix("./"))
         raise click.UsageError(f"{program} is a file, not a program. To run it: chmod +x {name}; write ./{name}")
 
 

@@ -16,15 +16,15 @@ from taskd.client import endpoints
 from taskd.client.errors import ApiError, ConnectionLost
 from taskd.client.output_stream import follow_output, read_output
 from taskd.client.request import IDLE_MAX
+from taskd.client.wait_notes import BRIEF_REASONS, USUAL_STEPS, WaitNotes
 from taskd.formats.limits import KEPT_PER_WORKER_MAX
 from taskd.system.standard_streams import TerminalFilter, discard
 
 BOTH = ("stdout", "stderr")
 SILENCE_S = 1.0  # After this time without output, the reason why a task is waiting is shown.
-REPEAT_S = 30.0
 ASK_AGAIN_S = 5.0
 SEEN_RUNNING_MAX = 3  # The news that a worker installs packages can arrive a second after that of the start.
-_BRIEF = frozenset({"Starting", "Running", "Ended"})  # These reasons for waiting pass too quickly to be read.
+
 
 raw_option = click.option("--raw", "is_raw", is_flag=True, help="Pass control characters on to the terminal.")
 
@@ -64,8 +64,7 @@ class _Waiting:
         self._id = task_id
         self._ask_at_s = 0.0
         self._seen_running = 0
-        self._last_text = ""
-        self._repeat_at_s = 0.0
+        self._notes = WaitNotes(f"task {short(task_id)}")
 
     def report(self) -> None:
         """Call this after each second without output. Raises NoDaemon."""
@@ -83,18 +82,10 @@ class _Waiting:
         is_setup = why["reason"] == "Setup"
         if why["state"] in ("running", "cancelling") and not is_setup:
             self._seen_running += 1
-        if why["reason"] not in (*_BRIEF, "Setup", "Assigned"):  # The next step follows these soon.
+        if why["reason"] not in BRIEF_REASONS | USUAL_STEPS:  # The next step follows these soon.
             self._ask_at_s = now_s + ASK_AGAIN_S
-        if why["reason"] not in _BRIEF and self._is_news(why["text"], now_s, is_setup=is_setup):
-            self._last_text = why["text"]
-            self._repeat_at_s = now_s + REPEAT_S
-            warn(clean(why["text"]) if is_setup else f"task {short(self._id)} waits: {clean(why['text'])}")
-
-    def _is_news(self, text: str, now_s: float, *, is_setup: bool) -> bool:
-        """A step of the setup has a number after its colon that changes all the time. It is repeated only rarely."""
-        if is_setup and now_s < self._repeat_at_s:
-            return text.partition(": ")[0] != self._last_text.partition(": ")[0]
-        return text != self._last_text
+        if line := self._notes.line_for(why, now_s):
+            warn(clean(line))
 
 
 def print_output(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
@@ -13,19 +14,23 @@ ELSEWHERE = {
     "--array": "submit the tasks, then look at them:  taskd submit --array 1-300 --wait -- ./sim {} && taskd logs last",
     "--dependency": "name the task to wait for:  --after ID, or --after any:ID even if it fails",
     "--jobs": "limit how many tasks run at the same time:  taskd submit --at-once 8 --each-line FILE -- ./sim {}",
-    "--ntasks": "for several tasks:  --array 1-4; for several CPUs:  --cpus 4",
+    "--ntasks": "for several CPUs:  --cpus 4; for several tasks:  taskd submit --array 1-4 -- ./sim {}",
     "--on": "choose a machine by its name:  --constraint node=NAME",
     "--exclude": "to send fewer files, list them in .taskdignore; to avoid a machine:  --constraint 'node!=NAME'",
+    "--gres": "write the number of GPUs:  --gpus 1",
+    "--time": "write --timeout with a unit:  --timeout 30m",  # A plain number means minutes in Slurm, and seconds here.
     "--cron": "add a schedule:  taskd schedule add nightly --cron '0 3 * * *' -- /srv/nightly.sh",
 }
-ELSEWHERE |= {"--each": ELSEWHERE["--array"], "--grid": "write --each lr=0.1,0.01 --each seed=1-5"}
+ELSEWHERE |= {
+    "--each": ELSEWHERE["--array"],
+    "--grid": "for all combinations:  taskd submit --each lr=0.1,0.01 --each seed=1-5 -- ./sim {lr} {seed}",
+}
 ELSEWHERE |= {"--each-line": ELSEWHERE["--array"], "--every": ELSEWHERE["--cron"], "-n": ELSEWHERE["--ntasks"]}
-ELSEWHERE |= {"--host": ELSEWHERE["--on"], "--nodelist": ELSEWHERE["--on"]}
+ELSEWHERE |= {"--host": ELSEWHERE["--on"], "--nodelist": ELSEWHERE["--on"], "-t": ELSEWHERE["--time"]}
 for _pair in (
     "-a --array",
     "-c --cpus",
     "--cpus-per-task --cpus",
-    "--gres --gpus",
     "-J --name",
     "--job-name --name",
     "--licenses --limit",
@@ -33,8 +38,6 @@ for _pair in (
     "--mail --notify",
     "-p --queue",
     "--partition --queue",
-    "-t --timeout",
-    "--time --timeout",
     "--countdown --delay",
     "--eta --at",
     "-j --at-once",
@@ -80,12 +83,17 @@ class GroupedCommand(click.Command):
             rest = super().parse_args(ctx, args)
         except click.NoSuchOption as error:
             advice = next((text for name, text in ELSEWHERE.items() if name.startswith(error.option_name)), None)
-            if advice is None:
+            if advice is None or not self._can_follow(advice):
                 raise
             raise click.UsageError(f"`{ctx.command_path}` has no {error.option_name}; {advice}", ctx) from None
         command = list(ctx.params.get("command") or ())
         _check_stray_words(ctx, typed[: len(typed) - len(command)], command)
         return rest
+
+    def _can_follow(self, text: str) -> bool:
+        """Whether this command has each option that a text of ELSEWHERE names, apart from those of a whole example."""
+        named = re.findall(r"--[a-z-]+", text.partition("  taskd ")[0])
+        return all(any(name in param.opts for param in self.params) for name in named)
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
         show_all = click.Option(

@@ -119,9 +119,11 @@ INSTEAD = {
     "edit": "add",
     "create": "add",
 }
-_STOP = "press Ctrl-C where `taskd start` runs; a service: systemctl stop taskd@worker taskd@scheduler"
+_STOP = "press Ctrl-C where `taskd start` runs; the system's service: sudo systemctl stop taskd@worker taskd@scheduler"
 _RELOAD = "to read the settings and the handlers again: taskd reload"
-_RESTART = "press Ctrl-C where `taskd start` runs, and start it again; a service: systemctl restart 'taskd@*'"
+_RESTART = (
+    "press Ctrl-C where `taskd start` runs, and start it again; the system's service: sudo systemctl restart 'taskd@*'"
+)
 # Commands that people guess, and what to do instead.
 ADVICE = {
     "taskd stop": _STOP,

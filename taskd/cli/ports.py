@@ -14,8 +14,12 @@ def forward_port(session: Session, task_id: str, port: int = 0, *, has_terminal:
         warn(clean(text) + ("\r" if has_terminal else ""))  # A raw terminal needs both line ends.
 
     def on_listening(local_port: int, worker: str) -> None:
-        which = f"port {port}" if port else "the port"
-        say(f"http://127.0.0.1:{local_port}/ leads to {which} of the task on {worker}")
+        address = f"http://127.0.0.1:{local_port}/"
+        if port:
+            shared = "Its tasks share their ports, so the server of another task may answer"
+            say(f"{address} leads to port {port} of the machine {worker}. {shared}")
+        else:
+            say(f"{address} leads to the port of the task on {worker}")
 
     forwarder = PortForwarder(session.transport, task_id, on_listening, say, port)
     forwarder.start()

@@ -288,7 +288,7 @@ class Waiting:
     def _failure_lines(self, failures: list[Result]) -> Iterator[str]:
         others = [result for result in failures if result.index is None]
         if len(others) > FAILURES_SHOWN_MAX:
-            yield f"taskd: {len(others):,} tasks have not succeeded. For all of them: taskd list --state failed"
+            yield f"taskd: {len(others):,} tasks have not succeeded. These are the first {FAILURES_SHOWN_MAX}:"
         for result in others[:FAILURES_SHOWN_MAX]:
             first_line, _, details = sentence(to_builtins(result)).partition("\n")
             if len(self._ids) > 1 or result.reason_code in ("dependency", "administrator"):

@@ -57,7 +57,7 @@ class ApiError(TaskdError):
 class ConnectionLost(NoDaemon):
     """The connection ended before the answer was complete. The request may or may not have been carried out."""
 
-    default_advice = "the daemon has stopped, or the token has expired: `taskd status` shows which"
+    default_advice = "see whether the daemon still answers: taskd status"
 
 
 class TaskError(TaskdError):

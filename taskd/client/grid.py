@@ -7,6 +7,7 @@ import glob
 import math
 import os
 import re
+import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, product
@@ -14,7 +15,7 @@ from typing import Any, NamedTuple
 
 from taskd.formats.limits import ENTRIES_MAX
 from taskd.formats.placeholders import NAME_PATTERN, NAMES_MAX, PARTS, Placeholders, variable_of
-from taskd.formats.value_lists import ListedValue, read_values
+from taskd.formats.value_lists import ListedValue, as_listed, read_values
 
 _NUMBER = r"-?[0-9]+(?:[.][0-9]+)?(?:e-?[0-9]+)?"
 _OTHER_RANGE = re.compile(rf"{_NUMBER}(?:-|[.][.]){_NUMBER}(?:[:%]{_NUMBER})?")
@@ -150,7 +151,8 @@ def _note_on(name: str, parts: Sequence[ListedValue], values: Sequence[str], dir
             return f"{text} is one value of {name}. A range has rising whole numbers, as in 1-5 or 0-100:10"
     ranges = [part.text for part in parts if part.numbers]
     if ranges and len(counts) < len(values):
-        quoted = f"\"{name}='{ranges[0]}',…\""
+        as_text = f"{name}={','.join(as_listed(part.text) for part in parts)}"
+        quoted = shlex.quote(as_text) if re.search(r'["$`\\!]', as_text) else f'"{as_text}"'
         return f"the ranges of {name} overlap, and give {len(values):,} values. If they are text, write {quoted}"
     return ""
 

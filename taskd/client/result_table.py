@@ -172,9 +172,11 @@ def _name_entries(failed: Sequence[Result], results: Sequence[Result]) -> str:
     return ", ".join(names) + more
 
 
-def memory_advice(results: Iterable[Result], reserved_bytes: float) -> str:
+def memory_advice(results: Sequence[Result], reserved_bytes: float) -> str:
     """A sentence if each entry has reserved far more memory than any has used; otherwise empty."""
-    peak_bytes = max((result.memory_peak or 0 for result in results if result.is_success), default=0)
+    if not all(result.is_success for result in results):
+        return ""  # Nobody knows how much memory the others would have needed.
+    peak_bytes = max((result.memory_peak or 0 for result in results), default=0)
     if not peak_bytes or peak_bytes * WASTE_FACTOR > reserved_bytes or reserved_bytes - peak_bytes < WASTED_BYTES_MIN:
         return ""
     return (

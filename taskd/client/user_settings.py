@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 import tomllib
 from collections.abc import Callable
@@ -68,5 +69,5 @@ def _problem_of(address: str) -> str:
 
 
 def _advice(path: Path) -> str:
-    private = "" if sys.platform == "win32" else f"Then make the file private: chmod 600 {path}\n"
+    private = "" if sys.platform == "win32" else f"Then make the file private: chmod 600 {shlex.quote(str(path))}\n"
     return f"Write a line like this into {path}:\n  {LINE}\n{private}{HELP}"

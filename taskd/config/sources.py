@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import stat
 import tomllib
 from collections.abc import Mapping, Sequence
@@ -44,7 +45,10 @@ class Sources:
             with path.open("rb") as file:
                 raw = file.read(FILE_BYTES_MAX + 1)
                 if os.geteuid() == 0 and _is_open_to_all(file.fileno()):
-                    self._problem("", f"{path}: every user can write to it, and root would obey: chmod o-w {path}")
+                    self._problem(
+                        "",
+                        f"{path}: every user can write to it, and root would obey: chmod o-w {shlex.quote(str(path))}",
+                    )
         except FileNotFoundError:
             if must_exist:
                 self._problem("", f"{path}: there is no such file")
@@ -105,7 +109,11 @@ class Sources:
         """Report directories of programs that every user can change."""
         for path in directories:
             if os.path.exists(path) and _is_open_to_all(path):
-                self._problem(key, f"{key}: every user can write to {path}, and taskd would run it: chmod o-w {path}")
+                self._problem(
+                    key,
+                    f"{key}: every user can write to {path}, and taskd would run it: "
+                    f"chmod o-w {shlex.quote(str(path))}",
+                )
 
     def check(self) -> None:
         """Raise ConfigError with one line for each problem, if there are any."""

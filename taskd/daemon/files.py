@@ -77,7 +77,7 @@ COUNTS_AT_ONCE = 4  # Concurrent requests for the copies of one submission. The 
 COUNTING_S_MAX = 20.0  # A silent standby delays each of these requests, and a client waits 30 s for its submission.
 COUNTING_MAX = 24  # Submissions that make such requests at the same time.
 OWNER_COUNTING_MAX = 8
-SEE_LOG = "see the log there: journalctl -u 'taskd*'"
+SEE_LOG = "see the log there: sudo journalctl -u 'taskd*'"
 # The errors of a connection whose cause is on this machine. EADDRNOTAVAIL means that all local ports are in use.
 _LOCAL_ERRNOS = (errno.EADDRNOTAVAIL, errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 _decode_report = msgspec.msgpack.Decoder(Pong | Comparison | AttemptClaim | StoreLacksRoom).decode
@@ -627,6 +627,6 @@ def _probe(leader: FilesPort) -> Problem | None:
             why = "all its local ports are in use" if error.errno == errno.EADDRNOTAVAIL else error.strerror
             text = f"no task with files runs here, because this machine cannot open a connection: {why}"
             return Problem("files_port", text, "find the program that has too many connections there: sudo ss -tanp")
-        text = f"no task with files runs here, because TCP port {leader.port} of the leader is closed"
+        text = f"no task with files runs here, because TCP port {leader.port} of the leader cannot be reached"
         return Problem("files_port", text, f"open TCP port {leader.port} in the firewall of {leader.name}")
     return None

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
+import shlex
 import stat
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -105,7 +106,8 @@ class StateDirectory:
             mode = directory.stat().st_mode
             if mode & (stat.S_IWGRP | stat.S_IWOTH):
                 raise ConfigError(
-                    f"{directory} can be changed by other users: make it private with chmod 700 {directory}"
+                    f"{directory} can be changed by other users: "
+                    f"make it private with chmod 700 {shlex.quote(str(directory))}"
                 )
             lock = try_lock(directory / LOCK_NAME)
         if lock is None:

@@ -12,7 +12,7 @@ import shlex
 import shutil
 import stat
 from collections.abc import Callable, Iterator, Sequence
-from itertools import islice, takewhile
+from itertools import islice
 from typing import BinaryIO
 
 from msgspec import Struct
@@ -24,7 +24,7 @@ from taskd.files import after_files
 from taskd.files.archive import Member, read_members
 from taskd.files.left_files import KnownFiles
 from taskd.files.new_tree import NewTree
-from taskd.files.patterns import is_literal, split_parents
+from taskd.files.patterns import split_parents
 from taskd.files.results import ResultSearch, SentTree, State, result_name, state_behind_link, state_of
 from taskd.files.tar import Header
 from taskd.files.verify import verified
@@ -240,8 +240,6 @@ class Staging:
         self.has_matched_all = not search.unmatched
         followed = (link.member for link in search.links if link.behind)
         self._result_paths = [member.path for member in (*search.changed.values(), *followed)]
-        if status is not None and status > 0:
-            self._warn_of_missing_directory(search.unmatched, warn)
         if search.unmatched and status == 0:  # After a failure, this would only repeat that failure.
             hint = "; files of --data are never returned" if self._transfer.data else ""
             warn(f"no file matches --fetch {shlex.join(search.unmatched)}{hint}")
@@ -252,18 +250,6 @@ class Staging:
         results = (path for path in self._result_paths if with_results and os.access(path, os.R_OK))
         links = {name: header.target for name, header in self._sent_links.items()}
         return KnownFiles(self._sent, links, [state_behind_link(path) for path in results])
-
-    def _warn_of_missing_directory(self, patterns: Sequence[str], warn: Callable[[str], None]) -> None:
-        """Many programs fail if the directory for their output is missing."""
-        for pattern in patterns:
-            steps = takewhile(is_literal, pattern.split("/")[:-1])
-            name = "/".join(steps)
-            if name and not os.path.lexists(os.path.join(self._directory, self._transfer.directory, name)):
-                warn(
-                    f"the task had no directory {name}, because there was none where it was submitted. "
-                    f"If the command needs it: mkdir -p {shlex.quote(name)}"
-                )
-                return
 
     def require_space(self, archives: Sequence[int]) -> None:
         """Raise OSError unless the disk has space for a copy of these open files. Each file counts once."""

@@ -15,7 +15,13 @@ from zoneinfo import ZoneInfo
 from cronsim import CronSim, CronSimError
 
 # Shortcuts that other cron programs accept, and the pattern to write in taskd instead.
-INSTEAD = {"@hourly": "0 * * * *", "@daily": "0 0 * * *", "@weekly": "0 0 * * sun", "@monthly": "0 0 1 * *"}
+INSTEAD = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@weekly": "0 0 * * sun",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+}
 _VALUE_COUNTS = {"minutes": 60, "hours": 24, "days": 31, "months": 12, "days of the week": 7}
 EXAMPLE = "'30 2 * * *' is 02:30 every night: minute, hour, day, month, day of the week"
 
@@ -40,7 +46,8 @@ def find_next(pattern: str, zone: str, moment_s: float) -> float:
         raise ValueError(f"write '{INSTEAD[pattern]}' instead of {pattern}")
     if len(fields) != 5:
         reasons = {1: " (put the whole pattern in quotes)", 6: " (there is none for seconds)"}
-        raise ValueError(f"{pattern!r} does not have five fields{reasons.get(len(fields), '')}. Example: {EXAMPLE}")
+        reason = "" if pattern.startswith("@") else reasons.get(len(fields), "")
+        raise ValueError(f"{pattern!r} does not have five fields{reason}. Example: {EXAMPLE}")
     if "*" in fields[1] or "/" in fields[1]:
         fields.insert(0, "0")  # With a field for seconds, cronsim counts elapsed time.
     else:

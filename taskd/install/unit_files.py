@@ -123,7 +123,8 @@ def check_trusted(paths: Iterable[Path]) -> None:
         if (part := untrusted_part(path)) is not None:
             raise ConfigError(
                 f"{part} can be changed by others than root, and a part of the service runs as root: install taskd "
-                f"as root, such as in a virtual environment in /opt/taskd, or chown root {part} and chmod o-w"
+                f"as root, such as in a virtual environment in /opt/taskd, or type: "
+                f"sudo chown root {shlex.quote(str(part))} && sudo chmod go-w {shlex.quote(str(part))}"
             )
 
 

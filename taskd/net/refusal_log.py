@@ -8,7 +8,10 @@ from collections.abc import Callable
 LOGGED_S = 60.0
 SOURCES_MAX = 1000
 LINES_MAX = 60  # Lines per minute for all sources, because an attacker can have many addresses.
-KEY_ADVICE = "run `taskd key show` on one machine, and `taskd key import --force` on the other"
+KEY_ADVICE = (
+    "run `taskd key show --role ROLE` on a scheduler, and `taskd key import --force` on the other machine. "
+    "ROLE is scheduler if that machine has one, and otherwise worker"
+)
 
 
 class RefusalLog:

@@ -107,7 +107,8 @@ def _next_commands(subject: MessageSubject, tasks: Sequence[Result], has_array: 
     commands = [f"Look: {look}"]
     if len(tasks) == 1 and tasks[0].files:
         commands.append(f"Get the files: taskd fetch {which}")
-    if not is_success:
+    selects_only_these_tasks = len(tasks) == 1 or bool(subject.run)
+    if not is_success and selects_only_these_tasks:
         commands.append(f"Run again: taskd retry {which}")
     return commands
 

@@ -56,6 +56,7 @@ CLOSE_S_MAX = 15.0
 DEFAULT_VARIABLES = {"PYTHONUNBUFFERED": "1"}
 RESULT_LOST = ErrorInfo("OutputLost", "its result is the last line of its output, which the worker could not read")
 _NO_MODULE = re.compile(rb"ModuleNotFoundError: |: No module named ")  # The second form is that of `python -m`.
+_DENIED = re.compile(rb"[Pp]ermission denied")
 
 
 class Note(Struct, array_like=True, frozen=True):
@@ -90,7 +91,8 @@ class CommandRunner:
         self._supervisor = supervisor
         self._running: dict[str, Capture] = {}  # the output of running attempts, by fencing token
         self._unwritten: dict[AttemptKey, Capture] = {}  # the output of attempts whose ends are not in the journal yet
-        self._module_advice: dict[str, str] = {}  # by fencing token: the warning for a Python module that is missing
+        # By fencing token: the warnings for a failed command, each with the error in its stderr that calls for it.
+        self._advice: dict[str, dict[re.Pattern[bytes], str]] = {}
         self._printing_results: set[str] = set()  # the fencing tokens of attempts whose last line may be their result
         self._idle: asyncio.Future[None] | None = None  # awaited by close
 
@@ -155,7 +157,8 @@ class CommandRunner:
         spec = begin.spec
         files: list[int] = []
         try:
-            message = start_message(key.fence, spec, self._command_line(key, spec), stored, self._context)
+            line = self._command_line(key, spec)
+            message = start_message(key.fence, spec, line, stored, self._context)
             for descriptor in stored:
                 files.append(os.dup(descriptor))
             capture, streams = self._output.begin(key)
@@ -181,8 +184,10 @@ class CommandRunner:
             chain=plan.chain if (plan := _plan_of(spec)) is not None else "",
             term_delay_s=spec.term_delay_s,
         )
-        if advice := _advice_for_missing_module(spec):
-            self._module_advice[key.fence] = advice
+        self._advice[key.fence] = {
+            _NO_MODULE: _advice_for_missing_module(spec),
+            _DENIED: _advice_for_denied_access(spec, line),
+        }
         self._supervisor.start(message, self, files)
 
     def _command_line(self, key: AttemptKey, spec: TaskSpec) -> CommandLine:
@@ -254,9 +259,9 @@ class CommandRunner:
             else:
                 report = with_printed_result(report)
         self._printing_results.discard(name)
-        advice = self._module_advice.pop(name, "")
-        if advice and report.exit_code and _NO_MODULE.search(report.stderr_tail):
-            report = structs.replace(report, warnings=(*report.warnings, advice))
+        for symptom, advice in self._advice.pop(name, {}).items():
+            if advice and report.exit_code and symptom.search(report.stderr_tail):
+                report = structs.replace(report, warnings=(*report.warnings, advice))
         self._unwritten[capture.key] = capture
         self._ends.add(ended(capture.key, outcome, report, started_s, ended_s))
         if self._idle is not None and not self._running and not self._idle.done():
@@ -291,6 +296,19 @@ def _advice_for_missing_module(spec: TaskSpec) -> str:
     if not spec.env.keys().isdisjoint(("VIRTUAL_ENV", "CONDA_PREFIX", "SLURM_JOB_ID")):
         return ""
     return "a Python module is missing on the worker. To send your project with its packages, add --project"
+
+
+def _advice_for_denied_access(spec: TaskSpec, line: CommandLine) -> str:
+    """How the permissions of this task differ from those of its owner. We do not know which file was denied."""
+    differences = []
+    if line.files is not None and line.files.data:
+        differences.append("--data is read-only: if the command writes there, use --send instead")
+    if not line.runs_as_submitter:
+        differences.append(
+            f"the task ran as another user than {spec.owner}: if it needs your files, use --send and --fetch, "
+            'or see "Tasks that run as you" in docs/how-to/users-and-permissions.md'
+        )
+    return ". Also, ".join(differences)
 
 
 def note(key: AttemptKey, spec: TaskSpec) -> Note:

@@ -499,7 +499,7 @@ class SupervisorClient:
     def problem(self) -> Problem | None:
         """The problem, if the supervisor does not answer, has been gone for some time, or cannot start tasks."""
         if self._channel is None and time.monotonic() - self._lost_at > RECONNECT_S_MAX:
-            command = "journalctl -u taskd-tasks" if self._service else f"tail {self._log_path}"
+            command = "sudo journalctl -u taskd-tasks" if self._service else f"tail {self._log_path}"
             text = f"the supervisor of tasks cannot be reached or started: {self.trouble}"
             return Problem("supervisor", text, f"its log has the reason: {command}")
         restart = "sudo systemctl restart taskd-tasks" if self._service else f"kill -KILL {self.pid}"

@@ -83,7 +83,7 @@ def _run(tmpdir: str) -> int:
     try:
         opened = {stream: output_files.open(path) if path else None for stream, path in paths.items()}
     except OSError as error:
-        _fail(f"{error.filename} cannot be written: {error.strerror}. Choose another --output or --error", 1, 2)
+        _fail(f"{error.filename} cannot be written by {_user_name()}, the user of this job: {error.strerror}", 1, 2)
     files = {stream: file for stream, file in opened.items() if file is not None}
     error_file = files.get(2, 2)
     source = _path_in(INPUT_VARIABLE) or os.devnull

@@ -11,6 +11,7 @@ import gc
 import os
 import pwd
 import resource
+import shlex
 import signal
 import socket
 import sys
@@ -309,7 +310,8 @@ def _require_access(directory: str, identity: TaskIdentity) -> None:
             if status.st_gid in identity.groups and status.st_mode & 0o010:
                 continue
             raise ConfigError(
-                f"{identity.name!r} cannot come to {directory}: let others search {above} (chmod o+x {above})"
+                f"{identity.name!r} cannot come to {directory}: "
+                f"let others search {above} (chmod o+x {shlex.quote(str(above))})"
             )
 
 

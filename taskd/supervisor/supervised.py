@@ -303,7 +303,7 @@ class SupervisedProcess:
             self._check_delivery(self._delivery, now)
         elif now >= min(self._timeout_overdue_at, self._kill_overdue_at):
             outcome = Outcome.TIMEOUT if now >= self._timeout_overdue_at else Outcome.SIGNAL
-            problem = "it did not end in time, perhaps because a file system does not answer; its results are lost"
+            problem = "it did not end in time, and its results are lost"
             self._abort(outcome, Report(signal=9, error=error_info("Overdue", problem)))
         elif self._setup is not None:
             if self._setup.is_due(now):

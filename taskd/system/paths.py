@@ -177,7 +177,7 @@ def find_socket(explicit: str | None = None) -> str:
     where = f"Looked in {looked}. If it runs with --state-dir D, name its socket {NAMED}: D/taskd.sock"
     if os.path.isdir(SYSTEM.runtime):
         hint = "the service may be stopped, or wait for its key: systemctl status 'taskd@*'"
-    raise NoDaemon("no daemon is running on this machine", advice=f"{hint}\n{where}")
+    raise NoDaemon("no daemon was found on this machine", advice=f"{hint}\n{where}")
 
 
 def _why_refused(path: str) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
+import shlex
 import stat
 import sys
 import time
@@ -35,9 +36,14 @@ def read_private(path: Path, *, may_be_mounted: bool = False) -> str | None:
             if may_be_mounted and _is_mounted_secret(path, status):
                 return file.read(FILE_CHARS_MAX)
             if status.st_mode & 0o077:
-                raise ConfigError(f"{path} can be read by others than its owner: make it private with chmod 600 {path}")
+                raise ConfigError(
+                    f"{path} can be read by others than its owner: "
+                    f"make it private with chmod 600 {shlex.quote(str(path))}"
+                )
             if status.st_uid not in _owners(path.parent):
-                raise ConfigError(f"{path} belongs to another user: take it over with chown $(id -u) {path}")
+                raise ConfigError(
+                    f"{path} belongs to another user: take it over with sudo chown $(id -u) {shlex.quote(str(path))}"
+                )
             return file.read(FILE_CHARS_MAX)
     except FileNotFoundError:
         return None

@@ -188,8 +188,8 @@ async def test_only_modifying_requests_are_audited(service: FakeService) -> None
 @pytest.mark.parametrize(
     ("path", "caller", "words"),
     [
-        ("/v1/nodes/8/drain", READER, "this token may only read; `taskd token create --role admin` makes one that may"),
-        ("/v1/tasks/cancel", READER, "this token may only read; `taskd token create --role user` makes one that may"),
+        ("/v1/nodes/8/drain", READER, "this token may only read; `taskd token create NAME --role admin` makes one"),
+        ("/v1/tasks/cancel", READER, "this token may only read; `taskd token create NAME --role user` makes one"),
         ("/v1/nodes/8/drain", ALICE, "a member of the group taskd-admin, or a token with the role admin"),
     ],
 )

@@ -135,7 +135,7 @@ def test_a_mistyped_command_gets_a_suggestion(taskd: Taskd) -> None:
         (("run", "--cron", "@daily", "--", "x"), "taskd schedule add nightly"),
         (("submit", "--cpus-per-task=2", "--", "x"), "has no --cpus-per-task; write --cpus"),
         (("submit", "-J", "fit", "--", "x"), "has no -J; write --name"),
-        (("submit", "-n", "4", "--", "x"), "for several tasks:  --array 1-4"),
+        (("submit", "-n", "4", "--", "x"), "for several tasks:  taskd submit --array 1-4"),
         (("logs",), "For your newest: taskd logs last"),
         (("crontab", "-e"), "did you mean `taskd schedule`?"),
         (("schedule", "rm", "x"), "did you mean `taskd schedule remove`?"),

@@ -94,7 +94,7 @@ def test_waiting_for_a_pipe_that_does_not_end_is_explained(
     with os.fdopen(reading) as pipe:
         monkeypatch.setattr(sys, "stdin", pipe)
         assert taskd("run", "--", "print", "hi").out == "hi\n"
-    assert told == ["waiting for the end of standard input; if the command needs none: taskd run -n"]
+    assert told == ["waiting for the end of standard input. If the task needs none, add < /dev/null"]
 
 
 def test_output_comes_while_it_is_written(start: Start, daemon: FakeDaemon) -> None:
@@ -115,7 +115,7 @@ def test_a_task_that_has_to_wait_says_why_once(start: Start, daemon: FakeDaemon)
     process = start("run", "--", "print", "hi")
     assert process.stderr is not None
     line = process.stderr.readline()
-    assert re.fullmatch(rb"taskd: task \w{8} waits: every worker that could run it is busy, and 3 .*\n", line)
+    assert re.fullmatch(rb"taskd: task \w{8} is queued: every worker that could run it is busy, and 3 .*\n", line)
     daemon.begin()
     assert process.communicate(timeout=10) == (b"hi\n", b"")
     assert process.returncode == 0
@@ -127,7 +127,7 @@ def test_following_the_logs_of_a_waiting_task_shows_the_reason(start: Start, dae
     process = start("logs", "-f", "last")
     assert process.stderr is not None
     line = process.stderr.readline()
-    assert re.fullmatch(rb"taskd: task \w{8} waits: every worker that could run it is busy, and 3 .*\n", line)
+    assert re.fullmatch(rb"taskd: task \w{8} is queued: every worker that could run it is busy, and 3 .*\n", line)
     taskd("submit", "--", "print", "another")
     daemon.begin()
     assert process.communicate(timeout=10) == (b"hi\n", b"")
@@ -140,7 +140,7 @@ def test_a_changed_wait_reason_is_printed_again(
     monkeypatch.setattr(following, "ASK_AGAIN_S", 0.02)
     daemon.service.is_busy = True
     reasons = ("all are busy", "all are busy", "all are busy", "it is at arm", "it will start in a moment")
-    words = ("Resources", "Resources", "Resources", "Assigned", "Starting")
+    words = ("Resources", "Resources", "Resources", "WorkerAway", "Starting")
     daemon.service.explanations = [
         {"reason": word, "text": text, "position": 0, "until": None, "nodes": []}
         for word, text in zip(words, reasons, strict=True)
@@ -155,7 +155,7 @@ def test_a_changed_wait_reason_is_printed_again(
     ran = taskd("run", "--", "print", "hi")
     thread.join()
     assert (ran.code, ran.out) == (0, "hi\n")
-    assert [line.partition(" waits: ")[2] for line in ran.err.splitlines()] == ["all are busy", "it is at arm"]
+    assert [line.partition(" is queued: ")[2] for line in ran.err.splitlines()] == ["all are busy", "it is at arm"]
 
 
 def test_ctrl_c_cancels_the_task_and_waits_for_its_end(start: Start, daemon: FakeDaemon) -> None:

@@ -116,7 +116,7 @@ def test_handlers_services_and_shell_lines(taskd: Taskd, daemon: FakeDaemon, tmp
         (("--type", "x", "--params", "{"), "it is not JSON"),
         (("--type", "x", "--params", "@/nowhere"), "cannot be read"),
         (("--memory", "lots", "--", "x"), "'--memory': 'lots' is not a size"),
-        (("echo hi | wc -c",), "For a shell line: taskd submit --shell 'echo hi | wc -c'"),
+        (("echo hi | wc -c",), "For a shell line, write: --shell 'echo hi | wc -c'"),
         (("--timeout", "soon", "--", "x"), "is not a duration"),
         (("--at", "whenever", "--", "x"), "is not an instant"),
         (("--resource", "x", "--", "x"), "not of the form key=value"),
@@ -354,7 +354,7 @@ def test_show_says_where_a_command_started(taskd: Taskd, daemon: FakeDaemon) -> 
     assert "a new one, because" not in taskd("show", "last").out
     task_id = taskd("submit", "--", "hold").out.strip()
     daemon.service.end(task_id, Report(exit_code=0, missed_submit_dir=True))
-    assert "a new one, because this worker does not have yours" in taskd("show", "last").out
+    assert "a new one, because this worker cannot enter yours" in taskd("show", "last").out
 
 
 def test_show_of_a_task_that_two_leaders_ran(taskd: Taskd, daemon: FakeDaemon) -> None:

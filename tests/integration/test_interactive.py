@@ -142,7 +142,7 @@ def test_frames_that_cannot_be_read_do_not_end_the_task(lab: Replicas, running: 
 
 
 def test_a_shell_has_a_size_job_control_and_an_exit_code(terminal: Tmux) -> None:
-    terminal.type("taskd run -- bash", "Add -t: taskd run -t -- bash")
+    terminal.type("taskd run -- bash", "Add -t after `taskd run`")
     terminal.type("taskd run -t -- nothing", "nothing.*PATH|not found")
     assert "connection was lost" not in terminal.screen
     expect_end(terminal, 127)

@@ -167,11 +167,6 @@ def test_a_sweep_without_fetch() -> None:
     assert "no longer on worker1" in taskd("fetch last 'model-*' --to again", code=1).stderr
 
 
-def test_a_failed_command_is_told_of_a_missing_directory(client: Client) -> None:
-    (warning,) = client.submit_command("echo >out/a.csv", fetch=["out/*.csv"]).outcome().warnings
-    assert "mkdir -p out" in warning
-
-
 def test_a_growing_file_is_fetched_from_a_full_and_drained_worker(lab: Replicas, client: Client) -> None:
     task = client.submit_command("seq 100000 >log; echo ready; while sleep 0.01; do echo 0 >>log; done", exclusive=True)
     eventually(lambda: task.info().state == "running" and task.output())

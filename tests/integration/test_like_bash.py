@@ -229,7 +229,7 @@ def assert_same(comparison: Comparison, argv: list[str], *options: str) -> None:
     # taskd's own notices. Latin-1 keeps all bytes.
     stderr = without_wait_notes(found.stderr.decode("latin-1")).encode("latin-1")
     # The last two can follow output that does not end with a newline.
-    stderr = re.sub(rb"taskd: (sending \d+ files|task \w+ waits:|replaced \d+ files?:) .*\n", b"", stderr)
+    stderr = re.sub(rb"taskd: (sending \d+ files|task \w+ is \w+:|replaced \d+ files?:) .*\n", b"", stderr)
     if expected.exit_code:  # The files of a failed task arrive in its own directory.
         stderr = re.sub(rb"taskd: wrote \d+ files? to a new directory, .*\n", b"", stderr)
         found = found._replace(files={name.partition("/")[2]: file for name, file in found.files.items()})

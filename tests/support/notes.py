@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 # Why the task waits, or which step of its start a worker is at.
-_WAIT_NOTE = re.compile(r"^taskd: (task \w{8} waits:|\w+ (waits for|gets|unpacks|checks|enters)) .*\n", re.MULTILINE)
+_WAIT_NOTE = re.compile(r"^taskd: (task \w{8} is \w+:|\w+ (waits for|gets|unpacks|checks|enters)) .*\n", re.MULTILINE)
 
 
 def without_wait_notes(stderr: str) -> str:

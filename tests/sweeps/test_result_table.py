@@ -7,6 +7,7 @@ from fractions import Fraction
 from itertools import product
 
 import pytest
+from msgspec.structs import replace
 
 from taskd.client.answers import Result
 from taskd.client.files.fetch_directory import directory_for
@@ -71,6 +72,7 @@ def test_only_a_large_waste_of_memory_is_reported() -> None:
     results = [Result("", "succeeded", memory_peak=peak << 20) for peak in (100, 200)]
     assert memory_advice(results, 8 << 30).startswith("each task reserved 8GiB of memory, and the largest used 200MiB")
     assert memory_advice(results, 700 << 20) == ""
+    assert memory_advice([*results, replace(results[0], state="failed")], 8 << 30) == ""
 
 
 @pytest.mark.parametrize("value", ["..", "/etc", "a/../../b", ".ssh", "", "C:x"])

@@ -137,12 +137,13 @@ def _supervisor(worker: ClusterView, supervisor: SupervisorView) -> Iterator[Fin
     """The process that runs the tasks of this machine."""
     if supervisor.version not in ("", worker.version):
         text = f"version {supervisor.version} still runs tasks. It is replaced when they have ended"
-        yield Finding(NOTE, "supervisor", text, f"so that no new ones start: taskd node drain {worker.name}")
+        drain = f"so that no new ones start: taskd node drain {worker.name}"
+        yield Finding(NOTE, "supervisor", text, f"{drain}. Afterwards: taskd node resume {worker.name}")
     if user := supervisor.shared_user:
         text = f"the tasks of all users share the system user {user}, so they can read and end each other"
         advice = (
             "for a system user for each owner, remove task_user from /etc/taskd/taskd.toml, then: "
-            "systemctl restart taskd@worker"
+            "sudo systemctl restart taskd@worker"
         )
         yield Finding(WARN, "task user", text, advice)
     if supervisor.no_limits_because:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import stat
 import statistics
 import tempfile
@@ -116,7 +117,7 @@ def _key(settings: Config, *, has_daemon: bool, are_settings_read: bool) -> Find
     try:
         keys = load_keys(path)
     except TaskdError as error:
-        return Finding(FAIL, "key", error.message, f"chmod 600 {path}, or import it again: taskd key import --force")
+        return Finding(FAIL, "key", error.message, "repair the file, or import the key again: taskd key import --force")
     if keys is None and has_daemon:
         return Finding(OK, "key", "the daemon uses one in another place")
     if keys is None and not are_settings_read:
@@ -138,7 +139,7 @@ def shared_memory(root: Path = Path("/")) -> Iterator[Finding]:
     values = re.findall(r"^\s*RemoveIPC\s*=\s*(\w+)", "\n".join(file.read_text() for file in files), re.MULTILINE)
     if not values or values[-1].lower() in ("yes", "true", "on", "1"):
         text = "tasks lose their shared memory when the person who submitted them logs out of this machine"
-        advice = "write RemoveIPC=no to /etc/systemd/logind.conf, then: systemctl restart systemd-logind"
+        advice = "write RemoveIPC=no to /etc/systemd/logind.conf, then: sudo systemctl restart systemd-logind"
         yield Finding(WARN, "shared memory", text, advice)
 
 
@@ -195,9 +196,11 @@ def _secrets(settings: Config) -> Finding:
             status = path.lstat()
             if status.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
                 mode = "700" if path == directory else "600"
-                return Finding(FAIL, "secrets", f"{path} can be read by other users", f"chmod {mode} {path}")
+                return Finding(
+                    FAIL, "secrets", f"{path} can be read by other users", shlex.join(["chmod", mode, str(path)])
+                )
             if status.st_uid != owner:
-                advice = f"chown --reference={directory} {path}"
+                advice = shlex.join(["sudo", "chown", f"--reference={directory}", str(path)])
                 return Finding(FAIL, "secrets", f"{path} does not belong to the owner of its directory", advice)
     except FileNotFoundError:
         return Finding(OK, "secrets", f"there is no directory {directory}")

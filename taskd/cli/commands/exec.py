@@ -42,7 +42,9 @@ Exit code: that of the command; 125 if the connection fails.""",
 )
 @click.argument("task_id", metavar="ID [NAME=VALUE]...")
 @click.argument("command", nargs=-1, metavar="[-- CMD...]")
-@click.option("--port", type=click.IntRange(1, 65535), metavar="N", help="Forward a local port to port N of the task.")
+@click.option(
+    "--port", type=click.IntRange(1, 65535), metavar="N", help="Forward a local port to port N of the task's machine."
+)
 @pass_session
 def exec_in_task(session: Session, task_id: str, command: tuple[str, ...], port: int | None) -> int:
     """Open a shell or run a command in the directory of your task, during or after its run."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable
 from typing import Any
 
@@ -80,7 +81,7 @@ def set_queue(
     if priority is not None:
         changes["priority"] = priority
     if not changes:
-        raise click.UsageError(f"Nothing to change. Example: taskd queue set {name} --at-once 8")
+        raise click.UsageError(f"Nothing to change. Example: taskd queue set {shlex.quote(name)} --at-once 8")
     _change(session, name, changes, as_json)
 
 
@@ -131,4 +132,4 @@ def _change(session: Session, name: str, changes: Json, as_json: bool) -> None:
         tasks += "".join(f"; did you mean {clean(other)}?" for other in get_close_matches(name, names, 1))
     click.echo(f"{clean(name)}: {', '.join(parts)}; {tasks}")
     if found.paused:
-        note(f"start its tasks again: taskd queue resume {name}")
+        note(f"start its tasks again: taskd queue resume {shlex.quote(name)}")

@@ -80,7 +80,7 @@ def run(
     if has_terminal or has_port:
         task |= _interactive_fields(session, options, has_terminal=has_terminal, has_port=has_port)
     if not has_terminal and _wants_terminal(command) and not has_no_input and "input" not in options:
-        warn(f"{command[0]} ends at once without a terminal. Add -t: taskd run -t -- {command[0]}")
+        warn(f"{command[0]} ends at once without a terminal. Add -t after `taskd run`")
     task |= {**conditions(session, options), "id": new_id()}
     input_path = task.pop("input", "-" if not has_no_input and is_input(sys.stdin) else None)
     work = prepare(session, [task], to=to, input_path=input_path)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import time
 from collections.abc import Callable
 from datetime import date, datetime
@@ -135,7 +136,9 @@ def add(
     if before is not None and not has_work:
         body = _request_of(before)
     else:
-        found = read_work(session, verb=f"schedule add {called} --cron '30 2 * * *'", is_scheduled=True, **work)
+        when = ["--cron", cron] if cron is not None else ["--every", f"{every:.15g}s"]
+        when += ["--zone", zone] if zone else []
+        found = read_work(session, verb=shlex.join(["schedule", "add", called, *when]), is_scheduled=True, **work)
         hint_at_missing(found.missing)
         tasks = list(found.tasks) if found.is_list else {"name": called, **found.task}
         zone = zone or default_zone(has_cron=cron is not None)
@@ -149,7 +152,8 @@ def add(
         error.field = (error.field or "").removeprefix("tasks").lstrip(".")
         raise refusal(error, names=found.names) from None
     replaced = f" (replaces {_when(before)})" if before else ""
-    then = f"still paused: taskd schedule resume {called}" if view.paused else f"next run {_next(view)}"
+    which = shlex.join([called, "--owner", owner]) if owner else called
+    then = f"still paused: taskd schedule resume {which}" if view.paused else f"next run {_next(view)}"
     click.echo(f"{called}: {_when(view)}{replaced}; {then}")
     if has_files or work["each_line"]:
         warn(f"every run gets your {'files' if has_files else 'lines'} as they are now. {FOR_NEW_FILES}")
@@ -305,4 +309,4 @@ def _warn(schedule: ScheduleView) -> None:
         show = f"taskd schedule show {schedule.name} --owner {schedule.owner}"
         warn(clean(f"{schedule.name} was paused, because {reason}. Check it before you resume it: {show}"))
     if schedule.last and schedule.last > time.time() + 3600:
-        warn(f"{schedule.name}: its last run is in the future, because a clock was wrong. Pause it, then resume it")
+        warn(f"{schedule.name}: its last run is in the future. If the clocks are right now, pause it, then resume it")

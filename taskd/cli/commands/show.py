@@ -49,7 +49,7 @@ PROVISIONAL = "it ended while a scheduler was away; that scheduler may have anot
 DIVIDED = "two leaders that could not reach each other both started it"
 CAME_BACK = "a worker that had been given up came back with a result"
 TOO_OFTEN = "it ran more often than its retries allow, because a worker or scheduler was out of reach"
-ELSEWHERE = "a new one, because this worker does not have yours or runs tasks as another user"
+ELSEWHERE = "a new one, because this worker cannot enter yours or runs tasks as another user"
 STORED_KINDS = {"sent": "sent files", "returned": "returned", "state": "last state"}
 UNCOUNTED = (None, "lost", "preempted", "returned", "unavailable")  # These outcomes do not count as retries.
 

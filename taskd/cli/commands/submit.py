@@ -248,13 +248,16 @@ def what_to_do(
         if not said:
             raise click.UsageError(f"No command given. Example: taskd {verb} -- hostname. Other ways: {ways}")
         raise click.UsageError(f"{' and '.join(said)} do not go together: give one of them")
-    if len(command) == 1 and "/" not in command[0] and len(command[0].split()) > 1:
-        # The user has quoted a whole command line.
+    is_quoted_line = len(command) == 1 and "/" not in command[0] and len(command[0].split()) > 1
+    if is_quoted_line and not os.path.isfile(command[0]):
         raise click.UsageError(
-            f"no program is called {command[0]!r}. For a shell line: taskd {verb} --shell {shlex.quote(command[0])}"
+            f"{command[0]!r} would be a program's name. For a shell line, write: --shell {shlex.quote(command[0])}"
         )
     if len(command) == 1 and command[0].endswith(".toml"):
-        raise click.UsageError(f"{command[0]} is no program. Write: taskd submit --from-toml {command[0]}")
+        reader = "submit" if verb == "run" else verb
+        raise click.UsageError(
+            f"{command[0]} is no program. Write: taskd {reader} --from-toml {shlex.quote(command[0])}"
+        )
     if late := [word for word in command if word in ("--cwd", "--wait", "--send", "--fetch")]:
         note(f"{late[0]} was passed to {command[0]}: write options of taskd before the command")
     if params is not None and not (task_type or url):
@@ -379,10 +382,11 @@ def wait_and_print(
         waiting.run()
     except KeyboardInterrupt:
         which = short(ids[0]) if len(ids) == 1 else _filter(run)
-        has_files = len(ids) == 1 and returned is not None
-        later = "later: taskd fetch" if has_files else "wait again: taskd wait"
+        later = f"wait again: taskd wait {which}"
+        if len(ids) == 1 and returned is not None:
+            later = f"later: {returned.fetch_command(which)}"
         stop = f"; or: taskd cancel {which}" if run or len(ids) == 1 else ""
-        warn(f"{'it continues' if len(ids) == 1 else 'they continue'}; {later} {which}{stop}")
+        warn(f"{'it continues' if len(ids) == 1 else 'they continue'}; {later}{stop}")
         raise
     if not quiet and (failed := [result for result in waiting.results.values() if result.state == "failed"]):
         work.explain_failure(failed[0].reason)

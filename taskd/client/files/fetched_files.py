@@ -140,7 +140,7 @@ class FetchedFiles:
         directory = directory_for(self.destination.to, result)
         os.makedirs(directory, exist_ok=True)
         try:
-            with _advising(result, directory), self._open(result.files, directory) as file:
+            with self._advising(result, directory), self._open(result.files, directory) as file:
                 self.write(result, file)
         except ApiError as error:
             if error.code not in _NOT_STORED:
@@ -176,7 +176,7 @@ class FetchedFiles:
             return False
         directory = directory_for(self.destination.to, result)
         try:
-            with _advising(result, directory):
+            with self._advising(result, directory):
                 return self._write_from_copy(result, patterns, directory)
         except ApiError as error:
             if error.code not in _NOT_STORED:
@@ -221,6 +221,11 @@ class FetchedFiles:
             self._hold(archive, file)
         else:
             self._placement.write(archive, file, self._apart(archive))
+
+    def fetch_command(self, task: str) -> str:
+        """The command that fetches the same files of this task or sweep into the same directory."""
+        to = "" if self.destination.to == "." else f" --to {shlex.quote(self.destination.to)}"
+        return f"taskd fetch {self.destination.selection or task}{to}"
 
     def note_no_match(self) -> None:
         """Count one of several tasks that has none of the wanted files."""
@@ -302,7 +307,7 @@ class FetchedFiles:
                     apart = apart or dict.fromkeys(archive.files, WhyAside.UNDECIDED)
                 assert self._spool is not None
                 self._spool.seek(self._held.pop(archive))
-                with _advising(archive.result, archive.directory):
+                with self._advising(archive.result, archive.directory):
                     self._placement.write(archive, self._spool, apart)
 
     @contextmanager
@@ -322,6 +327,16 @@ class FetchedFiles:
             self._files.get(name, size_bytes, file)
             yield file
 
+    @contextmanager
+    def _advising(self, result: Result, directory: str) -> Iterator[None]:
+        """Add to an OSError how the user can try again."""
+        try:
+            yield
+        except OSError as error:
+            command = self.fetch_command(short_id(result.array or result.id))
+            again = f"{error.strerror or error}. To try again: {command}"
+            raise OSError(error.errno, again, error.filename or directory) from None
+
     def _count_gap(self, result: Result) -> None:
         patterns = self.destination.patterns
         name = short_id(result.array or result.id)
@@ -332,12 +347,10 @@ class FetchedFiles:
             self.gaps[why if patterns else "been submitted without --fetch"] += 1
 
     def _about_files_aside(self, reasons: Collection[WhyAside]) -> Iterator[str]:
-        to = "" if self.destination.to == "." else f" --to {shlex.quote(self.destination.to)}"
         groups = defaultdict[tuple[WhyAside, str], list[str]](list)
         for path, file in self._placement.written.items():
             if file.why_aside is not None and file.why_aside in reasons:
-                selection = self.destination.selection or file.task
-                advice = f". To write among your files: taskd fetch {selection} --force{to}"
+                advice = f". To write among your files: {self.fetch_command(file.task)} --force"
                 groups[file.why_aside, "" if file.why_aside in _IN_SPITE_OF_FORCE else advice].append(path)
         for (why, advice), paths in groups.items():
             yield f"wrote {_count(paths)} to a new directory, because {why.value}: {_listed(sorted(paths))}{advice}"
@@ -367,16 +380,6 @@ def _is_taken(path: str) -> bool:
     except OSError as error:
         return not isinstance(error, FileNotFoundError)
     return True
-
-
-@contextmanager
-def _advising(result: Result, directory: str) -> Iterator[None]:
-    """Add to an OSError how the user can try again."""
-    try:
-        yield
-    except OSError as error:
-        again = f"{error.strerror or error}. To try again: taskd fetch {short_id(result.array or result.id)}"
-        raise OSError(error.errno, again, error.filename or directory) from None
 
 
 def _count(paths: Sequence[str]) -> str:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from taskd.client import endpoints
 from taskd.client.request import Json
 from taskd.client.transport import Transport
+from taskd.client.wait_notes import WaitNotes
 from taskd.errors import TaskdError
 from taskd.ipc.stream_frames import FrameKind, StreamEnd, request_head
 from taskd.system import paths
@@ -73,14 +74,13 @@ def open_stream(transport: Transport, task_id: str, **request: Any) -> OpenStrea
 def wait_until_running(transport: Transport, task_id: str, warn: Callable[[str], None]) -> bool:
     """Wait until a task has started. Returns False if it has ended. `warn` gets each reason why it waits."""
     pause_s = POLL_S_MIN
-    last_text = ""
+    notes = WaitNotes("the task")
     while True:
         why = json.loads(transport.request(endpoints.explain(task_id)))
         if why["state"] not in _NOT_STARTED and why["reason"] != "Setup":
             return bool(why["state"] == "running")
-        if pause_s == POLL_S_MAX and why["text"] != last_text and why["reason"] not in ("Starting", "Assigned"):
-            last_text = why["text"]
-            warn(last_text if why["reason"] == "Setup" else f"the task waits: {last_text}")
+        if pause_s == POLL_S_MAX and (line := notes.line_for(why, time.monotonic())):
+            warn(line)
         time.sleep(pause_s)
         pause_s = min(pause_s * 1.5, POLL_S_MAX)
 

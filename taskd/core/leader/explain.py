@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Iterable
 from difflib import get_close_matches
@@ -418,7 +419,10 @@ def _stopped(cap: Cap, scheduling_class: SchedulingClass, registry: WorkerRegist
     if kind == "queue":
         settings = registry.policy.queues[name]
         if settings.paused:
-            return "QueuePaused", f"its queue {name} is paused, until somebody resumes it: taskd queue resume {name}"
+            return (
+                "QueuePaused",
+                f"its queue {name} is paused, until somebody resumes it: taskd queue resume {shlex.quote(name)}",
+            )
         return "QueueFull", f"its queue {name} runs at most {settings.at_once} at once, and as many run"
     holders = registry.holders()[name]
     ((most, count),) = holders.most_common(1)

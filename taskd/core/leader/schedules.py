@@ -63,7 +63,7 @@ class Schedules:
         if schedule.is_in_future(watermark.number if watermark is not None else 0.0, now_s):
             which = f"{row.name} --owner {row.owner}"
             repair = f"taskd schedule pause {which}; taskd schedule resume {which}"
-            return f"its last run is in the future, because a clock was wrong. To repair it: {repair}"
+            return f"its last run is in the future. If the clocks are right now: {repair}"
         if now_s > self._asked_s.get(key, now_s) + STUCK_S:
             return "its run is due, but its tasks are not accepted at the moment"
         reason = watermark.value.decode() if watermark is not None else ""

@@ -169,7 +169,7 @@ class ClusterProblems:
         """Nodes that are lost again and again. With the kind of a lost node, a long gap is not a new problem."""
         node_ids = {it.node_id for it in scheduler.registry if not it.has_stopped and it.drain_reason is None}
         node_ids.update(view.node_id for view in self._views.schedulers())
-        advice = "check the network of that machine, and whether its daemon keeps ending: journalctl -u 'taskd*'"
+        advice = "check the network of that machine, and whether its daemon keeps ending: sudo journalctl -u 'taskd*'"
         now = monotonic()
         for node_id in sorted(node_ids):
             if scheduler.flaps.is_flapping(node_id, now):

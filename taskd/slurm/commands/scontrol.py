@@ -220,9 +220,7 @@ def _requeue(words: Sequence[str]) -> None:
             if not any(job.worker_name for job in current):
                 return
             if time.monotonic() > started + REQUEUE_S_MAX:
-                raise InvalidRequest(
-                    "the job still runs, perhaps because its machine is away: see taskd explain NUMBER"
-                )
+                raise InvalidRequest("the job still runs: see taskd explain NUMBER")
 
 
 def _has_own_job_got_term(attempts: Mapping[str, int]) -> bool:

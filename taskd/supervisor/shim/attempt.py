@@ -509,7 +509,7 @@ class ShimAttempt:
         """Warn only if the command runs as its submitter. Other commands always start in a private directory."""
         wanted = self._line.submit_dir
         if wanted is not None and self._missed_submit_dir and self._start.is_command and self._line.runs_as_submitter:
-            self.warn(f"the command ran in a private directory, because its worker does not have your {wanted.path}")
+            self.warn(f"the command ran in a private directory, because its worker cannot enter your {wanted.path}")
 
     def _with_left_files(self, ended: shim_msg.AssignmentEnded) -> shim_msg.AssignmentEnded:
         """Decide whether the private directory is worth keeping, and add its content to the report if so."""

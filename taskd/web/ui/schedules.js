@@ -22,7 +22,7 @@ function view() {
 function scheduleTable(all) {
   if (!all.length) {
     return html`<p class="empty">${live.me?.is_admin ? "There are" : "You have"} no schedules. Example:
-      <code>taskd schedule add nightly --cron '30 2 * * *' -- ./backup.sh</code></p>`;
+      <code>taskd schedule add nightly --cron '30 2 * * *' -- /srv/backup.sh</code></p>`;
   }
   const stopped = all.filter((schedule) => schedule.paused_because);
   return html`${stopped.map(({ name, paused_because: reason }) => warning(`${name} was paused, because ${reason}.`))}

@@ -18,7 +18,7 @@ export async function csvOf(id, sort) {
     rows.push(row);
   }
   for (const last of ["worker_name", "reason"]) if (found.delete(last)) found.add(last);
-  if (rows.length * found.size > CELLS_MAX) throw new Error("The table is too large. Use: taskd results --json");
+  if (rows.length * found.size > CELLS_MAX) throw new Error("The table is too large. Use: taskd results ID --json");
   if (sort) rows = sortedBy(rows, found.has(sort[0]) ? sort[0] : FROM_OUTPUT + sort[0], sort[1]);
   const columns = [...found];
   const lineOf = (values) => `${values.map(cellOf).join(",")}\n`;

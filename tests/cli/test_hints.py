@@ -1,0 +1,164 @@
+"""Each command, option, setting and page that a message names exists.
+
+This only parses the advice. tests/integration/test_advice.py follows it.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import shlex
+from collections.abc import Iterator
+from functools import cache
+from importlib import import_module
+from pathlib import Path
+
+import click
+import pytest
+
+from taskd.cli.grouped_help import ELSEWHERE
+from taskd.cli.main import ADVICE, cli
+from taskd.config.settings import SETTINGS
+from taskd.slurm.installation import COMMANDS
+
+ROOT = Path(__file__).parents[2]
+VALUE = "…"  # Stands for what a message fills in.
+
+# A command ends where its quotation, its sentence or its part of a shell line ends.
+_COMMAND = re.compile(
+    r"""(?P<mark>`|<code>)? (?<![\w/.@-]) taskd[ ]
+    (?P<words>[a-z] (?:'[^'\n]*' | "[^"\n]*" | [^\n])*?)
+    (?=[`;)<>|&\n] | (?<!\s)" | (?<!\s)[.,:](?:\s|$) | \s[\s\\(] | $)""",
+    re.VERBOSE,
+)
+_OPTION = re.compile(r"(?<![\w-])--[a-zA-Z][\w-]*\w(?![\w…-])")
+_SETTING = re.compile(r"(?<![\w\]])\[(\w+)\] (?!of\b)(\w+)")
+_PAGE = re.compile(r"\bdocs/[\w/-]+\.md")
+
+OPTIONS_OF_OTHER_PROGRAMS = {
+    *("--hash", "--generate-hashes", "--require-hashes", "--requirement", "--no-build-isolation"),  # pip and uv
+    *("--python-version", "--reinstall", "--target", "--wheel", "--without-pip"),  # uv and venv
+    *("--hard-dereference", "--no-same-owner", "--warning"),  # tar
+    *("--encoding", "--list", "--template"),  # PostgreSQL
+    *("--pid", "--nofile", "--nproc", "--append", "--groups", "--gpu-reset"),  # prlimit, usermod and nvidia-smi
+    *("--fast", "--foreground", "--login", "--upgradable"),  # programs in examples
+    *("--countdown", "--eta", "--mail"),  # other schedulers
+}
+
+
+@cache
+def messages() -> list[tuple[str, str]]:
+    """The place and the text of each string with several words in the package, and of each line of the dashboard."""
+    found = []
+    for path in (ROOT / "taskd").rglob("*.py"):
+        found += [(f"{path.relative_to(ROOT)}:{line}", text) for line, text in strings_in(ast.parse(path.read_text()))]
+    for path in (ROOT / "taskd/web/ui").rglob("*.js"):
+        for line, text in enumerate(path.read_text().splitlines(), 1):
+            if "taskd " in text:
+                found.append((f"{path.relative_to(ROOT)}:{line}", re.sub(r"\$\{.*?\}", VALUE, text)))
+    return [(place, text) for place, text in found if " " in text and text not in ADVICE]
+
+
+def strings_in(node: ast.AST) -> Iterator[tuple[int, str]]:
+    match node:
+        case ast.Expr(ast.Constant()):
+            pass  # a docstring
+        case ast.Constant(str(text)):
+            yield node.lineno, text
+        case ast.JoinedStr(parts):
+            yield node.lineno, "".join(str(part.value) if isinstance(part, ast.Constant) else VALUE for part in parts)
+            for part in parts:
+                if isinstance(part, ast.FormattedValue):
+                    yield from strings_in(part)
+        case _:
+            for child in ast.iter_child_nodes(node):
+                yield from strings_in(child)
+
+
+@cache
+def commands() -> dict[tuple[str, ...], click.Command]:
+    """All commands and groups, by the words that follow `taskd`."""
+    found: list[tuple[tuple[str, ...], click.Command]] = [((), cli)]
+    for words, group in found:  # The list grows.
+        if isinstance(group, click.Group):
+            context = click.Context(group)
+            for name in group.list_commands(context):
+                command = group.get_command(context, name)
+                assert command is not None
+                found.append(((*words, name), command))
+    return dict(found)
+
+
+def options_of(command: click.Command) -> set[str]:
+    return {name for it in command.get_params(click.Context(command)) for name in (*it.opts, *it.secondary_opts)}
+
+
+@cache
+def known_options() -> set[str]:
+    ours = {name for command in commands().values() for name in options_of(command)}
+    slurm = [import_module(f"taskd.slurm.commands.{name}").COMMAND for name in COMMANDS]
+    return ours | {f"--{option.name}" for command in slurm for option in command.options} | OPTIONS_OF_OTHER_PROGRAMS
+
+
+def parse(words: list[str]) -> None:
+    """Read the words after `taskd` with the parser of their command. Raises UsageError."""
+    name = max((name for name in commands() if tuple(words[: len(name)]) == name), key=len)
+    command = commands()[name]
+    context = click.Context(command, **command.context_settings)
+    values, rest, _ = command.make_parser(context).parse_args(words[len(name) :])
+    if isinstance(command, click.Group) and rest and rest[0] != VALUE:
+        raise click.UsageError(f"there is no command {rest[0]}")
+    for option in command.params:
+        value = values.get(option.name or "")
+        is_literal = isinstance(value, str) and VALUE not in value and not re.fullmatch("[A-Z_]+", value)
+        if is_literal and not isinstance(option.type, click.Path | click.File):
+            option.type.convert(value, option, context)
+
+
+def faults_in(text: str) -> Iterator[str]:
+    for found in _COMMAND.finditer(text):
+        line = re.sub(rf"(--[\w-]+){VALUE}", r"\1", found["words"])
+        is_command = found["mark"] or (line.split()[0],) in commands()
+        if is_command:
+            try:
+                parse(shlex.split(line))
+            except (click.UsageError, ValueError) as error:
+                yield f"taskd {line}: {error}"
+    without_programs = re.sub(r" -- .*", "", text)
+    yield from (option for option in _OPTION.findall(without_programs) if option not in known_options())
+    for section, key in _SETTING.findall(text):
+        if any(name.startswith(f"{section}.") for name in SETTINGS) and f"{section}.{key}" not in SETTINGS:
+            yield f"[{section}] {key}"
+    yield from (page for page in _PAGE.findall(text) if not (ROOT / page).exists())
+
+
+def test_all_that_messages_name_exists() -> None:
+    assert sum(bool(_COMMAND.search(text)) for _, text in messages()) > 300
+    assert [f"{place}: {fault}" for place, text in messages() for fault in faults_in(text)] == []
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "type `taskd rerun`",
+        "use it again: taskd node undrain …",
+        "as a sweep: taskd run --each n=1,2 -- true",
+        "type: taskd retry … --memory",
+        "type: taskd key show --role leader",
+        "add --same-file",
+        "raise [worker] files_max",
+        "see docs/how-to/nothing.md",
+    ],
+)
+def test_a_wrong_hint_is_found(text: str) -> None:
+    assert list(faults_in(text))
+
+
+@pytest.mark.parametrize("name", ["run", "submit", "schedule add"])
+def test_an_option_of_another_system_leads_only_to_options_of_the_same_command(name: str) -> None:
+    command = commands()[tuple(name.split())]
+    for typed in ELSEWHERE.keys() - options_of(command):
+        with pytest.raises(click.UsageError) as refused:
+            command.make_context(name, [typed])
+        advice = refused.value.message.partition("; ")[2].partition("taskd ")[0]
+        assert set(_OPTION.findall(advice)) <= options_of(command), typed
