@@ -193,7 +193,8 @@ CASES = {
         "taskd submit --array 5-6 --wait --shell 'echo x{}; test {} = 5'", "see the output: (.*)", "ADVICE | grep x6"
     ),
     "a failed step": Case(
-        "printf '[task.a]\\nshell = \"test -e %s/go\"' $PWD >t.toml; taskd submit --from-toml t.toml --wait",
+        'printf \'[task.a]\\nshell = "test -e %s/go"\\n[task.b]\\nshell = "true"\' $PWD >t.toml; '
+        "taskd submit --from-toml t.toml --wait",
         "did not succeed: (.*)",
         "touch go; ADVICE --wait 2>&1 | grep succeeded",
     ),
@@ -449,10 +450,10 @@ CASES = {
     "no job to cancel": Case(
         "sbatch --begin=now+1hour --wrap true; scancel", "or (scancel .*)", "ADVICE && taskd show last | grep cancelled"
     ),
-    "a directory for results that cannot be made": Case(
-        'taskd run --fetch m --to out/d --shell "echo 1 >m; rm -rf $PWD/out; touch $PWD/out"',
-        "try again: (.*)",
-        "rm out; ADVICE && test -e out/d/m",
+    "a file of a failed task for another directory": Case(
+        "taskd run --fetch m --to 'a b' --shell 'echo 1 >m; false'",
+        "among your files: (.*)",
+        "ADVICE; test -e 'a b/m'",
     ),
 }
 AS_ANOTHER_USER = {

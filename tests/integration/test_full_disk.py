@@ -139,7 +139,8 @@ def test_returned_files_wait_for_space_at_the_worker_and_at_the_user(disk: Path,
         (disk / "big").unlink()
         task.result()
         fill(disk)
-        with pytest.raises(OSError, match=f"No space left on device. To try again: taskd fetch {short_id(task.id)}"):
+        again = f"taskd fetch {short_id(task.id)} --to {back}"
+        with pytest.raises(OSError, match=f"No space left on device. To try again: {again}"):
             task.fetch(back)
         (disk / "big").unlink()
         assert task.fetch(back) == [f"{back}/result"]

@@ -111,6 +111,12 @@ def test_the_message_about_a_large_array_is_short() -> None:
     assert "all 1,000 failed: error {n} x" in message.body
 
 
+def test_no_retry_is_suggested_that_would_run_other_tasks_too() -> None:
+    message = message_of(MessageSubject("list"), [Result("a", "failed"), Result("b", "failed")], only_failures=False)
+    assert message is not None
+    assert "taskd retry" not in message.body
+
+
 def test_the_query_of_a_webhook_is_sent_or_refused() -> None:
     with pytest.raises(ValueError, match="write a minus"):
         service_of("json://example.org/hook?token=abc")

@@ -62,7 +62,7 @@ def status(session: Session, watch: bool, as_json: bool) -> int:
     if not as_json and sys.stderr.isatty():
         _note_moved_ports(session)
     if failures and not as_json:
-        note("failures: taskd list --state failed,timed_out,expired; run one again: taskd retry ID")
+        note("failures: taskd list --state failed,timed_out,expired; again: taskd retry ID")
     return 1 if live.health == "down" else 0
 
 
