@@ -196,7 +196,7 @@ CASES = {
         'printf \'[task.a]\\nshell = "test -e %s/go"\\n[task.b]\\nshell = "true"\' $PWD >t.toml; '
         "taskd submit --from-toml t.toml --wait",
         "did not succeed: (.*)",
-        "touch go; ADVICE --wait 2>&1 | grep succeeded",
+        "touch go; ADVICE --wait && taskd show a | grep succeeded",
     ),
     "a task that waits in show": Case(
         "taskd show $(taskd submit --delay 1h true)", "why it waits: (.*)", "ADVICE | grep BeginTime"

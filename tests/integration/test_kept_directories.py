@@ -331,7 +331,7 @@ def test_exec_waits_for_its_resources_and_reproduces_a_failure_under_pdb(client:
     holder = client.submit_command("exec sleep 600", gpus=1)
     eventually(lambda: holder.info().state == "running")
     with tmux(tmp_path, {"TASKD_SOCKET": os.environ["TASKD_SOCKET"]}) as terminal:
-        terminal.type("taskd exec m.2 -- python3 -m pdb mean.py 2.txt", "the task waits")
+        terminal.type("taskd exec m.2 -- python3 -m pdb mean.py 2.txt", "the task is ")
         assert "kept 1 directory or result" in taskd("clean m.2").stdout
         holder.cancel()
         terminal.expect(r"\(Pdb\)")
