@@ -63,7 +63,8 @@ def test_a_typical_project_gets_no_warning_from_its_second_run_on(
 
     def warnings_of(*words: str) -> list[str]:
         said = taskd("run", "--project", *words).stderr.splitlines()
-        return [line for line in said if not re.match(r"taskd: (sending \d+ files|worker\d|task \w+ waits)", line)]
+        progress = r"taskd: (sending \d+ files|worker\d|task \w+ (waits|is \w+:))"
+        return [line for line in said if not re.match(progress, line)]
 
     warnings_of("--fetch", "outputs/", "--", "sh", "train.sh", "outputs/1")
     assert warnings_of("--fetch", "outputs/", "--", "sh", "train.sh", "outputs/2") == []
