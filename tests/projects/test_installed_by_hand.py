@@ -92,6 +92,10 @@ SETUP_PY: dict[str, tuple[Files, str]] = {
     "cleaned-up": ({**ALPHA}, f"{INSTALL}; rm -rf build dist *.egg-info"),
     "imports-a-package": ({**IMPORTS_BETA}, f"pip install beta; {INSTALL}"),
     "also-declared": ({**below("lib/fork", ALPHA), "requirements.txt": "alpha"}, f"cd lib/fork; {INSTALL}"),
+    "two-copies": (
+        {**below("a", ALPHA | {"alpha.py": "VERSION = 'baseline'"}), **below("b", ALPHA)},
+        f"cd a; {INSTALL}; cd ../b; {INSTALL} --force",
+    ),
     "also-a-dependency": (
         {**ALPHA, "requirements.txt": "torch"},
         f"{INSTALL}; pip install --no-deps torch cublas",
@@ -105,6 +109,9 @@ OTHERS = {
     ),
     "fork-and-an-environment-outside": Readme(
         {**FORK, "requirements.txt": "alpha"}, "pip install ./fork", "alpha own", "../shared"
+    ),
+    "locked-fork-and-an-environment-outside": Readme(
+        {**FORK, "pyproject.toml": pyproject("own", "alpha")}, "uv lock; pip install ./fork", "alpha own", "../shared"
     ),
     "dependency-removed-on-purpose": Readme(
         {"requirements.txt": "trainer"}, "pip install --no-deps trainer", "torch is missing"
@@ -192,6 +199,21 @@ def test_the_published_package_of_the_project_stays_if_the_user_has_it(client: C
     output, (note,) = _as_task(client)
     assert output == by_hand
     assert "gets alpha from an index, but the project has a package of that name" in note
+
+
+def test_an_editable_clone_travels_as_its_commit_until_it_is_edited(root: Path, client: Client, cuda: str) -> None:
+    install = f"pip install -e 'git+{root.parent.as_uri()}/upstream#egg=alpha&subdirectory=code'"
+    _follow(Readme(below("../upstream/code", ALPHA), f"(cd ../upstream; {COMMIT}); {install}", "alpha own"), cuda)
+    output, notes = _as_task(client)
+    assert ("alpha own" in output, notes) == (True, [])
+    fill(root, {".venv/src/alpha/code/alpha.py": ""})
+    assert "not alpha, which workers cannot get" in _as_task(client)[1][0]
+
+
+def test_a_dependency_that_the_system_gives_travels_too(client: Client, cuda: str) -> None:
+    commands = "pip install --no-deps trainer; sed -i s/false/true/ .venv/pyvenv.cfg"
+    _follow(Readme({"requirements.txt": "trainer"}, commands, "", command=["true"]), cuda)
+    assert "torch 2.0" in _as_task(client)[0]
 
 
 def test_a_project_without_an_environment_does_not_see_the_workers_home(taskd: Taskd, full_home: Path) -> None:

@@ -33,15 +33,14 @@ class EggSources:
 
     def source_of(self, name: str, egg: Path) -> Path | None:
         """The directory from which an egg with this canonical name was built; None if the project has none."""
-        for directory in self._directories:
-            if name in names_built_in(directory):
-                return directory
-        # The user may have deleted what the build has left.
-        modules = _listed_modules(egg)
-        for directory in self._directories:
-            if modules and all((directory / module).is_file() for module in modules):
-                return directory
-        return None
+        built_ns = {
+            directory: trace.stat().st_mtime_ns
+            for directory in self._directories
+            if (trace := builds_in(directory).get(name)) is not None
+        }
+        # The user may have deleted what the build has left, or edited the source since.
+        identical = [directory for directory in self._directories if _has_modules_of(egg, directory)]
+        return max(identical or built_ns, key=lambda directory: built_ns.get(directory, 0), default=None)
 
     @functools.cached_property
     def _directories(self) -> list[Path]:
@@ -49,31 +48,42 @@ class EggSources:
         return [directory for directory in searched if os.path.isfile(directory / "setup.py")]
 
 
-def names_built_in(directory: Path) -> set[str]:
-    """The canonical names of the packages that setuptools has built from this directory.
+def builds_in(directory: Path) -> dict[str, Path]:
+    """What setuptools has left when it built packages from this directory, by their canonical names.
 
     A build leaves NAME.egg-info beside the code, which may be in a subdirectory such as src/.
     """
     below = [path for path in _subdirectories(directory) if not os.path.exists(path / "setup.py")]
     candidates = [*below, *(inner for path in below for inner in _subdirectories(path))]
-    return {canonicalize_name(path.stem) for path in candidates if path.suffix == ".egg-info"}
+    return {canonicalize_name(path.stem): path for path in candidates if path.suffix == ".egg-info"}
 
 
 def module_sizes(egg: Path) -> dict[str, int]:
     """The sizes in bytes of an egg's installed modules, by their digests as a RECORD would have them."""
     sizes = {}
-    for module in _listed_modules(egg):
-        if content := _read(egg, module.removeprefix("src/")):
-            digest = base64.urlsafe_b64encode(hashlib.sha256(content).digest()).decode().rstrip("=")
-            sizes[f"sha256={digest}"] = len(content)
+    for _, content in _installed_modules(egg):
+        digest = base64.urlsafe_b64encode(hashlib.sha256(content).digest()).decode().rstrip("=")
+        sizes[f"sha256={digest}"] = len(content)
     return sizes
 
 
-def _listed_modules(egg: Path) -> list[str]:
-    """The Python files of the source, relative to its setup.py."""
+def _has_modules_of(egg: Path, directory: Path) -> bool:
+    """Whether the egg has modules, and each is in this source directory with the same content."""
+    has_any = False
+    for name, content in _installed_modules(egg):
+        if not os.path.isfile(directory / name) or (directory / name).read_bytes() != content:
+            return False
+        has_any = True
+    return has_any
+
+
+def _installed_modules(egg: Path) -> Iterator[tuple[str, bytes]]:
+    """Each module that is not empty: the path of its source, relative to setup.py, and its installed content."""
     metadata = "EGG-INFO" if egg.suffix == ".egg" else egg.name
-    names = _read(egg, f"{metadata}/SOURCES.txt").decode("utf-8", "replace").splitlines()
-    return [name for name in names if name.endswith(".py") and name != "setup.py" and not os.path.isabs(name)]
+    for name in _read(egg, f"{metadata}/SOURCES.txt").decode("utf-8", "replace").splitlines():
+        is_module = name.endswith(".py") and name != "setup.py" and not os.path.isabs(name)
+        if is_module and (content := _read(egg, name.removeprefix("src/"))):
+            yield name, content
 
 
 def _read(egg: Path, name: str) -> bytes:

@@ -7,6 +7,7 @@ import json
 import os
 import platform
 import re
+import subprocess
 import sys
 from collections.abc import Collection, Iterator
 from pathlib import Path
@@ -25,6 +26,7 @@ from taskd.system.uv_program import refuse_foreign_files
 
 IN_EACH_ENVIRONMENT = frozenset({"pip", "setuptools", "wheel", "pkg-resources"})
 MODULES_COMPARED = 5
+GIT_S_MAX = 60.0
 OWN_DISTRIBUTION = "taskd-cluster"  # No index has it, so one that offers this name has a stranger's program.
 _FIRST_SETUPTOOLS_WITH_EDITABLE_WHEELS = Version("64")  # uv needs them for an editable installation (PEP 660).
 
@@ -92,6 +94,14 @@ class LocalEnvironment(NamedTuple):
     def brings_python(self) -> bool:
         """Whether workers need no Python of their own."""
         return self.conda is not None and self.conda.has_python
+
+    @property
+    def sees_system(self) -> bool:
+        """Whether this is a virtual environment that also has the packages of the system."""
+        if self.path is None or self.conda is not None:
+            return False
+        settings = (self.path / "pyvenv.cfg").read_text("utf-8", "replace")
+        return re.search(r"system-site-packages *= *true", settings) is not None
 
     @property
     def own_names(self) -> set[str]:
@@ -166,10 +176,36 @@ def _read(project: Project, path: Path, conda: CondaEnvironment | None, *, gives
         else:
             source = _directory_in_project(package.url, root, path)
         if source is None:
-            found.packages[name] = package
+            found.packages[name] = _with_origin_of_clone(package, path)
+        elif source in found.directories:  # A worker builds only one package from a directory.
+            found.packages[name] = package._replace(url=source.as_uri())
         else:
             found.directories[source] = package
     return found
+
+
+def _with_origin_of_clone(package: InstalledPackage, environment: Path) -> InstalledPackage:
+    """`pip install -e git+URL` records only its clone in the environment. An unchanged clone stands for its commit."""
+    clone = path_of_url(package.url).resolve()
+    if not package.url.startswith("file:") or not clone.is_relative_to(environment.resolve() / "src"):
+        return package
+
+    def git(*arguments: str) -> str:
+        command = ["git", *arguments]
+        variables = {**os.environ, "GIT_CEILING_DIRECTORIES": str(environment.resolve())}
+        return subprocess.check_output(
+            command, cwd=clone, env=variables, stderr=subprocess.DEVNULL, text=True, timeout=GIT_S_MAX
+        ).strip()
+
+    with contextlib.suppress(OSError, subprocess.SubprocessError):
+        remote = git("remote", "get-url", "origin")
+        if "://" in remote and not git("status", "--porcelain", "--untracked-files=no"):
+            commit = git("rev-parse", "HEAD")
+            url = f"git+{plain_url(remote) if remote.startswith('http') else remote}@{commit}"
+            if subdirectory := git("rev-parse", "--show-prefix"):
+                url += f"#subdirectory={subdirectory.rstrip('/')}"
+            return package._replace(url=url, commit=commit, is_editable=False)
+    return package
 
 
 def _directory_in_project(url: str, root: Path, environment: Path) -> Path | None:

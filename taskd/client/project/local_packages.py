@@ -14,7 +14,7 @@ from packaging.utils import canonicalize_name
 
 from taskd.client.project import uv_commands
 from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, Project, read_metadata
-from taskd.client.project.local_environment import LocalEnvironment
+from taskd.client.project.local_environment import GIT_S_MAX, LocalEnvironment
 from taskd.client.project.requirements import Pin, named_paths
 from taskd.client.user_cache import Records
 
@@ -30,7 +30,6 @@ _NEED_EDITABLES = ("hatchling.build", "pdm.backend")
 _DIRECTORY_IN_LOCK = re.compile(
     r'^name = "(.+)"\n(?:version = .+\n)?source = \{ (?:directory|editable) = "(.+)" \}', re.MULTILINE
 )
-_GIT_S_MAX = 60.0
 
 _VERSIONS = Records("git-versions")  # by directory and state of the repository
 
@@ -125,7 +124,7 @@ def _git_state(directory: Path) -> bytes:
     command = ["git", "describe", "--tags", "--long", "--dirty", "--always"]
     try:
         return subprocess.run(
-            command, cwd=directory, stdin=subprocess.DEVNULL, capture_output=True, timeout=_GIT_S_MAX, check=False
+            command, cwd=directory, stdin=subprocess.DEVNULL, capture_output=True, timeout=GIT_S_MAX, check=False
         ).stdout
     except (OSError, subprocess.TimeoutExpired):
         return b""

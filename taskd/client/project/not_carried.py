@@ -145,7 +145,7 @@ def doubtful_origins(pins: Iterable[Pin], project: Project, local: LocalEnvironm
     They appear at each submission, because such a task succeeds.
     """
     from_index = [local.packages[pin.name] for pin in pins if pin.version and pin.name in local.packages]
-    built_here = {project.name, *eggs.names_built_in(Path(project.root))} if from_index else set()
+    built_here = {project.name, *eggs.builds_in(Path(project.root))} if from_index else set()
     by_reason: defaultdict[str, list[str]] = defaultdict(list)
     for package in from_index:
         if package.url:
@@ -184,11 +184,15 @@ def _beside_the_environment(project: Project, local: LocalEnvironment) -> Iterat
     """Notes on what an environment has beside its packages."""
     if local.path is None:
         return
+    added: dict[str, str] = {}  # for each directory, the file that adds it
     for file in filter(Path.is_file, local.path.glob(f"lib/python{local.python}/site-packages/*.pth")):
         for path in map(Path, file.read_text("utf-8", "replace").splitlines()):  # `conda develop` writes such a file.
             is_installed = any(map(path.is_relative_to, (*local.directories, local.path)))
             if path.is_relative_to(project.sent_root) and not is_installed:
-                yield ProjectNote(f"the task does not get {file.name}: add --env PYTHONPATH={os.path.relpath(path)}")
+                added[os.path.relpath(path)] = file.name
+    if added:
+        files = ", ".join(dict.fromkeys(added.values()))
+        yield ProjectNote(f"the task does not get {files}: add --env PYTHONPATH={shlex.quote(':'.join(added))}")
     if local.conda is not None:
         if names := local.conda.with_logins():
             yield ProjectNote(
@@ -198,7 +202,7 @@ def _beside_the_environment(project: Project, local: LocalEnvironment) -> Iterat
     conda = os.environ.get("CONDA_PREFIX")
     if conda and not is_base(Path(conda)):
         yield ProjectNote(f"the task gets the packages of {local.path}, and not those of the conda environment {conda}")
-    if re.search(r"system-site-packages *= *true", (local.path / "pyvenv.cfg").read_text("utf-8", "replace")):
+    if local.sees_system:
         yield ProjectNote(f"{local.path} also sees the packages of the system: list those that the task needs")
 
 
@@ -233,7 +237,7 @@ def _python_path(project: Project, variables: Collection[str]) -> Iterator[Proje
     entries = [Path(entry).absolute() for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry]
     own = [os.path.relpath(entry) for entry in entries if entry.is_relative_to(project.sent_root)]
     if own and "PYTHONPATH" not in variables:
-        text = f"your PYTHONPATH does not reach the task: add --env PYTHONPATH={':'.join(own)}"
+        text = f"your PYTHONPATH does not reach the task: add --env PYTHONPATH={shlex.quote(':'.join(own))}"
         yield ProjectNote(text, is_repeated=True)
 
 

@@ -105,7 +105,7 @@ class PackageLists:
         lacking = [pin for pin in declared if pin not in installed and pin.path not in self._local.directories]
         if not lacking and not self.why_not_declared:
             return list(declared)
-        if self._local.gives_packages:
+        if self._local.gives_packages and not self._local.sees_system:
             present = {pin.name for pin in installed} | self._local.own_names
             rest = self._declared(target, excluded=present)
             if all(pin.is_directory for pin in rest):
@@ -200,17 +200,17 @@ class PackageLists:
         pins = [pin for pin in self._exported if pin.applies(target.python)]
         names = {pin.name for pin in pins} | {self._project.name}
         pins = [pin for pin in pins if self._local.from_conda.get(pin.name) != pin.version]
-        if self._local.gives_packages:
-            pins = [pin for pin in pins if pin.is_directory or pin.name not in self._local.own_names]
+        pins = [pin for pin in pins if pin.is_directory or pin.name not in self._local.own_names]
         if target.wheelhouse:  # Packages from git and other URLs have to be there as wheels.
             wanted = [pin.line if pin.version else pin.name for pin in pins if pin.path is None]
             found = self._read(uv_commands.look_up(self._project, wanted, target))
             pins = [*(pin for pin in pins if pin.path is not None), *found]
+        pins = [*self._read("\n".join(self._own)), *pins]
         if not self._local.gives_packages:
             return pins
         added = self._look_up((it for name, it in self._local.packages.items() if name not in names), target)
         self.has_unlisted = bool(added)
-        return [*self._read("\n".join(self._own)), *pins, *added]
+        return [*pins, *added]
 
     def _export_as_installed(self, target: Target) -> list[Pin]:
         """Export each extra and group whose packages the user has. Of two that conflict, the closer one is taken."""
