@@ -51,7 +51,9 @@ _is_continued = re.compile(r"[-:.][0-9]|/[0-9]+/|%\||(?!(?:[mu]?s|[kKMG]i?B|x)\b
 # number of a list or a range, a multiplier, or the rest of a duration.
 _is_ambiguous = re.compile(
     rf",[0-9]|%? ?/ ?[-.0-9]| ?(?:\^|\*\*?|[x\u00d7]) ?[0-9]"
-    rf"|[.%]?(?:,?\s+| (?:-|--?>|→|to|out of) )(?>{_NUMBER})\.?%?(?:\s*\Z|\s*[,;)\]]|\s+[-|0-9]|\s+\w+ ?[:=])"
+    rf"|(?:\.|(?P<percent>%))?(?:,?\s+| (?:-|--?>|→|to|out of) )"
+    rf"(?>{_NUMBER})\.?(?(percent)%?)(?:\s*\Z|\s*[,;)\]]|\s+[-|0-9]|\s+\w+ ?[:=])"
+    rf"|%? (?:=|is) {_NUMBER}|% CI\b"  # The number is a part of the name: "AP at IoU 0.5 = 0.71".
     r"|[ -]fold\b| (?:[kKM]|million)(?:\Z|[ ,])| (?:days?|h|hours?|m|mins?|minutes?),? [0-9]"
 ).match
 _total_and_percentage = re.compile(r" ?/ ?([1-9][0-9]{0,14}) *\( *([0-9]+(?:\.[0-9]+)?) ?%\)").match
@@ -85,6 +87,7 @@ class LineNumbers(NamedTuple):
     metrics: dict[str, float]
     position: dict[Axis, float]  # finite
     counter: float | None = None  # a step without a name: "[12]" at the start of the line, or "12/400" in a bar
+    skipped: tuple[str, ...] = ()  # the names whose values are ambiguous
 
 
 class _Label(NamedTuple):
@@ -101,18 +104,25 @@ def read_line(line: str) -> LineNumbers:
     """The named numbers of a line that has no control characters."""
     metrics: dict[str, float] = {}
     position: dict[Axis, float] = {}
+    skipped = []
     for name, axis, text in _members(line) if _is_object(line) else _pairs(line):
+        if not text:
+            skipped.append(name)
+            continue
         value = float(text.replace(",", ""))
         if axis is None:
             metrics.setdefault(f"{name[: METRIC_NAME_CHARS_MAX - 4]} (2)" if name in metrics else name, value)
         elif math.isfinite(value):
             position.setdefault(axis, value)
     counter = _find_counter(line) if metrics and "step" not in position else None
-    return LineNumbers(metrics, position, float(counter[1] or counter[2]) if counter else None)
+    return LineNumbers(metrics, position, float(counter[1] or counter[2]) if counter else None, tuple(skipped))
 
 
 def _pairs(line: str) -> Iterator[tuple[str, Axis | None, str]]:
-    """The name, axis and text of each named number. A command line and source code have none."""
+    """The name, axis and text of each named number. A command line and source code have none.
+
+    The text is empty if the value is ambiguous.
+    """
     if _has_option(line) or _is_source_code(line):
         return
     if cells := _two_cells(line):
@@ -136,8 +146,8 @@ def _pairs(line: str) -> Iterator[tuple[str, Axis | None, str]]:
         name = f"{split} {label.name}" if split and label.takes_split else label.name
         if label.axis or not _is_ambiguous(line, end):
             yield name[-METRIC_NAME_CHARS_MAX:], label.axis, text
-        elif percentage := _percentage(text, line[end:]):
-            yield name[-METRIC_NAME_CHARS_MAX:], None, percentage
+        else:
+            yield name[-METRIC_NAME_CHARS_MAX:], None, _percentage(text, line[end:])
 
 
 def _percentage(count: str, rest: str) -> str:

@@ -23,7 +23,7 @@ BAR_INDENT = " " * 20
 _ESCAPES = re.compile(r"\x1b\[[0-9;?]{0,40}[A-Za-z]|\x08+")
 _lines = re.compile(r"[^\r\n]{3,}").finditer
 _has_letter = re.compile(r"[^\W\d]").search
-_is_python_problem = re.compile(r'  File ".*", line [0-9]|\S+:[0-9]+: \w*Warning: |[\w.]+Error: (?![0-9]+\.)').match
+_is_python_problem = re.compile(r'  File ".*", line [0-9]|\S+:[0-9]+: \w*Warning: |[\w.]+Error: (?![0-9]+[.%e])').match
 
 
 class Point(Struct, array_like=True, frozen=True, gc=False):
@@ -140,7 +140,9 @@ class MetricReader(Struct):
                     self._add_line(line)
 
     def _add_line(self, line: str) -> None:
-        metrics, position, counter = read_line(line)
+        metrics, position, counter, skipped = read_line(line)
+        for name in skipped:  # An earlier value is not the final one.
+            self.last_lines.pop(name, None)
         if position:
             self.position = self.position | position
         epoch = self.position.get("epoch")

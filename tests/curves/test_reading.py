@@ -70,7 +70,7 @@ def test_the_curves_of_real_programs_are_what_they_have_logged(path: Path) -> No
 
 @pytest.mark.parametrize(("line", "meaning"), re.findall(r"^\| `(.+?)` \| (.+) \|$", REFERENCE.read_text(), re.M))
 def test_the_examples_of_the_reference(line: str, meaning: str) -> None:
-    metrics, position, counter = read_line(line)
+    metrics, position, counter, _ = read_line(line)
     numbers = [*position.items(), *([] if counter is None else [("step", counter)]), *metrics.items()]
     assert (", ".join(f"`{name}` {value:g}" for name, value in numbers) or "nothing") == meaning
 
@@ -116,6 +116,10 @@ FINAL_SCORES = {
     "Accuracy on the 10000 test images: 53 %": {"Accuracy on the test images": 53},
     "acc: 0.9 (train) acc: 0.8 (test)": {"train acc": 0.9, "test acc": 0.8},
     "mse: 0.5 --> 0.4\nAccuracy: 98 out of 120": {},
+    "AP at IoU 0.5 = 0.71\nPrecision at recall 0.95 is 0.41": {},
+    "Test accuracy: 0.10\nTest accuracy: 91/100": {},
+    "acc: 0.6, 30%\nf1: 60%, 30%": {"acc": 0.6},
+    "TestError: 4%\nValError: 4e-05": {"TestError": 4, "ValError": 4e-5},
     "gap: array(1.e-05)": {"gap": 1e-5},
     "acc: 0.31, 120.5 examples/s": {"acc": 0.31},
     "acc: 0.9\n" + "\rsaving" * 99: {"acc": 0.9},
