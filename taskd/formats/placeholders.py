@@ -94,6 +94,12 @@ def fill_item(text: str, number: int, item: str) -> str:
     return ITEM_BRACES.sub(replacement, text) if "{" in text else text
 
 
+def fill_number(text: str, number: int) -> str:
+    """Like `fill_item`, for a command of an array without items. A number has no parts, so `{.name}` stays."""
+    values = {"{}": str(number), "{#}": str(number), "{{}}": "{}", "{{#}}": "{#}"}
+    return ITEM_BRACES.sub(lambda found: values.get(found[0], found[0]), text) if "{" in text else text
+
+
 def item_placeholders(text: str) -> list[str]:
     """Each placeholder in a text that `fill_item` replaces with the item, or with a part of it."""
     return [found for found in ITEM_BRACES.findall(text) if found != "{#}" and not found.startswith("{{")]

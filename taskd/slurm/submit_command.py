@@ -56,7 +56,7 @@ class SubmitCommand:
         self._environ = environ
         first_line, _, self._body = script.partition("\n")
         self._interpreter = first_line.removeprefix("#!").strip().split(maxsplit=1)
-        self._code = re.sub(r"(?m)^\s*#.*", "", script)
+        self._code = re.sub(r"(?m)^[ \t]*#.*", "", script)
         self._named_variables = {*re.findall(r"\$\{?(\w+)", self._code), *re.findall(r"\bSLURMD?_\w+", self._code)}
 
     def advice(self) -> str:

@@ -273,6 +273,18 @@ def test_a_line_has_the_parts_of_a_path(taskd: Taskd) -> None:
     assert "`{.stem}` is not filled" in taskd("submit", "--each-line=list", "--shell", "echo {.stem}").stderr
 
 
+def test_a_number_has_no_parts(taskd: Taskd) -> None:
+    assert taskd("submit", "--array=7-7", "--dry-run", "echo", "{}", "{.name}").stdout == "echo 7 '{.name}'\n"
+
+
+def test_a_schedule_names_a_pattern_that_the_shell_may_have_expanded(taskd: Taskd) -> None:
+    for name in "abc":
+        Path(f"{name}.csv").touch()
+    add = ["schedule", "add", "counts", "--cron", "0 0 29 2 *", "--cwd", ".", "--", "wc", "a.csv", "b.csv"]
+    assert "--shell" not in taskd(*add).stderr
+    assert "If you typed *.csv" in taskd(*add, "c.csv").stderr
+
+
 def test_the_recipe_for_a_growing_folder(shared: Cluster, tmp_path: Path) -> None:
     def night(*new: str, socket: Path = shared.head.socket) -> tuple[bool, set[str]]:
         """Whether the line of the crontab succeeds after these photos have arrived, and which results it brings."""
@@ -291,11 +303,12 @@ def test_the_recipe_for_a_growing_folder(shared: Cluster, tmp_path: Path) -> Non
     photos = tmp_path / "photos"
     photos.mkdir()
     (photos / "nightly.sh").write_text(next(it.text for it in blocks if "flock" in it.text))
+    outage = "if rm outage 2>/dev/null; then echo 5b3f2a1c; exit 3; fi"  # as if the daemon stopped during the wait
     programs = tmp_path / ".local/bin"
     programs.mkdir(parents=True)
     for name, code in {
         "convert": 'cp "$1" "$2" && grep -q photo "$1"',
-        "taskd": f'shift; exec {sys.executable} -m taskd submit --env PATH "$@"',  # The workers have no `convert`.
+        "taskd": f'{outage}; shift; exec {sys.executable} -m taskd submit --env PATH "$@"',  # for `convert`
     }.items():
         (programs / name).write_text(f"#!/bin/sh\n{code}\n")
         (programs / name).chmod(0o755)
@@ -309,6 +322,8 @@ def test_the_recipe_for_a_growing_folder(shared: Cluster, tmp_path: Path) -> Non
         fcntl.flock(lock, fcntl.LOCK_EX)
         assert night("late") == (True, set())
     assert night(socket=tmp_path / "off") == (False, set())
+    (photos / "outage").touch()
+    assert night() == (False, set())
     assert night("new") == (True, {"late", "new"})
 
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import glob
 import json
+import os
 import shlex
 import time
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Sequence
 from datetime import date, datetime
 from functools import cache
 from typing import Any, ClassVar
@@ -157,7 +160,18 @@ def add(
     click.echo(f"{called}: {_when(view)}{replaced}; {then}")
     if has_files or work["each_line"]:
         warn(f"every run gets your {'files' if has_files else 'lines'} as they are now. {FOR_NEW_FILES}")
+    elif pattern := _pattern_behind(work["command"]):
+        warn(clean(f"every run gets these very names. If you typed {pattern}, put the command into --shell '...'"))
     _warn_of_origin(before, view)
+
+
+def _pattern_behind(words: Sequence[str]) -> str:
+    """A pattern that the user's shell may have expanded: all its matches are among the words. Empty without one."""
+    kinds = Counter((os.path.dirname(word), os.path.splitext(word)[1]) for word in words[1:] if os.path.isfile(word))
+    for (directory, suffix), count in kinds.items():
+        if count > 1 and set(glob.glob(os.path.join(glob.escape(directory), f"*{suffix}"))) <= set(words):
+            return os.path.join(directory, f"*{suffix}")
+    return ""
 
 
 @schedule.command("list")
