@@ -100,7 +100,8 @@ def _value(directory: int, name: str, spec: TaskSpec) -> str:
 def _check_access(directory: int, name: str, spec: TaskSpec) -> None:
     raw = _read(directory, name + ACCESS_SUFFIX)
     if raw is None:
-        raise SecretRefused(f"no user may use the secret {name!r}: name its users in {name}{ACCESS_SUFFIX}")
+        advice = f'write users = ["NAME"] into {name}{ACCESS_SUFFIX}, and give that file the mode 600'
+        raise SecretRefused(f"no user may use the secret {name!r}: {advice}")
     try:
         access = msgspec.toml.decode(raw, type=_Access)
     except (msgspec.DecodeError, ValueError):

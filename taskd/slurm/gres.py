@@ -41,7 +41,7 @@ def _generic_resource(text: str) -> GenericResource:
         raise ValueError("write a count, with a type if needed, such as --gpus=2 or --gres=gpu:a100:2")
     count = int(amount[1]) * _SUFFIXES[amount[2]] if amount else 1
     if count > AMOUNT_MAX:
-        raise ValueError(f"write a count of at most {AMOUNT_MAX:,}. Disk space cannot be reserved, so remove that")
+        raise ValueError(f"write a count of at most {AMOUNT_MAX}. Disk space cannot be reserved, so remove that")
     return GenericResource(name, "".join(models), count)
 
 

@@ -240,7 +240,7 @@ def test_ctrl_c_at_a_wait_says_that_the_tasks_continue(start: Start, daemon: Fak
         ids = out.decode().split()
         again = f"it continues; wait again: taskd wait {ids[0][-8:]}; or: taskd cancel {ids[0][-8:]}"
         if len(ids) > 1:
-            again = "they continue; wait again: taskd wait --owner me"
+            again = "they continue; wait for all your tasks: taskd wait --owner me"
         assert (process.returncode, err.decode().splitlines()[0]) == (130, f"taskd: {again}")
         assert {daemon.tasks[task_id].state for task_id in ids} == {"running"}
 

@@ -64,7 +64,7 @@ def test_a_secret_is_only_for_the_listed_users_and_types(vault: Vault) -> None:
     assert vault.value("open", "anyone", "resize") == "a\nb\n", "one newline at the end is the editor's"
     assert "tasks of 'eve' may not use" in vault.refusal("key", "eve")
     assert "tasks of type 'resize' may not use" in vault.refusal("key", type="resize")
-    assert "no user may use the secret 'closed': name its users in closed.access" in vault.refusal("closed")
+    assert """the secret 'closed': write users = ["NAME"] into closed.access""" in vault.refusal("closed")
     assert "may not use" in vault.refusal("nobody")
     assert "no secret 'other' on this worker" in vault.refusal("other")
 

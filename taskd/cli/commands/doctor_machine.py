@@ -99,6 +99,8 @@ def _settings(file: str | None, state_dir: str, installation: Installation) -> t
             settings = config.load(path if os.path.exists(path) else file, installation.environ)
     except TaskdError as error:
         check = "sudo taskd config check" if installation.needs_sudo else "taskd config check"
+        if file:
+            check += f" --config {shlex.quote(file)}"
         finding = Finding(FAIL, "settings", error.message, f"correct the file or the variable, then: {check}")
     node = replace(
         settings.node,

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from taskd.net.keyring import Keys
 
 _RELOAD = "let the daemons of this machine read the key: taskd reload"
+_RESTART = "if taskd runs on this machine, restart it"  # A reload refuses the key of another cluster.
 
 
 def _key_path(given: str | None) -> Path:
@@ -137,7 +138,7 @@ def import_key(role: str | None, path: Path, force: bool, words: tuple[str, ...]
         return
     click.echo(f"stored the {found.role} key of cluster {found.current.fingerprint} in {path}")
     if had_key:
-        note(_RELOAD)
+        note(_RESTART if force else _RELOAD)
 
 
 @key.command(

@@ -350,7 +350,8 @@ def _show_plan(session: Session, tasks: list[Json], *, as_json: bool) -> int:
 def _print_ids(ids: list[str], quiet: bool, run: str) -> None:
     if len(ids) > 1 and not quiet and sys.stdout.isatty():
         click.echo(f"submitted {plural(len(ids), 'task')}")
-        note(f"wait for them: taskd wait {_filter(run)}; see how they stand: taskd list {_filter(run)}")
+        tasks = "them" if run else "all your tasks"
+        note(f"wait for {tasks}: taskd wait {_filter(run)}; see how they stand: taskd list {_filter(run)}")
         return
     for task_id in ids:
         click.echo(task_id)
@@ -382,10 +383,12 @@ def wait_and_print(
         waiting.run()
     except KeyboardInterrupt:
         which = short(ids[0]) if len(ids) == 1 else _filter(run)
-        later = f"wait again: taskd wait {which}"
+        selects_only_these_tasks = len(ids) == 1 or bool(run)
+        purpose = "wait again" if selects_only_these_tasks else "wait for all your tasks"
+        later = f"{purpose}: taskd wait {which}"
         if len(ids) == 1 and returned is not None:
             later = f"later: {returned.fetch_command(which)}"
-        stop = f"; or: taskd cancel {which}" if run or len(ids) == 1 else ""
+        stop = f"; or: taskd cancel {which}" if selects_only_these_tasks else ""
         warn(f"{'it continues' if len(ids) == 1 else 'they continue'}; {later}{stop}")
         raise
     if not quiet and (failed := [result for result in waiting.results.values() if result.state == "failed"]):
