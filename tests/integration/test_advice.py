@@ -3,31 +3,16 @@
 from __future__ import annotations
 
 import os
-import re
 import socket
-import subprocess
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import NamedTuple
 
 import pytest
 
 from taskd.slurm.installation import write_commands
+from tests.support.advice import Bash, Case, bash_at, follow
 from tests.support.cluster import Cluster, cluster
-
-Bash = Callable[[str], tuple[int, str]]
-
-
-class Case(NamedTuple):
-    """`advice` finds the advice in what `trouble` prints. It replaces ADVICE in `mended`, which has to succeed."""
-
-    trouble: str
-    advice: str
-    mended: str
-
 
 SCRIPT = "echo 'echo ran' >job.sh; "
 TWO_MODELS = "taskd submit --each n=1,2 --fetch m --wait --shell 'echo $n >m'"
@@ -492,38 +477,6 @@ def bash(lab: Cluster, tmp_path: Path) -> Bash:
     return bash_at(lab, tmp_path)
 
 
-def bash_at(lab: Cluster, directory: Path) -> Bash:
-    """Runs a line, and returns its exit code and its output. Hints need a terminal as stderr."""
-    variables = {
-        **os.environ,
-        "PATH": f"{lab.directory}/slurm:{Path(sys.executable).parent}:{os.environ['PATH']}",
-        "TASKD_SOCKET": str(lab.head.socket),
-        "WORKER": str(lab.daemons[1].socket),
-        "NO_COLOR": "1",
-    }
-
-    def run(line: str) -> tuple[int, str]:
-        ours, theirs = os.openpty()
-        with subprocess.Popen(
-            ["bash", "-c", line],
-            cwd=directory,
-            env=variables,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=theirs,
-        ) as process:
-            os.close(theirs)
-            said = b""
-            with suppress(OSError):  # The terminal has no writer any more.
-                while part := os.read(ours, 65536):
-                    said += part
-            os.close(ours)
-            said += process.communicate()[0]
-        return process.returncode, said.decode().replace("\r", "\n")
-
-    return run
-
-
 @pytest.mark.parametrize("name", CASES)
 def test_the_advice_works(bash: Bash, name: str) -> None:
     follow(CASES[name], bash)
@@ -552,14 +505,6 @@ def test_a_port_with_a_number_is_called_that_of_the_machine(bash: Bash) -> None:
         forward = f"taskd exec $(taskd submit sleep 60) --port {port} 2>&1"
         _, said = bash(f"{forward} | {{ grep -m 1 http; taskd cancel last; }}")
     assert f"port {port} of the machine worker1" in said
-
-
-def follow(case: Case, bash: Bash) -> None:
-    _, said = bash(case.trouble)
-    advice = re.search(case.advice, said)
-    assert advice is not None, said
-    code, said = bash(case.mended.replace("ADVICE", advice[1]))
-    assert code == 0, said
 
 
 @pytest.mark.parametrize(

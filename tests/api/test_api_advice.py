@@ -1,0 +1,186 @@
+"""What the API advises when it refuses a task is accepted, and gives the task that was meant."""
+
+from __future__ import annotations
+
+import tomllib
+from operator import attrgetter
+
+import pytest
+
+from taskd.errors import message_in
+from tests.api.submitting import spec_of
+from tests.support.advice import Remedy
+from tests.support.fake_service import NOW_S, FakeService
+
+ARCHIVE = "a" * 64
+CALL = "type='http', http.url='http://h'"
+PROJECT = f"shell='a', project.environment='{ARCHIVE}'"
+PYTHON = f"{PROJECT}, project.pythons=['3.12']"
+# The attribute of the task that is compared, and the fields of the requests in TOML.
+REMEDIES = {
+    "shell": {
+        "an id of another kind": Remedy(
+            "shell='a', id='1b4e28ba-2fa1-41d2-883f-0016d3cca427'", "leave `id` out", "shell='a'", ["a"]
+        ),
+        "a command for a handler": Remedy(
+            "type='sh', shell='a'", r"use type `(\w+)`", "type='ADVICE', shell='a'", ["a"]
+        ),
+        "two commands": Remedy("argv=['a'], shell='a'", r"either `argv` or `(\w+)`", "ADVICE='a'", ["a"]),
+    },
+    "env": {
+        "a variable of the shell": Remedy(
+            "shell='a', array={names=['PATH'], items=[['1']]}",
+            "choose another name",
+            "shell='a', array={names=['path'], items=[['1']]}",
+            [{"path": "{path}"}],
+        ),
+        "params for a command": Remedy(
+            "shell='a', params.n='1'", r"or `(\w+)`", "shell='a', ADVICE.n='1'", [{"n": "1"}]
+        ),
+        "a variable of the worker": Remedy(
+            "shell='a', env.TASKD_ATTEMPT='1'", "another name", "shell='a', env.TRY='1'", [{"TRY": "1"}]
+        ),
+    },
+    "params": {
+        "many calls in a sweep": Remedy(
+            "type='h', many=true, params=[{}], array.numbers='1'",
+            r"either `(\w+)`",
+            "type='h', ADVICE=true, params=[{}]",
+            [b"[{}]"],
+        ),
+        "variables for a handler": Remedy(
+            "type='h', env.n='1'", "use a parameter", "type='h', params.n='1'", [b'{"n":"1"}']
+        ),
+    },
+    "array.numbers": {
+        "an empty sweep": Remedy(
+            "shell='a', array={}", r"one of `(\w+)`", "shell='a', array.ADVICE='1-2'", [((1, 2),)]
+        ),
+        "a step of zero": Remedy(
+            "shell='a', array.numbers='1-9:0'",
+            "such as (.*)",
+            "shell='a', array.numbers='ADVICE'",
+            [tuple((number, number) for number in range(0, 101, 10))],
+        ),
+        "a range with dots": Remedy(
+            "shell='a', array.numbers='1..9'", "such as (.*);", "shell='a', array.numbers='ADVICE'", [((1, 400),)]
+        ),
+    },
+    "array.send": {
+        "archives for no path": Remedy(
+            f"shell='a', array.numbers='1', entry_archives.{ARCHIVE}.f1=0",
+            r"say in `(\w+)`",
+            f"shell='a', array.numbers='1', entry_archives.{ARCHIVE}.f1=0, ADVICE=['f{{}}']",
+            [("f{}",)],
+        ),
+    },
+    "cwd": {
+        "a relative directory": Remedy("shell='a', cwd='d'", "give an absolute path", "shell='a', cwd='/d'", ["/d"]),
+        "files of another directory": Remedy(
+            "shell='a', cwd='/d', fetch=['m']", "leave out `cwd` or `fetch`", "shell='a', cwd='/d'", ["/d"]
+        ),
+    },
+    "files.resume": {
+        "a checkpoint in another directory": Remedy(
+            "shell='a', cwd='/d', resume=true", "leave out `cwd`", "shell='a', resume=true", [True]
+        ),
+    },
+    "files.input": {
+        "a large input": Remedy(
+            f"shell='a', input='{'A' * 1_400_000}'",
+            r"name that in `(\w+)`",
+            f"shell='a', ADVICE='{ARCHIVE}'",
+            [ARCHIVE],
+        ),
+        "two inputs": Remedy(
+            f"shell='a', input='AAAA', input_file='{ARCHIVE}'",
+            r"or `(\w+)`, not both",
+            f"shell='a', ADVICE='{ARCHIVE}'",
+            [ARCHIVE],
+        ),
+    },
+    "files.send": {
+        "software for a project": Remedy(
+            f"{PYTHON}, software='s'",
+            r"send it with `(\w+)`",
+            f"shell='a', software='s', ADVICE=['{ARCHIVE}']",
+            [(ARCHIVE,)],
+        ),
+    },
+    "files.project.pythons": {
+        "a version of Python": Remedy(
+            f"{PROJECT}, project.pythons=['new']",
+            'such as (".*?")',
+            f"{PROJECT}, project.pythons=[ADVICE]",
+            [("3.11",)],
+        ),
+    },
+    "files.project.glibc": {
+        "a version of glibc": Remedy(
+            f"{PROJECT}, project.glibc='new'", 'such as (".*?")', f"{PROJECT}, project.glibc=ADVICE", ["2.28"]
+        ),
+    },
+    "files.project.processors": {
+        "a processor": Remedy(
+            f"{PYTHON}, project.processors=['a b']",
+            'such as (".*?")',
+            f"{PYTHON}, project.processors=[ADVICE]",
+            [("x86_64",)],
+        ),
+    },
+    "http.headers": {
+        "an unused secret": Remedy(
+            f"{CALL}, secrets.T='t'",
+            r"write (\S+) in",
+            f"{CALL}, secrets.T='t', http.headers.A='ADVICE'",
+            [{"A": "${T}"}],
+        ),
+    },
+    "grace_s": {
+        "a long grace": Remedy("shell='a', grace='1d'", r"at most (\w+)", "shell='a', grace='ADVICE'", [3600]),
+    },
+    "not_before_s": {
+        "two starts": Remedy("shell='a', delay=60, at=2e9", r"either `(\w+)`", "shell='a', ADVICE=60", [NOW_S + 60]),
+        "a duration as a date": Remedy(
+            "shell='a', at=60", r"duration as `(\w+)`", "shell='a', ADVICE=60", [NOW_S + 60]
+        ),
+        "a date without a zone": Remedy(
+            "shell='a', at='2026-03-01T09:00:00'", r"write (\S+),", "shell='a', at='ADVICE'", [1772352000]
+        ),
+    },
+    "constraints": {
+        "half a constraint": Remedy(
+            "shell='a', constraints=['=1']",
+            "write (.*), (.*), (.*), (.*), (.*), (.*), (.*), or (.*)",
+            "shell='a', constraints=['ADVICE']",
+            [
+                ("key=value",),
+                ("key!=value",),
+                ("key>=1.2",),
+                ("key>=40GiB",),
+                ("key in a,b",),
+                ("key not in a,b",),
+                ("key",),
+                ("!key",),
+            ],
+        ),
+        "GPU memory without a unit": Remedy(
+            "shell='a', constraints=['gpu.memory>=40']",
+            "as in (.*)",
+            "shell='a', constraints=[ADVICE]",
+            [("gpu.memory>=40GiB",)],
+        ),
+    },
+}
+
+
+def request_of(fields: str) -> dict[str, object]:
+    return dict(tomllib.loads(f"task = {{{fields}}}")["task"])
+
+
+@pytest.mark.parametrize(("field", "name"), [(field, name) for field in REMEDIES for name in REMEDIES[field]])
+async def test_the_advice_works(service: FakeService, field: str, name: str) -> None:
+    remedy = REMEDIES[field][name]
+    _, refusal = await service.ask("POST", "/v1/tasks", request_of(remedy.refused))
+    specs = [await spec_of(service, **request_of(fields)) for fields in remedy.inputs_after(message_in(refusal))]
+    assert list(map(attrgetter(field), specs)) == remedy.values

@@ -1,0 +1,94 @@
+"""What an error in the settings advises is accepted, and sets the value that was meant."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from taskd.config.settings import SETTINGS, Config, load, value_of
+from taskd.errors import ConfigError
+from taskd.formats.urls import STORE_URL_EXAMPLE
+from tests.support.advice import Remedy
+
+IN_THE_FILE = {
+    "a duration": Remedy(
+        "node.key_grace = 'long'",
+        r"such as (\S+) or (\S+), .* to \S+",
+        "node.key_grace = ADVICE",
+        [{"node.key_grace": 7 * 86400}, {"node.key_grace": 5400}],
+    ),
+    "a size": Remedy(
+        "worker.memory = 'much'",
+        r"such as (\S+) or (\S+),",
+        "worker.memory = ADVICE",
+        [{"worker.memory": 512 << 20}, {"worker.memory": 2 << 30}],
+    ),
+    "the largest size": Remedy(
+        "worker.memory = -1", "from .* to (.*)", "worker.memory = 'ADVICE'", [{"worker.memory": 1 << 50}]
+    ),
+    "a name with a dot": Remedy(
+        "[worker.services]\na.b = 'http://h'",
+        "a name with a dot in quotes",
+        "[worker.services]\n'a.b' = 'http://h'",
+        [{"worker.services": {"a.b": "http://h"}}],
+    ),
+    "a service": Remedy(
+        "worker.services.a = 'h'",
+        'such as (".*?")',
+        "worker.services.a = ADVICE",
+        [{"worker.services": {"a": "http://127.0.0.1:8765/execute"}}],
+    ),
+    "the default mode": Remedy("api.socket_mode = 660", r"such as (\S+),", "api.socket_mode = ADVICE", [{}]),
+    "a module": Remedy(
+        "worker.handlers = ['a/b.py']",
+        r"such as ([\w.]+)",
+        "worker.handlers = ['ADVICE']",
+        [{"worker.handlers": ("myapp.tasks",)}],
+    ),
+    "a database": Remedy(
+        "store.url = 'db'", r"such as (\S+)", "store.url = 'ADVICE'", [{"store.url": STORE_URL_EXAMPLE}]
+    ),
+    "hours": Remedy(
+        "worker.hours = ['nights']",
+        'such as (".*?") or (".*?")',
+        "worker.hours = [ADVICE]",
+        [{"worker.hours": ("Mon-Fri 19:00-07:00",)}, {"worker.hours": ("Sat-Sun",)}],
+    ),
+    "a certificate alone": Remedy(
+        "api.certificate = '/c'",
+        r", (\S+) = .* name both",
+        "api.certificate = '/c'\nADVICE = '/k'",
+        [{"api.certificate": "/c", "api.certificate_key": "/k"}],
+    ),
+    "a section as a key": Remedy("worker = true", r"write (\S+) above", "ADVICE\nslots = 3", [{"worker.slots": 3}]),
+    "an unknown key": Remedy("worker.xyz = 3", r"there are (\w+)", "worker.ADVICE = 3", [{"worker.slots": 3}]),
+    "a key without a section": Remedy("slots = 3", "below (.*)", "ADVICE\nslots = 3", [{"worker.slots": 3}]),
+    "an unknown section": Remedy("xyz.name = 'a'", r"there are (\w+)", "ADVICE.name = 'a'", [{"node.name": "a"}]),
+}
+NAMES_OF_VARIABLES = {
+    "a variable without a section": Remedy("TASKD_SLOTS", r"you mean (\w+)", "ADVICE", [3]),
+    "a misspelt section": Remedy("TASKD_WORKERS_SLOTS", r"the section (\w+)", "TASKD_ADVICE_SLOTS", [3]),
+}
+
+
+@pytest.mark.parametrize("name", IN_THE_FILE)
+def test_the_advice_for_the_file_works(tmp_path: Path, name: str) -> None:
+    def changed_by(text: str) -> dict[str, object]:
+        (tmp_path / "taskd.toml").write_text(text)
+        config = load(tmp_path / "taskd.toml", {})
+        return {key: value_of(config, key) for key in SETTINGS if value_of(config, key) != value_of(Config(), key)}
+
+    remedy = IN_THE_FILE[name]
+    with pytest.raises(ConfigError) as refusal:
+        changed_by(remedy.refused)
+    assert [changed_by(text) for text in remedy.inputs_after(refusal.value.message)] == remedy.values
+
+
+@pytest.mark.parametrize("name", NAMES_OF_VARIABLES)
+def test_the_advice_for_a_variable_works(name: str) -> None:
+    remedy = NAMES_OF_VARIABLES[name]
+    with pytest.raises(ConfigError) as refusal:
+        load("/dev/null", {remedy.refused: "3"})
+    variables = remedy.inputs_after(refusal.value.message)
+    assert [load("/dev/null", {variable: "3"}).worker.slots for variable in variables] == remedy.values

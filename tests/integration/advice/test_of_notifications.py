@@ -1,0 +1,32 @@
+"""The commands at the end of a notification, typed into a shell."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.advice import Bash, Case, advice_in
+from tests.support.inbox import running_inbox
+
+ADDRESS = (
+    """umask 077; mkdir -p settings/taskd; echo 'notify = "json://127.0.0.1:PORT"' >settings/taskd/client.toml; """
+)
+STEPS = r"""printf '[task.%s]\nshell = "test -e %s/go"\n' a $PWD b $PWD >t; taskd submit --notify --from-toml t"""
+CASES = {
+    "a look at one task": Case("taskd submit --notify echo 7", "Look: (.*)", "test $(ADVICE) = 7"),
+    "a look at steps": Case(STEPS, "Look: (taskd list --label .*)", "test $(ADVICE | grep -c failed) = 2"),
+    "the files of a task": Case("taskd submit --notify --fetch m touch m", "Get the files: (.*)", "ADVICE && ls m"),
+    "steps that have failed": Case(
+        STEPS, "Run again: (.*)", "touch go; ADVICE --wait && taskd show a | grep succeeded"
+    ),
+}
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_the_command_works(bash: Bash, name: str) -> None:
+    case = CASES[name]
+    with running_inbox() as inbox:
+        bash(ADDRESS.replace("PORT", str(inbox.http.server_port)) + case.trouble)
+        _, lines = inbox.next()
+        (command,) = advice_in("\n".join(lines), case.advice)
+        code, said = bash(case.mended.replace("ADVICE", command))
+    assert code == 0, said

@@ -1,0 +1,102 @@
+"""Tests that cause a message, take the advice out of it, and do what it says."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.support.cluster import Cluster
+
+LINE_S_MAX = 100  # A line that hangs is ended with its processes, before the time of the test is over.
+Bash = Callable[[str], tuple[int, str]]
+
+
+class Case(NamedTuple):
+    """`advice` finds the advice in what `trouble` prints. It replaces ADVICE in `mended`, which has to succeed."""
+
+    trouble: str
+    advice: str
+    mended: str
+
+
+class Remedy(NamedTuple):
+    """Like a Case, for a function that reads text. `values` has its result for each group of `advice`."""
+
+    refused: str
+    advice: str
+    mended: str
+    values: list[object]
+
+    def inputs_after(self, message: str) -> list[str]:
+        return [self.mended.replace("ADVICE", advice) for advice in advice_in(message, self.advice)]
+
+
+def advice_in(message: str, pattern: str) -> tuple[str, ...]:
+    """Each group of the pattern is one way that the message offers. Without groups, the whole match is the advice."""
+    found = re.search(pattern, message)
+    assert found is not None, message
+    return found.groups() or (found[0],)
+
+
+def follow(case: Case, bash: Bash) -> str:
+    """Returns what the mended lines have printed."""
+    _, message = bash(case.trouble)
+    printed = ""
+    for advice in advice_in(message, case.advice):
+        code, said = bash(case.mended.replace("ADVICE", advice))
+        assert code == 0, said
+        printed += said
+    return printed
+
+
+def cure(case: Case, bash: Bash) -> None:
+    """Also checks that the message is gone, because a line succeeds in spite of a warning."""
+    printed = follow(case, bash)
+    assert re.search(case.advice, printed) is None, printed
+
+
+def bash_at(lab: Cluster, directory: Path, **more_variables: str) -> Bash:
+    """A shell whose commands reach this cluster. $WORKER is the socket of its first worker."""
+    return bash_in(
+        directory,
+        PATH=f"{lab.directory}/slurm:{_path()}",
+        TASKD_SOCKET=str(lab.head.socket),
+        WORKER=str(lab.daemons[1].socket),
+        **more_variables,
+    )
+
+
+def bash_in(directory: Path, **more_variables: str) -> Bash:
+    """Runs a line, and returns its exit code and its output. Hints need a terminal as stderr."""
+    variables = {**os.environ, "PATH": _path(), "NO_COLOR": "1", **more_variables}
+
+    def run(line: str) -> tuple[int, str]:
+        ours, theirs = os.openpty()
+        with subprocess.Popen(
+            ["timeout", str(LINE_S_MAX), "bash", "-c", line],
+            cwd=directory,
+            env=variables,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=theirs,
+        ) as process:
+            os.close(theirs)
+            said = b""
+            with suppress(OSError):  # The terminal has no writer any more.
+                while part := os.read(ours, 65536):
+                    said += part
+            os.close(ours)
+            said += process.communicate()[0]
+        return process.returncode, said.decode(errors="replace").replace("\r", "\n")
+
+    return run
+
+
+def _path() -> str:
+    return f"{Path(sys.executable).parent}:{os.environ['PATH']}"
