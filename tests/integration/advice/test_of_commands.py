@@ -463,9 +463,9 @@ FILES = {
         "taskd run --cwd / $PWD/sim && taskd run ADVICE sim ./sim",
     ),
     "a result that cannot be written": Case(
-        "ulimit -f 9; taskd run --fetch m --to 'a b' --shell 'seq 9999 >m'",
+        "export XDG_CACHE_HOME=$PWD/cache; ulimit -f 9; taskd run --fetch m --to 'a b' --shell 'seq 9999 >m'",
         "try again: (.*)",
-        "ADVICE && grep 9999 'a b/m'",
+        "XDG_CACHE_HOME=$PWD/cache ADVICE && grep 9999 'a b/m'",
     ),
     "a backup into a directory": Case("taskd backup d/", "such as (.*)", "taskd backup ADVICE && test -s ADVICE"),
     "a backup of a worker": Case("taskd backup b --socket $WORKER", "where a scheduler runs", "taskd backup b"),
