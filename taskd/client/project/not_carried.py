@@ -60,7 +60,7 @@ def notes_on(
     """The notes that need no resolution. `variables` are the names of those that the task gets."""
     notes = [
         *_unread_lists(project, local),
-        *_beside_the_environment(project, local),
+        *_beside_the_environment(project, local, variables),
         *_python_path(project, variables),
     ]
     notes += [
@@ -180,7 +180,9 @@ def other_versions_than_locked(pins: Iterable[Pin], locked: Mapping[str, str]) -
         )
 
 
-def _beside_the_environment(project: Project, local: LocalEnvironment) -> Iterator[ProjectNote]:
+def _beside_the_environment(
+    project: Project, local: LocalEnvironment, variables: Collection[str]
+) -> Iterator[ProjectNote]:
     """Notes on what an environment has beside its packages."""
     if local.path is None:
         return
@@ -190,7 +192,7 @@ def _beside_the_environment(project: Project, local: LocalEnvironment) -> Iterat
             is_installed = any(map(path.is_relative_to, (*local.directories, local.path)))
             if path.is_relative_to(project.sent_root) and not is_installed:
                 added[os.path.relpath(path)] = file.name
-    if added:
+    if added and "PYTHONPATH" not in variables:
         files = ", ".join(dict.fromkeys(added.values()))
         yield ProjectNote(f"the task does not get {files}: add --env PYTHONPATH={shlex.quote(':'.join(added))}")
     if local.conda is not None:
