@@ -295,6 +295,6 @@ async def test_an_attempt_that_hangs_on_a_disk_ends_when_it_is_killed_or_out_of_
         await stage.run("true")
         stage.kind.kill(killed)
         assert [(await stage.end_of(key)).outcome for key in (late, killed)] == [Outcome.TIMEOUT, Outcome.SIGNAL]
-        assert "a file system does not answer" in stage.ended[late].error.message
+        assert stage.ended[late].error.type == "Overdue"
         disk.answers.set()
         assert (await stage.end_of(first)).outcome is Outcome.OK
