@@ -58,15 +58,15 @@ class ArchiveRetention:
         self._files = files
         self._store = store
         self._metadata = metadata
-        self._reviewed_with = files.config  # A longer `finished_age_max` makes old archives safe again.
+        self._reviewed_with = files.process.config  # A longer `finished_age_max` makes old archives safe again.
         self._reviewed_at = -inf  # monotonic, like the next one
         self._unnamed_since: dict[str, float] = {}  # for each archive that no task named when it was last judged
 
     async def run(self, is_state_lost: Callable[[], bool]) -> None:
         """Purge from time to time, until cancelled. The tasks of a lost database may come back, so nothing is deleted
         meanwhile."""
-        await self._files.watch_old_archives()
-        old_copies = OldCopies(self._files.deleting)
+        await self._files.deletion.watch_old_archives()
+        old_copies = OldCopies(self._files.deletion.lock)
         pause_s = self._pause_s(COPIES_S, monotonic())
         purge_at = monotonic() + self._pause_s(PURGE_S, monotonic())
         while True:
@@ -79,20 +79,20 @@ class ArchiveRetention:
                     await self.purge()
                     purge_at = monotonic() + self._pause_s(PURGE_S, began_at)
                 began_at = monotonic()
-                await old_copies.prune(self._files.archives, self._store, self._metadata)
+                await old_copies.prune(self._files.access.store, self._store, self._metadata)
                 pause_s = min(self._pause_s(COPIES_S, began_at), PURGE_S)
             except (OSError, StoreError, Unavailable, Overloaded) as error:
                 log("error", "old files of tasks cannot be deleted", reason=str(error))
 
     def _pause_s(self, usual_s: float, began_at: float) -> float:
-        age_max_s = self._files.config.scheduler.finished_age_max or inf
+        age_max_s = self._files.process.config.scheduler.finished_age_max or inf
         return max(PAUSE_S_MIN, min(usual_s, age_max_s / 10), (monotonic() - began_at) / TIME_SHARE)
 
     async def _age_test(self) -> Callable[[TaskRow], bool]:
         """A function that says whether a task has ended over `finished_age_max` ago, by the clock and by the count."""
-        archives = self._files.archives
+        archives = self._files.access.store
         loaded = await self._store.load()  # With a shared database, a standby does not have the count in memory.
-        old_commits = stored_old_commits(loaded, self._files.config.scheduler.finished_age_max)
+        old_commits = stored_old_commits(loaded, self._files.process.config.scheduler.finished_age_max)
 
         def is_old(row: TaskRow) -> bool:
             if not row.finished_s or not archives.is_expired(row.finished_s):
@@ -105,7 +105,7 @@ class ArchiveRetention:
 
     async def purge(self) -> None:
         """Judge the archives that were not used for `finished_age_max`, and once a day also the old ones."""
-        archives = self._files.archives
+        archives = self._files.access.store
         for name in await names_of_schedules(self._metadata):
             archives.renew(name)
         await asyncio.to_thread(archives.correct_times)
@@ -113,25 +113,25 @@ class ArchiveRetention:
         released = {name for name, used_s in expired.items() if used_s == RELEASED_S}
         await self._purge_released(released, archives)
         names = expired.keys() - released
-        if monotonic() >= self._reviewed_at + REVIEW_S or self._files.config != self._reviewed_with:
-            self._reviewed_with = self._files.config
+        if monotonic() >= self._reviewed_at + REVIEW_S or self._files.process.config != self._reviewed_with:
+            self._reviewed_with = self._files.process.config
             self._reviewed_at = monotonic()
             await asyncio.to_thread(archives.tombstones.trim)
             names.update(archive.name for archive in await asyncio.to_thread(archives.all_old))
         names |= self._unnamed_since.keys()
         if names:
             await self._purge_by_claims(names, expired, archives)
-        await self._files.watch_old_archives()
+        await self._files.deletion.watch_old_archives()
 
     async def _purge_by_claims(self, names: set[str], expired: dict[str, float], archives: ArchiveStore) -> None:
         """The clock may be wrong, and the task of a new archive may be on its way. So an archive that no task names
         stays for an hour of our own running time."""
-        with self._files.pins.watch() as pinned:
+        with self._files.deletion.pins.watch() as pinned:
             claims = await self._claims_on(names)
             unnamed = names - claims.safe - claims.outlived
             self._unnamed_since = {name: self._unnamed_since.get(name, monotonic()) for name in unnamed}
             for name in names:
-                async with self._files.deleting:
+                async with self._files.deletion.lock:
                     if name in claims.safe or name in pinned:
                         if expired.get(name) not in (EXPIRED_S, SPARE_S):  # These marks belong to OldCopies.
                             await asyncio.to_thread(archives.extend, name)
@@ -167,7 +167,7 @@ class ArchiveRetention:
         async for row, named in tasks_that_name(unneeded, self._store, query):
             unneeded -= {name for name in named if not row.finished_s or row.finished_s > (cleaned[name] or inf)}
         for name in names:
-            async with self._files.deleting:
+            async with self._files.deletion.lock:
                 if name in unneeded:
                     await asyncio.to_thread(archives.purge, name)
                 elif cleaned[name] is None:
@@ -179,19 +179,19 @@ class ArchiveRetention:
 
     async def clean(self, order: CleanOrder) -> CleanedArchives:
         """See `NodeService.clean_archives`. Connected standbys delete their copies too."""
-        archives = self._files.archives
+        archives = self._files.access.store
         # An archive that was used after the end of its task may belong to a task whose row is still to come.
         used_before_s = await asyncio.to_thread(_candidates, order, archives)
         deleted_bytes = 0
         staying = set(used_before_s)
-        with self._files.pins.watch() as pinned:
+        with self._files.deletion.pins.watch() as pinned:
             for name in await self._only_named_by(order.tasks, set(used_before_s)):
-                async with self._files.deleting:
+                async with self._files.deletion.lock:
                     is_theirs = archives.sender(name).user in ("", *order.owners)
                     if is_theirs and name not in pinned and not archives.was_used_since(name, used_before_s[name]):
                         deleted_bytes += await asyncio.to_thread(archives.clean, name)
                         staying.remove(name)
-                        await self._files.announce_clean(name)
+                        await self._files.deletion.announce_clean(name)
         return CleanedArchives(deleted_bytes, staying.difference(await asyncio.to_thread(archives.absent, staying)))
 
     async def _only_named_by(self, tasks: set[bytes], names: set[str]) -> set[str]:

@@ -16,6 +16,7 @@ from urllib.parse import quote
 
 import aiohttp
 
+from taskd.api.dispatch import error_response
 from taskd.api.endpoints.cluster import TAR_TYPE
 from taskd.api.service import ApiResponse, Caller, StreamedBody
 from taskd.api.time_slicing import FairShare
@@ -125,6 +126,17 @@ async def _next_data(reader: asyncio.StreamReader) -> bytes:
 def open_session(socket: str) -> aiohttp.ClientSession:
     """A session with the file process, without timeouts."""
     return aiohttp.ClientSession(connector=aiohttp.UnixConnector(socket), timeout=aiohttp.ClientTimeout())
+
+
+async def ask(
+    session: aiohttp.ClientSession, method: str, name: str, body: bytes | None = None, /, **headers: str
+) -> ApiResponse:
+    """Send a request that has a short answer in such a session. A failure is returned as an error response."""
+    try:
+        async with session.request(method, url_of(name), data=body, headers=headers) as response:
+            return await read_whole(response)
+    except (aiohttp.ClientError, OSError) as error:
+        return error_response(no_answer(error))
 
 
 def url_of(name: str) -> str:

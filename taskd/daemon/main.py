@@ -258,7 +258,7 @@ class Daemon:
         info = NodeInfo(identity.node_id, name, roles, store_id, secrets.randbits(63), VERSION)
         socket_gid = await users.group_id(config.api.socket_group)
         files = Files(state.main / "files", api_socket.path, config, info, socket_gid)
-        stack.callback(files.close)
+        stack.callback(files.process.close)
         work: WorkerRunners | None = None
         if "worker" in roles:
             work = await start_worker(
@@ -364,7 +364,7 @@ class Daemon:
             self._reload_keys(parts.mesh), self._reload_certificate(), self._reload_settings(parts)
         )
         self._reload_problems = [problem for problem in found if problem is not None]
-        parts.resources.files.reload()
+        parts.resources.files.process.reload()
         if (work := parts.resources.work) is not None:
             work.holds_scheduler_key = isinstance(parts.mesh.ring.keys.current, SchedulerKey)
             await work.check_settings()
@@ -400,12 +400,12 @@ class Daemon:
         self._settings_check.reloaded(config)
         waiting = self._settings_check.needs_restart
         logs.set_level(config.node.log_level)
-        parts.resources.files.config = config
+        parts.resources.files.process.config = config
         if parts.shell.node.scheduler is not None:
             parts.shell.post_event(ev.SettingsChanged(scheduler_settings(config)))
         if (work := parts.resources.work) is not None:
             work.change(config.worker)
-            work.supervisor.limit_data(parts.resources.files.bytes_max)
+            work.supervisor.limit_data(parts.resources.files.access.store.bytes_max)
             work.report_offer()
         log("info", "configuration reloaded", changed=",".join(reloaded), needs_restart=",".join(waiting))
 

@@ -89,7 +89,7 @@ class DaemonService:
         self._files = files
         self._peers = peers
         self._views = ClusterViews(shell, cluster, peers, state_dir, supervisor)
-        cluster_problems = ClusterProblems(shell, self._views, peers, files.copies_problems)
+        cluster_problems = ClusterProblems(shell, self._views, peers, files.process.copies_problems)
         self.problems = ProblemList(shell, peers, self._views.node_name, cluster_problems)
         self.problems.watch(self._views.problems)
         self._metrics = NodeCollector(shell, lambda: shell.mesh.reconnects, peers, self.problems.current, reads_own)
@@ -168,7 +168,7 @@ class DaemonService:
 
     def moved_ports(self) -> tuple[MovedPort, ...]:
         """The ports that this scheduler has taken because the usual ones were in use."""
-        listeners = (self._shell.mesh, self._files)
+        listeners = (self._shell.mesh, self._files.process)
         return tuple(MovedPort(self._node.info.name, it.taken_port, it.port) for it in listeners if it.taken_port)
 
     def ready(self) -> Ready:
@@ -218,15 +218,15 @@ class DaemonService:
         return await self.archive_retention.clean(order)
 
     async def absent_archives(self, names: set[str], /) -> AbsentArchives:
-        return await self._files.absent(names) if names else {}
+        return await self._files.deletion.absent(names) if names else {}
 
     @asynccontextmanager
     async def keeping_archives(self, names: set[str], /) -> AsyncIterator[AbsentArchives]:
-        with self._files.pins.pin(names):
-            yield await self._files.absent(names, keeps=True) if names else {}
+        with self._files.deletion.pins.pin(names):
+            yield await self._files.deletion.absent(names, keeps=True) if names else {}
 
     async def file_store(self) -> FileStore:
-        return await self._files.usage()
+        return await self._files.access.usage()
 
     async def watch_disk(self) -> None:
         """Check every second whether the disk has enough space for new tasks, until cancelled."""

@@ -329,7 +329,7 @@ def _open_shell(resources: Resources, mesh: Mesh, *, is_founder: bool) -> Shell:
         offer,
         is_founder=is_founder,
         next_after=next_after,
-        files_port=resources.files.port,
+        files_port=resources.files.process.port,
     )
     shell = Shell(
         node,
@@ -373,7 +373,9 @@ def _open_service(resources: Resources, shell: Shell, calls: Calls, audit: Audit
         backups=backups,
         work=work,
     )
-    service.problems.watch(shell.problems, shell.mesh.problems, resources.files.problems, resources.users.problems)
+    service.problems.watch(
+        shell.problems, shell.mesh.problems, resources.files.process.problems, resources.users.problems
+    )
     if work is not None:
         service.problems.watch(work.problems)
     if isinstance(store, SQLiteStore):
@@ -475,9 +477,9 @@ def start_background_work(parts: Parts) -> None:
     files = parts.resources.files
     store = parts.resources.store
     work = parts.resources.work
-    start(files.run(shell, parts.mesh, on_reachable=work.report_offer if work is not None else lambda: None))
-    start(files.keep_pinging())
-    start(files.keep_socket())
+    start(files.process.run(shell, parts.mesh, on_reachable=work.report_offer if work is not None else lambda: None))
+    start(files.process.keep_pinging())
+    start(files.process.keep_socket())
     if work is not None:
         start(work.gpus.run())
         start(work.usage.run(lambda usage: shell.post_event(ev.UsageMeasured(usage))))
@@ -493,10 +495,10 @@ def start_background_work(parts: Parts) -> None:
         start(work.pool.load(work.report_offer))
     start(parts.service.problems.run(parts.mesh.report))
     if store is None:
-        start(files.keep_pruning_cache())
+        start(files.deletion.keep_pruning_cache())
     else:
         problems = parts.service.problems
-        start(files.keep_checking_claims(store))
+        start(files.process.keep_checking_claims(store))
         start(parts.service.archive_retention.run(lambda: problems.own_problem(LOST_STATE) is not None))
         start(store.watch())
         start(parts.service.feed.run())

@@ -106,7 +106,7 @@ class DaemonTasks:
         return self._shell.store
 
     async def need_files(self, tasks: list[ev.NewTask], /) -> bool:
-        return await self._files.need(tasks)
+        return await self._files.deletion.keep_for(tasks)
 
     async def submit(
         self, tasks: list[ev.NewTask], run: ScheduledRun | None = None, *, may_use_reserve: bool = False

@@ -1,5 +1,5 @@
 """The file process: moves archives between this machine, the leader and the standbys, so that gigabytes never pass
-through the event loop that sends heartbeats. The daemon starts it at the first connection (daemon/files.py).
+through the event loop that sends heartbeats. The daemon starts it (daemon/file_process.py).
 
 It answers `HEAD`, `GET`, `PUT` and `DELETE /v1/files/NAME` on files.sock and, on schedulers, on the file port with TLS.
 A node that does not lead passes on what it gets to the leader. Schedulers can also ask each other for the list of their

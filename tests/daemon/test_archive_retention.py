@@ -67,7 +67,7 @@ async def test_a_clock_that_is_ahead_makes_no_result_old(lab: SimulatedLab) -> N
     for node_id in lab.world.hosts:
         lab.world.post(node_id, ev.ClockRead(lab.world.utc_offset_s))
     await lab.pass_days(3)
-    assert (len(stored(lab)), (await lab.leader.files.usage()).old_bytes) == (2, 0)
+    assert (len(stored(lab)), (await lab.leader.files.access.usage()).old_bytes) == (2, 0)
 
 
 async def test_results_are_safe_while_their_sweep_runs_or_a_task_waits_for_them(lab: SimulatedLab) -> None:
@@ -77,16 +77,16 @@ async def test_results_are_safe_while_their_sweep_runs_or_a_task_waits_for_them(
     (step,) = lab.world.submit(owner="ana", after=(Condition(source),), files=FilesSpec(after_files=True))
     await lab.pass_days(10)
     assert await lab.clean(source) == {named(b"for the next step")}
-    assert lab.leader.files.archives.all_old() == []
+    assert lab.leader.files.access.store.all_old() == []
     await lab.finish(entry_id(array, 2), b"second")
     lab.world.end(step)
     await lab.pass_days(2)
-    assert [it.name for it in lab.leader.files.archives.all_old()] == [named(b"for the next step")]
+    assert [it.name for it in lab.leader.files.access.store.all_old()] == [named(b"for the next step")]
 
 
 async def test_a_submission_that_is_being_written_keeps_its_inputs_from_a_clean(lab: SimulatedLab) -> None:
     task = await lab.run("ana", b"model")
-    with lab.leader.files.pins.pin({named(b"model")}):
+    with lab.leader.files.deletion.pins.pin({named(b"model")}):
         assert await lab.clean(task) == {named(b"model")}
     assert await lab.clean(task) == set()
 
@@ -132,10 +132,10 @@ async def test_an_eviction_proves_nothing_if_a_connected_scheduler_does_not_answ
     name = await result(lab, "ana", 100)
     await lab.pass_days(9)
     files = lab.leader.files
-    files.archives.evict(*files.archives.all_old())
-    assert await files.absent({name}) == {}
+    files.access.store.evict(*files.access.store.all_old())
+    assert await files.deletion.absent({name}) == {}
     await lab.leader.connect(Cluster(1, (replace(lab.schedulers[1].port, port=free_port()),)))
-    assert await files.absent({name}) == {name: None}
+    assert await files.deletion.absent({name}) == {name: None}
 
 
 async def test_a_new_disk_gets_the_old_results_too(lab: SimulatedLab) -> None:
@@ -144,7 +144,7 @@ async def test_a_new_disk_gets_the_old_results_too(lab: SimulatedLab) -> None:
     shutil.rmtree(lab.schedulers[1].directory)
     await lab.pass_days(1)
     assert stored(lab) == {name}
-    assert lab.schedulers[1].files.archives.sender(name).user == "ana"
+    assert lab.schedulers[1].files.access.store.sender(name).user == "ana"
 
 
 async def test_a_small_scheduler_evicts_only_its_own_copy_and_does_not_fetch_it_again(tmp_path: Path) -> None:
@@ -155,10 +155,10 @@ async def test_a_small_scheduler_evicts_only_its_own_copy_and_does_not_fetch_it_
         await lab.clean(await lab.run("bob", os.urandom(600 * KIB)))
         await lab.pass_days(2)
         assert (set(small.stored()), set(large.stored())) == (set(), {old})
-        assert await small.files.absent({old}) == {}
+        assert await small.files.deletion.absent({old}) == {}
         assert (await small.ask("GET", old)).status == 200
         await lab.pass_days(1)
-        assert [each.files.archives.is_old(old) for each in lab.schedulers] == [True, True]
+        assert [each.files.access.store.is_old(old) for each in lab.schedulers] == [True, True]
 
 
 async def test_a_clean_reaches_what_only_a_standby_still_has(tmp_path: Path) -> None:
@@ -189,7 +189,7 @@ async def test_schedulers_that_purge_an_old_result_in_turn_do_not_fetch_it_from_
     name = await result(lab, "ana", 1)
     await lab.pass_days(9)
     for each in lab.running:
-        each.files.archives.purge(name)
+        each.files.access.store.purge(name)
         await each.compare()
     assert stored(lab) == set()
 

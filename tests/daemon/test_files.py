@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from taskd.config.settings import Config, NetworkSection
 from taskd.core.events import NewTask
 from taskd.core.tasks.spec import FilesSpec, TaskSpec
-from taskd.daemon import files as files_module
+from taskd.daemon import archive_deletion, file_port, file_process
 from taskd.daemon.files import Files
 from taskd.daemon.shell import Shell
 from taskd.daemon.subscriptions import Subscriptions
@@ -41,7 +41,7 @@ async def files(tmp_path: Path) -> AsyncIterator[Files]:
     node = NodeInfo(1, "head", ("scheduler",), b"s" * 16, 1, "1")
     made = Files(tmp_path / "files", f"{tmp_path}/taskd.sock", config, node, None)
     yield made
-    made.close()
+    made.process.close()
 
 
 @pytest.fixture
@@ -61,34 +61,36 @@ def put(directory: Path, content: bytes, age_s: float) -> str:
 async def test_a_submission_learns_which_files_are_missing(files: Files, tmp_path: Path) -> None:
     both = TaskSpec("command", files=FilesSpec((put(tmp_path, b"new", 0), missing := named(b"missing"))))
     with pytest.raises(FilesMissing) as caught:
-        await files.need([NewTask(b"", both, b"")])
+        await files.deletion.keep_for([NewTask(b"", both, b"")])
     assert caught.value.details == {"archives": [missing]}
 
 
 def test_an_address_that_the_machine_lacks_names_the_setting() -> None:
     with pytest.raises(ConfigError, match="does not have that address") as caught:
-        files_module._open_port(["203.0.113.77:7710"])
+        file_port.open_port(["203.0.113.77:7710"])
     assert caught.value.field == "network.listen"
 
 
 async def test_a_worker_knows_whether_it_can_fetch_files(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:
     """Tasks with files go only to workers that can. To find out starts no process."""
-    monkeypatch.setattr(files_module, "PROBE_S", 0.0)
-    monkeypatch.setattr(files_module, "PEER_CHECK_S", 0.01)
+    monkeypatch.setattr(file_port, "PROBE_S", 0.0)
+    monkeypatch.setattr(file_process, "PEER_CHECK_S", 0.01)
     leader = NodeInfo(2, "leader", ("scheduler",), b"s" * 16, 1, "1")
-    peer = PeerView(leader, "127.0.0.1:7710", "", None, None, 0, files.port)  # It is our own port.
+    peer = PeerView(leader, "127.0.0.1:7710", "", None, None, 0, files.process.port)  # It is our own port.
     peers = [peer]
     shell, mesh = SimpleNamespace(leader=2, subscriptions=Subscriptions()), SimpleNamespace(peers=lambda: peers)
     seen: asyncio.Queue[bool] = asyncio.Queue()
     running = asyncio.create_task(
-        files.run(cast("Shell", shell), cast("Mesh", mesh), lambda: seen.put_nowait(files.is_reachable))
+        files.process.run(
+            cast("Shell", shell), cast("Mesh", mesh), lambda: seen.put_nowait(files.process.leader_probe.is_reachable)
+        )
     )
     async with asyncio.timeout(20):
         assert await seen.get() is True
         peers[:] = [replace(peer, files_port=free_port())]
         assert await seen.get() is False
     running.cancel()
-    assert files._process is None
+    assert not files.process.is_running
 
 
 async def test_files_are_compared_again_with_a_standby_that_has_restarted_between_two_checks(
@@ -100,14 +102,14 @@ async def test_files_are_compared_again_with_a_standby_that_has_restarted_betwee
     peers = [PeerView(node, "127.0.0.1:7710", KEY.fingerprint, None, None, 0, standby.port)]
     shell = SimpleNamespace(leader=1, subscriptions=Subscriptions())
     mesh = SimpleNamespace(peers=lambda: peers, ring=SimpleNamespace(keys=Keys(KEY)))
-    running = asyncio.create_task(files.run(cast("Shell", shell), cast("Mesh", mesh), lambda: None))
+    running = asyncio.create_task(files.process.run(cast("Shell", shell), cast("Mesh", mesh), lambda: None))
     try:
-        await until(lambda: files._comparison is not None and files._comparison.cluster.schedulers)
-        assert files.copies_problems() == {}
+        await until(lambda: files.process._comparison is not None and files.process._comparison.cluster.schedulers)
+        assert files.process.copies_problems() == {}
         copy.unlink()
         peers[0] = replace(peers[0], node=replace(node, boot=2))
-        await until(files.copies_problems)
-        assert files.copies_problems()[2].startswith("standby lacks 1 archive")
+        await until(files.process.copies_problems)
+        assert files.process.copies_problems()[2].startswith("standby lacks 1 archive")
     finally:
         running.cancel()
 
@@ -124,10 +126,10 @@ async def test_the_submissions_of_one_owner_leave_connections_for_others(
             await is_answered.wait()
         return SimpleNamespace(status=404)
 
-    monkeypatch.setattr(files, "_ask", ask)
-    many = asyncio.gather(*(files._have_copies({"of bert"}, "bert") for _ in range(100)))
-    await asyncio.create_task(files._have_copies({"of anna"}, "anna"))
-    assert asked.count("of bert") == files_module.OWNER_COUNTING_MAX
+    monkeypatch.setattr(archive_deletion, "ask", ask)
+    many = asyncio.gather(*(files.deletion._have_copies({"of bert"}, "bert") for _ in range(100)))
+    await asyncio.create_task(files.deletion._have_copies({"of anna"}, "anna"))
+    assert asked.count("of bert") == archive_deletion.OWNER_COUNTING_MAX
     is_answered.set()
     await many
 
@@ -135,9 +137,9 @@ async def test_the_submissions_of_one_owner_leave_connections_for_others(
 async def test_a_worker_deletes_archives_that_no_task_has_used_for_long(
     files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(files_module, "PURGE_S", 0.001)
+    monkeypatch.setattr(archive_deletion, "PURGE_S", 0.001)
     new, old = put(tmp_path, b"new", 0), put(tmp_path, b"old", MONTH_S)
-    pruning = asyncio.create_task(files.keep_pruning_cache())
+    pruning = asyncio.create_task(files.deletion.keep_pruning_cache())
     await until(lambda: not (tmp_path / "files" / old).exists())
     pruning.cancel()
     await asyncio.gather(pruning, return_exceptions=True)
@@ -152,6 +154,6 @@ def test_the_firewall_is_not_blamed_when_local_ports_are_used_up(
         raise OSError(number, os.strerror(number))
 
     monkeypatch.setattr(socket, "create_connection", fail)
-    problem = files_module._probe(FilesPort(1, "head", "127.0.0.1", 7712, "", boot=1))
+    problem = file_port._probe(FilesPort(1, "head", "127.0.0.1", 7712, "", boot=1))
     assert problem is not None
     assert ("firewall" in problem.advice) == is_blamed

@@ -37,13 +37,14 @@ class Stage(Audience):
         super().__init__()
         self.directory = directory / "inputs"
         self.archives: Any = SimpleNamespace(open=self.open_archive, is_cache=False, stored_bytes=len)
+        files: Any = SimpleNamespace(access=self.archives)
         self.inputs = Inputs(
             self.directory,
             self.on_progress,
             self.archives,
             Secrets(directory / "secrets"),
             lambda begin, _: self.begun.append(begin),
-            UnpackedData(self.archives, self.archives),
+            UnpackedData(files, self.archives),
             supervisor=self.archives,
         )
         self.has_files = asyncio.Event()

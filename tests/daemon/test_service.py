@@ -145,7 +145,8 @@ class Stage:
         shell: Any = self.shell
         calls: Any = None
         files: Any = SimpleNamespace(
-            ask_for=None, need=AsyncMock(return_value=True), copies_problems=dict, taken_port=0
+            deletion=SimpleNamespace(keep_for=AsyncMock(return_value=True)),
+            process=SimpleNamespace(copies_problems=dict, taken_port=0),
         )
         unused: Any = None
         self.service = DaemonService(

@@ -128,7 +128,7 @@ async def live_a_year(home: Path) -> LabYear:
 async def test_a_year_keeps_all_promises(tmp_path: Path) -> None:
     year = await live_a_year(tmp_path)
     leader = year.lab.leader
-    assert len(leader.files.archives.tombstones.times("evicted")) > 200
+    assert len(leader.files.access.store.tombstones.times("evicted")) > 200
     assert {name for task, (made, name) in year.of_ana.items() if made < DAYS - 385}.isdisjoint(leader.stored())
     assert len(leader.core.ages.stamps.commits) < 220
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from taskd.client import Client
-from taskd.daemon.files import PORT_DEFAULT
+from taskd.daemon.file_port import PORT_DEFAULT
 from tests.support.cluster import Daemon, eventually
 from tests.support.file_processes import file_process
 from tests.support.lan import Lan, lan, why_not

@@ -21,7 +21,7 @@ from typing import NoReturn
 
 import msgspec
 
-from taskd.daemon import archive_retention, files, old_copies, startup
+from taskd.daemon import archive_deletion, archive_retention, old_copies, startup
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor import main as supervisor
 from taskd.supervisor import main as supervisor_main
@@ -90,7 +90,7 @@ def _run(arguments: list[str], env: dict[str, str], log: Path, directory: str, n
         copier.QUIET_WAIT_S *= minute_s / 60
         copier.ROOM_WAIT_S = 2 * minute_s
         archive_retention.COPIES_S = archive_retention.PAUSE_S_MIN = minute_s / 2
-        files.PURGE_S = archive_retention.PURGE_S = 2 * minute_s
+        archive_deletion.PURGE_S = archive_retention.PURGE_S = 2 * minute_s
         archive_retention.UNNAMED_S = 20 * minute_s  # type: ignore[attr-defined]  # only for the purge
         old_copies.UNUSED_S *= minute_s / 60
         copier.COPY_SHARE = 1.0  # On a busy machine one copy can take seconds, and the pause after it minutes.

@@ -77,16 +77,16 @@ class LabScheduler:
         self._world = world
         self.directory = home / "files"
         self.files = Files(self.directory, f"{home}/taskd.sock", config, node, None)
-        self.port = FilesPort(node_id, node.name, "127.0.0.1", self.files.port, KEY.fingerprint, boot=1)
+        self.port = FilesPort(node_id, node.name, "127.0.0.1", self.files.process.port, KEY.fingerprint, boot=1)
         self.rows = world.hosts[node_id].rows
         store = cast("Store", RowsOfHost(world.hosts[node_id]))
         self.retention = ArchiveRetention(self.files, store, self.core.metadata)
         self._control = socket.socket(socket.AF_UNIX)
-        setup = Setup(node, Keys(KEY).text, str(self.directory), config, self.files.secret)
+        setup = Setup(node, Keys(KEY).text, str(self.directory), config, self.files.process.secret)
         process = self.process = FileProcess(setup, self._control)
         http = self._http = web.Server(process._handle)
-        local = self.files._listeners[0].dup()  # Its listener closes this one.
-        remote = self.files._listeners[1]
+        local = self.files.process._listeners[0].dup()  # Its listener closes this one.
+        remote = self.files.process._listeners[1]
         assert process.ring.current.server is not None
         self._listeners = (
             UnixListener(local, lambda: FilesConnection(process, http), process.failures),
@@ -105,18 +105,18 @@ class LabScheduler:
         return {path.name: path.stat().st_size for path in paths}
 
     async def connect(self, cluster: Cluster) -> None:
-        self.files._cluster = cluster
+        self.files.process.cluster = cluster
         await self.process._others.change(cluster)
 
     async def compare(self) -> None:
         await self.process._evictor.refresh()
         await self.process._copies.complete(lambda comparison: None)
-        for port in self.files._cluster.schedulers:
+        for port in self.files.process.cluster.schedulers:
             await self.process._old_replicas.compare(port)
 
     async def ask(self, method: str, name: str, content: bytes | None = None, **headers: str) -> ApiResponse:
         async with (
-            open_session(self.files.socket) as session,
+            open_session(self.files.process.socket) as session,
             session.request(method, url_of(name), data=content, headers=headers) as response,
         ):
             return await read_whole(response)
@@ -126,7 +126,7 @@ class LabScheduler:
             listener.close()
         await self._http.shutdown(1.0)
         self._control.close()
-        self.files.close()
+        self.files.process.close()
 
 
 class SimulatedLab:
@@ -175,7 +175,7 @@ class SimulatedLab:
 
     async def finish(self, task: bytes, content: bytes) -> str:
         """Let a running task return a file, and return the name of the archive."""
-        key = task_key(self.leader.files.secret, self.leader.rows[task].owner, "scheduler")
+        key = task_key(self.leader.files.process.secret, self.leader.rows[task].owner, "scheduler")
         answer = await self.leader.ask("PUT", named(content), content, Authorization=f"Bearer {key}")
         assert answer.status == 200, answer.body
         self.world.run(0.1)

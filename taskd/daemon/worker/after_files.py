@@ -12,7 +12,7 @@ from typing import BinaryIO
 import msgspec
 
 from taskd.core.tasks.spec import ReturnedFiles
-from taskd.daemon.files import Files, OnBytes
+from taskd.daemon.archive_access import ArchiveAccess, OnBytes
 from taskd.errors import Forbidden, ProtocolError, TooLarge
 from taskd.files.after_files import append, directory_of
 from taskd.files.archive import decompress
@@ -37,7 +37,7 @@ class _EarlierResult(msgspec.Struct):
 _decode = msgspec.json.Decoder(_EarlierResult).decode
 
 
-async def open_after_files(results_path: str, archives: Files, on_bytes: OnBytes) -> int:
+async def open_after_files(results_path: str, archives: ArchiveAccess, on_bytes: OnBytes) -> int:
     """Join the archives that the results in the file TASKD_INPUTS name, and return the descriptor of a file without a
     name. Raises OSError, TaskdError."""
     with (
@@ -48,33 +48,33 @@ async def open_after_files(results_path: str, archives: Files, on_bytes: OnBytes
             for directory, source in await asyncio.to_thread(_append_small, lines, joined):
                 if isinstance(source, str):
                     with await _open(source, archives, on_bytes) as archive:
-                        _require_room(joined, os.fstat(archive.fileno()).st_size, archives.bytes_max)
+                        _require_room(joined, os.fstat(archive.fileno()).st_size, archives.store.bytes_max)
                         await asyncio.to_thread(append, joined, directory, archive, on_bytes)
                 elif (found := await _search_copy(source, archives, on_bytes)).members:
-                    _require_room(joined, found.size_bytes, archives.bytes_max)
+                    _require_room(joined, found.size_bytes, archives.store.bytes_max)
                     with tempfile.TemporaryFile(dir=os.path.dirname(results_path)) as archive:
                         await _pack_copied(found, archive, archives, on_bytes)
                         await asyncio.to_thread(append, joined, directory, archive, on_bytes)
             on_bytes(sum(map(len, lines)))
-            _require_room(joined, 0, archives.bytes_max)
+            _require_room(joined, 0, archives.store.bytes_max)
         joined.flush()
         descriptor = os.dup(joined.fileno())
     os.lseek(descriptor, 0, os.SEEK_SET)
     return descriptor
 
 
-async def _open(name: str, archives: Files, on_bytes: OnBytes) -> BinaryIO:
+async def _open(name: str, archives: ArchiveAccess, on_bytes: OnBytes) -> BinaryIO:
     return os.fdopen(await archives.open(name, on_bytes, verifies=True), "rb")
 
 
-async def _search_copy(copy: CopiedFilesView, archives: Files, on_bytes: OnBytes) -> CopiedResults:
+async def _search_copy(copy: CopiedFilesView, archives: ArchiveAccess, on_bytes: OnBytes) -> CopiedResults:
     with await _open(copy.index, archives, on_bytes) as index:
         if os.fstat(index.fileno()).st_size > COPY_INDEX_BYTES_MAX:
             raise TooLarge("a task has not returned its files, and its copy has too many: use `taskd fetch` and --send")
         return await asyncio.to_thread(CopiedResults, index, copy.directory, copy.fetch)
 
 
-async def _pack_copied(found: CopiedResults, archive: BinaryIO, archives: Files, on_bytes: OnBytes) -> None:
+async def _pack_copied(found: CopiedResults, archive: BinaryIO, archives: ArchiveAccess, on_bytes: OnBytes) -> None:
     await asyncio.to_thread(found.begin, archive)
     for name in found.packs:
         with await _open(name, archives, on_bytes) as pack:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from taskd.api.service import ApiRequest, Caller
 from taskd.core.tasks.checkpoints import RECENT_S
 from taskd.core.tasks.spec import ORIGIN_START, ResumePlan, TaskSpec
-from taskd.daemon.files import Files, OnBytes
+from taskd.daemon.archive_access import ArchiveAccess, OnBytes
 from taskd.daemon.relay.calls import Answer
 from taskd.daemon.relay.outputs import error_of
 from taskd.daemon.worker.directories import STATES_S_MAX
@@ -31,7 +31,7 @@ Planned = tuple[ResumePlan, list[int]]  # with the open index and packs that the
 class ResumePlanner:
     """For one attempt. Methods raise OSError and TaskdError."""
 
-    def __init__(self, archives: Files, supervisor: SupervisorClient, on_bytes: OnBytes) -> None:
+    def __init__(self, archives: ArchiveAccess, supervisor: SupervisorClient, on_bytes: OnBytes) -> None:
         self._archives = archives
         self._supervisor = supervisor
         self._on_bytes = on_bytes

@@ -50,7 +50,7 @@ class Evictor:
         output_bytes_max: int,
     ) -> None:
         self._files = files
-        self._store = files.archives
+        self._store = files.access.store
         self._old: dict[str, OldArchive] = {}  # by name, as of `_old_version`
         self._old_version: tuple[int, ...] = ()
         self._archives = archives
@@ -106,8 +106,8 @@ class Evictor:
         """Make room if any is lacking, and answer the requests. Raises OSError."""
         await asyncio.to_thread(self._output.save)
         archives_disk, output_disk = await asyncio.to_thread(self._measure)
-        if not self._files.is_cache:
-            of_scheduler = DiskUsage(self._files.config.scheduler.free_disk_min_bytes).times(SCHEDULER_MARGIN)
+        if not self._files.access.is_cache:
+            of_scheduler = DiskUsage(self._files.process.config.scheduler.free_disk_min_bytes).times(SCHEDULER_MARGIN)
             of_archives = [*of_archives, of_scheduler]
         is_short = archives_disk.is_short or output_disk.is_short or bool(self._full_since)
         is_needed = bool(requests) or any(need.exceeds(archives_disk.free) for need in of_archives)
@@ -128,7 +128,7 @@ class Evictor:
 
     def _archive_needs(self, wanted: Sequence[DiskUsage], content: DiskContent) -> list[RoomNeed]:
         """A download has a known size. But an upload is only announced, and a scheduler's minimum is a precaution."""
-        if self._files.is_cache:
+        if self._files.access.is_cache:
             return [RoomNeed(free, Rank.UNSAVED) for free in wanted]
         # Passing files free no room for the store, because they are on their way into it.
         passing = DiskUsage(content.passing.size_bytes)
@@ -184,8 +184,8 @@ class Evictor:
 
     def _remove_archives(self, names: list[str]) -> None:
         """Blocks. Raises OSError."""
-        if self._files.is_cache:
-            self._files.remove_cached(names)
+        if self._files.access.is_cache:
+            self._files.deletion.remove_cached(names)
         else:
             for name in names:
                 self._store.evict(self._old[name])
@@ -209,7 +209,7 @@ class Evictor:
 
     def _list_own(self, archives_in_use: Container[str]) -> list[DiskContent]:
         """Blocks. Raises OSError."""
-        archives = self._cached_archives(archives_in_use) if self._files.is_cache else self._old_archives()
+        archives = self._cached_archives(archives_in_use) if self._files.access.is_cache else self._old_archives()
         archives_disk, output_disk = self._measure()
         return [DiskContent(archives_disk, archives), DiskContent(output_disk, self._output.items())]
 
@@ -232,7 +232,7 @@ class Evictor:
 
     def _measure(self) -> list[DiskState]:
         """The disks of the archives and of the output. Blocks. Raises OSError."""
-        directories = (self._files.directory, self._output.directory)
+        directories = (self._files.process.directory, self._output.directory)
         return [measure_disk(path if os.path.exists(path) else path.parent) for path in directories]
 
 

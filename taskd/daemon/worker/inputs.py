@@ -33,7 +33,7 @@ from taskd.core.tasks.spec import (
     error_info,
 )
 from taskd.core.worker.idle_time import NO_PROCESS
-from taskd.daemon.files import Files
+from taskd.daemon.archive_access import ArchiveAccess
 from taskd.daemon.relay.calls import Answer
 from taskd.daemon.relay.outputs import error_of
 from taskd.daemon.worker.after_files import open_after_files
@@ -61,7 +61,7 @@ class Inputs:
         self,
         directory: Path,
         on_progress: OnProgress,
-        files: Files,
+        files: ArchiveAccess,
         secrets: Secrets,
         start_now: Callable[[Begin, list[int]], None],
         unpacked_data: UnpackedData,

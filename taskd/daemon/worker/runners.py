@@ -85,8 +85,9 @@ class WorkerRunners:
         self._settings = settings
         is_for_submitters = settings.task_user == SUBMITTER
         context = WorkerContext(directory, socket, store_id.hex(), is_for_submitters)
-        self.supervisor = _supervisor_client(context, settings, files.bytes_max)
-        self.directories = DirectoryAnswers(context, self.supervisor, (files.socket, files.secret))
+        self.supervisor = _supervisor_client(context, settings, files.access.store.bytes_max)
+        socket_and_secret = (files.process.socket, files.process.secret)
+        self.directories = DirectoryAnswers(context, self.supervisor, socket_and_secret)
         self._devices = Devices(settings)
         self.software = Software(settings, name)
         self.gpus = GpuMonitor(
@@ -114,9 +115,7 @@ class WorkerRunners:
             memory_max=settings.handler_memory_max,
         )
         path = base_environment(settings.environment)["PATH"]
-        self.python = PythonRunner(
-            context, self._progressed, self.supervisor, (files.socket, files.secret), slots, path
-        )
+        self.python = PythonRunner(context, self._progressed, self.supervisor, socket_and_secret, slots, path)
         self.python.path_disk.on_recovered = self.report_offer
         self._secrets = Secrets(Path(settings.secrets_dir or paths.secrets_directory()))
         directory = Path(os.environ.get("CACHE_DIRECTORY", directory))
@@ -124,7 +123,7 @@ class WorkerRunners:
         self.inputs = Inputs(
             directory / f"inputs-{context.worker}",
             self._progressed,
-            files,
+            files.access,
             self._secrets,
             self._start_with_inputs,
             self.unpacked_data,
@@ -133,15 +132,15 @@ class WorkerRunners:
         self.evictor = Evictor(
             files, self.inputs.task_archives, self.output.archive, self.supervisor, settings.output_bytes_max
         )
-        files.make_room = self.evictor.make_room_for_archive
-        files.wait_for_room = self.evictor.make_room_for_download
+        files.process.make_room = self.evictor.make_room_for_archive
+        files.access.wait_for_room = self.evictor.make_room_for_download
         self.supervisor.on_room_wanted = self.evictor.on_room_wanted
         calls = CallsAsTaskUser(context, self.supervisor) if self.supervisor.is_for_others else DirectCalls()
         self.services = Services(settings.services, calls, self.report_offer)
         self.runner = Runner(
             self.output,
             self.supervisor,
-            CommandRunner(context, self._progressed, self.output, self.supervisor, (files.socket, files.secret)),
+            CommandRunner(context, self._progressed, self.output, self.supervisor, socket_and_secret),
             HttpRunner(self._progressed, self.services),
             self.python,
             self.pool,
@@ -252,7 +251,7 @@ class WorkerRunners:
         found = replace(found, labels={"node": self._name} | found.labels | pythons | self.software.labels)
         found = self._with_gpus(found)
         self._offered_gpus = self._with_gpus(NOTHING_OFFERED)
-        if self.files.is_reachable:
+        if self.files.process.leader_probe.is_reachable:
             found = replace(found, labels={**found.labels, FILES_LABEL: "yes"})
         if not self._current_settings.allow_exec:
             found = replace(found, labels={**found.labels, EXEC_LABEL: EXEC_OFF})

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from time import monotonic
 
 from taskd.core.tasks.spec import Outcome, TaskSpec, decode_report
-from taskd.daemon.files import Files, OnBytes
+from taskd.daemon.archive_access import ArchiveAccess, OnBytes
 from taskd.daemon.worker.unpacked_data import UnpackedData
 from taskd.ipc.frames import close_all
 from taskd.protocol.messages import AttemptEnded, AttemptKey
@@ -31,7 +31,7 @@ DOWNLOADS_AT_ONCE = 2  # For one attempt. One archive arrives while the other is
 class TaskArchives:
     """The archives of one worker's attempts."""
 
-    def __init__(self, files: Files, unpacked_data: UnpackedData) -> None:
+    def __init__(self, files: ArchiveAccess, unpacked_data: UnpackedData) -> None:
         self._files = files
         self._unpacked_data = unpacked_data
         self._opened: dict[AttemptKey, list[str]] = {}  # for attempts that have not ended
@@ -41,7 +41,7 @@ class TaskArchives:
         self._verified_at: dict[str, float] = {}  # for large files of functions; monotonic
 
     async def open(self, names: Sequence[str], key: AttemptKey, spec: TaskSpec, on_bytes: OnBytes) -> list[int]:
-        """Open the archives of an attempt, in this order. Raises as `Files.open` does.
+        """Open the archives of an attempt, in this order. Raises as `ArchiveAccess.open` does.
 
         /dev/null stands for a part of data that is only here in unpacked form. If the shim finds that form damaged,
         the attempt is returned, and the next one downloads the archive.

@@ -33,11 +33,13 @@ class UnpackedData:
 
     async def without_archive(self, spec: TaskSpec) -> Collection[str]:
         """The parts of this task's data that need no download although their archives are missing."""
-        missing = tuple(name for name in self._parts_of(spec) if not self._files.stored_bytes(name))
+        missing = tuple(name for name in self._parts_of(spec) if not self._files.access.stored_bytes(name))
         return await self._unpacked(DataParts(spec.owner, spec.origin, missing)) if missing else ()
 
     def on_opened(self, key: AttemptKey, spec: TaskSpec) -> None:
-        if large := tuple(name for name in self._parts_of(spec) if self._files.stored_bytes(name) > KEPT_BYTES_MAX):
+        if large := tuple(
+            name for name in self._parts_of(spec) if self._files.access.stored_bytes(name) > KEPT_BYTES_MAX
+        ):
             self._unpacking[key] = DataParts(spec.owner, spec.origin, large)
             self._has_work.set()
 
@@ -49,7 +51,7 @@ class UnpackedData:
         """An attempt could not use these parts. If a task has changed them, the next task will do that again."""
         if len(self._kept) > KEPT_MAX:
             self._kept.clear()
-        self._kept.update(name for name in names if not self._files.stored_bytes(name))
+        self._kept.update(name for name in names if not self._files.access.stored_bytes(name))
 
     async def keep_removing_archives(self) -> None:
         """Runs until cancelled."""
@@ -60,14 +62,14 @@ class UnpackedData:
                 if len(await self._unpacked(parts)) == len(parts.names):
                     self._unpacking = {key: other for key, other in self._unpacking.items() if other != parts}
                     with contextlib.suppress(OSError):  # The archives then stay until they are old.
-                        await asyncio.to_thread(self._files.remove_cached, parts.names)
+                        await asyncio.to_thread(self._files.deletion.remove_cached, parts.names)
             if not (self._unpacking or self._ended):
                 self._has_work.clear()
 
     def _parts_of(self, spec: TaskSpec) -> list[str]:
         """The processes of functions are started again from the same open archives, so those have to stay."""
         files = spec.files
-        if files is None or not files.data or spec.type != "command" or not self._files.is_cache:
+        if files is None or not files.data or spec.type != "command" or not self._files.access.is_cache:
             return []
         return sorted(set(files.needed).difference(replace(files, data={}).needed, self._kept))
 

@@ -1,0 +1,129 @@
+"""Opens the archives of this node, and lets the file process download those that are missing."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+from collections.abc import Awaitable, Callable, Coroutine
+from http import HTTPStatus
+
+import msgspec
+
+from taskd.api.bodies import read_error
+from taskd.api.service import ApiResponse
+from taskd.daemon.file_process import FileProcessMonitor
+from taskd.daemon.file_transfers import ask, open_session
+from taskd.daemon.logs import log
+from taskd.daemon.relay.outputs import error_of
+from taskd.daemon.shell import monotonic
+from taskd.errors import DiskFull, FilesDamaged, Unavailable
+from taskd.files.verify import VerifyingReader
+from taskd.fileserver.blob_store import ArchiveStore
+from taskd.schema.cluster import FileStore
+
+RETRY_S = 1.0
+DOWNLOAD_RETRY_S = 20.0  # A download that fails is repeated for this time, which is enough for a change of leaders.
+COUNT_S = 1.0  # Interval between two looks at the size of a download.
+DOWNLOADS_MAX = 3
+
+OnBytes = Callable[[int], None]
+
+
+class ArchiveAccess:
+    """The file store of a scheduler, or the cache of a node that is only a worker."""
+
+    def __init__(self, process: FileProcessMonitor) -> None:
+        self.wait_for_room: Callable[[int], Awaitable[None]] | None = None  # on a worker: see Evictor
+        self._process = process
+
+    @property
+    def store(self) -> ArchiveStore:
+        """The archives of this node, with the present settings."""
+        return ArchiveStore(self._process.directory, self._process.config)
+
+    @property
+    def is_cache(self) -> bool:
+        """Whether the archives here are only copies of those on the schedulers."""
+        return "scheduler" not in self._process.node.roles
+
+    def stored_bytes(self, name: str) -> int:
+        """The size of an archive on this node; 0 if it is not here."""
+        try:
+            return self.store.path(name).stat().st_size
+        except OSError:
+            return 0
+
+    async def open(self, name: str, on_bytes: OnBytes, *, verifies: bool = False) -> int:
+        """Download an archive if it is missing, and open it. The descriptor works even if the cache evicts the archive.
+
+        `on_bytes` is called with the size of each part that has arrived or was verified. With `verifies`, a damaged
+        copy is removed and downloaded again. Raises OSError and TaskdError.
+        """
+        store = self.store
+        for _ in range(DOWNLOADS_MAX):  # In a small cache, another download can evict the archive before we open it.
+            if not store.renew(name):
+                await _count_arrivals(self._download(name), store, name, on_bytes)
+            with contextlib.suppress(FileNotFoundError), store.path(name).open("rb") as file:
+                if not verifies or await _is_intact(store, name, file.fileno(), on_bytes):
+                    return os.dup(file.fileno())
+        raise DiskFull("the worker's cache is too small for the files of its tasks: raise [node] files_max")
+
+    async def _download(self, name: str) -> None:
+        until = math.inf
+        while (response := await self.try_download(name)).status >= 400:
+            problem = error_of(response)
+            if response.status == DiskFull.status and self.wait_for_room is not None:
+                await self.wait_for_room(read_error(response.body).error.details.get("free_bytes_needed", 0))
+            until = min(until, monotonic() + DOWNLOAD_RETRY_S)
+            if not isinstance(problem, Unavailable) or response.status == DiskFull.status or monotonic() > until:
+                raise problem
+            await asyncio.sleep(RETRY_S)
+
+    async def try_download(self, name: str) -> ApiResponse:
+        """Ask for the first byte of an archive, so that the file process downloads it if it is missing."""
+        return await self.ask("GET", name, Range="bytes=0-0")
+
+    async def ask(self, method: str, name: str, **headers: str) -> ApiResponse:
+        """Send a request that has a short answer to the file process."""
+        async with open_session(self._process.socket) as session:
+            return await ask(session, method, name, **headers)
+
+    async def usage(self) -> FileStore:
+        """What each owner has in the store. Raises Unavailable."""
+        response = await self.ask("GET", "")
+        if response.status != HTTPStatus.OK:
+            raise error_of(response)
+        return msgspec.json.decode(response.body, type=FileStore)
+
+
+async def _count_arrivals(
+    download: Coroutine[None, None, None], store: ArchiveStore, name: str, on_bytes: OnBytes
+) -> None:
+    """Run a download, and report its new bytes. Those of a download that has started again are not new."""
+    counted_bytes = 0
+    running = asyncio.create_task(download)
+    try:
+        while not running.done():
+            await asyncio.wait([running], timeout=COUNT_S)
+            new_bytes = max(0, store.arrived_bytes(name) - counted_bytes)
+            counted_bytes += new_bytes
+            on_bytes(new_bytes)
+    finally:
+        running.cancel()
+    await running
+
+
+async def _is_intact(store: ArchiveStore, name: str, descriptor: int, on_bytes: OnBytes) -> bool:
+    """Verify an open archive, and remove it if it is damaged. Raises OSError."""
+    with VerifyingReader(descriptor, name) as reader:
+        try:
+            while part := await asyncio.to_thread(reader.read_unhashed):
+                on_bytes(len(part))
+            reader.verify()
+        except FilesDamaged as error:
+            log("warning", "damaged files of tasks are fetched again", reason=error.message)
+            store.drop_damaged(name, descriptor)
+            return False
+    return True

@@ -1,0 +1,95 @@
+"""The TCP port on which a scheduler's file process listens, and the check that other nodes can reach it."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import socket
+from collections.abc import Sequence
+
+from taskd.daemon.shell import monotonic
+from taskd.errors import ConfigError
+from taskd.fileserver.schedulers import Cluster, FilesPort
+from taskd.net.acceptor import listener, reset
+from taskd.net.dialing import split_address
+from taskd.net.mesh import ALL_ADDRESSES, PeerView
+from taskd.protocol.messages import NodeInfo, Problem
+
+PORT_DEFAULT = 7712
+PROBE_S = 20.0  # Interval between probes of the leader's file port.
+PROBE_AGAIN_S = 5.0  # Interval between probes while that port is closed.
+PROBE_TIMEOUT_S = 3.0
+DEFER_S = 10
+# The errors of a connection whose cause is on this machine. EADDRNOTAVAIL means that all local ports are in use.
+_LOCAL_ERRNOS = (errno.EADDRNOTAVAIL, errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+
+
+class LeaderProbe:
+    """Finds out whether the leader's file port accepts connections from this node."""
+
+    def __init__(self, node: NodeInfo) -> None:
+        self.is_reachable = False
+        self._node = node
+        self._probed = Cluster(None, ())  # the schedulers at the last probe
+        self._problem: Problem | None = None  # the result of the last probe
+        self._due_at = 0.0
+
+    async def probe_if_due(self, cluster: Cluster) -> None:
+        """Update `is_reachable` after each change of the schedulers, and otherwise at intervals."""
+        if cluster.leader is None:
+            return
+        if cluster == self._probed and monotonic() < self._due_at:
+            return
+        leader = next((port for port in cluster.schedulers if port.node_id == cluster.leader), None)
+        if leader is None:
+            self._problem = None
+            self.is_reachable = cluster.leader == self._node.node_id
+        else:
+            self._problem = await asyncio.to_thread(_probe, leader)
+            self.is_reachable = self._problem is None
+        self._probed = cluster
+        self._due_at = monotonic() + (PROBE_S if self.is_reachable else PROBE_AGAIN_S)
+
+    def problems(self, leader: int | None) -> list[Problem]:
+        """On a worker: why the last probe has failed, unless that was a probe of an earlier leader."""
+        if self._problem is None or "worker" not in self._node.roles:
+            return []
+        return [self._problem] if self._probed.leader == leader else []
+
+
+def open_port(addresses: Sequence[str]) -> socket.socket:
+    """Listen where the node listens, or everywhere if that is more than one address. Raises ConfigError."""
+    hosts = {split_address(address)[0] for address in addresses}
+    host = hosts.pop() if len(hosts) == 1 else ""
+    host = "" if host in ALL_ADDRESSES else host
+    try:
+        made = listener(host, PORT_DEFAULT)
+    except OSError as error:
+        if error.errno == errno.EADDRNOTAVAIL:
+            text = f"cannot listen on {host}: this machine does not have that address. Is its network or VPN up?"
+            raise ConfigError(text, field="network.listen") from None
+        made = listener(host, 0)
+    made.setblocking(False)
+    # The kernel reports a connection only when there is something to read. So workers can probe the port without
+    # starting the file process.
+    made.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, DEFER_S)
+    return made
+
+
+def files_port_of(peer: PeerView) -> FilesPort:
+    host, _ = split_address(peer.address)
+    return FilesPort(peer.node.node_id, peer.node.name, host, peer.files_port, peer.fingerprint, peer.node.boot)
+
+
+def _probe(leader: FilesPort) -> Problem | None:
+    """The problem, unless the file port of the leader accepts a connection."""
+    try:
+        reset(socket.create_connection((leader.host, leader.port), PROBE_TIMEOUT_S))
+    except OSError as error:
+        if error.errno in _LOCAL_ERRNOS:
+            why = "all its local ports are in use" if error.errno == errno.EADDRNOTAVAIL else error.strerror
+            text = f"no task with files runs here, because this machine cannot open a connection: {why}"
+            return Problem("files_port", text, "find the program that has too many connections there: sudo ss -tanp")
+        text = f"no task with files runs here, because TCP port {leader.port} of the leader cannot be reached"
+        return Problem("files_port", text, f"open TCP port {leader.port} in the firewall of {leader.name}")
+    return None

@@ -1,0 +1,332 @@
+"""Starts the file process (fileserver/main.py), replaces it when it hangs or ends, and reports its problems.
+
+The daemon owns the listening sockets, so a connection waits while no file process runs, and makes the daemon start one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+import secrets
+import shlex
+import socket
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from taskd.api.server.socket_file import SocketFile
+from taskd.api.server.unix_listener import close_listener
+from taskd.config.settings import Config
+from taskd.core.replication.flaps import STEADY_S, Flaps
+from taskd.daemon.file_port import PORT_DEFAULT, LeaderProbe, files_port_of, open_port
+from taskd.daemon.logs import log
+from taskd.daemon.shell import Shell, monotonic
+from taskd.errors import Overloaded, StoreError
+from taskd.fileserver.attempt_claims import AttemptClaim, CheckedClaim, ClaimVerdict, judge_claim
+from taskd.fileserver.main import MESSAGE_BYTES_MAX, PING, Pong, Setup, StoreLacksRoom
+from taskd.fileserver.replication import Comparison
+from taskd.fileserver.schedulers import Cluster
+from taskd.net.mesh import Mesh
+from taskd.protocol.messages import NodeInfo, Problem
+from taskd.store.base import Store
+from taskd.system import paths, subprograms
+from taskd.system.hangs import HangDetector
+from taskd.system.private_files import read_private, save_private
+
+PEER_CHECK_S = 0.5  # How soon the file process learns of schedulers that connect or disconnect.
+PING_S = 2.0
+FAULT_S = 30.0  # A fault of the file process stays listed this long, because it may come and go.
+# A comparison of files is a problem only after this time. It follows each change of schedulers, and starts processes.
+COMPARISON_S_MAX = 25.0
+EXIT_WAIT_S = 2.0
+SEE_LOG = "see the log there: sudo journalctl -u 'taskd*'"
+_decode_report = msgspec.msgpack.Decoder(Pong | Comparison | AttemptClaim | StoreLacksRoom).decode
+
+
+class FileProcessMonitor:
+    """The file process of one daemon, with its sockets and its settings."""
+
+    def __init__(self, directory: Path, api_socket: str, config: Config, node: NodeInfo, gid: int | None) -> None:
+        """`gid` is the group of files.sock. Raises ConfigError."""
+        # This secret signs the keys of tasks. It is stored, because tasks continue while the daemon restarts.
+        key_path = directory.with_name("files.key")
+        self.secret = (read_private(key_path) or "").strip()
+        if not self.secret:
+            self.secret = secrets.token_hex(32)
+            save_private(key_path, self.secret, force=True)
+        self.port = 0  # 0: this node is not a scheduler
+        self.leader_probe = LeaderProbe(node)
+        self.config = config  # with finished_age_max from the last reload
+        self.make_room: Callable[[int], asyncio.Event] | None = None  # on a worker: see Evictor
+        self.directory = directory
+        self.node = node
+        # The task user may lack access to the API, but tasks have keys. The file process itself rejects other users.
+        mode = 0o666 if "worker" in node.roles else config.api.socket_mode
+        self.socket = paths.files_socket(api_socket)
+        path = Path(self.socket)
+        if path.is_socket() or path.is_symlink():
+            # The file process of a dead daemon may still listen here. Removal is safe, because we hold the API socket's
+            # lock.
+            path.unlink()
+        self._socket_file = SocketFile(path, mode, gid)
+        self._listeners = [self._socket_file.listen()]
+        if "scheduler" in node.roles:
+            self._listeners.append(open_port(config.network.listen))
+            self.port = self._listeners[1].getsockname()[1]
+        self._process: subprocess.Popen[bytes] | None = None
+        self._control: socket.socket | None = None  # the connection to the file process, while it runs
+        self.cluster = Cluster(None, ())  # A running file process is notified of each change.
+        self._start_error = ""
+        self._hang_detector: HangDetector | None = None  # while the file process runs
+        self._pings = 0
+        self._is_ping_open = False  # True: the last ping is not answered yet.
+        self._has_hung = False  # True: a file process was killed, and no other has answered since.
+        self._hung_at = -math.inf
+        self._hung_again_at = -math.inf  # when one has last hung soon after the one before it
+        self._is_replaced = False  # True: this daemon has killed the file process.
+        self._crashes = Flaps()
+        self._fault = ""  # the last one that a file process has reported
+        self._fault_at = -math.inf
+        self._reported: tuple[Problem, ...] = ()  # by the file process that runs now
+        self._comparison: Comparison | None = None  # the last report of the file process
+        self._compared_at = monotonic()  # when no comparison was outstanding for the last time
+        self._claims: asyncio.Queue[AttemptClaim] = asyncio.Queue(1)
+
+    @property
+    def taken_port(self) -> int:
+        """The usual port, if another program has it. Otherwise 0."""
+        return 0 if self.port in (0, PORT_DEFAULT) else PORT_DEFAULT
+
+    @property
+    def is_running(self) -> bool:
+        return self._process is not None
+
+    def problems(self) -> list[Problem]:
+        """Why tasks with files cannot run on this node."""
+        found = self._socket_file.problems() + self.leader_probe.problems(self.cluster.leader)
+        check_disk = f"check the disk: findmnt -T {shlex.quote(str(self.directory))}; sudo dmesg | tail"
+        if self._start_error:
+            text = f"the process that moves files cannot be started: {self._start_error}"
+            found.append(Problem("files_process", text, SEE_LOG))
+        elif self._has_hung or monotonic() < self._hung_again_at + STEADY_S:
+            found.append(Problem("files_process", "the process that moves files does not answer", check_disk))
+        elif self._crashes.is_flapping(self.node.node_id, monotonic()):
+            found.append(Problem("files_process", "the process that moves files ends again and again", SEE_LOG))
+        elif monotonic() < self._fault_at + FAULT_S:
+            found.append(Problem("files_process", f"files cannot be stored or moved: {self._fault}", check_disk))
+        return [*found, *self._reported]
+
+    def copies_problems(self) -> dict[int | None, str]:
+        """Why some archives may not be on all connected schedulers, by the node id of the other scheduler, if known."""
+        if self._is_comparing:
+            is_overdue = monotonic() > self._compared_at + COMPARISON_S_MAX
+            return {None: "the schedulers have not finished comparing their files"} if is_overdue else {}
+        if self._comparison is None or not self.cluster.schedulers:
+            return {}
+        return self._comparison.problems
+
+    @property
+    def _is_comparing(self) -> bool:
+        if self._process is None or not self.cluster.schedulers:
+            return False
+        return self._comparison is None or self._comparison.cluster != self.cluster
+
+    async def run(self, shell: Shell, mesh: Mesh, on_reachable: Callable[[], object]) -> None:
+        """Start the file process when it is needed, and notify it of the leader. Runs until cancelled.
+
+        `on_reachable` is called when `leader_probe.is_reachable` has changed.
+        """
+        while True:
+            ports = [files_port_of(peer) for peer in mesh.peers() if peer.files_port]
+            self._set_cluster(Cluster(shell.leader, tuple(ports)))
+            if self._process is None:
+                self._start_when_needed(mesh)
+            was_reachable = self.leader_probe.is_reachable
+            await self.leader_probe.probe_if_due(self.cluster)
+            if self.leader_probe.is_reachable != was_reachable:
+                on_reachable()
+            await shell.subscriptions.wait_for_leader(PEER_CHECK_S)
+
+    async def keep_pinging(self) -> None:
+        """Ask the file process whether it answers, until cancelled."""
+        while True:
+            await asyncio.sleep(PING_S)
+            if self._process is not None and not self._is_ping_open:
+                self._ping()
+
+    async def keep_checking_claims(self, store: Store) -> None:
+        """Answer the questions of the file process about attempts, until cancelled."""
+        while True:
+            claim = await self._claims.get()
+            verdict = ClaimVerdict.UNKNOWN
+            with contextlib.suppress(StoreError, Overloaded):
+                if rows := await store.rows([claim.task_id]):
+                    verdict = judge_claim(claim, rows[0])
+            if self._control is not None:
+                self._send(CheckedClaim(claim, verdict))
+
+    async def keep_socket(self) -> None:
+        """Create files.sock again whenever it was removed, until cancelled."""
+        await self._socket_file.keep(self._use_listener)
+
+    def reload(self) -> None:
+        """End the file process. The next file process starts with the current keys and settings."""
+        if self._process is not None:
+            self._is_replaced = True
+            self._process.kill()
+
+    def close(self) -> None:
+        """End the process and remove the socket."""
+        with contextlib.suppress(OSError):
+            os.unlink(self.socket)
+        if self._process is not None:
+            self._ended()
+        for each in self._listeners:
+            asyncio.get_running_loop().remove_reader(each)
+            if each.family == socket.AF_UNIX:
+                close_listener(each)
+            each.close()
+
+    def _set_cluster(self, cluster: Cluster) -> None:
+        if not self._is_comparing:
+            self._compared_at = monotonic()
+        if cluster != self.cluster and self._process is not None:
+            self._send(cluster)
+        self.cluster = cluster
+
+    def _start_when_needed(self, mesh: Mesh) -> None:
+        """Start the process now if it has work of its own, and otherwise at the next connection."""
+        has_replicas = "scheduler" in self.node.roles and bool(self.cluster.schedulers)
+        if self._has_hung:
+            self._start(mesh)  # The answer of a new process ends the problem.
+        elif has_replicas and self._has_archives():
+            self._start(mesh)  # The first request of our file process makes the other schedulers start theirs.
+        else:
+            for each in self._listeners:
+                asyncio.get_running_loop().add_reader(each, self._start, mesh)
+
+    def _has_archives(self) -> bool:
+        with contextlib.suppress(OSError), os.scandir(self.directory) as entries:
+            return next(entries, None) is not None
+        return False
+
+    def _start(self, mesh: Mesh) -> None:
+        loop = asyncio.get_running_loop()
+        for each in self._listeners:
+            loop.remove_reader(each)
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+        self._control = ours
+        self._send(Setup(self.node, mesh.ring.keys.text, str(self.directory), self.config, self.secret))
+        self._send(self.cluster)
+        files = [each.fileno() for each in (theirs, *self._listeners)]
+        try:
+            self._process = subprocess.Popen(
+                subprograms.command("files", *files),
+                stdin=subprocess.DEVNULL,
+                pass_fds=files,
+                # asyncio's sendfile raises AttributeError when the other end of a TLS connection is gone.
+                env=subprograms.environment({**os.environ, "AIOHTTP_NOSENDFILE": "1"}),
+                process_group=0,  # The daemon handles a Ctrl-C at the terminal.
+            )
+        except OSError as error:  # `run` tries again.
+            log("error", "the process that moves files cannot be started", reason=str(error))
+            self._start_error = str(error)
+        else:
+            self._start_error = ""
+            self._is_replaced = False
+            loop.add_reader(ours, self._on_readable, ours)
+            self._hang_detector = HangDetector(self._awaited_ping, self._on_hung, self._process.pid)
+            self._ping()
+        theirs.close()
+
+    def _use_listener(self, local: socket.socket) -> None:
+        self.reload()  # The file process has only the old socket.
+        asyncio.get_running_loop().remove_reader(self._listeners[0])
+        close_listener(self._listeners[0])
+        self._listeners[0] = local
+
+    def _ping(self) -> None:
+        self._pings += 1
+        self._is_ping_open = True
+        self._send_bytes(PING)
+
+    def _awaited_ping(self) -> int | None:
+        return self._pings if self._is_ping_open else None
+
+    def _on_hung(self) -> None:
+        """Kill the file process, which ends its connections. The next one starts only after it has exited, so that
+        processes do not pile up on a disk that hangs."""
+        log("error", "the process that moves files does not answer, and is replaced")
+        self._has_hung = True
+        if monotonic() < self._hung_at + STEADY_S:
+            self._hung_again_at = monotonic()
+        self._hung_at = monotonic()
+        self.reload()
+
+    def _send(self, message: Setup | Cluster | CheckedClaim) -> None:
+        self._send_bytes(msgspec.msgpack.encode(message))
+
+    def _send_bytes(self, message: bytes) -> None:
+        assert self._control is not None
+        try:
+            self._control.send(message)
+        except ConnectionError:
+            pass  # The file process has ended. The next one gets this message at its start.
+        except OSError:
+            self.reload()  # It has long stopped reading.
+
+    def _on_readable(self, control: socket.socket) -> None:
+        try:
+            message = control.recv(MESSAGE_BYTES_MAX)
+        except BlockingIOError:
+            return
+        except OSError:
+            message = b""
+        if not message:
+            self._on_exit()
+        elif isinstance(report := _decode_report(message), Pong):
+            self._on_pong(report)
+        elif isinstance(report, StoreLacksRoom):
+            if self.make_room is not None:
+                self.make_room(report.free_bytes_needed)
+        elif isinstance(report, AttemptClaim):
+            if self._claims.full():
+                self._claims.get_nowait()  # The file process waits only for the answer to its last question.
+            self._claims.put_nowait(report)
+        else:
+            self._comparison = report
+
+    def _on_pong(self, pong: Pong) -> None:
+        self._is_ping_open = False
+        self._has_hung = False
+        self._reported = pong.problems
+        if pong.fault:
+            self._fault = pong.fault
+            self._fault_at = monotonic()
+
+    def _on_exit(self) -> None:
+        process = self._process
+        assert process is not None
+        self._ended()
+        if not self._is_replaced:
+            log("error", "the process that moves files has ended", status=process.returncode)
+            self._crashes.note(self.node.node_id, monotonic())
+
+    def _ended(self) -> None:
+        assert self._process is not None
+        assert self._control is not None
+        assert self._hang_detector is not None
+        self._hang_detector.close()
+        asyncio.get_running_loop().remove_reader(self._control)
+        self._control.close()
+        self._control = None
+        self._process.kill()  # The process may still be waiting for its disk.
+        with contextlib.suppress(subprocess.TimeoutExpired):  # Its exit can hang while it closes its files.
+            self._process.wait(EXIT_WAIT_S)
+        self._comparison = None
+        self._reported = ()
+        self._process = None
