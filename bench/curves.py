@@ -50,9 +50,9 @@ def measure_delay(head: Daemon, visitor: Visitor) -> None:
     visitor.page.wait_for_timeout(8000)
     ages_s: dict[str, list[float]] = {"curves": [], "table": []}
     for _ in range(SAMPLES):
-        line_s, row_s, now_s = visitor.page.evaluate(OLDEST_CLOCKS)
-        ages_s["curves"].append(now_s - start_s - line_s)
-        ages_s["table"].append(now_s - start_s - row_s)
+        line_s, row_s, now_utc = visitor.page.evaluate(OLDEST_CLOCKS)
+        ages_s["curves"].append(now_utc - start_s - line_s)
+        ages_s["table"].append(now_utc - start_s - row_s)
         visitor.page.wait_for_timeout(100)
     for part, ages in ages_s.items():
         print(

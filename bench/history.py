@@ -64,13 +64,13 @@ def finished_rows(count: int, first_s: float, last_s: float, commit_id: CommitId
 
 def fill(cluster: Replicas, count: int, *, is_history: bool) -> None:
     """Write the same rows into the databases of all schedulers, which are stopped afterwards."""
-    now_s = time.time()
+    now_utc = time.time()
     for scheduler in reversed(cluster.schedulers):
         scheduler.stop()
     for path in cluster.stores:
         with closing(open_writer(path)) as database, database:
             commit_id = CommitId(queries.load(database).version_vector[0].term, 1)
-            rows = finished_rows(count, now_s - (360 if is_history else 6) * DAY_S, now_s - 60, commit_id)
+            rows = finished_rows(count, now_utc - (360 if is_history else 6) * DAY_S, now_utc - 60, commit_id)
             if is_history:
                 rows = (replace(row, notability=HAS_FILES) for row in rows)
             database.executemany(changes.INSERT, map(astuple, rows))

@@ -125,14 +125,16 @@ def print_timeline(bed: Testbed) -> None:
         for start, end in [it.stdout_tail.split()]
     ]
 
-    def slot_at(name: str, at_s: float) -> str:
-        running = (start_s for worker, sent_s, start_s, end_s in spans if worker == name and sent_s <= at_s < end_s)
-        return next(("#" if start_s <= at_s else "i" for start_s in running), ".")
+    def slot_at(name: str, at_utc: float) -> str:
+        running = (
+            start_s for worker, sent_utc, start_s, end_s in spans if worker == name and sent_utc <= at_utc < end_s
+        )
+        return next(("#" if start_s <= at_utc else "i" for start_s in running), ".")
 
     for host in range(1, SUBMITTER + 1):
         name = "submitter" if host == SUBMITTER else bed.daemon(host).home.name
         if host in WORKERS:
-            print(f"  {name:10} slot", "".join(slot_at(name, at_s + SAMPLE_S / 2) for at_s, _ in bed.samples))
+            print(f"  {name:10} slot", "".join(slot_at(name, at_utc + SAMPLE_S / 2) for at_utc, _ in bed.samples))
         for side, direction in enumerate(("out", "in")):
             rates = (
                 (new[host][side] - old[host][side]) / (end_s - start_s)
@@ -141,8 +143,8 @@ def print_timeline(bed: Testbed) -> None:
             print(
                 f"  {name:10} {direction:4}", "".join(".123456789"[min(9, int(10 * it / BYTES_PER_S))] for it in rates)
             )
-    input_s = sum(start_s - sent_s for _, sent_s, start_s, _ in spans) / len(WORKERS)
-    first_s = min(sent_s for _, sent_s, _, _ in spans) - bed.samples[0][0]
+    input_s = sum(start_s - sent_utc for _, sent_utc, start_s, _ in spans) / len(WORKERS)
+    first_s = min(sent_utc for _, sent_utc, _, _ in spans) - bed.samples[0][0]
     last_s = bed.samples[-1][0] - max(end_s for *_, end_s in spans)
     print(f"  submission {first_s:.1f} s, inputs {input_s:.1f} s in each slot, last results {last_s:.1f} s")
 

@@ -89,20 +89,20 @@ class Worker:
             self._loop.call_later(INVENTORY_S, self._send_inventory)
 
     def _begin(self) -> None:
-        now_s = time.time()
+        now_utc = time.time()
         while self._waiting and self._running < self._slots:
             key = self._waiting.popleft()
             self._running += 1
             if self._task_s:
-                self._loop.call_later(self._task_s, self._end, [key], now_s)
+                self._loop.call_later(self._task_s, self._end, [key], now_utc)
             else:
                 keys = [key, *(self._waiting.popleft() for _ in range(min(len(self._waiting), self._slots - 1)))]
-                self._loop.call_soon(self._end, keys, now_s)
+                self._loop.call_soon(self._end, keys, now_utc)
 
-    def _end(self, keys: list[msg.AttemptKey], started_s: float) -> None:
+    def _end(self, keys: list[msg.AttemptKey], started_utc: float) -> None:
         self._running -= 1
-        now_s = time.time()
-        self._outcomes.add([msg.AttemptEnded(key, int(Outcome.OK), started_s, now_s, self.report) for key in keys])
+        now_utc = time.time()
+        self._outcomes.add([msg.AttemptEnded(key, int(Outcome.OK), started_utc, now_utc, self.report) for key in keys])
         self._begin()
         self._tell()
 

@@ -37,7 +37,7 @@ def parse_id(text: str) -> bytes | None:
     return task_id if len(task_id) == 16 else None  # fromhex skips blanks
 
 
-def parse_own_id(text: str, now_s: float, field: str) -> bytes:
+def parse_own_id(text: str, now_utc: float, field: str) -> bytes:
     """An id that a client chose. Raises InvalidRequest if it is not a recent UUIDv7, because lists, pages and the
     database rely on the order of ids."""
     task_id = parse_id(text)
@@ -45,7 +45,7 @@ def parse_own_id(text: str, now_s: float, field: str) -> bytes:
         raise InvalidRequest(
             f"{text!r} is not a UUID of version 7; leave `id` out, or send an Idempotency-Key instead", field=field
         )
-    if _is_of_the_future(task_id, now_s):
+    if _is_of_the_future(task_id, now_utc):
         problem = "the clock that has made this id is more than an hour ahead of the leader's: set the client's clock"
         raise InvalidRequest(problem, field=field)
     return task_id
@@ -55,19 +55,19 @@ def _is_version_7(task_id: bytes) -> bool:
     return task_id[6] & 0xF0 == _VERSION_7 and task_id[8] & 0xC0 == _VARIANT
 
 
-def _is_of_the_future(task_id: bytes, now_s: float) -> bool:
-    return int.from_bytes(task_id[:6]) > (now_s + FUTURE_S_MAX) * 1000
+def _is_of_the_future(task_id: bytes, now_utc: float) -> bool:
+    return int.from_bytes(task_id[:6]) > (now_utc + FUTURE_S_MAX) * 1000
 
 
 class RequestIds:
     """The ids of the tasks that one request makes. They are counted from `first_id`, which the node that got the
     request has made. If the next leader answers the same request again, it makes the same tasks, not new ones."""
 
-    def __init__(self, first_id: bytes, now_s: float) -> None:
-        """Raises InvalidRequest if the id is not valid, or if the clock that made it is far ahead of `now_s`."""
+    def __init__(self, first_id: bytes, now_utc: float) -> None:
+        """Raises InvalidRequest if the id is not valid, or if the clock that made it is far ahead of `now_utc`."""
         if len(first_id) != 16 or not _is_version_7(first_id):
             raise InvalidRequest("another node relayed this request with an invalid id")
-        if _is_of_the_future(first_id, now_s):
+        if _is_of_the_future(first_id, now_utc):
             raise InvalidRequest("the clock of the node that was asked is more than an hour ahead of the leader's")
         self._high = first_id[:8]
         self._low = int.from_bytes(first_id[8:]) & _LOW_BITS
@@ -77,10 +77,10 @@ class RequestIds:
         return self._high + (_VARIANT << 56 | self._low + index & _LOW_BITS).to_bytes(8)
 
 
-def run_ids(digest: bytes, at_s: float) -> RequestIds:
+def run_ids(digest: bytes, at_utc: float) -> RequestIds:
     """The ids for the tasks of a scheduled run. Only schedulers know the digest, so users cannot take future ids."""
     bits = bytes((_VERSION_7 | digest[0] & 0xF, digest[1], _VARIANT | digest[2] & 0x3F))
-    return RequestIds(round(at_s * 1000).to_bytes(6) + bits + digest[3:10], at_s)
+    return RequestIds(round(at_utc * 1000).to_bytes(6) + bits + digest[3:10], at_utc)
 
 
 class KeyedIds:
@@ -89,13 +89,13 @@ class KeyedIds:
     If a first request is sent twice exactly when a window ends, both copies may be accepted.
     """
 
-    def __init__(self, digest: bytes, now_s: float) -> None:
+    def __init__(self, digest: bytes, now_utc: float) -> None:
         """`digest` is a hash of the user and the key.
 
         Only schedulers can compute it, so a user cannot predict an id, even from the ids of another window.
         """
         self._digest = digest
-        self._window = int(now_s * 1000) // KEY_WINDOW_MS
+        self._window = int(now_utc * 1000) // KEY_WINDOW_MS
         self._first = self._first_of(self._window)
 
     def candidates(self) -> list[bytes]:

@@ -178,7 +178,7 @@ class NodeService(Protocol):
     async def own_reads(self) -> OwnReads:
         """What this node may answer itself while it does not lead. Waits a moment if there may soon be a leader."""
 
-    def now_s(self) -> float:
+    def now_utc(self) -> float:
         """UTC, seconds."""
 
     def new_task_id(self) -> bytes:

@@ -45,19 +45,19 @@ async def stored_files(row: TaskRow, service: Service) -> list[StoredFiles]:
                 groups.append(("state", state))
     absent = await service.node.absent_archives({name for _, names in groups for name in names})
     counts = Counter[tuple[FilesKind, str]]()
-    deleted_s: dict[tuple[FilesKind, str], float] = {}
+    deleted_utc: dict[tuple[FilesKind, str], float] = {}
     for kind, names in groups:
         if (deletion := deletion_among(names, absent)) is not None:
             counts[kind, deletion.reason] += 1
-            deleted_s[kind, deletion.reason] = max(deletion.at_s, deleted_s.get((kind, deletion.reason), 0.0))
+            deleted_utc[kind, deletion.reason] = max(deletion.at_utc, deleted_utc.get((kind, deletion.reason), 0.0))
         else:
             counts[kind, "stored" if absent.keys().isdisjoint(names) else "missing"] += 1
-    return [StoredFiles(*key, count, deleted_s.get(key)) for key, count in counts.items()]
+    return [StoredFiles(*key, count, deleted_utc.get(key)) for key, count in counts.items()]
 
 
 def deletion_among(names: set[str], absent: AbsentArchives) -> Deletion | None:
     """The last recorded deletion of any of these archives."""
-    return max(filter(None, map(absent.get, names)), key=lambda deletion: deletion.at_s, default=None)
+    return max(filter(None, map(absent.get, names)), key=lambda deletion: deletion.at_utc, default=None)
 
 
 async def _finished_tasks_of(row: TaskRow, service: Service) -> AsyncIterator[TaskRow]:
@@ -118,7 +118,8 @@ def _refuse_deleted(required: dict[str, bytes], absent: AbsentArchives, service:
         if name in required:
             source = id_text(required[name])
             raise FilesDeleted(
-                f"the files of task {source} are needed, but they were {deletion_text(deletion.reason, deletion.at_s)}",
+                f"the files of task {source} are needed, but they were "
+                f"{deletion_text(deletion.reason, deletion.at_utc)}",
                 advice=f"run that task again first: taskd retry {source}",
             )
 
@@ -144,9 +145,9 @@ async def _kept_by_retries(specs: list[TaskSpec], service: Service) -> set[str]:
     retried = [spec.retry_of for spec in specs if spec.array is not None and spec.retry_of]
     if not retried:
         return names
-    old_before_s = service.node.now_s() - service.cluster.finished_age_max_s()
+    old_before_utc = service.node.now_utc() - service.cluster.finished_age_max_s()
     for row in await service.tasks.rows(retried):
-        if 0 < row.finished_s < old_before_s:
+        if 0 < row.finished_s < old_before_utc:
             async for entry in _finished_tasks_of(row, service):
                 names |= (_returned_archives(entry) or set()) | archives_of_task(entry).of_newest
     return names

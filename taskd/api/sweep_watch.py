@@ -26,9 +26,9 @@ class _SweepWatch:
 
     async def next(self, timeout_s: float) -> list[Change]:
         clock = asyncio.get_running_loop().time
-        end_s = clock() + timeout_s
+        deadline = clock() + timeout_s
         ended: list[Change] = []
-        while changes := await self._watch.next(0 if ended else max(0.0, end_s - clock())):
+        while changes := await self._watch.next(0 if ended else max(0.0, deadline - clock())):
             postponed: dict[bytes, bytes] = {}
             sweeps = Sweeps(self._service)
             for change in changes:

@@ -196,8 +196,8 @@ class Sweeps:
         age_max_s = self._service.cluster.finished_age_max_s()
         if not age_max_s or any(part.row.notability for part in sweep.parts):
             return False
-        before_s = self._service.node.now_s() - age_max_s
-        if not all(0 < part.row.finished_s < before_s for part in sweep.parts):
+        before_utc = self._service.node.now_utc() - age_max_s
+        if not all(0 < part.row.finished_s < before_utc for part in sweep.parts):
             return False
         firsts = [part.first_entry for part in sweep.parts if _has_had_entries(part)]
         return not sweep.has_all_arrays or len(await self._service.tasks.states(firsts)) < len(firsts)

@@ -107,7 +107,7 @@ def _common(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> d
         "attempt": last.number if last is not None else 0,
         "worker": last.worker if last is not None else None,
         "worker_name": service.cluster.node_name(last.worker) if last is not None else None,
-        "started": (last.started_s or None) if last is not None else None,
+        "started": (last.started_utc or None) if last is not None else None,
         "exit_code": report.exit_code,
         "reason": reason,
         "labels": spec.labels,
@@ -122,7 +122,7 @@ def _common(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> d
         "job_number": spec.job_number or None,
         "array_job_number": (spec.entry.array_job_number or None) if spec.entry is not None else None,
         "cancelled_by": record.cancelled_by or None,
-        "copied": kept.copy.taken_s if kept is not None else None,
+        "copied": kept.copy.taken_utc if kept is not None else None,
         "earlier_seconds": earlier_run_s(spec, record.attempts),
         "attempts_begun": sum(attempt.has_begun for attempt in record.attempts),
     }
@@ -130,9 +130,9 @@ def _common(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> d
 
 def finished_s(row: TaskRow, last: Attempt | None) -> float | None:
     """When a task ended. If its attempt `last` ended it, the leader may have heard of that much later."""
-    ended_s = last.ended_s if last is not None and row.state in _DECIDED_BY_ATTEMPT else 0.0
-    if ended_s and row.submitted_s <= ended_s <= row.finished_s:  # The worker's clock may be wrong.
-        return ended_s
+    ended_utc = last.ended_utc if last is not None and row.state in _DECIDED_BY_ATTEMPT else 0.0
+    if ended_utc and row.submitted_s <= ended_utc <= row.finished_s:  # The worker's clock may be wrong.
+        return ended_utc
     return row.finished_s or None
 
 
@@ -207,7 +207,7 @@ def task_detail(row: TaskRow, service: Service, caller: Caller) -> TaskDetail:
     return TaskDetail(
         **_common(row, spec, record, service),
         **_spec_fields(spec),
-        due=record.due_s if is_waiting and record.due_s else None,
+        due=record.due_utc if is_waiting and record.due_utc else None,
         signal=report.signal,
         error=_error(report.error),
         result=_json(report.result),
@@ -242,7 +242,7 @@ def _without_names(files: FilesSpec) -> FilesSpec:
 def planned(task: NewTask, service: Service) -> TaskDetail:
     """A task as it would look after its submission."""
     spec = task.spec
-    state = TaskState.SCHEDULED if spec.not_before_s > spec.submitted_s else TaskState.QUEUED
+    state = TaskState.SCHEDULED if spec.not_before_utc > spec.submitted_s else TaskState.QUEUED
     if spec.after:
         state = TaskState.WAITING
     row = TaskRow(
@@ -263,9 +263,9 @@ def planned(task: NewTask, service: Service) -> TaskDetail:
         spec=b"",
         record=b"",
     )
-    common = _common(row, spec, Record([], due_s=spec.not_before_s), service)
+    common = _common(row, spec, Record([], due_utc=spec.not_before_utc), service)
     common["id"] = ""
-    return TaskDetail(**common, **_spec_fields(spec), due=spec.not_before_s or None)
+    return TaskDetail(**common, **_spec_fields(spec), due=spec.not_before_utc or None)
 
 
 def _project_view(project: ProjectSpec) -> ProjectRequest:
@@ -291,8 +291,8 @@ def _spec_fields(spec: TaskSpec) -> dict[str, Any]:
         "terminal": spec.terminal,
         "port": spec.port,
         "constraints": list(spec.constraints),
-        "not_before": spec.not_before_s or None,
-        "deadline": spec.deadline_s or None,
+        "not_before": spec.not_before_utc or None,
+        "deadline": spec.deadline_utc or None,
         "timeout": spec.timeout_s,
         "grace": spec.grace_s,
         "retries": spec.retries,
@@ -335,9 +335,9 @@ def attempt_views(task_id: bytes, record: Record, service: Service) -> list[Atte
             number=attempt.number,
             worker=attempt.worker,
             worker_name=service.cluster.node_name(attempt.worker),
-            dispatched=attempt.dispatched_s,
-            started=attempt.started_s or None,
-            ended=attempt.ended_s or None,
+            dispatched=attempt.dispatched_utc,
+            started=attempt.started_utc or None,
+            ended=attempt.ended_utc or None,
             outcome=None if attempt.outcome is None else Outcome(attempt.outcome).word,
             fence=attempt.key(task_id).fence,
             exit_code=report.exit_code,
@@ -398,9 +398,9 @@ def result_with_metrics(row: TaskRow, service: Service, caller: Caller) -> TaskR
     spec = decode_spec(row.spec)
     result = replace(result, metrics=_metrics(row, spec, record, service))
     attempt = record.open_attempt
-    if attempt is None or not attempt.started_s:
+    if attempt is None or not attempt.started_utc:
         return result
-    seconds = round(max(0.0, service.node.now_s() - attempt.started_s) + earlier_run_s(spec, record.attempts))
+    seconds = round(max(0.0, service.node.now_utc() - attempt.started_utc) + earlier_run_s(spec, record.attempts))
     progress = service.tasks.reported(row.id)
     note = progress.text if progress is not None and progress.phase else ""
     if service.cluster.is_away(attempt.worker):
@@ -493,9 +493,9 @@ def _copied_files(row: TaskRow, spec: TaskSpec, record: Record, caller: Caller) 
     if row.state == SUCCEEDED or (kept := resume_state(row.id, spec, record).newest) is None:
         return None
     if not caller.is_admin and row.owner != caller.user:
-        return CopiedFilesView(kept.copy.taken_s) if spec.returns_files else None
+        return CopiedFilesView(kept.copy.taken_utc) if spec.returns_files else None
     directory = spec.files.project.directory if spec.files.project is not None else ""
-    return CopiedFilesView(kept.copy.taken_s, kept.copy.index, spec.files.fetch, directory)
+    return CopiedFilesView(kept.copy.taken_utc, kept.copy.index, spec.files.fetch, directory)
 
 
 def files_view(files: ReturnedFiles | None) -> FilesView | None:
@@ -543,9 +543,9 @@ def _as_text(value: msgspec.Raw) -> str:
 
 def _seconds(spec: TaskSpec, record: Record) -> float | None:
     attempt = deciding_attempt(record)
-    if attempt is None or not (attempt.started_s and attempt.ended_s):
+    if attempt is None or not (attempt.started_utc and attempt.ended_utc):
         return None
-    return round(max(0.0, attempt.ended_s - attempt.started_s) + earlier_run_s(spec, record.attempts), 3)
+    return round(max(0.0, attempt.ended_utc - attempt.started_utc) + earlier_run_s(spec, record.attempts), 3)
 
 
 def cause_of(result: TaskResult) -> str:

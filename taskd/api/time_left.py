@@ -33,33 +33,33 @@ async def time_left_s(sweep: Sweep, sweeps: Sweeps, service: Service) -> float |
             for row in rows:
                 record = decode_record(row.record)
                 last = deciding_attempt(record)
-                if last is not None and last.started_s:
-                    runs.append((last.started_s - earlier_run_s(sweep.newest.spec, record.attempts), last.ended_s))
+                if last is not None and last.started_utc:
+                    runs.append((last.started_utc - earlier_run_s(sweep.newest.spec, record.attempts), last.ended_utc))
             if len(runs) >= SAMPLE_MAX:
                 break
         return runs
 
     successes = await sample(SUCCEEDED)
-    starts = [start_s for start_s, _ in await sample(RUNNING)]
-    return estimate_s(count, successes, starts, service.node.now_s())
+    starts = [start_utc for start_utc, _ in await sample(RUNNING)]
+    return estimate_s(count, successes, starts, service.node.now_utc())
 
 
 def estimate_s(
-    count: Mapping[str, int], successes: Sequence[tuple[float, float]], starts: Sequence[float], now_s: float
+    count: Mapping[str, int], successes: Sequence[tuple[float, float]], starts: Sequence[float], now_utc: float
 ) -> float | None:
     """The seconds until a sweep with this `count` ends; None if that cannot be known.
 
     `successes` has the start and the end of its latest successes, and `starts` the starts of running tasks, all in UTC.
     """
-    durations = [end_s - start_s for start_s, end_s in successes]
-    if len(durations) < SUCCESSES_MIN or not starts or now_s - min(starts) > OVERDUE_FACTOR * max(1.0, *durations):
+    durations = [end_utc - start_utc for start_utc, end_utc in successes]
+    if len(durations) < SUCCESSES_MIN or not starts or now_utc - min(starts) > OVERDUE_FACTOR * max(1.0, *durations):
         return None
     mean_s = fmean(durations)
     waiting = count["queued"] + count["to_come"]
     if mean_s < SHORT_S:
-        span_s = max(end_s for _, end_s in successes) - min(start_s for start_s, _ in successes)
+        span_s = max(end_utc for _, end_utc in successes) - min(start_utc for start_utc, _ in successes)
         return round((waiting + count["running"]) * span_s / len(successes)) or None
-    rests = sorted(max(0.0, start_s + mean_s - now_s) for start_s in starts)
+    rests = sorted(max(0.0, start_utc + mean_s - now_utc) for start_utc in starts)
     if not waiting:
         return round(rests[-1]) or None
     rounds, place = divmod(waiting - 1, count["running"])  # The slots take the waiting tasks in turn.

@@ -58,10 +58,10 @@ class TimeSlicer:
 
         The work is cancelled when the last of them has left, so that the limit on requests also limits the work.
         """
-        now_s = perf_counter()
-        self._shared = {key: kept for key, kept in self._shared.items() if kept[0] > now_s}
+        now = perf_counter()
+        self._shared = {key: kept for key, kept in self._shared.items() if kept[0] > now}
         if key not in self._shared:
-            self._shared[key] = (now_s + age_s, asyncio.create_task(make()))
+            self._shared[key] = (now + age_s, asyncio.create_task(make()))
         _, work = self._shared[key]
         self._sharers[work] += 1
         try:

@@ -45,25 +45,25 @@ class TransferBar:
     """The progress bar of one upload or download after another."""
 
     def __init__(self) -> None:
-        self._started_s: float | None = None  # None between two transfers
-        self._draw_at_s = 0.0
+        self._started_utc: float | None = None  # None between two transfers
+        self._draw_at = 0.0
         self._is_drawn = False
 
-    def update(self, moved: int, size: int, now_s: float) -> str | None:
+    def update(self, moved: int, size: int, now: float) -> str | None:
         """The text that replaces the terminal's line; None if the line stays. A `size` of 0 ends the transfer."""
         if not size:
             text = "" if self._is_drawn else None
-            self._started_s = None
+            self._started_utc = None
             self._is_drawn = False
             return text
-        if self._started_s is None:
-            self._started_s = now_s
-            self._draw_at_s = now_s + BAR_DELAY_S
-        if now_s < self._draw_at_s:
+        if self._started_utc is None:
+            self._started_utc = now
+            self._draw_at = now + BAR_DELAY_S
+        if now < self._draw_at:
             return None
-        self._draw_at_s = now_s + REDRAW_S
+        self._draw_at = now + REDRAW_S
         self._is_drawn = True
-        rate = moved / (now_s - self._started_s)
+        rate = moved / (now - self._started_utc)
         fraction = min(moved / size, 1.0)  # A file may grow while it is sent.
         return f"files {bar_text(fraction)} {size_text(moved)} of {size_text(size)}  {size_text(rate)}/s"
 

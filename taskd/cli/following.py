@@ -62,29 +62,29 @@ class _Waiting:
         self._session = session
         self._returns_files = returns_files
         self._id = task_id
-        self._ask_at_s = 0.0
+        self._ask_at = 0.0
         self._seen_running = 0
         self._notes = WaitNotes(f"task {short(task_id)}")
 
     def report(self) -> None:
         """Call this after each second without output. Raises NoDaemon."""
-        now_s = time.monotonic()
+        now = time.monotonic()
         has_started = self._seen_running >= SEEN_RUNNING_MAX
-        if (has_started and not self._returns_files) or now_s < self._ask_at_s:
+        if (has_started and not self._returns_files) or now < self._ask_at:
             return
         try:
             why = self._session.ask(endpoints.explain(self._id))
         except (ConnectionLost, ApiError):
             return  # The stream of output reports errors that last.
         if has_started and why["reason"] != "Delivery":
-            self._ask_at_s = now_s + ASK_AGAIN_S
+            self._ask_at = now + ASK_AGAIN_S
             return
         is_setup = why["reason"] == "Setup"
         if why["state"] in ("running", "cancelling") and not is_setup:
             self._seen_running += 1
         if why["reason"] not in BRIEF_REASONS | USUAL_STEPS:  # The next step follows these soon.
-            self._ask_at_s = now_s + ASK_AGAIN_S
-        if line := self._notes.line_for(why, now_s):
+            self._ask_at = now + ASK_AGAIN_S
+        if line := self._notes.line_for(why, now):
             warn(clean(line))
 
 

@@ -119,13 +119,13 @@ def size_text(size: float) -> str:
     return format_size(round(size))
 
 
-def instant_text(seconds: float | None, now_s: float | None = None) -> str:
+def instant_text(seconds: float | None, now_utc: float | None = None) -> str:
     """A time for people, and how long ago it was or how soon it is."""
     if seconds is None:
         return "-"
     from taskd.formats.values import format_instant
 
-    away_s = (time.time() if now_s is None else now_s) - seconds
+    away_s = (time.time() if now_utc is None else now_utc) - seconds
     relative = f"{duration_text(away_s)} ago" if away_s >= 0 else f"in {duration_text(-away_s)}"
     return f"{format_instant(seconds, None)} ({relative})"
 

@@ -43,9 +43,9 @@ def _size(text: str) -> int:
 
 
 def _instant(text: str) -> float:
-    from taskd.formats.values import instant_s
+    from taskd.formats.values import instant_utc
 
-    return instant_s(text, time.time(), None)
+    return instant_utc(text, time.time(), None)
 
 
 def _quantity(text: str) -> float:

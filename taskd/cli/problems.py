@@ -24,26 +24,26 @@ class ProblemText(NamedTuple):
     advice: str
 
 
-def problem_texts(problems: Iterable[ProblemView], now_s: float) -> list[ProblemText]:
-    """The problems of an answer of the API, in their order. `now_s` is UTC."""
+def problem_texts(problems: Iterable[ProblemView], now_utc: float) -> list[ProblemText]:
+    """The problems of an answer of the API, in their order. `now_utc` is UTC."""
     groups: dict[tuple[str, ...], list[ProblemView]] = {}
     for problem in problems:
         groups.setdefault((problem.kind, problem.text, problem.detail, problem.advice), []).append(problem)
-    return [_text_of(group, now_s) for group in groups.values()]
+    return [_text_of(group, now_utc) for group in groups.values()]
 
 
-def print_problems(problems: Iterable[ProblemView], now_s: float) -> None:
+def print_problems(problems: Iterable[ProblemView], now_utc: float) -> None:
     """Print each problem, with its advice below it."""
-    for problem in problem_texts(problems, now_s):
+    for problem in problem_texts(problems, now_utc):
         click.echo(f"{click.style('!', fg='yellow')} {wrapped(problem.text, '  ')}")
         click.echo("  " + click.style(wrapped(problem.advice, "  "), dim=True))
 
 
-def _text_of(group: list[ProblemView], now_s: float) -> ProblemText:
+def _text_of(group: list[ProblemView], now_utc: float) -> ProblemText:
     first = group[0]
     names = sorted({problem.node for problem in group if problem.node}, key=natural_key)
     text = ": ".join(filter(None, (_names_text(names), first.text, first.detail)))
-    age_s = now_s - min(problem.since for problem in group)
+    age_s = now_utc - min(problem.since for problem in group)
     if age_s >= AGE_S_MIN:
         text += f" (for {duration_text(age_s)})"
     return ProblemText(clean(first.kind), clean(text), clean(first.advice))

@@ -56,8 +56,8 @@ class ProgressLine:
         self._has_shown_phase = False
         self._sum = Counter(total=len(ids))
         self._before = 0  # the number of tasks that had run before the first count of their sweep
-        self._begun_s = time.monotonic()
-        self._shown_s = -inf if self._is_terminal else self._begun_s
+        self._began_at = time.monotonic()
+        self._shown_at = -inf if self._is_terminal else self._began_at
 
     def on_news(self, task_id: str, news: Mapping[str, Any]) -> None:
         """Take in the progress of an array, of the only task, or of a task that is held up."""
@@ -114,9 +114,9 @@ class ProgressLine:
         click.echo(self._text(), err=True)
 
     def _show(self, *, is_due: bool = False) -> None:
-        now_s = time.monotonic()
-        if self.is_shown and (is_due or now_s - self._shown_s >= (0.1 if self._is_terminal else LINE_S)):
-            self._shown_s = now_s
+        now = time.monotonic()
+        if self.is_shown and (is_due or now - self._shown_at >= (0.1 if self._is_terminal else LINE_S)):
+            self._shown_at = now
             text = self._text()
             if phase := next(iter(self._phases.values()), ""):
                 text += f"  ({phase})"
@@ -129,7 +129,7 @@ class ProgressLine:
         self._has_line = self._is_terminal
 
     def _text(self) -> str:
-        waited_s = time.monotonic() - self._begun_s
+        waited_s = time.monotonic() - self._began_at
         rate = (_ended(self._sum) - self._sum["cancelled"] - self._before) / waited_s
         return count_text(self._sum) + (f"  {rate:,.1f}/s" if waited_s > 1 and rate >= 0.1 else "")
 

@@ -156,14 +156,14 @@ def _subject(wait: LiveWait) -> str:
     return "task" if wait.count == 1 else "tasks"
 
 
-def _failures(failures: list[Failure], now_s: float, width: int) -> list[str]:
+def _failures(failures: list[Failure], now_utc: float, width: int) -> list[str]:
     rows = []
     for failure in failures:
         nodes = failure.nodes
         machines = nodes[0] if len(nodes) == 1 else f"{len(nodes)} machines"
         where = f" on {machines}" if nodes else ""
         reason = failure.reason or failure.state.replace("_", " ")
-        text = f"{duration_text(now_s - failure.newest)} ago{cut(where, width // 4)}: {reason}"
+        text = f"{duration_text(now_utc - failure.newest)} ago{cut(where, width // 4)}: {reason}"
         name = failure.name or failure.command or failure.type
         name += f" and {failure.count - 1:,} more" if failure.count > 1 else ""
         rows.append((("failed", "red"), f"{failure.count:,}", name, text))

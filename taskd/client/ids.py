@@ -28,9 +28,9 @@ class IdGenerator:
         self._last_ms = 0
         self._counter = 0
 
-    def next(self, now_s: float) -> bytes:
-        """A new id, 16 bytes, for the UTC time `now_s`."""
-        now_ms = int(now_s * 1000)
+    def next(self, now_utc: float) -> bytes:
+        """A new id, 16 bytes, for the UTC time `now_utc`."""
+        now_ms = int(now_utc * 1000)
         if now_ms > self._last_ms or now_ms < self._last_ms - self._set_back_ms_max:
             self._last_ms = now_ms
             self._counter = _random_bits(_COUNTER_BITS - 1)  # The top bit stays free for counting.

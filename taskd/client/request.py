@@ -63,12 +63,12 @@ class Deadline:
         """Raises ValueError for NaN."""
         if timeout_s is not None and math.isnan(timeout_s):
             raise ValueError("the timeout is not a number of seconds: NaN")
-        self._end_s = None if timeout_s is None or timeout_s == math.inf else time.monotonic() + timeout_s
+        self._deadline = None if timeout_s is None or timeout_s == math.inf else time.monotonic() + timeout_s
 
     @property
     def is_over(self) -> bool:
         """Whether the time is up."""
-        return self._end_s is not None and self._end_s <= time.monotonic()
+        return self._deadline is not None and self._deadline <= time.monotonic()
 
     def left_s(self) -> float | None:
         """The time left, at most STEP_S_MAX. Raises TimeoutError if the time is up."""
@@ -78,7 +78,7 @@ class Deadline:
 
     def silence_s(self, least_s: float) -> float | None:
         """How long to wait for data from the daemon: the time left, but at least `least_s` and at most STEP_S_MAX."""
-        return None if self._end_s is None else min(max(self._end_s - time.monotonic(), least_s), STEP_S_MAX)
+        return None if self._deadline is None else min(max(self._deadline - time.monotonic(), least_s), STEP_S_MAX)
 
     def pause_s(self, wanted_s: float) -> float:
         """`wanted_s`, or the time left if that is less. Raises TimeoutError if the time is up."""
@@ -102,14 +102,14 @@ class RetryBudget:
     def __init__(self, budget_s: float) -> None:
         self._budget_s = budget_s
         self._was_denied = False
-        self._end_s: float | None = None
+        self._used_up_at: float | None = None
         self._delay_s = DELAY_FIRST_S
 
-    def next_delay_s(self, now_s: float) -> float | None:
-        """The delay before the next attempt; None if the budget is used up. `now_s` is monotonic."""
-        if self._end_s is None:
-            self._end_s = now_s + self._budget_s
-        left_s = self._end_s - now_s
+    def next_delay_s(self, now: float) -> float | None:
+        """The delay before the next attempt; None if the budget is used up. `now` is monotonic."""
+        if self._used_up_at is None:
+            self._used_up_at = now + self._budget_s
+        left_s = self._used_up_at - now
         if left_s <= 0:
             return None
         delay_s = min(self._delay_s, left_s)
@@ -137,7 +137,7 @@ class RetryBudget:
     def restore(self) -> None:
         """The daemon answered: the next failure gets the whole budget again."""
         self._was_denied = False
-        self._end_s = None
+        self._used_up_at = None
         self._delay_s = DELAY_FIRST_S
 
 

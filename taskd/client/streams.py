@@ -28,7 +28,7 @@ class ResultMultiplexer:
         self._window = window
         self._deadline = deadline
         self._streams: list[ResultStream[Result]] = []
-        self._full_until_s = 0.0
+        self._full_until = 0.0
         self._full_retry_budget = RetryBudget(transport.retry_timeout_s)
 
     def fill(self) -> None:
@@ -64,7 +64,7 @@ class ResultMultiplexer:
     def _open_streams(self) -> None:
         for stream in self._streams:
             may_wait = any(other.is_open for other in self._streams)
-            if stream.is_open or (may_wait and time.monotonic() < self._full_until_s):
+            if stream.is_open or (may_wait and time.monotonic() < self._full_until):
                 continue
             try:
                 stream.open()
@@ -82,7 +82,7 @@ class ResultMultiplexer:
             if delay_s is None:
                 raise error
             time.sleep(self._deadline.pause_s(delay_s))
-        self._full_until_s = time.monotonic() + FULL_DELAY_S
+        self._full_until = time.monotonic() + FULL_DELAY_S
 
     def _next_ready(self) -> ResultStream[Result]:
         """A stream with data to read. Raises TimeoutError."""

@@ -17,10 +17,10 @@ class WaitNotes:
         """`name` begins a line, as in "task 5b3f2a1c"."""
         self._name = name
         self._subject = ""
-        self._due_at_s: float | None = None  # None: there is nothing more to say about the subject
+        self._due_at: float | None = None  # None: there is nothing more to say about the subject
 
-    def line_for(self, why: Json, now_s: float) -> str:
-        """The line for an answer of `explain`; empty if the answer is no news. `now_s` is monotonic."""
+    def line_for(self, why: Json, now: float) -> str:
+        """The line for an answer of `explain`; empty if the answer is no news. `now` is monotonic."""
         if why["reason"] in BRIEF_REASONS:
             return ""
         text: str = why["text"]
@@ -28,8 +28,8 @@ class WaitNotes:
         subject = text.partition(": ")[0] if is_setup else text  # The number after the colon changes all the time.
         if subject != self._subject:
             self._subject = subject
-            self._due_at_s = now_s + USUAL_STEP_S if why["reason"] in USUAL_STEPS else now_s
-        if self._due_at_s is None or now_s < self._due_at_s:
+            self._due_at = now + USUAL_STEP_S if why["reason"] in USUAL_STEPS else now
+        if self._due_at is None or now < self._due_at:
             return ""
-        self._due_at_s = now_s + REPEAT_S if is_setup else None
+        self._due_at = now + REPEAT_S if is_setup else None
         return text if is_setup else f"{self._name} is {why['state']}: {text}"

@@ -67,9 +67,9 @@ def _matches_local_clock(name: str) -> bool:
 
     with files("tzdata").joinpath("zoneinfo", *name.split("/")).open("rb") as file:
         zone = ZoneInfo.from_file(file)
-    now_s = int(time.time())
+    now_utc = int(time.time())
     return all(
-        datetime.fromtimestamp(at_s, zone).utcoffset() == timedelta(seconds=time.localtime(at_s).tm_gmtoff)
+        datetime.fromtimestamp(at_utc, zone).utcoffset() == timedelta(seconds=time.localtime(at_utc).tm_gmtoff)
         for step_s in _STEPS_S
-        for at_s in range(now_s, now_s + _YEAR_S, step_s)
+        for at_utc in range(now_utc, now_utc + _YEAR_S, step_s)
     )

@@ -120,7 +120,7 @@ class ReadEntries(Read, frozen=True):
 
 
 class ReadOld(Read, frozen=True):
-    """Read up to 5,000 ids, above `after`, of old tasks; answer IdsRead. A task is old if it ended before `before_s`
+    """Read up to 5,000 ids, above `after`, of old tasks; answer IdsRead. A task is old if it ended before `before_utc`
     (UTC), the version vector `old_commits` covers its last change, and it is not notable.
 
     The caller continues from the answer's `after`, even if the answer has no ids. None ends the pass. A later pass
@@ -130,7 +130,7 @@ class ReadOld(Read, frozen=True):
     while any of its entries has a row, so that a later pass finds the array.
     """
 
-    before_s: float
+    before_utc: float
     old_commits: tuple[CommitId, ...]
     after: bytes = b""
 
@@ -159,7 +159,7 @@ class Change(Struct, frozen=True, gc=False):
 
     id: bytes
     state: TaskState
-    at_s: float
+    at_utc: float
     attempt: int
     worker: int  # node id, 0 for none
     report: bytes = b""  # the report of the attempt that decided the result

@@ -114,13 +114,13 @@ class SpaceChanged(Event, frozen=True):
 class RunningAttempt(Struct, frozen=True):
     """An attempt that the supervisor kept running while its worker was down.
 
-    `started_s` is UTC, or 0 if the attempt is about to start. `spec` has only the fields that the worker needs: type,
+    `started_utc` is UTC, or 0 if the attempt is about to start. `spec` has only the fields that the worker needs: type,
     resources and times.
     """
 
     key: msg.AttemptKey
     spec: TaskSpec
-    started_s: float
+    started_utc: float
 
 
 class JournalLoaded(Event, frozen=True):

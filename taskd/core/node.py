@@ -41,7 +41,7 @@ class Node:
         offer: msg.Offer | None = None,
         *,
         is_founder: bool = False,
-        next_after: NextAfter = lambda pattern, zone, moment_s: None,
+        next_after: NextAfter = lambda pattern, zone, moment_utc: None,
         files_port: int = 0,
     ) -> None:
         """Create the scheduler role if `scheduler_settings` is given, and the worker role if `offer` is given.

@@ -94,9 +94,9 @@ class Scheduler:
         """The workers; none if we do not lead."""
         return self.leader.registry if self.leader is not None else self._no_registry
 
-    def gives_up_s(self, task: Task) -> float | None:
+    def gives_up_utc(self, task: Task) -> float | None:
         """When a task's open attempt counts as lost if its worker stays disconnected, UTC."""
-        return self.leader.gives_up_s(task) if self.leader is not None else None
+        return self.leader.gives_up_utc(task) if self.leader is not None else None
 
     def standbys(self, now: float) -> list[StandbyView]:
         return self.leader.standbys.views(now) if self.leader is not None else []

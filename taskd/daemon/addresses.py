@@ -48,9 +48,9 @@ class Addresses:
             log("warning", "the file of known addresses cannot be read", path=self._path, reason=str(error))
             return
         now = monotonic()
-        now_s = time.time()
+        now_utc = time.time()
         self._mesh.handshake_limiter.remember(
-            {host: max(0.0, now_s - seen_s) for host, seen_s in kept.hosts.items()}, now
+            {host: max(0.0, now_utc - seen_utc) for host, seen_utc in kept.hosts.items()}, now
         )
         for node_id, address in kept.schedulers.items():
             self._mesh.address_book.met(node_id, "", address, now)
@@ -67,14 +67,14 @@ class Addresses:
 
     def _text(self) -> bytes:
         now = monotonic()
-        now_s = time.time()
+        now_utc = time.time()
         mesh = self._mesh
         if mesh.port:  # A worker accepts no connections.
             for host in mesh.peer_hosts:
                 mesh.handshake_limiter.saw(host, now)
         for peer in mesh.peers():
             mesh.address_book.seen(peer.node.node_id, now)
-        hosts = {host: float(round(now_s - ago_s)) for host, ago_s in mesh.handshake_limiter.known(now).items()}
+        hosts = {host: float(round(now_utc - ago_s)) for host, ago_s in mesh.handshake_limiter.known(now).items()}
         return msgspec.json.encode(_Kept(hosts, mesh.address_book.where_met(now)))
 
     def _save(self, text: bytes) -> None:

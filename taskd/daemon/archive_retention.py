@@ -23,7 +23,7 @@ from taskd.daemon.logs import log
 from taskd.daemon.old_copies import OldCopies
 from taskd.daemon.shell import monotonic
 from taskd.errors import Overloaded, StoreError, Unavailable
-from taskd.fileserver.blob_store import EXPIRED_S, RELEASED_S, SPARE_S, UNNAMED_S, ArchiveStore, OldKind
+from taskd.fileserver.blob_store import EXPIRED_S, RELEASED_UTC, SPARE_S, UNNAMED_S, ArchiveStore, OldKind
 from taskd.protocol.messages import TaskRow
 from taskd.store.base import UNFINISHED, Query, Store
 
@@ -46,8 +46,8 @@ class _Claims:
     def add_old_task(self, row: TaskRow, names: set[str]) -> None:
         results = made_archives(row) & names
         for name in _lasting_archives(row) & names:
-            kind, ended_s = self.old.get(name, ("states", 0.0))
-            self.old[name] = "results" if name in results else kind, max(ended_s, row.finished_s)
+            kind, ended_utc = self.old.get(name, ("states", 0.0))
+            self.old[name] = "results" if name in results else kind, max(ended_utc, row.finished_s)
         self.outlived |= names
 
 
@@ -110,7 +110,7 @@ class ArchiveRetention:
             archives.renew(name)
         await asyncio.to_thread(archives.correct_times)
         expired = await asyncio.to_thread(archives.expired)
-        released = {name for name, used_s in expired.items() if used_s == RELEASED_S}
+        released = {name for name, used_utc in expired.items() if used_utc == RELEASED_UTC}
         await self._purge_released(released, archives)
         names = expired.keys() - released
         if monotonic() >= self._reviewed_at + REVIEW_S or self._files.process.config != self._reviewed_with:
@@ -160,10 +160,10 @@ class ArchiveRetention:
 
     async def _purge_released(self, names: set[str], archives: ArchiveStore) -> None:
         """A released archive stays only for an unfinished task, or for one that has ended since it was cleaned."""
-        cleaned = await asyncio.to_thread(lambda: {name: archives.tombstones.cleaned_at_s(name) for name in names})
-        first_s = min(filter(None, cleaned.values()), default=None)
+        cleaned = await asyncio.to_thread(lambda: {name: archives.tombstones.cleaned_at_utc(name) for name in names})
+        first_utc = min(filter(None, cleaned.values()), default=None)
         unneeded = set(names)
-        query = UNFINISHED if first_s is None else Query(ended_after_s=first_s)
+        query = UNFINISHED if first_utc is None else Query(ended_after_utc=first_utc)
         async for row, named in tasks_that_name(unneeded, self._store, query):
             unneeded -= {name for name in named if not row.finished_s or row.finished_s > (cleaned[name] or inf)}
         for name in names:
@@ -181,14 +181,14 @@ class ArchiveRetention:
         """See `NodeService.clean_archives`. Connected standbys delete their copies too."""
         archives = self._files.access.store
         # An archive that was used after the end of its task may belong to a task whose row is still to come.
-        used_before_s = await asyncio.to_thread(_candidates, order, archives)
+        used_before_utc = await asyncio.to_thread(_candidates, order, archives)
         deleted_bytes = 0
-        staying = set(used_before_s)
+        staying = set(used_before_utc)
         with self._files.deletion.pins.watch() as pinned:
-            for name in await self._only_named_by(order.tasks, set(used_before_s)):
+            for name in await self._only_named_by(order.tasks, set(used_before_utc)):
                 async with self._files.deletion.lock:
                     is_theirs = archives.sender(name).user in ("", *order.owners)
-                    if is_theirs and name not in pinned and not archives.was_used_since(name, used_before_s[name]):
+                    if is_theirs and name not in pinned and not archives.was_used_since(name, used_before_utc[name]):
                         deleted_bytes += await asyncio.to_thread(archives.clean, name)
                         staying.remove(name)
                         await self._files.deletion.announce_clean(name)
@@ -219,8 +219,8 @@ def _candidates(order: CleanOrder, archives: ArchiveStore) -> dict[str, float]:
     """The stored archives that a clean may delete, each with the time from which a use protects it. Blocks."""
     ended = dict.fromkeys(archives.sent_by(order.idle_owners), 0.0) if order.idle_owners else {}
     ended |= order.archives
-    idle_since_s = time.time() - IDLE_S
+    idle_since_utc = time.time() - IDLE_S
     for name, deletion in archives.absent(ended).items():
         if deletion is None or deletion.reason != "evicted":  # What we have evicted may still be on a standby.
             del ended[name]
-    return {name: max(ended_s, idle_since_s) for name, ended_s in ended.items()}
+    return {name: max(ended_utc, idle_since_utc) for name, ended_utc in ended.items()}

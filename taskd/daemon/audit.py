@@ -62,9 +62,9 @@ class AuditLog:
         self._fd = os.open(self._path, flags, 0o640)
         self._size_bytes = os.fstat(self._fd).st_size
 
-    def record(self, request: ApiRequest, response: ApiResponse, now_s: float) -> None:
-        """A request was answered at UTC `now_s`. Never raises: errors of the file are logged."""
-        at = datetime.fromtimestamp(now_s, UTC).isoformat(timespec="milliseconds")
+    def record(self, request: ApiRequest, response: ApiResponse, now_utc: float) -> None:
+        """A request was answered at `now_utc`. Never raises: errors of the file are logged."""
+        at = datetime.fromtimestamp(now_utc, UTC).isoformat(timespec="milliseconds")
         query = {name: text[:TEXT_CHARS_MAX] for name, text in request.query.items()}
         caller = request.caller
         entry = AuditEntry(

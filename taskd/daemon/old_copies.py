@@ -18,7 +18,7 @@ from taskd.core.tasks.checkpoints import CopyId, is_settled
 from taskd.core.tasks.spec import SUCCEEDED, decode_record
 from taskd.daemon.archive_names import names_of_schedules, tasks_that_name
 from taskd.daemon.shell import monotonic
-from taskd.fileserver.blob_store import EXPIRED_S, RELEASED_S, SPARE_S, ArchiveStore
+from taskd.fileserver.blob_store import EXPIRED_S, RELEASED_UTC, SPARE_S, ArchiveStore
 from taskd.protocol.messages import TaskRow
 from taskd.store.base import Query, Store
 
@@ -71,23 +71,23 @@ class OldCopies:
 
     async def prune(self, archives: ArchiveStore, store: Store, metadata: MetadataRows) -> None:
         """Take the next step for each old copy. Raises OSError, StoreError, Overloaded."""
-        used_s = await asyncio.to_thread(self._read_archives, archives)
-        if not used_s:
+        used_utc = await asyncio.to_thread(self._read_archives, archives)
+        if not used_utc:
             return
         verdicts = await self._ask_own_tasks(store)
-        verdicts.settled.update(name for name in used_s if used_s[name] in (RELEASED_S, EXPIRED_S))
+        verdicts.settled.update(name for name in used_utc if used_utc[name] in (RELEASED_UTC, EXPIRED_S))
         verdicts.needed |= await names_of_schedules(metadata)
         now = monotonic()
-        expired = (name for name in used_s if used_s[name] == verdicts.mark_for(name) == EXPIRED_S)
+        expired = (name for name in used_utc if used_utc[name] == verdicts.mark_for(name) == EXPIRED_S)
         self._expired_at = {name: self._expired_at.get(name, now) for name in expired}
         due = {name for name, at in self._expired_at.items() if now - at >= UNUSED_S}
-        to_mark = {name for name in used_s if verdicts.mark_for(name) not in (None, used_s[name])}
+        to_mark = {name for name in used_utc if verdicts.mark_for(name) not in (None, used_utc[name])}
         await self._ask_all_tasks(to_mark | due, verdicts, store)
-        for name in used_s:
+        for name in used_utc:
             mark = verdicts.mark_for(name)
-            if mark is None and verdicts.is_needed(name) and used_s[name] in (EXPIRED_S, SPARE_S):
+            if mark is None and verdicts.is_needed(name) and used_utc[name] in (EXPIRED_S, SPARE_S):
                 await asyncio.to_thread(archives.renew, name)
-            elif mark is not None and mark != used_s[name]:
+            elif mark is not None and mark != used_utc[name]:
                 await asyncio.to_thread(archives.renew, name, mark)
                 self._expired_at[name] = monotonic()
             elif mark == EXPIRED_S and name in due:
@@ -100,7 +100,7 @@ class OldCopies:
         found = archives.all()
         self._ids = {name: known[name] if name in known else archives.copy_id(name) for name, _, _ in found}
         self._other_users = {name: task for name, task in self._other_users.items() if name in self._ids}
-        return {name: used_s for name, used_s, _ in found if self._ids[name] is not None}
+        return {name: used_utc for name, used_utc, _ in found if self._ids[name] is not None}
 
     async def _ask_own_tasks(self, store: Store) -> _Verdicts:
         """Read the tasks that have sent the archives, and those that were found to name them."""

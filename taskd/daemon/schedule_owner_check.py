@@ -62,7 +62,7 @@ class AccessCheck:
         try:
             if not caller.token:
                 return self._may_connect(caller.user)
-            now_s = self._shell.utc()
-            return any(token.id == caller.token and not token.is_over(now_s) for token in self._tokens.load())
+            now_utc = self._shell.utc()
+            return any(token.id == caller.token and not token.is_over(now_utc) for token in self._tokens.load())
         except (ConfigError, OSError):
             return True  # A file that cannot be read has revoked nothing.

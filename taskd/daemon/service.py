@@ -142,14 +142,14 @@ class DaemonService:
             return OwnReads.ALL
         return OwnReads.SETTLED if self._scheduler.is_in_sync else OwnReads.NOTHING
 
-    def now_s(self) -> float:
+    def now_utc(self) -> float:
         return self._shell.utc()
 
     def new_task_id(self) -> bytes:
-        return self._ids.next(self.now_s())
+        return self._ids.next(self.now_utc())
 
     def audit(self, request: ApiRequest, response: ApiResponse) -> None:
-        self._audit_log.record(request, response, self.now_s())
+        self._audit_log.record(request, response, self.now_utc())
 
     def key_ids(self) -> list[str]:
         return self._scheduler.signer.key_ids()

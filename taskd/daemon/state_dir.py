@@ -23,7 +23,7 @@ from taskd.config.settings import NodeSection, socket_path
 from taskd.daemon.earlier_state import LOCK_NAME, check_for_earlier_state, mark_as_own
 from taskd.daemon.logs import log
 from taskd.errors import AlreadyRunning, ConfigError
-from taskd.formats.values import format_instant, instant_s
+from taskd.formats.values import format_instant, instant_utc
 from taskd.protocol.messages import Role
 from taskd.store import cluster_name
 from taskd.store.obsolete_state import refuse_obsolete_state
@@ -131,12 +131,12 @@ class Identity(Struct, frozen=True, forbid_unknown_fields=True):
     format: int = 1  # of the state directory: see obsolete_state.py
 
 
-def identify(state: StateDirectory, wanted_id: int, now_s: float) -> Identity:
-    """The identity in the state directory, or a new one from UTC `now_s`. `wanted_id` is the requested node id, 0 for
+def identify(state: StateDirectory, wanted_id: int, now_utc: float) -> Identity:
+    """The identity in the state directory, or a new one from UTC `now_utc`. `wanted_id` is the requested node id, 0 for
     any. Raises ConfigError if the directory has another id, or the file is damaged."""
-    identity = known_identity(state, now_s)
+    identity = known_identity(state, now_utc)
     if identity is None:
-        identity = _new_identity(state, wanted_id, now_s)
+        identity = _new_identity(state, wanted_id, now_utc)
         write_identity(state, identity)
         return identity
     if wanted_id not in (0, identity.node_id):
@@ -148,7 +148,7 @@ def identify(state: StateDirectory, wanted_id: int, now_s: float) -> Identity:
     return identity
 
 
-def known_identity(state: StateDirectory, now_s: float) -> Identity | None:
+def known_identity(state: StateDirectory, now_utc: float) -> Identity | None:
     """The identity in the state directory; None if it is new. Raises ConfigError if the file is damaged."""
     path = state.main / paths.IDENTITY_NAME
     with _explained(path):
@@ -158,7 +158,7 @@ def known_identity(state: StateDirectory, now_s: float) -> Identity | None:
             return None
     try:
         identity = msgspec.json.decode(raw, type=Identity)
-        instant_s(identity.first_start, now_s)
+        instant_utc(identity.first_start, now_utc)
     except (msgspec.DecodeError, ValueError) as error:
         raise ConfigError(
             f"{path} is damaged ({error}): restore it, or remove it and start once with --node-id and this node's id"
@@ -176,17 +176,17 @@ def write_identity(state: StateDirectory, identity: Identity | None) -> None:
         path.unlink(missing_ok=True)
 
 
-def _new_identity(state: StateDirectory, wanted_id: int, now_s: float) -> Identity:
+def _new_identity(state: StateDirectory, wanted_id: int, now_utc: float) -> Identity:
     # Microseconds, because machines that are switched on together must get different ids.
-    node_id = wanted_id or int((now_s - YEAR_2025_S) * 1_000_000)
+    node_id = wanted_id or int((now_utc - YEAR_2025_S) * 1_000_000)
     if node_id <= 0:
         raise ConfigError(
-            f"the clock says {format_instant(max(now_s, 0.0))}: set it, because a new node's id is made from the time, "
-            "or choose the id with --node-id",
+            f"the clock says {format_instant(max(now_utc, 0.0))}: set it, because a new node's id is made from the "
+            "time, or choose the id with --node-id",
             field="node.id",
         )
     store_id = "" if "scheduler" in state.roles else secrets.token_hex(16)
-    return Identity(node_id, format_instant(now_s), store_id)
+    return Identity(node_id, format_instant(now_utc), store_id)
 
 
 # -- The socket --------------------------------------------------------------------------------------------------------

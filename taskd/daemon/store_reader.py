@@ -70,8 +70,8 @@ class StoreReader:
                 return ev.StatesRead(call, await store.states(ids))
             case fx.ReadEntries(call, array):
                 return ev.EntriesRead(call, *await store.entries(array))
-            case fx.ReadOld(call, before_s, old_commits, after):
-                return ev.IdsRead(call, *await store.ended_before(before_s, old_commits, after))
+            case fx.ReadOld(call, before_utc, old_commits, after):
+                return ev.IdsRead(call, *await store.ended_before(before_utc, old_commits, after))
             case fx.ReadNotable(call, notability, before):
                 return ev.NotableRead(call, *await store.notable(notability, before))
         raise TypeError(read)

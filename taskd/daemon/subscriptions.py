@@ -130,14 +130,14 @@ class _EventStream:
         self._pieces: deque[Iterator[Change | EventView]] = deque()
         self._unread = 0
 
-    def add(self, piece: Sequence[Change | EventView], at_s: float) -> None:
-        """Add what happened at `at_s`, or end the stream because its reader is too slow."""
+    def add(self, piece: Sequence[Change | EventView], at_utc: float) -> None:
+        """Add what happened at `at_utc`, or end the stream because its reader is too slow."""
         if self.is_closed:
             return
         if self._unread > UNREAD_MAX:
             self.is_closed = True
             self._pieces.clear()
-            piece = [EventView(GAP, at_s, detail="events are missing here, because this client reads too slowly")]
+            piece = [EventView(GAP, at_utc, detail="events are missing here, because this client reads too slowly")]
         self._pieces.append(iter(piece))
         self._unread += len(piece) + PIECE_COST
         self.wake.set()
@@ -203,7 +203,7 @@ class Subscriptions:
             piece = [replace(change, report=b"") if change.report else change for change in changes]
             for stream in self._streams:
                 if any(map(stream.wanted.wants_kind, kinds)):
-                    stream.add(piece, changes[-1].at_s)
+                    stream.add(piece, changes[-1].at_utc)
 
     def announce_rows(self, rows: list[TaskRow]) -> None:
         """Pass on rows that another scheduler decided."""
@@ -213,16 +213,16 @@ class Subscriptions:
         elif watches:
             self.announce([change_of(row) for row in rows if row.id in watches])
 
-    def announce_superseded(self, effect: Superseded, now_s: float) -> None:
+    def announce_superseded(self, effect: Superseded, now_utc: float) -> None:
         """Notify the streams that the outcome of a task was replaced by another outcome."""
         if self._streams:
             detail = f"{_words(effect.after)}; this replaces an earlier result: {_words(effect.before)}"
-            self._publish(EventView("task.superseded", now_s, id_text(effect.id), detail=detail), effect.id)
+            self._publish(EventView("task.superseded", now_utc, id_text(effect.id), detail=detail), effect.id)
 
-    def announce_node(self, effect: AnnounceNode, now_s: float) -> None:
+    def announce_node(self, effect: AnnounceNode, now_utc: float) -> None:
         """Notify the streams of an event of a node, or of a task on that node."""
         task_id = id_text(effect.task) if effect.task else ""
-        event = EventView(effect.kind, now_s, task_id, effect.node_id, effect.detail, effect.owner)
+        event = EventView(effect.kind, now_utc, task_id, effect.node_id, effect.detail, effect.owner)
         self._publish(event, effect.task)
 
     def _publish(self, event: EventView, task_id: bytes = b"") -> None:
@@ -287,4 +287,4 @@ def _words(state: TaskState) -> str:
 
 def _event(change: Change) -> EventView:
     worker = change.worker or None
-    return EventView(_KINDS[change.state], change.at_s, id_text(change.id), worker, change.reason, change.owner)
+    return EventView(_KINDS[change.state], change.at_utc, id_text(change.id), worker, change.reason, change.owner)

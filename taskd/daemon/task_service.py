@@ -278,10 +278,10 @@ class DaemonTasks:
         tasks = leader.lifecycle.with_copy_problems() if leader is not None else []
         deliveries = (task for worker in self._scheduler.registry for task in worker.deliveries.values())
         tasks += [task for task in deliveries if task.progress is not None and task.progress.is_store_full]
-        long_ago_s = self._shell.utc() - LONG_SETUP_S
+        long_ago_utc = self._shell.utc() - LONG_SETUP_S
         at_work = (task for worker in self._scheduler.registry if worker.is_connected for task in worker.at_work)
         tasks += [
-            it for it in at_work if it.progress is not None and it.progress.is_setup and it.changed_s < long_ago_s
+            it for it in at_work if it.progress is not None and it.progress.is_setup and it.changed_s < long_ago_utc
         ]
         return {task.id: task.spec.entry.array if task.spec.entry is not None else b"" for task in tasks}
 
@@ -408,4 +408,4 @@ def _explanation(task_id: str, state: TaskState, why: WaitReason) -> Explanation
         NodeFit(fit.node_id, fit.name, fit.fits, fit.ever, fit.why, fit.is_connected, fit.runs_as_owner)
         for fit in why.fits
     ]
-    return Explanation(task_id, state.word, why.reason, why.text, why.position, why.until_s, nodes)
+    return Explanation(task_id, state.word, why.reason, why.text, why.position, why.until_utc, nodes)

@@ -66,14 +66,14 @@ def survey(shell: MachineShell) -> Survey:
     shell.run(
         "true", timeout_s=TIMEOUT_S
     )  # Connect first, so that the login does not blur the comparison of the clocks.
-    before_s = time.time()
+    before_utc = time.time()
     output = shell.run(f"python={PYTHON} caller={shlex.quote(socket.gethostname())}\n{script}", timeout_s=TIMEOUT_S)
-    after_s = time.time()
+    after_utc = time.time()
     lines = [line.partition(_PREFIX)[2].partition("=") for line in output.splitlines() if _PREFIX in line]
     facts: dict[str, object] = {name: value.strip() for name, _, value in lines if value.strip()}
     try:
-        their_s = int(str(facts.get("time_s")))  # It is rounded down to a second.
-        facts["clock_offset_s"] = max(0.0, their_s - after_s) + min(0.0, their_s + 1 - before_s)
+        their_utc = int(str(facts.get("time_s")))  # It is rounded down to a second.
+        facts["clock_offset_s"] = max(0.0, their_utc - after_utc) + min(0.0, their_utc + 1 - before_utc)
         found = msgspec.convert(facts, Survey, strict=False)
     except (ValueError, OverflowError) as error:
         raise MachineFailed(f"this does not look like a Linux machine with a shell: {error}") from None

@@ -59,7 +59,7 @@ def _spread(fleet: Fleet, inventory: dict[str, AddedMachine]) -> bool:
         fleet.each(_end_grace)
     if fleet.failures:
         fleet.console.warn(
-            f"the old key is still accepted, until {format_instant(keys.until_s)}. "
+            f"the old key is still accepted, until {format_instant(keys.until_utc)}. "
             "Type the command again when all machines are back, or end the old key now with --grace 0"
         )
         return False

@@ -40,7 +40,7 @@ class UseQuery(Struct, array_like=True, frozen=True):
 class LastUse(Struct, array_like=True, frozen=True):
     """The last attempt in a directory."""
 
-    until_s: float  # when it was last known to run, UTC
+    until_utc: float  # when it was last known to run
     is_before_boot: bool
 
 

@@ -44,7 +44,7 @@ class StoredItem(Struct, array_like=True, frozen=True, gc=False):
     name: str
     rank: Rank
     usage: DiskUsage  # For a cache, this is an estimate.
-    used_s: float  # UTC
+    used_utc: float
     is_in_use: bool = False
     owner: str = ""  # empty for a cache
     ran_s: float = 0.0  # how long its command ran
@@ -114,7 +114,7 @@ def surplus(items: Sequence[StoredItem], bytes_max: int | None = None) -> list[S
         chosen = _take(_by_rank(items, Rank, _size_bytes), excess_bytes, _size_bytes)
     if (count := len(items) - len(chosen)) > KEPT_PER_WORKER_MAX:
         excess_count = count - int(KEPT_PER_WORKER_MAX * (1 - EXTRA_PART))
-        left = sorted(set(items).difference(chosen), key=lambda item: (item.rank, item.ran_s, item.used_s))
+        left = sorted(set(items).difference(chosen), key=lambda item: (item.rank, item.ran_s, item.used_utc))
         chosen += islice(_by_owner(left, lambda item: 1), excess_count)
     return chosen
 
@@ -169,7 +169,7 @@ def _by_rank(
 ) -> Iterator[StoredItem]:
     """The unused items of these ranks. Within a rank, the owner who still has most loses their oldest."""
     for rank in ranks:
-        oldest_first = sorted((item for item in items if item.rank == rank), key=lambda item: item.used_s)
+        oldest_first = sorted((item for item in items if item.rank == rank), key=lambda item: item.used_utc)
         yield from _by_owner(oldest_first, amount)
 
 

@@ -97,7 +97,7 @@ class DirectorySurvey(NamedTuple):
 
     left: dict[str, int]  # the size of each left file in bytes, by name
     usage: DiskUsage  # of everything
-    modified_s: dict[str, float]  # of the left files that can be read, by name; UTC
+    modified_utc: dict[str, float]  # of the left files that can be read, by name; UTC
 
     @property
     def left_bytes(self) -> int:
@@ -133,7 +133,7 @@ def survey(
         return inner.removeprefix(f"{WORK}/") if inner.startswith(f"{WORK}/") else f"../{inner}"
 
     left = {}
-    modified_s = {}
+    modified_utc = {}
     unreadable: list[str] = []
     size_bytes = 0
     inodes = 1
@@ -154,9 +154,9 @@ def survey(
             name = name_of(path)
             if _NO_RESULTS.isdisjoint(name.split("/")) and not is_known(name, path, status):
                 left[name] = status.st_size
-                modified_s[name] = status.st_mtime
+                modified_utc[name] = status.st_mtime
     left |= dict.fromkeys(map(name_of, unreadable), 0)
-    return DirectorySurvey(left, DiskUsage(size_bytes, inodes), modified_s)
+    return DirectorySurvey(left, DiskUsage(size_bytes, inodes), modified_utc)
 
 
 def _set_mode(path: str, mode: int) -> None:

@@ -45,8 +45,8 @@ from taskd.system.private_files import sync_directory
 NAME = re.compile(ARCHIVE_NAME_PATTERN)
 UNNAMED_S = 3600.0
 FOR_EVER_S = 3660 * 86_400.0  # If finished tasks are kept for ever, their archives are kept this long.
-RELEASED_S = 0.0  # A released archive gets this time of last use, so that it counts as expired.
-EXPIRED_S = 1.0  # Like RELEASED_S, but finished tasks keep the archive too.
+RELEASED_UTC = 0.0  # A released archive gets this time of last use, so that it counts as expired.
+EXPIRED_S = 1.0  # Like RELEASED_UTC, but finished tasks keep the archive too.
 SPARE_S = 2.0  # Like EXPIRED_S, for an archive that only an older copy of a task's directory names.
 DISK_SHARE = 0.25  # The part of its disk that a store may fill, unless files_max is set.
 USER_SHARE = 0.75  # One user's share of the space that the others leave, so the next user always finds space.
@@ -107,13 +107,13 @@ class OldArchive(NamedTuple):
     name: ArchiveName
     kind: OldKind
     owner: str
-    ended_s: float  # when its task has ended, UTC
+    ended_utc: float  # when its task has ended
     size_bytes: int  # with FILE_BYTES
 
     @property
     def rank(self) -> tuple[bool, float]:
         """Of one owner's archives, the one with the lowest rank goes first."""
-        return self.kind == "results", self.ended_s
+        return self.kind == "results", self.ended_utc
 
 
 class ArchiveStore:
@@ -190,15 +190,15 @@ class ArchiveStore:
             found.append((path.name, status.st_mtime, status.st_size))
         return sorted(found, key=lambda archive: archive[1])
 
-    def renew(self, name: str, used_s: float = inf) -> bool:
+    def renew(self, name: str, used_utc: float = inf) -> bool:
         """Set the time of last use, by default to now. Returns False if the archive is not in this store."""
         assert NAME.fullmatch(name), name
-        used_s = min(used_s, time.time())
-        if _set_time(self._directory / name, used_s):
+        used_utc = min(used_utc, time.time())
+        if _set_time(self._directory / name, used_utc):
             return True
         for folder in self._old_folders.values():
             _move(name, folder, self._directory)
-        return _set_time(self._directory / name, used_s)
+        return _set_time(self._directory / name, used_utc)
 
     def arrived_bytes(self, name: str) -> int:
         """How much of an archive is here, also while it arrives."""
@@ -209,18 +209,18 @@ class ArchiveStore:
 
     def release(self, name: str) -> None:
         """Let the next purge remove an archive, unless an unfinished task names it."""
-        if not self.renew(name, RELEASED_S):
+        if not self.renew(name, RELEASED_UTC):
             self._forget(name)  # It was just cleaned.
 
     def extend(self, name: str) -> None:
         """Keep an expired archive for another hour."""
-        if not self.was_used_since(name, self._hour_left_s()) or self.is_old(name):
-            self.renew(name, self._hour_left_s())
+        if not self.was_used_since(name, self._hour_left_utc()) or self.is_old(name):
+            self.renew(name, self._hour_left_utc())
 
-    def was_used_since(self, name: str, time_s: float) -> bool:
+    def was_used_since(self, name: str, time_utc: float) -> bool:
         """Whether an archive exists, and was used after this UTC time."""
         try:
-            return self.path(name).stat().st_mtime > time_s
+            return self.path(name).stat().st_mtime > time_utc
         except FileNotFoundError:
             return False
 
@@ -228,18 +228,18 @@ class ArchiveStore:
         """The archives for which these users are charged, without the old ones."""
         return {name for name in _names_in(self._directory) if self.sender(name).user in users}
 
-    def is_expired(self, used_s: float) -> bool:
+    def is_expired(self, used_utc: float) -> bool:
         """Whether an archive with this time of last use can go, unless a task names it."""
-        return used_s < time.time() - self._keep_s
+        return used_utc < time.time() - self._keep_s
 
     def expired(self) -> dict[str, float]:
         """The expired archives, with their times of last use."""
-        return {name: used_s for name, used_s, _ in self.all() if self.is_expired(used_s)}
+        return {name: used_utc for name, used_utc, _ in self.all() if self.is_expired(used_utc)}
 
     def correct_times(self) -> None:
         """Set times of last use that lie in the future to now. A clock that was ahead has written them."""
-        for name, used_s, _ in self.all():
-            if used_s > time.time():
+        for name, used_utc, _ in self.all():
+            if used_utc > time.time():
                 self.renew(name)
 
     def purge(self, name: str) -> None:
@@ -267,7 +267,7 @@ class ArchiveStore:
             if os.path.samestat(path.stat(), os.fstat(descriptor)):
                 self._remove(path)
 
-    def _hour_left_s(self) -> float:
+    def _hour_left_utc(self) -> float:
         return time.time() + UNNAMED_S - self._keep_s
 
     def usage(self) -> FileStore:
@@ -290,17 +290,17 @@ class ArchiveStore:
     def is_old(self, name: str) -> bool:
         return self.path(name).parent != self._directory
 
-    def retire(self, name: str, kind: OldKind, ended_s: float) -> None:
+    def retire(self, name: str, kind: OldKind, ended_utc: float) -> None:
         """Make an expired archive old, unless it was renewed meanwhile."""
         folder = self._old_folders[kind]
         folder.mkdir(exist_ok=True)
-        expired_before_s = time.time() - self._keep_s
-        if not self.was_used_since(name, expired_before_s):
+        expired_before_utc = time.time() - self._keep_s
+        if not self.was_used_since(name, expired_before_utc):
             _move(name, self._directory, folder)
-        if self.was_used_since(name, expired_before_s):  # The other process may have renewed it just before the move.
+        if self.was_used_since(name, expired_before_utc):  # The other process may have renewed it just before the move.
             _move(name, folder, self._directory)
         else:
-            _set_time(folder / name, ended_s)
+            _set_time(folder / name, ended_utc)
 
     def all_old(self) -> list[OldArchive]:
         """In no order. This takes seconds for a large store."""
@@ -363,38 +363,40 @@ class ArchiveStore:
         self.tombstones.add(name, Deletion("cleaned", time.time()))
         return size_bytes
 
-    def follow_clean(self, name: str, cleaned_s: float) -> None:
+    def follow_clean(self, name: str, cleaned_utc: float) -> None:
         """Another scheduler has cleaned an archive at this time, without us. A safe copy is only released, because our
         database may know a task that needs it."""
-        cleaned_s = min(cleaned_s, time.time())
+        cleaned_utc = min(cleaned_utc, time.time())
         with contextlib.suppress(FileNotFoundError):
-            if self._has_come_again(self.path(name).stat().st_mtime, cleaned_s):
+            if self._has_come_again(self.path(name).stat().st_mtime, cleaned_utc):
                 return
         if self.is_old(name):
             self._remove(self.path(name))
         known = self.tombstones.get(name)
-        if known is None or known.at_s < cleaned_s:
-            self.tombstones.add(name, Deletion("cleaned", cleaned_s))
-        self.renew(name, RELEASED_S)
+        if known is None or known.at_utc < cleaned_utc:
+            self.tombstones.add(name, Deletion("cleaned", cleaned_utc))
+        self.renew(name, RELEASED_UTC)
 
-    def is_cleaned_copy(self, name: str, used_s: float) -> bool:
+    def is_cleaned_copy(self, name: str, used_utc: float) -> bool:
         """Whether another scheduler's copy, with this time of last use, is one that we have cleaned."""
-        cleaned_s = self.tombstones.cleaned_at_s(name)
-        return cleaned_s is not None and not self._has_come_again(used_s, cleaned_s)
+        cleaned_utc = self.tombstones.cleaned_at_utc(name)
+        return cleaned_utc is not None and not self._has_come_again(used_utc, cleaned_utc)
 
-    def _has_come_again(self, used_s: float, cleaned_s: float) -> bool:
+    def _has_come_again(self, used_utc: float, cleaned_utc: float) -> bool:
         """Whether the same bytes were used after a clean. A time that `extend` may have set proves nothing."""
-        may_be_extension = not self.is_expired(used_s) and used_s <= min(self._hour_left_s(), time.time() - UNNAMED_S)
-        return used_s > cleaned_s and not may_be_extension
+        may_be_extension = not self.is_expired(used_utc) and used_utc <= min(
+            self._hour_left_utc(), time.time() - UNNAMED_S
+        )
+        return used_utc > cleaned_utc and not may_be_extension
 
     def absent(self, names: Iterable[str]) -> AbsentArchives:
         """Those of these archives that are not here, or are cleaned and about to go."""
         return {name: self.tombstones.get(name) for name in names if self._is_absent(name)}
 
     def _is_absent(self, name: str) -> bool:
-        if self.was_used_since(name, RELEASED_S):
+        if self.was_used_since(name, RELEASED_UTC):
             return False
-        return not self.path(name).exists() or self.tombstones.cleaned_at_s(name) is not None
+        return not self.path(name).exists() or self.tombstones.cleaned_at_utc(name) is not None
 
     def keep_for_task(self, names: Iterable[str]) -> None:
         """Make archives safe until the daemon's purge can see the new task that needs them."""
@@ -405,7 +407,7 @@ class ArchiveStore:
     def why_absent(self, name: str) -> NotFound:
         """The error for an archive that neither this node has, nor any other that was asked."""
         if (deletion := self.tombstones.get(name)) is not None:
-            return FilesDeleted(f"the files were {deletion_text(deletion.reason, deletion.at_s)}")
+            return FilesDeleted(f"the files were {deletion_text(deletion.reason, deletion.at_utc)}")
         return NotFound(
             f"no scheduler that answers has an intact copy of the files {name}",
             advice="if no other scheduler has one, submit the task again",
@@ -419,17 +421,17 @@ class ArchiveStore:
         Raises DiskFull, OSError, and TooLarge if it would not even fit into an empty store.
         """
         self._make_space(size + FILE_BYTES, sender, is_result)
-        used_s = time.time() if is_result or self._is_cache else self._hour_left_s()
-        return self._begin(name, size + FILE_BYTES, sender, used_s)
+        used_utc = time.time() if is_result or self._is_cache else self._hour_left_utc()
+        return self._begin(name, size + FILE_BYTES, sender, used_utc)
 
     def check_room(self, size: int, sender: Sender, *, is_result: bool = False) -> None:
         """Raise what `receive` would raise for so many bytes, but reserve and delete nothing. Not for a cache."""
         self._require_room(size + FILE_BYTES, sender, is_result)
 
-    def receive_copy(self, name: str, size: int, sender: Sender, used_s: float | None) -> Upload:
+    def receive_copy(self, name: str, size: int, sender: Sender, used_utc: float | None) -> Upload:
         """Like `receive`, for an archive from another scheduler, which has already checked the sender's share."""
         self._make_space(size + FILE_BYTES, sender._replace(is_admin=True, machine=""), is_result=True)
-        return self._begin(name, size + FILE_BYTES, sender, time.time() if used_s is None else used_s)
+        return self._begin(name, size + FILE_BYTES, sender, time.time() if used_utc is None else used_utc)
 
     def _make_space(self, size: int, sender: Sender, is_result: bool) -> None:
         if self._is_cache:
@@ -488,12 +490,12 @@ class ArchiveStore:
             copy = CopyId.parse(its_sender.copy) if its_sender.copy else None
             if copy is None or copy.is_result or not NAME.fullmatch(name):
                 continue
-            used_s = EXPIRED_S
+            used_utc = EXPIRED_S
             with contextlib.suppress(FileNotFoundError):
-                used_s = self.path(name).stat().st_mtime
-            if used_s in (EXPIRED_S, SPARE_S):
+                used_utc = self.path(name).stat().st_mtime
+            if used_utc in (EXPIRED_S, SPARE_S):
                 is_of_other_task = arriving is None or copy.chain != arriving.chain
-                marked[name] = used_s, its_sender.user != sender.user, is_of_other_task
+                marked[name] = used_utc, its_sender.user != sender.user, is_of_other_task
             elif copy.chain == own_chain and its_sender.user == sender.user:
                 own.append(name)
         return sorted(marked, key=marked.__getitem__), own
@@ -515,10 +517,10 @@ class ArchiveStore:
         free = self._disk_room() + self.old_bytes.total() + sum(self._sizes[name][0] for name in deleted)
         return self._nearly_full(size, free) if free < size else None
 
-    def _begin(self, name: str, size: int, sender: Sender, used_s: float) -> Upload:
+    def _begin(self, name: str, size: int, sender: Sender, used_utc: float) -> Upload:
         with _explained(self.node_name):
             self._directory.mkdir(mode=0o700, exist_ok=True)
-            upload = Upload(self._directory / name, size - FILE_BYTES, used_s, sender, self.node_name)
+            upload = Upload(self._directory / name, size - FILE_BYTES, used_utc, sender, self.node_name)
         self._note(upload.temporary.name, size, sender)
         self._uploads.add(upload)
         return upload
@@ -629,14 +631,14 @@ class ArchiveStore:
 class Upload:
     """An archive that is arriving. It gets its name when it is complete and on disk. Thread-safe."""
 
-    def __init__(self, path: Path, size_bytes: int, used_s: float, sender: Sender, node_name: str) -> None:
+    def __init__(self, path: Path, size_bytes: int, used_utc: float, sender: Sender, node_name: str) -> None:
         self.path = path
         self._size_bytes = size_bytes
         self._node_name = node_name
         self.temporary = _first_temporary(path)
         if self.temporary.exists():  # The same archive can arrive twice at once.
             self.temporary = path.with_name(f"{secrets.token_hex(8)}.new")
-        self.used_s = used_s
+        self.used_utc = used_utc
         self.is_kept = False
         self._sender = sender
         # Make the file private, regardless of the umask. Otherwise a task could reopen its descriptor for writing,
@@ -667,7 +669,7 @@ class Upload:
                 raise Conflict(f"these are not the bytes of {self.path.name}: send the files again")
             self._file.flush()
             os.fsync(self._file)
-            os.utime(self.temporary, (self.used_s, self.used_s))
+            os.utime(self.temporary, (self.used_utc, self.used_utc))
             if self._sender != NO_SENDER:
                 self._write_sender()
             self.temporary.rename(self.path)
@@ -710,10 +712,10 @@ def _move(name: str, source: Path, target: Path) -> None:
             (source / file_name).rename(target / file_name)
 
 
-def _set_time(path: Path, time_s: float) -> bool:
+def _set_time(path: Path, time_utc: float) -> bool:
     """Returns False if there is no such file."""
     try:
-        os.utime(path, (time_s, time_s))
+        os.utime(path, (time_utc, time_utc))
     except FileNotFoundError:
         return False
     return True

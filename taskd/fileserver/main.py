@@ -306,12 +306,12 @@ class FileProcess:
                 raise NotFound
             return await self._answer_about_store(request, client, name)
         used = request.headers.get(replication.USED_HEADER) if client.is_scheduler else None
-        used_s = None if used is None else float(used)
+        used_utc = None if used is None else float(used)
         match request.method:
             case "GET" | "HEAD":
-                return await self._get(request, client, name, used_s)
-            case "PUT" if used_s is not None:
-                return await self._put_copy(request, name, used_s)
+                return await self._get(request, client, name, used_utc)
+            case "PUT" if used_utc is not None:
+                return await self._put_copy(request, name, used_utc)
             case "PUT":
                 return await self._put(request, client, name, task)
             case "POST" | "DELETE" if _is_about_pack(request):
@@ -372,7 +372,7 @@ class FileProcess:
         return web.Response()  # The connection is closed, so this is not sent.
 
     async def _get(
-        self, request: web.BaseRequest, client: FilesConnection, name: str, used_s: float | None
+        self, request: web.BaseRequest, client: FilesConnection, name: str, used_utc: float | None
     ) -> web.StreamResponse:
         # Do not fetch for a scheduler: it asks every other scheduler itself.
         if request.method == "GET" and not client.is_scheduler:
@@ -380,8 +380,8 @@ class FileProcess:
         if client.is_scheduler and replication.CLEANED_HEADER in request.headers:
             await asyncio.to_thread(self._store.clean, name)
             self._store.release(name)
-        elif used_s is not None:
-            self._store.renew(name, used_s)
+        elif used_utc is not None:
+            self._store.renew(name, used_utc)
         elif self._is_cache:
             self._store.renew(name)
         headers = {}
@@ -447,10 +447,10 @@ class FileProcess:
             await self._copies.fill(upload, request.content)
         return web.json_response({"copies": await self._copies.copy(name)})
 
-    async def _put_copy(self, request: web.BaseRequest, name: str, used_s: float) -> web.Response:
+    async def _put_copy(self, request: web.BaseRequest, name: str, used_utc: float) -> web.Response:
         if not self._store.path(name).exists():
             sender = parse_sender(request.headers.get(replication.SENDER_HEADER, ""))
-            upload = self._store.receive_copy(name, archive_size(request), sender, used_s)
+            upload = self._store.receive_copy(name, archive_size(request), sender, used_utc)
             accept_body(request)
             await self._copies.fill(upload, request.content)
         return web.Response()

@@ -110,18 +110,18 @@ class OldReplicas:
         for archive in lacking:
             if self._store.has_free_room(archive.size_bytes):
                 with contextlib.suppress(TaskdError):  # The next comparison finds the archive again.
-                    await self._copies.fetch(archive.name, archive.ended_s)
-                    await asyncio.to_thread(self._store.retire, archive.name, archive.kind, archive.ended_s)
+                    await self._copies.fetch(archive.name, archive.ended_utc)
+                    await asyncio.to_thread(self._store.retire, archive.name, archive.kind, archive.ended_utc)
 
     def _follow(self, theirs: OldListing) -> list[OldArchive]:
         """Returns the archives to fetch, the dearest first."""
-        for name, cleaned_s in theirs.cleaned.items():
-            self._store.follow_clean(name, cleaned_s)
+        for name, cleaned_utc in theirs.cleaned.items():
+            self._store.follow_clean(name, cleaned_utc)
         absent = self._store.absent([archive.name for archive in theirs.archives])
 
         def is_lacking(archive: OldArchive) -> bool:
             deletion = absent.get(archive.name)
-            return archive.name in absent and (deletion is None or deletion.at_s < archive.ended_s)
+            return archive.name in absent and (deletion is None or deletion.at_utc < archive.ended_utc)
 
         return sorted(filter(is_lacking, theirs.archives), key=lambda archive: archive.rank, reverse=True)
 

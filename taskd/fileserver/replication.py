@@ -31,7 +31,7 @@ from taskd.errors import (
     message_in,
 )
 from taskd.files.archive import SIZE_CHECK_NAME
-from taskd.fileserver.blob_store import NAME, RELEASED_S, ArchiveStore, Sender, Upload, parse_sender
+from taskd.fileserver.blob_store import NAME, RELEASED_UTC, ArchiveStore, Sender, Upload, parse_sender
 from taskd.fileserver.eviction import StoreEvictor
 from taskd.fileserver.schedulers import CONNECT_S, Cluster, FilesPort, OtherSchedulers
 
@@ -101,10 +101,10 @@ class Copies:
 
     # -- One archive ---------------------------------------------------------------------------------------------------
 
-    async def fetch(self, name: str, used_s: float | None = None) -> None:
+    async def fetch(self, name: str, used_utc: float | None = None) -> None:
         """Download an archive from any scheduler, unless this node has it. Raises TaskdError."""
         if not self._store.path(name).exists():
-            await _shared(self._downloads, name, lambda: self._download(name, used_s))
+            await _shared(self._downloads, name, lambda: self._download(name, used_utc))
 
     async def copy(self, name: str) -> int:
         """Try to copy an archive to all connected schedulers. Returns the number of its copies."""
@@ -137,7 +137,7 @@ class Copies:
         With `is_cleaned`, our daemon has deleted it for `taskd clean`, and the others delete it at once.
         """
         self._store.release(name)
-        headers = {USED_HEADER: str(RELEASED_S)} | ({CLEANED_HEADER: "1"} if is_cleaned else {})
+        headers = {USED_HEADER: str(RELEASED_UTC)} | ({CLEANED_HEADER: "1"} if is_cleaned else {})
         await asyncio.gather(*(self._release_at(port, name, headers) for port in self._others.cluster.schedulers))
 
     async def _release_at(self, port: FilesPort, name: str, headers: dict[str, str]) -> None:
@@ -145,7 +145,7 @@ class Copies:
             async with self._others.ask(port, "HEAD", name, headers=headers, timeout=aiohttp.ClientTimeout(RELEASE_S)):
                 pass
 
-    async def _download(self, name: str, used_s: float | None) -> None:
+    async def _download(self, name: str, used_utc: float | None) -> None:
         cluster = self._others.cluster
         problem: TaskdError = self._store.why_absent(name)
         if not self._others.is_led_from_here and all(port.node_id != cluster.leader for port in cluster.schedulers):
@@ -154,14 +154,14 @@ class Copies:
             try:
                 async with self._others.ask(port, "GET", name, timeout=_until_silent()) as response:
                     if response.status == HTTPStatus.OK:
-                        theirs_s = float(response.headers.get(USED_HEADER, inf))
-                        if self._store.is_cleaned_copy(name, theirs_s):
+                        theirs_utc = float(response.headers.get(USED_HEADER, inf))
+                        if self._store.is_cleaned_copy(name, theirs_utc):
                             continue
-                        if self._store.is_expired(theirs_s):
-                            used_s = theirs_s  # Merely reading an old result does not make it safe.
+                        if self._store.is_expired(theirs_utc):
+                            used_utc = theirs_utc  # Merely reading an old result does not make it safe.
                         size = response.content_length or 0
                         sender = parse_sender(response.headers.get(SENDER_HEADER, ""))
-                        upload = self._store.receive_copy(name, size, sender, used_s)
+                        upload = self._store.receive_copy(name, size, sender, used_utc)
                         return await self.fill(upload, response.content)
                     if response.status != HTTPStatus.NOT_FOUND:
                         problem = port.error(f"{port.name} does not send the files {name}: {response.status}")
@@ -203,7 +203,7 @@ class Copies:
     async def listing(self) -> bytes:
         """A line with the name and the time of last use for each archive."""
         archives = await asyncio.to_thread(self._store.all)
-        return "".join(f"{name} {used_s}\n" for name, used_s, _ in archives).encode()
+        return "".join(f"{name} {used_utc}\n" for name, used_utc, _ in archives).encode()
 
     async def keep_complete(self, report: Callable[[Comparison], object]) -> None:
         """Compare with the other schedulers, and fetch what is missing here. Runs until cancelled."""
@@ -238,7 +238,7 @@ class Copies:
         on_their_way = {*self._arriving, *self._copying}
         # List our own archives first. Otherwise an archive that arrives in between would seem to be missing on the
         # other scheduler.
-        ours = {name: used_s for name, used_s, _ in await asyncio.to_thread(self._store.all)}
+        ours = {name: used_utc for name, used_utc, _ in await asyncio.to_thread(self._store.all)}
         on_their_way |= {*self._arriving, *self._copying}
         try:
             theirs = await self._listing_of(port)
@@ -262,7 +262,7 @@ class Copies:
 
     def _wanted(self, used_by_name: dict[str, float]) -> set[str]:
         """The names of the archives that have not expired."""
-        return {name for name, used_s in used_by_name.items() if not self._store.is_expired(used_s)}
+        return {name for name, used_utc in used_by_name.items() if not self._store.is_expired(used_utc)}
 
     async def _listing_of(self, port: FilesPort) -> dict[str, float]:
         """Raises Unavailable."""
@@ -272,10 +272,10 @@ class Copies:
             response.raise_for_status()
             try:
                 async for line in response.content:
-                    name, used_s = line.decode().split()
+                    name, used_utc = line.decode().split()
                     if not NAME.fullmatch(name) or len(listing) > count_max:
                         raise ValueError(name)
-                    listing[name] = float(used_s)
+                    listing[name] = float(used_utc)
             except ValueError:
                 raise Unavailable(f"the list of files on {port.name} is damaged, or too long for files_max") from None
         return listing

@@ -29,10 +29,10 @@ class Tombstones:
                 return Deletion(reason, (self._directory / reason / name).stat().st_mtime)
         return None
 
-    def cleaned_at_s(self, name: str) -> float | None:
+    def cleaned_at_utc(self, name: str) -> float | None:
         """When `taskd clean` has deleted an archive, if it has."""
         deletion = self.get(name)
-        return deletion.at_s if deletion is not None and deletion.reason == "cleaned" else None
+        return deletion.at_utc if deletion is not None and deletion.reason == "cleaned" else None
 
     def add(self, name: str, deletion: Deletion) -> None:
         """Never raises: a disk that is too full for a tombstone must not stop the deletions that make room."""
@@ -42,7 +42,7 @@ class Tombstones:
             self._directory.mkdir(mode=0o700, exist_ok=True)
             path.parent.mkdir(exist_ok=True)
             path.touch()
-            os.utime(path, (deletion.at_s, deletion.at_s))
+            os.utime(path, (deletion.at_utc, deletion.at_utc))
 
     def remove(self, name: str) -> None:
         for reason in _REASONS:

@@ -39,11 +39,14 @@ class Manifest(Struct, frozen=True):
     sha256: str
 
 
-def head(manifest: Manifest, made_s: float) -> bytes:
+def head(manifest: Manifest, made_utc: float) -> bytes:
     """The bytes before the database."""
     text = msgspec.json.format(msgspec.json.encode(manifest)) + b"\n"
     return (
-        _member(_MANIFEST, len(text), made_s) + text + _padding(len(text)) + _member(DATABASE, manifest.bytes, made_s)
+        _member(_MANIFEST, len(text), made_utc)
+        + text
+        + _padding(len(text))
+        + _member(DATABASE, manifest.bytes, made_utc)
     )
 
 
@@ -52,10 +55,10 @@ def tail(manifest: Manifest) -> bytes:
     return _padding(manifest.bytes) + bytes(2 * tarfile.BLOCKSIZE)
 
 
-def _member(name: str, size: int, made_s: float) -> bytes:
+def _member(name: str, size: int, made_utc: float) -> bytes:
     info = tarfile.TarInfo(name)
     info.size = size
-    info.mtime = int(made_s)
+    info.mtime = int(made_utc)
     info.mode = 0o600
     return info.tobuf(tarfile.GNU_FORMAT)
 

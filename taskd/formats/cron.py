@@ -26,21 +26,21 @@ _VALUE_COUNTS = {"minutes": 60, "hours": 24, "days": 31, "months": 12, "days of 
 EXAMPLE = "'30 2 * * *' is 02:30 every night: minute, hour, day, month, day of the week"
 
 
-def next_after(pattern: str, zone: str, moment_s: float) -> float | None:
-    """The first matching time after `moment_s`, both in UTC seconds.
+def next_after(pattern: str, zone: str, moment_utc: float) -> float | None:
+    """The first matching time after `moment_utc`, both in UTC seconds.
 
     A time of day that a clock change skips moves to the end of the gap. A time that occurs twice matches the first time
     only. Returns None if no time matches, or if this version does not understand the pattern or the zone.
     """
     try:
-        return find_next(pattern, zone, moment_s)
+        return find_next(pattern, zone, moment_utc)
     except ValueError:
         return None
 
 
-def find_next(pattern: str, zone: str, moment_s: float) -> float:
+def find_next(pattern: str, zone: str, moment_utc: float) -> float:
     """Like `next_after`, but raises ValueError instead of returning None."""
-    start = datetime.fromtimestamp(moment_s, find_zone(zone))
+    start = datetime.fromtimestamp(moment_utc, find_zone(zone))
     fields = pattern.split()
     if pattern in INSTEAD:
         raise ValueError(f"write '{INSTEAD[pattern]}' instead of {pattern}")
@@ -54,7 +54,7 @@ def find_next(pattern: str, zone: str, moment_s: float) -> float:
         fields[0] = fields[0].replace("*", "0-59")  # A star in the minutes would also make cronsim use elapsed time.
     try:
         moments = (found.timestamp() for found in CronSim(" ".join(fields), start))
-        return next(found_s for found_s in moments if found_s > moment_s)
+        return next(found_utc for found_utc in moments if found_utc > moment_utc)
     except (CronSimError, StopIteration) as error:
         problem = str(error).lower() or "it never comes"
         raise ValueError(f"{pattern!r} names no time ({problem}). Example: {EXAMPLE}") from None

@@ -1,4 +1,4 @@
-"""Reads and writes durations and times as people write them. Pure: the clock is passed as `now_s`.
+"""Reads and writes durations and times as people write them. Pure: the clock is passed as `now_utc`.
 
 Durations are seconds, times are UTC seconds since 1970. All functions that read text raise ValueError,
 which says what is wrong and what is allowed.
@@ -13,7 +13,7 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from taskd.formats.sizes import NUMBER
 
 DURATION_S_MAX = 10 * 366 * 86400.0  # Ten years. Longer values are typing errors.
-INSTANT_S_MAX = 1e11  # The year 5138. Later values are probably milliseconds.
+INSTANT_UTC_MAX = 1e11  # The year 5138. Later values are probably milliseconds.
 
 # Each unit at most once, from long to short: "1h1h" and "5s 3h" are probably mistakes.
 _UNITS = ("w(?:eeks?)?", "d(?:ays?)?", "h(?:ours?)?", "(?:min(?:ute)?s?|m(?!s))", "(?:sec(?:ond)?s?|s)", "ms")
@@ -39,14 +39,14 @@ def duration_s(text: str) -> float:
     return _bounded(seconds, DURATION_S_MAX, text, "a duration", "ten years")
 
 
-def retry_after_s(text: str, now_s: float) -> float:
+def retry_after_s(text: str, now_utc: float) -> float:
     """Seconds from a duration, or until an HTTP date, as in the header Retry-After (RFC 9110, section 10.2.3)."""
     if not text.endswith(" GMT"):
         return duration_s(text)
     from email.utils import parsedate_to_datetime  # noqa: PLC0415  # Its import takes 10 ms.
 
     try:
-        return max(0.0, parsedate_to_datetime(text).timestamp() - now_s)
+        return max(0.0, parsedate_to_datetime(text).timestamp() - now_utc)
     except OverflowError:
         raise ValueError(f"{text!r} is not a date") from None
 
@@ -81,7 +81,7 @@ def format_duration(seconds: float) -> str:
 # -- Times -------------------------------------------------------------------------------------------------------------
 
 
-def instant_s(text: str, now_s: float, zone: tzinfo | None = UTC) -> float:
+def instant_utc(text: str, now_utc: float, zone: tzinfo | None = UTC) -> float:
     """UTC seconds from ISO 8601 ("2026-03-01T09:00:00+01:00", "2026-03-01 09:00", "2026-03-01"), "@1767225600" (seconds
     since 1970), "now", "+1h30m", "today 18:00", "tomorrow 09:00", "03:00" (the next one).
 
@@ -90,16 +90,16 @@ def instant_s(text: str, now_s: float, zone: tzinfo | None = UTC) -> float:
     stripped = text.strip()
     lowered = stripped.lower()
     if lowered == "now":
-        return now_s
+        return now_utc
     if lowered.startswith("+"):
-        return _bounded(now_s + duration_s(lowered[1:]), INSTANT_S_MAX, text, "an instant", "the year 5138")
+        return _bounded(now_utc + duration_s(lowered[1:]), INSTANT_UTC_MAX, text, "an instant", "the year 5138")
     if lowered.startswith("@"):
         if _SECONDS.fullmatch(lowered[1:]) is None:
             raise ValueError(f"{text!r} is not an instant: after @ come seconds since 1970")
-        return _bounded(float(lowered[1:]), INSTANT_S_MAX, text, "an instant", "the year 5138")
+        return _bounded(float(lowered[1:]), INSTANT_UTC_MAX, text, "an instant", "the year 5138")
     found = _DAY_WORD.fullmatch(lowered) if lowered else None
     try:
-        moment = datetime.fromisoformat(stripped) if found is None else _on_day(found, now_s, zone)
+        moment = datetime.fromisoformat(stripped) if found is None else _on_day(found, now_utc, zone)
         if moment.tzinfo is None and zone is not None:
             moment = moment.replace(tzinfo=zone)
         seconds = moment.timestamp()
@@ -112,10 +112,10 @@ def instant_s(text: str, now_s: float, zone: tzinfo | None = UTC) -> float:
     return seconds
 
 
-def past_instant_s(text: str, now_s: float) -> float:
+def past_instant_utc(text: str, now_utc: float) -> float:
     """UTC seconds from a duration before now, such as "30d", or from a time in ISO 8601 with its zone."""
     try:
-        return now_s - duration_s(text)
+        return now_utc - duration_s(text)
     except ValueError:
         pass  # It may be a date.
     require_zone(text)
@@ -134,12 +134,12 @@ def lacks_zone(text: str) -> bool:
         return False
 
 
-def in_local_zone(text: str, now_s: float) -> str:
+def in_local_zone(text: str, now_utc: float) -> str:
     """A time that lacks a zone, in ISO 8601 with this machine's offset. Other text stays, also if it is wrong."""
     if not lacks_zone(text):
         return text
     try:
-        return datetime.fromtimestamp(instant_s(text, now_s, None), UTC).astimezone().isoformat()
+        return datetime.fromtimestamp(instant_utc(text, now_utc, None), UTC).astimezone().isoformat()
     except (ValueError, OverflowError, OSError):
         return text
 
@@ -150,9 +150,9 @@ def require_zone(text: str) -> None:
         raise ValueError(f"{text!r} has no time zone: write 2026-03-01T09:00:00+01:00, or with Z for UTC")
 
 
-def _on_day(found: re.Match[str], now_s: float, zone: tzinfo | None) -> datetime:
+def _on_day(found: re.Match[str], now_utc: float, zone: tzinfo | None) -> datetime:
     day, *clock = found.groups()
-    now = datetime.fromtimestamp(now_s, zone).replace(tzinfo=None)
+    now = datetime.fromtimestamp(now_utc, zone).replace(tzinfo=None)
     hour, minute, second = (int(part or 0) for part in clock)
     moment = now.replace(hour=hour, minute=minute, second=second, microsecond=0)
     is_next_day = day == "tomorrow" or (day is None and moment <= now)

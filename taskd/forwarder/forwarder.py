@@ -70,7 +70,7 @@ class Forwarder:
         self._is_replicated = is_replicated
         self._say = say
         self._submitted = 0
-        self._next_report_s = 0.0
+        self._next_report_at = 0.0
 
     async def run(self) -> None:
         """Forward tasks until SIGTERM or Ctrl-C. Raises ConfigError for a problem that needs an administrator."""
@@ -109,10 +109,10 @@ class Forwarder:
             await asyncio.sleep(AGAIN_S)
 
     def _report(self) -> None:
-        if self._submitted and time.monotonic() >= self._next_report_s:
+        if self._submitted and time.monotonic() >= self._next_report_at:
             self._say(f"submitted tasks: {self._submitted}")
             self._submitted = 0
-            self._next_report_s = time.monotonic() + REPORT_S
+            self._next_report_at = time.monotonic() + REPORT_S
 
     async def _forward(self, database: Connection) -> bool:
         """Submit all tasks in the table. Returns false if some rows stay until their tasks have a second copy."""

@@ -53,7 +53,7 @@ class ManagerThread:
         self._may_run_twice = may_run_twice
         self._process_id = os.getpid()
         self._streams: list[ResultStream[Result]] = []
-        self._paused_until_s = 0.0  # No stream is opened before this monotonic time.
+        self._paused_until = 0.0  # No stream is opened before this monotonic time.
         self._has_explained = False
         self._has_submitted = False
         self._open: dict[str, CallBatch] = {}  # the batches whose task has not ended, by task id
@@ -218,7 +218,7 @@ class ManagerThread:
             self._close_streams(open_streams)
             self._add_streams(groups_of(chain.from_iterable(stream.missing for stream in open_streams)))
         for stream in [*self._streams]:
-            if time.monotonic() >= self._paused_until_s:
+            if time.monotonic() >= self._paused_until:
                 self._try(stream, stream.open)
 
     def _cancel_tasks(self, batches: list[CallBatch], cancels_queued: bool) -> None:
@@ -238,9 +238,9 @@ class ManagerThread:
             may_sleep = bool(self._open) and not has_work
             self._wakeup_socket = writer if may_sleep else None
         timeout_s = self._sleep_s() if may_sleep else 0.0
-        asleep_s = time.monotonic()
+        fell_asleep_at = time.monotonic()
         ready = readable(self._streams, timeout_s, reader)
-        if timeout_s == SILENCE_S and not ready and time.monotonic() - asleep_s >= SILENCE_S:
+        if timeout_s == SILENCE_S and not ready and time.monotonic() - fell_asleep_at >= SILENCE_S:
             self._explain_waiting()
         for stream in ready:
             for result in self._try(stream, stream.read) or ():
@@ -304,7 +304,7 @@ class ManagerThread:
             return call()
         except ApiError as error:
             if error.code == "overloaded":
-                self._paused_until_s = time.monotonic() + FULL_DELAY_S
+                self._paused_until = time.monotonic() + FULL_DELAY_S
             else:
                 self._close_streams([stream])
                 self._on_rejected(stream.missing, error)
@@ -327,7 +327,7 @@ class ManagerThread:
             return
         if is_new_task:
             batch.task_id = ""
-        self._paused_until_s = time.monotonic() + RESUBMIT_PAUSE_S * (batch.submissions - 1)
+        self._paused_until = time.monotonic() + RESUBMIT_PAUSE_S * (batch.submissions - 1)
         self._enqueue(batch)
 
     def _finish(self, batch: CallBatch, ending: Outcomes | BaseException | None) -> None:

@@ -33,7 +33,7 @@ class MapCalls:
         self._pickle_call = pickle_call
         self._manager = manager
         self._sizer = sizer
-        self._end_s = None if timeout_s is None else time.monotonic() + timeout_s
+        self._deadline = None if timeout_s is None else time.monotonic() + timeout_s
         self._error: BaseException | None = None  # from an item that could not be pickled; no item is read after it
         self._batch_ended = threading.Condition(manager.lock)  # Its lock guards the attributes below.
         self._unsent: deque[PickledCall] = deque()
@@ -129,4 +129,4 @@ class MapCalls:
                 batch.cancel()
 
     def _time_left_s(self) -> float | None:
-        return None if self._end_s is None else self._end_s - time.monotonic()
+        return None if self._deadline is None else self._deadline - time.monotonic()

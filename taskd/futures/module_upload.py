@@ -51,16 +51,12 @@ class OwnModules:
         self._archive: Blob | None = None
         self._loaded: dict[str, int] = {}
         self._module_count = 0
-        self._checked_s = -math.inf
+        self._checked_at = -math.inf
 
     def archive(self) -> Blob:
         """The current archive. Raises TooLarge, ModuleNotFoundError."""
-        now_s = time.monotonic()
-        if (
-            self._archive is None
-            or len(sys.modules) != self._module_count
-            or now_s - self._checked_s > CHECK_INTERVAL_S
-        ):
+        now = time.monotonic()
+        if self._archive is None or len(sys.modules) != self._module_count or now - self._checked_at > CHECK_INTERVAL_S:
             self._module_count = len(sys.modules)
             loaded = own_modules(sys.modules)
             if self._project_root:
@@ -69,7 +65,7 @@ class OwnModules:
                 data = pack(loaded if self._ship is True else self._ship or ())
                 self._archive = Blob(hashlib.sha256(data).hexdigest(), data)
                 self._loaded = loaded
-            self._checked_s = now_s
+            self._checked_at = now
         return self._archive
 
     def _outside_of_project(self, loaded: dict[str, int]) -> dict[str, int]:

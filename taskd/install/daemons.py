@@ -67,8 +67,8 @@ class ServiceDaemons:
             return False
         age_s = time.monotonic() - int(started_us) / 1e6
         # The time of the inode, because tar and rsync keep the old time of the content.
-        change_times_s = [max(file.lstat().st_ctime, file.stat().st_ctime) for file in files if os.path.exists(file)]
-        return any(0 <= time.time() - changed_s < age_s for changed_s in change_times_s)
+        change_times_utc = [max(file.lstat().st_ctime, file.stat().st_ctime) for file in files if os.path.exists(file)]
+        return any(0 <= time.time() - changed_utc < age_s for changed_utc in change_times_utc)
 
     def _last_logged(self, role: str) -> str:
         """The last line that the daemon has logged since its last start; empty if it cannot be read."""

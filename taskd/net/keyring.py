@@ -22,7 +22,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from taskd.errors import ConfigError, Refused
-from taskd.formats.values import format_instant, instant_s
+from taskd.formats.values import format_instant, instant_utc
 from taskd.net.tls import Credentials, Key, SchedulerKey, base64_text, parse_base64, parse_key
 from taskd.protocol.messages import NodeInfo, Role
 from taskd.system.private_files import read_private, save_private
@@ -54,12 +54,12 @@ class Replaced(Struct, frozen=True):
 
 
 class Keys(Struct, frozen=True):
-    """The content of a key file. `until_s`: until when the previous key is accepted, UTC. `replaced`: earlier keys of
+    """The content of a key file. `until_utc`: until when the previous key is accepted. `replaced`: earlier keys of
     this cluster, latest first."""
 
     current: Key
     previous: Key | None = None
-    until_s: float = 0.0
+    until_utc: float = 0.0
     replaced: tuple[Replaced, ...] = ()
 
     @property
@@ -72,7 +72,7 @@ class Keys(Struct, frozen=True):
         """The text of the file. Secret. One line, and one more each for a previous key and for replaced keys."""
         lines = [self.current.text]
         if self.previous is not None:
-            lines.append(f"{_PREVIOUS}{format_instant(self.until_s)} {self.previous.text}")
+            lines.append(f"{_PREVIOUS}{format_instant(self.until_utc)} {self.previous.text}")
         if self.replaced:
             lines.append(_REPLACES + " ".join(key.text for key in self.replaced))
         return "\n".join(lines)
@@ -92,27 +92,27 @@ class Keys(Struct, frozen=True):
         """All keys in the form that is kept after they are replaced, the current one first."""
         return (*(Replaced.of(key) for key in (self.current, self.previous) if key is not None), *self.replaced)
 
-    def followed_by(self, key: Key, until_s: float | None) -> Keys:
-        """The content after a change to `key`. The current key is accepted until `until_s`; None: it is no longer
+    def followed_by(self, key: Key, until_utc: float | None) -> Keys:
+        """The content after a change to `key`. The current key is accepted until `until_utc`; None: it is no longer
         accepted."""
-        if until_s is None:
+        if until_utc is None:
             return Keys(key, replaced=self._all[:REPLACED_MAX])
-        return Keys(key, self.current, until_s, self._all[1:][:REPLACED_MAX])
+        return Keys(key, self.current, until_utc, self._all[1:][:REPLACED_MAX])
 
     def without_previous(self) -> Keys:
         """The same content after the previous key has expired: that key joins the replaced keys."""
         return Keys(self.current, replaced=self._all[1:][:REPLACED_MAX])
 
-    def valid(self, now_s: float) -> tuple[Key, ...]:
+    def valid(self, now_utc: float) -> tuple[Key, ...]:
         """The keys that are accepted at this time, the current one first."""
-        if self.previous is not None and now_s < self.until_s:
+        if self.previous is not None and now_utc < self.until_utc:
             return (self.current, self.previous)
         return (self.current,)
 
-    def signing_secrets(self, now_s: float) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
+    def signing_secrets(self, now_utc: float) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
         """The signing secrets of the accepted keys, and those of the replaced keys. A worker has none."""
         secrets = tuple(key.signing_secret for key in self._all if key.signing_secret)
-        count = len(self.valid(now_s))
+        count = len(self.valid(now_utc))
         return secrets[:count], secrets[count:]
 
     def of_workers(self) -> Keys:
@@ -120,7 +120,7 @@ class Keys(Struct, frozen=True):
         previous = self.previous
         old = _of_workers(previous) if previous is not None else None
         replaced = tuple(Replaced(key.fingerprint) for key in self.replaced)
-        return Keys(_of_workers(self.current), old, self.until_s, replaced)
+        return Keys(_of_workers(self.current), old, self.until_utc, replaced)
 
     def save(self, path: Path, *, force: bool = False) -> None:
         """Write the key file. Raises ConfigError if it has other content, unless `force`."""
@@ -146,13 +146,13 @@ def parse_keys(text: str) -> Keys:
             "and nothing else"
         )
     try:
-        until_s = instant_s(until, 0.0)
+        until_utc = instant_utc(until, 0.0)
     except ValueError as error:
         raise ConfigError(f"the time until which the previous key is accepted cannot be read: {error}") from None
     found = parse_key(previous)
     if isinstance(found, SchedulerKey) != isinstance(current, SchedulerKey):
         raise ConfigError("the current and the previous key must be of the same kind")
-    return Keys(current, found, until_s, replaced)
+    return Keys(current, found, until_utc, replaced)
 
 
 def _parse_replaced(line: str) -> tuple[Replaced, ...]:
@@ -210,7 +210,7 @@ class KeyRing:
         """How long the previous key is still accepted. None if no previous key is accepted."""
         if self.keys.previous is None:
             return None
-        left_s = self.keys.until_s - self._utc()
+        left_s = self.keys.until_utc - self._utc()
         return left_s if left_s > 0 else None
 
     def to_dial(self, offered: tuple[str, ...]) -> Credentials:

@@ -185,15 +185,15 @@ class TaskRow(Part, frozen=True):
 
 class NodeRow(Part, frozen=True):
     """What the cluster remembers of a node across restarts: as JSON, the value of a MetadataRow of the kind "node". A
-    row without roles means that the node was forgotten at `seen_s`."""
+    row without roles means that the node was forgotten at `seen_utc`."""
 
     node_id: Unsigned
     name: Name
     roles: tuple[Role, ...]
     drain_reason: Text | None  # None: not drained
-    seen_s: float
+    seen_utc: float
     has_stopped: bool = False  # the node is disconnected because it was stopped on purpose
-    excused_until_s: Moment = 0.0  # from the node's last offer
+    excused_until_utc: Moment = 0.0  # from the node's last offer
     version_vector: tuple[CommitId, ...] = ()  # of a scheduler: it has at least these commits
 
 
@@ -293,7 +293,7 @@ class Offer(Part, frozen=True):
     closed: Text = ""
     withheld_gpus: Unsigned = 0  # GPUs that no task can use now, and that are therefore not in `capacity`.
     # If the worker is stopped now, nobody misses it before this time (UTC), because it is paused or outside its hours.
-    excused_until_s: Moment = 0.0
+    excused_until_utc: Moment = 0.0
     closed_by: ClosedBy = ""
     task_user: Name = ""  # the user of handlers, and of commands unless they run as lent users or as their submitters
     withheld_because: Text = ""  # Follows the words "GPUs are", such as "in use outside taskd by python".
@@ -322,7 +322,7 @@ class Problem(Part, frozen=True):
     """A current fault that a person should repair. `advice` has the command to type.
 
     `kind` and `subject` identify the problem while its text changes. `subject` is the module, path or machine that the
-    problem is about, if a node can have several problems of this kind. `since_s` is set by daemon/status/problems.py.
+    problem is about, if a node can have several problems of this kind. `since_utc` is set by daemon/status/problems.py.
     `detail` is only shown to administrators and to the user `owner`.
     """
 
@@ -330,7 +330,7 @@ class Problem(Part, frozen=True):
     text: ProblemWords
     advice: ProblemWords
     subject: ProblemWords = ""
-    since_s: Moment = 0.0
+    since_utc: Moment = 0.0
     detail: ProblemWords = ""
     owner: Name = ""
 
@@ -421,7 +421,7 @@ class CheckpointCopy(Part, frozen=True):
     packs: Annotated[tuple[ArchiveName, ...], Meta(max_length=PACKS_MAX)]
     output: ArchiveName  # a CopiedOutput
     size_bytes: Annotated[int, Meta(ge=0, le=1 << 53)]  # of the index and the packs
-    taken_s: Moment
+    taken_utc: Moment
     ran_s: Moment  # for how long the command had run by then
     is_final: bool  # The command had ended.
 
@@ -463,7 +463,7 @@ class AttemptStarted(Part, frozen=True):
     """A worker started an attempt. Sent again when its progress, its copies or its memory change."""
 
     key: AttemptKey
-    started_s: Moment  # 0 while the worker has no process for it, for example while it gets its files
+    started_utc: Moment  # 0 while the worker has no process for it, for example while it gets its files
     progress: AttemptProgress | None = None
     copies: CopyStatus | None = None  # None: nothing new
     memory_bytes: Unsigned = 0  # its peak in the last minutes; 0 if it has always been small
@@ -474,8 +474,8 @@ class AttemptEnded(Part, frozen=True):
 
     key: AttemptKey
     outcome: Annotated[int, Meta(ge=0, le=255)]
-    started_s: Moment  # 0 if the attempt never started.
-    ended_s: Moment
+    started_utc: Moment  # 0 if the attempt never started.
+    ended_utc: Moment
     report: bytes = b""
 
 
@@ -494,17 +494,17 @@ class Hello(Message, frozen=True):
 
 
 class Ping(Message, frozen=True):
-    """Asks for a Pong, and shows that the sender is alive. `sent_s` is the sender's clock, UTC."""
+    """Asks for a Pong, and shows that the sender is alive. `sent_utc` is the sender's clock, UTC."""
 
     number: Unsigned
-    sent_s: Moment
+    sent_utc: Moment
 
 
 class Pong(Message, frozen=True):
-    """Answers the Ping with this number. `sent_s` is the clock of the answering node, to estimate the difference."""
+    """Answers the Ping with this number. `sent_utc` is the clock of the answering node, to estimate the difference."""
 
     number: Unsigned
-    sent_s: Moment
+    sent_utc: Moment
 
 
 class Goodbye(Message, frozen=True):

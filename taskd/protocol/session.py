@@ -270,7 +270,7 @@ class PeerSession:
         round_trip_s = now - sent
         # The peer read its clock at some time during the round trip. Half-way is the best guess (RFC 5905, without its
         # filters).
-        self._round_trips.append((round_trip_s, message.sent_s - (sent_utc + round_trip_s / 2)))
+        self._round_trips.append((round_trip_s, message.sent_utc - (sent_utc + round_trip_s / 2)))
         del self._round_trips[:-ROUND_TRIPS_KEPT]
         self.round_trip_s, self.clock_offset_s = min(self._round_trips)
 

@@ -124,10 +124,10 @@ def _is_unicode(text: str) -> bool:
 
 
 def ended(
-    key: AttemptKey, outcome: Outcome, report: Report, started_s: float = 0.0, ended_s: float | None = None
+    key: AttemptKey, outcome: Outcome, report: Report, started_utc: float = 0.0, ended_utc: float | None = None
 ) -> AttemptEnded:
-    """The end of an attempt. Times are UTC: `started_s` is 0 if it never started, `ended_s` defaults to now."""
-    return AttemptEnded(key, int(outcome), started_s, time.time() if ended_s is None else ended_s, encode(report))
+    """The end of an attempt. Times are UTC: `started_utc` is 0 if it never started, `ended_utc` defaults to now."""
+    return AttemptEnded(key, int(outcome), started_utc, time.time() if ended_utc is None else ended_utc, encode(report))
 
 
 def not_started(key: AttemptKey, error: ErrorInfo) -> AttemptEnded:

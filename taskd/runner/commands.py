@@ -217,14 +217,14 @@ class CommandRunner:
     def resume(self) -> list[RunningAttempt]:
         """Take over the attempts that an earlier worker started, including those that have ended since."""
         found = []
-        for name, (kept, started_s) in held_notes(self._supervisor).items():
+        for name, (kept, started_utc) in held_notes(self._supervisor).items():
             self._running[name] = self._output.resumed(kept.key)
             self._running[name].keeps_short = kept.spec.resumes
             self._running[name].author = OutputAuthor(owner_digest(kept.spec.owner, kept.spec.origin))
             if _prints_result(kept.spec):
                 self._printing_results.add(name)
             self._supervisor.resume(name, self)
-            found.append(RunningAttempt(kept.key, kept.spec, started_s))
+            found.append(RunningAttempt(kept.key, kept.spec, started_utc))
         return found
 
     # -- What the supervisor reports -----------------------------------------------------------------------------------
@@ -232,22 +232,22 @@ class CommandRunner:
     def on_began(self, began: ProcessBegan) -> None:
         """See ProcessOwner."""
         if (capture := self._running.get(began.name)) is not None:
-            started = AttemptStarted(capture.key, began.started_s, began.progress, began.copies, began.memory_bytes)
+            started = AttemptStarted(capture.key, began.started_utc, began.progress, began.copies, began.memory_bytes)
             self._on_progress([started], [])
 
     def on_ended(self, end: ProcessEnded) -> None:
         """See ProcessOwner."""
-        self._finish(end.name, Outcome(end.outcome), decode_report(end.report), end.started_s, end.ended_s)
+        self._finish(end.name, Outcome(end.outcome), decode_report(end.report), end.started_utc, end.ended_utc)
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
         """See ProcessOwner."""
         if name in self._running:
             self._finish(name, Outcome.LOST, Report(error=error), 0.0, None)
 
-    def _finish(self, name: str, outcome: Outcome, report: Report, started_s: float, ended_s: float | None) -> None:
+    def _finish(self, name: str, outcome: Outcome, report: Report, started_utc: float, ended_utc: float | None) -> None:
         capture = self._running.pop(name)
-        if started_s and ended_s is not None:
-            capture.author = capture.author._replace(ran_s=ended_s - started_s)
+        if started_utc and ended_utc is not None:
+            capture.author = capture.author._replace(ran_s=ended_utc - started_utc)
         report = structs.replace(report, **capture.end()._asdict())
         for stream, error in capture.errors.items():
             warning = f"the worker could not read the {stream} of this attempt: {error.strerror}"
@@ -263,7 +263,7 @@ class CommandRunner:
             if advice and report.exit_code and symptom.search(report.stderr_tail):
                 report = structs.replace(report, warnings=(*report.warnings, advice))
         self._unwritten[capture.key] = capture
-        self._ends.add(ended(capture.key, outcome, report, started_s, ended_s))
+        self._ends.add(ended(capture.key, outcome, report, started_utc, ended_utc))
         if self._idle is not None and not self._running and not self._idle.done():
             self._idle.set_result(None)
 
@@ -334,4 +334,4 @@ def note(key: AttemptKey, spec: TaskSpec) -> Note:
 
 def held_notes(supervisor: SupervisorClient) -> dict[str, tuple[Note, float]]:
     """The attempts of an earlier worker by name, each with its start time."""
-    return {name: (_decode_note(held.note), held.started_s) for name, held in supervisor.held.items()}
+    return {name: (_decode_note(held.note), held.started_utc) for name, held in supervisor.held.items()}

@@ -103,7 +103,7 @@ class _RunningCall(Struct):
 
     task: asyncio.Task[CallResult]
     is_by_type: bool  # The URL comes from this worker's settings, so another worker has another service.
-    started_s: float
+    started_utc: float
     timer: asyncio.TimerHandle  # reports the call as started
     is_in_grace: bool = False  # The call was asked to stop.
 
@@ -168,12 +168,12 @@ class HttpRunner:
     def start(self, begins: list[Begin]) -> None:
         """Start these attempts."""
         loop = asyncio.get_running_loop()
-        started_s = time.time()
+        started_utc = time.time()
         for begin in begins:
             task = asyncio.create_task(self._calls.call(begin.key, begin.spec))
-            started = AttemptStarted(begin.key, started_s)
+            started = AttemptStarted(begin.key, started_utc)
             timer = loop.call_later(STARTED_AFTER_S, self._on_progress, [started], [])
-            self._running[begin.key] = _RunningCall(task, begin.spec.type != "http", started_s, timer)
+            self._running[begin.key] = _RunningCall(task, begin.spec.type != "http", started_utc, timer)
             task.add_done_callback(partial(self._done, begin.key))
 
     def terminate(self, key: AttemptKey) -> None:
@@ -200,7 +200,7 @@ class HttpRunner:
         running = self._running.pop(key)
         running.timer.cancel()
         if task.cancelled():
-            self._ends.add(ended(key, Outcome.EXCEPTION, Report(error=NO_ANSWER), running.started_s))
+            self._ends.add(ended(key, Outcome.EXCEPTION, Report(error=NO_ANSWER), running.started_utc))
             return
         call = task.result() if (error := task.exception()) is None else unexpected_failure(error)
         if running.is_in_grace and call.error is None:
@@ -215,7 +215,7 @@ class HttpRunner:
             is_final=call.status in _BAD_REQUEST,
         )
         outcome = _outcome_of(call, is_by_type=running.is_by_type)
-        self._ends.add(ended(key, outcome, report, 0.0 if outcome is Outcome.RETURNED else running.started_s))
+        self._ends.add(ended(key, outcome, report, 0.0 if outcome is Outcome.RETURNED else running.started_utc))
 
 
 def unexpected_failure(error: BaseException) -> CallResult:

@@ -199,7 +199,7 @@ class PythonRunner:
         """`files` are the open archives of a task, by name. Raises OSError, and what `_kind_of` raises."""
         kind = self._kind_of(spec)
         staying = [process for process in self.processes if not process.is_leaving]
-        free = sorted((process for process in staying if process.begin is None), key=attrgetter("started_s"))
+        free = sorted((process for process in staying if process.begin is None), key=attrgetter("started_utc"))
         for process in reversed(free):  # Prefer the most recently used process.
             if process.kind == kind:
                 return process
@@ -227,7 +227,7 @@ class PythonProcess:
         self._has_hung = False
         self._error: ErrorInfo | None = None  # why the worker has killed the process
         self._answer_count = 0
-        self.started_s = 0.0  # when the last attempt started
+        self.started_utc = 0.0  # when the last attempt started
         self._owner = owner
         self._loop = asyncio.get_running_loop()
         self.gone = self._loop.create_future()
@@ -244,8 +244,8 @@ class PythonProcess:
     def make(self, begin: Begin, files: list[int]) -> None:
         """Make the calls of an attempt. This method takes ownership of the open `files`."""
         self.begin = begin
-        self.started_s = time.time()
-        started = AttemptStarted(begin.key, self.started_s)
+        self.started_utc = time.time()
+        started = AttemptStarted(begin.key, self.started_utc)
         self._set_timer(STARTED_AFTER_S, partial(self._owner.on_progress, [started], []))
         variables = self._owner.context.environment(begin.key.without_signature, begin.spec.entry)
         files_socket, secret = self._owner.files
@@ -325,14 +325,14 @@ class PythonProcess:
             report = structs.replace(report, result=_encode_json(result))
         written = written._replace(stderr_tail=written.stderr_tail[-OUTPUT_TAIL_BYTES:])
         report = structs.replace(report, **written._asdict())
-        self._owner.ends.add(ended(key, outcome, report, self.started_s))
+        self._owner.ends.add(ended(key, outcome, report, self.started_utc))
 
     # -- Exit ----------------------------------------------------------------------------------------------------------
 
     def on_began(self, began: ProcessBegan) -> None:
         """See ProcessOwner. The first attempt of the process reports the progress of its setup."""
         if self.begin is not None and began.progress is not None:
-            self._owner.on_progress([AttemptStarted(self.begin.key, self.started_s, began.progress)], [])
+            self._owner.on_progress([AttemptStarted(self.begin.key, self.started_utc, began.progress)], [])
 
     def on_ended(self, end: ProcessEnded) -> None:
         """See ProcessOwner."""

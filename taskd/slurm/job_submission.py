@@ -125,8 +125,8 @@ def _in_parts(hosts: Sequence[str]) -> Iterator[str]:
 def _start_fields(options: GivenOptions, name: str) -> Json:
     """The fields that decide when the job may start."""
     fields: Json = {"at": options.get(opt.BEGIN) or 0}
-    if deadline_s := options.get(opt.DEADLINE):
-        fields["deadline"] = deadline_s - (options.get(opt.TIME) or 0) - time.time()
+    if deadline_utc := options.get(opt.DEADLINE):
+        fields["deadline"] = deadline_utc - (options.get(opt.TIME) or 0) - time.time()
         if fields["deadline"] <= 0:
             raise InvalidRequest("the job cannot end before its --deadline: move that, or shorten --time")
     if dependencies := options.get(opt.DEPENDENCY):

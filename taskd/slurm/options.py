@@ -150,10 +150,10 @@ NODELIST = Option(
 )
 EXCLUDE = Option("exclude", "x", read=hostlist.expand, value="HOSTS", help="These machines must not run the job.")
 BEGIN = Option(
-    "begin", "b", read=values.instant_s, value="TIME", help="The earliest start: now+1hour, 16:00, 2027-01-20T12:34."
+    "begin", "b", read=values.instant_utc, value="TIME", help="The earliest start: now+1hour, 16:00, 2027-01-20T12:34."
 )
 DEADLINE = Option(
-    "deadline", read=values.instant_s, value="TIME", help="Give up if the job could no longer end by this time."
+    "deadline", read=values.instant_utc, value="TIME", help="Give up if the job could no longer end by this time."
 )
 DEPENDENCY = Option(
     "dependency",

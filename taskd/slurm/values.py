@@ -69,7 +69,7 @@ def time_limit_s(text: str) -> int:
     return limit_s
 
 
-def instant_s(text: str, *, is_past: bool = False) -> float:
+def instant_utc(text: str, *, is_past: bool = False) -> float:
     """Seconds since 1970 for `now+1hour`, `now-2days`, `16:00`, `4pm`, `tomorrow` or `2027-01-20T12:34`, in local time.
 
     A time without a date is the next such time, or with `is_past` that of today.
@@ -86,13 +86,13 @@ def instant_s(text: str, *, is_past: bool = False) -> float:
     if is_past and re.fullmatch(r"[0-9]{1,2}(:[0-9]{2})+", lowered):
         lowered = f"today {lowered}"
     try:
-        return values.instant_s(lowered, time.time(), None)
+        return values.instant_utc(lowered, time.time(), None)
     except ValueError:
         raise ValueError("write a time such as now+1hour, 16:00, tomorrow or 2027-01-20T12:34") from None
 
 
-def past_instant_s(text: str) -> float:
-    return instant_s(text, is_past=True)
+def past_instant_utc(text: str) -> float:
+    return instant_utc(text, is_past=True)
 
 
 def signal_number(text: str) -> int:
@@ -194,11 +194,11 @@ def instant_text(seconds: float | None, missing: str = "Unknown") -> str:
     return time.strftime(form, time.localtime(seconds))
 
 
-def _relative_form(seconds: float, now_s: float) -> str:
+def _relative_form(seconds: float, now_utc: float) -> str:
     from datetime import date
 
     day = date(*time.localtime(seconds)[:3])
-    today = date(*time.localtime(now_s)[:3])
+    today = date(*time.localtime(now_utc)[:3])
     days_ahead = (day - today).days
     if day.year != today.year:
         return f"{day.day} %b %Y"

@@ -41,7 +41,7 @@ class Query(Struct, frozen=True):
     array: bytes = b""  # only the entries of this array; otherwise no entries
     with_entries: bool = False  # also list the entries of all arrays
     only_arrays: bool = False
-    ended_after_s: float = 0.0  # leave out tasks that ended before this time
+    ended_after_utc: float = 0.0  # leave out tasks that ended before this time
 
 
 UNFINISHED = Query(states=tuple(state for state in TaskState if not state.is_final))
@@ -101,7 +101,7 @@ class Store(Protocol):
         """How many entries of an array have a row, by state; and the greatest number, None without entries."""
 
     async def ended_before(
-        self, time_s: float, old_commits: Sequence[CommitId], after: bytes
+        self, time_utc: float, old_commits: Sequence[CommitId], after: bytes
     ) -> tuple[list[bytes], bytes | None]:
         """Ids of tasks that can be purged, and where to continue: see core.effects.ReadOld."""
 
@@ -135,10 +135,10 @@ class Store(Protocol):
     async def list(self, query: Query) -> list[TaskRow]:
         """One page of tasks, newest first, however long the search takes."""
 
-    async def newest(self, owner: str, window_ms: int, now_s: float, *, only_arrays: bool = False) -> bytes | None:
+    async def newest(self, owner: str, window_ms: int, now_utc: float, *, only_arrays: bool = False) -> bytes | None:
         """The task, or array, that this owner submitted last. Its id may contain the start of a window of this
         many milliseconds instead of its time of submission. Never an entry of an array or a `notify` task, and never a
-        task that was submitted well after `now_s` (UTC), when a clock was ahead."""
+        task that was submitted well after `now_utc` (UTC), when a clock was ahead."""
 
     def size_bytes(self) -> int:
         """Bytes on disk, including the write-ahead log. 0 if the database is not on this node's disk."""

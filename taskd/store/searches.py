@@ -67,7 +67,7 @@ async def newest_of(
     store: Store,
     owner: str,
     window_ms: int,
-    now_s: float,
+    now_utc: float,
     *,
     only_arrays: bool,
     submitted_last: Callable[[str, bytes, bytes], Awaitable[Sequence[bytes]]],
@@ -77,8 +77,8 @@ async def newest_of(
     The newest task has the greatest id, or an id that contains the start of the same window. The previous window is
     read too, because the clocks of nodes differ.
     """
-    latest_s = now_s + CLOCK_AHEAD_S_MAX
-    before = last_id_of(now_s + ID_AHEAD_S_MAX)
+    latest_utc = now_utc + CLOCK_AHEAD_S_MAX
+    before = last_id_of(now_utc + ID_AHEAD_S_MAX)
     found: list[bytes] = []
     limit = LAST_OF_LIST
     while not found:
@@ -86,12 +86,12 @@ async def newest_of(
         if not page:
             return None
         own = [row for row in page if row.type != NOTIFY and not row.id.startswith(DOCTOR_ID_START)]
-        found = [row.id for row in own if row.submitted_s <= latest_s]
+        found = [row.id for row in own if row.submitted_s <= latest_utc]
         before = page[-1].id
         limit = FUTURE_ROWS
     window = int.from_bytes(found[0][:6]) // window_ms
     for begin_ms in (window * window_ms, max(window - 1, 0) * window_ms):
         found += await submitted_last(owner, begin_ms.to_bytes(6), (begin_ms + 1).to_bytes(6))
     rows = [row for row in await store.rows(found) if is_array(row.id) or not only_arrays]
-    rows = [row for row in rows if row.submitted_s <= latest_s]
+    rows = [row for row in rows if row.submitted_s <= latest_utc]
     return max(rows, key=lambda row: (row.submitted_s, not is_array(row.id), row.id)).id

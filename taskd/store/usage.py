@@ -33,8 +33,8 @@ ASSUMED_SIZE = WorkerSize(1.0, 1.0, 0.0, {})
 class UsageQuery(Struct, frozen=True):
     """Which attempts to add up, and how to group them."""
 
-    since_s: float
-    until_s: float  # not in the future, because running attempts count until this time
+    since_utc: float
+    until_utc: float  # not in the future, because running attempts count until this time
     by: GroupBy
     owner: str = ""  # empty: all users
     workers: dict[int, WorkerSize] = {}  # by node id
@@ -72,7 +72,7 @@ class UsageSlice(Struct, frozen=True):
     """The sums of some tasks."""
 
     groups: dict[str | int, UsageSums]  # by the name of a user or queue, or by the node id of a worker
-    first_end_s: float | None  # the earliest end among these tasks, including those outside the query
+    first_end_utc: float | None  # the earliest end among these tasks, including those outside the query
     last_id: bytes | None  # The next slice starts after this id. None: there are no more tasks.
 
 
@@ -90,23 +90,23 @@ def add_up(rows: Iterable[UsageColumns], query: UsageQuery) -> UsageSlice:
     """Add up rows that are sorted by id, until they end or SLICE_BYTES are read. Raises msgspec.DecodeError if a row is
     damaged."""
     groups: defaultdict[str | int, UsageSums] = defaultdict(UsageSums)
-    first_end_s: float | None = None
+    first_end_utc: float | None = None
     last_id: bytes | None = None
     size_bytes = 0
     for task_id, owner, queue, type, finished_s, spec, record in rows:
         last_id = task_id
-        if finished_s and (first_end_s is None or finished_s < first_end_s):
-            first_end_s = finished_s
+        if finished_s and (first_end_utc is None or finished_s < first_end_utc):
+            first_end_utc = finished_s
         if spec is None or record is None or type == NOTIFY:
             continue
         reservation = _decode_reservation(spec)
         name = owner if query.by == "user" else queue
         sums = None
         for attempt in decode_record(record).attempts:
-            ended_s = attempt.ended_s or finished_s or query.until_s
-            if 0 < attempt.started_s < query.until_s and ended_s >= query.since_s and attempt.has_begun:
+            ended_utc = attempt.ended_utc or finished_s or query.until_utc
+            if 0 < attempt.started_utc < query.until_utc and ended_utc >= query.since_utc and attempt.has_begun:
                 sums = groups[attempt.worker if query.by == "machine" else name]
-                seconds = max(0.0, min(ended_s, query.until_s) - max(attempt.started_s, query.since_s))
+                seconds = max(0.0, min(ended_utc, query.until_utc) - max(attempt.started_utc, query.since_utc))
                 sums.attempts += 1
                 _add_reserved(sums, reservation, type, query.workers.get(attempt.worker), seconds)
                 _add_used(sums, attempt, seconds)
@@ -115,7 +115,7 @@ def add_up(rows: Iterable[UsageColumns], query: UsageQuery) -> UsageSlice:
         size_bytes += len(spec) + len(record)
         if size_bytes >= SLICE_BYTES:
             break
-    return UsageSlice(dict(groups), first_end_s, last_id)
+    return UsageSlice(dict(groups), first_end_utc, last_id)
 
 
 def _add_reserved(
@@ -145,7 +145,7 @@ def _add_used(sums: UsageSums, attempt: Attempt, seconds: float) -> None:
     """Count what the worker has measured. `seconds` is the part of the attempt that is within the query."""
     measured = decode_report(attempt.report)
     if measured.cpu_s > 0:
-        duration_s = attempt.ended_s - attempt.started_s
+        duration_s = attempt.ended_utc - attempt.started_utc
         # Only the sum is known, so the CPU time is spread evenly over the attempt.
         sums.cpu_used_s += measured.cpu_s * seconds / duration_s if duration_s > seconds else measured.cpu_s
     else:

@@ -40,7 +40,7 @@ Wanted = Mapping[msg.CacheKey, Mapping[str, int]]  # see `StartProcess.cached`
 
 
 class _StoredEntry(NamedTuple):
-    used_s: float  # UTC
+    used_utc: float
     path: str
     uid: int
     sizes: dict[str, int]  # in bytes. Entries with the same key in here share those bytes.
@@ -157,7 +157,7 @@ class WorkerCache:
         excess_bytes = sum(data.values()) - data_bytes_max
         for entry in unused:
             is_abandoned = entry.is_data and not entry.is_complete
-            is_expired = is_abandoned or entry.path in surplus or time.time() - entry.used_s > UNUSED_S_MAX
+            is_expired = is_abandoned or entry.path in surplus or time.time() - entry.used_utc > UNUSED_S_MAX
             if is_expired or (entry.is_data and excess_bytes > 0):
                 self._remove(entry)
                 holders.subtract(entry.sizes.keys())
@@ -172,11 +172,11 @@ class WorkerCache:
             in_use.update(f"{key.kind}-{_hash(key, uid, it.owner, it.origin)}" for it in needs for key in it.cached)
         counted: set[str] = set()
         found = []
-        for entry in sorted(entries, key=lambda entry: (entry.name in in_use, entry.used_s), reverse=True):
+        for entry in sorted(entries, key=lambda entry: (entry.name in in_use, entry.used_utc), reverse=True):
             size_bytes = sum(size for share, size in entry.sizes.items() if share not in counted)
             counted.update(entry.sizes)
             usage = DiskUsage(min(size_bytes, ENTRY_BYTES_MAX), entry.inodes)
-            found.append(StoredItem("cache entry", entry.name, Rank.CACHE, usage, entry.used_s, entry.name in in_use))
+            found.append(StoredItem("cache entry", entry.name, Rank.CACHE, usage, entry.used_utc, entry.name in in_use))
         return found
 
     def evict(self, items: Iterable[StoredItem]) -> None:
@@ -223,7 +223,7 @@ def _read_entry(entry: os.DirEntry[str]) -> _StoredEntry:
     is_data = entry.name.startswith("data-")
     return _StoredEntry(
         # A task can set the first time to the future, but not the second.
-        used_s=min(status.st_mtime, status.st_ctime),
+        used_utc=min(status.st_mtime, status.st_ctime),
         path=entry.path,
         uid=status.st_uid,
         sizes=(_read_parts(entry.path) if is_data else {}) or {entry.name: recorded.size_bytes if recorded else 0},

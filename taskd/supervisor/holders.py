@@ -48,10 +48,10 @@ class Holders:
 
     def last_use(self, name: str) -> LastUse:
         holder = self._holders[name]
-        until_s = time.time()
+        until_utc = time.time()
         with contextlib.suppress(OSError):
-            until_s = os.lstat(f"{self._path}/{name}").st_mtime
-        return LastUse(until_s, holder.boot_id != self._boot_id)
+            until_utc = os.lstat(f"{self._path}/{name}").st_mtime
+        return LastUse(until_utc, holder.boot_id != self._boot_id)
 
     def hold(self, name: str, attempt: str) -> None:
         """The command of an attempt starts in a directory."""

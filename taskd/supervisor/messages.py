@@ -290,7 +290,7 @@ class HeldProcess(SupervisorValue, frozen=True):
 
     name: str
     note: bytes
-    started_s: float
+    started_utc: float
 
 
 class Welcome(SupervisorMessage, frozen=True):
@@ -318,7 +318,7 @@ class ProcessBegan(SupervisorValue, frozen=True):
     """An attempt runs, or reports progress. Not sent for attempts that end within a moment."""
 
     name: str
-    started_s: float
+    started_utc: float
     progress: AttemptProgress | None = None
     copies: CopyStatus | None = None
     memory_bytes: int = 0  # see AttemptStarted
@@ -330,8 +330,8 @@ class ProcessEnded(SupervisorValue, frozen=True):
 
     name: str
     outcome: int  # an Outcome
-    started_s: float  # 0: it never started
-    ended_s: float
+    started_utc: float  # 0: it never started
+    ended_utc: float
     report: bytes  # msgpack of a Report without the output
 
 

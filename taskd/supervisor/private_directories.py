@@ -43,7 +43,7 @@ class KeptDirectory(Struct, array_like=True, gc=False):
     owner: str
     usage: DiskUsage
     ran_s: float  # how long its command ran
-    kept_s: float  # when its command ended, UTC
+    kept_utc: float  # when its command ended
     is_unsaved: bool = False  # see `Rank.UNSAVED`
 
 
@@ -214,15 +214,15 @@ class PrivateDirectories:
         in_use = {*self._in_use, *(self.find(DirectoryId(it.owner, it.origin, it.directory)) for it in needs)}
         found = []
         for name, it in self._kept.items():
-            rank = Rank.UNSAVED if it.is_unsaved and time.time() - it.kept_s < UNSAVED_S_MAX else Rank.RESULT
-            found.append(StoredItem("directory", name, rank, it.usage, it.kept_s, name in in_use, it.owner, it.ran_s))
+            rank = Rank.UNSAVED if it.is_unsaved and time.time() - it.kept_utc < UNSAVED_S_MAX else Rank.RESULT
+            found.append(StoredItem("directory", name, rank, it.usage, it.kept_utc, name in in_use, it.owner, it.ran_s))
         return found
 
     def evict(self, items: Iterable[StoredItem]) -> None:
         """Remove these directories, unless they were used after `items` has listed them."""
         for item in items:
             known = self._kept.get(item.name)
-            if known is not None and known.kept_s == item.used_s and item.name not in self._in_use:
+            if known is not None and known.kept_utc == item.used_utc and item.name not in self._in_use:
                 self.remove(item.name)
 
     def _measure_some(self) -> None:

@@ -109,7 +109,7 @@ class AssignmentEnded(SupervisorMessage, frozen=True):
     """The process and its descendants have ended, and its results are stored."""
 
     outcome: Outcome
-    ended_s: float
+    ended_utc: float
     report: Report
     kept: DiskUsage | None = None  # the size of the directory, if it is worth keeping
     lacks_room: bool = False  # True: the attempt could not start for lack of bytes or inodes.

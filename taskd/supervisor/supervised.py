@@ -64,7 +64,7 @@ class SupervisedProcess:
         on_end: Callable[[SupervisedProcess, msg.ProcessEnded], None],
     ) -> None:
         self.start = start
-        self.started_s = 0.0  # UTC. 0 until the process is assigned to a shim
+        self.started_utc = 0.0  # UTC. 0 until the process is assigned to a shim
         self.shim: ShimHandle | None = None
         self._files = files
         self._shims = shims
@@ -91,7 +91,7 @@ class SupervisedProcess:
         self._memory_bytes = 0  # the last peak that the shim has reported
         self._heard_at = 0.0  # when the shim last sent a message
         self._progress_before_block = NO_PROGRESS
-        self._slot_freed_s = 0.0  # when the command ended, if its delivery was reported. Later time is not its usage.
+        self._slot_freed_utc = 0.0  # when the command ended, if its delivery was reported. Later time is not its usage.
         self._metrics: dict[str, float] = {}  # Each report of progress has them.
         self._setup: SetupProgress | None = None  # None unless the shim prepares the command
         self._delivery: Delivery | None = None
@@ -151,7 +151,7 @@ class SupervisedProcess:
 
     def held(self) -> msg.HeldProcess:
         """What a new worker has to know about this attempt."""
-        return msg.HeldProcess(self.start.name, self.start.note, self.started_s)
+        return msg.HeldProcess(self.start.name, self.start.note, self.started_utc)
 
     def begin(self, key: ShimKey, cgroups: Cgroups | None, cache: WorkerCache) -> None:
         """Make the control group, and assign the process to a shim. Does nothing if it has already been ended."""
@@ -192,7 +192,7 @@ class SupervisedProcess:
             except OSError as error:
                 self.refuse(error_info(MACHINE_ERROR, f"the worker cannot start it: {error}"))
                 return
-            self.started_s = time.time()
+            self.started_utc = time.time()
             self._began_at = time.monotonic()
             self._free_at_start = self._room.measure().free
             self._setup = SetupProgress(self.shim.pid, time.monotonic())
@@ -246,19 +246,19 @@ class SupervisedProcess:
 
     def announce(self) -> None:
         """Report the start to the worker, unless the process has already ended."""
-        if self.started_s and not self._is_ending:
-            self._on_began(msg.ProcessBegan(self.start.name, self.started_s))
+        if self.started_utc and not self._is_ending:
+            self._on_began(msg.ProcessBegan(self.start.name, self.started_utc))
 
     def report_again(self) -> None:
         """Repeat what was last reported. A worker that misses the end of the setup would give the attempt up."""
         if (self._progress is not None or self._copies is not None or self._memory_bytes) and not self._is_ending:
             self._on_began(
-                msg.ProcessBegan(self.start.name, self.started_s, self._progress, self._copies, self._memory_bytes)
+                msg.ProcessBegan(self.start.name, self.started_utc, self._progress, self._copies, self._memory_bytes)
             )
 
     def _report(self, progress: AttemptProgress) -> None:
         self._progress = replace(progress, metrics=self._metrics)
-        self._on_began(msg.ProcessBegan(self.start.name, self.started_s, self._progress))
+        self._on_began(msg.ProcessBegan(self.start.name, self.started_utc, self._progress))
 
     @property
     def _is_blocked(self) -> bool:
@@ -323,9 +323,9 @@ class SupervisedProcess:
             if (self.start.returns_files and ended.report.files is None) or delivery.is_copying:
                 ended = delivery.given_up(reason, is_kept=not self._forfeits_directory)
             is_own_fault = self._has_filled_disk and ended.outcome is Outcome.PREEMPTED
-            self._abort(Outcome.EXCEPTION if is_own_fault else ended.outcome, ended.report, ended.ended_s)
+            self._abort(Outcome.EXCEPTION if is_own_fault else ended.outcome, ended.report, ended.ended_utc)
         else:
-            self._slot_freed_s = self._slot_freed_s or delivery.ended.ended_s
+            self._slot_freed_utc = self._slot_freed_utc or delivery.ended.ended_utc
             self._report(progress)
 
     def _signal(self, message: msg.TerminateProcess | msg.KillProcess) -> None:
@@ -371,7 +371,7 @@ class SupervisedProcess:
                 self._is_worth_keeping = message.kept is not None
                 self._lacks_room = message.lacks_room
                 self._free_bytes_needed = message.free_bytes_needed
-                self._finish(message.outcome, message.report, self._slot_freed_s or message.ended_s)
+                self._finish(message.outcome, message.report, self._slot_freed_utc or message.ended_utc)
             elif self._setup is not None:
                 self._on_setup_message(self._setup, message)
 
@@ -412,8 +412,8 @@ class SupervisedProcess:
             )
             self._abort(Outcome.EXCEPTION, Report(error=problem))
 
-    def _abort(self, outcome: Outcome, report: Report, ended_s: float = 0.0) -> None:
-        """End the attempt without the help of a shim. `ended_s` is when its command has ended, if that is known."""
+    def _abort(self, outcome: Outcome, report: Report, ended_utc: float = 0.0) -> None:
+        """End the attempt without the help of a shim. `ended_utc` is when its command has ended, if that is known."""
         if self._is_ending:
             return
         self._is_ending = True
@@ -421,7 +421,7 @@ class SupervisedProcess:
         def on_killed(are_gone: bool) -> None:
             if not are_gone:
                 self._error = error_info("Unkillable", "its processes were killed and do not end")
-            self._finish(outcome, report, ended_s or time.time())
+            self._finish(outcome, report, ended_utc or time.time())
 
         if self._group is not None:
             self._group.kill()
@@ -430,7 +430,7 @@ class SupervisedProcess:
         else:
             self._shims.destroy(self.shim, on_killed)
 
-    def _finish(self, outcome: Outcome, report: Report, ended_s: float) -> None:
+    def _finish(self, outcome: Outcome, report: Report, ended_utc: float) -> None:
         files = self._files
         self._files = []
         close_all(files)
@@ -442,11 +442,11 @@ class SupervisedProcess:
             group.remove()
         if outcome is not Outcome.OK and self._error is not None:
             report = replace(report, error=self._error)
-        is_kept = bool(self._top) and self._leave_directory(outcome, report, ended_s)
+        is_kept = bool(self._top) and self._leave_directory(outcome, report, ended_utc)
         self._room.end_delivery(self.start.name, is_kept=is_kept)
-        self._settle_room(outcome, report, ended_s)
+        self._settle_room(outcome, report, ended_utc)
 
-    def _settle_room(self, outcome: Outcome, report: Report, ended_s: float) -> None:
+    def _settle_room(self, outcome: Outcome, report: Report, ended_utc: float) -> None:
         """Report the end. If the disk is short, first let the worker make room, because that can change the report.
 
         The worker does not evict the inputs of this attempt meanwhile, so its next attempt finds them.
@@ -456,7 +456,7 @@ class SupervisedProcess:
         own = self._usage or NO_USAGE
         leaves_much = self._usage is not None and room.is_worth_asking(own)
         if not (leaves_much or self._free_bytes_needed or self._has_run_out(outcome, report, since)):
-            self._report_end(outcome, report, ended_s)
+            self._report_end(outcome, report, ended_utc)
             return
         disk = room.measure()
         need = DiskUsage(self._free_bytes_needed)
@@ -468,9 +468,9 @@ class SupervisedProcess:
             elif self._has_run_out(outcome, report, since):
                 is_crowded_out = room.clear_the_way(self.start.owner, self._free_at_start, disk, since=since, own=own)
             if is_crowded_out and outcome is not Outcome.SPAWN_FAILED:
-                room.when_made(partial(self._report_end, Outcome.LOST, replace(report, error=CROWDED_OUT), ended_s))
+                room.when_made(partial(self._report_end, Outcome.LOST, replace(report, error=CROWDED_OUT), ended_utc))
             else:
-                room.when_made(partial(self._report_end, outcome, report, ended_s))
+                room.when_made(partial(self._report_end, outcome, report, ended_utc))
 
         self._is_ending = True
         room.ask(need)
@@ -487,24 +487,24 @@ class SupervisedProcess:
         has_failed = self.start.is_command and (outcome is Outcome.EXIT_NONZERO or has_disk_error)
         return has_failed and (self._has_filled_disk or self._room.was_full(since))
 
-    def _report_end(self, outcome: Outcome, report: Report, ended_s: float) -> None:
+    def _report_end(self, outcome: Outcome, report: Report, ended_utc: float) -> None:
         if report.left is not None and self._private.state(self._directory) == "gone":
             report = replace(report, left=replace(report.left, is_lost=True))
         if self._copies is not None:
             report = replace(report, copies=self._copies)
-        started_s = 0.0 if outcome is Outcome.SPAWN_FAILED else self.started_s
+        started_utc = 0.0 if outcome is Outcome.SPAWN_FAILED else self.started_utc
         if outcome is not Outcome.OK and self._is_preempted:
             outcome = Outcome.PREEMPTED
-        ended = msg.ProcessEnded(self.start.name, int(outcome), started_s, ended_s, encode(report))
+        ended = msg.ProcessEnded(self.start.name, int(outcome), started_utc, ended_utc, encode(report))
         self._is_ending = True
         self._on_end(self, ended)
 
-    def _leave_directory(self, outcome: Outcome, report: Report, ended_s: float) -> bool:
+    def _leave_directory(self, outcome: Outcome, report: Report, ended_utc: float) -> bool:
         """Keep or remove the private directory. Returns whether it is kept."""
         self._top = ""
         is_kept = self._is_worth_keeping and not self._forfeits_directory
         if is_kept:
-            ran_s = max(0.0, ended_s - self.started_s)
+            ran_s = max(0.0, ended_utc - self.started_utc)
             self._private.keep(
                 self._directory, self._usage, ran_s, is_unsaved=self._leaves_unsaved_work(outcome, report)
             )

@@ -156,11 +156,11 @@ def try_lock(path: Path) -> int | None:
 def changing(path: Path) -> Iterator[None]:
     """Lets processes that read and change a file do so one after the other. Waits up to LOCK_WAIT_S, so do not use it
     on an event loop. Creates the directory if it is missing. Raises ConfigError."""
-    ends_s = time.monotonic() + LOCK_WAIT_S
+    deadline = time.monotonic() + LOCK_WAIT_S
     try:
         path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
         while (lock := try_lock(path.with_name(f"{path.name}.lock"))) is None:
-            if time.monotonic() > ends_s:
+            if time.monotonic() > deadline:
                 raise ConfigError(f"another process is changing {path}: try again later")
             time.sleep(0.01)
     except OSError as error:

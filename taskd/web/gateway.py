@@ -104,7 +104,7 @@ class Gateway:
 
     def new_address(self) -> str:
         """An address for a browser. It works once, and for a minute."""
-        return f"http://{HOST}:{self.port}/#code={self._session.new_code(_now_s())}"
+        return f"http://{HOST}:{self.port}/#code={self._session.new_code(_now())}"
 
     async def close(self) -> None:
         """End all connections."""
@@ -181,9 +181,9 @@ class Gateway:
             code = json.loads(await request.read())["code"]
         except (ValueError, KeyError, TypeError, RecursionError):
             raise InvalidRequest('send {"code": "..."}', field="code") from None
-        secret = self._session.exchange(str(code), _now_s())
+        secret = self._session.exchange(str(code), _now())
         if secret is None:
-            if not self._session.has_code(_now_s()):  # Only this user can connect, so no other user can trigger this.
+            if not self._session.has_code(_now()):  # Only this user can connect, so no other user can trigger this.
                 self._say(f"that address works only once, and for a minute. A new one:\n{self.new_address()}")
             raise Unauthorized("this address does not work any more; `taskd dashboard` has printed a new one")
         return _json({"secret": secret})
@@ -283,5 +283,5 @@ def _json(document: object, status: int = 200) -> web.Response:
     return web.json_response(document, status=status, headers=_HEADERS)
 
 
-def _now_s() -> float:
+def _now() -> float:
     return asyncio.get_running_loop().time()

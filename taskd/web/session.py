@@ -18,21 +18,21 @@ class BrowserSession:
     def __init__(self) -> None:
         self._secret = token_urlsafe(32)
         self._code = ""
-        self._code_end_s = 0.0
+        self._code_expires_at = 0.0
 
-    def new_code(self, now_s: float) -> str:
+    def new_code(self, now: float) -> str:
         """A code for the next browser. Earlier codes stop working."""
         self._code = token_urlsafe(32)
-        self._code_end_s = now_s + CODE_S
+        self._code_expires_at = now + CODE_S
         return self._code
 
-    def has_code(self, now_s: float) -> bool:
+    def has_code(self, now: float) -> bool:
         """Whether the last code still works."""
-        return bool(self._code) and now_s < self._code_end_s
+        return bool(self._code) and now < self._code_expires_at
 
-    def exchange(self, code: str, now_s: float) -> str | None:
+    def exchange(self, code: str, now: float) -> str | None:
         """The secret, for a code that works; None for any other."""
-        if not self.has_code(now_s) or not _is_equal(code, self._code):
+        if not self.has_code(now) or not _is_equal(code, self._code):
             return None
         self._code = ""
         return self._secret

@@ -10,7 +10,7 @@ import pytest
 from taskd.errors import message_in
 from tests.api.submitting import spec_of
 from tests.support.advice import Remedy
-from tests.support.fake_service import NOW_S, FakeService
+from tests.support.fake_service import NOW_UTC, FakeService
 
 ARCHIVE = "a" * 64
 CALL = "type='http', http.url='http://h'"
@@ -139,10 +139,10 @@ REMEDIES = {
     "grace_s": {
         "a long grace": Remedy("shell='a', grace='1d'", r"at most (\w+)", "shell='a', grace='ADVICE'", [3600]),
     },
-    "not_before_s": {
-        "two starts": Remedy("shell='a', delay=60, at=2e9", r"either `(\w+)`", "shell='a', ADVICE=60", [NOW_S + 60]),
+    "not_before_utc": {
+        "two starts": Remedy("shell='a', delay=60, at=2e9", r"either `(\w+)`", "shell='a', ADVICE=60", [NOW_UTC + 60]),
         "a duration as a date": Remedy(
-            "shell='a', at=60", r"duration as `(\w+)`", "shell='a', ADVICE=60", [NOW_S + 60]
+            "shell='a', at=60", r"duration as `(\w+)`", "shell='a', ADVICE=60", [NOW_UTC + 60]
         ),
         "a date without a zone": Remedy(
             "shell='a', at='2026-03-01T09:00:00'", r"write (\S+),", "shell='a', at='ADVICE'", [1772352000]

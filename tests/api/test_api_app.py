@@ -23,7 +23,7 @@ from taskd.errors import ConfigError, Forbidden, Unavailable
 from taskd.schema.cluster import EventView
 from tests.api.growing import Growing
 from tests.api.loops import on_both_loops
-from tests.support.fake_service import ALICE, BOB, NOW_S, ROOT, FakeService, written
+from tests.support.fake_service import ALICE, BOB, NOW_UTC, ROOT, FakeService, written
 
 
 @asynccontextmanager
@@ -349,7 +349,7 @@ async def test_a_client_that_goes_away_ends_its_stream(service: FakeService, pat
         http = await Http.open(path)
         http.send("GET", "/v1/events")
         chunks = await _first_chunk(http)
-        service.event_queue.put_nowait(EventView("node.up", NOW_S))
+        service.event_queue.put_nowait(EventView("node.up", NOW_UTC))
         assert b"node.up" in await anext(chunks)
         assert service.open_streams == 1
         await http.close()

@@ -15,7 +15,7 @@ from taskd.api.service import Caller
 from taskd.schema.cluster import EVENT_KINDS, EventView, PauseRequest
 from taskd.schema.problems import ProblemView
 from taskd.version import VERSION
-from tests.support.fake_service import ALICE, BOB, NOW_S, ROOT, FakeService, node_view
+from tests.support.fake_service import ALICE, BOB, NOW_UTC, ROOT, FakeService, node_view
 
 
 async def test_nodes(service: FakeService) -> None:
@@ -191,16 +191,16 @@ async def events_of(service: FakeService, target: str, *sent: EventView) -> list
 
 
 async def test_events(service: FakeService) -> None:
-    queued = EventView("task.queued", NOW_S, str(UUID(int=1)))
-    lost = EventView("node.lost", NOW_S, node_id=8, detail="two\nlines")
+    queued = EventView("task.queued", NOW_UTC, str(UUID(int=1)))
+    lost = EventView("node.lost", NOW_UTC, node_id=8, detail="two\nlines")
     assert await events_of(service, "/v1/events", queued, lost) == [("task.queued", queued), ("node.lost", lost)]
 
 
 async def test_events_of_some_kinds_and_tasks(service: FakeService) -> None:
     one, two = await service.add(), await service.add()
     sent = [
-        EventView("task.running", NOW_S, one), EventView("task.failed", NOW_S, two), EventView("node.up", NOW_S),
-        EventView("leader.changed", NOW_S),
+        EventView("task.running", NOW_UTC, one), EventView("task.failed", NOW_UTC, two), EventView("node.up", NOW_UTC),
+        EventView("leader.changed", NOW_UTC),
     ]  # fmt: skip
     for query, expected in [
         ("kind=task", sent[:2]),
@@ -239,7 +239,7 @@ async def test_a_reader_of_events_leaves_between_two(service: FakeService) -> No
     response = await service.response("GET", "/v1/events")
     assert response.stream is not None
     await anext(response.stream)
-    service.event_queue.put_nowait(EventView("node.up", NOW_S))
+    service.event_queue.put_nowait(EventView("node.up", NOW_UTC))
     await anext(response.stream)
     await response.stream.aclose()  # type: ignore[attr-defined]
     assert service.open_streams == 0
@@ -249,7 +249,7 @@ async def test_a_reader_of_events_leaves(service: FakeService) -> None:
     response = await service.response("GET", "/v1/events")
     assert response.stream is not None
     assert (await anext(response.stream)).startswith(b"retry")
-    service.event_queue.put_nowait(EventView("node.up", NOW_S))
+    service.event_queue.put_nowait(EventView("node.up", NOW_UTC))
     assert b"node.up" in await anext(response.stream)
     reader = asyncio.create_task(anext(response.stream))  # type: ignore[arg-type]
     await asyncio.sleep(0)

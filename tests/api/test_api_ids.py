@@ -10,14 +10,14 @@ from taskd.api.ids import RequestIds
 from taskd.daemon.ids import IdSource
 from taskd.errors import InvalidRequest
 
-NOW_S = 1_800_000_000.0
+NOW_UTC = 1_800_000_000.0
 
 
 def test_ids_are_consecutive_from_the_id_of_the_request() -> None:
-    first = IdSource().next(NOW_S)
-    ids = [RequestIds(first, NOW_S).id(place) for place in range(1000)]
+    first = IdSource().next(NOW_UTC)
+    ids = [RequestIds(first, NOW_UTC).id(place) for place in range(1000)]
     assert ids[0] == first
-    assert ids == [RequestIds(first, NOW_S + 60).id(place) for place in range(1000)]
+    assert ids == [RequestIds(first, NOW_UTC + 60).id(place) for place in range(1000)]
     assert ids == sorted(set(ids))
     assert all((UUID(bytes=made).version, UUID(bytes=made).variant) == (7, RFC_4122) for made in ids)
 
@@ -25,21 +25,21 @@ def test_ids_are_consecutive_from_the_id_of_the_request() -> None:
 def test_ids_of_two_requests_do_not_overlap() -> None:
     source = IdSource()
     for _ in range(1000):
-        one, other = source.next(NOW_S), source.next(NOW_S)
-        assert RequestIds(one, NOW_S).id(100_000) < other
+        one, other = source.next(NOW_UTC), source.next(NOW_UTC)
+        assert RequestIds(one, NOW_UTC).id(100_000) < other
 
 
 def test_the_greatest_id_has_a_valid_successor() -> None:
     first = bytes.fromhex("01a31812c0007fffbfffffffffffffff")
-    made = RequestIds(first, NOW_S)
+    made = RequestIds(first, NOW_UTC)
     assert UUID(bytes=made.id(1)).variant == RFC_4122
 
 
 @pytest.mark.parametrize(
     "first",
-    [b"", b"x", bytes(16), IdSource().next(NOW_S)[:15], IdSource().next(NOW_S + 7200)],
+    [b"", b"x", bytes(16), IdSource().next(NOW_UTC)[:15], IdSource().next(NOW_UTC + 7200)],
     ids=["none", "short", "no version", "cut", "of the future"],
 )
 def test_an_invalid_id_is_refused(first: bytes) -> None:
     with pytest.raises(InvalidRequest):
-        RequestIds(first, NOW_S)
+        RequestIds(first, NOW_UTC)

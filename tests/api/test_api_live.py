@@ -7,7 +7,7 @@ import pytest
 from taskd.api.endpoints import live, tasks
 from taskd.api.service import Caller
 from taskd.core.tasks.spec import Outcome, Report, TaskState
-from tests.support.fake_service import ALICE, BOB, NOW_S, ROOT, FakeService
+from tests.support.fake_service import ALICE, BOB, NOW_UTC, ROOT, FakeService
 
 OOM = Report(exit_code=1, stderr_tail=b"starting\nCUDA out of memory at 0x7f31\n")
 
@@ -78,7 +78,7 @@ async def test_old_failures_are_left_out() -> None:
     task = await service.add()
     service.start(task)
     service.end(task, OOM, Outcome.EXIT_NONZERO, TaskState.FAILED)
-    service.now = NOW_S + 2 * live.FAILURES_AGE_S
+    service.now = NOW_UTC + 2 * live.FAILURES_AGE_S
     assert (await service.ask("GET", "/v1/failures"))[1]["failures"] == []
 
 

@@ -19,17 +19,17 @@ from taskd.core.tasks.spec import decode_spec
 from taskd.errors import FilesMissing, Overloaded
 from taskd.protocol.messages import MetadataRow, Role
 from taskd.system.user_pool import Lease, Leases
-from tests.support.fake_service import ALICE, BOB, NOW_S, ROOT, FakeService
+from tests.support.fake_service import ALICE, BOB, NOW_UTC, ROOT, FakeService
 
 TASK = {"argv": ["true"]}
 NIGHTLY = {"tasks": TASK, "cron": "30 2 * * *", "zone": "Europe/Berlin"}
 PATH = "/v1/schedules/nightly"
 
 
-def due(service: FakeService, at_s: float, last_s: float = 0.0) -> ScheduledRun:
+def due(service: FakeService, at_utc: float, last_utc: float = 0.0) -> ScheduledRun:
     row = service.get("schedule", "alice", "nightly")
     assert row is not None
-    return ScheduledRun("alice", "nightly", row.commit_id, at_s, last_s)
+    return ScheduledRun("alice", "nightly", row.commit_id, at_utc, last_utc)
 
 
 async def test_users_have_their_own_and_administrators_all(service: FakeService) -> None:
@@ -76,33 +76,33 @@ async def test_an_impossible_schedule_is_refused(service: FakeService, change: d
 
 async def test_a_run_is_named_by_its_moment_and_waits_for_the_last_one(service: FakeService) -> None:
     await service.ask("PUT", PATH, {**NIGHTLY, "tasks": [TASK, {**TASK, "array": {"numbers": "1-3"}}]})
-    first, second = due(service, NOW_S + 10), due(service, NOW_S + 20, NOW_S + 10)
+    first, second = due(service, NOW_UTC + 10), due(service, NOW_UTC + 20, NOW_UTC + 10)
     assert await start_run(first, service) is None
     made = sorted(service.stored)
     assert await start_run(first, service) is None
     assert sorted(service.stored) == made, "another leader makes the same tasks"
     assert len(made) == 2
-    assert int.from_bytes(made[0][:6]) == (NOW_S + 10) * 1000
+    assert int.from_bytes(made[0][:6]) == (NOW_UTC + 10) * 1000
     assert {decode_spec(row.spec).owner for row in service.stored.values()} == {"alice"}
     assert await start_run(second, service) == RunLeftOut(second, "skipped", "the run before it had not ended")
 
 
 async def test_a_run_that_was_left_out_is_shown_until_the_next_one(service: FakeService) -> None:
     await service.ask("PUT", PATH, NIGHTLY)
-    run = due(service, NOW_S)
+    run = due(service, NOW_UTC)
     mark = MetadataRow(
-        "mark", "alice", watermark_name("dealt", run), b"too late", NOW_S, NOW_S, run.commit_id, run.commit_id
+        "mark", "alice", watermark_name("dealt", run), b"too late", NOW_UTC, NOW_UTC, run.commit_id, run.commit_id
     )
     service.named_rows[mark.key] = mark
-    for last_s, shown in ((NOW_S - 1, [NOW_S, "too late"]), (NOW_S + 1, [None, ""])):
-        service.marks["alice", watermark_name("ran", run)] = last_s
+    for last_utc, shown in ((NOW_UTC - 1, [NOW_UTC, "too late"]), (NOW_UTC + 1, [None, ""])):
+        service.marks["alice", watermark_name("ran", run)] = last_utc
         view = (await service.ask("GET", PATH))[1]
         assert [view["skipped"], view["skipped_because"]] == shown
 
 
 async def test_only_a_run_that_is_not_valid_any_more_is_given_up(service: FakeService) -> None:
     await service.ask("PUT", PATH, NIGHTLY)
-    run = due(service, NOW_S + 10)
+    run = due(service, NOW_UTC + 10)
     service.submit_error = Overloaded()
     assert await start_run(run, service) is None
     service.submit_error = FilesMissing(["0" * 64])
@@ -138,7 +138,7 @@ async def test_an_administrator_cannot_write_the_tasks_of_another_user(service: 
 async def test_an_administrator_does_not_raise_the_origin_of_a_schedule(service: FakeService) -> None:
     await from_a_worker(service, "PUT", PATH, NIGHTLY)
     await pause_and_resume_as_root(service)
-    await start_run(due(service, NOW_S + 10), service)
+    await start_run(due(service, NOW_UTC + 10), service)
     assert origins(service) == ["worker"]
     assert (await service.ask("GET", PATH))[1]["origin"] == "worker"
     await service.ask("DELETE", PATH)
@@ -155,12 +155,12 @@ async def test_a_schedule_is_paused_when_its_owner_has_left(service: FakeService
     await service.ask("PUT", PATH, NIGHTLY)
     await pause_and_resume_as_root(service)
     service.without_access.add("alice")
-    await start_run(due(service, NOW_S + 10), service)
+    await start_run(due(service, NOW_UTC + 10), service)
     view = (await service.ask("GET", PATH))[1]
     assert (view["paused"], view["paused_because"]) == (True, "the user alice may not use taskd on head any more")
     assert not service.stored
     await pause_and_resume_as_root(service)
-    await start_run(due(service, NOW_S + 20), service)
+    await start_run(due(service, NOW_UTC + 20), service)
     assert len(service.stored) == 1, "the administrator has taken the schedule on"
     assert (await service.ask("GET", PATH))[1]["paused_because"] == ""
 
@@ -172,7 +172,7 @@ async def test_a_schedule_of_a_worker_key_ends_with_that_key(service: FakeServic
     await from_a_worker(service, "PUT", f"{PATH}?owner=alice", {**NIGHTLY, "cron": "* * * * *"}, ROOT)
     service.signer.change((b"new",), (b"old",))
     await pause_and_resume_as_root(service)
-    await start_run(due(service, NOW_S + 10), service)
+    await start_run(due(service, NOW_UTC + 10), service)
     assert not service.stored
     assert "that key was replaced" in (await service.ask("GET", PATH))[1]["paused_because"]
 
@@ -204,7 +204,7 @@ async def test_the_owner_renews_the_access_only_with_other_tasks(
     service.without_access.add("laptop")
     for paused in (True, False):
         assert (await service.ask("PUT", PATH, {**NIGHTLY, "tasks": {"argv": argv}, "paused": paused}))[0] == 200
-    await start_run(due(service, NOW_S + 10), service)
+    await start_run(due(service, NOW_UTC + 10), service)
     assert (await service.ask("GET", PATH))[1]["paused"] == is_paused
     assert len(service.stored) == (0 if is_paused else 1)
 

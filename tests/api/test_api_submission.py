@@ -18,7 +18,7 @@ from taskd.core.tasks.spec import PARAMS_BYTES_MAX, Backoff, HttpCall, TaskSpec
 from taskd.errors import InvalidRequest, Overloaded, TooLarge
 from taskd.protocol.messages import id_text
 from tests.api.submitting import refused, spec_of
-from tests.support.fake_service import ALICE, BOB, NOW_S, FakeService, raw_id
+from tests.support.fake_service import ALICE, BOB, NOW_UTC, FakeService, raw_id
 
 HOUR = 3600.0
 
@@ -44,7 +44,7 @@ async def test_a_plain_command(service: FakeService) -> None:
     task = id_text(service.submissions[0][0].id)
     assert (status, answer) == (200, {"ids": [task], "durability": "local", "existing": 0})
     spec = service.submissions[0][0].spec
-    assert spec == TaskSpec(type="command", owner="alice", submitted_s=NOW_S, argv=("echo", "hi"))
+    assert spec == TaskSpec(type="command", owner="alice", submitted_s=NOW_UTC, argv=("echo", "hi"))
 
 
 @pytest.mark.parametrize(
@@ -87,11 +87,11 @@ async def test_every_field_of_a_command(service: FakeService) -> None:
         software="torch", limits=["matlab:5", "db: main:1000000"],
     )  # fmt: skip
     assert spec == TaskSpec(
-        type="command", shell="make all", name="build", queue="ci", priority=-5, owner="alice", submitted_s=NOW_S,
+        type="command", shell="make all", name="build", queue="ci", priority=-5, owner="alice", submitted_s=NOW_UTC,
         env={"CC": "gcc", "EMPTY": ""}, cwd="/src",
         resources={"cpus": 1500, "memory": (2 << 30) * 1000, "gpus": 1000, "licence": 250},
         constraints=("zone=a", "gpu", "disk in nvme,ssd", "software.torch"),
-        not_before_s=NOW_S + HOUR, deadline_s=NOW_S + 2 * HOUR,
+        not_before_utc=NOW_UTC + HOUR, deadline_utc=NOW_UTC + 2 * HOUR,
         timeout_s=90, grace_s=0, retries=3, backoff=Backoff(2.0, 3.0, 60.0, 0.1), on_lost="fail",
         labels={"team": "core"}, input=b"5\n", software="torch", limits={"matlab": 5, "db: main": 1_000_000},
     )  # fmt: skip
@@ -154,18 +154,18 @@ async def test_an_http_call(service: FakeService) -> None:
 
 
 @pytest.mark.parametrize(
-    ("at", "not_before_s"),
+    ("at", "not_before_utc"),
     [
-        (NOW_S + 60, NOW_S + 60),
+        (NOW_UTC + 60, NOW_UTC + 60),
         ("2027-01-15T08:30:00Z", 1_800_001_800.0),
         ("2027-01-15T09:30:00+01:00", 1_800_001_800.0),
         ("2027-01-15 08:30Z", 1_800_001_800.0),  # UTC where no zone is named, whichever machine answers.
-        ("+10m", NOW_S + 600),
+        ("+10m", NOW_UTC + 600),
         (0, 0.0),
     ],
 )
-async def test_at_sets_the_earliest_start(service: FakeService, at: Any, not_before_s: float) -> None:
-    assert (await spec_of(service, argv=["true"], at=at)).not_before_s == not_before_s
+async def test_at_sets_the_earliest_start(service: FakeService, at: Any, not_before_utc: float) -> None:
+    assert (await spec_of(service, argv=["true"], at=at)).not_before_utc == not_before_utc
 
 
 async def test_zero_values_are_not_stored(service: FakeService) -> None:
@@ -180,7 +180,7 @@ async def test_zero_values_are_not_stored(service: FakeService) -> None:
         deadline=0,
         timeout="0",
     )
-    assert spec == TaskSpec(type="command", owner="alice", submitted_s=NOW_S, argv=("true",))
+    assert spec == TaskSpec(type="command", owner="alice", submitted_s=NOW_UTC, argv=("true",))
 
 
 async def test_thousands_in_one_request_keep_their_order(service: FakeService) -> None:
@@ -286,8 +286,8 @@ async def test_keyed_ids_are_uuids_of_version_7_and_of_about_now(service: FakeSe
     task_id = raw_id(answer["ids"][0])
     assert task_id[6] >> 4 == 7
     assert task_id[8] >> 6 == 2
-    made_s = int.from_bytes(task_id[:6]) / 1000
-    assert NOW_S - KEY_WINDOW_MS / 1000 < made_s <= NOW_S
+    made_utc = int.from_bytes(task_id[:6]) / 1000
+    assert NOW_UTC - KEY_WINDOW_MS / 1000 < made_utc <= NOW_UTC
 
 
 # -- Bad ones ----------------------------------------------------------------------------------------------------------
@@ -552,7 +552,7 @@ async def test_a_plan_tells_each_value_as_it_was_understood(service: FakeService
     status, answer = await service.ask("POST", "/v1/tasks/plan", [task, {"type": "resize", "params": {"a": 1}}])
     assert status == 200
     first, second = answer["tasks"]
-    assert (first["id"], first["state"], first["due"]) == ("", "scheduled", NOW_S + HOUR)
+    assert (first["id"], first["state"], first["due"]) == ("", "scheduled", NOW_UTC + HOUR)
     assert (first["resources"], first["timeout"], first["constraints"]) == ({"memory": 1 << 30}, 90, ["zone=a"])
     assert (second["state"], second["params"], second["command"]) == ("queued", {"a": 1}, 'resize {"a":1}')
     assert service.submissions == []

@@ -26,7 +26,7 @@ from taskd.core.tasks.spec import (
 )
 from taskd.errors import Unavailable
 from taskd.protocol.messages import Role, id_text
-from tests.support.fake_service import ALICE, BOB, NOW_S, ROOT, FakeService, raw_id
+from tests.support.fake_service import ALICE, BOB, NOW_UTC, ROOT, FakeService, raw_id
 
 
 def error(answer: Any) -> tuple[str, str | None]:
@@ -46,8 +46,8 @@ async def test_a_list_is_newest_first_and_shows_what_matters(service: FakeServic
     assert answer["cursor"] is None
     assert answer["tasks"][1] == {
         "id": first, "type": "command", "name": "one", "state": "failed", "queue": "default", "priority": 4,
-        "owner": "alice", "submitted": NOW_S, "changed": NOW_S, "finished": NOW_S, "attempt": 1, "worker": 8,
-        "worker_name": "worker-a", "started": NOW_S, "exit_code": 3, "reason": "it broke", "labels": {"team": "x"},
+        "owner": "alice", "submitted": NOW_UTC, "changed": NOW_UTC, "finished": NOW_UTC, "attempt": 1, "worker": 8,
+        "worker_name": "worker-a", "started": NOW_UTC, "exit_code": 3, "reason": "it broke", "labels": {"team": "x"},
         "command": "echo 'a b'", "provisional": False, "retried_as": None, "count": None, "array": None, "index": None,
         "retry_of": None, "cancelled_by": None,
         "copied": None, "earlier_seconds": 0.0, "attempts_begun": 1, "sweep": None,
@@ -60,12 +60,12 @@ async def test_a_list_is_newest_first_and_shows_what_matters(service: FakeServic
 async def test_a_task_has_finished_when_its_attempt_ended_although_no_leader_heard_it(service: FakeService) -> None:
     task = await service.add()
     service.end(task, Report(exit_code=0), Outcome.OK, TaskState.SUCCEEDED)
-    service.stored[raw_id(task)] = replace(service.stored[raw_id(task)], finished_s=NOW_S + 600)
+    service.stored[raw_id(task)] = replace(service.stored[raw_id(task)], finished_s=NOW_UTC + 600)
     _, answer = await service.ask("GET", f"/v1/tasks/{task}")
     assert answer["finished"] == answer["attempts"][0]["ended"]
-    service.stored[raw_id(task)] = replace(service.stored[raw_id(task)], finished_s=NOW_S - 600)
+    service.stored[raw_id(task)] = replace(service.stored[raw_id(task)], finished_s=NOW_UTC - 600)
     _, answer = await service.ask("GET", f"/v1/tasks/{task}")
-    assert answer["finished"] == NOW_S - 600, "a worker whose clock is ahead is not believed"
+    assert answer["finished"] == NOW_UTC - 600, "a worker whose clock is ahead is not believed"
 
 
 @pytest.mark.parametrize(
@@ -182,13 +182,14 @@ async def test_a_task_in_full(service: FakeService) -> None:
     assert answer["resources"] == {"cpus": 2.0, "memory": 1 << 20}
     assert (answer["argv"], answer["env"], answer["cwd"], answer["params"]) == (["make"], {"A": "b"}, "/src", None)
     assert answer["secrets"] == {"TOKEN": "api"}
-    assert (answer["deadline"], answer["timeout"], answer["retries"]) == (NOW_S + 60, 60, 2)
+    assert (answer["deadline"], answer["timeout"], answer["retries"]) == (NOW_UTC + 60, 60, 2)
     assert answer["backoff"] == {"initial": 1, "factor": 2, "max": 300, "jitter": 0.1}
     assert (answer["result"], answer["error"]) == ({"a": 1.0}, {"type": "ExitStatus", "message": "2", "traceback": ""})
     (attempt,) = answer["attempts"]
     assert attempt == {
-        "number": 1, "worker": 8, "worker_name": "worker-a", "dispatched": NOW_S, "started": NOW_S, "ended": NOW_S,
-        "outcome": "exit_nonzero", "fence": f"3.7.99.5.1.{task.replace('-', '')}", "exit_code": 2, "signal": None,
+        "number": 1, "worker": 8, "worker_name": "worker-a", "dispatched": NOW_UTC, "started": NOW_UTC,
+        "ended": NOW_UTC, "outcome": "exit_nonzero",
+        "fence": f"3.7.99.5.1.{task.replace('-', '')}", "exit_code": 2, "signal": None,
         "error": {"type": "ExitStatus", "message": "2", "traceback": ""},
         "reason": "", "stdout_tail": "café \ufffd", "stderr_tail": "",
         "stdout_bytes": 7, "stderr_bytes": 0, "memory_peak_bytes": 1 << 20, "cpu_s": 0.5,
@@ -232,7 +233,7 @@ async def test_an_unreadable_report_in_lists(service: FakeService) -> None:
 async def test_a_waiting_task_says_until_when(service: FakeService) -> None:
     task = await service.add({"argv": ["a"], "delay": 60})
     _, answer = await service.ask("GET", f"/v1/tasks/{task}")
-    assert (answer["state"], answer["due"], answer["not_before"]) == ("scheduled", NOW_S + 60, NOW_S + 60)
+    assert (answer["state"], answer["due"], answer["not_before"]) == ("scheduled", NOW_UTC + 60, NOW_UTC + 60)
 
 
 @pytest.mark.parametrize(
@@ -514,7 +515,7 @@ async def test_a_retry_is_a_new_task(service: FakeService) -> None:
     _, detail = await service.ask("GET", f"/v1/tasks/{new}")
     assert (detail["retry_of"], detail["state"], detail["attempts"]) == (task, "queued", [])
     assert (detail["owner"], detail["labels"], detail["retries"]) == ("alice", {"a": "b"}, 2)
-    assert (detail["submitted"], detail["not_before"], detail["deadline"]) == (NOW_S + 1000, None, NOW_S + 1060)
+    assert (detail["submitted"], detail["not_before"], detail["deadline"]) == (NOW_UTC + 1000, None, NOW_UTC + 1060)
     assert (await service.ask("GET", f"/v1/tasks/{task}"))[1]["state"] == "failed"
 
 

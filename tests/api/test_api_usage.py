@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.fake_service import NOW_S, FakeService
+from tests.support.fake_service import NOW_UTC, FakeService
 
 
 @pytest.mark.parametrize(
-    ("query", "since_s", "until_s"),
+    ("query", "since_utc", "until_utc"),
     [
-        ("", NOW_S - 7 * 86_400, NOW_S),
-        ("since=2h&until=30m", NOW_S - 7200, NOW_S - 1800),
+        ("", NOW_UTC - 7 * 86_400, NOW_UTC),
+        ("since=2h&until=30m", NOW_UTC - 7200, NOW_UTC - 1800),
         ("since=2020-01-01T00:00Z&until=2020-01-01T03:00+01:00", 1_577_836_800, 1_577_844_000),
-        ("since=0001-01-01T00:00Z&until=9999-12-31T00:00Z", 0, NOW_S),
+        ("since=0001-01-01T00:00Z&until=9999-12-31T00:00Z", 0, NOW_UTC),
     ],
 )
-async def test_times_are_durations_or_dates(service: FakeService, query: str, since_s: float, until_s: float) -> None:
+async def test_times_are_durations_or_dates(
+    service: FakeService, query: str, since_utc: float, until_utc: float
+) -> None:
     _, report = await service.ask("GET", f"/v1/usage?{query}")
-    assert (report["since"], report["until"]) == (since_s, until_s)
+    assert (report["since"], report["until"]) == (since_utc, until_utc)
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from taskd.api.visibility import visible
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Record, Report, ReturnedFiles, TaskState, decode_record, encode
 from taskd.schema.cluster import EventView
 from taskd.schema.tasks import ProgressView
-from tests.support.fake_service import ALICE, BOB, NOW_S, ROOT, FakeService, raw_id, written
+from tests.support.fake_service import ALICE, BOB, NOW_UTC, ROOT, FakeService, raw_id, written
 
 WORD = "hush"
 ARCHIVE = "5ec7e7" * 10 + "5ec7"  # A name that opens files. It can have no word in it.
@@ -94,7 +94,7 @@ async def answers(route: Route, service: FakeService, names: list[str], caller: 
             raw = msgspec.json.encode(body).replace(b"{id}", name.encode()) if body is not None else b""
             for query in ("", *QUERIES.get(key, ())):
                 for kind in ("task.failed", "schedule.failed"):
-                    service.event_queue.put_nowait(EventView(kind, NOW_S, detail=WORD, owner="alice"))
+                    service.event_queue.put_nowait(EventView(kind, NOW_UTC, detail=WORD, owner="alice"))
                 service.event_queue.put_nowait(None)
                 target = f"{route.path}?{query}".replace("{id}", name)
                 response = await service.response(route.method, target, raw, caller)

@@ -16,10 +16,10 @@ from taskd.formats.values import (
     duration_s,
     format_duration,
     format_instant,
-    instant_s,
+    instant_utc,
 )
 
-NOW_S = datetime(2026, 3, 1, 12, 0, 0, tzinfo=UTC).timestamp()
+NOW_UTC = datetime(2026, 3, 1, 12, 0, 0, tzinfo=UTC).timestamp()
 
 
 def utc(*parts: int) -> float:
@@ -182,15 +182,15 @@ def test_a_written_size_reads_as_nearly_the_same(size: int) -> None:
         ("2026-03-01", utc(2026, 3, 1)),
         ("@1767225600", 1767225600),
         ("@0.5", 0.5),
-        ("now", NOW_S),
-        ("+1h30m", NOW_S + 5400),
+        ("now", NOW_UTC),
+        ("+1h30m", NOW_UTC + 5400),
         ("today 18:30", utc(2026, 3, 1, 18, 30)),
         ("Tomorrow 09:00:05", utc(2026, 3, 2, 9, 0, 5)),
         ("tomorrow", utc(2026, 3, 2)),
     ],
 )
 def test_instants(text: str, seconds: float) -> None:
-    assert instant_s(text, NOW_S) == pytest.approx(seconds)
+    assert instant_utc(text, NOW_UTC) == pytest.approx(seconds)
 
 
 @pytest.mark.parametrize(
@@ -211,44 +211,44 @@ def test_instants(text: str, seconds: float) -> None:
 )
 def test_invalid_instants_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"is not an instant|is not a duration"):
-        instant_s(text, NOW_S)
+        instant_utc(text, NOW_UTC)
 
 
 def test_instants_out_of_bounds() -> None:
     with pytest.raises(ValueError, match="before 1970"):
-        instant_s("1969-12-31T23:59:59Z", NOW_S)
+        instant_utc("1969-12-31T23:59:59Z", NOW_UTC)
     with pytest.raises(ValueError, match="the year 5138"):
-        instant_s("@1767225600000", NOW_S)
+        instant_utc("@1767225600000", NOW_UTC)
 
 
 def test_a_zone_counts_where_the_text_names_none() -> None:
     berlin = ZoneInfo("Europe/Berlin")
-    assert instant_s("2026-03-01 09:00", NOW_S, berlin) == utc(2026, 3, 1, 8)
-    assert instant_s("2026-07-01 09:00", NOW_S, berlin) == utc(2026, 7, 1, 7)
-    assert instant_s("2026-07-01 09:00Z", NOW_S, berlin) == utc(2026, 7, 1, 9)
+    assert instant_utc("2026-03-01 09:00", NOW_UTC, berlin) == utc(2026, 3, 1, 8)
+    assert instant_utc("2026-07-01 09:00", NOW_UTC, berlin) == utc(2026, 7, 1, 7)
+    assert instant_utc("2026-07-01 09:00Z", NOW_UTC, berlin) == utc(2026, 7, 1, 9)
     # Across the change to summer time on 29 March 2026, "tomorrow 09:00" is what the clock on the wall says then.
-    assert instant_s("tomorrow 09:00", utc(2026, 3, 28, 12), berlin) == utc(2026, 3, 29, 7)
+    assert instant_utc("tomorrow 09:00", utc(2026, 3, 28, 12), berlin) == utc(2026, 3, 29, 7)
     # Late in the evening of UTC, tomorrow has begun in Berlin.
-    assert instant_s("today 09:00", utc(2026, 3, 1, 23, 30), berlin) == utc(2026, 3, 2, 8)
+    assert instant_utc("today 09:00", utc(2026, 3, 1, 23, 30), berlin) == utc(2026, 3, 2, 8)
 
 
 def test_the_local_zone_of_the_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TZ", "America/New_York")
     time.tzset()
     try:
-        assert instant_s("2026-07-01 09:00", NOW_S, None) == utc(2026, 7, 1, 13)
-        assert instant_s("today 09:00", NOW_S, None) == utc(2026, 3, 1, 14)
-        assert format_instant(NOW_S, None) == "2026-03-01T07:00:00-05:00"
+        assert instant_utc("2026-07-01 09:00", NOW_UTC, None) == utc(2026, 7, 1, 13)
+        assert instant_utc("today 09:00", NOW_UTC, None) == utc(2026, 3, 1, 14)
+        assert format_instant(NOW_UTC, None) == "2026-03-01T07:00:00-05:00"
     finally:
         monkeypatch.undo()
         time.tzset()
 
 
 def test_instants_written() -> None:
-    assert format_instant(NOW_S + 0.9) == "2026-03-01T12:00:00Z"
-    assert format_instant(NOW_S, timezone(timedelta(hours=1))) == "2026-03-01T13:00:00+01:00"
+    assert format_instant(NOW_UTC + 0.9) == "2026-03-01T12:00:00Z"
+    assert format_instant(NOW_UTC, timezone(timedelta(hours=1))) == "2026-03-01T13:00:00+01:00"
 
 
 @given(st.integers(0, 4_000_000_000))
 def test_a_written_instant_reads_the_same(seconds: int) -> None:
-    assert instant_s(format_instant(seconds), NOW_S) == seconds
+    assert instant_utc(format_instant(seconds), NOW_UTC) == seconds

@@ -86,8 +86,8 @@ async def test_a_code_from_the_list_of_processes_is_useless(lab: Dashboard, monk
     assert await lab.sign_in("a guess") is None
     assert lab.said == [], "the new one still works"
     old = lab.code
-    now_s = asyncio.get_running_loop().time()
-    monkeypatch.setattr("taskd.web.gateway._now_s", lambda: now_s + CODE_S + 1)
+    now = asyncio.get_running_loop().time()
+    monkeypatch.setattr("taskd.web.gateway._now", lambda: now + CODE_S + 1)
     assert await lab.sign_in(old) is None
 
 

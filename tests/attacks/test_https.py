@@ -113,18 +113,18 @@ class Target:
             "TASKD_API_REQUESTS_PER_S_MAX": str(requests_per_s),
         }
         self.daemon = Daemon(directory / "node", directory / "key", "scheduler,worker", "--node-id", "7", env=env)
-        now_s = time.time()
+        now_utc = time.time()
         self.words = {
-            "USER": self.tokens.make("laptop", "ana", "user", now_s, 0.0),
-            "ADMIN": self.tokens.make("desk", "root", "admin", now_s, 0.0),
-            "READER": self.tokens.make("board", "board", "read-only", now_s, 0.0),
-            "GONE": self.tokens.make("lost", "ana", "user", now_s, 0.0),
+            "USER": self.tokens.make("laptop", "ana", "user", now_utc, 0.0),
+            "ADMIN": self.tokens.make("desk", "root", "admin", now_utc, 0.0),
+            "READER": self.tokens.make("board", "board", "read-only", now_utc, 0.0),
+            "GONE": self.tokens.make("lost", "ana", "user", now_utc, 0.0),
         }
         self.tokens.revoke("lost")
         self.words["HALF"] = self.words["USER"][:-8]
         self.words["UPPER"] = self.words["USER"].swapcase()
         self.words["DIGEST"] = self.tokens.load()[0].sha256
-        self.words["OLD"] = self.tokens.make("old", "ana", "user", now_s - 100.0, now_s - 1.0)
+        self.words["OLD"] = self.tokens.make("old", "ana", "user", now_utc - 100.0, now_utc - 1.0)
 
     def connect(self, host: str = "") -> socket.socket:
         """TCP only."""

@@ -85,11 +85,11 @@ def hostile(target: Target) -> Iterator[Intruder]:
 
 @pytest.mark.parametrize("attack", ATTACKS.values(), ids=ATTACKS)
 def test_a_task_stays_readable_after_any_worker_answer(target: Target, hostile: Intruder, attack: Any) -> None:
-    outcome, began_s, ended_s, said, states = attack
+    outcome, began_s, ended_utc, said, states = attack
     (task_id,) = target.head.submit({"argv": ["true"], "constraints": ["kind=hostile"], "on_lost": "fail"})
     (assignment,) = hostile.hear(msg.Run).assignments
-    now_s = time.time()
-    times = (now_s if began_s is None else began_s, now_s if ended_s is None else ended_s)
+    now_utc = time.time()
+    times = (now_utc if began_s is None else began_s, now_utc if ended_utc is None else ended_utc)
     hostile.say(msg.Finished((msg.AttemptEnded(assignment.key, int(outcome), *times, said),)))
     hostile.say(msg.Ping(1, 0.0))
     hostile.until_pong(1)

@@ -108,7 +108,7 @@ def store_schedule(daemon: FakeDaemon, owner: str, name: str, **fields: Any) -> 
 
 
 def test_schedules_in_short_and_why_a_run_was_skipped(taskd: Taskd, daemon: FakeDaemon) -> None:
-    poll = store_schedule(daemon, "ann", "poll", ran_s=1.0)
+    poll = store_schedule(daemon, "ann", "poll", ran_utc=1.0)
     skipped = replace(poll, kind="mark", name=watermark_name("dealt", poll), value=b"so", number=2.0)
     daemon.service.named_rows[skipped.key] = skipped
     header, line = taskd("schedules").out.splitlines()

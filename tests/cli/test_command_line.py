@@ -151,8 +151,8 @@ def test_commands_of_other_systems_get_a_hint(taskd: Taskd, words: tuple[str, ..
 
 def test_short_ways_to_look(taskd: Taskd, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
     taskd("submit", "--", "true")
-    now_s = time.time()
-    monkeypatch.setattr(time, "time", lambda: now_s)  # The list shows the age of the task.
+    now_utc = time.time()
+    monkeypatch.setattr(time, "time", lambda: now_utc)  # The list shows the age of the task.
     for short, full in (("ls", "list"), ("nodes", "node list"), ("node", "node list"), ("cluster", "cluster status")):
         assert taskd(short) == taskd(*full.split())
 

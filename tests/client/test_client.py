@@ -445,7 +445,7 @@ def test_tasks_come_page_by_page(client: Client, daemon: FakeDaemon) -> None:
 
 def test_schedules(client: Client, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TZ", "Europe/Berlin")
-    monkeypatch.setattr(daemon.service, "now_s", datetime(2026, 1, 1, tzinfo=UTC).timestamp)
+    monkeypatch.setattr(daemon.service, "now_utc", datetime(2026, 1, 1, tzinfo=UTC).timestamp)
     nightly = client.with_options(retries=2).schedule("nightly", cron="30 2 * * *").submit("backup", what="all")
     next_s = datetime(2026, 1, 1, 1, 30, tzinfo=UTC).timestamp()
     assert (nightly.name, nightly.cron, nightly.next) == ("nightly", "30 2 * * *", next_s)

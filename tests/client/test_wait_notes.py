@@ -10,13 +10,13 @@ def test_short_steps_are_silent_and_a_long_one_is_rarely_repeated() -> None:
         *[("queued", "Resources", "it waits for a GPU")] * 200,
         *[("assigned", "Assigned", "it was sent to lab2")] * 2,
         ("running", "Setup", "lab2 gets its files"),
-        *[("running", "Setup", f"lab2 installs 5 packages: {used_s} s") for used_s in range(200)],
+        *[("running", "Setup", f"lab2 installs 5 packages: {used_utc} s") for used_utc in range(200)],
         ("running", "Running", "it runs"),
     ]
     notes = WaitNotes("task 1")
     lines = [
-        notes.line_for({"state": state, "reason": reason, "text": text}, now_s)
-        for now_s, (state, reason, text) in enumerate(each_second)
+        notes.line_for({"state": state, "reason": reason, "text": text}, now_utc)
+        for now_utc, (state, reason, text) in enumerate(each_second)
     ]
     assert [line for line in lines if line] == [
         "task 1 is queued: it waits for a GPU",

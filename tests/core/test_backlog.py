@@ -74,14 +74,14 @@ def test_queued_tasks_still_name_their_upstreams(origin: msg.Role, allows_failur
 ELSEWHERE = {
     "type", "name", "queue", "priority", "owner", "submitted_s", "argv", "shell", "http", "params",
     "timeout_s", "grace_s", "retries", "backoff", "labels", "retry_of", "secrets",
-    "not_before_s", "after",  # The state says it.
+    "not_before_utc", "after",  # The state says it.
     "runs_alone",  # The record says it.
     "array", "entry",  # The id says it.
     "files", "software", "terminal", "port", "exec_of",  # A constraint says it.
     "input", "submit_dir", "umask", "job_number", "notify", "is_from_schedule",
 }  # fmt: skip
 NEEDS: dict[str, object] = {
-    "constraints": ("gpu",), "resources": {"gpus": 1000}, "deadline_s": 9.0, "origin": "worker", "on_lost": "fail",
+    "constraints": ("gpu",), "resources": {"gpus": 1000}, "deadline_utc": 9.0, "origin": "worker", "on_lost": "fail",
     "limits": {"matlab": 5}, "parent": bytes(16), "exclusive": True, "env": {"A": "1"}, "cwd": "/", "many": True,
 }  # fmt: skip
 
@@ -169,8 +169,8 @@ def test_few_reads_run_at_a_time_for_any_number_of_classes(world: World, monkeyp
 
 def test_after_a_restart_everything_is_where_it_was(world: World) -> None:
     ids = world.submit(100)
-    (late,) = world.submit(1, deadline_s=world.utc + 20)
-    early = world.submit(50, not_before_s=world.utc + 30)
+    (late,) = world.submit(1, deadline_utc=world.utc + 20)
+    early = world.submit(50, not_before_utc=world.utc + 30)
     counts = world.scheduler.task_cache.counts.as_dict()
     world.crash(1)
     world.restart(1)
@@ -184,8 +184,8 @@ def test_after_a_restart_everything_is_where_it_was(world: World) -> None:
 
 def test_tasks_that_wait_for_their_time_take_no_more_memory_than_the_next(world: World) -> None:
     begin_s = world.utc
-    late = world.submit(40, not_before_s=begin_s + 200)
-    soon = [world.submit(1, not_before_s=begin_s + 100 - number)[0] for number in range(40)]
+    late = world.submit(40, not_before_utc=begin_s + 200)
+    soon = [world.submit(1, not_before_utc=begin_s + 100 - number)[0] for number in range(40)]
     assert in_memory(world) <= WINDOW
     world.run(99)
     assert world.scheduler.task_cache.counts.as_dict() == {
@@ -198,8 +198,8 @@ def test_tasks_that_wait_for_their_time_take_no_more_memory_than_the_next(world:
 
 
 def test_deadlines_are_kept_on_the_disk_too(world: World) -> None:
-    ids = world.submit(60, deadline_s=world.utc + 50)
-    delayed = world.submit(60, deadline_s=world.utc + 50, not_before_s=world.utc + 1000)
+    ids = world.submit(60, deadline_utc=world.utc + 50)
+    delayed = world.submit(60, deadline_utc=world.utc + 50, not_before_utc=world.utc + 1000)
     assert in_memory(world) <= 2 * WINDOW
     world.run(49)
     assert len(world.scheduler.task_cache) == 120
@@ -210,7 +210,7 @@ def test_deadlines_are_kept_on_the_disk_too(world: World) -> None:
 
 def test_a_task_that_is_only_on_disk_can_be_cancelled(world: World) -> None:
     ids = world.submit(100)
-    delayed = world.submit(100, not_before_s=world.utc + 1000)
+    delayed = world.submit(100, not_before_utc=world.utc + 1000)
     gone = [*ids[50:60], *ids[:2], ids[-1], delayed[0], delayed[-1], delayed[50]]
     assert sorted(world.cancel(*gone, bytes(16))) == sorted(gone)
     assert {world.state(task) for task in gone} == {TaskState.CANCELLED}
@@ -245,7 +245,7 @@ def held_answer(world: World, task_id: bytes) -> ev.Event:
 
 
 def test_a_task_that_is_evicted_during_the_read_is_still_cancelled(world: World) -> None:
-    late = world.submit(40, not_before_s=world.utc + 10)[-1]
+    late = world.submit(40, not_before_utc=world.utc + 10)[-1]
     answer = held_answer(world, late)
     world.run(20)
     assert world.state(late) is TaskState.QUEUED
@@ -257,7 +257,7 @@ def test_a_task_that_is_evicted_during_the_read_is_still_cancelled(world: World)
 
 
 def test_a_task_that_ends_during_the_read_is_not_cancelled_twice(world: World) -> None:
-    late = world.submit(40, not_before_s=world.utc + 10)[-1]
+    late = world.submit(40, not_before_utc=world.utc + 10)[-1]
     answer = held_answer(world, late)
     world.cancel(late)
     world.post(1, answer)

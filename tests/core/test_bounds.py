@@ -74,10 +74,10 @@ class WiredWorld(World):
             frames.FrameReader().feed(frames.encode(effect.message))
         super().does(node_id, host, effect)
 
-    def report(self, outcome: int, report: bytes, ended_s: float | None = None) -> None:
+    def report(self, outcome: int, report: bytes, ended_utc: float | None = None) -> None:
         """The only running attempt ends."""
         key, _ = self.hosts[11].running.popitem()
-        self.post(11, ev.Progressed([], [msg.AttemptEnded(key, outcome, self.utc, ended_s or self.utc, report)]))
+        self.post(11, ev.Progressed([], [msg.AttemptEnded(key, outcome, self.utc, ended_utc or self.utc, report)]))
         self.run(0.1)
 
     def error(self, task_id: bytes) -> str:

@@ -143,10 +143,10 @@ class Chain:
         self.record = Record([])
 
     def run(
-        self, ran_s: float, outcome: Outcome, copied_s: float = 0, origin: msg.AttemptOrigin = IN_DIRECTORY
+        self, ran_s: float, outcome: Outcome, copied_utc: float = 0, origin: msg.AttemptOrigin = IN_DIRECTORY
     ) -> ResumeState:
         number = len(self.record.attempts) + 1
-        copies = (copy_of(number, 1, copied_s),) if copied_s else ()
+        copies = (copy_of(number, 1, copied_utc),) if copied_utc else ()
         if outcome is not Outcome.LOST:
             copies += (copy_of(number, 2, ran_s, is_final=True),)
         attempt = Attempt(number, msg.Term(1, 1, 1), number, 11, 0, 0, ran_s, outcome, copies=copies, origin=origin)
@@ -156,7 +156,7 @@ class Chain:
 
 def test_an_early_failure_falls_back_on_the_last_copy_of_the_running_program_once() -> None:
     chain = Chain()
-    assert chain.run(5000, Outcome.EXIT_NONZERO, copied_s=4950).fallback is None
+    assert chain.run(5000, Outcome.EXIT_NONZERO, copied_utc=4950).fallback is None
     fallback = chain.run(10, Outcome.EXIT_NONZERO).fallback
     assert fallback is not None
     assert int(fallback.copy.index) == 101
@@ -168,7 +168,7 @@ def test_an_early_failure_falls_back_on_the_last_copy_of_the_running_program_onc
 
 
 @pytest.mark.parametrize(
-    ("copied_s", "ran_s", "outcome", "is_cancelled"),
+    ("copied_utc", "ran_s", "outcome", "is_cancelled"),
     [
         pytest.param(1000, 10, Outcome.EXIT_NONZERO, False, id="the copy is too old"),
         pytest.param(4950, 600, Outcome.EXIT_NONZERO, False, id="the failure is late"),
@@ -177,16 +177,16 @@ def test_an_early_failure_falls_back_on_the_last_copy_of_the_running_program_onc
         pytest.param(4950, 10, Outcome.SIGNAL, True, id="cancel"),
     ],
 )
-def test_no_other_end_falls_back(copied_s: float, ran_s: float, outcome: Outcome, is_cancelled: bool) -> None:
+def test_no_other_end_falls_back(copied_utc: float, ran_s: float, outcome: Outcome, is_cancelled: bool) -> None:
     chain = Chain()
-    chain.run(5000, Outcome.TIMEOUT, copied_s)
+    chain.run(5000, Outcome.TIMEOUT, copied_utc)
     chain.record.cancel_wanted = is_cancelled
     assert chain.run(ran_s, outcome).fallback is None
 
 
 def test_the_uncopied_work_of_a_lost_attempt_counts() -> None:
     chain = Chain()
-    assert chain.run(36_000, Outcome.LOST, copied_s=60).only_on == 11
+    assert chain.run(36_000, Outcome.LOST, copied_utc=60).only_on == 11
     assert chain.run(30, Outcome.LOST, origin=msg.AttemptOrigin("directory", "", "", 35_000)).only_on == 11
     assert chain.run(30, Outcome.EXIT_NONZERO).fallback is None
 

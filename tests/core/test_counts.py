@@ -30,8 +30,8 @@ def test_counts_follow_every_way_that_a_task_can_go() -> None:
     first = world.submit(slots)
     assert check(world) == {"running": slots}
     waiting = world.submit(3, queue="later")
-    early = world.submit(2, not_before_s=world.utc + 100)
-    world.submit(1, deadline_s=world.utc + 50)
+    early = world.submit(2, not_before_utc=world.utc + 100)
+    world.submit(1, deadline_utc=world.utc + 50)
     assert check(world)["scheduled"] == 2
     world.cancel(waiting[0], early[0], first[0])
     assert check(world)["cancelling"] == 1

@@ -54,8 +54,8 @@ BAD: dict[str, tuple[Callable[[TaskRow], TaskRow], str]] = {
         lambda row: with_spec(structs.replace(row, priority=1 << 63), priority=1 << 63), "priority",
     ),
     "a time that is no number": (lambda row: structs.replace(row, changed_s=NAN), "time"),
-    "an infinite time": (lambda row: with_spec(row, not_before_s=INFINITE), "time"),
-    "an infinite wait": (lambda row: structs.replace(row, record=encode(Record([], due_s=INFINITE))), "time"),
+    "an infinite time": (lambda row: with_spec(row, not_before_utc=INFINITE), "time"),
+    "an infinite wait": (lambda row: structs.replace(row, record=encode(Record([], due_utc=INFINITE))), "time"),
     "running without an attempt": (lambda row: structs.replace(row, state=int(TaskState.RUNNING)), "attempts"),
     "running after its attempt": (
         lambda row: structs.replace(row, state=int(TaskState.RUNNING), record=CLOSED), "attempts",

@@ -31,14 +31,14 @@ def fit(world: World, task: bytes, node_id: int = 11) -> WorkerFit:
 
 def test_a_delayed_task_shows_its_start_time(world: World) -> None:
     world.cluster()
-    (task,) = world.submit(not_before_s=world.utc + 50)
-    assert (why(world, task).reason, why(world, task).until_s) == ("BeginTime", world.utc + 50)
+    (task,) = world.submit(not_before_utc=world.utc + 50)
+    assert (why(world, task).reason, why(world, task).until_utc) == ("BeginTime", world.utc + 50)
 
 
 def test_between_two_attempts(world: World) -> None:
     world.cluster().work = lambda begin: Outcome.OOM
     (task,) = world.submit(retries=1, backoff=Backoff(initial_s=40.0, jitter=0.0))
-    assert (why(world, task).reason, why(world, task).until_s) == ("Backoff", world.utc + 40)
+    assert (why(world, task).reason, why(world, task).until_utc) == ("Backoff", world.utc + 40)
     assert "attempt 1 ran out of memory; it will be tried again" in why(world, task).text
 
 
@@ -107,7 +107,7 @@ def test_a_worker_that_is_away_and_until_when_it_is_waited_for(world: World) -> 
     world.cut(1, 11)
     world.run(2)
     found = why(world, task)
-    assert (found.reason, found.until_s) == ("WorkerAway", lost_at + world.scheduler.settings.worker_grace_s)
+    assert (found.reason, found.until_utc) == ("WorkerAway", lost_at + world.scheduler.settings.worker_grace_s)
     assert "node11 is not connected" in found.text
 
 

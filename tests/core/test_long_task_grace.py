@@ -36,8 +36,8 @@ def test_only_the_attempt_that_has_run_for_long_waits_for_its_worker(world: Worl
     long, short = long_and_short(world)
     lost_at = world.utc
     world.cut(1, 11)
-    assert explain(world.scheduler, world.scheduler.task_cache.tasks[long]).until_s == lost_at + LONG_S
-    assert explain(world.scheduler, world.scheduler.task_cache.tasks[short]).until_s == lost_at + 5
+    assert explain(world.scheduler, world.scheduler.task_cache.tasks[long]).until_utc == lost_at + LONG_S
+    assert explain(world.scheduler, world.scheduler.task_cache.tasks[short]).until_utc == lost_at + 5
     world.run(6)
     assert world.outcomes(short) == [Outcome.LOST]
     world.run(LONG_S - 7)

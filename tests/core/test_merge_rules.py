@@ -36,8 +36,8 @@ def make(state: TaskState, *attempts: Attempt, **fields: object) -> TaskRow:
     )
 
 
-def attempt(number: int, term: Term = LEFT, outcome: Outcome | None = None, started_s: float = 2.0) -> Attempt:
-    return Attempt(number, term, number, 11, 1.0, started_s, 3.0 if outcome is not None else 0.0, outcome)
+def attempt(number: int, term: Term = LEFT, outcome: Outcome | None = None, started_utc: float = 2.0) -> Attempt:
+    return Attempt(number, term, number, 11, 1.0, started_utc, 3.0 if outcome is not None else 0.0, outcome)
 
 
 def divided(seed: int) -> list[dict[bytes, TaskRow]]:
@@ -50,7 +50,7 @@ def divided(seed: int) -> list[dict[bytes, TaskRow]]:
         world.add(node_id, "worker")
     world.run(2.0)
     ids = world.submit(
-        6, retries=random.randrange(3), **({"deadline_s": world.utc + 8} if random.random() < 0.3 else {})
+        6, retries=random.randrange(3), **({"deadline_utc": world.utc + 8} if random.random() < 0.3 else {})
     )
     world.run(random.random() * 2)
     for one in (1, 2, 3):
@@ -140,8 +140,8 @@ def test_the_wish_to_cancel_is_kept() -> None:
     ("attempts", "state"), [((), TaskState.SCHEDULED), ((attempt(1, LEFT, Outcome.EXIT_NONZERO),), TaskState.RETRYING)]
 )
 def test_a_task_waits_if_either_leader_still_has_it_waiting(attempts: tuple[Attempt, ...], state: TaskState) -> None:
-    row = joined(make(TaskState.QUEUED, *attempts), make(state, *attempts, due_s=50.0))
-    assert (row.state, decode_record(row.record).due_s) == (state, 50.0)
+    row = joined(make(TaskState.QUEUED, *attempts), make(state, *attempts, due_utc=50.0))
+    assert (row.state, decode_record(row.record).due_utc) == (state, 50.0)
 
 
 def test_the_first_accepting_commit_is_kept() -> None:

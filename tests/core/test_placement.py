@@ -86,10 +86,10 @@ class Floor:
 
     def place(self, prefetch_s: float = 0.0, prefetch_max: int = 0) -> list[tuple[Task, KnownWorker]]:
         placed: list[tuple[Task, KnownWorker]] = []
-        self.rules.review(NOW_S)
+        self.rules.review(NOW_UTC)
         while self.registry.grown or self.queue.fresh:
             placed += place(self.queue, self.registry, self.rules, prefetch_s, prefetch_max)
-            self.rules.review(NOW_S)
+            self.rules.review(NOW_UTC)
         for task, _ in placed:
             task.state = TaskState.ASSIGNED
         return placed
@@ -111,7 +111,7 @@ class Floor:
 
 
 # Few kinds of everything, so that tasks and workers meet.
-NOW_S = 1e9
+NOW_UTC = 1e9
 OFFERS = st.builds(
     Offer,
     slots=st.integers(0, 3),
@@ -338,7 +338,7 @@ def test_waiting_work_goes_to_idle_slots_and_no_more_than_there_are() -> None:
     tasks = [floor.push() for _ in range(5)]
     assert len(floor.place(prefetch_s=1.0, prefetch_max=10)) == 5
     for task in tasks:
-        task.record.attempts.append(Attempt(1, Term(1, 1, 1), 1, 1, NOW_S))
+        task.record.attempts.append(Attempt(1, Term(1, 1, 1), 1, 1, NOW_UTC))
     tasks[0].state = TaskState.RUNNING
     assert list(misplaced(floor.registry, floor.rules)) == []
     floor.arrive(2, Offer(2, {"cpus": 2000}, {}, ("command",)))
@@ -357,7 +357,7 @@ def test_the_worker_registry_survives_a_restart() -> None:
     registry.load_row(NodeRow(7, "seven", ("worker",), "upkeep", 5.0))
     worker = registry.get(7)
     assert worker is not None
-    assert (worker.name, worker.drain_reason, worker.seen_s, worker.is_connected) == ("seven", "upkeep", 5.0, False)
+    assert (worker.name, worker.drain_reason, worker.seen_utc, worker.is_connected) == ("seven", "upkeep", 5.0, False)
     assert len(registry) == 1
     assert list(registry) == [worker]
     assert not worker.may_take

@@ -72,10 +72,10 @@ def test_prefetched_tasks_of_a_paused_queue_are_recalled(world: World) -> None:
 def test_a_task_with_a_deadline_never_waits_at_a_worker(world: World) -> None:
     world.work = lambda begin: Outcome.OK
     world.submit(20)
-    world.submit(20, deadline_s=world.utc + 100)
+    world.submit(20, deadline_utc=world.utc + 100)
     world.work = lambda begin: None
     world.submit(4)
-    (late,) = world.submit(1, deadline_s=world.utc + 0.2)
+    (late,) = world.submit(1, deadline_utc=world.utc + 0.2)
     world.run(0.3)
     assert world.state(late) is TaskState.EXPIRED
 

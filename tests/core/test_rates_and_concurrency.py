@@ -31,7 +31,7 @@ def test_tasks_of_a_queue_with_a_rate_start_evenly_and_a_pause_saves_nothing_up(
     assert (running(world, ids), world.state(other)) == (1, TaskState.RUNNING)
     assert explain(world.scheduler, world.scheduler.task_cache.tasks[ids[-1]]).reason == "QueueRate"
     world.run(2.1)
-    times = sorted(world.record(task).attempts[0].dispatched_s for task in ids)
+    times = sorted(world.record(task).attempts[0].dispatched_utc for task in ids)
     assert [later - earlier for earlier, later in pairwise(times)] == pytest.approx([0.5] * 4, abs=0.01)
 
 

@@ -14,9 +14,9 @@ from taskd.formats.limits import RETRIES_MAX
 from taskd.protocol.messages import Term
 
 
-def record(*outcomes: Outcome | None, started_s: float = 5.0) -> Record:
+def record(*outcomes: Outcome | None, started_utc: float = 5.0) -> Record:
     term = Term(1, 1, 1)
-    return Record([Attempt(n, term, 1, 11, 1.0, started_s, outcome=outcome) for n, outcome in enumerate(outcomes, 1)])
+    return Record([Attempt(n, term, 1, 11, 1.0, started_utc, outcome=outcome) for n, outcome in enumerate(outcomes, 1)])
 
 
 class Fixed(Random):
@@ -69,9 +69,9 @@ def test_only_failures_of_the_task_itself_count_against_retries() -> None:
 
 def test_only_started_attempts_count_as_worker_losses() -> None:
     assert retry.losses(record(Outcome.LOST, Outcome.SIGNAL, Outcome.LOST, None).attempts) == 2
-    assert retry.losses(record(Outcome.LOST, Outcome.LOST, started_s=0.0).attempts) == 0
+    assert retry.losses(record(Outcome.LOST, Outcome.LOST, started_utc=0.0).attempts) == 0
 
 
 def test_many_unstarted_lost_attempts_count_as_one_loss() -> None:
-    assert retry.losses(record(*[Outcome.LOST] * 19, started_s=0.0).attempts) == 1
-    assert retry.losses(record(*[Outcome.LOST] * 20, started_s=0.0).attempts) == 2
+    assert retry.losses(record(*[Outcome.LOST] * 19, started_utc=0.0).attempts) == 1
+    assert retry.losses(record(*[Outcome.LOST] * 20, started_utc=0.0).attempts) == 2

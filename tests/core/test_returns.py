@@ -73,8 +73,8 @@ class ObstacleLab(Lab):
         """The runner on node11 reports a phase, or without one the start of the task's code."""
         (key,) = [key for key in self.hosts[11].running if key.task_id == task_id]
         progress = AttemptProgress(None, "does its work", phase, activity, is_store_full) if phase else NO_PROGRESS
-        started_s = 0.0 if phase == "getting_files" else self.utc
-        self.post(11, ev.Progressed([AttemptStarted(key, started_s, progress)], []))
+        started_utc = 0.0 if phase == "getting_files" else self.utc
+        self.post(11, ev.Progressed([AttemptStarted(key, started_utc, progress)], []))
         self.settle()
 
     def killed(self) -> list[bytes]:
@@ -110,7 +110,7 @@ def test_an_attempt_without_progress_is_returned_and_its_worker_is_listed(phase:
 
 def test_a_task_given_back_unstarted_still_has_its_deadline() -> None:
     lab = silent_lab()
-    (task,) = lab.submit(deadline_s=lab.utc + GIVEN_UP_S / 2)
+    (task,) = lab.submit(deadline_utc=lab.utc + GIVEN_UP_S / 2)
     lab.report(task, "unpacking")
     lab.run(GIVEN_UP_S)
     lab.end(task, Outcome.SIGNAL, took_s=GIVEN_UP_S)

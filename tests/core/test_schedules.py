@@ -136,7 +136,7 @@ def test_a_full_cluster_is_asked_again_and_an_invalid_run_is_left_out(world: Wor
     schedule(world, every_s=100)
     world.refuses_runs = "full"
     world.run(135.0)
-    assert [run.at_s for run in world.runs] == [world.runs[0].at_s] * 4
+    assert [run.at_utc for run in world.runs] == [world.runs[0].at_utc] * 4
     assert stuck(world) == ["its run is due, but its tasks are not accepted at the moment"]
     world.refuses_runs = ""
     world.run(10.0)

@@ -61,7 +61,7 @@ def sets_schedule(world: World, owner: str, name: str, cron: str = "0 0 1 1 *") 
 # -- Tasks -------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("options", [{}, {"not_before_s": LATER_S}], ids=["queued", "delayed"])
+@pytest.mark.parametrize("options", [{}, {"not_before_utc": LATER_S}], ids=["queued", "delayed"])
 def test_each_owner_gets_half_of_the_tasks_that_others_leave(options: dict[str, Any]) -> None:
     world = cluster(World(), 1, 0, queued_max=40)
     assert fill(world, "bob", **options) == 18
@@ -89,7 +89,7 @@ def test_the_entries_of_an_array_leave_room_for_other_owners() -> None:
 def test_arrays_count_before_they_open(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "ARRAYS_MAX", 10)
     world = cluster(World(), 1, 0)
-    later = {"array": ArraySpec(((1, 2),)), "not_before_s": LATER_S}
+    later = {"array": ArraySpec(((1, 2),)), "not_before_utc": LATER_S}
     assert fill(world, "bob", **later) == 5
     restart(world)
     assert (fill(world, "bob", **later), fill(world, "alice", **later)) == (0, 2)
@@ -100,7 +100,7 @@ def test_an_owner_has_a_share_of_the_scheduling_classes(state: str, monkeypatch:
     monkeypatch.setattr(admission, "CLASSES_MAX", 20)
     world = cluster(World(), 1, 0)
     (first,) = world.submit(owner="bob")
-    options: Any = {"queued": {}, "delayed": {"not_before_s": LATER_S}, "waiting": {"after": (Condition(first),)}}[
+    options: Any = {"queued": {}, "delayed": {"not_before_utc": LATER_S}, "waiting": {"after": (Condition(first),)}}[
         state
     ]
     taken = [accepts(world, "bob", constraints=(f"rack={number}",), **options) for number in range(10)]
@@ -238,7 +238,7 @@ def test_retries_at_the_same_time_leave_the_reserve() -> None:
 
 def test_cancelled_arrays_cannot_make_the_job_numbers_begin_again() -> None:
     world = cluster(World(), 1, 0)
-    huge = {"software": SLURM_JOB, "array": ArraySpec(((1, 1_000_000),)), "not_before_s": LATER_S}
+    huge = {"software": SLURM_JOB, "array": ArraySpec(((1, 1_000_000),)), "not_before_utc": LATER_S}
     assert fill(world, "bob", **huge) == 4
     world.cancel(*world.hosts[1].rows)
     assert not accepts(world, "bob", **huge)
@@ -250,7 +250,7 @@ def test_cancelled_arrays_cannot_make_the_job_numbers_begin_again() -> None:
 def test_an_owner_gets_new_job_numbers_on_the_next_day(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "DAY_S", 5.0)
     world = cluster(World(), 1, 0)
-    huge = {"software": SLURM_JOB, "array": ArraySpec(((1, 1_000_000),)), "not_before_s": LATER_S}
+    huge = {"software": SLURM_JOB, "array": ArraySpec(((1, 1_000_000),)), "not_before_utc": LATER_S}
     assert fill(world, "bob", **huge) == 4
     world.run(6.0)
     assert accepts(world, "bob", **huge)

@@ -89,9 +89,9 @@ def moves(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[tuple[TaskState, Task
     made: set[tuple[TaskState, TaskState]] = set()
     move = Task.move
 
-    def watched(task: Task, state: TaskState, now_s: float) -> None:
+    def watched(task: Task, state: TaskState, now_utc: float) -> None:
         made.add((task.state, state))
-        move(task, state, now_s)
+        move(task, state, now_utc)
 
     monkeypatch.setattr(Task, "move", watched)
     return made
@@ -99,11 +99,11 @@ def moves(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[tuple[TaskState, Task
 
 def scheduled_and_queued() -> None:
     world = World().cluster(0)
-    world.submit(not_before_s=world.utc + 1)
-    world.cancel(*world.submit(not_before_s=world.utc + 100))
-    world.submit(not_before_s=world.utc + 100, deadline_s=world.utc + 2)
+    world.submit(not_before_utc=world.utc + 1)
+    world.cancel(*world.submit(not_before_utc=world.utc + 100))
+    world.submit(not_before_utc=world.utc + 100, deadline_utc=world.utc + 2)
     world.cancel(*world.submit())
-    world.submit(deadline_s=world.utc + 2)
+    world.submit(deadline_utc=world.utc + 2)
     world.run(3)
 
 
@@ -170,7 +170,7 @@ def succeeded_late() -> None:
         world.settle()
     # A leader whose clock was ahead has run what is not ready yet.
     world = World().cluster()
-    (task,) = world.submit(not_before_s=world.utc + 100)
+    (task,) = world.submit(not_before_utc=world.utc + 100)
     ended = AttemptEnded(elsewhere(task), Outcome.OK, world.utc, world.utc, b"")
     world.post(1, ev.Received(11, [Finished((ended,))]), 11)
     world.settle()
@@ -181,7 +181,7 @@ def waiting() -> None:
     (first,) = world.submit()
     after = (Condition(first, allows_failure=True),)
     soon = world.utc + 2
-    world.submit(after=after, deadline_s=soon)
+    world.submit(after=after, deadline_utc=soon)
     (known_elsewhere,) = world.submit(after=after)
     ended = AttemptEnded(elsewhere(known_elsewhere), Outcome.OK, world.utc, world.utc, b"")
     world.add(11, "worker", offer=offer(0))
@@ -189,7 +189,7 @@ def waiting() -> None:
     world.cancel(*world.submit(after=after))
     world.run(3)
     world.submit(after=after)
-    world.submit(after=after, not_before_s=world.utc + 100)
+    world.submit(after=after, not_before_utc=world.utc + 100)
     submit_array(world, 1, after=after)
     world.cancel(first)
 
@@ -198,7 +198,7 @@ def arrays() -> None:
     for outcome in (Outcome.OK, Outcome.EXCEPTION, None):
         world = World().cluster()
         world.work = lambda begin, outcome=outcome: outcome  # type: ignore[misc]
-        array = submit_array(world, 1, not_before_s=world.utc + 1)
+        array = submit_array(world, 1, not_before_utc=world.utc + 1)
         world.run(2)
         if outcome is None:
             world.cancel(array)

@@ -211,7 +211,7 @@ def test_retries_come_with_growing_waits_and_end(world: World) -> None:
 
 def test_a_delayed_task_waits_for_its_time(world: World) -> None:
     world.cluster()
-    (task,) = world.submit(not_before_s=world.utc + 100)
+    (task,) = world.submit(not_before_utc=world.utc + 100)
     assert world.state(task) is TaskState.SCHEDULED
     world.run(99)
     assert world.where(task) == []
@@ -221,7 +221,7 @@ def test_a_delayed_task_waits_for_its_time(world: World) -> None:
 
 def test_a_clock_set_forward_brings_delayed_tasks_due(world: World) -> None:
     world.cluster()
-    (task,) = world.submit(not_before_s=world.utc + 1000)
+    (task,) = world.submit(not_before_utc=world.utc + 1000)
     world.utc_offset_s += 2000
     world.hosts[1].node.handle(ev.ClockRead(world.utc_offset_s), world.now)
     world.run(0.1)
@@ -230,8 +230,8 @@ def test_a_clock_set_forward_brings_delayed_tasks_due(world: World) -> None:
 
 def test_a_task_that_cannot_begin_by_its_deadline_expires(world: World) -> None:
     world.cluster()
-    (task,) = world.submit(deadline_s=world.utc + 5, resources={"gpus": 1000})
-    (begun,) = world.submit(deadline_s=world.utc + 5)
+    (task,) = world.submit(deadline_utc=world.utc + 5, resources={"gpus": 1000})
+    (begun,) = world.submit(deadline_utc=world.utc + 5)
     world.run(6)
     assert world.state(task) is TaskState.EXPIRED
     assert world.state(begun) is TaskState.RUNNING
@@ -240,14 +240,14 @@ def test_a_task_that_cannot_begin_by_its_deadline_expires(world: World) -> None:
 
 def test_a_task_submitted_after_its_deadline_expires_and_does_not_begin(world: World) -> None:
     world.cluster()
-    (task,) = world.submit(deadline_s=world.utc - 1)
+    (task,) = world.submit(deadline_utc=world.utc - 1)
     assert world.state(task) is TaskState.EXPIRED
     assert world.where(task) == []
 
 
 def test_a_task_whose_deadline_and_time_to_begin_came_while_nobody_led_expires(world: World) -> None:
     world.cluster()
-    (task,) = world.submit(not_before_s=world.utc + 6, deadline_s=world.utc + 5)
+    (task,) = world.submit(not_before_utc=world.utc + 6, deadline_utc=world.utc + 5)
     world.crash(1)
     world.run(10)
     world.restart(1)
@@ -540,7 +540,7 @@ def test_a_lost_attempt_keeps_its_start_time(world: World) -> None:
     world.run(1)
     world.crash(11)
     world.restart(11)
-    assert world.record(task).attempts[0].started_s == began_s
+    assert world.record(task).attempts[0].started_utc == began_s
 
 
 def test_an_attempt_whose_beginning_only_the_journal_knows_counts_as_begun(world: World) -> None:
@@ -558,7 +558,7 @@ def test_an_attempt_whose_beginning_only_the_journal_knows_counts_as_begun(world
     world.restart(11)
     world.run(1)
     assert world.outcomes(task)[0] is Outcome.LOST
-    assert world.record(task).attempts[0].started_s
+    assert world.record(task).attempts[0].started_utc
 
 
 def test_a_restarted_scheduler_goes_on_and_running_tasks_are_not_started_again(world: World) -> None:
@@ -1125,11 +1125,11 @@ def test_short_calls_share_a_slot_and_never_one_with_a_long_task(world: World) -
 def test_the_wait_of_a_task_counts_from_when_it_is_ready(world: World, array: ArraySpec | None) -> None:
     world.cluster(workers=0)
     ready_s = world.utc + 20
-    spec = TaskSpec("command", argv=("true",), submitted_s=world.utc, not_before_s=ready_s, array=array)
+    spec = TaskSpec("command", argv=("true",), submitted_s=world.utc, not_before_utc=ready_s, array=array)
     task_id = world.fresh_id() if array is None else array_id(world.fresh_id(), bytes(32))
     world.ask(lambda call: ev.Submitted(call, [ev.NewTask(task_id, spec, encode(spec))]))
     world.run(25)
-    assert world.scheduler.task_cache.queue.oldest_s() == {"default": pytest.approx(ready_s, abs=1)}
+    assert world.scheduler.task_cache.queue.oldest_utc() == {"default": pytest.approx(ready_s, abs=1)}
 
 
 def test_a_cancelled_task_does_not_shorten_the_expected_duration(world: World) -> None:

@@ -223,7 +223,7 @@ def test_a_standby_that_was_empty_takes_over_as_soon_as_it_has_caught_up(world: 
 def leave_a_stray(world: World, node_id: int) -> bytes:
     """Have a crashed scheduler's disk hold a task whose commit, the last of its leader's, it has not seen whole."""
     host = world.hosts[node_id]
-    (task_id,) = submit(world, node_id, not_before_s=world.utc + 10_000)
+    (task_id,) = submit(world, node_id, not_before_utc=world.utc + 10_000)
     world.run(0.1)
     world.crash(node_id)
     row = host.rows[task_id]
@@ -493,7 +493,7 @@ def test_the_last_seen_time_of_connected_schedulers_is_refreshed(world: World) -
     begun_s = world.utc
     world.run(2 * 86_400.0)
     for node_id in (1, 2):
-        assert world.hosts[2].node_rows[node_id].seen_s > begun_s + 86_400.0
+        assert world.hosts[2].node_rows[node_id].seen_utc > begun_s + 86_400.0
 
 
 def test_both_sides_of_a_partition_learn_which_result_counts(world: World) -> None:
@@ -535,14 +535,14 @@ def test_a_node_with_both_roles_keeps_both_after_changes_to_the_worker(world: Wo
     world.run(2.0)
     world.crash(1)
     world.run(2.0)
-    seen_s = world.hosts[2].node_rows[1].seen_s
+    seen_utc = world.hosts[2].node_rows[1].seen_utc
     for _ in range(2):
         world.ask(lambda call: ev.DrainRequested(call, 1, "upkeep"), 2)
         world.crash(2)
         world.restart(2)
         world.run(2.0)
     row = world.hosts[2].node_rows[1]
-    assert (row.roles, row.drain_reason, row.seen_s) == (("scheduler", "worker"), "upkeep", seen_s)
+    assert (row.roles, row.drain_reason, row.seen_utc) == (("scheduler", "worker"), "upkeep", seen_utc)
     scheduler = world.hosts[2].node.scheduler
     assert scheduler is not None
     assert [other.node_id for other in scheduler.leader.standbys.away(world.now)] == [1]
@@ -613,7 +613,7 @@ def test_an_attempt_that_another_scheduler_brings_is_lost_where_its_worker_never
 
 def run_alone(world: World, part: Callable[[], None]) -> bytes:
     """A task that must not run twice is accepted by both schedulers, and runs when the second one knows no more."""
-    (task,) = submit(world, 1, on_lost="fail", not_before_s=world.utc + 4.0)
+    (task,) = submit(world, 1, on_lost="fail", not_before_utc=world.utc + 4.0)
     part()
     world.run(5.0)
     world.end(task)
@@ -632,8 +632,8 @@ def test_a_restarted_scheduler_holds_back_at_most_once_tasks(world: World) -> No
     assert scheduler is not None
     why = explain(scheduler, scheduler.task_cache.tasks[task])
     assert why.reason == "MayHaveRun"
-    assert why.until_s is not None
-    assert 4.0 < why.until_s - world.utc < 10.0
+    assert why.until_utc is not None
+    assert 4.0 < why.until_utc - world.utc < 10.0
     (other,) = submit(world, 2)
     assert world.where(other) == [11], "others go on"
     assert states(world, 2, [task]) == [TaskState.QUEUED]

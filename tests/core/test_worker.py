@@ -437,8 +437,8 @@ def test_after_a_crash_running_attempts_are_lost_and_outcomes_are_resent() -> No
     assert finished(bench.register()) == {ran: Outcome.LOST, ended: Outcome.OK}
 
 
-def held(key: msg.AttemptKey, started_s: float = NOW, **options: object) -> ev.RunningAttempt:
-    return ev.RunningAttempt(key, TaskSpec("command", **options), started_s)  # type: ignore[arg-type]
+def held(key: msg.AttemptKey, started_utc: float = NOW, **options: object) -> ev.RunningAttempt:
+    return ev.RunningAttempt(key, TaskSpec("command", **options), started_utc)  # type: ignore[arg-type]
 
 
 def test_attempts_that_the_supervisor_kept_continue() -> None:

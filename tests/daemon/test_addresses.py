@@ -95,9 +95,9 @@ async def test_addresses_are_saved_while_the_daemon_runs(tmp_path: Path, monkeyp
 
 def test_old_and_surplus_addresses_are_dropped(tmp_path: Path) -> None:
     path = tmp_path / "addresses.json"
-    now_s = time.time()
-    kept = {"10.0.0.1": now_s - KNOWN_S - 10.0, "10.0.0.2": now_s + 1e6}  # The clock was set back meanwhile.
-    kept |= {f"10.1.{number >> 8}.{number & 255}": now_s - number / 100 for number in range(SOURCES_MAX + 100)}
+    now_utc = time.time()
+    kept = {"10.0.0.1": now_utc - KNOWN_S - 10.0, "10.0.0.2": now_utc + 1e6}  # The clock was set back meanwhile.
+    kept |= {f"10.1.{number >> 8}.{number & 255}": now_utc - number / 100 for number in range(SOURCES_MAX + 100)}
     path.write_text(json.dumps({"hosts": kept}))
     path.chmod(0o600)
     known = loaded(path).known(monotonic())

@@ -15,13 +15,13 @@ from taskd.core.effects import Forged
 from taskd.daemon.audit import AuditLog
 from taskd.protocol.messages import AttemptKey, Term
 
-NOW_S = 1_800_000_000.25
+NOW_UTC = 1_800_000_000.25
 
 
 def record(audit: AuditLog, path: str = "/v1/tasks", status: int = 200, method: str = "POST") -> None:
     caller = Caller("ann", False)
     request = ApiRequest(method, path, {"wait": "5"}, caller, b"secret body", source="pid 7 uid 1000")
-    audit.record(request, ApiResponse(status, did="submitted 1"), NOW_S)
+    audit.record(request, ApiResponse(status, did="submitted 1"), NOW_UTC)
 
 
 def lines(path: Path) -> list[dict[str, Any]]:

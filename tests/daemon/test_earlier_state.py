@@ -16,7 +16,7 @@ from taskd.errors import ConfigError
 from taskd.protocol.messages import Role
 from taskd.system import paths
 
-NOW_S = 1_767_225_600.0
+NOW_UTC = 1_767_225_600.0
 BOTH: tuple[Role, ...] = ("scheduler", "worker")
 
 Become = Callable[[str, str], None]
@@ -44,7 +44,7 @@ def become(base: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Becom
 def start(wanted_id: int = 0, roles: tuple[Role, ...] = BOTH, state_dir: str = "") -> int:
     """Returns the node id."""
     with closing(StateDirectory.opened(NodeSection(state_dir=state_dir), roles)) as state:
-        return identify(state, wanted_id, NOW_S).node_id
+        return identify(state, wanted_id, NOW_UTC).node_id
 
 
 def refuse_and_type(command: str, roles: tuple[Role, ...] = BOTH) -> None:
@@ -82,7 +82,7 @@ def test_clones_of_a_machine_can_share_a_home_directory(become: Become) -> None:
         with closing(
             StateDirectory.opened(NodeSection(), BOTH)
         ) as state:  # The first one runs, so it is another machine.
-            identify(state, 8, NOW_S)
+            identify(state, 8, NOW_UTC)
     become("lab3", "one")
     refuse_and_type("mkdir")
     assert start(9) == 9

@@ -20,7 +20,7 @@ from taskd.store.journal.journal import Journal
 from taskd.store.migrations import ObsoleteFormat
 from taskd.store.sqlite import schema
 
-NOW_S = 1_770_000_000.0
+NOW_UTC = 1_770_000_000.0
 
 
 def write(path: Path, content: bytes) -> None:
@@ -89,6 +89,6 @@ async def test_other_files_and_the_state_of_this_version_are_accepted(tmp_path: 
         write(tmp_path / name, b"put here before the first start")
     for _ in range(2):
         with contextlib.closing(StateDirectory(tmp_path, ["scheduler", "worker"])) as state:
-            identify(state, 0, NOW_S)
+            identify(state, 0, NOW_UTC)
             schema.prepare(tmp_path / "scheduler/taskd.db")
             Journal.open(tmp_path / "worker/journal").close()

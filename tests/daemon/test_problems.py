@@ -44,7 +44,7 @@ def test_a_check_that_crashes_becomes_a_problem() -> None:
     assert [problem.kind for problem in problems.current()] == ["bug", "gpu"]
 
 
-@pytest.mark.parametrize("sent_s", [float("inf"), float("nan"), 1e300])
-def test_a_peer_cannot_claim_a_time_that_cannot_be_shown(sent_s: float) -> None:
+@pytest.mark.parametrize("sent_utc", [float("inf"), float("nan"), 1e300])
+def test_a_peer_cannot_claim_a_time_that_cannot_be_shown(sent_utc: float) -> None:
     with pytest.raises(ProtocolError):
-        list(FrameReader(1000).feed(encode(Pong(1, sent_s))))
+        list(FrameReader(1000).feed(encode(Pong(1, sent_utc))))

@@ -127,7 +127,7 @@ class Stage:
     def __init__(self, *, is_scheduler: bool = True) -> None:
         self.scheduler = FakeScheduler()
         self.peers: list[Any] = []
-        self.now_s = 1000.0
+        self.now_utc = 1000.0
         self.store = FakeStore()
         self.told: list[ev.Event] = []
         self.answer = Answered([], "replicated")
@@ -137,7 +137,7 @@ class Stage:
             subscriptions=Subscriptions(), store=self.store if is_scheduler else None,
             leader=None, term=None, is_stopping=False,
             leaderless_since=monotonic(), newest_id=bytes(16), exited=asyncio.get_running_loop().create_future(),
-            utc=lambda: self.now_s, ask=self.ask, post_event=self.told.append, lacks_room=False, is_store_away=False,
+            utc=lambda: self.now_utc, ask=self.ask, post_event=self.told.append, lacks_room=False, is_store_away=False,
             is_store_removed=False,
             mesh=SimpleNamespace(dial_errors=DialErrors(), peers=lambda: self.peers, fingerprint="", taken_port=0),
             leads=False,
@@ -198,7 +198,7 @@ class Stage:
         worker = SimpleNamespace(
             node_id=WORKER, name="w", info=info(WORKER, "worker"), is_connected=True, drain_reason=None, assigned={},
             offer=SimpleNamespace(slots=4, full_capacity={}, labels={}, closed="", closed_by=""), used={}, usage=None,
-            types=frozenset(), seen_s=1.0, has_stopped=False, deliveries={}, without_deliveries=list,
+            types=frozenset(), seen_utc=1.0, has_stopped=False, deliveries={}, without_deliveries=list,
         )  # fmt: skip
         self.scheduler.registry.append(worker)
         self.connect(WORKER, "worker")
@@ -286,7 +286,7 @@ async def test_a_worker_knows_who_leads() -> None:
     assert not view.by_leader
     assert await stage.service.own_reads() is OwnReads.NOTHING
     stage.follow(None)
-    stage.peers, stage.now_s = [], 1060.0
+    stage.peers, stage.now_utc = [], 1060.0
     view = stage.service.status()
     assert view.why == "no scheduler is connected: none is running, or the network blocks the way"
     assert [(one.name, one.replication, one.seen) for one in view.replicas] == [
@@ -299,16 +299,16 @@ async def test_an_absent_scheduler_shows_when_it_was_last_seen(stage: Stage) -> 
     stage.connect(OTHER)
     stage.remember(OTHER)  # The cluster's memory of a leader says when it began to lead.
     stage.service.status()
-    stage.peers, stage.now_s = [], 1060.0
+    stage.peers, stage.now_utc = [], 1060.0
     stage.lead()
     seen = {one.node_id: one.seen for one in stage.service.status().replicas}
     assert seen == {OWN: None, OTHER: 1000.0}
     stage.scheduler.nodes.write(NodeRow(OTHER, "renamed", ("scheduler",), None, 1030.0))
     (view,) = (one for one in stage.service.status().replicas if one.node_id == OTHER)
     assert (view.name, view.seen) == ("renamed", 1030.0)
-    stage.now_s = 1030.0 + 10 * AWAY_MAX_S
+    stage.now_utc = 1030.0 + 10 * AWAY_MAX_S
     assert [one.node_id for one in stage.service.status().replicas] == [OWN, OTHER], "there is still only one copy"
-    stage.scheduler.nodes.forget([OTHER], stage.now_s)
+    stage.scheduler.nodes.forget([OTHER], stage.now_utc)
     assert [one.node_id for one in stage.service.status().replicas] == [OWN]
     assert stage.service.status().why == "no worker is connected"
 

@@ -20,7 +20,7 @@ from taskd.daemon.state_dir import SocketPlace, StateDirectory, choose_socket, i
 from taskd.errors import AlreadyRunning, ConfigError
 from taskd.system import paths
 
-NOW_S = 1_767_225_600.0  # 2026-01-01
+NOW_UTC = 1_767_225_600.0  # 2026-01-01
 BOTH = ("scheduler", "worker")
 
 
@@ -38,10 +38,10 @@ def listener() -> Iterator[socket.socket]:
         yield made
 
 
-def new_identity(path: Path, *roles, wanted_id: int = 0, now_s: float = NOW_S):
+def new_identity(path: Path, *roles, wanted_id: int = 0, now_utc: float = NOW_UTC):
     state = StateDirectory(path, roles or ("scheduler",))
     try:
-        return identify(state, wanted_id, now_s)
+        return identify(state, wanted_id, now_utc)
     finally:
         state.close()
 
@@ -161,14 +161,14 @@ def test_the_identity_is_made_once_and_kept(tmp_path):
     assert made.node_id == 365 * 86400 * 1_000_000
     assert made.first_start == "2026-01-01T00:00:00Z"
     assert len(bytes.fromhex(made.store_id)) == 16
-    assert new_identity(tmp_path, "worker", now_s=NOW_S + 1000) == made
+    assert new_identity(tmp_path, "worker", now_utc=NOW_UTC + 1000) == made
     assert new_identity(tmp_path, "worker", wanted_id=made.node_id) == made
     assert stat.S_IMODE((tmp_path / "worker" / "node.json").stat().st_mode) == 0o600
     assert sorted(os.listdir(tmp_path / "worker")) == ["lock", "node.json"]
 
 
 def test_the_node_that_started_first_has_the_lower_id(tmp_path):
-    ids = [new_identity(tmp_path / str(number), now_s=NOW_S + number * 1e-5).node_id for number in range(3)]
+    ids = [new_identity(tmp_path / str(number), now_utc=NOW_UTC + number * 1e-5).node_id for number in range(3)]
     assert ids == sorted(set(ids))
 
 
@@ -188,8 +188,8 @@ def test_an_id_asked_for_is_taken_once_and_another_refused(tmp_path):
 
 def test_a_clock_that_was_never_set_makes_no_id(tmp_path):
     with pytest.raises(ConfigError, match="the clock says 1970-01-01T00:00:05Z: set it"):
-        new_identity(tmp_path, now_s=5.0)
-    assert new_identity(tmp_path, now_s=5.0, wanted_id=3).node_id == 3
+        new_identity(tmp_path, now_utc=5.0)
+    assert new_identity(tmp_path, now_utc=5.0, wanted_id=3).node_id == 3
 
 
 @pytest.mark.parametrize(

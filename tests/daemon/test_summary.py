@@ -42,9 +42,9 @@ def test_a_task_that_ran_between_two_digests_is_reported() -> None:
     world = World().cluster()
     feed = LiveFeed(SimpleNamespace(utc=lambda: world.utc), lambda: view(world), reads_own=False)
 
-    def wakes_readers(now_s: float) -> bool:
+    def wakes_readers(now: float) -> bool:
         made = feed._made
-        feed._refresh(world.scheduler, now_s)
+        feed._refresh(world.scheduler, now)
         return made.is_set()
 
     assert [wakes_readers(100.0), wakes_readers(100.5)] == [True, False]
@@ -57,7 +57,7 @@ def test_the_digest_groups_the_wait_reasons_of_explain() -> None:
     first, *_ = world.submit(5)
     world.end(first, took_s=10.0)
     (huge,) = world.submit(resources={"memory": units(512)})
-    world.submit(3, not_before_s=world.utc + 50)
+    world.submit(3, not_before_utc=world.utc + 50)
     found = waits(world)
     assert [(it.count, it.reason, it.never) for it in found] == [
         (1, "NoMatchingNode", True), (3, "Resources", False), (3, "BeginTime", False)

@@ -40,8 +40,8 @@ def test_after_a_power_cut_each_attempt_finds_one_instant(tmp_path: Path, monkey
         with Client(lab.daemon(STANDBY).socket, send=["writers.py"], resume=True) as client:
             tasks = [client.submit_command(["python", "-c", PROGRAM, str(seed)]) for seed in range(TASKS)]
 
-            def wait_until_writing(since_s: float, earlier: int) -> None:
-                eventually(lambda: all((task.info().started or 0) > since_s for task in tasks), 120)
+            def wait_until_writing(since_utc: float, earlier: int) -> None:
+                eventually(lambda: all((task.info().started or 0) > since_utc for task in tasks), 120)
                 eventually(lambda: all(b"all files exist" in task.output() for task in tasks), 120)
                 assert [int(task.output().split()[0]) for task in tasks] == [earlier] * TASKS
 

@@ -28,10 +28,10 @@ ITEM = st.builds(
 )
 
 
-def result(name: str, size_bytes: int, used_s: float, *, inodes: int = 1, ran_s: float = 1.0) -> StoredItem:
+def result(name: str, size_bytes: int, used_utc: float, *, inodes: int = 1, ran_s: float = 1.0) -> StoredItem:
     """The first word of the name is the owner."""
     usage = DiskUsage(size_bytes, inodes)
-    return StoredItem("directory", name, Rank.RESULT, usage, used_s, owner=name.split(maxsplit=1)[0], ran_s=ran_s)
+    return StoredItem("directory", name, Rank.RESULT, usage, used_utc, owner=name.split(maxsplit=1)[0], ran_s=ran_s)
 
 
 def evicted(items: Sequence[StoredItem], free_bytes: int, free_inodes: int = 2000) -> list[str]:

@@ -255,9 +255,9 @@ def test_a_local_user_is_identified_before_the_first_request(
 def test_a_result_stays_though_the_same_bytes_were_sent_before(make: Make) -> None:
     head, hand = cluster(make, 1, 1)
     hand.ask("PUT", NAME, CONTENT)
-    sent_s = (head.files / NAME).stat().st_mtime
+    sent_utc = (head.files / NAME).stat().st_mtime
     assert hand.ask("PUT", NAME, CONTENT, **TASK)[0] == 200
-    assert (head.files / NAME).stat().st_mtime - sent_s > DAY_S
+    assert (head.files / NAME).stat().st_mtime - sent_utc > DAY_S
 
 
 def test_a_result_that_its_client_has_read_can_be_purged(make: Make) -> None:
@@ -328,7 +328,7 @@ def test_a_worker_key_reads_only_archives_whose_name_it_knows(make: Make) -> Non
 def test_an_open_connection_is_refused_when_its_key_has_ended(
     make: Make, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(Keys, "valid", lambda keys, now_s: () if (tmp_path / "ended").exists() else (keys.current,))
+    monkeypatch.setattr(Keys, "valid", lambda keys, now_utc: () if (tmp_path / "ended").exists() else (keys.current,))
     head, hand = cluster(make, 1, 1)
     with closing(HTTPConnection("files")) as connection:
         connection.sock = hand.connect(head)

@@ -37,12 +37,12 @@ def first(tmp_path: Path, store: DirectoryStore) -> CopiedTop:
     return CopiedTop(tmp_path / "first", store)
 
 
-def write(top: Path, files: dict[str, str], modified_s: float | None = None) -> None:
+def write(top: Path, files: dict[str, str], modified_utc: float | None = None) -> None:
     for name, text in files.items():
         (top / name).parent.mkdir(parents=True, exist_ok=True)
         (top / name).write_text(text)
-        if modified_s is not None:
-            os.utime(top / name, (modified_s, modified_s))
+        if modified_utc is not None:
+            os.utime(top / name, (modified_utc, modified_utc))
 
 
 def texts(top: Path) -> dict[str, str]:

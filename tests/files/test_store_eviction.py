@@ -30,7 +30,7 @@ def test_the_owner_who_has_most_loses_the_oldest_and_states_first(left: list[Old
         assert all(has[other.owner] <= has[evicted.owner] for other in left)
         own = [other for other in left if other.owner == evicted.owner]
         assert evicted.kind == "states" or all(other.kind == "results" for other in own)
-        assert all(other.ended_s >= evicted.ended_s for other in own if other.kind == evicted.kind)
+        assert all(other.ended_utc >= evicted.ended_utc for other in own if other.kind == evicted.kind)
     assert not queue
 
 

@@ -52,9 +52,9 @@ def test_typical_lines_run_rightly_when_the_clocks_change(zone: str, day: str) -
     )
 
     def times(pattern: str) -> str:
-        found, moment_s = [], midnight.timestamp() - 1
-        while (due_s := next_after(pattern, zone, moment_s)) is not None and due_s < end.timestamp():
-            at, moment_s = datetime.fromtimestamp(due_s, ZoneInfo(zone)), due_s
+        found, moment_utc = [], midnight.timestamp() - 1
+        while (due_utc := next_after(pattern, zone, moment_utc)) is not None and due_utc < end.timestamp():
+            at, moment_utc = datetime.fromtimestamp(due_utc, ZoneInfo(zone)), due_utc
             found.append(f"{at:%H:%M}{'+' * at.fold}")
         return " ".join(found)
 

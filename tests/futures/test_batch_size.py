@@ -9,7 +9,7 @@ from taskd.futures.batch_size import BatchSizer
 
 def tasks_of(call_s: float, calls: int, slots: int = 2) -> list[int]:
     """The sizes of the tasks of one map, on a simulated cluster."""
-    sizer, now_s, sizes = BatchSizer(slots), 0.0, []
+    sizer, now_utc, sizes = BatchSizer(slots), 0.0, []
     running: list[tuple[float, int]] = []
     while calls or running:
         while calls and len(running) < sizer.tasks_max:
@@ -17,8 +17,8 @@ def tasks_of(call_s: float, calls: int, slots: int = 2) -> list[int]:
             assert 1 <= size <= calls
             calls -= size
             sizes.append(size)
-            now_s += size * call_s / slots
-            heapq.heappush(running, (now_s, size))
+            now_utc += size * call_s / slots
+            heapq.heappush(running, (now_utc, size))
         _, size = heapq.heappop(running)
         sizer.on_ended(size, size * call_s)
     return sizes

@@ -225,10 +225,10 @@ def test_a_clock_that_jumps_and_the_schedule_that_it_stops(fresh: Cluster, tmp_p
     set_clock(0)
     head, _ = start_head(fresh, {"ALTERED_CLOCK": str(tmp_path / "clock")})
     schedule = {"every": 2, "tasks": {"argv": ["true"]}}
-    due_s = head.ok("PUT", "/v1/schedules/tick", schedule)["next"]
+    due_utc = head.ok("PUT", "/v1/schedules/tick", schedule)["next"]
     set_clock(YEAR_S)
     assert_shown(head, "clock_jump", "the clock has jumped forward by 365d")
-    eventually(lambda: head.ok("GET", "/v1/schedules/tick")["next"] > due_s + YEAR_S / 2)
+    eventually(lambda: head.ok("GET", "/v1/schedules/tick")["next"] > due_utc + YEAR_S / 2)
     set_clock(0)
     assert_leaves(head, "clock_jump")
     assert_shown(head, "schedule", "tick: its last run is in the future")

@@ -42,7 +42,7 @@ def test_a_key_file_round_trips(tmp_path: Path, keys: Keys) -> None:
     assert found is not None
     assert found.text == keys.text
     assert found.lineage == keys.lineage
-    assert found.until_s == keys.until_s
+    assert found.until_utc == keys.until_utc
 
 
 @pytest.mark.parametrize(

@@ -128,9 +128,9 @@ class LongTask:
     def expect_copy(self, within_s: float) -> None:
         """Wait for a copy that holds all steps so far."""
         self._copied_step = self._log.starts()[-1][-1]
-        since_s = time.time()
-        while (self.show().get("copied") or 0) <= since_s:
-            if time.time() > since_s + within_s:
+        since_utc = time.time()
+        while (self.show().get("copied") or 0) <= since_utc:
+            if time.time() > since_utc + within_s:
                 self.faults.append(f"no copy was made within {within_s} s")
                 return
             time.sleep(2)

@@ -38,7 +38,7 @@ async def test_an_end_is_reported_with_its_times_and_output(stage: Stage) -> Non
     assert (end.outcome, end.report.exit_code, end.report.signal, end.report.error) == (Outcome.OK, 0, None, None)
     assert (end.report.stdout_tail, end.report.stdout_bytes) == (b"out\n", 4)
     assert (end.report.stderr_tail, end.report.stderr_bytes) == (b"error\n", 6)
-    assert 0 < end.told.started_s <= end.told.ended_s
+    assert 0 < end.told.started_utc <= end.told.ended_utc
     failed = await stage.run(shell="printf 'b\\na\\n' | sort; exit 7")
     assert (failed.outcome, failed.report.exit_code, failed.stdout) == (Outcome.EXIT_NONZERO, 7, "a\nb\n")
     killed = await stage.run(shell="kill -SEGV $$")
@@ -218,7 +218,7 @@ async def test_a_failed_start_says_why_and_has_the_exit_code_of_a_shell(stage: S
         # A directory in PATH that the user may not search is not the cause.
         env = {"PATH": "/root/bin:/usr/bin:/bin", **spec.pop("env", {})}
         end = await stage.run(*spec.pop("argv"), env=env, **{"cwd": str(place), **spec})
-        assert (end.outcome, end.told.started_s, end.report.exit_code) == (Outcome.SPAWN_FAILED, 0, exit_code), words
+        assert (end.outcome, end.told.started_utc, end.report.exit_code) == (Outcome.SPAWN_FAILED, 0, exit_code), words
         assert words in end.error.message
     assert stage.processes() == []
 

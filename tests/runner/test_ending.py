@@ -47,7 +47,7 @@ async def test_terminate_is_for_the_whole_group(stage: Stage) -> None:
     end = await stage.end_of(key)
     assert sorted(end.stdout.split()) == ["child", "parent"]
     assert (end.outcome, end.report.exit_code) == (Outcome.EXIT_NONZERO, 9)
-    assert end.told.started_s == (await stage.start_of(key)).started_s
+    assert end.told.started_utc == (await stage.start_of(key)).started_utc
     await follower.close()
 
 

@@ -86,7 +86,7 @@ async def test_a_task_without_params_has_none(stage: HandlerStage) -> None:
 
 async def test_start_and_end_times_are_reported(stage: HandlerStage) -> None:
     told = (await stage.run("noop")).told
-    assert 0 < told.started_s <= told.ended_s
+    assert 0 < told.started_utc <= told.ended_utc
 
 
 @pytest.mark.parametrize(

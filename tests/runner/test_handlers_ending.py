@@ -50,7 +50,7 @@ async def test_a_death_costs_the_call_and_a_process_takes_its_place(
     end = await stage.run("vanish", **params)
     assert (end.outcome, end.report.exit_code, end.report.signal) == expected
     assert end.error.type == "ProcessEnded"
-    assert 0 < end.told.started_s <= end.told.ended_s
+    assert 0 < end.told.started_utc <= end.told.ended_utc
     await stage.until_whole()
     assert stage.pids != {before}
     assert await stage.result("add", left=1) == 2
@@ -203,7 +203,7 @@ async def test_a_call_that_waits_behind_another_never_begins(stage: HandlerStage
     )
     getattr(stage.pool, end)(second)
     told = await stage.end_of(second)
-    assert (told.outcome, told.told.started_s) == (Outcome.PREEMPTED, 0.0)
+    assert (told.outcome, told.told.started_utc) == (Outcome.PREEMPTED, 0.0)
     assert first not in stage.ended
     stage.pool.kill(first)
     assert result_of(await stage.end_of(third)) == 2

@@ -40,7 +40,7 @@ async def test_each_process_makes_its_calls_in_order(tmp_path: Path, monkeypatch
         by_process: dict[int, list[float]] = {}
         for key in stage.start_all(*begins):
             end = await stage.end_of(key)
-            by_process.setdefault(result_of(end)["pid"], []).append(end.told.started_s)
+            by_process.setdefault(result_of(end)["pid"], []).append(end.told.started_utc)
     assert len(by_process) == 2
     assert all(times == sorted(times) for times in by_process.values())
 
@@ -65,7 +65,7 @@ async def test_only_long_calls_are_reported_as_started(stage: HandlerStage, monk
         await stage.result("noop")
     slow, waiting = stage.start_all(stage.begin("spin"), stage.begin("noop"))
     started = await stage.start_of(slow)
-    assert started.started_s > 0
+    assert started.started_utc > 0
     assert set(stage.started) == {slow}
     stage.pool.kill(slow)
     await stage.end_of(waiting)

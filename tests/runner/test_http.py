@@ -213,7 +213,7 @@ async def test_params_go_out_and_the_result_comes_back(calls: Calls) -> None:
     end = await calls.end_of(key)
     assert end.outcome is Outcome.OK
     assert json.loads(end.report.result) == {"method": "POST", "params": {"width": 640}}
-    assert 0 < end.told.started_s <= end.told.ended_s
+    assert 0 < end.told.started_utc <= end.told.ended_utc
     headers = calls.service.requests[0].headers
     assert headers["Content-Type"] == "application/json"
     assert headers["X-Taskd-Task-Id"] == key.task_text
@@ -263,7 +263,7 @@ async def test_failures_say_why(calls: Calls, name: str, error_type: str, words:
     assert end.outcome is Outcome.EXCEPTION
     assert end.error.type == error_type
     assert words in end.error.message
-    assert end.told.started_s > 0
+    assert end.told.started_utc > 0
 
 
 @pytest.mark.parametrize(

@@ -151,7 +151,7 @@ def test_an_attempt_that_is_ended_while_its_user_is_looked_up_does_not_start() -
     process = SupervisedProcess(start, [], unused, unused, room, unused, lambda _, end: ends.append(end))
     process.terminate()
     process.begin(unused, None, unused)
-    assert [(end.outcome, end.started_s) for end in ends] == [(Outcome.PREEMPTED, 0)]
+    assert [(end.outcome, end.started_utc) for end in ends] == [(Outcome.PREEMPTED, 0)]
     assert unused.mock_calls == []
 
 

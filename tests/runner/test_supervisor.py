@@ -43,7 +43,7 @@ async def test_commands_outlive_their_worker(directory: Path, user: str) -> None
         held = {it.key: it for it in second.held}
         for key, start in zip(keys, started, strict=True):
             spec = held[key].spec
-            assert held[key].started_s == start.started_s
+            assert held[key].started_utc == start.started_utc
             assert {name: getattr(spec, name) for name in known} == known
             assert spec.env == {"TASKD_RESOURCE_GPUS": "0,2"}
         ended = await second.end_of(keys[0])
@@ -55,7 +55,7 @@ async def test_commands_outlive_their_worker(directory: Path, user: str) -> None
         assert await follower.line() == "end"
         ended = await second.end_of(keys[1])
         assert (ended.outcome, ended.report.exit_code, ended.stdout) == (Outcome.EXIT_NONZERO, 7, f"{pids[1]}\nend\n")
-        assert ended.told.started_s == started[1].started_s
+        assert ended.told.started_utc == started[1].started_utc
         assert (await second.run("true")).outcome is Outcome.OK
         await follower.close()
     await until(lambda: not is_alive(first.supervisor.pid))

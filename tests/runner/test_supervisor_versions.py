@@ -31,9 +31,9 @@ FIELDS = {
     msg.KillProcess: "name",
     msg.Forget: "names",
     msg.Welcome: "version pid user no_groups_because held killed submitters protocol code_directory",
-    msg.HeldProcess: "name note started_s",
-    msg.ProcessBegan: "name started_s progress copies memory_bytes",
-    msg.ProcessEnded: "name outcome started_s ended_s report",
+    msg.HeldProcess: "name note started_utc",
+    msg.ProcessBegan: "name started_utc progress copies memory_bytes",
+    msg.ProcessEnded: "name outcome started_utc ended_utc report",
     msg.News: "began ended",
 }
 

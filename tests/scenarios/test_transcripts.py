@@ -111,7 +111,7 @@ def an_empty_disk_joins(world: Scribe) -> None:
     cluster(world, 2, 0)
     world.headline("a client submits two tasks for later")
     for _ in range(2):
-        submit(world, 1, not_before_s=world.utc + 3600.0)
+        submit(world, 1, not_before_utc=world.utc + 3600.0)
     world.headline("the leader's machine dies, with its disk")
     world.crash(1)
     world.run(1.0)

@@ -56,5 +56,5 @@ class SimulatedAdoptions:
         if newest.outcome is None and newest.worker == self._world.checker.minted.get(key):
             is_just_made = key_of(row, newest).commit_id == row.commit_id
             attempts = attempts[:-1] if is_just_made else attempts
-        if attempts and key_of(row, attempts[-1]) == key and attempts[-1].started_s:
+        if attempts and key_of(row, attempts[-1]) == key and attempts[-1].started_utc:
             raise Violation("48", f"{host.name} cancels {key}, and its task only waits to start again")

@@ -76,7 +76,7 @@ class Clocks:
         world = self.world
         for host in world.leaders() if LEAP in world.faults else ():
             rows = [row for row in host.database.rows.values() if not is_final(row)]
-            if ids := [row.id for row in rows if record_of(row.record).due_s > world.utc_s + YEAR_S / 2]:
+            if ids := [row.id for row in rows if record_of(row.record).due_utc > world.utc_s + YEAR_S / 2]:
                 world.clients.cancel(ids)
 
     # -- The judge -----------------------------------------------------------------------------------------------------

@@ -43,12 +43,12 @@ class SimulatedCopies:
         self._predecessors: dict[AttemptKey, set[AttemptKey]] = {}
         self._inherited: dict[bytes, str | None] = {}  # the index that each retry has to start from, by its id
 
-    def take(self, key: AttemptKey, before: CheckpointCopy | None, now_s: float, *, is_final: bool) -> CopyStatus:
+    def take(self, key: AttemptKey, before: CheckpointCopy | None, now_utc: float, *, is_final: bool) -> CopyStatus:
         """The next copy of an attempt."""
         name = f"{len(self._taken) + 1:064x}"
         number = 1 if before is None else before.number + 1
         self._taken[name] = TakenCopy(key, number)
-        return CopyStatus(ORIGIN, CheckpointCopy(number, name, (), "0" * 64, 1, max(1.0, now_s), number, is_final))
+        return CopyStatus(ORIGIN, CheckpointCopy(number, name, (), "0" * 64, 1, max(1.0, now_utc), number, is_final))
 
     def as_retry(self, spec: TaskSpec, old: TaskRow, ids: list[bytes]) -> TaskSpec:
         """The spec of these retries of a finished task, with what the API lets them inherit."""

@@ -337,12 +337,12 @@ class InvariantChecker:
                 raise Violation("10", f"{host.name} has {short(row.id)} begin again after it was decided")
             spec = spec_of(row.spec)
             # A task that one leader has let into the queue by its clock stays there.
-            is_early = attempt.dispatched_s < spec.not_before_s
+            is_early = attempt.dispatched_utc < spec.not_before_utc
             if is_early and row.id not in self.let_in and (old is None or old.state in HELD_BACK):
                 raise Violation("10", f"{host.name} has {short(row.id)} begin before its time")
             # What another leader handed out is learned of while ours is on its way to the disk: both ran, then.
             # So had one that was given up for that reason, whenever its end is heard of.
-            lost = [it for it in record.attempts if it.outcome is Outcome.LOST and it.started_s]
+            lost = [it for it in record.attempts if it.outcome is Outcome.LOST and it.started_utc]
             losses = [it for it in lost if token_of(it) in known and it.reason != RAN_TWICE]
             if spec.on_lost == "fail" and losses:
                 raise Violation("3", f"{host.name} has {short(row.id)} run again, and on_lost is fail")
@@ -354,7 +354,7 @@ class InvariantChecker:
         is_taken_for_ready = (
             old is not None and old.state in HELD_BACK and row.state in (TaskState.QUEUED, TaskState.OPEN)
         )
-        if is_taken_for_ready and host.utc() < spec_of(row.spec).not_before_s - self.world.clock_error_s - 0.001:
+        if is_taken_for_ready and host.utc() < spec_of(row.spec).not_before_utc - self.world.clock_error_s - 0.001:
             raise Violation("10", f"{host.name} takes {short(row.id)} for ready before its time")
         if row.state not in HELD_BACK:
             self.let_in[row.id] = None
@@ -375,14 +375,14 @@ class InvariantChecker:
         """A leader gives up an attempt that may still run."""
         if not any(key in other.processes.running for other in self.world.hosts):
             return
-        if attempt.reason in MISTAKEN and attempt.started_s:  # Else it may be on its way there.
+        if attempt.reason in MISTAKEN and attempt.started_utc:  # Else it may be on its way there.
             raise Violation("17", f"{host.name} gives {key} up because {attempt.reason}, and it runs")
         if attempt.reason != AWAY:
             return
         settings, now = host.settings, self.world.engine.now
         since = self.sight(host).lost_since.get(attempt.worker, self.reigns[commit_id.term].since)
-        ran_s = host.utc() - attempt.started_s - self.world.clock_error_s
-        is_long = attempt.started_s and ran_s > settings.long_task_grace_s + 0.1
+        ran_s = host.utc() - attempt.started_utc - self.world.clock_error_s
+        is_long = attempt.started_utc and ran_s > settings.long_task_grace_s + 0.1
         is_worth_waiting = is_long and not is_cancelled
         wait_s = min(settings.worker_grace_s, settings.restart_grace_s)
         if now - since < max(wait_s, settings.long_task_grace_s if is_worth_waiting else 0.0) - 0.01:

@@ -180,11 +180,11 @@ def trusts_an_old_look(patch: Patch) -> None:
     """A task that was accepted, ran and ended while the store was asked for it is accepted again."""
     accept = TaskLifecycle.accept
 
-    def careless(lifecycle: TaskLifecycle, new: ev.NewTask, now_s: float) -> bool:
+    def careless(lifecycle: TaskLifecycle, new: ev.NewTask, now_utc: float) -> bool:
         blind = Patch()
         blind.set(RecentChanges, "is_outdated", lambda recent_changes, task_id, row: False)
         try:
-            return accept(lifecycle, new, now_s)
+            return accept(lifecycle, new, now_utc)
         finally:
             blind.undo()
 
@@ -481,7 +481,7 @@ def keeps_no_history(patch: Patch) -> None:
 @mutant
 def ends_the_year_by_the_clock(patch: Patch) -> None:
     """A task stops being notable when the clock alone says that it is a year old."""
-    patch.set(HistoryReview, "_is_expired", lambda review, row: row.finished_s < review._expired_before_s)
+    patch.set(HistoryReview, "_is_expired", lambda review, row: row.finished_s < review._expired_before_utc)
 
 
 @mutant
@@ -493,7 +493,7 @@ def keeps_the_history_for_ever(patch: Patch) -> None:
 @mutant
 def takes_missing_inputs_for_deleted(patch: Patch) -> None:
     """A task fails although a scheduler that is away has its inputs."""
-    patch.set(KnownNodes, "recently_seen", lambda nodes, now_s, but: [])
+    patch.set(KnownNodes, "recently_seen", lambda nodes, now_utc, but: [])
 
 
 @mutant
@@ -800,9 +800,9 @@ def mints_a_token_twice(patch: Patch) -> None:
     """All attempts of a term have the same commit number."""
     begin = TaskLifecycle.begin
 
-    def again(lifecycle: TaskLifecycle, task: Any, worker: int, now_s: float) -> msg.AttemptKey:
+    def again(lifecycle: TaskLifecycle, task: Any, worker: int, now_utc: float) -> msg.AttemptKey:
         lsn, lifecycle._outbox.lsn = lifecycle._outbox.lsn, 1
-        key = begin(lifecycle, task, worker, now_s)
+        key = begin(lifecycle, task, worker, now_utc)
         lifecycle._outbox.lsn = lsn
         return key
 
@@ -892,12 +892,12 @@ def throws_late_successes_away(patch: Patch) -> None:
 def cancels_while_it_runs(patch: Patch) -> None:
     """A task is called cancelled with an attempt still open."""
 
-    def hasty(lifecycle: TaskLifecycle, task: Any, now_s: float, user: str = "") -> None:
+    def hasty(lifecycle: TaskLifecycle, task: Any, now_utc: float, user: str = "") -> None:
         if not task.record.cancel_wanted:
             task.record.cancel_wanted = True
             if task.key is not None:
-                lifecycle.task_cache.move(task, TaskState.CANCELLING, now_s)
-            lifecycle.finish(task, TaskState.CANCELLED, now_s)
+                lifecycle.task_cache.move(task, TaskState.CANCELLING, now_utc)
+            lifecycle.finish(task, TaskState.CANCELLED, now_utc)
 
     patch.set(TaskLifecycle, "cancel", hasty)
 
@@ -907,12 +907,12 @@ def runs_again_what_must_not(patch: Patch) -> None:
     """A lost task is queued again although on_lost is fail."""
     lose = TaskLifecycle.lose
 
-    def generous(lifecycle: TaskLifecycle, task: Any, reason: str, cause: str, now_s: float) -> None:
+    def generous(lifecycle: TaskLifecycle, task: Any, reason: str, cause: str, now_utc: float) -> None:
         if task.spec.on_lost != "fail" or task.record.cancel_wanted:
-            return lose(lifecycle, task, reason, cause, now_s)
-        task.record.attempts[-1].ended_s = now_s
+            return lose(lifecycle, task, reason, cause, now_utc)
+        task.record.attempts[-1].ended_utc = now_utc
         lifecycle._close(task, task.record.attempts[-1], Outcome.LOST)
-        return lifecycle._requeue(task, now_s)
+        return lifecycle._requeue(task, now_utc)
 
     patch.set(TaskLifecycle, "lose", generous)
 
@@ -923,7 +923,7 @@ def returns_what_has_started(patch: Patch) -> None:
     reported_end = BegunAttempt.reported_end
 
     def careless(attempt: BegunAttempt, ended: msg.AttemptEnded) -> msg.AttemptEnded:
-        return reported_end(attempt, replace(ended, started_s=0.0) if attempt.stalled_in else ended)
+        return reported_end(attempt, replace(ended, started_utc=0.0) if attempt.stalled_in else ended)
 
     patch.set(BegunAttempt, "reported_end", careless)
 
@@ -957,8 +957,8 @@ def begins_before_its_time(patch: Patch) -> None:
     """not_before is not looked at."""
     accept = TaskLifecycle.accept
 
-    def hasty(lifecycle: TaskLifecycle, new: ev.NewTask, now_s: float) -> bool:
-        return accept(lifecycle, new, max(now_s, new.spec.not_before_s))
+    def hasty(lifecycle: TaskLifecycle, new: ev.NewTask, now_utc: float) -> bool:
+        return accept(lifecycle, new, max(now_utc, new.spec.not_before_utc))
 
     patch.set(TaskLifecycle, "accept", hasty)
 
@@ -1501,7 +1501,7 @@ def moves_the_watermark_later(patch: Patch) -> None:
 @mutant
 def names_runs_at_random(patch: Patch) -> None:
     """The ids of a run do not follow from its moment, so two leaders that start it make two tasks."""
-    patch.set(SimulatedSchedules, "task_id", lambda schedules, name, at_s: schedules.world.new_id())
+    patch.set(SimulatedSchedules, "task_id", lambda schedules, name, at_utc: schedules.world.new_id())
 
 
 @mutant
@@ -1685,11 +1685,11 @@ def takes_the_copy_of_a_cut_off_attempt(patch: Patch) -> None:
     """An attempt that was given up reports a copy, and the leader takes it for one of the open attempt."""
     started = TaskLifecycle.started
 
-    def for_any_attempt(lifecycle: TaskLifecycle, report: msg.AttemptStarted, now_s: float) -> None:
+    def for_any_attempt(lifecycle: TaskLifecycle, report: msg.AttemptStarted, now_utc: float) -> None:
         task = lifecycle.tasks.get(report.key.task_id)
         if task is not None and task.key is not None and report.copies is not None:
             report = replace(report, key=task.key)
-        started(lifecycle, report, now_s)
+        started(lifecycle, report, now_utc)
 
     patch.set(TaskLifecycle, "started", for_any_attempt)
 

@@ -87,7 +87,7 @@ def missing_in(newer: TaskRow, older: TaskRow) -> str:
             continue
         if twin is None:
             return f"attempt {attempt.number} of lsn {attempt.lsn}"
-        if attempt.started_s and not twin.started_s:
+        if attempt.started_utc and not twin.started_utc:
             return f"that attempt {attempt.number} began"
         if attempt.adoptions > twin.adoptions and twin.outcome in (None, Outcome.LOST):
             return f"that attempt {attempt.number} was adopted"

@@ -91,23 +91,23 @@ class SimulatedSchedules:
             return
         mark, schedule, rows = watermark_name("dealt", run), decode_schedule(row.value), host.database.rows
         self._schedules[mark] = schedule
-        last = rows.get(self.task_id(run.name, run.last_s))
+        last = rows.get(self.task_id(run.name, run.last_utc))
         chance = self.random.random()
         if chance < 0.05:
             return  # The cluster is full.
         if chance < 0.1 or (schedule.overlap == "skip" and last is not None and not is_final(last)):
-            self._dealt[mark, run.at_s] = None
+            self._dealt[mark, run.at_utc] = None
             host.tell(ev.RunLeftOut(run, "skipped", "the last run has not ended"))
             return
-        task_id = self.task_id(run.name, run.at_s)
-        self._runs[task_id] = mark, run.at_s
+        task_id = self.task_id(run.name, run.at_utc)
+        self._runs[task_id] = mark, run.at_utc
         self.world.plans.setdefault(task_id, Plan((self.random.uniform(0.1, 3.0),)))
-        spec = TaskSpec("command", name=f"{run.name} {run.at_s}", submitted_s=host.utc(), argv=("true",))
+        spec = TaskSpec("command", name=f"{run.name} {run.at_utc}", submitted_s=host.utc(), argv=("true",))
         host.relay.submit_run([] if task_id in rows else [ev.NewTask(task_id, spec, encode(spec))], run)
 
-    def task_id(self, name: str, at_s: float) -> bytes:
+    def task_id(self, name: str, at_utc: float) -> bytes:
         """The id that a run gives its task."""
-        return int(at_s).to_bytes(6) + b"\x70\0" + sha256(f"{name} {at_s}".encode()).digest()[:8]
+        return int(at_utc).to_bytes(6) + b"\x70\0" + sha256(f"{name} {at_utc}".encode()).digest()[:8]
 
     # -- The judge -----------------------------------------------------------------------------------------------------
 
@@ -117,30 +117,30 @@ class SimulatedSchedules:
         written = []
         for row in commit.inserted:
             if row.id in self._runs and record_of(row.record).accepted == commit_id:
-                mark, at_s = self._runs[row.id]
-                written.append((mark, at_s))
+                mark, at_utc = self._runs[row.id]
+                written.append((mark, at_utc))
                 name = mark.split()[-1]
-                if self._tasks.setdefault((name, at_s), row.id) != row.id:
-                    raise Violation("19", f"{host.name} makes a second task for the run of {name} at {at_s}")
-                if marks.get(mark, 0.0) < at_s:
-                    raise Violation("19", f"{host.name} writes the run of {name} at {at_s} without its mark")
+                if self._tasks.setdefault((name, at_utc), row.id) != row.id:
+                    raise Violation("19", f"{host.name} makes a second task for the run of {name} at {at_utc}")
+                if marks.get(mark, 0.0) < at_utc:
+                    raise Violation("19", f"{host.name} writes the run of {name} at {at_utc} without its mark")
         self._dealt.update(dict.fromkeys(written))
         for mark, number in marks.items():
             if mark in self._schedules and number < float("inf"):
                 self._check_gaps(host, mark, number)
 
-    def _check_gaps(self, host: Host, mark: str, until_s: float) -> None:
+    def _check_gaps(self, host: Host, mark: str, until_utc: float) -> None:
         """Each moment up to a mark has run or was left out. If one was missed, only the last one counts."""
         schedule, known = self._schedules[mark], host.database.metadata.get(("mark", OWNER, mark))
         name, is_missed = mark.rsplit(maxsplit=1)[-1], False
-        at_s = schedule.since_s + schedule.every_s
-        while at_s <= until_s:
-            if known is None or at_s > known.number:  # This leader does not know what became of it.
-                late_s = host.utc() - at_s + 2 * self.world.clock_error_s
+        at_utc = schedule.since_utc + schedule.every_s
+        while at_utc <= until_utc:
+            if known is None or at_utc > known.number:  # This leader does not know what became of it.
+                late_s = host.utc() - at_utc + 2 * self.world.clock_error_s
                 is_missed |= late_s > schedules_module.MISSED_S - 0.1
             # Another leader may have made the task.
-            if (mark, at_s) not in self._dealt and (name, at_s) not in self._tasks:
-                if not is_missed or at_s == until_s:
-                    raise Violation("19", f"{host.name} leaves out the run of {mark} at {at_s}")
-                self._dealt[mark, at_s] = None
-            at_s += schedule.every_s
+            if (mark, at_utc) not in self._dealt and (name, at_utc) not in self._tasks:
+                if not is_missed or at_utc == until_utc:
+                    raise Violation("19", f"{host.name} leaves out the run of {mark} at {at_utc}")
+                self._dealt[mark, at_utc] = None
+            at_utc += schedule.every_s

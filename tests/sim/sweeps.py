@@ -40,7 +40,7 @@ def submit_linked(world: World, patience_s: float) -> None:
         else:
             retried, array = (_draw_retry(world) if random.random() < 0.4 else None) or (b"", _draw_array(world))
             # A retry that waited for its own sweep would wait for ever. The API gives it the first array's conditions.
-            spec = replace(spec, deadline_s=0.0, retry_of=retried, after=() if retried else spec.after)
+            spec = replace(spec, deadline_utc=0.0, retry_of=retried, after=() if retried else spec.after)
             new = new_array(world, spec, array)
             numbers = list(numbers_from(array, 0))
             scale = 4 / (4 + len(numbers))  # A long array of long tasks would only take time.

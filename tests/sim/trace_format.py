@@ -73,7 +73,7 @@ def _fields(thing: Any) -> str:
             continue  # `version_vector` has it.
         if field in ("shapes", "promised", "may_use_reserve") and not value:
             continue  # They matter only near a bound.
-        if field == "excused_until_s" and not value:
+        if field == "excused_until_utc" and not value:
             continue
         if value is None or (value in ([], (), "", b"") and not isinstance(value, bool)):
             continue

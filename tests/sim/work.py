@@ -61,9 +61,9 @@ class Plan(Struct):
 class Process:
     """One attempt: of a worker, although another one may have the same supervisor by then."""
 
-    __slots__ = ("begin", "copy", "is_delivering", "memory_bytes", "node_id", "outcome", "since", "started_s")
+    __slots__ = ("begin", "copy", "is_delivering", "memory_bytes", "node_id", "outcome", "since", "started_utc")
 
-    def __init__(self, begin: fx.Begin, node_id: int, outcome: Outcome, since: float, started_s: float) -> None:
+    def __init__(self, begin: fx.Begin, node_id: int, outcome: Outcome, since: float, started_utc: float) -> None:
         self.begin = begin
         self.copy: msg.CheckpointCopy | None = None  # its newest
         self.is_delivering = False
@@ -71,7 +71,7 @@ class Process:
         self.node_id = node_id
         self.outcome = outcome
         self.since = since
-        self.started_s = started_s  # the same time, as the machine's clock has it
+        self.started_utc = started_utc  # the same time, as the machine's clock has it
 
     @property
     def survives(self) -> bool:
@@ -103,7 +103,7 @@ class Supervisor:
     def held(self) -> list[ev.RunningAttempt]:
         """Everything that is here, also what has ended."""
         kept = [*self.running.values(), *(process for process, _ in self.ended.values())]
-        return [ev.RunningAttempt(process.begin.key, process.begin.spec, process.started_s) for process in kept]
+        return [ev.RunningAttempt(process.begin.key, process.begin.spec, process.started_utc) for process in kept]
 
     def untold(self) -> list[msg.AttemptEnded]:
         """The ends that nobody has taken."""
@@ -204,7 +204,7 @@ class Supervisor:
             self._world.tenants.deliveries.add(key)
             is_full = self._world.plan_of(key.task_id).is_store_full
             progress = msg.AttemptProgress(None, "sends", "sending_results", 0 if is_full else seconds, is_full)
-            self._progressed([msg.AttemptStarted(key, process.started_s, progress)], [])
+            self._progressed([msg.AttemptStarted(key, process.started_utc, progress)], [])
             self._world.engine.after(1.0, self._deliver, key, seconds + 1)
 
     def _take_down(self, key: msg.AttemptKey) -> None:
@@ -215,13 +215,13 @@ class Supervisor:
     def _tell_started(self, key: msg.AttemptKey) -> None:
         process = self.running.get(key)
         if process is not None:
-            self._progressed([msg.AttemptStarted(key, process.started_s)], [])
+            self._progressed([msg.AttemptStarted(key, process.started_utc)], [])
 
     def _grow(self, key: msg.AttemptKey, size_bytes: int) -> None:
         """As the kernel does, kill the largest attempt when the memory is full."""
         if (process := self.running.get(key)) is not None:
             process.memory_bytes = size_bytes
-            self._progressed([msg.AttemptStarted(key, process.started_s, memory_bytes=size_bytes)], [])
+            self._progressed([msg.AttemptStarted(key, process.started_utc, memory_bytes=size_bytes)], [])
         while sum(it.memory_bytes for it in self.running.values()) > MEMORY_BYTES:
             self._world.count_fault("full_memory")
             self._end(max(self.running, key=lambda it: self.running[it].memory_bytes), Outcome.OOM)
@@ -231,7 +231,7 @@ class Supervisor:
             status = self._world.copies.take(key, process.copy, self._host.utc(), is_final=False)
             assert status.newest is not None
             process.copy = status.newest
-            self._progressed([msg.AttemptStarted(key, process.started_s, copies=status)], [])
+            self._progressed([msg.AttemptStarted(key, process.started_utc, copies=status)], [])
             self._world.engine.after(COPY_S * process.copy.number, self._take_copy, key)
 
     def _progressed(self, started: list[msg.AttemptStarted], ended: list[msg.AttemptEnded]) -> None:
@@ -244,9 +244,11 @@ class Supervisor:
         del self.running[key]
         outcome = process.outcome if outcome is None else outcome
         self._world.checker.on_process_ended(self._host, process, outcome)
-        started_s = 0.0 if outcome is Outcome.SPAWN_FAILED else process.started_s
+        started_utc = 0.0 if outcome is Outcome.SPAWN_FAILED else process.started_utc
         reports = self._world.plan_of(key.task_id).reports
-        ended = msg.AttemptEnded(key, outcome, started_s, self._host.utc(), reports[min(key.number, len(reports)) - 1])
+        ended = msg.AttemptEnded(
+            key, outcome, started_utc, self._host.utc(), reports[min(key.number, len(reports)) - 1]
+        )
         if process.copy is not None and not ended.report:
             last = self._world.copies.take(key, process.copy, self._host.utc(), is_final=True)
             ended = replace(ended, report=encode(Report(copies=last)))

@@ -23,11 +23,11 @@ def test_time_limits(text, minutes):
 
 
 def test_instants():
-    assert values.instant_s("now+2hours") == pytest.approx(time.time() + 7200, abs=60)
-    assert values.instant_s("now+90") == pytest.approx(time.time() + 90, abs=60)
-    assert values.instant_s("4pm") == values.instant_s("16:00") == values.instant_s("teatime")
-    assert values.past_instant_s("00:00") == values.instant_s("today")
-    assert values.instant_text(values.instant_s("2027-01-20T12:34")) == "2027-01-20T12:34:00"
+    assert values.instant_utc("now+2hours") == pytest.approx(time.time() + 7200, abs=60)
+    assert values.instant_utc("now+90") == pytest.approx(time.time() + 90, abs=60)
+    assert values.instant_utc("4pm") == values.instant_utc("16:00") == values.instant_utc("teatime")
+    assert values.past_instant_utc("00:00") == values.instant_utc("today")
+    assert values.instant_text(values.instant_utc("2027-01-20T12:34")) == "2027-01-20T12:34:00"
 
 
 @pytest.mark.parametrize(

@@ -53,10 +53,10 @@ def test_a_step_takes_the_variables_of_the_user_but_not_all_resources_of_its_job
     ],
 )
 def test_times_follow_slurm_time_format(form: str, day: str, expected: str, monkeypatch: pytest.MonkeyPatch):
-    now_s = values.instant_s("2027-01-20T23:00")
-    monkeypatch.setattr(time, "time", lambda: now_s)
+    now_utc = values.instant_utc("2027-01-20T23:00")
+    monkeypatch.setattr(time, "time", lambda: now_utc)
     monkeypatch.setenv("SLURM_TIME_FORMAT", form)
-    assert values.instant_text(values.instant_s(f"{day}T12:34")) == expected
+    assert values.instant_text(values.instant_utc(f"{day}T12:34")) == expected
 
 
 def test_a_variable_alone_cancels_nothing(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -365,12 +365,12 @@ async def test_large_rows_make_short_slices_of_the_backlog(store: Store):
 
 
 async def test_the_backlog_returns_compact_entries(store: Store):
-    due = encode(Record([], due_s=5.0))
+    due = encode(Record([], due_utc=5.0))
     rows = [
         task_row(1, priority=7, spec=encode(TaskSpec("noop", priority=7))),
-        task_row(2, spec=encode(TaskSpec("noop", constraints=("gpu",), deadline_s=9.0))),
+        task_row(2, spec=encode(TaskSpec("noop", constraints=("gpu",), deadline_utc=9.0))),
         task_row(3, spec=encode(TaskSpec("noop", resources={"cpus": 500}, params=b"deadline_s"))),
-        task_row(4, S.SCHEDULED, record=due, spec=encode(TaskSpec("noop", deadline_s=8.0))),
+        task_row(4, S.SCHEDULED, record=due, spec=encode(TaskSpec("noop", deadline_utc=8.0))),
         task_row(5, S.RETRYING, record=due, queue="night"),
         task_row(6, record=encode(Record([], cancel_wanted=True))),
         task_row(7, S.RETRYING, record=encode(Record([], cancel_wanted=True))),
@@ -421,10 +421,10 @@ def id_at(time_s: float, number: int = 0) -> bytes:
     return int(time_s * 1000).to_bytes(6) + number.to_bytes(10)
 
 
-def task_at(number: int, begun_s: float, ended_s: float) -> TaskRow:
+def task_at(number: int, begun_utc: float, ended_utc: float) -> TaskRow:
     """A task that lasted so long; 0: it goes on."""
-    row = task_row(number, S.SUCCEEDED if ended_s else S.RUNNING, submitted_s=begun_s, finished_s=ended_s)
-    return msgspec.structs.replace(row, id=id_at(begun_s, number))
+    row = task_row(number, S.SUCCEEDED if ended_utc else S.RUNNING, submitted_s=begun_utc, finished_s=ended_utc)
+    return msgspec.structs.replace(row, id=id_at(begun_utc, number))
 
 
 async def test_ended_before_finds_the_tasks_that_ended_before_a_time(store: Store):

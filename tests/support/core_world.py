@@ -53,7 +53,7 @@ class Host:
         self.term: msg.Term | None = None
         self.journal: list[fx.WriteJournal] = []
         self.running: dict[msg.AttemptKey, fx.Begin] = {}
-        self.began_s: dict[msg.AttemptKey, float] = {}
+        self.began_utc: dict[msg.AttemptKey, float] = {}
         self.untold: list[msg.AttemptEnded] = []  # that ended while no worker was here
         self.signals: list[fx.Effect] = []
         self.exited: fx.Exit | None = None
@@ -212,8 +212,8 @@ class World:
                 ended[outcome.key] = outcome
             for key in entry.acknowledged:
                 ended.pop(key, None)
-        held = [ev.RunningAttempt(key, begin.spec, host.began_s[key]) for key, begin in host.running.items()]
-        held += [ev.RunningAttempt(it.key, TaskSpec("command"), it.started_s) for it in host.untold]
+        held = [ev.RunningAttempt(key, begin.spec, host.began_utc[key]) for key, begin in host.running.items()]
+        held += [ev.RunningAttempt(it.key, TaskSpec("command"), it.started_utc) for it in host.untold]
         return ev.JournalLoaded(term, list(begun), list(ended.values()), proof, newest, held)
 
     def cluster(self, workers: int = 1, **options: object) -> World:
@@ -281,7 +281,7 @@ class World:
                 old.has_unreplicated,
             )
             host.metadata = old.metadata
-            host.running, host.began_s, host.untold = old.running, old.began_s, old.untold
+            host.running, host.began_utc, host.untold = old.running, old.began_utc, old.untold
             return host
 
         return self._boot(node.info.node_id, node.info.roles, settings, offered, make, node.info.boot + 1)
@@ -397,7 +397,9 @@ class World:
         self._calls += 1
         spec = TaskSpec("command", name=run.name, owner=run.owner, submitted_s=self.utc)
         task_id = (
-            int(run.at_s * 1000).to_bytes(6, "big") + b"\x70" + sha256(f"{run.owner} {run.name}".encode()).digest()[:9]
+            int(run.at_utc * 1000).to_bytes(6, "big")
+            + b"\x70"
+            + sha256(f"{run.owner} {run.name}".encode()).digest()[:9]
         )
         self.post(node_id, ev.Submitted(self._calls, [ev.NewTask(task_id, spec, encode(spec))], None, run))
 
@@ -417,7 +419,7 @@ class World:
     def _begin(self, node_id: int, host: Host, begin: fx.Begin) -> None:
         self.started.append((node_id, begin))
         host.running[begin.key] = begin
-        host.began_s[begin.key] = self.utc
+        host.began_utc[begin.key] = self.utc
         started = msg.AttemptStarted(begin.key, self.utc)
         outcome = self.work(begin)
         if outcome is None:

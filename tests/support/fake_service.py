@@ -82,7 +82,7 @@ from taskd.store.base import Query
 from taskd.store.usage import UsageColumns, UsageQuery, UsageSlice, WorkerSize, add_up
 from tests.sim.disk import count_entries
 
-NOW_S = 1_800_000_000.0
+NOW_UTC = 1_800_000_000.0
 TERM = Term(3, 7, 99)
 ALICE = Caller("alice", False)
 BOB = Caller("bob", False)
@@ -202,7 +202,7 @@ class FakeService:
         self.marks: dict[tuple[str, str], float] = {}
         self.node_id = 7
         self.without_access: set[str] = set()  # users, and ids of tokens
-        self.now = NOW_S
+        self.now = NOW_UTC
         self._last = 0
 
     # -- What tests do -------------------------------------------------------------------------------------------------
@@ -263,7 +263,7 @@ class FakeService:
 
         def change(record: Record) -> TaskState:
             number = len(record.attempts) + 1
-            record.attempts.append(Attempt(number, TERM, 5, worker, self.now_s(), self.now_s()))
+            record.attempts.append(Attempt(number, TERM, 5, worker, self.now_utc(), self.now_utc()))
             return TaskState.RUNNING
 
         self._change(task_id, change)
@@ -286,7 +286,7 @@ class FakeService:
 
         def change(record: Record) -> TaskState:
             last = record.attempts[-1]
-            last.outcome, last.ended_s, last.reason = outcome, self.now_s(), reason
+            last.outcome, last.ended_utc, last.reason = outcome, self.now_utc(), reason
             last.report = report if isinstance(report, bytes) else encode(report)
             record_copies(last, decode_report(last.report).copies)
             if is_array(row.id):
@@ -313,9 +313,9 @@ class FakeService:
         row = self.stored[raw_id(task_id)]
         record = decode_record(row.record)
         state = change(record)
-        finished_s = self.now_s() if state.is_final else 0.0
+        finished_s = self.now_utc() if state.is_final else 0.0
         record.decided = CommitId(TERM, 6) if state.is_final else None
-        changes = {"state": int(state), "changed_s": self.now_s(), "finished_s": finished_s, "record": encode(record)}
+        changes = {"state": int(state), "changed_s": self.now_utc(), "finished_s": finished_s, "record": encode(record)}
         row = self.stored[row.id] = msgspec.structs.replace(row, **changes)
         if state.is_final:
             for watch in list(self.watches):
@@ -343,12 +343,12 @@ class FakeService:
     async def own_reads(self) -> OwnReads:
         return self.allowed_reads
 
-    def now_s(self) -> float:
+    def now_utc(self) -> float:
         return self.now
 
     def new_task_id(self) -> bytes:
         self._last += 1
-        head = int(self.now_s() * 1000).to_bytes(6) + b"\x70\x00\x80\x00"
+        head = int(self.now_utc() * 1000).to_bytes(6) + b"\x70\x00\x80\x00"
         return head + (self._last << 8).to_bytes(6)  # With room for those that count on from it.
 
     def handler(self, type: str) -> tuple[HandlerDefaults, ParamsCheck | None]:
@@ -377,7 +377,7 @@ class FakeService:
         self.named_rows.pop((kind, owner, name), None)
         if value:
             commit_id = CommitId(TERM, self._last)
-            row = MetadataRow(kind, owner, name, value, 0.0, self.now_s(), commit_id, commit_id)
+            row = MetadataRow(kind, owner, name, value, 0.0, self.now_utc(), commit_id, commit_id)
             self.named_rows[row.key] = row
 
     def key_ids(self) -> list[str]:
@@ -393,7 +393,7 @@ class FakeService:
         self, tasks: list[NewTask], run: ScheduledRun | None = None, *, may_use_reserve: bool = False
     ) -> Receipt:
         if run is not None:
-            self.marks[run.owner, watermark_name("ran", run)] = run.at_s
+            self.marks[run.owner, watermark_name("ran", run)] = run.at_utc
         if self.submit_error is not None:
             raise self.submit_error
         self.submissions.append(list(tasks))
@@ -654,7 +654,7 @@ def _matches(row: TaskRow, query: Query) -> bool:
     return (
         (not query.states or row.state in query.states)
         and not (query.skips_retried and row.retried_as and not is_array(row.id))
-        and not 0 < row.finished_s < query.ended_after_s
+        and not 0 < row.finished_s < query.ended_after_utc
         and (not query.queues or row.queue in query.queues)
         and (not query.types or row.type in query.types)
         and (not query.owners or row.owner in query.owners)
@@ -672,9 +672,9 @@ def _matches(row: TaskRow, query: Query) -> bool:
 def row_of(task: NewTask) -> TaskRow:
     spec = task.spec
     state = TaskState.OPEN if spec.array is not None else TaskState.QUEUED
-    if spec.after or spec.not_before_s > spec.submitted_s:
+    if spec.after or spec.not_before_utc > spec.submitted_s:
         state = TaskState.WAITING if spec.after else TaskState.SCHEDULED
-    record = encode(Record([], due_s=spec.not_before_s))
+    record = encode(Record([], due_utc=spec.not_before_utc))
     return TaskRow(
         task.id, int(state), spec.priority, spec.queue, spec.type, spec.name, spec.owner, spec.submitted_s,
         spec.submitted_s, 0.0, TERM.epoch, TERM.node_id, TERM.boot, 1, task.spec_bytes, record,
@@ -684,7 +684,7 @@ def row_of(task: NewTask) -> TaskRow:
 def node_view(node_id: int, name: str, roles: list[str] | None = None) -> NodeView:
     return NodeView(
         node_id, name, roles or ["worker"], "up", node_id == 7, "0", "local", 2, 0, 0, {"cpus": 2.0}, {}, {},
-        ["command"], 0.0, 0.0, "", NOW_S,
+        ["command"], 0.0, 0.0, "", NOW_UTC,
     )  # fmt: skip
 
 

@@ -60,7 +60,7 @@ class RowsOfHost:
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], None]:
         rows = [row for row in self._rows.values() if not query.states or row.state in query.states]
-        rows = [row for row in rows if not 0 < row.finished_s < query.ended_after_s]
+        rows = [row for row in rows if not 0 < row.finished_s < query.ended_after_utc]
         if query.only_arrays:
             return [row for row in rows if is_array(row.id)], None
         return [row for row in rows if query.with_entries or not is_entry(row.id)], None

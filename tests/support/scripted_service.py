@@ -182,7 +182,7 @@ class ScriptedService(FakeService):
 
     # -- Service -------------------------------------------------------------------------------------------------------
 
-    def now_s(self) -> float:
+    def now_utc(self) -> float:
         return time.time()
 
     def new_task_id(self) -> bytes:
@@ -253,7 +253,7 @@ class ScriptedService(FakeService):
         while True:
             arm = self.nodes_by_id[ARM]
             node = LiveNode(ARM, arm.name, arm.state, arm.slots, arm.running, arm.drain_reason or arm.closed)
-            digest = Live(self.now_s(), "default", "ok", (), "head", disks=1, tasks=self._status.tasks, nodes=[node])
+            digest = Live(self.now_utc(), "default", "ok", (), "head", disks=1, tasks=self._status.tasks, nodes=[node])
             yield msgspec.json.encode(replace(digest, slots=(1, 4), reserved={"cpus": (1.0, 4.0)}))
             await self.wait_for(lambda shown=arm: self.nodes_by_id[ARM] != shown)
 

@@ -86,4 +86,4 @@ def numbers(rows: Iterable[TaskRow]) -> list[int]:
 def node_row(node: NodeRow) -> MetadataRow:
     """The metadata that describes a node."""
     changed, created = CommitId(Term(4, 2, (1 << 63) - 1), 9), CommitId(Term(3, 1, 7), 5)
-    return MetadataRow("node", "", str(node.node_id), msgspec.json.encode(node), 0.0, node.seen_s, changed, created)
+    return MetadataRow("node", "", str(node.node_id), msgspec.json.encode(node), 0.0, node.seen_utc, changed, created)

@@ -223,8 +223,8 @@ PAGE = [
         (Query(labels=(("team", "re"),)), []),
         (Query(labels=(("team", ""),)), []),
         (Query(states=(S.FAILED,), labels=(("team", "red"),), queues=("b",)), [2]),
-        (Query(ended_after_s=2.0), [5, 4, 3, 2, 1]),
-        (Query(ended_after_s=2.1, owners=("ann", "bob")), [4, 1]),
+        (Query(ended_after_utc=2.0), [5, 4, 3, 2, 1]),
+        (Query(ended_after_utc=2.1, owners=("ann", "bob")), [4, 1]),
     ],
 )
 async def test_lists_match_their_query(store: Store, query: Query, expected: list[int]):
@@ -422,12 +422,15 @@ async def test_a_task_whose_id_carries_the_beginning_of_a_window_can_be_the_newe
 
 @pytest.mark.parametrize("ahead_s", [600, 365 * 86_400], ids=["minutes", "a year"])
 async def test_tasks_from_a_clock_that_was_ahead_are_not_the_newest(store: Store, ahead_s: int):
-    now_s = 1_767_225_600
-    times_s = [now_s - 5, now_s, *range(now_s + ahead_s, now_s + ahead_s + 25)]
-    rows = [replace(task_row(1, submitted_s=float(at_s)), id=(at_s * 1000).to_bytes(6) + bytes(10)) for at_s in times_s]
+    now_utc = 1_767_225_600
+    times_s = [now_utc - 5, now_utc, *range(now_utc + ahead_s, now_utc + ahead_s + 25)]
+    rows = [
+        replace(task_row(1, submitted_s=float(at_utc)), id=(at_utc * 1000).to_bytes(6) + bytes(10))
+        for at_utc in times_s
+    ]
     await store.commit(commit(rows))
-    assert await store.newest("ann", WINDOW_MS, now_s) == rows[1].id
-    assert await store.newest("ann", WINDOW_MS, now_s - 100) is None
+    assert await store.newest("ann", WINDOW_MS, now_utc) == rows[1].id
+    assert await store.newest("ann", WINDOW_MS, now_utc - 100) is None
 
 
 async def test_size_and_free_space_are_reported(store: Store):

@@ -25,9 +25,9 @@ BEFORE, AFTER = submission(0), submission(2)
 SWEEP, SIBLING = sorted(array_id(submission(1), bytes([digit]) * 16) for digit in (0x11, 0x22))  # Of one millisecond.
 
 
-def row(id: bytes, state: TaskState = S.SUCCEEDED, ended_s: float = 0.0, **columns) -> TaskRow:
+def row(id: bytes, state: TaskState = S.SUCCEEDED, ended_utc: float = 0.0, **columns) -> TaskRow:
     """A task that ended so many seconds after MADE_S; 0: unfinished, whatever its state."""
-    finished_s = MADE_S + ended_s if ended_s else 0.0
+    finished_s = MADE_S + ended_utc if ended_utc else 0.0
     return msgspec.structs.replace(task_row(0, state, finished_s=finished_s, **columns), id=id)
 
 
@@ -121,8 +121,8 @@ async def old(store: Store, before_s: float) -> list[bytes]:
 
 
 async def test_entries_are_purged_when_their_array_is_old_and_before_it(store: Store):
-    rows = [row(id, ended_s=5) for id in (BEFORE, *entries(SWEEP, 1, 2), *entries(SIBLING, 1, 2), AFTER)]
-    await store.commit(commit([*rows, row(SWEEP, S.OPEN), row(SIBLING, ended_s=20)]))
+    rows = [row(id, ended_utc=5) for id in (BEFORE, *entries(SWEEP, 1, 2), *entries(SIBLING, 1, 2), AFTER)]
+    await store.commit(commit([*rows, row(SWEEP, S.OPEN), row(SIBLING, ended_utc=20)]))
     assert await old(store, 10) == [BEFORE, AFTER]
     assert await old(store, 30) == [BEFORE, *entries(SIBLING, 1, 2), AFTER]
     await store.commit(commit(purged=[BEFORE, *entries(SIBLING, 1), AFTER]))
@@ -132,9 +132,9 @@ async def test_entries_are_purged_when_their_array_is_old_and_before_it(store: S
 
 
 async def test_a_notable_task_and_the_entries_of_a_notable_array_are_not_old(store: Store):
-    plain = [row(id, ended_s=5) for id in (BEFORE, SWEEP)]
+    plain = [row(id, ended_utc=5) for id in (BEFORE, SWEEP)]
     notable = [msgspec.structs.replace(it, notability=1) for it in plain]
-    await store.commit(commit([*notable, *(row(id, ended_s=5) for id in (*entries(SWEEP, 1, 2), AFTER))]))
+    await store.commit(commit([*notable, *(row(id, ended_utc=5) for id in (*entries(SWEEP, 1, 2), AFTER))]))
     assert await old(store, 30) == [AFTER]
     found, before = await store.notable(1, b"")
     assert [(it.id, it.commit_id) for it in found] == [(it.id, it.commit_id) for it in reversed(notable)]
@@ -144,13 +144,13 @@ async def test_a_notable_task_and_the_entries_of_a_notable_array_are_not_old(sto
 
 
 async def test_entries_without_an_array_go_by_their_own_time(store: Store):
-    await store.commit(commit([row(entry_id(SWEEP, number), ended_s=10 * number) for number in (1, 2, 3)]))
+    await store.commit(commit([row(entry_id(SWEEP, number), ended_utc=10 * number) for number in (1, 2, 3)]))
     assert await old(store, 25) == entries(SWEEP, 1, 2)
 
 
 async def test_an_entry_that_still_runs_keeps_its_array(store: Store):
     first, second = entries(SWEEP, 1, 2)
-    await store.commit(commit([row(SWEEP, ended_s=5), row(first, ended_s=4), row(second, S.RUNNING)]))
+    await store.commit(commit([row(SWEEP, ended_utc=5), row(first, ended_utc=4), row(second, S.RUNNING)]))
     assert await old(store, 30) == [first]
     await store.commit(commit(purged=[first]))
     assert await old(store, 30) == []
@@ -160,7 +160,7 @@ async def test_a_task_is_old_only_if_its_commit_is_old_too(store: Store):
     """By the clock, all these tasks are old."""
     (entry,) = entries(SWEEP, 1)
     lsns = {BEFORE: 1, entry: 2, SWEEP: 4, AFTER: 3}
-    rows = [msgspec.structs.replace(row(id, ended_s=5), lsn=lsn) for id, lsn in lsns.items()]
+    rows = [msgspec.structs.replace(row(id, ended_utc=5), lsn=lsn) for id, lsn in lsns.items()]
     await store.commit(commit(rows))
     term = rows[0].commit_id.term
     other = CommitId(Term(term.epoch, term.node_id, 7), 9)

@@ -19,14 +19,14 @@ PERIOD = UsageQuery(1000.0, 2000.0, "user", workers=SIZES)
 
 
 def attempt(
-    started_s: float, ended_s: float, outcome: Outcome | None = Outcome.OK, worker: int = SMALL, **report: Any
+    started_utc: float, ended_utc: float, outcome: Outcome | None = Outcome.OK, worker: int = SMALL, **report: Any
 ) -> Attempt:
-    return Attempt(1, Term(1, 5, 1), 1, worker, started_s, started_s, ended_s, outcome, encode(Report(**report)))
+    return Attempt(1, Term(1, 5, 1), 1, worker, started_utc, started_utc, ended_utc, outcome, encode(Report(**report)))
 
 
 def ran(number: int, *attempts: Attempt, spec: TaskSpec | None = None, **columns: Any) -> TaskRow:
     """A task that ended with its last attempt, or still runs."""
-    finished_s = attempts[-1].ended_s
+    finished_s = attempts[-1].ended_utc
     state = TaskState.SUCCEEDED if finished_s else TaskState.RUNNING
     row = task_row(number, state, finished_s=finished_s, record=encode(Record(list(attempts))), **columns)
     return row if spec is None else replace(row, spec=encode(spec), type=spec.type)
@@ -79,7 +79,7 @@ async def test_only_the_part_within_the_period_counts(store: Store) -> None:
     found = await sums_of(store, replace(PERIOD, by="queue"))
     seconds = {queue: (sums.cpu_reserved_s, sums.cpu_used_s) for queue, sums in found.items()}
     assert seconds == {"start": (300, 60), "end": (100, 40), "both": (1000, 40)}
-    assert (await store.usage(PERIOD, b"")).first_end_s == 900
+    assert (await store.usage(PERIOD, b"")).first_end_utc == 900
 
 
 async def test_the_size_of_the_worker_decides_what_is_reserved(store: Store) -> None:

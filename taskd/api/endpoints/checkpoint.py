@@ -28,7 +28,7 @@ async def checkpoint(request: ApiRequest, service: Service) -> ApiResponse:
             chain=state.chain.hex(),
             copies=list(map(_copy_view, state.copies)),
             directories=[
-                UsedDirectoryView(it.fence, it.copied_s, it.is_lost, it.is_repaired) for it in state.directories
+                UsedDirectoryView(it.fence, it.copied_utc, it.is_lost, it.is_repaired) for it in state.directories
             ],
             fallback=_copy_view(state.fallback) if state.fallback is not None else None,
             uncopied=bool(state.only_on),
@@ -38,14 +38,16 @@ async def checkpoint(request: ApiRequest, service: Service) -> ApiResponse:
 
 def _copy_view(kept: KeptCopy) -> CopyView:
     copy = kept.copy
-    return CopyView(copy.index, copy.packs, copy.size_bytes, copy.taken_s, copy.is_final)
+    return CopyView(copy.index, copy.packs, copy.size_bytes, copy.taken_utc, copy.is_final)
 
 
-async def find_repairs(owners: Iterable[str], since_s: float, service: Service) -> dict[str, int]:
+async def find_repairs(owners: Iterable[str], since_utc: float, service: Service) -> dict[str, int]:
     """The directories that `taskd exec` may have changed since this time: the node ids of their workers, by fencing
     token. The database knows this even if a worker is gone."""
     repaired = {}
-    async for row in scan_rows(Query(types=("command",), owners=tuple(owners), ended_after_s=since_s), service.tasks):
+    async for row in scan_rows(
+        Query(types=("command",), owners=tuple(owners), ended_after_utc=since_utc), service.tasks
+    ):
         if b"exec_of" not in row.spec or decode_spec(row.spec).exec_of is None:  # The first test is much quicker.
             continue
         for _, attempt, directory in places_of(row):

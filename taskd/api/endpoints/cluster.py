@@ -155,7 +155,7 @@ async def _find_view(request: ApiRequest, service: Service) -> ClusterView:
     if own.leader is None or own.by_leader:
         return own
     text = f"the leader, {own.leader_name}, does not answer"
-    silent = ProblemView(NO_LEADER, None, "", service.node.now_s(), text, "see the logs of both daemons")
+    silent = ProblemView(NO_LEADER, None, "", service.node.now_utc(), text, "see the logs of both daemons")
     return own.with_problems([silent, *own.problems])
 
 
@@ -176,12 +176,12 @@ async def events(request: ApiRequest, service: Service) -> ApiResponse:
     return ApiResponse(content_type=EVENTS_TYPE, stream=stream)
 
 
-def leader_changed(request: ApiRequest, leader: int, epoch: int, at_s: float) -> bytes:
+def leader_changed(request: ApiRequest, leader: int, epoch: int, at_utc: float) -> bytes:
     """The event "another scheduler leads now", encoded for this request. Empty if the request's filters exclude it."""
     kinds = KIND.read(request.query)
     if TASK.read(request.query) or (kinds and not LEADER_CHANGED.startswith(kinds)):
         return b""
-    return _block(EventView(LEADER_CHANGED, at_s, node_id=leader, detail=f"term {epoch}"))
+    return _block(EventView(LEADER_CHANGED, at_utc, node_id=leader, detail=f"term {epoch}"))
 
 
 def _block(event: EventView) -> bytes:

@@ -174,4 +174,4 @@ async def _retry_chain(row: TaskRow, service: Service) -> AsyncGenerator[TaskRow
 
 
 def _started_attempts(row: TaskRow) -> list[tuple[bytes, Attempt]]:
-    return [(row.id, it) for it in decode_record(row.record).attempts if it.started_s and it.may_have_begun]
+    return [(row.id, it) for it in decode_record(row.record).attempts if it.started_utc and it.may_have_begun]

@@ -58,7 +58,7 @@ async def _as_plain_task(request: ApiRequest, service: Service) -> NewTask:
     """The request, checked like any submission."""
     wanted = bodies.decode(_exec_request, request.body)
     fields = {"argv": ANY_SHELL, "on_lost": "fail"} | {name: value for name, value in asdict(wanted).items() if value}
-    ids = RequestIds(request.first_id, service.node.now_s())
+    ids = RequestIds(request.first_id, service.node.now_utc())
     (task,) = await new_tasks(replace(request, body=bodies.encode(fields)), service, ids.id)
     return task
 

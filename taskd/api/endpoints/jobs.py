@@ -48,10 +48,10 @@ async def _lines(views: AsyncIterator[list[JobView]]) -> AsyncIterator[bytes]:
 
 
 async def _views(selection: JobSelection, views: JobViews, service: Service) -> AsyncIterator[list[JobView]]:
-    ended_after_s = 0.0 if selection.ended_within is None else service.node.now_s() - selection.ended_within
+    ended_after_utc = 0.0 if selection.ended_within is None else service.node.now_utc() - selection.ended_within
     pages = _named(selection, service) if selection.numbers else _searched(selection, service)
     async for found in pages:
-        rows = [row for row in found if _is_wanted(row, ended_after_s)]
+        rows = [row for row in found if _is_wanted(row, ended_after_utc)]
         yield await service.time_slicer.each(views.of_job, [row for row in rows if not is_array(row.id)])
         for array in (row for row in rows if is_array(row.id)):
             written: set[int] = set()
@@ -59,14 +59,14 @@ async def _views(selection: JobSelection, views: JobViews, service: Service) -> 
             states = find_states(["unfinished", "cancelled"], "") if selection.ended_within == 0 else ()
             async for entries in scan_pages(Query(array=array.id, states=states, limit=ROWS_AT_ONCE), service.tasks):
                 written.update(number_of(entry.id) for entry in entries)
-                wanted = [entry for entry in entries if _is_wanted(entry, ended_after_s)]
+                wanted = [entry for entry in entries if _is_wanted(entry, ended_after_utc)]
                 yield await service.time_slicer.each(views.of_job, wanted)
             yield views.of_unwritten_entries(array, written)
 
 
-def _is_wanted(row: TaskRow, ended_after_s: float) -> bool:
+def _is_wanted(row: TaskRow, ended_after_utc: float) -> bool:
     """Any task can have the label of jobs, but only jobs have a number."""
-    return row.job_number > 0 and (not row.finished_s or row.finished_s > ended_after_s)
+    return row.job_number > 0 and (not row.finished_s or row.finished_s > ended_after_utc)
 
 
 async def _named(selection: JobSelection, service: Service) -> AsyncIterator[list[TaskRow]]:
@@ -93,7 +93,7 @@ def _searched(selection: JobSelection, service: Service) -> AsyncIterator[list[T
     if selection.ended_within == 0:
         query = replace(query, states=find_states(["unfinished"], "ended_within"))
     elif selection.ended_within is not None:
-        query = replace(query, ended_after_s=service.node.now_s() - selection.ended_within)
+        query = replace(query, ended_after_utc=service.node.now_utc() - selection.ended_within)
     return scan_pages(query, service.tasks)
 
 

@@ -60,7 +60,7 @@ async def failures(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def _failures(service: Service, owners: tuple[str, ...]) -> Failures:
     groups: dict[tuple[str, ...], list[TaskView]] = {}
-    since_s = service.node.now_s() - FAILURES_AGE_S
+    since_utc = service.node.now_utc() - FAILURES_AGE_S
     seen = 0
     query = Query(
         states=FAILED_STATES,
@@ -68,7 +68,7 @@ async def _failures(service: Service, owners: tuple[str, ...]) -> Failures:
         skips_retried=True,
         with_entries=True,
         limit=FAILURES_AT_ONCE,
-        ended_after_s=since_s,
+        ended_after_utc=since_utc,
     )
     sweeps = Sweeps(service)
     views: list[TaskView] = []

@@ -166,10 +166,10 @@ class _Repeats:
         self._made = made
         self._service = service
         self._origin = request.origin
-        self._now_s = service.node.now_s()
-        self._ids = RequestIds(request.first_id, self._now_s)
+        self._now_utc = service.node.now_utc()
+        self._ids = RequestIds(request.first_id, self._now_utc)
         self._sweeps = Sweeps(service)
-        self._first_submitted_s = self._now_s  # of the old tasks
+        self._first_submitted_utc = self._now_utc  # of the old tasks
         self._repairs: dict[str, int] = {}  # see `find_repairs`
 
     async def collect(self, rows: list[TaskRow], *, are_named: bool) -> str:
@@ -242,7 +242,7 @@ class _Repeats:
         if not groups:
             return why
         _check_size(sweep, [ranges for _, ranges in groups])
-        self._first_submitted_s = min(self._first_submitted_s, sweep.first.spec.submitted_s)
+        self._first_submitted_utc = min(self._first_submitted_utc, sweep.first.spec.submitted_s)
         old = sweep.newest.id
         for spec, ranges in groups:
             new = self._add(old, _with_entries(spec, ranges, sweep))
@@ -270,14 +270,14 @@ class _Repeats:
         task_id = self._ids.id(len(self._made))
         new = task_id if spec.array is None else array_ids(task_id, self._service)[0]
         self._made[old] = new
-        self._first_submitted_s = min(self._first_submitted_s, spec.submitted_s)
+        self._first_submitted_utc = min(self._first_submitted_utc, spec.submitted_s)
         self.new[new] = replace(
             spec,
-            submitted_s=self._now_s,
+            submitted_s=self._now_utc,
             parent=b"",
             is_from_schedule=False,
-            not_before_s=NO_TIME_S,
-            deadline_s=self._now_s + (spec.deadline_s - spec.submitted_s) if spec.deadline_s else NO_TIME_S,
+            not_before_utc=NO_TIME_S,
+            deadline_utc=self._now_utc + (spec.deadline_utc - spec.submitted_s) if spec.deadline_utc else NO_TIME_S,
             retry_of=old,
             # A retry never gets a more trusted origin than the old task had.
             origin=spec.origin if self._origin == "scheduler" else self._origin,
@@ -288,7 +288,7 @@ class _Repeats:
         """Give each new task with `resume` the state of its old one. Raises Conflict, Forbidden, TooLarge."""
         resuming = {new: spec for new, spec in self.new.items() if spec.resumes}
         if owners := {spec.owner for spec in resuming.values()}:
-            self._repairs = await find_repairs(owners, self._first_submitted_s, self._service)
+            self._repairs = await find_repairs(owners, self._first_submitted_utc, self._service)
         of_singles = await self._states_of([spec.retry_of for spec in resuming.values() if spec.array is None])
         for new, spec in resuming.items():
             assert spec.files is not None
@@ -377,7 +377,7 @@ class _Repeats:
             Conflict: The retry would lack files.
         """
         age_max_s = self._service.cluster.finished_age_max_s()
-        last_old = last_id_of(self._now_s - age_max_s) if age_max_s else b""
+        last_old = last_id_of(self._now_utc - age_max_s) if age_max_s else b""
         old = {after.id for spec in self.new.values() for after in spec.after if after.id <= last_old}
         purged = old.difference(await self._service.tasks.states(list(old))) if old else old
         for task_id, spec in self.new.items():
@@ -467,7 +467,7 @@ def _all_succeeded(sweep: Sweep) -> str:
 
 async def _already_made(request: ApiRequest, service: Service) -> list[tuple[bytes, TaskSpec]]:
     """The new tasks that an earlier copy of this request has already made."""
-    ids = RequestIds(request.first_id, service.node.now_s())
+    ids = RequestIds(request.first_id, service.node.now_utc())
     made: list[tuple[bytes, TaskSpec]] = []
     size = 1
     while True:

@@ -80,11 +80,11 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     schedule = _with_rights(schedule, before, owner, request, service)
     if row is not None and before is not None:
         is_in_future = before.is_in_future(
-            service.cluster.metadata.watermark(owner, watermark_name("dealt", row)), service.node.now_s()
+            service.cluster.metadata.watermark(owner, watermark_name("dealt", row)), service.node.now_utc()
         )
-        if replace(before, since_s=schedule.since_s, ran_s=0.0) == schedule and not is_in_future:
+        if replace(before, since_utc=schedule.since_utc, ran_utc=0.0) == schedule and not is_in_future:
             return answer(await _view(row, service))
-        schedule = replace(schedule, ran_s=0.0 if is_in_future else _last_s(row, before, service))
+        schedule = replace(schedule, ran_utc=0.0 if is_in_future else _last_utc(row, before, service))
     value = encode(schedule)
     if len(value) > METADATA_BYTES_MAX:
         raise TooLarge(f"a schedule takes at most {METADATA_BYTES_MAX >> 10} KiB: put the rest into a file")
@@ -104,7 +104,7 @@ async def run_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     """Start a run now. The run gets the time of the request, so a request that is relayed again makes the same
     tasks."""
     row = _find(request, service)
-    RequestIds(request.first_id, service.node.now_s())  # Rejects an id from a clock that is far ahead.
+    RequestIds(request.first_id, service.node.now_utc())  # Rejects an id from a clock that is far ahead.
     schedule = decode_schedule(row.value)
     if reason := schedule.paused_because or await _why_access_ended(schedule.access, service):
         if not schedule.paused_because:
@@ -114,8 +114,8 @@ async def run_schedule(request: ApiRequest, service: Service) -> ApiResponse:
             f"{row.name} is paused, because {reason}. Check it with `taskd schedule show {which}`, "
             f"then type: taskd schedule resume {which}"
         )
-    at_s = int.from_bytes(request.first_id[:6]) / 1000
-    run = ScheduledRun(row.owner, row.name, row.commit_id, at_s, is_due=False)
+    at_utc = int.from_bytes(request.first_id[:6]) / 1000
+    run = ScheduledRun(row.owner, row.name, row.commit_id, at_utc, is_due=False)
     accepted = await _submit(run, row, service, request.origin)
     return answer(accepted, did=f"ran the schedule {row.name} of {row.owner}: {accepted.ids[0]}")
 
@@ -152,7 +152,7 @@ async def _schedule(asked: ScheduleRequest, owner: str, request: ApiRequest, ser
         raise InvalidRequest("give either `cron`, such as '30 2 * * *', or `every`, at least one second", field="cron")
     parsed(find_zone, asked.zone, "zone")
     if asked.cron:
-        parsed(lambda cron: find_next(cron, asked.zone, service.node.now_s()), asked.cron, "cron")
+        parsed(lambda cron: find_next(cron, asked.zone, service.node.now_utc()), asked.cron, "cron")
         parsed(check_steps, asked.cron, "cron")
     body = bytes(asked.tasks)
     if len(split_list(body)) > WHOLE_TASKS:
@@ -163,7 +163,7 @@ async def _schedule(asked: ScheduleRequest, owner: str, request: ApiRequest, ser
         if task.id or task.at:
             raise InvalidRequest("each run of a schedule has its own", field="id" if task.id else "at")
     return Schedule(
-        int(service.node.now_s()),
+        int(service.node.now_utc()),
         asked.tasks,
         " ".join(asked.cron.split()),
         every_s,
@@ -217,9 +217,9 @@ def _lowest(origin: Role, other: Role) -> Role:
 
 async def _view(row: MetadataRow, service: Service) -> ScheduleView:
     schedule = decode_schedule(row.value)
-    dealt_s = max(service.cluster.metadata.watermark(row.owner, watermark_name("dealt", row)), schedule.since_s)
-    last_s = _last_s(row, schedule, service)
-    states = await _states(row, schedule, last_s, service) if last_s else {}
+    dealt_utc = max(service.cluster.metadata.watermark(row.owner, watermark_name("dealt", row)), schedule.since_utc)
+    last_utc = _last_utc(row, schedule, service)
+    states = await _states(row, schedule, last_utc, service) if last_utc else {}
     if open_arrays := [task_id for task_id, state in states.items() if state == TaskState.OPEN]:
         sweeps = Sweeps(service)
         states |= {array.id: (await sweeps.whole(array)).state for array in await service.tasks.rows(open_arrays)}
@@ -229,7 +229,7 @@ async def _view(row: MetadataRow, service: Service) -> ScheduleView:
     watermark = service.cluster.metadata.get("mark", row.owner, watermark_name("dealt", row))
     skipped = None
     reason = ""
-    if watermark and watermark.number > last_s:
+    if watermark and watermark.number > last_utc:
         skipped = watermark.number
         reason = watermark.value.decode()
     return ScheduleView(
@@ -242,8 +242,8 @@ async def _view(row: MetadataRow, service: Service) -> ScheduleView:
         paused=schedule.paused,
         name=row.name,
         owner=row.owner,
-        next=None if schedule.paused else schedule.next_after(dealt_s, next_after),
-        last=last_s or None,
+        next=None if schedule.paused else schedule.next_after(dealt_utc, next_after),
+        last=last_utc or None,
         last_id=id_text(min(states)) if states else "",
         last_state="" if state is None else TaskState(state).word,
         skipped=skipped,
@@ -267,8 +267,8 @@ async def start_run(run: ScheduledRun, service: Service) -> RunLeftOut | None:
         if reason := await _why_access_ended(schedule.access, service):
             await _pause(row, reason, service)
             return None
-        if schedule.overlap == "skip" and run.last_s:
-            states = await _states(row, schedule, run.last_s, service)
+        if schedule.overlap == "skip" and run.last_utc:
+            states = await _states(row, schedule, run.last_utc, service)
             if any(state < SUCCEEDED for state in states.values()):
                 return RunLeftOut(run, "skipped", OVERLAPS)
         await _submit(run, row, service, schedule.origin)
@@ -299,7 +299,7 @@ async def _pause(row: MetadataRow, reason: str, service: Service) -> None:
     if service.cluster.metadata.get("schedule", row.owner, row.name) != row:
         return
     schedule = decode_schedule(row.value)
-    paused = replace(schedule, paused=True, paused_because=reason, ran_s=_last_s(row, schedule, service))
+    paused = replace(schedule, paused=True, paused_because=reason, ran_utc=_last_utc(row, schedule, service))
     await service.cluster.set_metadata("schedule", row.owner, row.name, encode(paused), may_use_reserve=True)
     _log.warning("a schedule was paused", extra={"fields": {"name": row.name, "owner": row.owner, "reason": reason}})
 
@@ -308,7 +308,7 @@ async def _submit(run: ScheduledRun, row: MetadataRow, service: Service, origin:
     """Submit the tasks of a run. `origin` is the origin of the request that starts the run. Raises TaskdError."""
     schedule = decode_schedule(row.value)
     request = _submission(bytes(schedule.tasks), run.owner, _lowest(origin, schedule.origin))
-    plain_tasks = await new_tasks(request, service, _ids(row, run.at_s, service)[0])
+    plain_tasks = await new_tasks(request, service, _ids(row, run.at_utc, service)[0])
     tasks = await service.time_slicer.each(_as_run, plain_tasks)
     notifications = notifications_for(tasks, only_failures=True)
     receipt = await submit_with_inputs(tasks + notifications, service, run)
@@ -325,20 +325,20 @@ def _submission(body: bytes, owner: str, origin: Role) -> ApiRequest:
     return ApiRequest("POST", "/v1/tasks", {}, Caller(owner, False), body, origin=origin)
 
 
-def _ids(row: MetadataRow, at_s: float, service: Service) -> list[Callable[[int], bytes]]:
+def _ids(row: MetadataRow, at_utc: float, service: Service) -> list[Callable[[int], bytes]]:
     """The functions that make the task ids of a run: one for the current cluster key, then one for the previous key."""
-    return [run_ids(digest, at_s).id for digest in service.node.digests(f"{row.owner}\0{row.name}\0{at_s:.3f}")]
+    return [run_ids(digest, at_utc).id for digest in service.node.digests(f"{row.owner}\0{row.name}\0{at_utc:.3f}")]
 
 
-def _last_s(row: MetadataRow, schedule: Schedule, service: Service) -> float:
+def _last_utc(row: MetadataRow, schedule: Schedule, service: Service) -> float:
     """When the last run was; 0: never."""
-    return service.cluster.metadata.watermark(row.owner, watermark_name("ran", row)) or schedule.ran_s
+    return service.cluster.metadata.watermark(row.owner, watermark_name("ran", row)) or schedule.ran_utc
 
 
-async def _states(row: MetadataRow, schedule: Schedule, at_s: float, service: Service) -> dict[bytes, int]:
+async def _states(row: MetadataRow, schedule: Schedule, at_utc: float, service: Service) -> dict[bytes, int]:
     """The states of the tasks of a run, by id. An array's id is derived from the id that a plain task would get."""
     wanted = []
-    for id_of in _ids(row, at_s, service):
+    for id_of in _ids(row, at_utc, service):
         for place, part in enumerate(split_list(bytes(schedule.tasks))):
             wanted += [id_of(place), *(array_ids(id_of(place), service) if b'"array"' in bytes(part) else ())]
     return await service.tasks.states(wanted)

@@ -108,7 +108,7 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
     async with (
         time_slicer.lists.hold(caller.user, size) if size > SHORT_BYTES and has_list(request.body) else nullcontext()
     ):
-        made = RequestIds(request.first_id, service.node.now_s())
+        made = RequestIds(request.first_id, service.node.now_utc())
         key = KEY.read(request.query)
         id_of, is_known = (
             await ids_of_key(caller.user, key, request.body, service) if key else (made.id, b'"id"' in request.body)
@@ -207,7 +207,7 @@ async def list_tasks(request: ApiRequest, service: Service) -> ApiResponse:
         limit=min(limit + 1, LISTED_AT_ONCE),  # One extra row shows whether another page follows.
     )
     if (ended_within_s := ENDED_WITHIN.read(request.query)) is not None:
-        query = replace(query, ended_after_s=service.node.now_s() - ended_within_s)
+        query = replace(query, ended_after_utc=service.node.now_utc() - ended_within_s)
     if tick := TICK.read(request.query):  # The shared search continues if the caller disconnects, so it must be short.
         key = (query, limit, tick, viewer(request.caller, service))
         return await service.time_slicer.shared(key, 2 * TICK_S, lambda: _page(query, limit, TICK_S, service))
@@ -215,7 +215,7 @@ async def list_tasks(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def _page(query: Query, limit: int, search_s: float | None, service: Service) -> ApiResponse:
-    begun_s = perf_counter()
+    began_at = perf_counter()
     sweeps = Sweeps(service)
     views = list[TaskView]()
     cursor = ""
@@ -228,7 +228,7 @@ async def _page(query: Query, limit: int, search_s: float | None, service: Servi
             cursor = id_text(row.id)
         if before is None:
             return answer(TaskPage(views, None))
-        if search_s is not None and perf_counter() > begun_s + search_s:
+        if search_s is not None and perf_counter() > began_at + search_s:
             return answer(TaskPage(views, id_text(before)))
         query = replace(query, before=before)
 

@@ -12,7 +12,7 @@ from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.visibility import viewer
 from taskd.errors import InvalidRequest
 from taskd.formats.natural_order import natural_key
-from taskd.formats.values import format_duration, format_instant, past_instant_s
+from taskd.formats.values import format_duration, format_instant, past_instant_utc
 from taskd.schema.usage import UsageReport, UsageRow
 from taskd.store.usage import GroupBy, UsageQuery, UsageSlice, UsageSums
 
@@ -29,19 +29,19 @@ GIB = 1 << 30
 
 async def usage(request: ApiRequest, service: Service) -> ApiResponse:
     """What the tasks that are kept have reserved and used, between two times."""
-    now_s = service.node.now_s()
-    read_time = partial(past_instant_s, now_s=now_s)
-    since_s = parsed(read_time, SINCE.read(request.query) or SINCE_DEFAULT, SINCE.name)
-    until_s = min(now_s, parsed(read_time, UNTIL.read(request.query) or "0", UNTIL.name))
-    if since_s >= until_s:
-        raise InvalidRequest(f"the start must be before the end, {format_instant(until_s)}", field=SINCE.name)
+    now_utc = service.node.now_utc()
+    read_time = partial(past_instant_utc, now_utc=now_utc)
+    since_utc = parsed(read_time, SINCE.read(request.query) or SINCE_DEFAULT, SINCE.name)
+    until_utc = min(now_utc, parsed(read_time, UNTIL.read(request.query) or "0", UNTIL.name))
+    if since_utc >= until_utc:
+        raise InvalidRequest(f"the start must be before the end, {format_instant(until_utc)}", field=SINCE.name)
     by = cast(GroupBy, BY.read(request.query))
-    query = UsageQuery(since_s, until_s, by, viewer(request.caller, service) or "", service.cluster.worker_sizes())
+    query = UsageQuery(since_utc, until_utc, by, viewer(request.caller, service) or "", service.cluster.worker_sizes())
     # A stream, because a node that relays the request does not wait for minutes for the start of an answer.
-    return ApiResponse(stream=_answer(query, now_s, service))
+    return ApiResponse(stream=_answer(query, now_utc, service))
 
 
-async def _answer(query: UsageQuery, now_s: float, service: Service) -> AsyncIterator[bytes]:
+async def _answer(query: UsageQuery, now_utc: float, service: Service) -> AsyncIterator[bytes]:
     """Yield an empty part once the store has answered, then the report as JSON."""
     totals = _UsageTotals(service)
     part = await service.tasks.usage(query, b"")
@@ -49,7 +49,7 @@ async def _answer(query: UsageQuery, now_s: float, service: Service) -> AsyncIte
     while part.last_id is not None:
         totals.add(part)
         part = await service.tasks.usage(query, part.last_id)
-    yield encode(await totals.report(query, now_s))
+    yield encode(await totals.report(query, now_utc))
 
 
 class _UsageTotals:
@@ -59,7 +59,7 @@ class _UsageTotals:
         self._service = service
         self._groups: dict[str, UsageSums] = {}
         self._total = UsageSums()
-        self._first_end_s: float | None = None
+        self._first_end_utc: float | None = None
 
     def add(self, part: UsageSlice) -> None:
         for key, sums in part.groups.items():
@@ -68,16 +68,16 @@ class _UsageTotals:
                 name = OTHERS
             self._groups.setdefault(name, UsageSums()).add(sums)
             self._total.add(sums)
-        if part.first_end_s is not None:
-            self._first_end_s = min(part.first_end_s, self._first_end_s or part.first_end_s)
+        if part.first_end_utc is not None:
+            self._first_end_utc = min(part.first_end_utc, self._first_end_utc or part.first_end_utc)
 
-    async def report(self, query: UsageQuery, now_s: float) -> UsageReport:
+    async def report(self, query: UsageQuery, now_utc: float) -> UsageReport:
         groups = self._groups
         rows = await self._service.time_slicer.each(
             lambda name: _row(name, groups[name]), sorted(groups, key=natural_key)
         )
         rows.sort(key=lambda row: row.cpu_hours_reserved, reverse=True)
-        complete_since_s, why_incomplete = self._complete_since(query.since_s, now_s)
+        complete_since_utc, why_incomplete = self._complete_since(query.since_utc, now_utc)
         warnings = [why_incomplete] if why_incomplete else []
         if query.owner:
             warnings.append(f"Only the tasks of {query.owner} are counted. Administrators see those of all users.")
@@ -88,27 +88,27 @@ class _UsageTotals:
             )
         total = _row("total", self._total)
         owner = query.owner or None
-        return UsageReport(query.since_s, query.until_s, query.by, rows, total, complete_since_s, owner, warnings)
+        return UsageReport(query.since_utc, query.until_utc, query.by, rows, total, complete_since_utc, owner, warnings)
 
-    def _complete_since(self, since_s: float, now_s: float) -> tuple[float, str]:
-        """The time from which no task can be missing, and a warning if that is after `since_s`."""
+    def _complete_since(self, since_utc: float, now_utc: float) -> tuple[float, str]:
+        """The time from which no task can be missing, and a warning if that is after `since_utc`."""
         age_max_s = self._service.cluster.finished_age_max_s()
-        kept_since_s = now_s - age_max_s if age_max_s else 0.0
+        kept_since_utc = now_utc - age_max_s if age_max_s else 0.0
         # The setting may have been shorter in the past, and no row records that. Only the oldest task shows it.
-        first_end_s = self._first_end_s or now_s
-        complete_since_s = max(since_s, kept_since_s, first_end_s)
-        if kept_since_s > since_s:
-            return complete_since_s, (
+        first_end_utc = self._first_end_utc or now_utc
+        complete_since_utc = max(since_utc, kept_since_utc, first_end_utc)
+        if kept_since_utc > since_utc:
+            return complete_since_utc, (
                 f"Short tasks and calls are kept for only {format_duration(age_max_s)}, so tasks that ended before "
-                f"{format_instant(kept_since_s)} may be missing. To keep them longer, raise finished_age_max in the "
+                f"{format_instant(kept_since_utc)} may be missing. To keep them longer, raise finished_age_max in the "
                 "section [scheduler]."
             )
-        if first_end_s > since_s:
-            return complete_since_s, (
-                f"No task that ended before {format_instant(first_end_s)} is kept. "
+        if first_end_utc > since_utc:
+            return complete_since_utc, (
+                f"No task that ended before {format_instant(first_end_utc)} is kept. "
                 "If there were earlier tasks, they were deleted and are missing here."
             )
-        return complete_since_s, ""
+        return complete_since_utc, ""
 
 
 def _row(name: str, sums: UsageSums) -> UsageRow:

@@ -153,8 +153,8 @@ async def lines(
     daemon stops, the last line reports that."""
     missing = len(ids)
     clock = asyncio.get_running_loop().time
-    next_s = 0.0
-    next_search_s = 0.0
+    next_count_at = 0.0
+    next_search_at = 0.0
     watched = [task_id for task_id in ids if is_array(task_id) or len(ids) == 1][:COUNTED_MAX]
     sent: dict[bytes, dict[str, int] | ProgressView | None] = {}
     were_held: dict[bytes, ProgressView | None] = {}
@@ -169,7 +169,7 @@ async def lines(
             for part in batches(changes, attrgetter("report_bytes"), PART_BYTES_MAX, RESULTS_AT_ONCE):
                 yield encode_lines(await results_of(list(part), service, caller))
                 await asyncio.sleep(0)
-            if watched and clock() >= next_s:
+            if watched and clock() >= next_count_at:
                 sweeps = Sweeps(service)
                 known = {task_id: await _progress(task_id, sweeps, service) for task_id in watched}
                 changed = [task_id for task_id, progress in known.items() if progress not in (None, sent.get(task_id))]
@@ -177,15 +177,15 @@ async def lines(
                     field = "count" if is_array(task_id) else "progress"
                     yield encode_lines([{"id": id_text(task_id), field: known[task_id]}])
                 sent = known
-                next_s = clock() + COUNT_S
-            if missing and clock() >= next_search_s:
+                next_count_at = clock() + COUNT_S
+            if missing and clock() >= next_search_at:
                 held = {task_id: service.tasks.reported(task_id) for task_id in await _held_up(ids, watched, service)}
                 for task_id in held | were_held:
                     if held.get(task_id) != were_held.get(task_id):
                         progress = held.get(task_id) or sent.get(task_id) or ProgressView(None, "")
                         yield encode_lines([{"id": id_text(task_id), "progress": progress}])
                 were_held = held
-                next_search_s = clock() + (COUNT_S if held else HELD_UP_S)
+                next_search_at = clock() + (COUNT_S if held else HELD_UP_S)
         if missing and not watch.open:
             yield error_line(Stopping(advice="ask again for the tasks that are missing here"))
 

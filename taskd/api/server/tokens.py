@@ -23,14 +23,14 @@ TOKENS_MAX = 1000
 
 
 class Token(Struct, frozen=True):
-    """One token. `user` owns the tasks that are submitted with it. `expires_s` is UTC, 0 for never. `sha256` is
+    """One token. `user` owns the tasks that are submitted with it. `expires_utc` is UTC, 0 for never. `sha256` is
     hexadecimal."""
 
     name: str
     user: str
     role: Role
-    made_s: float
-    expires_s: float
+    made_utc: float = msgspec.field(name="made_s")
+    expires_utc: float = msgspec.field(name="expires_s")
     sha256: str
 
     @property
@@ -38,9 +38,9 @@ class Token(Struct, frozen=True):
         """Identifies this token, also if a later token gets the same name."""
         return self.sha256[:16]
 
-    def is_over(self, now_s: float) -> bool:
+    def is_over(self, now_utc: float) -> bool:
         """Whether the token has expired."""
-        return bool(self.expires_s) and self.expires_s <= now_s
+        return bool(self.expires_utc) and self.expires_utc <= now_utc
 
 
 _decode = msgspec.json.Decoder(list[Token]).decode
@@ -67,17 +67,17 @@ class TokenFile:
         except msgspec.DecodeError as error:
             raise ConfigError(f"{self.path} is not a file of tokens: {error}") from None
 
-    def make(self, name: str, user: str, role: Role, now_s: float, expires_s: float) -> str:
+    def make(self, name: str, user: str, role: Role, now_utc: float, expires_utc: float) -> str:
         """Make a token and return its secret, which is not stored. Raises ConfigError, also if the name belongs to a
         token that has not expired."""
         secret = PREFIX + secrets.token_urlsafe(SECRET_BYTES)
         with changing(self.path):
-            tokens = [token for token in self.load() if not token.is_over(now_s)]
+            tokens = [token for token in self.load() if not token.is_over(now_utc)]
             if any(token.name == name for token in tokens):
                 raise ConfigError(f"there is a token {name!r} already: revoke it first, or choose another name")
             if len(tokens) >= TOKENS_MAX:
                 raise ConfigError(f"there are {TOKENS_MAX} tokens already: revoke some")
-            self._save([*tokens, Token(name, user, role, now_s, expires_s, digest(secret))])
+            self._save([*tokens, Token(name, user, role, now_utc, expires_utc, digest(secret))])
         return secret
 
     def revoke(self, name: str) -> None:

@@ -58,7 +58,7 @@ async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | 
     assert asked is not None
     if bool(asked.numbers) + bool(bytes(asked.items)) + bool(asked.packed) != 1:
         raise InvalidRequest("give one of `numbers`, `items` and `packed`", field="array")
-    if spec.deadline_s:
+    if spec.deadline_utc:
         raise InvalidRequest("a sweep has no deadline; `timeout` limits each of its tasks", field="deadline")
     if len(task.spec_bytes) > ENTRY_BYTES_MAX:
         raise TooLarge(f"one task of a sweep takes at most {ENTRY_BYTES_MAX} bytes: put the rest into a file")

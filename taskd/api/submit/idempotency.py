@@ -18,8 +18,8 @@ ROWS_AT_ONCE = 100  # Rows in memory at once. Reading them takes less than a mil
 # Two submissions of one task may differ in these fields. All others are compared, so a new field is never overlooked.
 _NOT_COMPARED = {
     "submitted_s",  # Times depend on the moment of submission.
-    "not_before_s",
-    "deadline_s",
+    "not_before_utc",
+    "deadline_utc",
     "retries",  # These can be defaults of handlers, and the workers may have changed since.
     "timeout_s",
     "grace_s",
@@ -41,7 +41,7 @@ async def ids_of_key(user: str, key: str, body: bytes, service: Service) -> tupl
     """The ids for the tasks of a submission, and whether its key was used before. After a change of the cluster key,
     the ids of the previous key are looked up too."""
     may_be_array = b'"array"' in body  # If the first task is an array, it has another id.
-    found = [KeyedIds(digest, service.node.now_s()) for digest in service.node.digests(f"{user}\0{key}")]
+    found = [KeyedIds(digest, service.node.now_utc()) for digest in service.node.digests(f"{user}\0{key}")]
     for ids in found:
         firsts = {first: first for first in ids.candidates()}
         if may_be_array:

@@ -50,7 +50,7 @@ from taskd.formats.limits import DURATION_S_MAX
 from taskd.formats.notify_address import check_form
 from taskd.formats.sizes import size_bytes
 from taskd.formats.urls import is_http_url, without_password
-from taskd.formats.values import duration_s, instant_s, require_zone
+from taskd.formats.values import duration_s, instant_utc, require_zone
 from taskd.protocol.messages import Role
 from taskd.schema.tasks import CONSTRAINTS_MAX, BackoffRequest, RetryRequest, Submission
 
@@ -87,9 +87,9 @@ _BACKOFF = _DEFAULT.backoff
 _task = msgspec.json.Decoder(Submission)
 
 
-def check_alone(task: bytes, now_s: float) -> None:
+def check_alone(task: bytes, now_utc: float) -> None:
     """Make the checks of one task that need no cluster. Raises InvalidRequest, TooLarge."""
-    spec = _spec(decode(_task, task), "", "scheduler", now_s, _NO_DEFAULTS)
+    spec = _spec(decode(_task, task), "", "scheduler", now_utc, _NO_DEFAULTS)
     check_spec_size(spec, encode(spec))
 
 
@@ -133,7 +133,7 @@ class SubmissionValidator:
         self._origin = request.origin
         self._service = service
         self._id_of = id_of
-        self._now_s = service.node.now_s()
+        self._now_utc = service.node.now_utc()
         self._place = 0
         self.own_ids: dict[bytes, int] = {}
         self.linked: dict[int, tuple[Submission, ParamsCheck | None]] = {}  # arrays and tasks that wait, by place
@@ -163,7 +163,7 @@ class SubmissionValidator:
 
     def _new_task(self, submission: Submission) -> NewTask:
         service = self._service
-        now_s = self._now_s
+        now_utc = self._now_utc
         kind = self._kinds.get(submission.type)
         if kind is None:
             if submission.type == NOTIFY:
@@ -173,7 +173,7 @@ class SubmissionValidator:
             # A variable such as BASH_ENV would run the submitter's code among the secrets of the handlers.
             problem = "only administrators may change the variables or the directory of a handler: use a parameter"
             raise InvalidRequest(problem, field="env" if submission.env else "cwd")
-        spec = _spec(submission, self._owner, self._origin, now_s, kind[0])
+        spec = _spec(submission, self._owner, self._origin, now_utc, kind[0])
         if submission.after or submission.array is not None:
             self.linked[self._place] = submission, kind[1]
         if submission.many:
@@ -185,7 +185,7 @@ class SubmissionValidator:
         elif kind[1] is not None and submission.array is None:
             kind[1](spec.params)
         if submission.id:
-            task_id = parse_own_id(submission.id, now_s, "id")
+            task_id = parse_own_id(submission.id, now_utc, "id")
             first = self.own_ids.setdefault(task_id, self._place)
             if first != self._place:
                 raise InvalidRequest(f"the task at [{first}] has the same id", field="id")
@@ -196,7 +196,7 @@ class SubmissionValidator:
         return NewTask(task_id, spec, spec_bytes)
 
 
-def _spec(task: Submission, owner: str, origin: Role, now_s: float, defaults: HandlerDefaults) -> TaskSpec:
+def _spec(task: Submission, owner: str, origin: Role, now_utc: float, defaults: HandlerDefaults) -> TaskSpec:
     kind = task.type
     params = b""
     http = None
@@ -220,7 +220,7 @@ def _spec(task: Submission, owner: str, origin: Role, now_s: float, defaults: Ha
     queue = defaults.queue if task.queue is _UNSET else task.queue
     if queue not in checked:
         check_name(queue, "queue")
-    not_before_s = _not_before_s(task, now_s) if task.delay or task.at else NO_TIME_S
+    not_before_utc = _not_before_utc(task, now_utc) if task.delay or task.at else NO_TIME_S
     has_files = task.send or task.fetch or task.input_file or task.data or task.project or task.resume
     files = files_of(task) if has_files or task.send_each or task.entry_archives or task.after_files else None
     constraints = task.constraints if files is None else (*task.constraints, *constraints_of(files))
@@ -241,7 +241,7 @@ def _spec(task: Submission, owner: str, origin: Role, now_s: float, defaults: Ha
         priority=task.priority,
         owner=owner,
         origin=origin,
-        submitted_s=now_s,
+        submitted_s=now_utc,
         argv=task.argv,
         shell=task.shell,
         http=http,
@@ -261,8 +261,8 @@ def _spec(task: Submission, owner: str, origin: Role, now_s: float, defaults: Ha
         exclusive=task.exclusive,
         constraints=_constraints(constraints) if constraints else (),
         limits=limits_of(task.limits, owner) if task.limits else {},
-        not_before_s=not_before_s,
-        deadline_s=_deadline_s(task, now_s, not_before_s) if task.deadline else NO_TIME_S,
+        not_before_utc=not_before_utc,
+        deadline_utc=_deadline_utc(task, now_utc, not_before_utc) if task.deadline else NO_TIME_S,
         timeout_s=_timeout_s(task.timeout, defaults) if task.timeout is not _UNSET or defaults.timeout_s else NO_TIME_S,
         grace_s=_GRACE_S if task.grace is None and not task.resume else _grace_s(task),
         retries=defaults.retries if task.retries is _UNSET else task.retries,
@@ -453,10 +453,10 @@ def _grace_s(task: Submission) -> float:
     return grace_s
 
 
-def _not_before_s(task: Submission, now_s: float) -> float:
+def _not_before_utc(task: Submission, now_utc: float) -> float:
     if not task.at:
         delay_s = _seconds(task.delay, "delay")
-        return now_s + delay_s if delay_s else NO_TIME_S
+        return now_utc + delay_s if delay_s else NO_TIME_S
     if task.delay:
         raise InvalidRequest("give either `delay` or `at`, not both", field="at")
     if not isinstance(task.at, str):
@@ -465,16 +465,16 @@ def _not_before_s(task: Submission, now_s: float) -> float:
             raise InvalidRequest(problem, field="at")
         return task.at
     parsed(require_zone, task.at, "at")
-    return parsed(lambda text: instant_s(text, now_s), task.at, "at")
+    return parsed(lambda text: instant_utc(text, now_utc), task.at, "at")
 
 
-def _deadline_s(task: Submission, now_s: float, not_before_s: float) -> float:
-    deadline_s = _seconds(task.deadline, "deadline")
-    if not deadline_s:
+def _deadline_utc(task: Submission, now_utc: float, not_before_utc: float) -> float:
+    deadline_utc = _seconds(task.deadline, "deadline")
+    if not deadline_utc:
         return NO_TIME_S
-    if now_s + deadline_s <= not_before_s:
+    if now_utc + deadline_utc <= not_before_utc:
         raise InvalidRequest("the deadline passes before the task may begin", field="deadline")
-    return now_s + deadline_s
+    return now_utc + deadline_utc
 
 
 def _timeout_s(timeout: float | str | msgspec.UnsetType, defaults: HandlerDefaults) -> float:

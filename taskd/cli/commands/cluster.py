@@ -107,14 +107,14 @@ def _print_status(found: ClusterView) -> None:
     )
     if found.replicas:
         click.echo()
-        now_s = time.time()
+        now_utc = time.time()
         rows = [
             [
                 str(replica.node_id),
                 clean(replica.name),
                 _stage_text(replica),
                 _lag_text(replica),
-                _note(replica, found, now_s),
+                _note(replica, found, now_utc),
             ]
             for replica in found.replicas
         ]
@@ -154,11 +154,11 @@ def _lag_text(replica: SchedulerView) -> str:
     return f"{plural(replica.lag_commits, 'commit')}, for {duration_text(replica.lag_s)}"
 
 
-def _note(replica: SchedulerView, found: ClusterView, now_s: float) -> str:
+def _note(replica: SchedulerView, found: ClusterView, now_utc: float) -> str:
     """Remarks about a scheduler."""
     stage = replica.replication
     if stage == "away":
-        return f"last seen {duration_text(now_s - replica.seen)} ago" if replica.seen is not None else ""
+        return f"last seen {duration_text(now_utc - replica.seen)} ago" if replica.seen is not None else ""
     if replica.copied is not None:
         return f"{plural(replica.copied, 'task')} copied so far"
     is_next = stage == "in_sync" and replica.may_lead

@@ -220,9 +220,9 @@ def _sync(settings: Config) -> Finding:
             for _ in range(SYNCS):
                 file.write(bytes(4096))
                 file.flush()
-                started_s = time.perf_counter()
+                started_at = time.perf_counter()
                 os.fdatasync(file.fileno())
-                took_s.append(time.perf_counter() - started_s)
+                took_s.append(time.perf_counter() - started_at)
     except OSError as error:
         return Finding(WARN, "sync", f"cannot be tested in {directory}: {error.strerror}", SUDO_ADVICE)
     median_s = statistics.median(took_s)

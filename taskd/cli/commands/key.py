@@ -91,13 +91,13 @@ def fingerprint(path: Path, as_json: bool) -> None:
     if as_json:
         previous = None
         if found.previous is not None:
-            previous = {"fingerprint": found.previous.fingerprint, "accepted_until": found.until_s}
+            previous = {"fingerprint": found.previous.fingerprint, "accepted_until": found.until_utc}
         print_json({"role": found.role, "fingerprint": found.current.fingerprint, "previous": previous})
         return
     click.echo(f"{found.role} key of cluster {found.current.fingerprint}")
     if found.previous is not None:
-        word = "over since" if time.time() >= found.until_s else "accepted until"
-        click.echo(f"previous key {found.previous.fingerprint}, {word} {format_instant(found.until_s)}")
+        word = "over since" if time.time() >= found.until_utc else "accepted until"
+        click.echo(f"previous key {found.previous.fingerprint}, {word} {format_instant(found.until_utc)}")
 
 
 @key.command(
@@ -190,15 +190,15 @@ def _rotate_file(path: Path, grace: float | None) -> None:
     found = _load(path)
     if found.role == "worker":
         raise ConfigError(f"{path} holds a worker key: rotate the key on a scheduler's machine")
-    now_s = time.time()
-    if len(found.valid(now_s)) > 1:
-        text = f"the last rotation ends at {format_instant(found.until_s)}"
+    now_utc = time.time()
+    if len(found.valid(now_utc)) > 1:
+        text = f"the last rotation ends at {format_instant(found.until_utc)}"
         raise ConfigError(f"{text}: end it first with `taskd key end-grace`, on every machine")
     grace_s = load().node.key_grace if grace is None else grace
-    new = found.followed_by(SchedulerKey.generate(), float(int(now_s + grace_s)) if grace_s else None)
+    new = found.followed_by(SchedulerKey.generate(), float(int(now_utc + grace_s)) if grace_s else None)
     new.save(path, force=True)
     click.echo(f"made the key of cluster {new.current.fingerprint} in {path}")
-    until = f"accepted until {format_instant(new.until_s)}"
+    until = f"accepted until {format_instant(new.until_utc)}"
     if not grace_s:
         until = "no longer accepted by nodes that have read the new one"
     click.echo(f"the previous key {found.current.fingerprint} is {until}")

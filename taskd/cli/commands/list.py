@@ -123,33 +123,33 @@ def _why_stuck(session: Session, tasks: list[TaskView]) -> dict[str, str]:
 
 
 def _print(tasks: list[TaskView], stuck: dict[str, str], user: str) -> None:
-    now_s = time.time()
-    rows = [_row(task, now_s, stuck.get(task.id, "")) for task in tasks]
+    now_utc = time.time()
+    rows = [_row(task, now_utc, stuck.get(task.id, "")) for task in tasks]
     has_owners = any(task.owner != user for task in tasks)
     columns = [column for column in rows[0] if column != "OWNER" or has_owners]
     cells = ([row[column] for column in columns] for row in rows)
     print_table(columns, cells, flexible=[] if tasks[0].array else ["TASK"], optional=["TOOK", "MACHINE", "OWNER"])
 
 
-def _row(task: TaskView, now_s: float, stuck: str) -> dict[str, str]:
+def _row(task: TaskView, now_utc: float, stuck: str) -> dict[str, str]:
     return {
         "ID": name_of(task),
         "STATE": state_text(task.state),
         "TASK": clean(task.name or task.command),
         "OWNER": clean(task.owner),
         "MACHINE": clean(task.worker_name or "-"),
-        "AGE": duration_text(now_s - task.submitted),
-        "TOOK": duration_text(took_s(task, now_s)),
-        "NOTE": stuck or _note(task, now_s),
+        "AGE": duration_text(now_utc - task.submitted),
+        "TOOK": duration_text(took_s(task, now_utc)),
+        "NOTE": stuck or _note(task, now_utc),
     }
 
 
-def took_s(task: TaskView, now_s: float) -> float | None:
+def took_s(task: TaskView, now_utc: float) -> float | None:
     """The duration of the newest attempt, and of those that it resumes."""
-    end_s = now_s if task.state in ("running", "cancelling") else task.finished
-    if task.started is None or end_s is None:
+    end_utc = now_utc if task.state in ("running", "cancelling") else task.finished
+    if task.started is None or end_utc is None:
         return None
-    return end_s - task.started + task.earlier_seconds
+    return end_utc - task.started + task.earlier_seconds
 
 
 def reason_text(task: TaskView) -> str:
@@ -161,7 +161,7 @@ def reason_text(task: TaskView) -> str:
     return ": ".join(part for part in parts if part)
 
 
-def _note(task: TaskView, now_s: float) -> str:
+def _note(task: TaskView, now_utc: float) -> str:
     if is_array(task.id):
         return reason_text(task) or _how_far(task)
     retried = task.retried_as
@@ -169,15 +169,15 @@ def _note(task: TaskView, now_s: float) -> str:
         f"{task.attempts_begun} attempts" if task.attempts_begun > 1 else "",
         f"retried as {short(retried)}" if retried else "",
         _how_far(task),
-        _checkpoint_note(task, now_s),
+        _checkpoint_note(task, now_utc),
         reason_text(task),
     ]
     return ", ".join(part for part in parts if part)
 
 
-def _checkpoint_note(task: TaskView, now_s: float) -> str:
+def _checkpoint_note(task: TaskView, now_utc: float) -> str:
     if task.copied is not None and not task.is_finished:
-        return f"checkpoint {duration_text(max(0, round(now_s - task.copied)))} old"
+        return f"checkpoint {duration_text(max(0, round(now_utc - task.copied)))} old"
     return "checkpoint not copied" if task.progress is not None and task.progress.copy_problem else ""
 
 

@@ -63,8 +63,8 @@ def list_nodes(session: Session, as_json: bool) -> None:
     if as_json:
         print_lines(nodes)
         return
-    now_s = time.time()
-    rows = [_row(machine, now_s) for machine in _machines(present(nodes))]
+    now_utc = time.time()
+    rows = [_row(machine, now_utc) for machine in _machines(present(nodes))]
     columns = ["MACHINE", "STATE", "ROLES", "RUNNING", "CPU", "MEMORY", "HAS", "NOTE"]
     print_table(columns, rows, flexible=["MACHINE"], optional=["ROLES", "HAS", "MEMORY", "CPU"])
 
@@ -81,11 +81,11 @@ def _machines(nodes: list[NodeView]) -> list[list[NodeView]]:
     return sorted(machines, key=lambda machine: natural_key(machine[0].name))
 
 
-def _row(machine: list[NodeView], now_s: float) -> list[str]:
+def _row(machine: list[NodeView], now_utc: float) -> list[str]:
     first, *others = machine
     usage = first.usage
     notes = ["leader"] if any(node.is_leader for node in machine) else []
-    notes.append(_note_text(first, now_s))
+    notes.append(_note_text(first, now_utc))
     notes += [f"its scheduler is {other.state}" for other in others if other.state not in ("up", first.state)]
     if abs(first.clock_offset_s or 0) >= CLOCK_OFFSET_S_MAX:
         notes.append(f"clock {_clock_text(first)}")
@@ -119,10 +119,10 @@ def outside_text(gpus: list[str]) -> str:
     return f"GPU {clean(', '.join(gpus))}: {USED_OUTSIDE}"
 
 
-def _note_text(found: NodeView, now_s: float) -> str:
+def _note_text(found: NodeView, now_utc: float) -> str:
     """Why a node is not up, or takes no new tasks."""
     is_away = found.state in ("lost", "stopped") and found.seen
-    parts = [f"last seen {duration_text(now_s - found.seen)} ago" if is_away else "", clean(found.drain_reason)]
+    parts = [f"last seen {duration_text(now_utc - found.seen)} ago" if is_away else "", clean(found.drain_reason)]
     parts.append(clean(found.closed))
     if outside := [gpu.name for gpu in _gpus(found) if gpu.is_used_outside]:
         parts.append(outside_text(outside))

@@ -67,17 +67,17 @@ def show(session: Session, task_id: str, as_json: bool) -> None:
         return
     if is_array(task.id) and (task.retry_of or task.retried_as):
         task = replace(session.read(endpoints.task_with_stored(task.sweep or task.id), TaskDetail), retried_as=None)
-    now_s = time.time()
+    now_utc = time.time()
     click.echo(f"{click.style(task.id, bold=True)}  {state_text(task.state)}")
     fields = (
         *_what(task),
-        *_when(task, now_s),
-        *_kept(task, now_s),
+        *_when(task, now_utc),
+        *_kept(task, now_utc),
         ("message", _message_text(session, task.notify_task)),
     )
     print_fields((name, clean(value, "\n\t")) for name, value in fields)
     for attempt in task.attempts:
-        _show_attempt(attempt, now_s, with_leader=bool(_history(task)))
+        _show_attempt(attempt, now_utc, with_leader=bool(_history(task)))
     if task.result is not None:
         _show_block("result", _cut(json.dumps(task.result, indent=2, ensure_ascii=False)))
     if task.attempts:
@@ -93,7 +93,9 @@ def show(session: Session, task_id: str, as_json: bool) -> None:
             why = session.read(endpoints.explain(task.id), Explanation, Deadline(LEADER_S))
             if why.reason == "WorkerAway" and why.until is not None:
                 then = "fails" if task.on_lost == "fail" else "runs elsewhere"
-                click.echo(f"{then} at {instant_text(why.until, now_s)} if {clean(task.worker_name or '')} is not back")
+                click.echo(
+                    f"{then} at {instant_text(why.until, now_utc)} if {clean(task.worker_name or '')} is not back"
+                )
 
 
 def _message_text(session: Session, notify_task: str | None) -> str:
@@ -170,16 +172,16 @@ def _project_text(project: Json | None) -> str:
     return f"{text}, with {packages}{source}{conda}{pythons}"
 
 
-def _when(task: TaskDetail, now_s: float) -> list[tuple[str, str]]:
+def _when(task: TaskDetail, now_utc: float) -> list[tuple[str, str]]:
     again = f"up to {plural(task.retries, 'time')}" if task.retries else ""
     return [
-        ("submitted", instant_text(task.submitted, now_s)),
-        ("not before", instant_text(task.not_before, now_s)),
-        ("to begin by", instant_text(task.deadline, now_s)),
-        ("next try", instant_text(task.due, now_s) if task.finished is None else ""),
-        ("finished", instant_text(task.finished, now_s)),
-        ("took", duration_text(took_s(task, now_s))),
-        ("checkpoint", _checkpoint_text(task, now_s)),
+        ("submitted", instant_text(task.submitted, now_utc)),
+        ("not before", instant_text(task.not_before, now_utc)),
+        ("to begin by", instant_text(task.deadline, now_utc)),
+        ("next try", instant_text(task.due, now_utc) if task.finished is None else ""),
+        ("finished", instant_text(task.finished, now_utc)),
+        ("took", duration_text(took_s(task, now_utc))),
+        ("checkpoint", _checkpoint_text(task, now_utc)),
         ("warning", task.progress.copy_problem if task.progress is not None else ""),
         ("timeout", duration_text(task.timeout) if task.timeout else ""),
         ("retries", again),
@@ -190,19 +192,19 @@ def _when(task: TaskDetail, now_s: float) -> list[tuple[str, str]]:
     ]
 
 
-def _kept(task: TaskDetail, now_s: float) -> list[tuple[str, str]]:
+def _kept(task: TaskDetail, now_utc: float) -> list[tuple[str, str]]:
     """How long a finished task stays listed, and what has become of its files."""
     listed = ""
     if task.safe_until is not None and task.notable:
         listed = "for up to a year"
-    elif task.safe_until is not None and task.safe_until > now_s:
-        listed = f"until {instant_text(task.safe_until, now_s)}"
+    elif task.safe_until is not None and task.safe_until > now_utc:
+        listed = f"until {instant_text(task.safe_until, now_utc)}"
     shown = [files for files in task.stored if task.is_finished or files.kind != "sent"]
-    return [("listed", listed), *((STORED_KINDS[files.kind], _stored_text(files, task, now_s)) for files in shown)]
+    return [("listed", listed), *((STORED_KINDS[files.kind], _stored_text(files, task, now_utc)) for files in shown)]
 
 
-def _stored_text(files: StoredFiles, task: TaskDetail, now_s: float) -> str:
-    is_old = task.safe_until is not None and task.safe_until < now_s
+def _stored_text(files: StoredFiles, task: TaskDetail, now_utc: float) -> str:
+    is_old = task.safe_until is not None and task.safe_until < now_utc
     outlasts = task.notable and files.kind != "sent"
     if files.deleted is not None:
         text = deletion_text(files.status, files.deleted)
@@ -213,14 +215,14 @@ def _stored_text(files: StoredFiles, task: TaskDetail, now_s: float) -> str:
     elif is_old:
         text = "stored until the room is needed"
     else:
-        text = f"stored until {instant_text(task.safe_until, now_s)}"
+        text = f"stored until {instant_text(task.safe_until, now_utc)}"
         text += ", then until the room is needed" if outlasts else ""
     return f"of {plural(files.count, 'task')}: {text}" if is_array(task.id) and files.kind != "sent" else text
 
 
-def _checkpoint_text(task: TaskDetail, now_s: float) -> str:
+def _checkpoint_text(task: TaskDetail, now_utc: float) -> str:
     if task.copied is not None:
-        return f"copied {instant_text(task.copied, now_s)}"
+        return f"copied {instant_text(task.copied, now_utc)}"
     return "not copied yet" if task.resume and task.attempts and not task.is_finished else ""
 
 
@@ -243,7 +245,7 @@ def _history(task: TaskDetail) -> str:
     return ""
 
 
-def _show_attempt(attempt: AttemptView, now_s: float, *, with_leader: bool) -> None:
+def _show_attempt(attempt: AttemptView, now_utc: float, *, with_leader: bool) -> None:
     outcome = attempt.outcome or ("running" if attempt.started else "waiting at the worker")
     colour = {"ok": "green", "running": "cyan"}.get(outcome, None if outcome.startswith("waiting") else "red")
     where = clean(attempt.worker_name or str(attempt.worker))
@@ -251,13 +253,13 @@ def _show_attempt(attempt: AttemptView, now_s: float, *, with_leader: bool) -> N
         term, leader = attempt.fence.split(".")[:2]
         where += f", started by node {leader} in term {term}"
     click.echo(f"attempt {attempt.number} on {where}: {click.style(outcome.replace('_', ' '), fg=colour)}")
-    end_s = attempt.ended or now_s
+    end_utc = attempt.ended or now_utc
     error = attempt.error
     fields = [
         ("origin", attempt.origin),
         ("exit code", "" if attempt.exit_code is None else str(attempt.exit_code)),
         ("signal", signal_text(attempt.signal) if attempt.signal else ""),
-        ("ran for", duration_text(end_s - attempt.started) if attempt.started else ""),
+        ("ran for", duration_text(end_utc - attempt.started) if attempt.started else ""),
         ("cpu time", duration_text(attempt.cpu_s) if attempt.cpu_s else ""),
         ("peak memory", size_text(attempt.memory_peak_bytes) if attempt.memory_peak_bytes else ""),
         ("reason", attempt.reason),

@@ -113,15 +113,15 @@ def _is_led(cluster: ClusterView) -> bool:
 def _ticks(session: Session) -> Generator[tuple[Live, list[Failure]]]:
     """Yield the summary and the failures until the stream ends or the cluster has no leader."""
     failures: list[Failure] = []
-    asked_s = -inf
+    asked_at = -inf
     for line in session.transport.lines_or_silence(endpoints.live(), QUIET_S):
         if line is None and not _is_led(session.read(endpoints.cluster(), ClusterView)):
             return  # Without a leader, the stream would report no further changes.
         event = json.loads(line[5:]) if line and line.startswith(b"data:") else {}
         if "health" not in event:
             continue  # Another kind of event: the leader has changed.
-        if time.monotonic() - asked_s >= FAILURES_S:
+        if time.monotonic() - asked_at >= FAILURES_S:
             with suppress(TaskdError):  # The rest is worth showing without the failures.
                 failures = session.read(endpoints.failures(), Failures).failures
-            asked_s = time.monotonic()
+            asked_at = time.monotonic()
         yield as_answer(event, Live), failures

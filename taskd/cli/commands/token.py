@@ -91,8 +91,8 @@ def create(
     if output is not None and Path(output).exists():
         raise ConfigError(f"{output} already exists: choose another name")
     fingerprint = _fingerprint(settings)
-    now_s = time.time()
-    secret = _tokens(settings).make(name, user, role, now_s, now_s + expires if expires else 0.0)
+    now_utc = time.time()
+    secret = _tokens(settings).make(name, user, role, now_utc, now_utc + expires if expires else 0.0)
     lines = [f'url = "{url}"', f'token = "{secret}"', *([f'fingerprint = "{fingerprint}"'] if fingerprint else [])]
     if output is None:
         click.echo("\n".join(lines))
@@ -121,7 +121,7 @@ def create(
 @_config
 def list_tokens(as_json: bool, settings: Config) -> None:
     """List the tokens of this machine's daemon."""
-    now_s = time.time()
+    now_utc = time.time()
     tokens = _tokens(settings).load()
     if as_json:
         print_lines(
@@ -129,18 +129,18 @@ def list_tokens(as_json: bool, settings: Config) -> None:
                 "name": token.name,
                 "user": token.user,
                 "role": token.role,
-                "made": token.made_s,
-                "expires": token.expires_s or None,
-                "has_expired": token.is_over(now_s),
+                "made": token.made_utc,
+                "expires": token.expires_utc or None,
+                "has_expired": token.is_over(now_utc),
             }
             for token in tokens
         )
         return
     rows = []
     for token in tokens:
-        end = instant_text(token.expires_s, now_s) if token.expires_s else "never"
-        end += " (has expired)" if token.is_over(now_s) else ""
-        rows.append([token.name, token.user, token.role, instant_text(token.made_s, now_s), end])
+        end = instant_text(token.expires_utc, now_utc) if token.expires_utc else "never"
+        end += " (has expired)" if token.is_over(now_utc) else ""
+        rows.append([token.name, token.user, token.role, instant_text(token.made_utc, now_utc), end])
     print_table(["NAME", "USER", "ROLE", "MADE", "EXPIRES"], rows)
 
 

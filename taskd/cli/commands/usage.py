@@ -13,7 +13,7 @@ from taskd.cli.output import clean, plural, print_json, print_table, warn, wrapp
 from taskd.cli.parameters import Parsed
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
-from taskd.formats.values import format_instant, past_instant_s
+from taskd.formats.values import format_instant, past_instant_utc
 from taskd.schema.usage import UsageReport, UsageRow
 
 HEADINGS = ("TASKS", "ATTEMPTS", "CPU HOURS", "USED", "GPU HOURS", "GiB HOURS", "AT PEAK")
@@ -22,7 +22,7 @@ HEADINGS = ("TASKS", "ATTEMPTS", "CPU HOURS", "USED", "GPU HOURS", "GiB HOURS", 
 def _past_time(text: str) -> str:
     """A time in the form of the API. Raises ValueError."""
     text = endpoints.past_time_text(text)
-    past_instant_s(text, time.time())
+    past_instant_utc(text, time.time())
     return text
 
 

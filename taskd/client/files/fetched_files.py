@@ -69,7 +69,7 @@ class FetchedFiles:
         self.warnings = Counter[str]()  # how many tasks have each warning
         self.unavailable = Counter[str]()  # how many tasks have wanted files that could not be fetched, by reason
         self.with_left_files: list[Result] = []  # among the tasks of `take`
-        self._copied_s: dict[str, float] = {}  # by the id of each task whose files came from a copy: its time, UTC
+        self._copied_utc: dict[str, float] = {}  # by the id of each task whose files came from a copy: its time
         self._not_stored: dict[str, str] = {}  # why returned files are gone, by the short name of the task
         self._files = files
         self._is_single = is_single
@@ -118,10 +118,10 @@ class FetchedFiles:
         return [*self._about_copies(), *sentences, *self._about_not_stored(), *gaps]
 
     def _about_copies(self) -> list[str]:
-        if not self._copied_s:
+        if not self._copied_utc:
             return []
-        age = format_duration(max(1, round(time.time() - min(self._copied_s.values()))))
-        count = len(self._copied_s)
+        age = format_duration(max(1, round(time.time() - min(self._copied_utc.values()))))
+        count = len(self._copied_utc)
         if self._is_single:
             return [f"the files are from a copy of the task's directory, taken {age} ago"]
         if count == 1:
@@ -203,7 +203,7 @@ class FetchedFiles:
                 with self._download(name, size_bytes, directory) as pack:
                     found.fill(archive, name, pack)
             self.write(result, archive, found.sent_names if patterns else ())
-        self._copied_s[result.id] = copy.taken
+        self._copied_utc[result.id] = copy.taken
         return True
 
     def write(self, result: Result, file: BinaryIO, sent: Collection[str] = ()) -> None:
@@ -214,7 +214,7 @@ class FetchedFiles:
         """
         archive = IncomingArchive(result, file, self.destination, sent)
         os.makedirs(archive.directory, exist_ok=True)
-        if not (archive.files or archive.directory_modes or result.id in self._copied_s):
+        if not (archive.files or archive.directory_modes or result.id in self._copied_utc):
             self.note_no_match()
         self._claim(archive)
         if self._must_wait(archive):

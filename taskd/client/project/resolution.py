@@ -59,7 +59,7 @@ class Resolution(NamedTuple):
     has_unlisted: bool = False  # see PackageLists
     why_not_declared: str = ""
     modules: dict[str, list[str]] = {}  # noqa: RUF012  # see MODULES in environment_archive.py
-    expires_s: float = math.inf  # UTC
+    expires_utc: float = math.inf
 
     def pins(self, project: Project) -> list[Pin]:
         """The packages. Paths in a lock file start at its directory, and other paths at that of the manifest."""
@@ -85,7 +85,7 @@ def resolution_of(
         digest, was_decided, *fields = remembered
         last = Resolution(*fields)
         is_same_choice = python == last.pythons[0] if python else not was_decided
-        if is_same_choice and time.time() < last.expires_s and digest == _digest(project, last, conditions):
+        if is_same_choice and time.time() < last.expires_utc and digest == _digest(project, last, conditions):
             return last
         preferred = {pin.name: pin.version for pin in reversed(last.pins(project)) if pin.version} | preferred
     lists = PackageLists(project, local, preferred)
@@ -97,11 +97,11 @@ def resolution_of(
         it.exact and (it.url or "+" in it.version) and it not in kept for it in installed
     )
     if any(_can_move(pin, project, local) for pin in found.pins):
-        expires_s = 0.0  # The record still keeps the versions of the other packages.
+        expires_utc = 0.0  # The record still keeps the versions of the other packages.
     elif is_doubtful:
-        expires_s = time.time() + DOUBTFUL_KEPT_S
+        expires_utc = time.time() + DOUBTFUL_KEPT_S
     else:
-        expires_s = math.inf
+        expires_utc = math.inf
     resolution = Resolution(
         write_pins(found.pins),
         found.pythons,
@@ -110,7 +110,7 @@ def resolution_of(
         lists.has_unlisted,
         lists.why_not_declared,
         {it.name: modules for it in kept if not it.url and (modules := it.largest_modules())},
-        expires_s,
+        expires_utc,
     )
     _RESOLUTIONS.remember({key: [_digest(project, resolution, conditions), bool(python), *resolution]})
     return resolution

@@ -33,7 +33,7 @@ class Stamps(Struct, frozen=True):
     """The value of the watermark."""
 
     commits: tuple[Stamp, ...] = ()  # oldest first
-    # By the node id of a scheduler: the `seen_s` of its row, and the count since which the row has that value.
+    # By the node id of a scheduler: the `seen_utc` of its row, and the count since which the row has that value.
     schedulers: dict[int, tuple[float, float]] = {}
 
 
@@ -58,8 +58,10 @@ class Ages:
 
     def older_than(self, age_s: float) -> dict[Term, int]:
         """For each term, the last commit that is at least this old."""
-        until_s = self.count_s - age_s
-        return {stamp.commit_id.term: stamp.commit_id.lsn for stamp in self.stamps.commits if stamp.count_s <= until_s}
+        until_count_s = self.count_s - age_s
+        return {
+            stamp.commit_id.term: stamp.commit_id.lsn for stamp in self.stamps.commits if stamp.count_s <= until_count_s
+        }
 
     def old_commits(self, age_s: float, durable: VersionVector) -> tuple[CommitId, ...]:
         """Like `older_than`, but also for the terms of `durable` that are too early to have stamps."""
@@ -72,8 +74,8 @@ class Ages:
 
     def unseen_s(self, scheduler: NodeRow) -> float:
         """For how long, at least, this scheduler has not been in sync."""
-        seen_s, since_s = self.stamps.schedulers.get(scheduler.node_id, (None, 0.0))
-        return self.count_s - since_s if seen_s == scheduler.seen_s else 0.0
+        seen_utc, since_count_s = self.stamps.schedulers.get(scheduler.node_id, (None, 0.0))
+        return self.count_s - since_count_s if seen_utc == scheduler.seen_utc else 0.0
 
 
 def stored_old_commits(loaded: Loaded, age_s: float) -> VersionVector:

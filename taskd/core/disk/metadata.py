@@ -69,7 +69,7 @@ class MetadataTable:
     # -- Our own decisions ---------------------------------------------------------------------------------------------
 
     def change(
-        self, kind: MetadataKind, owner: str, name: str, value: bytes, now_s: float, *, may_use_reserve: bool = False
+        self, kind: MetadataKind, owner: str, name: str, value: bytes, now_utc: float, *, may_use_reserve: bool = False
     ) -> None:
         """Write a row with our next commit. An empty value removes the row, which always succeeds.
 
@@ -78,7 +78,7 @@ class MetadataTable:
         """
         before = self._rows.get((kind, owner, name))
         if value:
-            row = self._new_row((kind, owner, name), value, 0.0, now_s)
+            row = self._new_row((kind, owner, name), value, 0.0, now_utc)
             self._check_share(row, before, may_use_reserve=may_use_reserve)
             self._write(row)
         elif before is not None:
@@ -86,15 +86,15 @@ class MetadataTable:
         if kind == "schedule" and before is not None:
             self._remove_unused_watermarks()
 
-    def mark(self, owner: str, name: str, number: float, now_s: float, value: bytes = b"") -> None:
+    def mark(self, owner: str, name: str, number: float, now_utc: float, value: bytes = b"") -> None:
         """Raise a watermark with our next commit. A lower number is ignored."""
         if number > self.watermark(owner, name):
-            self._write(self._new_row(("mark", owner, name), value, number, now_s))
+            self._write(self._new_row(("mark", owner, name), value, number, now_utc))
 
-    def _new_row(self, key: MetadataKey, value: bytes, number: float, now_s: float) -> MetadataRow:
+    def _new_row(self, key: MetadataKey, value: bytes, number: float, now_utc: float) -> MetadataRow:
         commit_id = self._outbox.commit_id
         before = self._rows.get(key)
-        return MetadataRow(*key, value, number, now_s, commit_id, before.created if before is not None else commit_id)
+        return MetadataRow(*key, value, number, now_utc, commit_id, before.created if before is not None else commit_id)
 
     def _check_share(self, row: MetadataRow, before: MetadataRow | None, *, may_use_reserve: bool) -> None:
         """Raise DiskFull if replacing `before` with `row` would exceed the owner's share."""

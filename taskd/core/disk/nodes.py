@@ -42,38 +42,38 @@ class KnownNodes(Mapping[int, NodeRow]):
     def write(self, row: NodeRow) -> None:
         """Store a row, unless it is unchanged."""
         if self._rows.get(row.node_id) != row:
-            self._metadata.change("node", "", str(row.node_id), msgspec.json.encode(row), row.seen_s)
+            self._metadata.change("node", "", str(row.node_id), msgspec.json.encode(row), row.seen_utc)
 
-    def forget(self, node_ids: Iterable[int], now_s: float) -> None:
+    def forget(self, node_ids: Iterable[int], now_utc: float) -> None:
         """Keep only the names of these nodes, which are still shown with the attempts of old tasks."""
         for node_id in node_ids:
             old = self._rows.get(node_id)
-            self.write(NodeRow(node_id, old.name if old is not None else str(node_id), (), None, now_s))
-        newest_first = sorted((row for row in self._rows.values() if not row.roles), key=lambda row: -row.seen_s)
+            self.write(NodeRow(node_id, old.name if old is not None else str(node_id), (), None, now_utc))
+        newest_first = sorted((row for row in self._rows.values() if not row.roles), key=lambda row: -row.seen_utc)
         for index, row in enumerate(newest_first):
-            if index >= FORGOTTEN_MAX or row.seen_s < now_s - FORGOTTEN_S:
-                self._metadata.change("node", "", str(row.node_id), b"", now_s)
+            if index >= FORGOTTEN_MAX or row.seen_utc < now_utc - FORGOTTEN_S:
+                self._metadata.change("node", "", str(row.node_id), b"", now_utc)
 
     def write_worker(self, row: NodeRow, *, is_connected: bool) -> None:
         """Store a worker's row.
 
         A disconnected worker keeps its stored roles. A worker that is also a scheduler keeps its version vector, and
-        its `seen_s`, which is the time when it was last in sync.
+        its `seen_utc`, which is the time when it was last in sync.
         """
         old = self._rows.get(row.node_id)
         if old is not None and old.roles:
             if not is_connected:
                 row = replace(row, roles=old.roles)
             if "scheduler" in row.roles and "scheduler" in old.roles:
-                row = replace(row, seen_s=old.seen_s, version_vector=old.version_vector)
+                row = replace(row, seen_utc=old.seen_utc, version_vector=old.version_vector)
         self.write(row)
 
-    def write_scheduler(self, node: NodeInfo, seen_s: float, commit_ids: Iterable[CommitId] = ()) -> None:
-        """Store a scheduler's row. It was last in sync at `seen_s`; `commit_ids` are added to its known commits."""
-        old = self._rows.get(node.node_id) or NodeRow(node.node_id, node.name, node.roles, None, seen_s)
+    def write_scheduler(self, node: NodeInfo, seen_utc: float, commit_ids: Iterable[CommitId] = ()) -> None:
+        """Store a scheduler's row. It was last in sync at `seen_utc`; `commit_ids` are added to its known commits."""
+        old = self._rows.get(node.node_id) or NodeRow(node.node_id, node.name, node.roles, None, seen_utc)
         version_vector = VersionVector((*old.version_vector, *commit_ids)).commit_ids()[-TERMS_MAX:]
         self.write(
-            NodeRow(node.node_id, node.name, node.roles, old.drain_reason, seen_s, version_vector=version_vector)
+            NodeRow(node.node_id, node.name, node.roles, old.drain_reason, seen_utc, version_vector=version_vector)
         )
 
     def workers(self) -> Iterator[NodeRow]:
@@ -87,11 +87,11 @@ class KnownNodes(Mapping[int, NodeRow]):
         """The node ids of the schedulers whose rows do not say that they have this commit."""
         return (node_id for node_id, theirs in self._metadata.schedulers.items() if not theirs.covers(commit_id))
 
-    def away(self, now_s: float, present: Container[int]) -> list[NodeRow]:
+    def away(self, now_utc: float, present: Container[int]) -> list[NodeRow]:
         """The schedulers not in `present`, which may have commits that we lack. Empty with a shared database."""
-        return [] if self._outbox.is_shared else self.recently_seen(now_s, but=present)
+        return [] if self._outbox.is_shared else self.recently_seen(now_utc, but=present)
 
-    def recently_seen(self, now_s: float, but: Container[int]) -> list[NodeRow]:
+    def recently_seen(self, now_utc: float, but: Container[int]) -> list[NodeRow]:
         """The schedulers that were in sync within the last AWAY_MAX_S, by the clock or by the count of ages.py."""
         rows = [self._rows[node_id] for node_id in self._metadata.schedulers if node_id not in but]
-        return [row for row in rows if row.seen_s > now_s - AWAY_MAX_S or self._ages.unseen_s(row) < AWAY_MAX_S]
+        return [row for row in rows if row.seen_utc > now_utc - AWAY_MAX_S or self._ages.unseen_s(row) < AWAY_MAX_S]

@@ -68,8 +68,8 @@ class Leadership:
         if "scheduler" in node.roles and node.node_id != self._node.node_id:
             if self.leader is not None:
                 known = self._nodes.get(node.node_id)
-                seen_s = known.seen_s if known is not None and known.roles else self._common.utc(now)
-                self._nodes.write_scheduler(node, seen_s)
+                seen_utc = known.seen_utc if known is not None and known.roles else self._common.utc(now)
+                self._nodes.write_scheduler(node, seen_utc)
             if self.claim is not None:
                 self.claim.ask(node.node_id)
 

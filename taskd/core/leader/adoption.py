@@ -40,19 +40,19 @@ class Adoption:
         self._context.outbox.after_durable(Log("info", "lost attempt adopted", fields))
 
 
-def may_still_run(task: Task, registry: WorkerRegistry, now_s: float) -> bool:
+def may_still_run(task: Task, registry: WorkerRegistry, now_utc: float) -> bool:
     """Whether a queued task may have been running for a long time, on a worker that is away."""
     last = task.record.attempts[-1] if task.record.attempts else None
     if last is None or not last.is_presumed_lost or task.spec.type != "command":
         return False
     worker = registry.get(last.worker)
     is_away = worker is not None and not worker.is_connected
-    return is_away and 0 < last.started_s <= now_s - LONG_RUN_S
+    return is_away and 0 < last.started_utc <= now_utc - LONG_RUN_S
 
 
-def has_just_come(worker: KnownWorker, now_s: float) -> bool:
+def has_just_come(worker: KnownWorker, now_utc: float) -> bool:
     """Whether other workers may be about to come back with this one."""
-    return abs(now_s - worker.seen_s) < RETURN_S
+    return abs(now_utc - worker.seen_utc) < RETURN_S
 
 
 def _waits_after_loss(task: Task, key: AttemptKey, node_id: int) -> bool:

@@ -183,16 +183,16 @@ class Arrays:
 
     def _write(self, tally: ArrayCount, array: Task, number: int, now: float) -> None:
         assert tally.entries is not None
-        now_s = self._context.utc(now)
+        now_utc = self._context.utc(now)
         try:
             spec = tally.entries.spec(number)
         except (ValueError, IndexError) as error:
             self._context.outbox.after_durable(
                 Log("error", "array cancelled", {"task": array.id.hex(), "reason": str(error)})
             )
-            self._lifecycle.cancel(array, now_s)
+            self._lifecycle.cancel(array, now_utc)
             return
-        self._lifecycle.accept(NewTask(entry_id(array.id, number), spec, encode(spec)), now_s)
+        self._lifecycle.accept(NewTask(entry_id(array.id, number), spec, encode(spec)), now_utc)
 
     # -- Entries without a row -----------------------------------------------------------------------------------------
 

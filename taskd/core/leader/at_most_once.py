@@ -39,15 +39,15 @@ class AtMostOnceGuard:
             self._keep_back()
 
     def _keep_back(self) -> None:
-        self._queue.kept_until_s = self._context.utc(self._until)
+        self._queue.kept_until_utc = self._context.utc(self._until)
 
     @property
     def due(self) -> float | None:
         """When the tasks are released, monotonic. None if no task is kept back."""
-        return self._until if self._queue.kept_until_s is not None else None
+        return self._until if self._queue.kept_until_utc is not None else None
 
     def end_turn(self, now: float) -> None:
         """Release the tasks if the time is over, or if all schedulers have been merged."""
-        if self._queue.kept_until_s is not None and (now >= self._until or self._standbys.is_all_here(now)):
-            self._queue.kept_until_s = None
+        if self._queue.kept_until_utc is not None and (now >= self._until or self._standbys.is_all_here(now)):
+            self._queue.kept_until_utc = None
             self._queue.ask_all_again()

@@ -14,11 +14,11 @@ from taskd.core.tasks.task import Task
 AVOID_S = 60.0
 
 
-def avoided_by(task: Task, now_s: float) -> frozenset[int]:
-    """The node ids of the workers that a task avoids at UTC `now_s`."""
+def avoided_by(task: Task, now_utc: float) -> frozenset[int]:
+    """The node ids of the workers that a task avoids at UTC `now_utc`."""
     if not task.record.attempts:
         return frozenset()
-    if abs(now_s - avoids_since_s(task)) >= avoids_for_s(task):  # The clock may have been set back.
+    if abs(now_utc - avoids_since_utc(task)) >= avoids_for_s(task):  # The clock may have been set back.
         return frozenset()
     return frozenset(attempt.worker for attempt in task.record.attempts if _went_wrong(attempt))
 
@@ -28,19 +28,19 @@ def avoids_for_s(task: Task) -> float:
     been getting that answer."""
     wrong = [attempt for attempt in task.record.attempts if _went_wrong(attempt)]
     if wrong and all(attempt.outcome is Outcome.UNAVAILABLE for attempt in wrong):
-        return min(avoids_since_s(task) - wrong[0].dispatched_s, AVOID_S)
+        return min(avoids_since_utc(task) - wrong[0].dispatched_utc, AVOID_S)
     return AVOID_S
 
 
-def avoids_since_s(task: Task) -> float:
+def avoids_since_utc(task: Task) -> float:
     """When a retry starts to avoid workers, UTC: when the retry became ready, or was first handed out. So a retry that
     is recalled does not start a new wait."""
-    since_s = task.changed_s
+    since_utc = task.changed_s
     for attempt in reversed(task.record.attempts):
         if _went_wrong(attempt):
             break
-        since_s = attempt.dispatched_s
-    return since_s
+        since_utc = attempt.dispatched_utc
+    return since_utc
 
 
 def _went_wrong(attempt: Attempt) -> bool:

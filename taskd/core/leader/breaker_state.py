@@ -34,7 +34,7 @@ class Breaker:
         self.goes_well = False  # It has succeeded, and has not had FAILURES_MAX failures in a row since.
         # The failures since the last success:
         self.failures = 0
-        self.first_failure_s = 0.0  # when that attempt started, UTC by the worker's clock
+        self.first_failure_utc = 0.0  # when that attempt started, UTC by the worker's clock
         self.opened_by: DispatchOrder = (0, 0)  # the attempt whose failure first opened the breaker
         self.last_failed_task = b""
         self.last_error = ""

@@ -126,10 +126,12 @@ class Breakers:
             return  # The work has ended.
         attempt = task.record.attempts[-1]
         work, breaker = self._use(key, task, now)
-        work.success_s = attempt.ended_s - attempt.started_s
+        work.success_s = attempt.ended_utc - attempt.started_utc
         breaker.successes += 1
         breaker.succeeded_class = task.scheduling_class
-        is_older = breaker.failures and attempt.started_s < breaker.first_failure_s and task.id not in breaker.trials
+        is_older = (
+            breaker.failures and attempt.started_utc < breaker.first_failure_utc and task.id not in breaker.trials
+        )
         if is_older and (breaker.has_opened or not work.bad_inputs.count):
             return  # The attempt may have started before the worker broke.
         breaker.goes_well = True
@@ -162,7 +164,7 @@ class Breakers:
         if task.state.is_final:
             breaker.failed_tasks += 1
         if not breaker.failures:
-            breaker.first_failure_s = attempt.started_s or attempt.ended_s
+            breaker.first_failure_utc = attempt.started_utc or attempt.ended_utc
         if not breaker.has_opened:
             breaker.opened_by = _order_of(attempt)
         breaker.failures += 1

@@ -203,7 +203,7 @@ class Dependencies:
         has_succeeded = None if state == PURGED else state == SUCCEEDED
 
         def notify(rows: dict[bytes, TaskRow], now: float) -> None:
-            now_s = self._context.utc(now)
+            now_utc = self._context.utc(now)
             for condition, dependent in dependents:
                 task = self._lifecycle.tasks.get(dependent)
                 if task is None or task.state is not WAITING or not self._open.discard(dependent + upstream):
@@ -213,9 +213,9 @@ class Dependencies:
                     is_own = spec is not None and spec.owner == task.spec.owner
                     name = f" ({spec.name})" if spec is not None and is_own and spec.name else ""
                     reason = f"{short(upstream)}{name} {_ENDINGS[state]}"
-                    self._lifecycle.finish(task, CANCELLED, now_s, reason, "dependency")
+                    self._lifecycle.finish(task, CANCELLED, now_utc, reason, "dependency")
                 elif not self._open.starting_with(dependent, 1):
-                    self._lifecycle.release(task, now_s)
+                    self._lifecycle.release(task, now_utc)
 
         self._ensure_loaded([dependent for _, dependent in dependents], notify, now)
         return len(keys)

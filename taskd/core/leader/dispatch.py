@@ -33,13 +33,13 @@ class Dispatch:
         self._registry = registry
         self._rules = rules
 
-    def hand_out(self, now_s: float) -> None:
+    def hand_out(self, now_utc: float) -> None:
         rules = self._rules
-        rules.review(now_s)
+        rules.review(now_utc)
         for worker, tasks in rules.breakers.take_unwanted():
             self.recall(worker, tasks)
-        self._place(now_s)
-        rules.review(now_s)
+        self._place(now_utc)
+        rules.review(now_utc)
         for reservation in rules.reservations.by_worker.values():
             self._recall_from_reserved(reservation)
         if not self._lifecycle.queue.stuck:
@@ -47,7 +47,7 @@ class Dispatch:
             for worker, tasks in misplaced(self._registry, self._rules):
                 self.recall(worker, tasks)
 
-    def recall_overdue(self, now_s: float) -> float | None:
+    def recall_overdue(self, now_utc: float) -> float | None:
         """Recall the tasks that have waited at a worker for too long. Their class is not prefetched until it has run
         again, so they wait at the leader, in the right order.
 
@@ -60,7 +60,7 @@ class Dispatch:
             overdue = []
             for task in prefetched(worker):
                 assert task.scheduling_class is not None
-                if (left_s := patience_s(task, now_s)) > 0:
+                if (left_s := patience_s(task, now_utc)) > 0:
                     next_s = min(next_s, left_s)
                 else:
                     task.scheduling_class.mean_s = None
@@ -77,7 +77,7 @@ class Dispatch:
         waiting = [task for task in last if task.state is ASSIGNED and not task.is_recalled]
         self.recall(worker, [task for task in waiting if self._rules.reservations.blocks(task, worker)])
 
-    def _place(self, now_s: float) -> None:
+    def _place(self, now_utc: float) -> None:
         runs: dict[int, list[Assignment]] = {}
         sizes: dict[int, int] = {}
         begin = self._lifecycle.begin
@@ -85,7 +85,7 @@ class Dispatch:
         placed = place(self._lifecycle.queue, self._registry, self._rules, settings.prefetch_s, settings.prefetch_max)
         for task, worker in placed:
             node_id = worker.node_id
-            key = begin(task, node_id, now_s)
+            key = begin(task, node_id, now_utc)
             batch = runs.get(node_id)
             if batch is None:
                 batch = []

@@ -12,7 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from taskd.core.leader.arrays import Arrays
-from taskd.core.leader.avoidance import avoids_for_s, avoids_since_s
+from taskd.core.leader.avoidance import avoids_for_s, avoids_since_utc
 from taskd.core.leader.leader import Leader
 from taskd.core.leader.memory_needs import MemoryNeeds
 from taskd.core.leader.placement_rules import PlacementRule, PlacementRules
@@ -65,13 +65,13 @@ class WorkerFit(Struct, frozen=True):
 
 
 class WaitReason(Struct, frozen=True):
-    """Why a task waits. `until_s` (UTC): when the reason ends by itself; `position`: how many ready tasks come first,
+    """Why a task waits. `until_utc` (UTC): when the reason ends by itself; `position`: how many ready tasks come first,
     of those that a connected worker could run."""
 
     reason: str
     text: str
     position: int | None = None
-    until_s: float | None = None
+    until_utc: float | None = None
     fits: tuple[WorkerFit, ...] = ()
 
 
@@ -86,11 +86,13 @@ def explain(scheduler: Scheduler, task: Task) -> WaitReason:
     if task.state is TaskState.OPEN and scheduler.leader is not None:
         return _explain_array(scheduler, scheduler.leader.arrays, task)
     if task.state is TaskState.SCHEDULED:
-        return WaitReason("BeginTime", "its start time (--at, --delay) has not come yet", until_s=task.record.due_s)
+        return WaitReason("BeginTime", "its start time (--at, --delay) has not come yet", until_utc=task.record.due_utc)
     if task.state is TaskState.RETRYING:
         last = task.record.attempts[-1]
         how = "failed" if last.outcome is None else _ENDINGS.get(last.outcome, "failed")
-        return WaitReason("Backoff", f"attempt {last.number} {how}; it will be tried again", until_s=task.record.due_s)
+        return WaitReason(
+            "Backoff", f"attempt {last.number} {how}; it will be tried again", until_utc=task.record.due_utc
+        )
     if task.record.attempts and task.key is not None:
         why = _explain_open(scheduler, task)
     else:
@@ -137,7 +139,7 @@ def _explain_open(scheduler: Scheduler, task: Task) -> WaitReason:
     if worker is None or not worker.is_connected:
         then = "fails" if task.spec.on_lost == "fail" else "runs elsewhere"
         text = f"{where} is not connected; if it does not come back, the task {then}"
-        return WaitReason("WorkerAway", text, until_s=scheduler.gives_up_s(task))
+        return WaitReason("WorkerAway", text, until_utc=scheduler.gives_up_utc(task))
     if task.progress is not None and task.progress.is_delivery:
         is_cancelled = scheduler.leader is not None and scheduler.leader.was_cancelled_by_user(task)
         advice = ". To give up its files, cancel it again" if is_cancelled else ""
@@ -226,7 +228,7 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
         return WaitReason("NoMatchingNode", "every worker that could run it is drained", position, fits=fits)
     if queue.is_kept_back(scheduling_class):
         text = "another scheduler is away and may know that it has run, and on_lost is fail"
-        return WaitReason("MayHaveRun", text, position, queue.kept_until_s, fits)
+        return WaitReason("MayHaveRun", text, position, queue.kept_until_utc, fits)
     why = _explain_turn(scheduler, scheduling_class, task or queue.first_task(scheduling_class), position, fits)
     if why.reason == "Resources" and (withheld := _withheld_gpus(connected, scheduling_class)):
         why = replace(why, text=f"{why.text}; {withheld}")
@@ -247,7 +249,7 @@ def _with_holders(
     held = Counter[str]()
     held_s: dict[str, float] = {}
     holding: list[Task] = []
-    now_s = leader.rules.now_s
+    now_utc = leader.rules.now_utc
     for worker in able:
         for task in worker.at_work:
             owner = task.spec.owner
@@ -255,7 +257,7 @@ def _with_holders(
             if owner != wanted.owner and (amount := {**worker.amounts(task.scheduling_class), "slots": 1000}.get(name)):
                 held[owner] += amount
                 holding.append(task)
-                held_s[owner] = max(held_s.get(owner, 0.0), now_s - task.record.attempts[-1].dispatched_s)
+                held_s[owner] = max(held_s.get(owner, 0.0), now_utc - task.record.attempts[-1].dispatched_utc)
     holders = [
         f"{owner} holds {_quantity(name, amount)} (for {_rough_time(held_s[owner])})"
         for owner, amount in held.most_common()
@@ -264,7 +266,7 @@ def _with_holders(
     if not holders:
         return why
     text = f"{why.text}; {short_list(holders, NAMED_MAX)}"
-    if not_yet := leader.preemption.why_not_yet(waiting, holding, now_s):
+    if not_yet := leader.preemption.why_not_yet(waiting, holding, now_utc):
         text += f"; {not_yet}"
     if why.reason == "Reservation" or why.position == 0:
         text += "; this task is next"
@@ -368,9 +370,9 @@ def _explain_rules(
     if not against:
         return None
     rule = next(iter(against.values()))
-    until_s = avoids_since_s(task) + avoids_for_s(task) if rule is PlacementRule.AVOIDANCE else None
+    until_utc = avoids_since_utc(task) + avoids_for_s(task) if rule is PlacementRule.AVOIDANCE else None
     awaited = "the end of a pause" if rule is PlacementRule.OBSTACLE else "another worker"
-    return WaitReason(rule.value, f"it waits for {awaited}: {'; '.join(_in_words(against))}", position, until_s, fits)
+    return WaitReason(rule.value, f"it waits for {awaited}: {'; '.join(_in_words(against))}", position, until_utc, fits)
 
 
 def _deliveries_text(owner: str, workers: list[KnownWorker]) -> str:

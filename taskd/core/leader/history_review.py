@@ -37,8 +37,8 @@ class HistoryReview:
         settings = context.settings
         self._context = context
         self._is_merging = is_merging
-        self._counted_before_s = context.utc(now) - settings.finished_age_max_s  # Younger tasks stay in any case.
-        self._expired_before_s = context.utc(now) - settings.history_age_max_s
+        self._counted_before_utc = context.utc(now) - settings.finished_age_max_s  # Younger tasks stay in any case.
+        self._expired_before_utc = context.utc(now) - settings.history_age_max_s
         self._expired_commits = VersionVector(retention.commits_older_than(settings.history_age_max_s))
         self._marks_left = deque((HAS_FILES, WITHOUT_FILES))
         self._before = b""  # where the next page with the first of these marks begins
@@ -61,7 +61,7 @@ class HistoryReview:
         self._context.read(lambda call: ReadNotable(call, notability, before), partial(self._on_page, then))
 
     def _on_page(self, then: Callable[[float], None], page: NotableRead, now: float) -> None:
-        rows = [row for row in page.rows if 0 < row.finished_s < self._counted_before_s]
+        rows = [row for row in page.rows if 0 < row.finished_s < self._counted_before_utc]
         array_ids = [row.id for row in rows if is_array(row.id)]
         self._before = page.before or b""
         if len(array_ids) > ROWS_AT_ONCE:
@@ -91,14 +91,14 @@ class HistoryReview:
     def _judge_sweep(self, sweep: Sweep, entry_counts: dict[bytes, int]) -> None:
         arrays = [part.row for part in sweep.parts]
         self._judged_arrays.update(row.id for row in arrays)
-        if not all(0 < row.finished_s < self._counted_before_s for row in arrays):
+        if not all(0 < row.finished_s < self._counted_before_utc for row in arrays):
             return
         row_count = sum(1 + entry_counts[row.id] for row in arrays)
         if all(map(self._is_expired, arrays)) or not self._take_room(arrays[0].owner, row_count):
             self._leaving.append({row.id: row.commit_id for row in arrays})
 
     def _is_expired(self, row: NotableRow | TaskRow) -> bool:
-        return row.finished_s < self._expired_before_s and self._expired_commits.covers(row.commit_id)
+        return row.finished_s < self._expired_before_utc and self._expired_commits.covers(row.commit_id)
 
     def _take_room(self, owner: str, row_count: int) -> bool:
         """Count these rows for their owner if they fit. So a sweep that is too large displaces no older task."""

@@ -11,14 +11,14 @@ from taskd.core.tasks.job_numbers import COUNTER, SLURM_JOB, job_number
 from taskd.core.tasks.spec import encode
 
 
-def with_job_number(new: NewTask, common: SchedulerContext, now_s: float) -> NewTask:
+def with_job_number(new: NewTask, common: SchedulerContext, now_utc: float) -> NewTask:
     """The task with the next number if it is a Slurm job, otherwise unchanged. An array takes one count for itself and
     one for each entry."""
     if new.spec.software != SLURM_JOB:
         return new
     count = int(common.metadata.watermark("", COUNTER))
     entry_count = count_of(new.spec.array) if new.spec.array is not None else 0
-    common.metadata.mark("", COUNTER, float(count + 1 + entry_count), now_s)
+    common.metadata.mark("", COUNTER, float(count + 1 + entry_count), now_utc)
     spec = replace(new.spec, job_number=job_number(count, _place(common)))
     return NewTask(new.id, spec, encode(spec))
 

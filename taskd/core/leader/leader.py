@@ -203,7 +203,7 @@ class Leader:
         """Set the deadlines of a disconnected worker. Its attempts count as lost after `grace_s`, or later if they have
         run for long."""
         for task in worker.assigned.values():
-            task.unreachable_since_s = task.unreachable_since_s or self.context.utc(now)
+            task.unreachable_since_utc = task.unreachable_since_utc or self.context.utc(now)
         self._grace.set(worker.node_id, now + grace_s)
         if self._long_task_grace.get(worker.node_id) is None:
             self._long_task_grace.set(worker.node_id, now + max(grace_s, self.context.settings.long_task_grace_s))
@@ -211,10 +211,10 @@ class Leader:
     def _is_worth_waiting(self, task: Task, now: float) -> bool:
         """Whether the disconnected worker of this task gets more time. A new attempt would waste the work of a task
         that has run for long, and a cancelled task gets no new attempt that could return its files."""
-        started_s = task.record.attempts[-1].started_s
+        started_utc = task.record.attempts[-1].started_utc
         if task.state is CANCELLING:
-            return bool(started_s and task.spec.files is not None and task.spec.files.fetch)
-        return task.state is RUNNING and self.context.utc(now) - started_s > self.context.settings.long_task_grace_s
+            return bool(started_utc and task.spec.files is not None and task.spec.files.fetch)
+        return task.state is RUNNING and self.context.utc(now) - started_utc > self.context.settings.long_task_grace_s
 
     def _lose(self, worker: KnownWorker, tasks: Iterable[Task], reason: str, cause: str, now: float) -> None:
         for task in list(tasks):
@@ -265,7 +265,7 @@ class Leader:
         self._sort_out(worker, (*message.held, *message.unacknowledged), now)
         for task in worker.assigned.values():
             if task.key in held:
-                task.unreachable_since_s = 0.0
+                task.unreachable_since_utc = 0.0
             # `run_number` and `is_recalled` refer to the worker's previous connection.
             task.run_number = 0
             task.is_recalled = False
@@ -317,11 +317,11 @@ class Leader:
         self._lose(worker, lost, "its worker has lost it", "worker_forgot", now)
 
     def on_started(self, sender: int, message: msg.Started, now: float) -> None:
-        now_s = self.context.utc(now)
+        now_utc = self.context.utc(now)
         for started in message.attempts:
             task = self.lifecycle.current(started.key)
-            is_new = task is not None and task.state is TaskState.ASSIGNED and started.started_s > 0
-            self.lifecycle.started(started, now_s)
+            is_new = task is not None and task.state is TaskState.ASSIGNED and started.started_utc > 0
+            self.lifecycle.started(started, now_utc)
             if task is None:
                 continue
             worker = self.registry.known(task.record.attempts[-1].worker)
@@ -339,8 +339,8 @@ class Leader:
         if worker is None:
             return  # The worker will register again and resend the results.
         self._arrived(sender)
-        now_s = self.context.utc(now)
-        worker.reported_s = now_s
+        now_utc = self.context.utc(now)
+        worker.reported_utc = now_utc
         acknowledged = self._acknowledged[sender]
         late: list[msg.AttemptEnded] = []
         for ended in map(bounded_end, message.attempts):
@@ -350,15 +350,15 @@ class Leader:
                 continue
             # The attempt's worker is the sender, unless the worker came back under another node id.
             self.registry.known(task.record.attempts[-1].worker).release(task)
-            judged = self.rules.memory.judge(task, worker, ended, now_s) if task.spec.type == "command" else ended
+            judged = self.rules.memory.judge(task, worker, ended, now_utc) if task.spec.type == "command" else ended
             if judged.outcome == _SPAWN_FAILED:
                 judged = judge_missing_inputs(task, judged, self.context, self.standbys, now)
-            judged = self.rules.returns.judge(task, judged, now, now_s)
-            self.lifecycle.ended(task, judged, now_s)
+            judged = self.rules.returns.judge(task, judged, now, now_utc)
+            self.lifecycle.ended(task, judged, now_utc)
             self.rules.on_ended(task, now)
-            if ended.started_s:
-                worker.advanced_s = now_s
-                worker.last_end_s = max(worker.last_end_s, ended.ended_s)
+            if ended.started_utc:
+                worker.advanced_utc = now_utc
+                worker.last_end_utc = max(worker.last_end_utc, ended.ended_utc)
             acknowledged.append(ended.key)
         if late:
             self._late.take(sender, late, now)
@@ -427,9 +427,9 @@ class Leader:
         """Accept the tasks, except the ids in `rows`. Those tasks were already submitted by an identical request, and
         have ended since."""
         accept = self.lifecycle.accept
-        now_s = self.context.utc(now)
-        tasks = [with_job_number(new, self.context.common, now_s) for new in event.tasks]
-        known = [new.id for new in tasks if new.id in rows or not accept(new, now_s)]
+        now_utc = self.context.utc(now)
+        tasks = [with_job_number(new, self.context.common, now_utc) for new in event.tasks]
+        known = [new.id for new in tasks if new.id in rows or not accept(new, now_utc)]
         if event.run is not None:
             self.schedules.started(event.run, now)
         self.outbox.after_durable(Reply(event.call, known, promises=True))
@@ -541,10 +541,10 @@ class Leader:
     def on_metadata_change_requested(self, event: ev.MetadataChangeRequested, now: float) -> None:
         """Store and apply the settings of a queue, or a schedule."""
         metadata = self.context.common.metadata
-        now_s = self.context.utc(now)
+        now_utc = self.context.utc(now)
         try:
             metadata.change(
-                event.kind, event.owner, event.name, event.value, now_s, may_use_reserve=event.may_use_reserve
+                event.kind, event.owner, event.name, event.value, now_utc, may_use_reserve=event.may_use_reserve
             )
         except DiskFull as error:
             self.outbox.after_durable(Reply(event.call, error))
@@ -606,8 +606,8 @@ class Leader:
                 self.outbox.send(node_id, msg.Acknowledged(self.term, tuple(keys)))
         self._acknowledged.clear()
         # Timers run before placement, because a task that has just expired must not start.
-        now_s = self.context.utc(now)
-        is_behind = self.lifecycle.tick(now_s)
+        now_utc = self.context.utc(now)
+        is_behind = self.lifecycle.tick(now_utc)
         if self.task_cache.array_counts.dirty:
             self.arrays.end_turn(now)
         if self.lifecycle.has_dependents or self.dependencies.is_behind:
@@ -623,7 +623,7 @@ class Leader:
         self.is_handing_out = may_hand_out
         while True:
             if may_hand_out and (self.registry.grown or queue.fresh):
-                self._dispatch.hand_out(now_s)
+                self._dispatch.hand_out(now_utc)
             self.task_cache.end_turn(now)
             # Placement can move spilled tasks to the head of a queue, or end a reservation. Then it runs again.
             if not (may_hand_out and (self.registry.grown or queue.fresh)):
@@ -633,7 +633,7 @@ class Leader:
 
     def next_deadline(self, now: float, utc_offset_s: float) -> float | None:
         """When tick has something to do, monotonic."""
-        timers_s = earliest(self.task_cache.timers.next(), self.schedules.next())
+        timers_utc = earliest(self.task_cache.timers.next(), self.schedules.next())
         return earliest(
             self._grace.next(),
             self._long_task_grace.next(),
@@ -641,7 +641,7 @@ class Leader:
             self._at_most_once.due,
             self.policy.rates.next_deadline() if self.policy.queues else None,
             now if self.dependencies.is_behind else None,
-            None if timers_s is None else timers_s - utc_offset_s,
+            None if timers_utc is None else timers_utc - utc_offset_s,
         )
 
     def tick(self, now: float) -> None:
@@ -694,7 +694,7 @@ class Leader:
         is_retried = any(task_id in ids for ids in self._being_retried.values())
         return is_changing or is_retried or self.dependencies.is_needed(task_id)
 
-    def gives_up_s(self, task: Task) -> float | None:
+    def gives_up_utc(self, task: Task) -> float | None:
         """When the open attempt of this task counts as lost, UTC. Only for a task whose worker is away."""
         node_id = task.record.attempts[-1].worker
         due = self._grace.get(node_id)

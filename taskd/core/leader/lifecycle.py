@@ -2,7 +2,7 @@
 
 task_cache.py decides which tasks are in memory and which are only on disk.
 
-`now_s` is always UTC: tasks use the wall clock, and connections the monotonic clock.
+Tasks use the wall clock, and connections the monotonic clock.
 """
 
 from __future__ import annotations
@@ -78,16 +78,16 @@ class TaskLifecycle:
 
     # -- From the outside ----------------------------------------------------------------------------------------------
 
-    def load(self, backlog: Backlog, now_s: float) -> list[Task]:
+    def load(self, backlog: Backlog, now_utc: float) -> list[Task]:
         """Load unfinished tasks from the store. Returns the tasks that have an open attempt."""
         tasks = self.task_cache.load(backlog)
         for task in tasks:
             if task.spec.after:
                 self.note(task)
-            self._end_if_unwanted(task, now_s)
+            self._end_if_unwanted(task, now_utc)
         return [task for task in tasks if task.key is not None]
 
-    def adopt(self, row: TaskRow, *, is_new: bool, now_s: float) -> Task:
+    def adopt(self, row: TaskRow, *, is_new: bool, now_utc: float) -> Task:
         """Replace a task by `row`, the result of a merge, and write it."""
         task = self.tasks.get(row.id)
         fresh = Task.from_row(row)
@@ -104,7 +104,7 @@ class TaskLifecycle:
             self.note(task)
         if task.state < SUCCEEDED:
             self.task_cache.add(task)
-            self._end_if_unwanted(task, now_s)
+            self._end_if_unwanted(task, now_utc)
         elif task.spec.entry is not None and is_entry(task.id):
             self.task_cache.array_counts.enter(task.id, task.state)
         return task
@@ -114,28 +114,28 @@ class TaskLifecycle:
         self.news.append(task)
         self.has_dependents = True
 
-    def _end_if_unwanted(self, task: Task, now_s: float) -> None:
+    def _end_if_unwanted(self, task: Task, now_utc: float) -> None:
         """Finish a cancellation that one leader stored while the attempt of another leader ended. An array ends only
         after its entries."""
         if task.key is None and task.record.cancel_wanted and task.state is not OPEN:
-            self.finish(task, CANCELLED, now_s)
+            self.finish(task, CANCELLED, now_utc)
 
-    def accept(self, new: NewTask, now_s: float) -> bool:
+    def accept(self, new: NewTask, now_utc: float) -> bool:
         """Accept a new task. Returns False if its id is known, because the submission was sent twice. Such a task may
         have ended since the store was asked for it."""
         if new.id in self.tasks or self._outbox.is_outdated(new.id, None):
             return False
         spec = new.spec
-        is_early = spec.not_before_s > now_s
+        is_early = spec.not_before_utc > now_utc
         state = SCHEDULED if is_early else QUEUED
         if spec.after and not is_entry(new.id):
             is_early = False
             state = WAITING
         elif spec.array is not None and not is_early:
             state = OPEN
-        task = Task(new.id, spec, new.spec_bytes, state, Record([], due_s=spec.not_before_s if is_early else 0.0))
+        task = Task(new.id, spec, new.spec_bytes, state, Record([], due_utc=spec.not_before_utc if is_early else 0.0))
         if spec.entry is not None:
-            task.changed_s = max(now_s, spec.submitted_s)  # Its array may have waited for a time or for other tasks.
+            task.changed_s = max(now_utc, spec.submitted_s)  # Its array may have waited for a time or for other tasks.
         self.task_cache.add(task)
         self._outbox.insert(task)
         if spec.array is None:
@@ -144,14 +144,14 @@ class TaskLifecycle:
             self.note(task)
         return True
 
-    def release(self, task: Task, now_s: float) -> None:
+    def release(self, task: Task, now_utc: float) -> None:
         """The dependencies of this task are met. It now waits for its start time, or for a worker."""
-        if task.spec.not_before_s > now_s:
-            task.record.due_s = task.spec.not_before_s
-            self.task_cache.move(task, SCHEDULED, now_s)
+        if task.spec.not_before_utc > now_utc:
+            task.record.due_utc = task.spec.not_before_utc
+            self.task_cache.move(task, SCHEDULED, now_utc)
             self._outbox.update(task)
         else:
-            self._requeue(task, now_s)
+            self._requeue(task, now_utc)
 
     def note_retry(self, task: Task, retry_id: bytes) -> None:
         """Record that the task `retry_id` repeats this finished task, or some entries of this array."""
@@ -163,7 +163,7 @@ class TaskLifecycle:
         else:
             self._outbox.update(task)
 
-    def cancel(self, task: Task, now_s: float, user: str = "") -> None:
+    def cancel(self, task: Task, now_utc: float, user: str = "") -> None:
         """Cancel a task: at once if no attempt is open, otherwise when the attempt has ended. `user` has asked for it;
         it is empty if taskd has decided."""
         if task.record.cancel_wanted:
@@ -175,28 +175,28 @@ class TaskLifecycle:
             self.task_cache.array_counts.mark_dirty(array_prefix_of(task.id))
             self._outbox.update(task)
         elif task.key is None:
-            self.finish(task, CANCELLED, now_s)
+            self.finish(task, CANCELLED, now_utc)
         else:
-            self.task_cache.move(task, CANCELLING, now_s)
+            self.task_cache.move(task, CANCELLING, now_utc)
             self._outbox.update(task)
 
     # -- Attempts ------------------------------------------------------------------------------------------------------
 
-    def begin(self, task: Task, worker: int, now_s: float) -> AttemptKey:
+    def begin(self, task: Task, worker: int, now_utc: float) -> AttemptKey:
         """Create the next attempt of a task that was just taken from the queue, for this worker."""
         outbox = self._outbox
         attempts = task.record.attempts
         number = max(len(attempts), attempts[-1].number) + 1 if attempts else 1  # Old attempts may be dropped.
         if number == 1 and task.spec.entry is None:  # Entries have the time of their array.
-            self._stats.wait.observe(now_s - task.changed_s)
+            self._stats.wait.observe(now_utc - task.changed_s)
         term = outbox.term
         lsn = outbox.lsn
         signature = self._signer.of_attempt(task.id, number, term, lsn)
-        attempts.append(Attempt(number, term, lsn, worker, now_s, signature=signature))
+        attempts.append(Attempt(number, term, lsn, worker, now_utc, signature=signature))
         key = AttemptKey(task.id, number, term, lsn, signature)
         task.key = key
         task.is_recalled = False
-        self.task_cache.move(task, ASSIGNED, now_s)
+        self.task_cache.move(task, ASSIGNED, now_utc)
         outbox.update(task)
         return key
 
@@ -205,7 +205,7 @@ class TaskLifecycle:
         task = self.tasks.get(key.task_id)
         return task if task is not None and task.key == key else None
 
-    def started(self, started: AttemptStarted, now_s: float) -> None:
+    def started(self, started: AttemptStarted, now_utc: float) -> None:
         """A worker started an attempt, or its task reports progress."""
         task = self.current(started.key)
         if task is not None and started.copies is not None and task.spec.resumes:
@@ -216,10 +216,10 @@ class TaskLifecycle:
                 worker = task.record.attempts[-1].worker
                 self._outbox.after_durable(AnnounceNode("task.progress", worker, line, task.id, task.spec.owner))
             task.progress = started.progress
-        if task is None or task.state is not ASSIGNED or not started.started_s:
+        if task is None or task.state is not ASSIGNED or not started.started_utc:
             return  # The attempt has no process yet. Or it has ended, or was cancelled or lost, in the meantime.
-        task.record.attempts[-1].started_s = started.started_s
-        self.task_cache.move(task, RUNNING, now_s)
+        task.record.attempts[-1].started_utc = started.started_utc
+        self.task_cache.move(task, RUNNING, now_utc)
         self._outbox.update(task)
 
     def _note_copies(self, task: Task, key: AttemptKey, status: CopyStatus) -> None:
@@ -238,112 +238,112 @@ class TaskLifecycle:
         """The tasks that have a `copy_problem`."""
         return [task for key in self._copy_problems if (task := self.current(key)) is not None]
 
-    def ended(self, task: Task, ended: AttemptEnded, now_s: float) -> None:
+    def ended(self, task: Task, ended: AttemptEnded, now_utc: float) -> None:
         """The open attempt of a task has ended: decide what follows."""
         outcome = _OUTCOMES[ended.outcome]
         attempt = task.record.attempts[-1]
-        attempt.started_s = ended.started_s or attempt.started_s
-        attempt.ended_s = ended.ended_s
+        attempt.started_utc = ended.started_utc or attempt.started_utc
+        attempt.ended_utc = ended.ended_utc
         attempt.report = ended.report
         if attempt.stopped_because and outcome is not _OK and outcome is not _LOST:
             outcome = _PREEMPTED  # A worker that has restarted meanwhile takes the signal for a failure.
             attempt.reason = attempt.stopped_because
-        if outcome is _UNAVAILABLE and not retry.forgives_unavailable(task.spec, task.record, now_s):
+        if outcome is _UNAVAILABLE and not retry.forgives_unavailable(task.spec, task.record, now_utc):
             outcome = _EXCEPTION
         if task.spec.files is not None and task.spec.files.resume:
             record_copies(attempt, decode_report(ended.report).copies)
-        if ended.started_s and outcome not in (_PREEMPTED, _RETURNED, _UNAVAILABLE):
-            duration_s = ended.ended_s - ended.started_s if ended.ended_s > ended.started_s else 0.0
+        if ended.started_utc and outcome not in (_PREEMPTED, _RETURNED, _UNAVAILABLE):
+            duration_s = ended.ended_utc - ended.started_utc if ended.ended_utc > ended.started_utc else 0.0
             self._stats.duration.observe(duration_s)
             assert task.scheduling_class is not None
             if not task.record.cancel_wanted:  # Otherwise this is not how long such a task takes.
                 task.scheduling_class.ran(duration_s)
         if outcome is _LOST:
             # The worker's journal shows that the attempt started, but not when. This is the earliest possible time.
-            attempt.started_s = attempt.started_s or attempt.dispatched_s
+            attempt.started_utc = attempt.started_utc or attempt.dispatched_utc
             if is_lost_with_shared_process(ended.report):
                 self.task_cache.isolate(task)
-            self.lose(task, _why_lost(attempt), "worker_restarted", now_s)
+            self.lose(task, _why_lost(attempt), "worker_restarted", now_utc)
             return
         self._close(task, attempt, outcome)
         if outcome is _OK:
-            self.finish(task, SUCCEEDED, now_s)
+            self.finish(task, SUCCEEDED, now_utc)
         elif task.record.cancel_wanted:
-            self.finish(task, CANCELLED, now_s)
+            self.finish(task, CANCELLED, now_utc)
         elif outcome is _RETURNED:
-            self._requeue(task, now_s)
+            self._requeue(task, now_utc)
         elif outcome is _UNAVAILABLE:
-            self._retry_after(task, retry.unavailable_delay_s(task.record, now_s), now_s)
+            self._retry_after(task, retry.unavailable_delay_s(task.record, now_utc), now_utc)
         elif outcome is _PREEMPTED:
-            if ended.started_s and task.spec.on_lost == "fail":
-                self.finish(task, FAILED, now_s, "its worker stopped while it ran, and on_lost is fail")
+            if ended.started_utc and task.spec.on_lost == "fail":
+                self.finish(task, FAILED, now_utc, "its worker stopped while it ran, and on_lost is fail")
             else:
-                self._requeue(task, now_s)
+                self._requeue(task, now_utc)
         else:
-            self._failed(task, outcome, now_s)
+            self._failed(task, outcome, now_utc)
 
-    def lose(self, task: Task, reason: str, cause: str, now_s: float) -> None:
+    def lose(self, task: Task, reason: str, cause: str, now_utc: float) -> None:
         """Close the open attempt as lost. The task runs again, unless `on_lost` or the crash limit forbids that."""
         attempt = task.record.attempts[-1]
         attempt.reason = reason
-        attempt.ended_s = attempt.ended_s or now_s
+        attempt.ended_utc = attempt.ended_utc or now_utc
         self._close(task, attempt, _LOST)
         self._stats.lost[cause] += 1
         if task.record.cancel_wanted:
-            self.finish(task, CANCELLED, now_s, reason)
+            self.finish(task, CANCELLED, now_utc, reason)
         elif task.spec.on_lost == "fail":
-            self.finish(task, FAILED, now_s, f"lost ({reason}), and on_lost is fail")
+            self.finish(task, FAILED, now_utc, f"lost ({reason}), and on_lost is fail")
         elif retry.is_lost_too_often(task.record, self._crash_limit):
-            self.finish(task, FAILED, now_s, f"lost {retry.losses(task.record.attempts)} times: it may be the cause")
+            self.finish(task, FAILED, now_utc, f"lost {retry.losses(task.record.attempts)} times: it may be the cause")
         else:
-            self._requeue(task, now_s)
+            self._requeue(task, now_utc)
 
     # -- Attempts that are not the open one ----------------------------------------------------------------------------
 
-    def resume(self, task: Task, key: AttemptKey, worker: int, now_s: float) -> None:
+    def resume(self, task: Task, key: AttemptKey, worker: int, now_utc: float) -> None:
         """Make `key` the open attempt of a queued task. Another leader handed it out, and that row has not reached
         us."""
         self.queue.remove(task)
-        task.record.attempts.append(Attempt.of(key, worker, now_s))
+        task.record.attempts.append(Attempt.of(key, worker, now_utc))
         task.key = key
-        self.task_cache.move(task, ASSIGNED, now_s)
+        self.task_cache.move(task, ASSIGNED, now_utc)
         self._outbox.update(task)
 
-    def reopen(self, task: Task, now_s: float) -> None:
+    def reopen(self, task: Task, now_utc: float) -> None:
         """Take back the loss of a queued task's last attempt. See adoption.py."""
         self.queue.remove(task)
         attempt = task.record.attempts[-1]
         attempt.adoptions += 1
         attempt.outcome = None
-        attempt.ended_s = 0.0
+        attempt.ended_utc = 0.0
         attempt.reason = ""
         attempt.is_surplus = False
         task.key = attempt.key(task.id)
-        self.task_cache.move(task, ASSIGNED, now_s)
-        if attempt.started_s:
-            self.task_cache.move(task, RUNNING, now_s)
+        self.task_cache.move(task, ASSIGNED, now_utc)
+        if attempt.started_utc:
+            self.task_cache.move(task, RUNNING, now_utc)
         self._outbox.update(task)
 
-    def late_success(self, task: Task, ended: AttemptEnded, worker: int, now_s: float) -> None:
+    def late_success(self, task: Task, ended: AttemptEnded, worker: int, now_utc: float) -> None:
         """Finish a task, because an attempt that was given up or unknown has succeeded."""
         attempt = task.record.open_attempt
         if attempt is not None:
             attempt.reason = "another attempt succeeded first"
-            attempt.ended_s = now_s
+            attempt.ended_utc = now_utc
             self._close(task, attempt, _LOST)
         late = task.attempt(ended.key) or Attempt.of(ended.key, worker, 0.0)
         _write_result(late, ended)
         # The last attempt in the list is the task's result.
         task.record.attempts = [other for other in task.record.attempts if other is not late] + [late]
         _add_late_copy(task, late)
-        self.finish(task, SUCCEEDED, now_s)
+        self.finish(task, SUCCEEDED, now_utc)
 
     def note_late(self, task: Task, ended: AttemptEnded, worker: int) -> None:
         """Record the result of an attempt that no longer decides the task's state."""
         attempts = task.record.attempts
         late = task.attempt(ended.key)
         if late is None:
-            late = Attempt.of(ended.key, worker, ended.started_s)
+            late = Attempt.of(ended.key, worker, ended.started_utc)
             attempts.insert(max(0, len(attempts) - 1), late)  # The last attempt stays the task's result.
         is_deciding = task.state >= SUCCEEDED and late is attempts[-1]
         if late.outcome is None or (late.outcome is _LOST and not is_deciding):
@@ -352,30 +352,30 @@ class TaskLifecycle:
                 _add_late_copy(task, late)
             self._outbox.update(task)
 
-    def _failed(self, task: Task, outcome: Outcome, now_s: float) -> None:
+    def _failed(self, task: Task, outcome: Outcome, now_utc: float) -> None:
         count = retry.failures(task.record)
         has_wishes = outcome is _EXCEPTION and count <= task.spec.retries  # An exception after a timeout has none.
         wishes = decode_report(task.record.attempts[-1].report) if has_wishes else NO_REPORT
         if count > task.spec.retries or wishes.is_final:
-            self.finish(task, TIMED_OUT if outcome is Outcome.TIMEOUT else FAILED, now_s)
+            self.finish(task, TIMED_OUT if outcome is Outcome.TIMEOUT else FAILED, now_utc)
             return
         self._stats.retries += 1
         delay_s = retry.delay_s(task.spec.backoff, count, self._random)
-        self._retry_after(task, delay_s if wishes.retry_after_s is None else wishes.retry_after_s, now_s)
+        self._retry_after(task, delay_s if wishes.retry_after_s is None else wishes.retry_after_s, now_utc)
 
-    def _retry_after(self, task: Task, delay_s: float, now_s: float) -> None:
-        task.record.due_s = now_s + delay_s
-        self.task_cache.move(task, RETRYING, now_s)
+    def _retry_after(self, task: Task, delay_s: float, now_utc: float) -> None:
+        task.record.due_utc = now_utc + delay_s
+        self.task_cache.move(task, RETRYING, now_utc)
         self._outbox.update(task)
 
     def _close(self, task: Task, attempt: Attempt, outcome: Outcome) -> None:
         attempt.outcome = outcome
         # The time until a loss is noticed is not run time.
-        was_cut_off = outcome is _LOST and task.unreachable_since_s > 0
-        ran_until_s = task.unreachable_since_s if was_cut_off else attempt.ended_s
-        if attempt.started_s and ran_until_s - attempt.started_s >= retry.LONG_RUN_S:
+        was_cut_off = outcome is _LOST and task.unreachable_since_utc > 0
+        ran_until_utc = task.unreachable_since_utc if was_cut_off else attempt.ended_utc
+        if attempt.started_utc and ran_until_utc - attempt.started_utc >= retry.LONG_RUN_S:
             attempt.has_run_long = True
-        task.unreachable_since_s = 0.0
+        task.unreachable_since_utc = 0.0
         if self._copy_problems:
             self._copy_problems.pop(attempt.key(task.id), None)
         task.key = None
@@ -388,18 +388,18 @@ class TaskLifecycle:
             _drop_oldest_return(attempts, attempt.worker)
         attempts[-1 - REPORTS_KEPT].report = b""
 
-    def _requeue(self, task: Task, now_s: float) -> None:
-        self.task_cache.move(task, QUEUED if task.spec.array is None else OPEN, now_s)
+    def _requeue(self, task: Task, now_utc: float) -> None:
+        self.task_cache.move(task, QUEUED if task.spec.array is None else OPEN, now_utc)
         self._outbox.update(task)
 
-    def finish(self, task: Task, state: TaskState, now_s: float, reason: str = "", code: ReasonCode = "") -> None:
+    def finish(self, task: Task, state: TaskState, now_utc: float, reason: str = "", code: ReasonCode = "") -> None:
         """End a task. It has no open attempt any more."""
         if state is CANCELLED and task.record.cancelled_by:
             reason = f"cancelled by {task.record.cancelled_by}" + (f"; {reason}" if reason else "")
             code = code or "administrator"
         task.record.reason = reason
         task.record.reason_code = code
-        self.task_cache.move(task, state, now_s)
+        self.task_cache.move(task, state, now_utc)
         attempts = task.record.attempts
         outcome = attempts[-1].outcome if attempts else None
         spec = task.spec
@@ -408,7 +408,7 @@ class TaskLifecycle:
         else:
             self.task_cache.array_counts.close(task)
         self._outbox.update(task)
-        if notability := notability_of(spec, task.record, now_s):
+        if notability := notability_of(spec, task.record, now_utc):
             self._mark_notable(task, notability)
         if self.has_dependents:
             self.news.append(task)
@@ -423,21 +423,21 @@ class TaskLifecycle:
             marked.notability = notability
             self._outbox.amend(marked)
 
-    def tick(self, now_s: float) -> bool:
+    def tick(self, now_utc: float) -> bool:
         """Run the timers that are due. Returns whether more are due."""
-        for kind, task_id in self._timers.pop_due(now_s):
-            self._on_due(kind, task_id, now_s)
-        return self._timers.has_due(now_s)
+        for kind, task_id in self._timers.pop_due(now_utc):
+            self._on_due(kind, task_id, now_utc)
+        return self._timers.has_due(now_utc)
 
-    def _on_due(self, kind: Due, task_id: bytes, now_s: float) -> None:
+    def _on_due(self, kind: Due, task_id: bytes, now_utc: float) -> None:
         task = self.tasks.get(task_id)
         if task is None:
             return  # The task's start time and deadline came together, and it has just expired.
         if kind is Due.READY:
-            task.record.due_s = 0.0
-            self._requeue(task, now_s)
+            task.record.due_utc = 0.0
+            self._requeue(task, now_utc)
         else:
-            self.finish(task, EXPIRED, now_s, "it did not start before its deadline")
+            self.finish(task, EXPIRED, now_utc, "it did not start before its deadline")
 
 
 def _drop_oldest_return(attempts: list[Attempt], worker: int) -> None:
@@ -455,8 +455,8 @@ def _write_result(attempt: Attempt, ended: AttemptEnded) -> None:
     if attempt.outcome is not _LOST or outcome is Outcome.OK:
         attempt.outcome = outcome
         attempt.reason = ""  # It said why the attempt was given up.
-    attempt.started_s = ended.started_s or attempt.started_s
-    attempt.ended_s = ended.ended_s
+    attempt.started_utc = ended.started_utc or attempt.started_utc
+    attempt.ended_utc = ended.ended_utc
     attempt.report = ended.report
 
 

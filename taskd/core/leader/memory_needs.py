@@ -41,7 +41,7 @@ class SweepNeed(Struct):
     # The greatest size that an entry has reported since the last success, and before each of the recent successes.
     recent: deque[int] = field(default_factory=lambda: deque([0], RECENT_SUCCESSES + 1))
     killed: int = 0  # the greatest size of a killed entry, with its margin
-    killed_s: float = 0.0  # when that was last set, UTC
+    killed_utc: float = 0.0  # when that was last set
     succeeded: int = 0  # the greatest peak of an entry that has succeeded
     measured: dict[bytes, Task] = {}  # by id: running entries that have reported a size. A lost one has the size 0.
 
@@ -64,7 +64,7 @@ class MemoryNeeds:
         self.sweeps: dict[bytes, SweepNeed] = {}  # by the id of the array
         self._registry = registry
         self._array_counts = array_counts
-        self._now_s = 0.0  # the time of the last tick, UTC
+        self._now_utc = 0.0  # the time of the last tick
 
     # -- Placement -----------------------------------------------------------------------------------------------------
 
@@ -98,7 +98,7 @@ class MemoryNeeds:
         others = [*worker.at_work, *also]
         free = worker.memory_bytes - sum(self.need(other, worker) for other in others)
         if task.needs_whole_machine:
-            have_settled = all(other.key and abs(self._now_s - other.changed_s) >= SETTLED_S for other in others)
+            have_settled = all(other.key and abs(self._now_utc - other.changed_s) >= SETTLED_S for other in others)
             return have_settled and free >= SAME_SIZE * need
         if not any(map(self.estimate, (task, *others))):
             return True  # Reservations alone are counted in the worker's load.
@@ -153,7 +153,7 @@ class MemoryNeeds:
             sweep.recent[-1] = max(sweep.recent[-1], size)
             sweep.measured[task.id] = task
 
-    def judge(self, task: Task, worker: KnownWorker, ended: AttemptEnded, now_s: float) -> AttemptEnded:
+    def judge(self, task: Task, worker: KnownWorker, ended: AttemptEnded, now_utc: float) -> AttemptEnded:
         """Learn from the end of a command's attempt, which has left the worker. Returns the end to record: that is
         `preempted` if the machine's memory was full, and another attempt can have more."""
         report = decode_report(ended.report)
@@ -169,9 +169,9 @@ class MemoryNeeds:
         room = _with_margin(peak, worker.memory_bytes)
         if sweep is not None and not sweep.covers(peak):
             sweep.killed = max(sweep.killed, room)
-            sweep.killed_s = now_s
+            sweep.killed_utc = now_utc
         has_company = worker.at_work or worker.deliveries
-        was_alone = not has_company and worker.last_end_s <= max(ended.started_s, ended.ended_s - COMPANY_S)
+        was_alone = not has_company and worker.last_end_utc <= max(ended.started_utc, ended.ended_utc - COMPANY_S)
         sequel = self._why_it_fails(task, worker, was_alone=was_alone)
         if not sequel:
             ended = replace(ended, outcome=Outcome.PREEMPTED)
@@ -193,13 +193,13 @@ class MemoryNeeds:
             return f"Reserve what it needs with {'--mem' if task.spec.job_number else '--memory'}"
         return ""
 
-    def tick(self, now_s: float) -> None:
+    def tick(self, now_utc: float) -> None:
         """Forget the arrays that have ended, and old kills."""
-        self._now_s = now_s
+        self._now_utc = now_utc
         for array, sweep in list(self.sweeps.items()):
             if self._array_counts.get(array) is None:
                 del self.sweeps[array]
-            elif abs(now_s - sweep.killed_s) >= MARGIN_S:
+            elif abs(now_utc - sweep.killed_utc) >= MARGIN_S:
                 sweep.killed = 0
 
 

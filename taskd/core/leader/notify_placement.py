@@ -15,7 +15,7 @@ NO_ROOM: Cap = ("worker", "notify")  # Stops `notify` tasks while no worker that
 
 
 def place_notifications(
-    queue: ReadyQueue, registry: WorkerRegistry, now_s: float
+    queue: ReadyQueue, registry: WorkerRegistry, now_utc: float
 ) -> Iterator[tuple[Task, KnownWorker]]:
     """Yield `notify` tasks with their workers. Afterwards their class queues are empty or parked, so the round of
     placement for other tasks never sees them."""
@@ -23,13 +23,13 @@ def place_notifications(
     class_queues = [class_queue for class_queue in queue.fresh if class_queue.scheduling_class.is_notify]
     while class_queues:  # Owners take turns, with one task each.
         for class_queue in class_queues:
-            if placed := _place_first(class_queue, queue, registry, now_s):
+            if placed := _place_first(class_queue, queue, registry, now_utc):
                 yield placed
         class_queues = [class_queue for class_queue in class_queues if class_queue in queue.fresh]
 
 
 def _place_first(
-    class_queue: ClassQueue, queue: ReadyQueue, registry: WorkerRegistry, now_s: float
+    class_queue: ClassQueue, queue: ReadyQueue, registry: WorkerRegistry, now_utc: float
 ) -> tuple[Task, KnownWorker] | None:
     """Give the first task to a worker, or park the class queue."""
     scheduling_class = class_queue.scheduling_class
@@ -42,7 +42,7 @@ def _place_first(
         queue.park(class_queue, NO_ROOM if able else NO_WORKER)
         return None
     task = queue.pop(class_queue)
-    avoided = avoided_by(task, now_s)  # Another worker may be able to reach the address.
+    avoided = avoided_by(task, now_utc)  # Another worker may be able to reach the address.
     best = min(free, key=lambda worker: (worker.node_id in avoided, worker.notifying, worker.node_id))
     best.give(task)
     return task, best

@@ -58,7 +58,7 @@ def place(
     queue.unpark(registry.policy.take_freed())
     _unpark_for_new_offers(queue, registry)
     rules.reservations.begin_round()
-    yield from place_notifications(queue, registry, rules.now_s)
+    yield from place_notifications(queue, registry, rules.now_utc)
     yield from _Round(queue, registry, rules, prefetch_s, prefetch_max).run()
 
 
@@ -244,7 +244,7 @@ class _Round:
             self._queue.remove(task)
         worker.give(task)
         if not best.is_busy:
-            worker.advanced_s = self._rules.now_s
+            worker.advanced_utc = self._rules.now_utc
         self._policy.rates.on_placed(task.spec.queue)
         self._rules.breakers.on_placed(task, worker)
         self._advance(turn)

@@ -54,7 +54,7 @@ class PlacementRules:
         self.reservations = Reservations(task_cache.queue, registry, self.parents, self.memory, self._barred)
         self.downloads = DownloadsAhead(task_cache)
         self.kept_free: dict[int, KnownWorker] = {}  # workers with capacity from which a rule kept a task away
-        self.now_s = 0.0  # the time of the last round or tick, UTC
+        self.now_utc = 0.0  # the time of the last round or tick
 
     def rule_against(self, task: Task, worker: KnownWorker, limit: float = 1.0) -> PlacementRule | None:
         """The rule that keeps this task from this worker, if any. `limit`: the `load_max` of the task's scheduling
@@ -79,8 +79,8 @@ class PlacementRules:
                 barred[node_id] = PlacementRule.OBSTACLE
         for node_id in self.memory.too_small(task, barred):
             barred[node_id] = PlacementRule.MEMORY
-        if may_still_run(task, self._registry, self.now_s):
-            barred |= {it.node_id: PlacementRule.RETURN for it in self._registry if has_just_come(it, self.now_s)}
+        if may_still_run(task, self._registry, self.now_utc):
+            barred |= {it.node_id: PlacementRule.RETURN for it in self._registry if has_just_come(it, self.now_utc)}
         if task.spec.returns_files:
             for worker in workers:
                 if worker.is_at_delivery_bound(task.spec.owner):
@@ -108,7 +108,7 @@ class PlacementRules:
         failing = self.breakers.failing(task)
         if failing and (self._has_other_worker(task, lacking | failing) or self.breakers.awaits_worker(task)):
             barred = dict.fromkeys(failing, PlacementRule.FAILURES) | barred
-        avoided = avoided_by(task, self.now_s)
+        avoided = avoided_by(task, self.now_utc)
         if avoided and self._has_other_worker(task, lacking | failing | avoided):
             barred = dict.fromkeys(avoided, PlacementRule.AVOIDANCE) | barred
         return barred
@@ -150,7 +150,7 @@ class PlacementRules:
             return History(frozenset(), paused=self.breakers.paused(task), awaited=awaited.node_id)
         if not task.record.attempts:
             return None
-        avoided = avoided_by(task, self.now_s)
+        avoided = avoided_by(task, self.now_utc)
         if task.id not in self.breakers.with_open:
             return History(avoided) if avoided else None
         return History(avoided, self.returns.missed_by(task), self.breakers.paused(task), self.breakers.failing(task))
@@ -166,24 +166,24 @@ class PlacementRules:
         elif task.record.attempts[-1].outcome is Outcome.PREEMPTED:
             self.breakers.on_given_back(task)
 
-    def review(self, now_s: float) -> None:
+    def review(self, now_utc: float) -> None:
         """Before and after each round of placement: offer workers again that a rule no longer keeps free."""
-        self.now_s = now_s
+        self.now_utc = now_utc
         self.reservations.review()
         if self.reservations.has_changed or self.breakers.has_changed:
             self.reservations.has_changed = False
             self.breakers.has_changed = False
             self._offer_again()
 
-    def tick(self, now: float, now_s: float) -> None:
+    def tick(self, now: float, now_utc: float) -> None:
         """Review the rules once a second, because rules also end with time, or when another worker leaves."""
-        self.now_s = now_s
+        self.now_utc = now_utc
         self.breakers.tick(now)
-        self.memory.tick(now_s)
+        self.memory.tick(now_utc)
         self.downloads.tick()
-        self.returns.tick(now, now_s)
+        self.returns.tick(now, now_utc)
         for worker, reservation in self.reservations.by_worker.items():
-            reservation.tick(now_s, keeps_tasks_away=worker.node_id in self.kept_free)
+            reservation.tick(now_utc, keeps_tasks_away=worker.node_id in self.kept_free)
         for side_queue in self._queue.side_queues():
             if side_queue.restriction is not None and side_queue.restriction.history is not None:
                 for task in side_queue.in_memory():

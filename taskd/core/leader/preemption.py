@@ -40,7 +40,7 @@ class Preemption:
         self._searches = 0
         self._last_search: dict[str | ClassQueue, int] = {}
 
-    def tick(self, now_s: float) -> None:
+    def tick(self, now_utc: float) -> None:
         """Once a second, while the leader hands out tasks."""
         resuming = {
             worker: tasks
@@ -50,20 +50,20 @@ class Preemption:
         self._stopping = [task for tasks in resuming.values() for task in tasks if task.stopped_because]
         self._rules.reservations.unpin_idle()
         stoppable = {
-            worker: [it for it in tasks if self._may_be_stopped(it, now_s)] for worker, tasks in resuming.items()
+            worker: [it for it in tasks if self._may_be_stopped(it, now_utc)] for worker, tasks in resuming.items()
         }
         for worker, tasks in stoppable.items():
             if worker.offer.closed_by == "hours":
                 self._stop(tasks, f"it gave way, because the hours of {worker.name} were over")
         if stoppable and self._context.settings.preemption and self._policy.is_fair:
-            self._make_room(stoppable, now_s)
+            self._make_room(stoppable, now_utc)
         self._tell_workers()
 
     def on_registered(self, worker: KnownWorker) -> None:
         """A request may have been lost with the worker's last connection."""
         self._told.difference_update(task.key for task in worker.assigned.values())
 
-    def why_not_yet(self, task: Task, holders: Sequence[Task], now_s: float) -> str:
+    def why_not_yet(self, task: Task, holders: Sequence[Task], now_utc: float) -> str:
         """The setting or time that these tasks lack to give way to a waiting one. They may still free too little."""
         if not self._policy.is_fair or task.scheduling_class is None or task.needs_whole_machine:
             return ""
@@ -74,15 +74,15 @@ class Preemption:
             return ""
         if not self._context.settings.preemption:
             return "their tasks do not give way, because the setting [scheduler] preemption is off"
-        left_s = min(map(self._safe_until_s, allowed)) - now_s
+        left_s = min(map(self._safe_until_utc, allowed)) - now_utc
         return f"their tasks may give way, in {ceil(left_s / 60)} min at the earliest" if left_s > 0 else ""
 
-    def _may_be_stopped(self, task: Task, now_s: float) -> bool:
+    def _may_be_stopped(self, task: Task, now_utc: float) -> bool:
         is_in_phase = task.progress is not None and bool(task.progress.phase)
         is_program_running = task.state is RUNNING and not is_in_phase
-        return is_program_running and not task.stopped_because and now_s >= self._safe_until_s(task)
+        return is_program_running and not task.stopped_because and now_utc >= self._safe_until_utc(task)
 
-    def _safe_until_s(self, task: Task) -> float:
+    def _safe_until_utc(self, task: Task) -> float:
         """The safe time doubles after each stop, so that a program that saves rarely still reaches its next save."""
         stops = sum(1 for attempt in task.record.attempts if attempt.stopped_because)
         return task.changed_s + self._context.settings.preemption_exempt_s * 2.0**stops
@@ -105,9 +105,9 @@ class Preemption:
 
     # -- For a task that waits -----------------------------------------------------------------------------------------
 
-    def _make_room(self, stoppable: dict[KnownWorker, list[Task]], now_s: float) -> None:
+    def _make_room(self, stoppable: dict[KnownWorker, list[Task]], now_utc: float) -> None:
         self._registry.count_totals()
-        class_queue = self._next_to_search(now_s)
+        class_queue = self._next_to_search(now_utc)
         task = class_queue.first() if class_queue is not None else None
         if class_queue is None or task is None:
             return
@@ -127,14 +127,14 @@ class Preemption:
             reservations.pin(class_queue, best)
             self._stop(choices[best], f"it gave way to a task of {task.spec.owner}")
 
-    def _next_to_search(self, now_s: float) -> ClassQueue | None:
+    def _next_to_search(self, now_utc: float) -> ClassQueue | None:
         """The class queue whose turn it is, of those whose first task has long lacked nothing but room."""
         greatest_share = max(map(self._policy.share, self._policy.by_owner), default=0.0)
         waiting = {
             class_queue: task
             for class_queue in self._queue.stuck
             if (task := class_queue.first()) is not None
-            and now_s - task.changed_s >= self._context.settings.preemption_wait_s
+            and now_utc - task.changed_s >= self._context.settings.preemption_wait_s
             and not task.needs_whole_machine
             and self._policy.share(task.spec.owner) < greatest_share
             and self._rules.reservations.lacks_only_room(class_queue)

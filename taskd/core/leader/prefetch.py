@@ -22,7 +22,7 @@ RECALL_TASK_S_MIN = 0.02  # Shorter tasks are not moved to idle workers, because
 
 def may_prefetch(task: Task, worker: KnownWorker, rules: PlacementRules, policy: SchedulingPolicy) -> bool:
     """Whether a short task may wait at this worker, behind the last task that the worker has got."""
-    if abs(rules.now_s - worker.advanced_s) >= RECALL_WAITED_S:
+    if abs(rules.now_utc - worker.advanced_utc) >= RECALL_WAITED_S:
         return False  # The tasks there are not short, whatever was expected.
     last = next(reversed(worker.assigned.values()))
     assert last.scheduling_class is not None
@@ -38,9 +38,9 @@ def prefetched(worker: KnownWorker) -> list[Task]:
     return [task for task in worker.not_begun if not task.is_recalled]
 
 
-def patience_s(task: Task, now_s: float) -> float:
+def patience_s(task: Task, now_utc: float) -> float:
     """How much longer a prefetched task may wait at its worker."""
-    waited_s = abs(now_s - task.record.attempts[-1].dispatched_s)  # The clock may have been set back.
+    waited_s = abs(now_utc - task.record.attempts[-1].dispatched_utc)  # The clock may have been set back.
     return RECALL_WAITED_S - waited_s
 
 

@@ -82,18 +82,18 @@ class Purger:
         self._is_review_reading = True
         review.step(on_step, now)
 
-    def _start_of_pass(self, before_s: float, now: float) -> bytes:
+    def _start_of_pass(self, before_utc: float, now: float) -> bytes:
         day_s = self._context.settings.review_wait_s
         if now < self._read_all_at + day_s:
-            return last_id_of(before_s - day_s)
+            return last_id_of(before_utc - day_s)
         self._read_all_at = now
         return b""
 
     def _purge_some(self, on_more: Callable[[float], None], now: float) -> None:
-        before_s = self._context.utc(now) - self._context.settings.finished_age_max_s
+        before_utc = self._context.utc(now) - self._context.settings.finished_age_max_s
         old_commits = self._retention.old_commits()
         if self._purged_up_to is None:
-            self._purged_up_to = self._start_of_pass(before_s, now)
+            self._purged_up_to = self._start_of_pass(before_utc, now)
 
         def found(event: IdsRead, now: float) -> None:
             ids = event.ids
@@ -109,7 +109,7 @@ class Purger:
         def purge(ids: list[bytes], after: bytes | None, arrays: dict[bytes, TaskRow], now: float) -> None:
             if self._is_merging():
                 return
-            kept = self._kept_prefixes(arrays, before_s)
+            kept = self._kept_prefixes(arrays, before_utc)
             ids = [id for id in ids if not (self._is_in_use(id) or (_is_in_sweep(id) and array_prefix_of(id) in kept))]
             if ids:
                 self._context.outbox.purge(ids)
@@ -120,13 +120,13 @@ class Purger:
                 on_more(now)
 
         start = self._purged_up_to
-        self._context.read(lambda call: ReadOld(call, before_s, old_commits, start), found)
+        self._context.read(lambda call: ReadOld(call, before_utc, old_commits, start), found)
 
-    def _kept_prefixes(self, arrays: dict[bytes, TaskRow], before_s: float) -> set[bytes]:
+    def _kept_prefixes(self, arrays: dict[bytes, TaskRow], before_utc: float) -> set[bytes]:
         """The prefixes of the entries of all sweeps that must stay."""
         kept: set[bytes] = set()
         for row in arrays.values():
-            is_old = row.finished_s < before_s and self._retention.may_be_purged(row)
+            is_old = row.finished_s < before_utc and self._retention.may_be_purged(row)
             if (not is_old or self._is_in_use(row.id)) and array_prefix_of(row.id) not in kept:
                 kept.update(array_prefix_of(part.id) for part in Sweep(row.id, arrays).parts)
         return kept

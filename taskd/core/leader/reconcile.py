@@ -71,7 +71,7 @@ class Reconciler:
 
     def adopt(self, row: TaskRow, mine: TaskRow | None, now: float) -> None:
         """Apply `row`, the result of a merge. `mine` is the task's row before the merge, if it had one."""
-        now_s = self._context.utc(now)
+        now_utc = self._context.utc(now)
         if mine is not None:
             if row.job_number != mine.job_number:  # An update would leave the spec as it is.
                 self._outbox.take([row.at(self._outbox.commit_id)])
@@ -81,9 +81,9 @@ class Reconciler:
         before = self._released(row.id)
         given = before.key if before is not None else None
         progress = before.progress if before is not None else None
-        task = self._lifecycle.adopt(row, is_new=mine is None, now_s=now_s)
+        task = self._lifecycle.adopt(row, is_new=mine is None, now_utc=now_utc)
         if task.key is not None:
-            self._give(task, task.key, now_s, is_ours=task.key == given)
+            self._give(task, task.key, now_utc, is_ours=task.key == given)
         elif task.spec.type == "command" and task.record.attempts:
             self._keep_command(task, given, now)
         if progress is not None and given is not None and task.key == given:
@@ -117,7 +117,7 @@ class Reconciler:
             self._registry.known(task.record.attempts[-1].worker).release(task)
         return task
 
-    def _give(self, task: Task, key: AttemptKey, now_s: float, *, is_ours: bool) -> None:
+    def _give(self, task: Task, key: AttemptKey, now_utc: float, *, is_ours: bool) -> None:
         """Count an attempt as given to its worker. `is_ours`: it was open here before the merge, so it may still be on
         its way to the worker."""
         worker = self._registry.known(task.record.attempts[-1].worker)
@@ -125,4 +125,4 @@ class Reconciler:
         if worker.is_connected and key not in worker.foreign and not is_ours:
             # The worker has reported all its attempts, and this attempt was not among them.
             worker.release(task)
-            self._lifecycle.lose(task, "its worker has lost it", "worker_forgot", now_s)
+            self._lifecycle.lose(task, "its worker has lost it", "worker_forgot", now_utc)

@@ -30,7 +30,7 @@ class Reservation:
         self.worker = worker
         self.limit = 1.0  # the load up to which the worker may be given the holder
         self.is_pinned = False  # Tasks give way for the holder. So no task outranks it, and the reservation stays here.
-        self.idle_since_s: float | None = None  # since when waiting tasks are kept from a free slot
+        self.idle_since_utc: float | None = None  # since when waiting tasks are kept from a free slot
         # The tasks that ran when the worker made no progress. They may wait for children that name no running parent.
         self._suspects: list[Task] = []
         self._suspicion_s = FIRST_SUSPICION_S
@@ -41,16 +41,16 @@ class Reservation:
 
     def may_be_awaited(self, task: Task) -> bool:
         """Whether the worker makes no progress, and a task that runs there may have submitted this task."""
-        return any(suspect.record.attempts[-1].dispatched_s <= task.spec.submitted_s for suspect in self._suspects)
+        return any(suspect.record.attempts[-1].dispatched_utc <= task.spec.submitted_s for suspect in self._suspects)
 
-    def tick(self, now_s: float, *, keeps_tasks_away: bool) -> None:
+    def tick(self, now_utc: float, *, keeps_tasks_away: bool) -> None:
         """Note how long slots have been idle, and suspect a deadlock if no task has ended for a long time."""
         worker = self.worker
         if not keeps_tasks_away or worker.slots_taken >= worker.offer.slots:
-            self.idle_since_s = None
-        elif self.idle_since_s is None:
-            self.idle_since_s = now_s
-        elif not self._suspects and now_s - max(self.idle_since_s, worker.reported_s) >= self._suspicion_s:
+            self.idle_since_utc = None
+        elif self.idle_since_utc is None:
+            self.idle_since_utc = now_utc
+        elif not self._suspects and now_utc - max(self.idle_since_utc, worker.reported_utc) >= self._suspicion_s:
             self._suspects = worker.begun
 
     def review_suspects(self) -> None:

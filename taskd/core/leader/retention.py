@@ -60,10 +60,10 @@ class Retention:
         terms = {commit_id.term for commit_id in durable}
         stamps = self._thinned([it for it in self._ages.stamps.commits if it.commit_id.term in terms], age_max_s)
         last_stamps = {stamp.commit_id.term: stamp for stamp in stamps}
-        due_s = self._count_s - age_max_s / STAMPS_PER_AGE
+        due_count_s = self._count_s - age_max_s / STAMPS_PER_AGE
         for commit_id in durable:
             last = last_stamps.get(commit_id.term)
-            if last is None or (last.commit_id.lsn < commit_id.lsn and last.count_s <= due_s):
+            if last is None or (last.commit_id.lsn < commit_id.lsn and last.count_s <= due_count_s):
                 stamps.append(Stamp(self._count_s, commit_id))
         return tuple(stamps[-STAMPS_MAX:])
 
@@ -85,6 +85,6 @@ class Retention:
         for row in self._context.common.nodes.values():
             if "scheduler" in row.roles:
                 stamp = known.get(row.node_id)
-                is_unchanged = stamp is not None and stamp[0] == row.seen_s
-                stamps[row.node_id] = known[row.node_id] if is_unchanged else (row.seen_s, self._count_s)
+                is_unchanged = stamp is not None and stamp[0] == row.seen_utc
+                stamps[row.node_id] = known[row.node_id] if is_unchanged else (row.seen_utc, self._count_s)
         return stamps

@@ -58,7 +58,7 @@ class _Search(Struct):
 class Streak(Struct):
     """Returns of one owner's tasks by one worker, without a long gap."""
 
-    since_s: float
+    since_utc: float
     first_at: float
     last_at: float
     task: bytes  # the task that was returned last
@@ -76,51 +76,51 @@ class Returns:
         self._searches: dict[WorkKey, _Search] = {}  # by `Breakers.obstacle_key`
         self.streaks: dict[tuple[int, str], Streak] = {}  # by node id and owner
         self._now = 0.0  # the time of the last tick
-        self._now_s = 0.0
-        self._began_s = 0.0  # the time of the first tick
+        self._now_utc = 0.0
+        self._began_utc = 0.0  # the time of the first tick
 
     # -- Results -------------------------------------------------------------------------------------------------------
 
-    def judge(self, task: Task, ended: AttemptEnded, now: float, now_s: float) -> AttemptEnded:
+    def judge(self, task: Task, ended: AttemptEnded, now: float, now_utc: float) -> AttemptEnded:
         """Note the end of a task's open attempt, and return the end to record. That differs if the worker lacks
         something that another worker may have."""
         if ended.outcome == _OK:
-            self._on_run(task, now, now_s)
+            self._on_run(task, now, now_utc)
             return ended
         outcome = Outcome(ended.outcome)
         report = decode_report(ended.report)
         error = report.error or ErrorInfo("")
         if outcome is Outcome.RETURNED:
-            self._on_return(task, error, now, now_s)
+            self._on_return(task, error, now, now_utc)
         elif outcome is Outcome.SPAWN_FAILED and error.type in MISSES:
-            return replace(ended, outcome=self._judge_miss(task, error, now, now_s))
+            return replace(ended, outcome=self._judge_miss(task, error, now, now_utc))
         elif outcome is Outcome.SPAWN_FAILED:
             self._on_no_obstacle(task)  # The task fails by its own fault.
         elif report.is_unavailable:
-            self._on_unavailable(task, error, now, now_s)
+            self._on_unavailable(task, error, now, now_utc)
         elif is_failure(outcome):
-            self._on_run(task, now, now_s)
+            self._on_run(task, now, now_utc)
         return ended
 
-    def _on_return(self, task: Task, error: ErrorInfo, now: float, now_s: float) -> None:
+    def _on_return(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> None:
         self._breakers.on_obstacle(task, now)
         if any(attempt.outcome is Outcome.RETURNED for attempt in task.record.attempts):
             # The cause may lie in this task. It is the oldest one, and must not take every trial of its work.
             self._breakers.judge_alone(task, now)
             self._breakers.on_obstacle(task, now)
-        streak = self._extend_streak(task, task.record.attempts[-1].worker, error, now, now_s)
+        streak = self._extend_streak(task, task.record.attempts[-1].worker, error, now, now_utc)
         streak.is_proven |= error.type in (NOT_MOUNTED, INPUTS_MISSING)
 
-    def _on_unavailable(self, task: Task, error: ErrorInfo, now: float, now_s: float) -> None:
+    def _on_unavailable(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> None:
         """Only the first such answer to a task pauses its work. The cause may be the task's input, so its later
         attempts must not take the trials of the work."""
         if self._breakers.obstacle_key(task) != task.id:
             self._breakers.on_obstacle(task, now)
-            self._extend_streak(task, task.record.attempts[-1].worker, error, now, now_s)
+            self._extend_streak(task, task.record.attempts[-1].worker, error, now, now_utc)
             self._breakers.judge_alone(task, now)
         self._breakers.on_obstacle(task, now)
 
-    def _judge_miss(self, task: Task, error: ErrorInfo, now: float, now_s: float) -> Outcome:
+    def _judge_miss(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> Outcome:
         """The outcome of an attempt whose worker lacks something that the task names."""
         node_id = task.record.attempts[-1].worker
         if task.spec.entry is None:
@@ -136,14 +136,14 @@ class Returns:
             return Outcome.SPAWN_FAILED
         self._breakers.on_obstacle(task, now)
         if error.type != PROGRAM_NOT_FOUND and self._is_found(task, search):
-            self._extend_streak(task, node_id, error, now, now_s).is_proven = True
+            self._extend_streak(task, node_id, error, now, now_utc).is_proven = True
         elif have_all_missed or self.awaited_text(task):
-            self._extend_streak(task, node_id, error, now, now_s)
+            self._extend_streak(task, node_id, error, now, now_utc)
         return Outcome.RETURNED
 
-    def _extend_streak(self, task: Task, node_id: int, error: ErrorInfo, now: float, now_s: float) -> Streak:
+    def _extend_streak(self, task: Task, node_id: int, error: ErrorInfo, now: float, now_utc: float) -> Streak:
         idle_s = task.progress.idle_s if task.progress is not None else 0
-        first = Streak(now_s - idle_s, now - idle_s, now, task.id, error.message)
+        first = Streak(now_utc - idle_s, now - idle_s, now, task.id, error.message)
         streak = self.streaks.setdefault((node_id, task.spec.owner), first)
         streak.first_at = min(streak.first_at, first.first_at)
         streak.last_at = now
@@ -158,8 +158,8 @@ class Returns:
         for worker in self._registry:
             is_unmet = not worker.is_connected and worker.offer == NOTHING_OFFERED  # by this leader
             # The row of a worker that has not stopped may be a day old.
-            seen_s = self._began_s if is_unmet and not worker.has_stopped else worker.seen_s
-            is_expected = worker.is_connected or self._now_s <= seen_s + AWAITED_S
+            seen_utc = self._began_utc if is_unmet and not worker.has_stopped else worker.seen_utc
+            is_expected = worker.is_connected or self._now_utc <= seen_utc + AWAITED_S
             may_fit = is_unmet or worker.could_run_later(task.scheduling_class)
             if is_expected and may_fit and worker.node_id not in search.misses:
                 yield worker
@@ -191,7 +191,7 @@ class Returns:
         tally = self._task_cache.array_counts.get(task.spec.entry.array)
         return tally is not None and tally.counts[SUCCEEDED] > 0
 
-    def _on_run(self, task: Task, now: float, now_s: float) -> None:
+    def _on_run(self, task: Task, now: float, now_utc: float) -> None:
         """A worker has started the task's program. So what other workers have missed is not a typing error."""
         self._on_no_obstacle(task)
         search = self._search_of(task)
@@ -200,7 +200,7 @@ class Returns:
         if not search.is_found:
             for node_id, error in search.misses.items():
                 if node_id != task.record.attempts[-1].worker and error.type != PROGRAM_NOT_FOUND:
-                    self._extend_streak(task, node_id, error, now, now_s).is_proven = True
+                    self._extend_streak(task, node_id, error, now, now_utc).is_proven = True
         search.is_found = True
         search.is_hopeless = False
 
@@ -211,16 +211,16 @@ class Returns:
             if (search := self._search_of(task)) is not None:
                 search.misses.pop(node_id, None)
 
-    def tick(self, now: float, now_s: float) -> None:
+    def tick(self, now: float, now_utc: float) -> None:
         """End the pauses of workers that run the task now, and forget what is over."""
         self._now = now
-        self._now_s = now_s
-        self._began_s = self._began_s or now_s
+        self._now_utc = now_utc
+        self._began_utc = self._began_utc or now_utc
         if self._searches or self._breakers.with_open:
             for worker in self._registry:
                 for task in worker.assigned.values():
-                    if _has_run_for_a_while(task, now_s):
-                        self._on_run(task, now, now_s)
+                    if _has_run_for_a_while(task, now_utc):
+                        self._on_run(task, now, now_utc)
         for key, search in list(self._searches.items()):
             is_open_array = isinstance(key, bytes) and self._task_cache.array_counts.get(key) is not None
             if now >= search.used_at + KEPT_S and not is_open_array:
@@ -260,6 +260,6 @@ class Returns:
         return self._searches.get(self._breakers.obstacle_key(task)) if self._searches else None
 
 
-def _has_run_for_a_while(task: Task, now_s: float) -> bool:
+def _has_run_for_a_while(task: Task, now_utc: float) -> bool:
     is_in_setup = task.progress is not None and task.progress.is_setup
-    return task.state is RUNNING and not is_in_setup and now_s - task.changed_s >= RUNS_S
+    return task.state is RUNNING and not is_in_setup and now_utc - task.changed_s >= RUNS_S

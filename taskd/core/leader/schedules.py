@@ -42,94 +42,94 @@ class Schedules:
         self._known: dict[Key, tuple[MetadataRow, Schedule]] = {}
         self._version = -1  # the version of the metadata from which the schedules were loaded
         self._due: Deadlines[Key] = Deadlines()  # when each schedule is due next, UTC
-        self._asked_s: dict[Key, float] = {}  # when the shell was first asked for a run that is still not submitted
+        self._asked_utc: dict[Key, float] = {}  # when the shell was first asked for a run that is still not submitted
 
     def next(self) -> float | None:
         """When the next run is due, UTC."""
         return self._due.next()
 
-    def stuck(self, now_s: float) -> list[StuckSchedule]:
+    def stuck(self, now_utc: float) -> list[StuckSchedule]:
         """The stuck schedules, which a user must fix, sorted by owner and name."""
-        reasons = {key: self._why_stuck(key, now_s) for key in sorted(self._known)}
+        reasons = {key: self._why_stuck(key, now_utc) for key in sorted(self._known)}
         return [StuckSchedule(*key, reason) for key, reason in reasons.items() if reason]
 
-    def _why_stuck(self, key: Key, now_s: float) -> str:
+    def _why_stuck(self, key: Key, now_utc: float) -> str:
         row, schedule = self._known[key]
         if schedule.paused_because:
             return f"it was paused, because {schedule.paused_because}"
         if schedule.paused:
             return ""
         watermark = self._metadata.row(("mark", row.owner, watermark_name("dealt", row)))
-        if schedule.is_in_future(watermark.number if watermark is not None else 0.0, now_s):
+        if schedule.is_in_future(watermark.number if watermark is not None else 0.0, now_utc):
             which = f"{row.name} --owner {row.owner}"
             repair = f"taskd schedule pause {which}; taskd schedule resume {which}"
             return f"its last run is in the future. If the clocks are right now: {repair}"
-        if now_s > self._asked_s.get(key, now_s) + STUCK_S:
+        if now_utc > self._asked_utc.get(key, now_utc) + STUCK_S:
             return "its run is due, but its tasks are not accepted at the moment"
         reason = watermark.value.decode() if watermark is not None else ""
         return "" if reason in ("", MISSED, OVERLAPS) else f"its last run failed to start: {reason}"
 
-    def _follow(self, now_s: float) -> None:
+    def _follow(self, now_utc: float) -> None:
         """Reload the schedules, which a client or a merge has changed."""
         self._version = self._metadata.version
         rows = {(row.owner, row.name): row for row in self._metadata.of("schedule")}
         for key in self._known.keys() - rows.keys():
             del self._known[key]
             self._due.clear(key)
-            self._asked_s.pop(key, None)
+            self._asked_utc.pop(key, None)
         for key, row in rows.items():
             if key not in self._known or self._known[key][0] is not row:
                 self._known[key] = row, decode_schedule(row.value)
-                self._due.set(key, now_s)  # `end_turn` then computes the real time.
+                self._due.set(key, now_utc)  # `end_turn` then computes the real time.
 
     def _wait(self, key: Key) -> None:
         """Set the timer to the first run that has neither started nor been left out."""
         row, schedule = self._known[key]
-        after_s = max(schedule.since_s, self._metadata.watermark(row.owner, watermark_name("dealt", row)))
-        due_s = None if schedule.paused else schedule.next_after(after_s, self._find)
-        if due_s is None:
+        after_utc = max(schedule.since_utc, self._metadata.watermark(row.owner, watermark_name("dealt", row)))
+        due_utc = None if schedule.paused else schedule.next_after(after_utc, self._find)
+        if due_utc is None:
             self._due.clear(key)
         else:
-            self._due.set(key, due_s)
+            self._due.set(key, due_utc)
 
     def end_turn(self, now: float) -> None:
-        now_s = self._context.utc(now)
+        now_utc = self._context.utc(now)
         if self._version != self._metadata.version:
-            self._follow(now_s)
-        for key in self._due.pop_due(now_s, AT_ONCE):
+            self._follow(now_utc)
+        for key in self._due.pop_due(now_utc, AT_ONCE):
             # Compute the time again, because a merge may show that another leader has handled this run.
             self._wait(key)
-            first_s = self._due.get(key)
-            if first_s is not None and first_s <= now_s:
-                self._start(key, first_s, now)
+            first_utc = self._due.get(key)
+            if first_utc is not None and first_utc <= now_utc:
+                self._start(key, first_utc, now)
             else:
-                self._asked_s.pop(key, None)
+                self._asked_utc.pop(key, None)
 
-    def _start(self, key: Key, at_s: float, now: float) -> None:
+    def _start(self, key: Key, at_utc: float, now: float) -> None:
         row, schedule = self._known[key]
-        now_s = self._context.utc(now)
-        if at_s < now_s - MISSED_S:
-            at_s = self._last_until(now_s, at_s, schedule)
-        ran_s = self._metadata.watermark(row.owner, watermark_name("ran", row)) or schedule.ran_s
-        run = ScheduledRun(*key, row.commit_id, at_s, ran_s)
-        if schedule.missed == "none" and at_s < now_s - MISSED_S:
+        now_utc = self._context.utc(now)
+        if at_utc < now_utc - MISSED_S:
+            at_utc = self._last_until(now_utc, at_utc, schedule)
+        ran_utc = self._metadata.watermark(row.owner, watermark_name("ran", row)) or schedule.ran_utc
+        run = ScheduledRun(*key, row.commit_id, at_utc, ran_utc)
+        if schedule.missed == "none" and at_utc < now_utc - MISSED_S:
             self.leave_out(run, "skipped", MISSED, now)
         else:
-            self._due.set(key, now_s + AGAIN_S)
-            self._asked_s.setdefault(key, now_s)
+            self._due.set(key, now_utc + AGAIN_S)
+            self._asked_utc.setdefault(key, now_utc)
             self._context.outbox.after_durable(StartRun(run))  # The tasks of the last run are on the disk by then.
 
-    def _last_until(self, now_s: float, low_s: float, schedule: Schedule) -> float:
-        """The time of the last run that is not after `now_s`, by bisection. `low_s` is the time of an earlier run."""
-        high_s = now_s
-        while (next_s := schedule.next_after(low_s, self._find)) is not None and next_s <= now_s:
-            middle_s = schedule.next_after((next_s + high_s) / 2, self._find)
-            if middle_s is not None and middle_s <= now_s:
-                low_s = middle_s
+    def _last_until(self, now_utc: float, low_utc: float, schedule: Schedule) -> float:
+        """The time of the last run that is not after `now_utc`, by bisection. An earlier run was at `low_utc`."""
+        high_utc = now_utc
+        while (next_utc := schedule.next_after(low_utc, self._find)) is not None and next_utc <= now_utc:
+            middle_utc = schedule.next_after((next_utc + high_utc) / 2, self._find)
+            if middle_utc is not None and middle_utc <= now_utc:
+                low_utc = middle_utc
             else:
-                low_s = next_s
-                high_s = (next_s + high_s) / 2
-        return low_s
+                low_utc = next_utc
+                high_utc = (next_utc + high_utc) / 2
+        return low_utc
 
     # -- The outcome of a run ------------------------------------------------------------------------------------------
 
@@ -138,12 +138,12 @@ class Schedules:
         known = self._known.get((run.owner, run.name))
         is_current = known is not None and known[0].commit_id == run.commit_id
         return is_current and not (
-            run.is_due and self._metadata.watermark(run.owner, watermark_name("dealt", run)) >= run.at_s
+            run.is_due and self._metadata.watermark(run.owner, watermark_name("dealt", run)) >= run.at_utc
         )
 
     def started(self, run: ScheduledRun, now: float) -> None:
         """The tasks of a run are written with this commit."""
-        self._metadata.mark(run.owner, watermark_name("ran", run), run.at_s, self._context.utc(now))
+        self._metadata.mark(run.owner, watermark_name("ran", run), run.at_utc, self._context.utc(now))
         if run.is_due:
             self._deal_with(run, now)
 
@@ -156,6 +156,6 @@ class Schedules:
 
     def _deal_with(self, run: ScheduledRun, now: float, reason: str = "") -> None:
         value = reason[:REASON_CHARS_MAX].encode()
-        self._metadata.mark(run.owner, watermark_name("dealt", run), run.at_s, self._context.utc(now), value)
-        self._asked_s.pop((run.owner, run.name), None)
+        self._metadata.mark(run.owner, watermark_name("dealt", run), run.at_utc, self._context.utc(now), value)
+        self._asked_utc.pop((run.owner, run.name), None)
         self._wait((run.owner, run.name))

@@ -30,7 +30,7 @@ class Deadlock(Struct, frozen=True):
 
     task: bytes  # the child that has waited longest
     owner: str
-    since_s: float  # when that child became ready
+    since_utc: float  # when that child became ready
     parents: tuple[bytes, ...]  # the running tasks that block the child
     workers: tuple[str, ...]  # the workers that run these parents
     cap: Cap | None = None  # the queue or limit that the parents fill; None if they hold slots or resources
@@ -41,7 +41,7 @@ class StalledTask(Struct, frozen=True):
 
     task: bytes
     owner: str
-    since_s: float
+    since_utc: float
     node_id: int
     worker: str
     # not_sent: the leader does not hand it out, although the worker has capacity and no rule explains that.
@@ -56,7 +56,7 @@ class IdleReservation(Struct, frozen=True):
 
     task: bytes  # the id of the task that holds the reservation
     owner: str
-    since_s: float
+    since_utc: float
     node_id: int
     idle_slots: int
 
@@ -161,30 +161,30 @@ def _holding_the_workers(leader: Leader, scheduling_class: SchedulingClass, pare
 # -- Tasks that get nowhere --------------------------------------------------------------------------------------------
 
 
-def stalled_tasks(leader: Leader, now_s: float) -> list[StalledTask]:
+def stalled_tasks(leader: Leader, now_utc: float) -> list[StalledTask]:
     """For each worker and owner, at most one task that gets nowhere."""
     workers = [worker for worker in leader.registry if worker.may_take] if leader.is_handing_out else []
     found = (
-        *_not_handed_out(leader, workers, now_s),
-        *_not_started(workers, now_s),
+        *_not_handed_out(leader, workers, now_utc),
+        *_not_started(workers, now_utc),
         *_returned(leader),
-        *_idle(leader, now_s),
+        *_idle(leader, now_utc),
     )
     return list({(stalled.node_id, stalled.owner): stalled for stalled in found}.values())
 
 
-def _idle(leader: Leader, now_s: float) -> Iterator[StalledTask]:
+def _idle(leader: Leader, now_utc: float) -> Iterator[StalledTask]:
     for worker in leader.registry:
         if not worker.is_connected:
             continue
         for task in worker.assigned.values():
             progress = task.progress
             if progress is not None and progress.idle_s >= IDLE_S_MAX:
-                since_s = now_s - progress.idle_s
+                since_utc = now_utc - progress.idle_s
                 yield StalledTask(
                     task.id,
                     task.spec.owner,
-                    since_s,
+                    since_utc,
                     worker.node_id,
                     worker.name,
                     "store_full" if progress.is_store_full else "idle",
@@ -196,10 +196,10 @@ def _returned(leader: Leader) -> Iterator[StalledTask]:
     for (node_id, owner), streak in leader.rules.returns.streaks.items():
         if streak.is_proven or streak.last_at - streak.first_at >= RETURNING_S:
             name = leader.registry.name_of(node_id)
-            yield StalledTask(streak.task, owner, streak.since_s, node_id, name, "returned", streak.reason)
+            yield StalledTask(streak.task, owner, streak.since_utc, node_id, name, "returned", streak.reason)
 
 
-def _not_handed_out(leader: Leader, workers: list[KnownWorker], now_s: float) -> Iterator[StalledTask]:
+def _not_handed_out(leader: Leader, workers: list[KnownWorker], now_utc: float) -> Iterator[StalledTask]:
     queue = leader.task_cache.queue
     # Placement will ask these workers in a moment in any case.
     pending = leader.registry.grown.keys() | leader.rules.kept_free.keys()
@@ -209,7 +209,7 @@ def _not_handed_out(leader: Leader, workers: list[KnownWorker], now_s: float) ->
     heads = [(class_queue, task) for class_queue in queue.class_queues() if (task := class_queue.first()) is not None]
     heads.sort(key=lambda head: (head[0].parked_by is not None, head[1].changed_s))
     for class_queue, task in heads[:CLASS_QUEUES_MAX]:
-        if now_s - task.changed_s < STALLED_S or class_queue in queue.fresh:
+        if now_utc - task.changed_s < STALLED_S or class_queue in queue.fresh:
             continue
         if (
             queue.is_kept_back(class_queue.scheduling_class)
@@ -224,15 +224,15 @@ def _not_handed_out(leader: Leader, workers: list[KnownWorker], now_s: float) ->
                 yield StalledTask(task.id, task.spec.owner, task.changed_s, worker.node_id, worker.name, "not_sent")
 
 
-def _not_started(workers: list[KnownWorker], now_s: float) -> Iterator[StalledTask]:
+def _not_started(workers: list[KnownWorker], now_utc: float) -> Iterator[StalledTask]:
     for worker in workers:
-        if now_s - max(worker.reported_s, worker.seen_s) < QUIET_S:
+        if now_utc - max(worker.reported_utc, worker.seen_utc) < QUIET_S:
             continue
         if worker.foreign:
             continue  # Attempts of another leader may fill the slots. They are a problem of their own.
         # The oldest assigned task, because a worker starts tasks in order.
         task = next(iter(worker.not_begun), None)
-        if task is None or now_s - task.changed_s < STALLED_S:
+        if task is None or now_utc - task.changed_s < STALLED_S:
             continue
         assert task.scheduling_class is not None
         if not worker.short_of(task.scheduling_class, worker.begun) and not worker.may_lack_cpus:
@@ -242,11 +242,16 @@ def _not_started(workers: list[KnownWorker], now_s: float) -> Iterator[StalledTa
 # -- Reservations that keep slots idle ---------------------------------------------------------------------------------
 
 
-def idle_reservations(leader: Leader, now_s: float) -> Iterator[IdleReservation]:
+def idle_reservations(leader: Leader, now_utc: float) -> Iterator[IdleReservation]:
     """The reservations that have kept waiting tasks from free slots for IDLE_RESERVATION_S."""
     for worker, reservation in leader.rules.reservations.by_worker.items():
         holder = reservation.holder
-        since_s = reservation.idle_since_s
+        since_utc = reservation.idle_since_utc
         idle_slots = worker.offer.slots - worker.slots_taken
-        if holder is not None and since_s is not None and idle_slots > 0 and now_s - since_s >= IDLE_RESERVATION_S:
-            yield IdleReservation(holder.id, holder.spec.owner, since_s, worker.node_id, idle_slots)
+        if (
+            holder is not None
+            and since_utc is not None
+            and idle_slots > 0
+            and now_utc - since_utc >= IDLE_RESERVATION_S
+        ):
+            yield IdleReservation(holder.id, holder.spec.owner, since_utc, worker.node_id, idle_slots)

@@ -109,7 +109,7 @@ class TaskCache:
         if task.state is QUEUED:
             self.queue.push(task)
         elif task.state in _DELAYED:
-            self.timers.set(Due.READY, task.id, task.record.due_s)
+            self.timers.set(Due.READY, task.id, task.record.due_utc)
         elif task.state is WAITING:
             self._waiting[task.id] = None
         elif task.state is OPEN:
@@ -118,10 +118,10 @@ class TaskCache:
 
     def _set_deadline(self, task: Task) -> None:
         """Set the deadline of a task that has not started. That includes a task that a worker gave back."""
-        deadline_s = task.spec.deadline_s
-        if deadline_s and not task.record.may_have_begun:
-            self.timers.load_back(Due.TOO_LATE, task.id, deadline_s)  # The task may have been only on disk.
-            self.timers.set(Due.TOO_LATE, task.id, deadline_s)
+        deadline_utc = task.spec.deadline_utc
+        if deadline_utc and not task.record.may_have_begun:
+            self.timers.load_back(Due.TOO_LATE, task.id, deadline_utc)  # The task may have been only on disk.
+            self.timers.set(Due.TOO_LATE, task.id, deadline_utc)
 
     def _take_off(self, task: Task) -> None:
         """Remove a task from the timers and from the tasks that wait for dependencies."""
@@ -129,7 +129,7 @@ class TaskCache:
             self.timers.clear(Due.READY, task.id)
         elif task.state is WAITING:
             del self._waiting[task.id]
-        if task.spec.deadline_s:
+        if task.spec.deadline_utc:
             self.timers.clear(Due.TOO_LATE, task.id)
 
     def take_out(self, task: Task) -> None:
@@ -144,14 +144,14 @@ class TaskCache:
         del self.tasks[task.id]
         self.counts.add(task.state, task.spec, -1)
 
-    def move(self, task: Task, state: TaskState, now_s: float) -> None:
+    def move(self, task: Task, state: TaskState, now_utc: float) -> None:
         """Change a task's state, and with it where the task waits. It leaves the memory when it has ended."""
         before = task.state
         if before in _WAITS:
             if before is QUEUED and task.key is None:  # Placement has already removed a task with an attempt.
                 self.queue.remove(task)
             self._take_off(task)
-        task.move(state, now_s)
+        task.move(state, now_utc)
         if state < SUCCEEDED:
             counts = self.counts.of(task.spec.queue)
             counts[before] -= 1
@@ -217,7 +217,7 @@ class TaskCache:
         elif task.state is WAITING:
             was_on_disk = self._waiting_on_disk.discard(task.id)
         else:
-            was_on_disk = task.state in _DELAYED and self.timers.load_back(Due.READY, task.id, task.record.due_s)
+            was_on_disk = task.state in _DELAYED and self.timers.load_back(Due.READY, task.id, task.record.due_utc)
         if was_on_disk:
             self.tasks[task.id] = task
             self._index(task)

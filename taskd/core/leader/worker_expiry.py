@@ -47,9 +47,9 @@ class WorkerExpiry:
             worker.name,
             roles,
             worker.drain_reason,
-            worker.seen_s,
+            worker.seen_utc,
             worker.has_stopped,
-            worker.excused_until_s,
+            worker.excused_until_utc,
         )
         self._nodes.write_worker(row, is_connected=info is not None)
 
@@ -90,24 +90,24 @@ class WorkerExpiry:
 
     def prune(self, now: float) -> None:
         """Forget workers that were away for too long."""
-        now_s = self._context.utc(now)
+        now_utc = self._context.utc(now)
         away: list[KnownWorker] = []
         for worker in self._registry:
             if worker.is_connected:
-                if worker.seen_s < now_s - SEEN_S:
-                    worker.seen_s = now_s
+                if worker.seen_utc < now_utc - SEEN_S:
+                    worker.seen_utc = now_utc
                     self._write(worker)
             elif self._why_kept(worker.node_id) is None:
                 away.append(worker)
         # A scheduler that is away may have the only copy of some tasks.
         away = [worker for worker in away if not self._nodes.is_scheduler(worker.node_id)]
         # Drained workers are kept longest.
-        away.sort(key=lambda worker: (worker.drain_reason is not None, worker.seen_s))
+        away.sort(key=lambda worker: (worker.drain_reason is not None, worker.seen_utc))
         surplus = len(away) - AWAY_KEPT_MAX
         expired = [
             worker.node_id
             for index, worker in enumerate(away)
-            if index < surplus or (worker.drain_reason is None and worker.seen_s < now_s - AWAY_MAX_S)
+            if index < surplus or (worker.drain_reason is None and worker.seen_utc < now_utc - AWAY_MAX_S)
         ]
         self._forget(expired, now)
 

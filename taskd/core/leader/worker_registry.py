@@ -58,13 +58,13 @@ class KnownWorker:
         self.adoptable: frozenset[AttemptKey] = frozenset()  # from its last Register
         self.used: dict[str, int] = {}
         self.runs_sent = 0  # Run messages sent since the worker registered
-        self.seen_s = 0.0  # when the worker was last connected, UTC
-        self.reported_s = 0.0  # when the worker last reported the end of attempts, UTC
-        self.advanced_s = 0.0  # when a task last took a free slot there, or left a slot, UTC
-        self.last_end_s = 0.0  # when the last attempt that has run there ended, by the worker's clock
+        self.seen_utc = 0.0  # when the worker was last connected
+        self.reported_utc = 0.0  # when the worker last reported the end of attempts
+        self.advanced_utc = 0.0  # when a task last took a free slot there, or left a slot
+        self.last_end_utc = 0.0  # when the last attempt that has run there ended, by the worker's clock
         self.sole_task: Task | None = None  # an assigned task that needs the whole machine
         self.has_stopped = False  # whether the worker disconnected in an orderly way
-        self.excused_until_s = 0.0  # from the last offer, which a later leader does not know
+        self.excused_until_utc = 0.0  # from the last offer, which a later leader does not know
         self.usage: Usage | None = None  # the measured usage of the worker's machine; only for display
         self._share = 0  # one slot's share of the cpus; a task that asks for no cpus takes this amount
         self._with_more_cpus: set[bytes] = set()  # the ids of the tasks that the worker had when its cpus last shrank
@@ -72,20 +72,20 @@ class KnownWorker:
         self._grown = registry.grown
         self._policy = registry.policy
 
-    def arrives(self, info: NodeInfo, offer: Offer, now_s: float) -> None:
+    def arrives(self, info: NodeInfo, offer: Offer, now_utc: float) -> None:
         """Note that the worker has registered, on a new or an existing connection."""
         self.info = info
         self.name = info.name
         self.is_connected = True
         self.runs_sent = 0
-        self.seen_s = now_s
+        self.seen_utc = now_utc
         self.has_stopped = False
         self.takes(offer)
 
-    def leaves(self, now_s: float, *, has_stopped: bool) -> None:
+    def leaves(self, now_utc: float, *, has_stopped: bool) -> None:
         """Note that the connection has closed. The worker's attempts stay counted until they are declared lost."""
         self.is_connected = False
-        self.seen_s = now_s
+        self.seen_utc = now_utc
         self.has_stopped = has_stopped
         self.usage = None
         self._policy.totals = {}
@@ -101,7 +101,7 @@ class KnownWorker:
         share_before = self._share
         offer = bounded(offer)
         self.offer = offer
-        self.excused_until_s = offer.excused_until_s
+        self.excused_until_utc = offer.excused_until_utc
         self.has_new_offer = True
         self._policy.totals = {}
         self._grown[self.node_id] = self
@@ -463,6 +463,6 @@ class WorkerRegistry:
         """Remember a worker from before the restart."""
         worker = self.known(row.node_id, row.name)
         worker.drain(row.drain_reason)  # Another leader may have resumed the worker, so placement must look again.
-        worker.seen_s = row.seen_s
+        worker.seen_utc = row.seen_utc
         worker.has_stopped = row.has_stopped
-        worker.excused_until_s = row.excused_until_s
+        worker.excused_until_utc = row.excused_until_utc

@@ -57,8 +57,8 @@ def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
         current = max(still_open, key=lambda attempt: (attempt.term.rank(), attempt.lsn), default=None)
         attempts = _closed_but(attempts, current)
         attempts.sort(key=lambda attempt: (attempt is current, _token(attempt)))
-        due_s = max(one.due_s, other.due_s) if current is None else 0.0
-        record = Record(attempts, cancel_wanted, due_s, "", accepted, decided=None)
+        due_utc = max(one.due_utc, other.due_utc) if current is None else 0.0
+        record = Record(attempts, cancel_wanted, due_utc, "", accepted, decided=None)
         state = int(_open_state(record, current, max(mine.state, theirs.state)))
         finished_s = 0.0
     record.cancelled_by = max(one.cancelled_by, other.cancelled_by)
@@ -90,8 +90,8 @@ def _open_state(record: Record, current: Attempt | None, further: int) -> TaskSt
     if current is not None:
         if record.cancel_wanted:
             return TaskState.CANCELLING
-        return TaskState.RUNNING if current.started_s else TaskState.ASSIGNED
-    if record.due_s:
+        return TaskState.RUNNING if current.started_utc else TaskState.ASSIGNED
+    if record.due_utc:
         return TaskState.RETRYING if record.attempts else TaskState.SCHEDULED
     # Without attempts, one version may still wait for other tasks, or the task is an array.
     return TaskState.QUEUED if record.attempts else TaskState(further)
@@ -120,8 +120,8 @@ def _join_attempt(one: Attempt, other: Attempt) -> Attempt:
     return replace(
         max(one, other, key=_progress),
         worker=max(one.worker, other.worker),
-        dispatched_s=max(one.dispatched_s, other.dispatched_s),
-        started_s=max(one.started_s, other.started_s),
+        dispatched_utc=max(one.dispatched_utc, other.dispatched_utc),
+        started_utc=max(one.started_utc, other.started_utc),
         signature=max(one.signature, other.signature),
         origin=join_origins(one.origin, other.origin),
         copies=join_copies((*one.copies, *other.copies)),
@@ -135,7 +135,7 @@ def _progress(attempt: Attempt) -> tuple[object, ...]:
     the worker, and ranks above all of these."""
     outcome = attempt.outcome
     has_ended = outcome not in (None, Outcome.LOST)
-    end = () if outcome is None else (-int(outcome), attempt.ended_s, attempt.report, attempt.reason)
+    end = () if outcome is None else (-int(outcome), attempt.ended_utc, attempt.report, attempt.reason)
     return has_ended, attempt.adoptions, end
 
 
@@ -148,7 +148,12 @@ def _closed_but(attempts: list[Attempt], current: Attempt | None) -> list[Attemp
         attempt
         if attempt.outcome is not None or attempt is current
         else replace(
-            attempt, ended_s=attempt.dispatched_s, outcome=Outcome.LOST, report=b"", reason=RAN_TWICE, is_surplus=True
+            attempt,
+            ended_utc=attempt.dispatched_utc,
+            outcome=Outcome.LOST,
+            report=b"",
+            reason=RAN_TWICE,
+            is_surplus=True,
         )
         for attempt in attempts
     ]

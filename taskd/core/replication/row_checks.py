@@ -69,7 +69,7 @@ def _times(row: TaskRow, spec: TaskSpec, record: Record) -> tuple[float, ...]:
         row.changed_s,
         row.finished_s,
         spec.submitted_s,
-        spec.not_before_s,
-        spec.deadline_s,
-        record.due_s,
+        spec.not_before_utc,
+        spec.deadline_utc,
+        record.due_utc,
     )

@@ -31,7 +31,7 @@ class Deletion(Struct, frozen=True, array_like=True):
     """Why and when a scheduler has deleted an archive that a listed task may name."""
 
     reason: DeletionReason
-    at_s: float
+    at_utc: float
 
 
 # The archives that are not stored, of those that were looked for. None: no deletion is recorded.

@@ -95,7 +95,7 @@ class _ClassOfSpec(Struct):
 
     constraints: tuple[str, ...] = ()
     resources: dict[str, int] = {}
-    deadline_s: float = 0.0
+    deadline_utc: float = msgspec.field(default=0.0, name="deadline_s")
     origin: str = "scheduler"
     on_lost: str = "retry"
     after: tuple[Condition, ...] = ()
@@ -156,8 +156,8 @@ class BacklogLoader:
         if known.cancel_wanted or known.runs_alone:
             return False
         scheduling_class = _decode_class(spec)
-        if scheduling_class.deadline_s and not known.may_have_begun:
-            self._deadlines += entry_of(scheduling_class.deadline_s, task_id)
+        if scheduling_class.deadline_utc and not known.may_have_begun:
+            self._deadlines += entry_of(scheduling_class.deadline_utc, task_id)
         is_of_array = is_entry(task_id)
         if scheduling_class.after and not is_of_array:
             self._dependents.append(Dependent(task_id, state, scheduling_class.after))
@@ -176,14 +176,14 @@ class BacklogLoader:
             scheduling_class.exclusive,
             scheduling_class.may_give_way,
             scheduling_class.returns_files,
-            bool(scheduling_class.deadline_s),
+            bool(scheduling_class.deadline_utc),
             type != "command" and bool(scheduling_class.env or scheduling_class.cwd or scheduling_class.many),
         )
         if state == _WAITING:
             self._waiting.setdefault(group, WaitingCount(spec, 0)).count += 1
         elif state in _DELAYED:
             delayed = self._delayed.setdefault((state, group), (state, spec, bytearray()))
-            delayed[2].extend(entry_of(known.due_s, task_id))
+            delayed[2].extend(entry_of(known.due_utc, task_id))
         else:
             ready = self._ready.setdefault((priority, group), (spec, bytearray()))
             ready[1].extend(entry_of(submitted_s, task_id))

@@ -54,25 +54,25 @@ def bounded_end(ended: AttemptEnded) -> AttemptEnded:
     A report that is out of bounds gets an error that says so. An attempt that loses its result in this way has failed.
     """
     substitute = _substitute(ended.report)
-    has_times = 0.0 <= ended.started_s <= MOMENT_MAX and 0.0 <= ended.ended_s <= MOMENT_MAX
+    has_times = 0.0 <= ended.started_utc <= MOMENT_MAX and 0.0 <= ended.ended_utc <= MOMENT_MAX
     if substitute is None and has_times and ended.outcome in _OUTCOMES:
         return ended
     outcome = ended.outcome if ended.outcome in _OUTCOMES else Outcome.EXCEPTION
     if substitute is not None and outcome == Outcome.OK:
         outcome = Outcome.EXCEPTION
     report = ended.report if substitute is None else substitute
-    return AttemptEnded(ended.key, outcome, _moment(ended.started_s), _moment(ended.ended_s), report)
+    return AttemptEnded(ended.key, outcome, _moment(ended.started_utc), _moment(ended.ended_utc), report)
 
 
 def bounded_start(started: AttemptStarted) -> AttemptStarted:
     """The start or the progress of an attempt in a form that every node accepts."""
     progress = started.progress.bounded() if started.progress is not None else None
-    return AttemptStarted(started.key, _moment(started.started_s), progress, started.copies, started.memory_bytes)
+    return AttemptStarted(started.key, _moment(started.started_utc), progress, started.copies, started.memory_bytes)
 
 
-def _moment(time_s: float) -> float:
+def _moment(time_utc: float) -> float:
     """A time that messages can carry. Any other value becomes 0, which means that the time is unknown."""
-    return time_s if 0.0 <= time_s <= MOMENT_MAX else 0.0
+    return time_utc if 0.0 <= time_utc <= MOMENT_MAX else 0.0
 
 
 def _substitute(data: bytes) -> bytes | None:

@@ -129,18 +129,18 @@ def after_repairs(state: ResumeState, repairs: Mapping[str, int]) -> ResumeState
 def _after_attempt(before: ResumeState, fence: str, attempt: Attempt, *, was_cancelled: bool) -> ResumeState:
     is_lost = attempt.outcome is Outcome.LOST
     if attempt.origin is None:  # After a loss, only its worker knows whether the command has started.
-        return _with_directory(before, UsedDirectory(fence, attempt.dispatched_s, is_lost)) if is_lost else before
+        return _with_directory(before, UsedDirectory(fence, attempt.dispatched_utc, is_lost)) if is_lost else before
     start = _at_start(before, attempt.origin)
     own = [KeptCopy(copy, start.work_s + copy.ran_s) for copy in reversed(attempt.copies)]
     state = replace(start, work_s=start.work_s + _run_time_s(attempt))
     if own:
         state = replace(state, newest=own[0], directories=())
-        copied_s = own[0].copy.taken_s
+        copied_utc = own[0].copy.taken_utc
     else:
         uncopied_s = start.work_s - start.copied_work_s
-        copied_s = attempt.started_s - uncopied_s
+        copied_utc = attempt.started_utc - uncopied_s
     state = _with_older_copies(state, own, attempt, was_cancelled=was_cancelled)
-    directory = UsedDirectory(fence, copied_s, is_lost, state.is_repaired)
+    directory = UsedDirectory(fence, copied_utc, is_lost, state.is_repaired)
     has_only_state = state.fallback is None and _is_far_ahead_of_copy(attempt, directory)
     return replace(_with_directory(state, directory), only_on=attempt.worker if has_only_state else 0)
 
@@ -181,7 +181,7 @@ def _run_time_s(attempt: Attempt) -> float:
     until_copy_s = attempt.copies[-1].ran_s if attempt.copies else 0.0
     if attempt.outcome in (None, Outcome.LOST) or _has_final_copy(attempt):
         return until_copy_s
-    return max(until_copy_s, attempt.ended_s - attempt.started_s)
+    return max(until_copy_s, attempt.ended_utc - attempt.started_utc)
 
 
 def _has_final_copy(attempt: Attempt) -> bool:
@@ -195,7 +195,7 @@ def _is_far_ahead_of_copy(attempt: Attempt, directory: UsedDirectory) -> bool:
     left = decode_report(attempt.report).left
     if left is not None and left.is_lost:
         return False
-    return directory.is_repaired or not directory.is_lost or attempt.ended_s - directory.copied_s > RECENT_S
+    return directory.is_repaired or not directory.is_lost or attempt.ended_utc - directory.copied_utc > RECENT_S
 
 
 def _with_directory(state: ResumeState, directory: UsedDirectory) -> ResumeState:
@@ -228,8 +228,8 @@ def earlier_run_s(spec: TaskSpec, attempts: Sequence[Attempt]) -> float:
     """The total run time of the earlier attempts of a task that resumes; 0 for any other task."""
     if len(attempts) <= 1 or not spec.resumes:
         return 0.0
-    continued = (it for it in attempts[:-1] if it.started_s and not it.is_surplus)
-    return sum((max(0.0, it.ended_s - it.started_s) for it in continued), 0.0)
+    continued = (it for it in attempts[:-1] if it.started_utc and not it.is_surplus)
+    return sum((max(0.0, it.ended_utc - it.started_utc) for it in continued), 0.0)
 
 
 def is_settled(copy: CopyId, attempts: Sequence[Attempt]) -> bool:

@@ -262,7 +262,7 @@ class ClassQueue:
                 count += packed.count_below(rank[1])
         return count
 
-    def ready_since_s(self) -> float | None:
+    def ready_since_utc(self) -> float | None:
         """Since when the task that has waited longest is ready, UTC. For tasks that are only on disk, this is the time
         of their submission."""
         in_memory = (task.changed_s for task in chain(self._waiting.values(), self._spilled.values()))

@@ -41,13 +41,13 @@ def notability_of(spec: TaskSpec, record: Record, finished_s: float) -> int:
     if spec.is_from_schedule:
         return ORDINARY
     if spec.array is not None:
-        run_s = finished_s - max(spec.submitted_s, spec.not_before_s)
+        run_s = finished_s - max(spec.submitted_s, spec.not_before_utc)
     elif spec.type != "command":
         return ORDINARY
     elif any(_has_files(spec, attempt) for attempt in record.attempts):
         return HAS_FILES
     else:
-        run_s = sum(attempt.ended_s - attempt.started_s for attempt in record.attempts if attempt.started_s)
+        run_s = sum(attempt.ended_utc - attempt.started_utc for attempt in record.attempts if attempt.started_utc)
     # If such a task went first, `taskd fetch NAME` would silently get the files of an older task with its name.
     is_fetched_by_name = bool(spec.name) and spec.returns_files
     return WITHOUT_FILES if run_s >= NOTABLE_RUN_S or is_fetched_by_name else ORDINARY

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-def last_id_of(time_s: float) -> bytes:
+def last_id_of(time_utc: float) -> bytes:
     """The highest id that can have been made until this time."""
-    time_ms = int(min(max(time_s, 0.0) * 1000, (1 << 48) - 1))
+    time_ms = int(min(max(time_utc, 0.0) * 1000, (1 << 48) - 1))
     return time_ms.to_bytes(6) + b"\xff" * 10

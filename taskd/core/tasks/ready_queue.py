@@ -38,7 +38,7 @@ class ReadyQueue:
         self.stuck: dict[ClassQueue, None] = {}
         self.to_refill: dict[ClassQueue, None] = {}  # queues that need their next page
         self.to_evict: dict[ClassQueue, None] = {}  # queues with tasks that can be evicted
-        self.kept_until_s: float | None = None  # UTC; until then tasks that must not run twice are kept back
+        self.kept_until_utc: float | None = None  # UTC; until then tasks that must not run twice are kept back
         # Parked class queues, by the queue or limit that stops them.
         self.parked: dict[Cap, dict[ClassQueue, None]] = {}
         # The lowest load limit at which a class queue found no capacity. That queue would starve if other classes were
@@ -204,13 +204,13 @@ class ReadyQueue:
         self._look_at(class_queue)
         return came
 
-    def oldest_s(self) -> dict[str, float]:
+    def oldest_utc(self) -> dict[str, float]:
         """For each queue, since when the task that has waited longest is ready, UTC."""
         oldest: dict[str, float] = {}
         for class_queue in self.class_queues():
             queue = class_queue.scheduling_class.queue
-            if (since_s := class_queue.ready_since_s()) is not None:
-                oldest[queue] = min(since_s, oldest.get(queue, since_s))
+            if (since_utc := class_queue.ready_since_utc()) is not None:
+                oldest[queue] = min(since_utc, oldest.get(queue, since_utc))
         return oldest
 
     # -- Capacity ------------------------------------------------------------------------------------------------------
@@ -250,7 +250,7 @@ class ReadyQueue:
 
     def is_kept_back(self, scheduling_class: SchedulingClass) -> bool:
         """Whether tasks of this class are kept back, because they may have run and must not run twice."""
-        return self.kept_until_s is not None and scheduling_class.runs_once
+        return self.kept_until_utc is not None and scheduling_class.runs_once
 
     def ask_all_again(self) -> None:
         """Make all stuck class queues fresh, because the conditions of placement have changed."""

@@ -27,25 +27,25 @@ def failures(record: Record) -> int:
     return sum(1 for attempt in record.attempts if is_failure(attempt.outcome))
 
 
-def forgives_unavailable(spec: TaskSpec, record: Record, now_s: float) -> bool:
+def forgives_unavailable(spec: TaskSpec, record: Record, now_utc: float) -> bool:
     """Whether a 503 gives this task back without using a retry."""
-    return spec.on_lost != "fail" and _unavailable_for_s(record, now_s) < UNAVAILABLE_S_MAX
+    return spec.on_lost != "fail" and _unavailable_for_s(record, now_utc) < UNAVAILABLE_S_MAX
 
 
-def unavailable_delay_s(record: Record, now_s: float) -> float:
+def unavailable_delay_s(record: Record, now_utc: float) -> float:
     """Seconds to wait after a 503: as long as the task has been getting 503, so the delays double. A longer
     `Retry-After` wins, up to the end of UNAVAILABLE_S_MAX."""
-    elapsed_s = _unavailable_for_s(record, now_s)
+    elapsed_s = _unavailable_for_s(record, now_utc)
     wanted_s = decode_report(record.attempts[-1].report).retry_after_s or 0.0
     delay_s = max(wanted_s, min(elapsed_s, UNAVAILABLE_DELAY_S_MAX))
     return min(delay_s, UNAVAILABLE_S_MAX - elapsed_s)
 
 
-def _unavailable_for_s(record: Record, now_s: float) -> float:
+def _unavailable_for_s(record: Record, now_utc: float) -> float:
     """The time since the first attempt that got a 503 was handed out; 0 if there is none."""
     for attempt in record.attempts:
         if attempt.outcome is Outcome.UNAVAILABLE:
-            return max(0.0, now_s - attempt.dispatched_s)
+            return max(0.0, now_utc - attempt.dispatched_utc)
     return 0.0
 
 
@@ -60,7 +60,7 @@ def losses(attempts: Sequence[Attempt]) -> int:
     an attempt that crashes the worker before its start is reported looks the same, so ten of these count as one.
     Attempts that were given up because another leader also handed out the task do not count."""
     lost = [attempt for attempt in attempts if attempt.outcome is Outcome.LOST and not attempt.is_surplus]
-    begun = sum(1 for attempt in lost if attempt.started_s)
+    begun = sum(1 for attempt in lost if attempt.started_utc)
     return begun + (len(lost) - begun) // UNSTARTED_PER_LOSS
 
 

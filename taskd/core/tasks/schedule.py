@@ -32,7 +32,8 @@ class Access(Struct, frozen=True, omit_defaults=True):
 class Schedule(Struct, frozen=True, omit_defaults=True):
     """Which tasks start at which times. Stored as JSON in the value of a metadata row."""
 
-    since_s: int  # When the schedule was added, changed or resumed, UTC. Runs start only after this time.
+    # When the schedule was added, changed or resumed. Runs start only after this time.
+    since_utc: int = msgspec.field(name="since_s")
     tasks: msgspec.Raw  # the body of a POST /v1/tasks
     cron: str = ""
     every_s: int = 0
@@ -40,20 +41,20 @@ class Schedule(Struct, frozen=True, omit_defaults=True):
     missed: Literal["last", "none"] = "last"
     overlap: Literal["skip", "allow"] = "skip"
     paused: bool = False
-    ran_s: float = 0.0  # the time of the last run before `since_s`
+    ran_utc: float = msgspec.field(default=0.0, name="ran_s")  # the time of the last run before `since_utc`
     origin: Role = "scheduler"  # the least trusted origin of all requests that have changed it
     access: Access | None = None
     paused_because: str = ""  # why the leader has paused the schedule; otherwise empty
 
-    def is_in_future(self, dealt_s: float, now_s: float) -> bool:
-        """Whether the schedule cannot run because a clock was ahead. `dealt_s` is the time of the last run that started
-        or was left out."""
-        return max(self.since_s, dealt_s) > now_s + CLOCK_SLACK_S
+    def is_in_future(self, dealt_utc: float, now_utc: float) -> bool:
+        """Whether the schedule cannot run because a clock was ahead. `dealt_utc` is the time of the last run that
+        started or was left out."""
+        return max(self.since_utc, dealt_utc) > now_utc + CLOCK_SLACK_S
 
-    def next_after(self, moment_s: float, find: NextAfter) -> float | None:
+    def next_after(self, moment_utc: float, find: NextAfter) -> float | None:
         if self.cron:
-            return find(self.cron, self.zone, moment_s)
-        return self.since_s + (int(moment_s - self.since_s) // self.every_s + 1) * float(self.every_s)
+            return find(self.cron, self.zone, moment_utc)
+        return self.since_utc + (int(moment_utc - self.since_utc) // self.every_s + 1) * float(self.every_s)
 
 
 class ScheduledRun(Struct, frozen=True):
@@ -62,8 +63,8 @@ class ScheduledRun(Struct, frozen=True):
     owner: str
     name: str
     commit_id: CommitId  # the commit id of the schedule's row
-    at_s: float
-    last_s: float = 0.0  # the time of the previous run; 0 for none
+    at_utc: float
+    last_utc: float = 0.0  # the time of the previous run; 0 for none
     is_due: bool = True
 
 

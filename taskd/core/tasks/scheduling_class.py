@@ -27,14 +27,14 @@ def class_key(spec: TaskSpec) -> SchedulingClassKey:
     """A value that is equal for all tasks of one scheduling class."""
     runs_once = spec.on_lost == "fail"
     is_alone = spec.type != "command" and needs_own_process(spec)  # Commands never share a process.
-    has_rules = spec.resources or spec.constraints or spec.limits or spec.parent or spec.deadline_s
+    has_rules = spec.resources or spec.constraints or spec.limits or spec.parent or spec.deadline_utc
     has_files = spec.files is not None and (spec.resumes or spec.returns_files)
     if not (has_rules or runs_once or is_alone or has_files or spec.origin != "scheduler"):
         return (spec.owner, (), spec.type, spec.queue, (), (), ())  # Most tasks ask for nothing special.
     limits = tuple(sorted(spec.limits.items())) if spec.limits else ()
     needs = tuple(spec.resources.items())
     by_files = (spec.resumes and spec.may_start_again, spec.returns_files)
-    others = (spec.origin, runs_once, bool(spec.parent), spec.exclusive, is_alone, bool(spec.deadline_s), by_files)
+    others = (spec.origin, runs_once, bool(spec.parent), spec.exclusive, is_alone, bool(spec.deadline_utc), by_files)
     return (spec.owner, limits, spec.type, spec.queue, spec.constraints, needs, others)
 
 
@@ -95,7 +95,7 @@ class SchedulingClass:
         self.constraints: tuple[Constraint, ...] = tuple(parse(text) for text in spec.constraints)
         self.runs_once = spec.on_lost == "fail"
         self.may_give_way = spec.resumes and spec.may_start_again
-        self.has_deadline = bool(spec.deadline_s)
+        self.has_deadline = bool(spec.deadline_utc)
         self.has_parent = bool(spec.parent)
         self.has_slow_results = False  # The last task that left its slot still had files to deliver.
         self.mean_s: float | None = None  # the recent mean duration of tasks of this class; None while unknown

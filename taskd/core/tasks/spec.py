@@ -169,7 +169,7 @@ class UsedDirectory(Struct, frozen=True, array_like=True, gc=False):
     """The directory of an attempt, which its worker may still have."""
 
     fence: str  # the fencing token of the attempt
-    copied_s: float  # By that worker's clock: the newest copy has as much work as the attempt had done by this time.
+    copied_utc: float  # By that worker's clock: the newest copy has as much work as the attempt had done by this time.
     is_lost: bool  # The attempt was lost, perhaps by a power cut.
     is_repaired: bool = False  # It may have changes by `taskd exec` that no copy has.
 
@@ -378,8 +378,9 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     resources: dict[str, int] = {}
     constraints: tuple[str, ...] = ()
     # When to run.
-    not_before_s: float = 0.0
-    deadline_s: float = 0.0  # the task must have started by this time; 0: no deadline
+    not_before_utc: float = msgspec.field(default=0.0, name="not_before_s")
+    # the task must have started by this time; 0: no deadline
+    deadline_utc: float = msgspec.field(default=0.0, name="deadline_s")
     timeout_s: float = 0.0  # the time limit of one attempt; 0: no limit
     grace_s: float = 5.0  # the time between TERM and KILL
     # Retries.
@@ -527,9 +528,9 @@ class Attempt(Struct, array_like=True, gc=False):
     term: Term
     lsn: int
     worker: int  # node id
-    dispatched_s: float
-    started_s: float = 0.0
-    ended_s: float = 0.0
+    dispatched_utc: float
+    started_utc: float = 0.0
+    ended_utc: float = 0.0
     outcome: Outcome | None = None
     report: bytes = b""  # msgpack of a Report
     reason: str = ""  # why the attempt was lost, in words
@@ -546,9 +547,9 @@ class Attempt(Struct, array_like=True, gc=False):
         return AttemptKey(task_id, self.number, self.term, self.lsn, self.signature)
 
     @classmethod
-    def of(cls, key: AttemptKey, worker: int, dispatched_s: float) -> Attempt:
+    def of(cls, key: AttemptKey, worker: int, dispatched_utc: float) -> Attempt:
         """The record of an attempt that another leader has made."""
-        return cls(key.number, key.term, key.lsn, worker, dispatched_s, signature=key.signature)
+        return cls(key.number, key.term, key.lsn, worker, dispatched_utc, signature=key.signature)
 
     @property
     def is_presumed_lost(self) -> bool:
@@ -558,14 +559,14 @@ class Attempt(Struct, array_like=True, gc=False):
     @property
     def has_begun(self) -> bool:
         """Whether the attempt is known to have started, or has failed in its start."""
-        return self.outcome is Outcome.SPAWN_FAILED or (self.started_s > 0 and self.may_have_begun)
+        return self.outcome is Outcome.SPAWN_FAILED or (self.started_utc > 0 and self.may_have_begun)
 
     @property
     def may_have_begun(self) -> bool:
         """Whether the attempt has started or may have started. False if it was given back without starting."""
         if self.outcome is Outcome.RETURNED:
-            return False  # Its `started_s` is when its setup began.
-        return self.started_s > 0 or self.outcome is not Outcome.PREEMPTED
+            return False  # Its `started_utc` is when its setup began.
+        return self.started_utc > 0 or self.outcome is not Outcome.PREEMPTED
 
 
 # Why a task has ended, for programs. dependency: a task that it waited for has ended otherwise than it had to.
@@ -579,7 +580,7 @@ class Record(Struct, array_like=True, gc=False):
 
     attempts: list[Attempt]
     cancel_wanted: bool = False
-    due_s: float = 0.0  # when a SCHEDULED or RETRYING task becomes ready
+    due_utc: float = 0.0  # when a SCHEDULED or RETRYING task becomes ready
     reason: str = ""  # why the task ended, if its attempts do not show that
     # The commit that accepted the task. A scheduler that has this commit but no row has purged the task.
     accepted: CommitId | None = None
@@ -602,7 +603,7 @@ class Record(Struct, array_like=True, gc=False):
     @property
     def restarts(self) -> int:
         """How many attempts before the last one have started."""
-        return sum(1 for attempt in self.attempts[:-1] if attempt.started_s and attempt.may_have_begun)
+        return sum(1 for attempt in self.attempts[:-1] if attempt.started_utc and attempt.may_have_begun)
 
 
 RAN_TWICE = "it was handed out twice while the cluster was divided"

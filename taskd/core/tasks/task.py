@@ -44,7 +44,7 @@ class Task:
         "spec",
         "spec_bytes",
         "state",
-        "unreachable_since_s",
+        "unreachable_since_utc",
     )
 
     def __init__(self, id: bytes, spec: TaskSpec, spec_bytes: bytes, state: TaskState, record: Record) -> None:
@@ -65,7 +65,7 @@ class Task:
         self.retried_as = b""  # the id of the newest manual retry of this task
         self.notability = 0  # see history.py
         self.measured_bytes = 0  # the recent peak of the open attempt, if it is notable and not reserved; never stored
-        self.unreachable_since_s = 0.0  # when the leader lost contact with the open attempt, or 0; never stored
+        self.unreachable_since_utc = 0.0  # when the leader lost contact with the open attempt, or 0; never stored
 
     @property
     def needs_whole_machine(self) -> bool:
@@ -77,16 +77,16 @@ class Task:
         """Why the open attempt has to give way; empty if it need not."""
         return self.record.attempts[-1].stopped_because if self.key is not None else ""
 
-    def move(self, state: TaskState, now_s: float) -> None:
-        """Change the state, at UTC `now_s`. Raises IllegalTransition if TRANSITIONS does not allow the change."""
+    def move(self, state: TaskState, now_utc: float) -> None:
+        """Change the state, at UTC `now_utc`. Raises IllegalTransition if TRANSITIONS does not allow the change."""
         if state not in TRANSITIONS[self.state]:
             # The error names only the attempt numbers, because logs must not hold output or secrets.
             numbers = [attempt.number for attempt in self.record.attempts]
             raise IllegalTransition(f"task {self.id.hex()}: {self.state.name} -> {state.name}, attempts {numbers}")
         self.state = state
-        self.changed_s = now_s
+        self.changed_s = now_utc
         if state >= SUCCEEDED:
-            self.finished_s = now_s
+            self.finished_s = now_utc
 
     def update_from(self, merged: Task) -> None:
         """Take all stored fields from the result of a merge. TRANSITIONS does not apply to this change of state."""
@@ -97,7 +97,7 @@ class Task:
         self.state = merged.state
         self.record = merged.record
         if merged.key != self.key:
-            self.unreachable_since_s = 0.0
+            self.unreachable_since_utc = 0.0
         self.key = merged.key
         self.changed_s = merged.changed_s
         self.finished_s = merged.finished_s

@@ -39,8 +39,8 @@ class TaskTimers:
 
     # -- Of tasks in memory --------------------------------------------------------------------------------------------
 
-    def set(self, kind: Due, task_id: bytes, due_s: float) -> None:
-        self._near[kind].set(task_id, due_s)
+    def set(self, kind: Due, task_id: bytes, due_utc: float) -> None:
+        self._near[kind].set(task_id, due_utc)
 
     def clear(self, kind: Due, task_id: bytes) -> None:
         """Remove a timer, if it exists."""
@@ -49,22 +49,22 @@ class TaskTimers:
     def next(self) -> float | None:
         """When something is due next, UTC."""
         near = self._near
-        due_s = earliest(near[READY].next(), near[TOO_LATE].next())
+        due_utc = earliest(near[READY].next(), near[TOO_LATE].next())
         if self.has_far and not self._coming:
-            due_s = earliest(due_s, *(due_of(entry)[0] for far in self._far.values() if (entry := far.first())))
-        return due_s
+            due_utc = earliest(due_utc, *(due_of(entry)[0] for far in self._far.values() if (entry := far.first())))
+        return due_utc
 
-    def pop_due(self, now_s: float) -> list[tuple[Due, bytes]]:
+    def pop_due(self, now_utc: float) -> list[tuple[Due, bytes]]:
         """Remove and return the near timers that are due, READY timers first. At most one page."""
         due: list[tuple[Due, bytes]] = []
         for kind, near in self._near.items():
-            due += [(kind, task_id) for task_id in near.pop_due(now_s, PAGE_TASKS - len(due))]
+            due += [(kind, task_id) for task_id in near.pop_due(now_utc, PAGE_TASKS - len(due))]
         return due
 
-    def has_due(self, now_s: float) -> bool:
+    def has_due(self, now_utc: float) -> bool:
         """Whether a near timer is due."""
-        due_s = earliest(*(near.next() for near in self._near.values()))
-        return due_s is not None and due_s <= now_s
+        due_utc = earliest(*(near.next() for near in self._near.values()))
+        return due_utc is not None and due_utc <= now_utc
 
     # -- Of tasks only on disk -----------------------------------------------------------------------------------------
 
@@ -84,30 +84,30 @@ class TaskTimers:
         near = self._near[READY]
         far = self._far[READY]
         evicted = []
-        for task_id, due_s in near.latest(len(near) - self._window // 2):
+        for task_id, due_utc in near.latest(len(near) - self._window // 2):
             if is_durable(task_id):
                 near.clear(task_id)
-                far.add(entry_of(due_s, task_id))
+                far.add(entry_of(due_utc, task_id))
                 self.evict(task_id)
                 evicted.append(task_id)
         return evicted
 
     def evict(self, task_id: bytes) -> None:
         """Make the deadline of an evicted task a far timer."""
-        due_s = self._near[TOO_LATE].get(task_id)
-        if due_s is not None:
+        due_utc = self._near[TOO_LATE].get(task_id)
+        if due_utc is not None:
             self._near[TOO_LATE].clear(task_id)
-            self._far[TOO_LATE].add(entry_of(due_s, task_id))
+            self._far[TOO_LATE].add(entry_of(due_utc, task_id))
 
-    def load_back(self, kind: Due, task_id: bytes, due_s: float) -> bool:
+    def load_back(self, kind: Due, task_id: bytes, due_utc: float) -> bool:
         """Remove the far timer of a task that is loaded into memory. Returns whether the timer existed."""
-        return self.came(kind, task_id) or self._far[kind].discard(entry_of(due_s, task_id))
+        return self.came(kind, task_id) or self._far[kind].discard(entry_of(due_utc, task_id))
 
-    def take_far(self, now_s: float) -> list[tuple[Due, bytes]]:
+    def take_far(self, now_utc: float) -> list[tuple[Due, bytes]]:
         """The far timers that are due, so that their tasks can be read. Empty while a read is in progress."""
         if self._coming:
             return []
-        later = entry_of(now_s, b"\xff" * ID_BYTES)  # `later` sorts after all entries with the time `now_s`.
+        later = entry_of(now_utc, b"\xff" * ID_BYTES)  # `later` sorts after all entries with the time `now_utc`.
         for kind, far in self._far.items():
             count = min(far.count_below(later), max(1, self._window // 2), PAGE_TASKS)
             self._coming.update(((kind, due_of(entry)[1]), None) for entry in far.take(count))

@@ -28,7 +28,7 @@ class BegunAttempt(Struct, eq=False):
     spec: TaskSpec
     allocation: Allocation
     begun: float  # monotonic; when the attempt was passed to the runner
-    started_s: float = 0.0
+    started_utc: float = 0.0
     terminated_at: float = math.inf  # monotonic; when TERM was first sent
     progress: AttemptProgress | None = None
     copies: CopyStatus | None = None
@@ -45,12 +45,12 @@ class BegunAttempt(Struct, eq=False):
         """What the worker does for this attempt; empty while the task's code runs."""
         if self.progress is not None:
             return self.progress.phase
-        return "" if self.started_s else "starting"
+        return "" if self.started_utc else "starting"
 
     @property
     def may_be_queued(self) -> bool:
         """Whether this may be a call that waits behind others in a handler's process."""
-        return not self.started_s and self.spec.type not in BUILT_IN_TYPES
+        return not self.started_utc and self.spec.type not in BUILT_IN_TYPES
 
     @property
     def is_in_setup(self) -> bool:
@@ -103,9 +103,9 @@ class BegunAttempt(Struct, eq=False):
         if self.stalled_in is None or ended.outcome == Outcome.LOST:
             return ended
         # The task's code may have started just before our signal. A runner reports that no later than the end.
-        has_started = not self.is_in_setup or (ended.started_s > 0 and not self.started_s)
+        has_started = not self.is_in_setup or (ended.started_utc > 0 and not self.started_utc)
         if has_started:
             return replace(ended, outcome=Outcome.PREEMPTED)
         text = f"no progress for {self.stalled_in.idle_s} s while the worker {self.stalled_in.text}"
         report = encode(Report(error=ErrorInfo("NoProgress", text)))
-        return replace(ended, outcome=Outcome.RETURNED, started_s=0.0, report=report)
+        return replace(ended, outcome=Outcome.RETURNED, started_utc=0.0, report=report)

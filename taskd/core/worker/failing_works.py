@@ -20,16 +20,16 @@ _OK = Outcome.OK  # Looked up once, because that is slow.
 class _Failures:
     def __init__(self) -> None:
         self.in_a_row = 0
-        self.first_s = 0.0  # when the first of that row started, UTC
+        self.first_utc = 0.0  # when the first of that row started
         self.bad_inputs = BadInputs()
 
     def add_failure(self, ended: AttemptEnded) -> None:
         if not self.in_a_row:
-            self.first_s = ended.started_s or ended.ended_s
+            self.first_utc = ended.started_utc or ended.ended_utc
         self.in_a_row += 1
 
     def add_success(self, ended: AttemptEnded) -> None:
-        if self.in_a_row and ended.started_s < self.first_s and not self.bad_inputs.count:
+        if self.in_a_row and ended.started_utc < self.first_utc and not self.bad_inputs.count:
             return  # The attempt may have started before the worker broke.
         self.bad_inputs.add_success(self.in_a_row)
         self.in_a_row = 0

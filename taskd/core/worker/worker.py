@@ -108,7 +108,7 @@ class Worker:
         for held in event.held:
             if held.key not in self._unacknowledged:
                 self._running[held.key] = BegunAttempt(
-                    held.spec, self._run_queue.resume(held.spec), now, held.started_s
+                    held.spec, self._run_queue.resume(held.spec), now, held.started_utc
                 )
                 self._timers.set("idle", now + IDLE_CHECK_S)
         report = encode(Report(error=ErrorInfo(WORKER_RESTARTED, "the worker ended while the task ran")))
@@ -164,7 +164,7 @@ class Worker:
             return
         self._registered = True
         self._runs_seen = 0
-        self._send_started([key for key, running in self._running.items() if running.started_s or running.progress])
+        self._send_started([key for key, running in self._running.items() if running.started_utc or running.progress])
         self._send_usage()
         self._batch.forget()
         fresh = {ended.key for ended in self._ended}  # These are sent at the end of the turn.
@@ -217,7 +217,7 @@ class Worker:
         if self._keeps_tasks:
             return replace(self.offer, slots=0, closed="restarting", closed_by="restart")
         if self.is_stopping:
-            return replace(NOTHING_OFFERED, excused_until_s=self.offer.excused_until_s)
+            return replace(NOTHING_OFFERED, excused_until_utc=self.offer.excused_until_utc)
         return self.offer
 
     def _obeys(self, sender: int, term: msg.Term) -> bool:
@@ -319,13 +319,13 @@ class Worker:
             if running is None:
                 continue
             was_in_setup = running.is_in_setup
-            is_new = not running.started_s and started.started_s > 0
+            is_new = not running.started_utc and started.started_utc > 0
             if started.progress is not None:
                 self._advance(started.key, running, started.progress, now)
             elif is_new and running.progress is not None:
                 running.advance(msg.NO_PROGRESS, now)  # The phases before the start are over.
             if is_new:
-                running.started_s = started.started_s
+                running.started_utc = started.started_utc
                 self._unreported[started.key] = None
             if started.copies not in (None, running.copies) or started.memory_bytes not in (0, running.memory_bytes):
                 running.copies = started.copies or running.copies
@@ -333,7 +333,7 @@ class Worker:
                 if self._registered:
                     self._send_started([started.key])
             # The shim of a command enforces its time limit, even while the worker is down.
-            if not running.spec.timeout_s or running.spec.type == "command" or not running.started_s:
+            if not running.spec.timeout_s or running.spec.type == "command" or not running.started_utc:
                 continue
             if running.is_in_setup:
                 self._limits.clear(("timeout", started.key))
@@ -342,7 +342,7 @@ class Worker:
             elif is_new:
                 # Runners report a start with a short delay. The delay counts as run time, but a step of the clock does
                 # not.
-                ran_s = min(max(0.0, self.utc(now) - started.started_s), now - running.begun)
+                ran_s = min(max(0.0, self.utc(now) - started.started_utc), now - running.begun)
                 self._limits.set(("timeout", started.key), now + running.spec.timeout_s - ran_s)
         for ended in map(bounded_end, event.ended):
             self._on_ended(ended)
@@ -369,8 +369,8 @@ class Worker:
             del self._deliveries[key]
         else:
             self._run_queue.release(running.allocation)
-        if ended.started_s:
-            self._run_queue.ran(running.spec.type, ended.ended_s - ended.started_s)
+        if ended.started_utc:
+            self._run_queue.ran(running.spec.type, ended.ended_utc - ended.started_utc)
         if self._limits:
             self._limits.clear(("timeout", key))
             self._limits.clear(("stop", key))
@@ -568,7 +568,11 @@ class Worker:
         started = [(key, self._running[key]) for key in keys]
         attempts = tuple(
             msg.AttemptStarted(
-                key, running.started_s, running.progress, running.copies if with_copies else None, running.memory_bytes
+                key,
+                running.started_utc,
+                running.progress,
+                running.copies if with_copies else None,
+                running.memory_bytes,
             )
             for key, running in started
         )

@@ -50,7 +50,7 @@ class Backups:
                 f"{needed_bytes >> 20} MiB must be free"
             )
         self._is_busy = True
-        started_s = time.time()
+        started_utc = time.time()
         try:
             made = await (self._snapshot_of_open_files() if self._store.is_removed() else self._snapshot())
             with self._target.open("rb") as file:
@@ -58,7 +58,7 @@ class Backups:
                 node = self._node
                 manifest = Manifest(
                     format=FORMAT,
-                    made=format_instant(started_s),
+                    made=format_instant(started_utc),
                     version=node.version,
                     cluster=self._cluster,
                     node_id=node.node_id,
@@ -68,11 +68,11 @@ class Backups:
                     bytes=made.bytes,
                     sha256=made.sha256,
                 )
-                yield head(manifest, started_s)
+                yield head(manifest, started_utc)
                 while chunk := await asyncio.to_thread(file.read, READ_BYTES):
                     yield chunk
                 yield tail(manifest)
-            log("info", "backup sent", size_bytes=made.bytes, took_s=round(time.time() - started_s, 3))
+            log("info", "backup sent", size_bytes=made.bytes, took_s=round(time.time() - started_utc, 3))
         finally:
             _remove(self._target)
             self._is_busy = False

@@ -34,10 +34,10 @@ async def check(url: str) -> ServerReport:
     store = PostgresStore(url, bytes(16))
     with contextlib.closing(store):
         version = await store.open()
-        started_s = time.perf_counter()
+        started_at = time.perf_counter()
         for _ in range(20):
             heartbeat = await store.look(None)
-        trip_ms = (time.perf_counter() - started_s) / 20 * 1000
+        trip_ms = (time.perf_counter() - started_at) / 20 * 1000
     last_leader = heartbeat.term.node_id if heartbeat.term.epoch else None
     return ServerReport(str(version), last_leader, trip_ms, heartbeat.is_copied)
 

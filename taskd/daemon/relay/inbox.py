@@ -29,7 +29,7 @@ class Incoming:
     def __init__(self, node_id: int, request: msg.Request) -> None:
         self.node_id = node_id
         self.request = request
-        self.started_s = asyncio.get_running_loop().time()
+        self.started_utc = asyncio.get_running_loop().time()
         self.body: bytes | bytearray = request.body  # One buffer, because many tiny parts would need far more memory.
         self.size_bytes = 0
         self.timer: asyncio.TimerHandle | None = None  # while the body is incomplete
@@ -102,7 +102,7 @@ class Inbox:
             )
         while self._size_bytes > BODIES_BYTES_MAX:
             oldest = next(iter(self._unfinished), incoming)
-            age_s = asyncio.get_running_loop().time() - oldest.started_s
+            age_s = asyncio.get_running_loop().time() - oldest.started_utc
             full = Overloaded("the requests that are under way are too large together", advice="try again later")
             if oldest is incoming or age_s < BODY_STALE_S:
                 return full

@@ -64,8 +64,8 @@ class _RelayedRequest:
         self.shell = relay.shell
         self._relay = relay
         self._clock = asyncio.get_running_loop().time
-        self._started_s = self._clock()
-        self._trouble_ends_s: float | None = None
+        self._started_at = self._clock()
+        self._trouble_ends_at: float | None = None
         self._pause_s = PAUSE_FIRST_S
         self._asked: object = None  # the term that was asked last
         self._broken: object = None  # a term that is not asked again
@@ -76,17 +76,17 @@ class _RelayedRequest:
 
     async def answer(self) -> ApiResponse:
         """The answer of this leader or the next one. Raises NoLeader, Unavailable, Stopping."""
-        request = self.request if self._asked is None else shortened(self.request, self._clock() - self._started_s)
+        request = self.request if self._asked is None else shortened(self.request, self._clock() - self._started_at)
         while True:
-            started_s = self._clock()
+            started_at = self._clock()
             self._asked = self._leadership
             response = await self._ask(request) if self._asked != self._broken else None
             if response is not None:
-                self._trouble_ends_s = None  # If a stream breaks later, the time starts again.
+                self._trouble_ends_at = None  # If a stream breaks later, the time starts again.
                 return response
             if self.shell.exited.done():
                 raise Stopping()
-            await self._wait(started_s)
+            await self._wait(started_at)
 
     async def _ask(self, request: ApiRequest) -> ApiResponse | None:
         leader = self.shell.leader
@@ -105,14 +105,14 @@ class _RelayedRequest:
             return None
         return None if says_no_leader(response) else response
 
-    async def _wait(self, started_s: float) -> None:
+    async def _wait(self, started_at: float) -> None:
         """Wait for another leader, or for a moment before the same one is asked again."""
-        now_s = self._clock()
+        now = self._clock()
         # If the request was being answered for a long time, this failure is a new one, and gets the full wait.
-        if self._trouble_ends_s is None or now_s - started_s > LEADER_WAIT_S:
-            self._trouble_ends_s = now_s + LEADER_WAIT_S
+        if self._trouble_ends_at is None or now - started_at > LEADER_WAIT_S:
+            self._trouble_ends_at = now + LEADER_WAIT_S
             self._pause_s = PAUSE_FIRST_S
-        left_s = self._trouble_ends_s - now_s
+        left_s = self._trouble_ends_at - now
         if left_s <= 0:
             raise NoLeader()
         if self._leadership != self._asked:

@@ -73,16 +73,16 @@ class ClusterProblems:
         if self._leads_since is None:
             self._leads_since = monotonic()
         leader = scheduler.leader
-        now_s = self._shell.utc()
+        now_utc = self._shell.utc()
         return [
-            *_deadlocks(leader, now_s),
-            *_idle_reservations(leader, now_s),
-            *(() if self._shell.was_commit_late else _stalled_tasks(leader, now_s)),
+            *_deadlocks(leader, now_utc),
+            *_idle_reservations(leader, now_utc),
+            *(() if self._shell.was_commit_late else _stalled_tasks(leader, now_utc)),
             *_failing_workers(leader),
             *_overdue_copies(leader),
             *_states_on_drained_workers(leader),
             *(_unknown_tasks(leader) if monotonic() >= self._leads_since + RECONNECT_S else ()),
-            *_stuck_schedules(leader, now_s),
+            *_stuck_schedules(leader, now_utc),
         ]
 
     def find(self) -> Iterator[Found]:
@@ -130,22 +130,22 @@ class ClusterProblems:
         """Workers that have left without a goodbye, and schedulers that are away. A drained worker may be in repair."""
         if self._leads_since is None or monotonic() < self._leads_since + RECONNECT_S:
             return
-        seen_s_by_id = {
-            worker.node_id: self._views.seen_s(worker)
+        seen_utc_by_id = {
+            worker.node_id: self._views.seen_utc(worker)
             for worker in scheduler.registry
             if not (worker.is_connected or worker.has_stopped or worker.drain_reason is not None)
         }
         for view in self._views.schedulers():
             if view.replication == "away":
-                seen_s_by_id[view.node_id] = view.seen or 0.0
+                seen_utc_by_id[view.node_id] = view.seen or 0.0
         for node in (self._shell.node.info, *(peer.node for peer in self._peers())):
-            seen_s_by_id.pop(node.node_id, None)
-        names = set(map(self._views.node_name, seen_s_by_id))
+            seen_utc_by_id.pop(node.node_id, None)
+        names = set(map(self._views.node_name, seen_utc_by_id))
         name = shlex.quote(names.pop()) if len(names) == 1 else "NAME"  # Machines with the same advice share a line.
         advice = f"check that machine. If it is gone for good: taskd node forget {name}"
-        for node_id, seen_s in seen_s_by_id.items():
-            if abs(self._shell.utc() - seen_s) >= RECONNECT_S:
-                yield node_id, Problem("node_lost", "not connected", advice, since_s=seen_s)
+        for node_id, seen_utc in seen_utc_by_id.items():
+            if abs(self._shell.utc() - seen_utc) >= RECONNECT_S:
+                yield node_id, Problem("node_lost", "not connected", advice, since_utc=seen_utc)
 
     def _stopped_workers(self, scheduler: Scheduler) -> Iterator[Found]:
         """Workers that were stopped in good order, and have not come back."""
@@ -159,10 +159,10 @@ class ClusterProblems:
         for worker in scheduler.registry:
             if not worker.has_stopped or worker.drain_reason is not None or worker.name in present:
                 continue
-            if self._shell.utc() >= max(worker.seen_s, worker.excused_until_s) + STOPPED_S:
+            if self._shell.utc() >= max(worker.seen_utc, worker.excused_until_utc) + STOPPED_S:
                 yield (
                     worker.node_id,
-                    Problem("node_lost", "stopped, and has not come back", advice, since_s=worker.seen_s),
+                    Problem("node_lost", "stopped, and has not come back", advice, since_utc=worker.seen_utc),
                 )
 
     def _flapping_nodes(self, scheduler: Scheduler) -> Iterator[Found]:
@@ -193,9 +193,9 @@ class ClusterProblems:
                 yield peer.node.node_id, Problem("clock_offset", text, advice)
 
 
-def _deadlocks(leader: Leader, now_s: float) -> Iterator[Found]:
+def _deadlocks(leader: Leader, now_utc: float) -> Iterator[Found]:
     for deadlock in find_deadlocks(leader):
-        if now_s < deadlock.since_s + DEADLOCK_S:
+        if now_utc < deadlock.since_utc + DEADLOCK_S:
             continue
         if deadlock.cap is None:
             cause = f"hold the slots or resources that they need, on {short_list(deadlock.workers, NAMED_MAX)}"
@@ -212,27 +212,27 @@ def _deadlocks(leader: Leader, now_s: float) -> Iterator[Found]:
             "If those tasks wait for them, this is a deadlock"
         )
         advice = f"{remedy}, or cancel one of those tasks: taskd cancel {id_text(deadlock.parents[0])}"
-        yield None, Problem("deadlock", text, advice, subject=deadlock.owner, since_s=deadlock.since_s)
+        yield None, Problem("deadlock", text, advice, subject=deadlock.owner, since_utc=deadlock.since_utc)
 
 
-def _idle_reservations(leader: Leader, now_s: float) -> Iterator[Found]:
-    for idle in idle_reservations(leader, now_s):
+def _idle_reservations(leader: Leader, now_utc: float) -> Iterator[Found]:
+    for idle in idle_reservations(leader, now_utc):
         slots = "a slot stays" if idle.idle_slots == 1 else f"{idle.idle_slots} slots stay"
         text = f"{slots} idle while tasks wait, because this worker is being emptied for a task of {idle.owner}"
         advice = f"wait for the tasks that run there, or cancel them or that task: taskd cancel {id_text(idle.task)}"
-        yield idle.node_id, Problem("idle_reservation", text, advice, since_s=idle.since_s)
+        yield idle.node_id, Problem("idle_reservation", text, advice, since_utc=idle.since_utc)
 
 
-def _stalled_tasks(leader: Leader, now_s: float) -> Iterator[Found]:
+def _stalled_tasks(leader: Leader, now_utc: float) -> Iterator[Found]:
     """One problem for each machine and owner. A full store is the problem of the leader, not of the worker."""
-    for stalled in stalled_tasks(leader, now_s):
+    for stalled in stalled_tasks(leader, now_utc):
         text, remedy = SYMPTOMS[stalled.symptom]
         problem = Problem(
             "no_progress",
             text.format(owner=stalled.owner),
             f"{remedy}. See also: taskd show {id_text(stalled.task)}",
             subject=stalled.owner,
-            since_s=stalled.since_s,
+            since_utc=stalled.since_utc,
             detail=stalled.detail,
             owner=stalled.owner,
         )
@@ -288,10 +288,10 @@ def _unknown_tasks(leader: Leader) -> Iterator[Found]:
             yield worker.node_id, Problem("unknown_tasks", text, advice)
 
 
-def _stuck_schedules(leader: Leader, now_s: float) -> Iterator[Found]:
+def _stuck_schedules(leader: Leader, now_utc: float) -> Iterator[Found]:
     """One problem for each owner, so that one user cannot fill the list. Names of schedules are private."""
     by_owner: dict[str, list[StuckSchedule]] = defaultdict(list)
-    for stuck in leader.schedules.stuck(now_s):
+    for stuck in leader.schedules.stuck(now_utc):
         by_owner[stuck.owner].append(stuck)
     for owner, schedules in sorted(by_owner.items()):
         count = "a schedule" if len(schedules) == 1 else f"{len(schedules):,} schedules"

@@ -79,7 +79,7 @@ class ClusterViews:
         self._supervisor = supervisor
         # Schedulers by id: their names, and when they were last connected, UTC.
         self._noticed: dict[int, tuple[str, float]] = {}
-        self._peers_seen_s: dict[int, float] = {}  # when each node was last connected to this node, UTC
+        self._peers_seen_utc: dict[int, float] = {}  # when each node was last connected to this node
 
     @property
     def _scheduler(self) -> Scheduler:
@@ -133,41 +133,41 @@ class ClusterViews:
             standbys = {view.node_id: view for view in scheduler.standbys(monotonic())}
         self._notice(connected)
         views = [
-            self._scheduler_view(node_id, name, node_id in connected, seen_s, standbys.get(node_id))
-            for node_id, (name, seen_s) in self._noticed.items()
+            self._scheduler_view(node_id, name, node_id in connected, seen_utc, standbys.get(node_id))
+            for node_id, (name, seen_utc) in self._noticed.items()
         ]
         return sorted(views, key=lambda view: (view.replication != "leading", view.node_id))
 
     def _notice(self, connected: dict[int, str]) -> None:
         """Remember which schedulers are connected, and which ones the cluster remembers. The cluster stores this
         only now and then, so this node's own observations may be newer."""
-        now_s = self._shell.utc()
+        now_utc = self._shell.utc()
         noticed = self._noticed
-        noticed.update((node_id, (name, now_s)) for node_id, name in connected.items())
+        noticed.update((node_id, (name, now_utc)) for node_id, name in connected.items())
         if self._node.scheduler is not None:
             for row in self._node.scheduler.nodes.values():
-                if not row.roles and noticed.get(row.node_id, ("", row.seen_s))[1] < row.seen_s:
+                if not row.roles and noticed.get(row.node_id, ("", row.seen_utc))[1] < row.seen_utc:
                     del noticed[row.node_id]  # The scheduler was forgotten after we last saw it.
-                elif "scheduler" in row.roles and row.seen_s > noticed.get(row.node_id, ("", -1.0))[1]:
-                    noticed[row.node_id] = (row.name, row.seen_s)
+                elif "scheduler" in row.roles and row.seen_utc > noticed.get(row.node_id, ("", -1.0))[1]:
+                    noticed[row.node_id] = (row.name, row.seen_utc)
         # A scheduler that the cluster has stored stays until it is forgotten. Workers do not hear of that.
         scheduler = self._node.scheduler
         self._noticed = {
-            node_id: (name, seen_s)
-            for node_id, (name, seen_s) in noticed.items()
-            if seen_s > now_s - AWAY_MAX_S or (scheduler is not None and scheduler.nodes.is_scheduler(node_id))
+            node_id: (name, seen_utc)
+            for node_id, (name, seen_utc) in noticed.items()
+            if seen_utc > now_utc - AWAY_MAX_S or (scheduler is not None and scheduler.nodes.is_scheduler(node_id))
         }
 
     def _scheduler_view(
-        self, node_id: int, name: str, is_connected: bool, seen_s: float, standby: StandbyView | None
+        self, node_id: int, name: str, is_connected: bool, seen_utc: float, standby: StandbyView | None
     ) -> SchedulerView:
         stage = self._replication(node_id, is_connected, standby)
         lag: tuple[int | None, float | None] = (0, 0.0) if stage == "leading" else (None, None)
         if stage != "leading" and standby is not None and standby.stage in ("in_sync", "stalled"):
             lag = standby.lag_commits, standby.lag_s
-        away_seen_s = seen_s if stage == "away" else None
+        away_seen_utc = seen_utc if stage == "away" else None
         copied = standby.given if standby is not None and standby.stage == "catching_up" else None
-        return SchedulerView(node_id, name, stage, *lag, self._may_lead(node_id), away_seen_s, copied)
+        return SchedulerView(node_id, name, stage, *lag, self._may_lead(node_id), away_seen_utc, copied)
 
     def _replication(self, node_id: int, is_connected: bool, standby: StandbyView | None) -> Replication | None:
         scheduler = self._node.scheduler
@@ -206,12 +206,12 @@ class ClusterViews:
         """
         self.schedulers()
         known = self._scheduler.nodes
-        seen_s = self._peers_seen_s | {peer.node.node_id: self._shell.utc() for peer in self._peers()}
-        self._peers_seen_s = {node_id: at_s for node_id, at_s in seen_s.items() if node_id in known}
+        seen_utc = self._peers_seen_utc | {peer.node.node_id: self._shell.utc() for peer in self._peers()}
+        self._peers_seen_utc = {node_id: at_utc for node_id, at_utc in seen_utc.items() if node_id in known}
 
-    def seen_s(self, worker: KnownWorker) -> float:
+    def seen_utc(self, worker: KnownWorker) -> float:
         """When a worker was last known to be connected, UTC."""
-        return max(worker.seen_s, self._peers_seen_s.get(worker.node_id, 0.0))
+        return max(worker.seen_utc, self._peers_seen_utc.get(worker.node_id, 0.0))
 
     def nodes(self) -> list[NodeView]:
         """All known nodes, schedulers first."""
@@ -260,7 +260,7 @@ class ClusterViews:
         if worker is not None:
             running = sum(1 for task in worker.without_deliveries() if task.state is not TaskState.ASSIGNED)
         offer = worker.offer if worker is not None else None
-        seen_s = max(self.seen_s(worker) if worker is not None else 0.0, (replica and replica.seen) or 0.0)
+        seen_utc = max(self.seen_utc(worker) if worker is not None else 0.0, (replica and replica.seen) or 0.0)
         link = self._link(peer, is_self=is_self)
         return NodeView(
             node_id=node_id,
@@ -281,7 +281,7 @@ class ClusterViews:
             clock_offset_s=link.clock_offset_s,
             round_trip_s=link.round_trip_s,
             drain_reason=(worker.drain_reason or "") if worker is not None else "",
-            seen=self._shell.utc() if is_connected else seen_s,
+            seen=self._shell.utc() if is_connected else seen_utc,
             replication=replica.replication if replica is not None else None,
             lag_commits=replica.lag_commits if replica is not None else None,
             lag_s=replica.lag_s if replica is not None else None,

@@ -44,10 +44,10 @@ class LiveFeed:
         self._latest: Live | None = None
         # the latest digest as JSON, for each set of problems that a reader may see
         self._encoded: dict[tuple[ProblemView, ...], bytes] = {}
-        self._refreshed_s = 0.0
-        self._sent_s = 0.0
-        self._step_s = 0.0
-        self._waits_due_s = 0.0
+        self._refreshed_at = 0.0
+        self._sent_at = 0.0
+        self._next_step_at = 0.0
+        self._waits_due_at = 0.0
         self._before: tuple[Live, int] | None = None
         self._ended = (0.0, 0, 0)  # when this was counted; how many tasks had ended and failed
         self._rates = (0.0, 0.0)
@@ -77,7 +77,7 @@ class LiveFeed:
         """Digests as JSON from now on, as long as this node leads. A slow reader misses some."""
         self._readers += 1
         try:
-            if time.monotonic() > self._refreshed_s + PERIOD_S:
+            if time.monotonic() > self._refreshed_at + PERIOD_S:
                 self._latest = None  # The last digest is stale, because there were no readers.
                 self._wanted.set()
             while self._leading is not None:
@@ -94,22 +94,22 @@ class LiveFeed:
             self._encoded[problems] = encode(replace(live, problems=problems))
         return self._encoded[problems]
 
-    def _refresh(self, scheduler: Scheduler, now_s: float) -> None:
-        self._refreshed_s = now_s
+    def _refresh(self, scheduler: Scheduler, now: float) -> None:
+        self._refreshed_at = now
         cluster = self._cluster()
-        if now_s >= self._waits_due_s:
+        if now >= self._waits_due_at:
             self._waits = why_tasks_wait(scheduler, cluster.tasks, hides_types=self._reads_own)
-            self._waits_due_s = now_s + WAITS_PAUSE_FACTOR * (time.monotonic() - now_s)
-        self._count_ended(scheduler, now_s)
+            self._waits_due_at = now + WAITS_PAUSE_FACTOR * (time.monotonic() - now)
+        self._count_ended(scheduler, now)
         live = digest(scheduler, cluster, self._shell.utc(), self._rates, self._waits, self._curves)
-        if now_s >= self._step_s:
-            self._step_s = now_s + STEP_S - PERIOD_S / 2
+        if now >= self._next_step_at:
+            self._next_step_at = now + STEP_S - PERIOD_S / 2
             self._extend_curves(live.slots[0], sum(wait.count for wait in live.waits))
         # Count finished tasks too: a short task may change no figure, but pages reload their lists only on a digest.
         same = (replace(live, at=0.0), sum(scheduler.stats.finished.values()))
-        if self._latest is None or same != self._before or now_s > self._sent_s + SAME_S:
+        if self._latest is None or same != self._before or now > self._sent_at + SAME_S:
             self._before = same
-            self._sent_s = now_s
+            self._sent_at = now
             self._latest = live
             self._encoded = {}
             self._wake()
@@ -123,16 +123,16 @@ class LiveFeed:
         for curve in (curves.running, curves.waiting, curves.ended, curves.failed):
             del curve[:-STEPS]
 
-    def _count_ended(self, scheduler: Scheduler, now_s: float) -> None:
+    def _count_ended(self, scheduler: Scheduler, now: float) -> None:
         """Update the rates: how many tasks end and fail per second."""
-        before_s, ended_before, failed_before = self._ended
-        if now_s < before_s + RATES_S:
+        counted_at, ended_before, failed_before = self._ended
+        if now < counted_at + RATES_S:
             return
         finished = scheduler.stats.finished.items()
         ended = sum(count for _, count in finished)
         failed = sum(count for (*_, outcome), count in finished if is_failure(outcome) or outcome is Outcome.LOST)
-        self._ended = (now_s, ended, failed)
-        took_s = now_s - before_s
+        self._ended = (now, ended, failed)
+        took_s = now - counted_at
         self._rates = (round((ended - ended_before) / took_s, 1), round((failed - failed_before) / took_s, 1))
 
     def _wake(self) -> None:

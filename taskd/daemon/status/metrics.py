@@ -142,9 +142,9 @@ class NodeCollector(Collector):
         tasks = GaugeMetricFamily("taskd_tasks", "Unfinished tasks.", labels=["state", "queue"])
         yield _each(tasks, scheduler.counts().items())
         age = GaugeMetricFamily("taskd_queue_oldest_age_seconds", "Longest wait of a ready task.", labels=["queue"])
-        now_s = self._shell.utc()
-        oldest = scheduler.task_cache.queue.oldest_s()
-        yield _each(age, (((queue,), max(0.0, now_s - since_s)) for queue, since_s in oldest.items()))
+        now_utc = self._shell.utc()
+        oldest = scheduler.task_cache.queue.oldest_utc()
+        yield _each(age, (((queue,), max(0.0, now_utc - since_utc)) for queue, since_utc in oldest.items()))
         states = Counter(("worker", _worker_state(worker)) for worker in scheduler.registry)
         yield _each(GaugeMetricFamily("taskd_nodes", "Known workers.", labels=["role", "state"]), states.items())
         amounts = [

@@ -53,7 +53,7 @@ class ProblemList:
         # Problems of tasks, cached because finding them takes too long for each request.
         self._of_tasks: list[Found] = []
         self._has_bug = False
-        self._first_seen_s: dict[_Key, float] = {}
+        self._first_seen_utc: dict[_Key, float] = {}
         self._announced: dict[_Key, ProblemView] = {}
 
     def watch(self, *checks: Check) -> None:
@@ -77,7 +77,7 @@ class ProblemList:
             own = self._own()
             report(own)
             found = self._by_key(of_cluster, own)
-            self._first_seen_s = {key: since_s for key, since_s in self._first_seen_s.items() if key in found}
+            self._first_seen_utc = {key: since_utc for key, since_utc in self._first_seen_utc.items() if key in found}
             if self._shell.leads:
                 self._announce(found)
             else:
@@ -136,15 +136,15 @@ class ProblemList:
 
     def _dated(self, node_id: int | None, problem: Problem) -> Problem:
         """The problem, fit to be sent, with the time when it was first found. A time set by its check is kept."""
-        first_seen_s = self._first_seen_s.setdefault((node_id, problem.kind, problem.subject), self._shell.utc())
-        return replace(problem, since_s=problem.since_s or first_seen_s).bounded()
+        first_seen_utc = self._first_seen_utc.setdefault((node_id, problem.kind, problem.subject), self._shell.utc())
+        return replace(problem, since_utc=problem.since_utc or first_seen_utc).bounded()
 
     def _view(self, node_id: int | None, problem: Problem) -> ProblemView:
         return ProblemView(
             kind=problem.kind,
             node_id=node_id,
             node="" if node_id is None else self._node_name(node_id),
-            since=problem.since_s,
+            since=problem.since_utc,
             text=problem.text,
             advice=problem.advice,
             detail=problem.detail,

@@ -46,7 +46,7 @@ def digest(
     def is_shown(worker: KnownWorker) -> bool:
         # A machine whose role has changed has a new node id. Its old id remains as a stopped worker.
         is_old = worker.has_stopped and worker.name in connected
-        return worker.is_connected or bool(worker.assigned) or (utc - worker.seen_s < AWAY_S and not is_old)
+        return worker.is_connected or bool(worker.assigned) or (utc - worker.seen_utc < AWAY_S and not is_old)
 
     workers = list(filter(is_shown, registry))
     for worker in workers:

@@ -30,7 +30,7 @@ class _Pause(Struct, frozen=True):
     """The content of the file, which is `null` without a pause."""
 
     user: str
-    until_s: float  # UTC
+    until_utc: float = msgspec.field(name="until_s")
 
 
 _decode = msgspec.json.Decoder(_Pause | None).decode
@@ -45,7 +45,7 @@ class Availability:
         self._saving = asyncio.Lock()
         self._hours: tuple[str, ...] = ()
         self._offered_reason = ""  # the reason in the last offer
-        self._offered_excuse_s = 0.0
+        self._offered_excuse_utc = 0.0
         self._pause: _Pause | None = None
         try:
             self._pause = _decode(read_private(path) or "null")
@@ -56,25 +56,25 @@ class Availability:
         """The offer as it is now. It has no slots while this worker is closed."""
         self._hours = hours
         closed_by, self._offered_reason = self._why_closed()
-        self._offered_excuse_s = self._excused_until_s()
+        self._offered_excuse_utc = self._excused_until_utc()
         if not self._offered_reason:
             return offer
         return replace(
-            offer, slots=0, closed=self._offered_reason, closed_by=closed_by, excused_until_s=self._offered_excuse_s
+            offer, slots=0, closed=self._offered_reason, closed_by=closed_by, excused_until_utc=self._offered_excuse_utc
         )
 
-    def _excused_until_s(self) -> float:
+    def _excused_until_utc(self) -> float:
         """See `Offer`. A machine that is shut down during a pause may stay away until the cluster forgets it."""
-        if self._pause is not None and time.time() < self._pause.until_s:
-            return self._pause.until_s + AWAY_MAX_S
+        if self._pause is not None and time.time() < self._pause.until_utc:
+            return self._pause.until_utc + AWAY_MAX_S
         now = datetime.now().replace(second=0, microsecond=0)  # local time
         minutes = minutes_closed(self._hours, now) if self._hours else 0
         return (now + timedelta(minutes=minutes)).timestamp() if minutes else 0.0
 
     def _why_closed(self) -> tuple[ClosedBy, str]:
         now = datetime.now()  # local time
-        if self._pause is not None and time.time() < self._pause.until_s:
-            until = datetime.fromtimestamp(self._pause.until_s)
+        if self._pause is not None and time.time() < self._pause.until_utc:
+            until = datetime.fromtimestamp(self._pause.until_utc)
             return "pause", f"paused by {self._pause.user} until {_clock(until, now)}"
         if self.out_of_order:
             return "fault", self.out_of_order
@@ -88,7 +88,7 @@ class Availability:
         while True:
             await asyncio.sleep(CHECK_S)
             _, reason = self._why_closed()
-            if (reason, self._excused_until_s()) != (self._offered_reason, self._offered_excuse_s):
+            if (reason, self._excused_until_utc()) != (self._offered_reason, self._offered_excuse_utc):
                 shell.post_event(ev.OfferChanged(offer()))
 
     async def set_pause(

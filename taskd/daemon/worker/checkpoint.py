@@ -79,7 +79,7 @@ class ResumePlanner:
 
     async def _in_directory(self, state: Checkpoint, directory: UsedDirectoryView, use: LastUse) -> Planned:
         text = f"{ORIGIN_START} continues in the directory that the task has left on this worker"
-        uncopied_s = min(max(0.0, use.until_s - directory.copied), MOMENT_MAX) if directory.lost else 0.0
+        uncopied_s = min(max(0.0, use.until_utc - directory.copied), MOMENT_MAX) if directory.lost else 0.0
         plan = ResumePlan(
             state.chain,
             "directory",
@@ -116,7 +116,7 @@ def is_better_replaced(directory: UsedDirectoryView, use: LastUse) -> bool:
     """
     if not use.is_before_boot or directory.repaired:
         return False
-    return use.until_s - directory.copied <= (RECENT_S if directory.lost else WRITEBACK_S)
+    return use.until_utc - directory.copied <= (RECENT_S if directory.lost else WRITEBACK_S)
 
 
 def _from_beginning(state: Checkpoint, why: str) -> Planned:

@@ -215,8 +215,8 @@ class Evictor:
 
     def _cached_archives(self, in_use: Container[str]) -> list[StoredItem]:
         return [
-            StoredItem("archive", name, Rank.CACHE, DiskUsage(size_bytes, 1), used_s, name in in_use)
-            for name, used_s, size_bytes in self._store.all()
+            StoredItem("archive", name, Rank.CACHE, DiskUsage(size_bytes, 1), used_utc, name in in_use)
+            for name, used_utc, size_bytes in self._store.all()
         ]
 
     def _old_archives(self) -> list[StoredItem]:
@@ -225,9 +225,9 @@ class Evictor:
             self._old = {archive.name: archive for archive in self._store.all_old()}
             self._old_version = version
         items = []
-        for name, kind, owner, ended_s, size_bytes in self._old.values():
-            used_s = ended_s if kind == "results" else ended_s - HISTORY_S
-            items.append(StoredItem("archive", name, Rank.RESULT, DiskUsage(size_bytes, 1), used_s, owner=owner))
+        for name, kind, owner, ended_utc, size_bytes in self._old.values():
+            used_utc = ended_utc if kind == "results" else ended_utc - HISTORY_S
+            items.append(StoredItem("archive", name, Rank.RESULT, DiskUsage(size_bytes, 1), used_utc, owner=owner))
         return items
 
     def _measure(self) -> list[DiskState]:

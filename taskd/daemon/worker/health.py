@@ -238,4 +238,4 @@ def _why_not_started(attempt: AttemptEnded) -> str:
 
 
 def _returned(attempt: AttemptEnded) -> AttemptEnded:
-    return replace(attempt, outcome=int(Outcome.RETURNED), started_s=0.0)
+    return replace(attempt, outcome=int(Outcome.RETURNED), started_utc=0.0)

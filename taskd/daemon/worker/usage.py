@@ -37,12 +37,12 @@ class UsageMeter:
         self._measure_cpus()
         await asyncio.sleep(FIRST_S)
         reported: Usage | None = None
-        reported_s = 0.0
+        reported_at = 0.0
         while True:
             usage = await self.measure()
-            if reported is None or is_large_change(reported, usage) or clock() > reported_s + REFRESH_S:
+            if reported is None or is_large_change(reported, usage) or clock() > reported_at + REFRESH_S:
                 reported = usage
-                reported_s = clock()
+                reported_at = clock()
                 report(usage)
             await asyncio.sleep(PERIOD_S)
 

@@ -36,7 +36,7 @@ class SentCall:
         self.child = child
         self.number = number
         self.parts = parts
-        self.started_s = time.time()
+        self.started_utc = time.time()
         self.cancelled_at: float | None = None  # monotonic
 
 
@@ -168,7 +168,7 @@ class ConcurrentCalls:
             self._unreported.append(begin.key)
 
     def _report_started(self) -> None:
-        started = [AttemptStarted(key, self._sent[key].started_s) for key in self._unreported if key in self._sent]
+        started = [AttemptStarted(key, self._sent[key].started_utc) for key in self._unreported if key in self._sent]
         self._unreported = []
         if started:
             self._on_progress(started, [])
@@ -185,7 +185,7 @@ class ConcurrentCalls:
         for call in done:
             if (begin := child.outstanding.pop(call.number, None)) is not None:
                 self._parts_taken[child] -= self._sent.pop(begin.key).parts
-                self._ends.add(AttemptEnded(begin.key, call.outcome, call.started_s, call.ended_s, call.report))
+                self._ends.add(AttemptEnded(begin.key, call.outcome, call.started_utc, call.ended_utc, call.report))
         if not child.is_leaving and any(call.must_leave for call in done):
             child.leave()
             self.processes.on_recycle_requested(child, is_urgent=False)  # There are no calls to take back.
@@ -206,7 +206,7 @@ class ConcurrentCalls:
         for begin in child.outstanding.values():
             if begin.key.fence == message.fence:
                 self._on_progress(
-                    [AttemptStarted(begin.key, self._sent[begin.key].started_s, message.own_progress)], []
+                    [AttemptStarted(begin.key, self._sent[begin.key].started_utc, message.own_progress)], []
                 )
                 return
 
@@ -228,4 +228,4 @@ def _ended_with_process(key: AttemptKey, sent: SentCall) -> AttemptEnded:
     # Not the end of its stderr, which may be the output of another user's call.
     why = "was killed, because a call did not end" if child.killed_for else f"died: {status_words(child.status)}"
     error = error_info(SHARED_PROCESS_FAILED, f"the process that it shared with other calls {why}")
-    return ended(key, Outcome.LOST, Report(error=error), sent.started_s)
+    return ended(key, Outcome.LOST, Report(error=error), sent.started_utc)

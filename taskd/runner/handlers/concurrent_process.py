@@ -160,13 +160,13 @@ class ConcurrentProcess:
     async def _make(self, running: RunningCall) -> None:
         call = running.call
         if self.is_exiting:  # The pool has sent this call before it knew. The task runs again, without using a retry.
-            self._report_end(call, Outcome.PREEMPTED, Report(), started_s=0.0)
+            self._report_end(call, Outcome.PREEMPTED, Report(), started_utc=0.0)
             return
         handler = self._handlers.get(call.type)  # A reload may have removed it a moment ago.
         running.task = asyncio.current_task()
         enter(call.current)
         enter_secrets(call.secrets)
-        started_s = time.time()
+        started_utc = time.time()
         try:
             outcome, report = Outcome.OK, Report(result=result_json(await self._call(handler, running)))
         except BaseException as error:  # SystemExit and KeyboardInterrupt also fail only this call.
@@ -183,13 +183,13 @@ class ConcurrentProcess:
                 why = "the process that it shared with other calls was blocked"
                 outcome, report = Outcome.LOST, Report(error=error_info(SHARED_PROCESS_FAILED, why))
             self._log.report_failure(report)
-        self._report_end(call, outcome, report, started_s)
+        self._report_end(call, outcome, report, started_utc)
 
-    def _report_end(self, call: Call, outcome: Outcome, report: Report, started_s: float) -> None:
+    def _report_end(self, call: Call, outcome: Outcome, report: Report, started_utc: float) -> None:
         del self._running[call.number]
         self._flush_streams()
         must_leave = self.is_exiting or self._has_abandoned_work
-        done = Done(call.number, outcome, started_s, time.time(), encode_report(report), must_leave)
+        done = Done(call.number, outcome, started_utc, time.time(), encode_report(report), must_leave)
         self._pool.send_results(framed(encode([done])))
 
     async def _call(self, handler: Handler | None, running: RunningCall) -> Any:

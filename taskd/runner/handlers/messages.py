@@ -76,8 +76,8 @@ class Done(Struct, array_like=True, frozen=True, gc=False):
 
     number: int
     outcome: int
-    started_s: float
-    ended_s: float
+    started_utc: float
+    ended_utc: float
     report: bytes
     # A shared process wants no more calls. A notice could arrive after the next call has taken the place of this one.
     must_leave: bool = False

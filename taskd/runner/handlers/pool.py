@@ -363,7 +363,7 @@ class HandlerPool:
             if begin is not None:
                 if unwanted:
                     unwanted.pop(begin.key, None)
-                add_end(AttemptEnded(begin.key, call.outcome, call.started_s, call.ended_s, call.report))
+                add_end(AttemptEnded(begin.key, call.outcome, call.started_utc, call.ended_utc, call.report))
         if child.is_leaving and not outstanding:
             child.leave()
 
@@ -388,7 +388,7 @@ class HandlerPool:
         """A call reports progress. It may have ended since."""
         begin = child.outstanding.get(child.page.begun)
         if begin is not None and begin.key.fence == message.fence:
-            self._on_progress([AttemptStarted(begin.key, child.page.started_s, message.own_progress)], [])
+            self._on_progress([AttemptStarted(begin.key, child.page.started_utc, message.own_progress)], [])
 
     def on_exit(self, child: Child) -> None:
         """A process is gone. Its current call ends, and its queued calls go to other processes."""
@@ -423,7 +423,7 @@ class HandlerPool:
     def _ended_with(self, child: Child, number: int, begin: Begin) -> AttemptEnded:
         """The end of the call that a process was making when it died."""
         written = child.written()._asdict()
-        started_s = child.page.started_s
+        started_utc = child.page.started_utc
         outcome = child.outcome
         error = child.report.error
         is_for_other_call = child.killed_for not in (None, number) and not self._is_closing
@@ -431,13 +431,13 @@ class HandlerPool:
         is_for_other_limit = is_for_limit and error != out_of_memory(memory_limit(begin.spec))
         if is_for_other_call or is_for_other_limit:
             lost = error_info("ProcessKilled", "its process was ended for the sake of a call that had just ended")
-            return ended(begin.key, Outcome.LOST, Report(error=lost, **written), started_s)
+            return ended(begin.key, Outcome.LOST, Report(error=lost, **written), started_utc)
         if outcome is Outcome.OK:
             outcome = Outcome.EXIT_NONZERO  # The exit code is 0, but the handler did not return.
         if outcome not in (Outcome.LOST, Outcome.OOM):
             error = error_info("ProcessEnded", f"the process that ran the handler died: {status_words(child.status)}")
         report = Report(exit_code=child.report.exit_code, signal=child.report.signal, error=error, **written)
-        return ended(begin.key, outcome, report, started_s)
+        return ended(begin.key, outcome, report, started_utc)
 
     def _end_unstarted(self, begin: Begin) -> None:
         self._unwanted.pop(begin.key, None)
@@ -484,15 +484,15 @@ class HandlerPool:
             child.is_stuck = False
             if begin is None:
                 continue  # No call is running in this process.
-            began_s = child.page.started_s
-            now_s = time.time()
+            began_utc = child.page.started_utc
+            now_utc = time.time()
             # The start may lie in the future, after a step of the clock. The time limit must apply all the same.
-            if number != child.reported_as_started and not 0 <= now_s - began_s < STARTED_AFTER_S:
+            if number != child.reported_as_started and not 0 <= now_utc - began_utc < STARTED_AFTER_S:
                 child.reported_as_started = number
-                started.append(AttemptStarted(begin.key, began_s))
+                started.append(AttemptStarted(begin.key, began_utc))
             if limit_bytes := memory_limit(begin.spec):
-                child.check_memory(limit_bytes, now_s - began_s)
-            if now_s - began_s >= STUCK_S:
+                child.check_memory(limit_bytes, now_utc - began_utc)
+            if now_utc - began_utc >= STUCK_S:
                 child.is_stuck = True
                 if has_idle and len(child.outstanding) > 1:
                     child.take_back()

@@ -79,7 +79,7 @@ class HandlerProcess:
         self._taken = 0  # Calls up to this number were given back, including unread calls.
         self._dropped: set[int] = set()  # Calls that were terminated before they were read.
         self._flushing = threading.Lock()
-        self._flushed_s = 0.0
+        self._flushed_utc = 0.0
         self._usual_s: dict[str, float] = {}  # How long calls take, by type.
         self._is_busy = False
         self._watcher_sleeps = False
@@ -112,13 +112,13 @@ class HandlerProcess:
         logging.getLogger().addHandler(log)
         self._caller = CallRunner(loaded, problems, self._printed, log, self._fork_guard)
         self._printed.take()  # What modules printed while they were loaded belongs to no call.
-        started_s = time.monotonic() - self._began_at
+        start_took_s = time.monotonic() - self._began_at
         self._calls_made = 0
         self._calls_max = setup.calls_max
-        self._old_at = self._began_at + started_s / setup.start_share_max
+        self._old_at = self._began_at + start_took_s / setup.start_share_max
         self._statm_fd = os.open(_STATM, os.O_RDONLY | os.O_CLOEXEC)
         self._page_bytes = os.sysconf("SC_PAGE_SIZE")
-        self._recycling_checked_s = 0.0
+        self._recycling_checked_utc = 0.0
         self._wants_recycling = False
         self._is_urgent = False
         self._loaded_bytes = self._private_bytes()
@@ -151,7 +151,7 @@ class HandlerProcess:
         printed = self._printed
         make = self._caller.make
         usual_s = self._usual_s
-        ended_s = time.time()
+        ended_utc = time.time()
         while True:
             try:
                 call = next_call()
@@ -161,23 +161,23 @@ class HandlerProcess:
                 self._leave()  # The pool gives the call to another process.
             usually_s = usual_s.get(call.type, UNKNOWN_S)
             if usually_s > SHORT_S and page.has_results:
-                self._flush(ended_s)
-            started_s = time.time()
-            page.begin(call.number, started_s, printed.stdout_from, printed.stderr_from)
+                self._flush(ended_utc)
+            started_utc = time.time()
+            page.begin(call.number, started_utc, printed.stdout_from, printed.stderr_from)
             with self._fork_guard:  # Hooks can fork too.
                 outcome, report = make(call)
-            ended_s = time.time()
-            took_s = ended_s - started_s
+            ended_utc = time.time()
+            took_s = ended_utc - started_utc
             usual_s[call.type] = took_s if took_s > usually_s else usually_s * 0.8 + took_s * 0.2
-            done = encode(Done(call.number, outcome, started_s, ended_s, report))
+            done = encode(Done(call.number, outcome, started_utc, ended_utc, report))
             if self._caller.must_leave:
                 self._leave(done)
             self._keep(done)
             self._calls_made += 1
             if progress_reports:
                 progress_reports.clear()
-            if ended_s - self._flushed_s > FLUSH_S or ended_s < self._flushed_s:
-                self._flush(ended_s)
+            if ended_utc - self._flushed_utc > FLUSH_S or ended_utc < self._flushed_utc:
+                self._flush(ended_utc)
 
     def _leave(self, last_result: bytes = b"") -> NoReturn:
         """Exit without sending `last_result`.
@@ -205,14 +205,14 @@ class HandlerProcess:
                 self._send_results()
                 self._page.add(item)  # An empty page has room for the longest report.
 
-    def _flush(self, now_s: float) -> None:
+    def _flush(self, now_utc: float) -> None:
         """Send the pending results. Called by the main thread, between calls."""
         with self._flushing:
-            self._flushed_s = now_s
+            self._flushed_utc = now_utc
             if self._page.has_results:
                 self._send_results()
-        if self._calls_made >= self._calls_max or not 0 <= now_s - self._recycling_checked_s < MEMORY_CHECK_S:
-            self._check_recycling(now_s)
+        if self._calls_made >= self._calls_max or not 0 <= now_utc - self._recycling_checked_utc < MEMORY_CHECK_S:
+            self._check_recycling(now_utc)
 
     def _send_results(self) -> None:
         try:
@@ -221,8 +221,8 @@ class HandlerProcess:
             os._exit(0)  # The pool is gone.
         self._page.forget()
 
-    def _check_recycling(self, now_s: float) -> None:
-        self._recycling_checked_s = now_s
+    def _check_recycling(self, now_utc: float) -> None:
+        self._recycling_checked_utc = now_utc
         if not self._is_urgent and self._memory_bytes_max and self._memory_bytes() > self._memory_bytes_max:
             self._wants_recycling = True
             self._is_urgent = True

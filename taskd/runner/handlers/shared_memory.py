@@ -65,10 +65,10 @@ class SharedPage:
         self._memory[_ITEMS : _ITEMS + len(text)] = text
         self._words[_STEP] = len(text)
 
-    def begin(self, number: int, started_s: float, stdout_from: int, stderr_from: int) -> None:
+    def begin(self, number: int, started_utc: float, stdout_from: int, stderr_from: int) -> None:
         """Record the call that starts now, and the offsets at which its output starts."""
         words = self._words
-        self._times[_STARTED] = started_s
+        self._times[_STARTED] = started_utc
         words[_STDOUT] = stdout_from
         words[_STDERR] = stderr_from
         words[_BEGUN] = number
@@ -114,7 +114,7 @@ class SharedPage:
         return self._words[_BEGUN]
 
     @property
-    def started_s(self) -> float:
+    def started_utc(self) -> float:
         """When the last call started (UTC)."""
         return self._times[_STARTED]
 

@@ -98,10 +98,14 @@ PARTITION = jobs.list_option("partition", "r", "partitions")
 NODELIST = jobs.hosts_option("N")
 ALLUSERS = flag("allusers", "a", help="Show the jobs of all users.")
 STARTTIME = Option(
-    "starttime", "S", read=values.past_instant_s, value="TIME", help="Leave out jobs that ended before this time."
+    "starttime", "S", read=values.past_instant_utc, value="TIME", help="Leave out jobs that ended before this time."
 )
 ENDTIME = Option(
-    "endtime", "E", read=values.past_instant_s, value="TIME", help="Leave out jobs that were submitted after this time."
+    "endtime",
+    "E",
+    read=values.past_instant_utc,
+    value="TIME",
+    help="Leave out jobs that were submitted after this time.",
 )
 FORMAT = text_option(
     "format",
@@ -184,13 +188,13 @@ def _find(options: GivenOptions) -> list[Job]:
         hosts=options.get(NODELIST),
         states=options.get(STATE),
     )
-    start_s = options.get(STARTTIME) or (values.instant_s("today") if ids is None else None)
+    start_utc = options.get(STARTTIME) or (values.instant_utc("today") if ids is None else None)
     with connect() as transport:
-        found = jobs.find_jobs(transport, wanted, None if start_s is None else max(0.0, time.time() - start_s))
+        found = jobs.find_jobs(transport, wanted, None if start_utc is None else max(0.0, time.time() - start_utc))
     if options.text(ENDTIME) == "now":  # The clock of this machine may be behind that of the leader.
         return found
-    end_s = options.get(ENDTIME)
-    return [job for job in found if end_s is None or job.submitted <= end_s]
+    end_utc = options.get(ENDTIME)
+    return [job for job in found if end_utc is None or job.submitted <= end_utc]
 
 
 def _fields(options: GivenOptions) -> list[AccountingField]:

@@ -199,7 +199,7 @@ ENDING = f"""SELECT id FROM taskd.tasks
 SUBMITTED_LAST = f"""SELECT id FROM taskd.tasks WHERE id >= $1 AND id < $2 AND owner = $3 AND NOT {IS_ENTRY}
     AND type != 'notify' ORDER BY submitted_s DESC, id DESC LIMIT 1"""
 
-# One slice of store/usage.py: up to $2 tasks after the id $1, and about $3 bytes. $4 is `since_s`, and $5 the owner.
+# One slice of store/usage.py: up to $2 tasks after the id $1, and about $3 bytes. $4 is `since_utc`, and $5 the owner.
 USAGE = """WITH slice AS (
     SELECT id, owner, queue, type, finished_s, spec, record,
         (finished_s = 0 OR finished_s >= $4) AND $5 IN ('', owner) AS is_wanted
@@ -224,8 +224,8 @@ def matching(query: Query) -> tuple[str, list[object]]:
     conditions = ["id >= $1 AND id < $2"]
     if not (query.array or query.with_entries):
         conditions.append(IS_ARRAY if query.only_arrays else f"NOT {IS_ENTRY}")
-    if query.ended_after_s:
-        add("(finished_s = 0 OR finished_s >= ?)", query.ended_after_s)
+    if query.ended_after_utc:
+        add("(finished_s = 0 OR finished_s >= ?)", query.ended_after_utc)
     for column, wanted in (
         ("queue", query.queues),
         ("type", query.types),

@@ -340,15 +340,15 @@ class PostgresStore:
         return counts, max((number_of(row["last_id"]) for row in found), default=None)
 
     async def ended_before(
-        self, time_s: float, old_commits: Sequence[CommitId], after: bytes
+        self, time_utc: float, old_commits: Sequence[CommitId], after: bytes
     ) -> tuple[list[bytes], bytes | None]:
         if not old_commits:
             return [], None
         columns = zip(*map(queries.commit_id_values, old_commits), strict=True)
-        until = last_id_of(time_s)
+        until = last_id_of(time_utc)
         ends = await self._fetch(queries.END_OF_OLD, after, until, SCANNED)
         end = ends[0]["id"] if ends else None
-        found = [row["id"] for row in await self._fetch(queries.OLD, after, end or until, time_s, PAGE, *columns)]
+        found = [row["id"] for row in await self._fetch(queries.OLD, after, end or until, time_utc, PAGE, *columns)]
         if len(found) == PAGE:
             return found, found[-1]
         if end is not None and is_entry(end) and found[-1:] != [end]:
@@ -374,7 +374,7 @@ class PostgresStore:
         return [row["id"] for row in await self._fetch(queries.JOBS, number, limit)]
 
     async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
-        rows = await self._fetch(queries.USAGE, after, USAGE_TASKS, SLICE_BYTES, query.since_s, query.owner)
+        rows = await self._fetch(queries.USAGE, after, USAGE_TASKS, SLICE_BYTES, query.since_utc, query.owner)
         try:
             return add_up(rows, query)
         except DecodeError as error:
@@ -395,9 +395,9 @@ class PostgresStore:
             end = in_front_of_entries(end)
         return [row for row in found if has_labels(row.spec, query.labels)], end if end > first else None
 
-    async def newest(self, owner: str, window_ms: int, now_s: float, *, only_arrays: bool = False) -> bytes | None:
+    async def newest(self, owner: str, window_ms: int, now_utc: float, *, only_arrays: bool = False) -> bytes | None:
         return await newest_of(
-            self, owner, window_ms, now_s, only_arrays=only_arrays, submitted_last=self._submitted_last
+            self, owner, window_ms, now_utc, only_arrays=only_arrays, submitted_last=self._submitted_last
         )
 
     async def _submitted_last(self, owner: str, first: bytes, before: bytes) -> Sequence[bytes]:

@@ -163,8 +163,8 @@ def serve_reads(stream: socket.socket, path: Path) -> None:
                     return wire.States(queries.states(connection, ids))
                 case wire.AllIds(after):
                     return wire.Ids(*queries.ids(connection, after))
-                case wire.Ended(before_s, old_commits, after, limit):
-                    return wire.Ids(*queries.ended(connection, before_s, old_commits, after, limit))
+                case wire.Ended(before_utc, old_commits, after, limit):
+                    return wire.Ids(*queries.ended(connection, before_utc, old_commits, after, limit))
                 case wire.ScanNotable(notability, before):
                     return wire.NotableRows(*queries.notable(connection, notability, before))
                 case wire.AddUpUsage(usage_query, after):

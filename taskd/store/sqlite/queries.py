@@ -59,7 +59,7 @@ _FINISHED = f"SELECT finished_s FROM tasks {_BY_ID} AND id >= ? AND id < ? LIMIT
 _BACKLOG = f"""SELECT id, state, priority, queue, type, owner, submitted_s, spec, record
     FROM tasks {_BY_UNFINISHED_ID} AND id > ? ORDER BY id LIMIT ?"""
 
-_IS_IN_USAGE = "(finished_s = 0 OR finished_s >= :since_s) AND :owner IN ('', owner)"
+_IS_IN_USAGE = "(finished_s = 0 OR finished_s >= :since_utc) AND :owner IN ('', owner)"
 _USAGE = f"""SELECT id, owner, queue, type, finished_s,
     CASE WHEN {_IS_IN_USAGE} THEN spec END, CASE WHEN {_IS_IN_USAGE} THEN record END
     FROM tasks {_BY_ID} AND id > :after ORDER BY id LIMIT :limit"""
@@ -79,7 +79,7 @@ IS_COVERED = """EXISTS (
     SELECT 1 FROM cover WHERE cover.epoch = tasks.epoch AND cover.node_id = tasks.node_id
     AND cover.boot = tasks.boot AND cover.lsn >= tasks.lsn)"""
 
-_IS_OLD = f"finished_s > 0 AND finished_s < :before_s AND notability = 0 AND {IS_COVERED}"
+_IS_OLD = f"finished_s > 0 AND finished_s < :before_utc AND notability = 0 AND {IS_COVERED}"
 _OLD = f"""{WITH_COVER} SELECT id FROM tasks {_BY_ID} AND id > :after AND id <= :until AND {_IS_OLD}
     ORDER BY id LIMIT :limit"""
 _YOUNG = f"{WITH_COVER} SELECT 1 FROM tasks {_BY_ID} AND id >= :first AND id < :top AND NOT ({_IS_OLD}) LIMIT 1"
@@ -238,9 +238,9 @@ def _conditions(query: Query) -> tuple[str, str, list[apsw.SQLiteValue]]:
     if not (query.array or query.with_entries):
         conditions = _ONLY_ARRAYS if query.only_arrays else _NO_ENTRIES
     values: list[apsw.SQLiteValue] = []
-    if query.ended_after_s:
+    if query.ended_after_utc:
         conditions += " AND (finished_s = 0 OR finished_s >= ?)"
-        values.append(query.ended_after_s)
+        values.append(query.ended_after_utc)
     for column, wanted in (
         ("queue", query.queues),
         ("type", query.types),
@@ -322,21 +322,21 @@ def ids(connection: apsw.Connection, after: bytes) -> tuple[list[bytes], bytes]:
 
 def usage(connection: apsw.Connection, query: UsageQuery, after: bytes) -> UsageSlice:
     """The sums of one slice of all tasks. Also raises msgspec.DecodeError if the database is damaged."""
-    values = {"since_s": query.since_s, "owner": query.owner, "after": after, "limit": USAGE_TASKS}
+    values = {"since_utc": query.since_utc, "owner": query.owner, "after": after, "limit": USAGE_TASKS}
     with closing(connection.execute(_USAGE, values)) as rows:
         return add_up(rows, query)
 
 
 def ended(
-    connection: apsw.Connection, before_s: float, old_commits: Sequence[CommitId], after: bytes, limit: int
+    connection: apsw.Connection, before_utc: float, old_commits: Sequence[CommitId], after: bytes, limit: int
 ) -> tuple[list[bytes], bytes]:
     """One slice of the ids of old tasks (see ReadOld); and `after` of the next. The search stops after
-    `limit` ids. Ids contain their time, and no task ends before it was made, so ids later than `before_s` are skipped.
-    If the clock that made an id was ahead, the task is found later by that time.
+    `limit` ids. Ids contain their time, and no task ends before it was made, so ids later than `before_utc` are
+    skipped. If the clock that made an id was ahead, the task is found later by that time.
     If an array must stay, the search continues after its entries."""
-    until = last_id_of(before_s)
+    until = last_id_of(before_utc)
     end = _upper_end_of_slice(connection, after, until)
-    old: dict[str, apsw.SQLiteValue] = {"before_s": before_s, "cover": cover(old_commits)}
+    old: dict[str, apsw.SQLiteValue] = {"before_utc": before_utc, "cover": cover(old_commits)}
     found = [id for (id,) in connection.execute(_OLD, {**old, "after": after, "until": end or until, "limit": limit})]
     if len(found) == limit:
         end = found[-1]

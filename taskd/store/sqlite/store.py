@@ -278,7 +278,7 @@ class SQLiteStore:
                 return dict(total), number_of(newest[0].id) if newest else None
 
     async def ended_before(
-        self, time_s: float, old_commits: Sequence[CommitId], after: bytes
+        self, time_utc: float, old_commits: Sequence[CommitId], after: bytes
     ) -> tuple[list[bytes], bytes | None]:
         """Ids above `after` of old tasks, ascending, at most 5,000; and where to continue,
         None at the end: see core.effects.ReadOld. Raises StoreError, Overloaded.
@@ -288,7 +288,7 @@ class SQLiteStore:
         """
         ids: list[bytes] = []
         for _ in range(ENDED_SLICES_MAX):
-            answer = await self._reads.ask(wire.Ended(time_s, list(old_commits), after, ENDED_IDS_MAX - len(ids)))
+            answer = await self._reads.ask(wire.Ended(time_utc, list(old_commits), after, ENDED_IDS_MAX - len(ids)))
             assert isinstance(answer, wire.Ids), answer
             ids += answer.ids
             after = answer.next
@@ -341,10 +341,10 @@ class SQLiteStore:
         """One page of tasks, newest first, however long the search takes. Raises StoreError, Overloaded."""
         return await page_of(self, query)
 
-    async def newest(self, owner: str, window_ms: int, now_s: float, *, only_arrays: bool = False) -> bytes | None:
+    async def newest(self, owner: str, window_ms: int, now_utc: float, *, only_arrays: bool = False) -> bytes | None:
         """The task, or array, that this owner submitted last. Raises StoreError, Overloaded."""
         return await newest_of(
-            self, owner, window_ms, now_s, only_arrays=only_arrays, submitted_last=self._submitted_last
+            self, owner, window_ms, now_utc, only_arrays=only_arrays, submitted_last=self._submitted_last
         )
 
     async def _submitted_last(self, owner: str, first: bytes, before: bytes) -> Sequence[bytes]:

@@ -107,7 +107,7 @@ class AllIds(_Value, frozen=True):
 class Ended(_Value, frozen=True):
     """Read one slice of the ids of old tasks, ascending, at most `limit`: see core.effects.ReadOld."""
 
-    before_s: float
+    before_utc: float
     old_commits: list[CommitId]
     after: bytes
     limit: int

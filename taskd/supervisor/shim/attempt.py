@@ -573,7 +573,7 @@ class ShimAttempt:
             missed_submit_dir=self._missed_submit_dir,
             warnings=tuple(self._warnings),
         )
-        return shim_msg.AssignmentEnded(self._ending.outcome(report), self.processes.ended_s or time.time(), report)
+        return shim_msg.AssignmentEnded(self._ending.outcome(report), self.processes.ended_utc or time.time(), report)
 
     # -- With `resume` -------------------------------------------------------------------------------------------------
 

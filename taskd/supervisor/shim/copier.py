@@ -232,7 +232,7 @@ class Copier:
             packs=stored.packs,
             output=output_name,
             size_bytes=stored.size_bytes,
-            taken_s=max(0.0, time.time() - (time.monotonic() - taken_at)),
+            taken_utc=max(0.0, time.time() - (time.monotonic() - taken_at)),
             ran_s=taken_at - self._started_at,
             is_final=is_final,
         )
@@ -274,12 +274,12 @@ class Copier:
 
     def _look(self) -> int:
         """The present activity. A copy will report any error."""
-        began_s = time.thread_time()
+        cpu_before_s = time.thread_time()
         activity = 0
         with contextlib.suppress(OSError):
             activity = activity_of(self._top, self._find_written())
         self._history.add(activity, time.monotonic())
-        self._look_s = time.thread_time() - began_s
+        self._look_s = time.thread_time() - cpu_before_s
         self._looks_s += self._look_s
         return activity
 

@@ -18,7 +18,7 @@ class Descendants:
     def __init__(self) -> None:
         self.first_pid = 0
         self.status: int | None = None  # the exit code of the first process, or its negative signal number
-        self.ended_s = 0.0  # when the first process ended, UTC
+        self.ended_utc = 0.0  # when the first process ended
         self.are_alive = False  # whether any process is left
         self.cpu_s = 0.0  # the CPU time of all processes that have ended
         self.resident_peak_bytes = 0  # of the largest process that has ended. 0: unknown
@@ -47,7 +47,7 @@ class Descendants:
             self.on_child_ended(pid, os.waitstatus_to_exitcode(status))
             if pid == self.first_pid and self.status is None:
                 self.status = os.waitstatus_to_exitcode(status)
-                self.ended_s = time.time()
+                self.ended_utc = time.time()
 
     def terminate(self) -> None:
         """Send TERM to all processes, and also CONT, because a stopped process would not handle TERM."""

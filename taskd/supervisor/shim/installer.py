@@ -97,7 +97,7 @@ class _Run(NamedTuple):
 
 class _BuildFailure(Struct, frozen=True):
     message: str
-    failed_s: float  # UTC
+    failed_utc: float = msgspec.field(name="failed_s")
     array: str  # the id of the array whose entry has failed; empty for other tasks
 
 
@@ -131,7 +131,7 @@ class Installer:
         self._inherited: list[int] = []
         self._has_downloaded = False
         self._had_cache = bool(os.listdir(places.downloads))
-        self._started_s = time.time()
+        self._started_utc = time.time()
 
     @contextlib.contextmanager
     def session(self, lock: int) -> Iterator[None]:
@@ -357,7 +357,10 @@ class Installer:
             text = read_if_possible(f"{self.entry}/failure", 10 * MESSAGE_BYTES_MAX)
             failure = msgspec.json.decode(text, type=_BuildFailure)
             kept_s = FAILURE_KEPT_S if self._variables.get("TASKD_ATTEMPT") == "1" else 0.0
-            if failure.array == self._variables.get("TASKD_ARRAY_ID") and self._started_s < failure.failed_s + kept_s:
+            if (
+                failure.array == self._variables.get("TASKD_ARRAY_ID")
+                and self._started_utc < failure.failed_utc + kept_s
+            ):
                 raise not_built(failure.message)
 
 

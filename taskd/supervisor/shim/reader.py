@@ -62,8 +62,8 @@ def _list(top: str, query: FileQuery) -> FoundFiles:
     names = heapq.nsmallest(LISTED_MAX, found.left, key=lambda name: (-found.left[name], name))
     largest = [(_as_pattern(name, query), min(found.left[name], BYTES_MAX)) for name in names]
     newest = [
-        (_as_pattern(name, query), min(found.left[name], BYTES_MAX), min(max(0.0, modified_s), MOMENT_MAX))
-        for name, modified_s in heapq.nlargest(NEWEST_MAX, found.modified_s.items(), key=lambda item: item[1])
+        (_as_pattern(name, query), min(found.left[name], BYTES_MAX), min(max(0.0, modified_utc), MOMENT_MAX))
+        for name, modified_utc in heapq.nlargest(NEWEST_MAX, found.modified_utc.items(), key=lambda item: item[1])
     ]
     return FoundFiles(len(found.left), found.left_bytes, largest, newest)
 
