@@ -266,7 +266,7 @@ def test_root_calls_little_of_the_code_for_the_users_of_tasks():
     assert {name for name in found if is_below(name, "taskd.supervisor.shim")} == {
         "taskd.supervisor.shim.process.become_shim",  # after the fork
         "taskd.supervisor.shim.attempt.serve",  # after become_shim
-        "taskd.supervisor.shim.cache_entry.recorded_usage",  # reads two numbers
+        "taskd.supervisor.shim.cached_directory.recorded_usage",  # reads two numbers
     }
 
 

@@ -97,8 +97,8 @@ def unused(trees: dict[str, ast.Module]) -> list[str]:
 
 
 def test_every_name_at_the_top_of_a_module_is_used():
-    entry = ast.parse((ROOT / "packaging/binary/entry.py").read_text())
-    assert unused({**parsed(), "entry": entry}) == []
+    entry_point = ast.parse((ROOT / "packaging/binary/entry.py").read_text())
+    assert unused({**parsed(), "entry_point": entry_point}) == []
 
 
 def test_an_unused_name_is_found():

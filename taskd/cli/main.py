@@ -22,7 +22,7 @@ BROKEN_PIPE = 141  # 128 + SIGPIPE
 DEBUG_VARIABLE = "TASKD_DEBUG"
 
 
-class CommandEntry(NamedTuple):
+class LazyCommand(NamedTuple):
     """A command: its module, and its line in the help. The help therefore loads no command."""
 
     module: str
@@ -31,48 +31,48 @@ class CommandEntry(NamedTuple):
 
 
 # In the order of the help.
-SECTIONS: dict[str, dict[str, CommandEntry]] = {
+SECTIONS: dict[str, dict[str, LazyCommand]] = {
     "Run work": {
-        "run": CommandEntry("run", "run", "Run a command on the cluster and print its output."),
-        "submit": CommandEntry("submit", "submit", "Submit tasks and print their ids."),
-        "exec": CommandEntry("exec", "exec_in_task", "Start a shell or a command among the files of a task."),
-        "wait": CommandEntry("wait", "wait", "Wait until tasks have ended."),
-        "cancel": CommandEntry("cancel", "cancel", "Cancel tasks, waiting or running."),
-        "retry": CommandEntry("retry", "retry", "Run failed tasks again."),
-        "schedule": CommandEntry("schedule", "schedule", "Run tasks every night, or at any other times."),
-        "fetch": CommandEntry("fetch", "fetch", "Fetch the files that tasks have written."),
-        "clean": CommandEntry("clean", "clean_tasks", "Delete the files of your finished tasks."),
-        "slurm": CommandEntry("slurm", "slurm", "Use sbatch, squeue and others of Slurm with taskd."),
-        "forward": CommandEntry("forward", "forward", "Submit tasks from a PostgreSQL database."),
+        "run": LazyCommand("run", "run", "Run a command on the cluster and print its output."),
+        "submit": LazyCommand("submit", "submit", "Submit tasks and print their ids."),
+        "exec": LazyCommand("exec", "exec_in_task", "Start a shell or a command among the files of a task."),
+        "wait": LazyCommand("wait", "wait", "Wait until tasks have ended."),
+        "cancel": LazyCommand("cancel", "cancel", "Cancel tasks, waiting or running."),
+        "retry": LazyCommand("retry", "retry", "Run failed tasks again."),
+        "schedule": LazyCommand("schedule", "schedule", "Run tasks every night, or at any other times."),
+        "fetch": LazyCommand("fetch", "fetch", "Fetch the files that tasks have written."),
+        "clean": LazyCommand("clean", "clean_tasks", "Delete the files of your finished tasks."),
+        "slurm": LazyCommand("slurm", "slurm", "Use sbatch, squeue and others of Slurm with taskd."),
+        "forward": LazyCommand("forward", "forward", "Submit tasks from a PostgreSQL database."),
     },
     "Look": {
-        "status": CommandEntry("status", "status", "Show machines, tasks and new failures on one screen."),
-        "dashboard": CommandEntry("dashboard", "dashboard", "Show the cluster in the browser."),
-        "list": CommandEntry("list", "list_tasks", "List tasks, newest first."),
-        "show": CommandEntry("show", "show", "Show a task in full."),
-        "results": CommandEntry("results", "results", "Show the parameters and results of a sweep as a table."),
-        "logs": CommandEntry("logs", "logs", "Print what a task wrote."),
-        "explain": CommandEntry("explain", "explain", "Show why a task is still waiting."),
-        "events": CommandEntry("events", "events", "Print events of tasks and nodes as they happen."),
-        "usage": CommandEntry("usage", "usage", "Show who has used how many CPU hours and GPU hours."),
+        "status": LazyCommand("status", "status", "Show machines, tasks and new failures on one screen."),
+        "dashboard": LazyCommand("dashboard", "dashboard", "Show the cluster in the browser."),
+        "list": LazyCommand("list", "list_tasks", "List tasks, newest first."),
+        "show": LazyCommand("show", "show", "Show a task in full."),
+        "results": LazyCommand("results", "results", "Show the parameters and results of a sweep as a table."),
+        "logs": LazyCommand("logs", "logs", "Print what a task wrote."),
+        "explain": LazyCommand("explain", "explain", "Show why a task is still waiting."),
+        "events": LazyCommand("events", "events", "Print events of tasks and nodes as they happen."),
+        "usage": LazyCommand("usage", "usage", "Show who has used how many CPU hours and GPU hours."),
     },
     "The cluster": {
-        "start": CommandEntry("start", "start", "Start a daemon: a scheduler, a worker, or both."),
-        "reload": CommandEntry("reload", "reload", "Reload the settings and the Python handlers."),
-        "cluster": CommandEntry("cluster", "cluster", "Show who leads and who has a copy."),
-        "node": CommandEntry("node", "node", "List, add, upgrade, drain and remove machines."),
-        "queue": CommandEntry("queue", "queue", "List, limit, pause and resume queues."),
-        "pause": CommandEntry("pause", "pause", "Start no new tasks on this machine for some hours."),
-        "resume": CommandEntry("pause", "resume", "End a pause of this machine."),
-        "key": CommandEntry("key", "key", "Show or import the cluster key."),
-        "token": CommandEntry("token", "token", "Create, list and revoke tokens for HTTPS."),
-        "service": CommandEntry("service", "service", "Install taskd as a service on this machine."),
-        "backup": CommandEntry("backup", "backup", "Save the state of a scheduler to a file."),
-        "restore": CommandEntry("backup", "restore", "Restore a scheduler from a backup."),
-        "store": CommandEntry("store", "store", "Keep tasks in a PostgreSQL database."),
-        "doctor": CommandEntry("doctor", "doctor", "Find problems on this machine and in the cluster."),
-        "config": CommandEntry("config", "config", "Check or show the configuration."),
-        "completion": CommandEntry("completion", "completion", "Print the completion script for a shell."),
+        "start": LazyCommand("start", "start", "Start a daemon: a scheduler, a worker, or both."),
+        "reload": LazyCommand("reload", "reload", "Reload the settings and the Python handlers."),
+        "cluster": LazyCommand("cluster", "cluster", "Show who leads and who has a copy."),
+        "node": LazyCommand("node", "node", "List, add, upgrade, drain and remove machines."),
+        "queue": LazyCommand("queue", "queue", "List, limit, pause and resume queues."),
+        "pause": LazyCommand("pause", "pause", "Start no new tasks on this machine for some hours."),
+        "resume": LazyCommand("pause", "resume", "End a pause of this machine."),
+        "key": LazyCommand("key", "key", "Show or import the cluster key."),
+        "token": LazyCommand("token", "token", "Create, list and revoke tokens for HTTPS."),
+        "service": LazyCommand("service", "service", "Install taskd as a service on this machine."),
+        "backup": LazyCommand("backup", "backup", "Save the state of a scheduler to a file."),
+        "restore": LazyCommand("backup", "restore", "Restore a scheduler from a backup."),
+        "store": LazyCommand("store", "store", "Keep tasks in a PostgreSQL database."),
+        "doctor": LazyCommand("doctor", "doctor", "Find problems on this machine and in the cluster."),
+        "config": LazyCommand("config", "config", "Check or show the configuration."),
+        "completion": LazyCommand("completion", "completion", "Print the completion script for a shell."),
     },
 }
 # `taskd --help` lists only these commands. `taskd --help-all` lists the others too.
@@ -84,7 +84,7 @@ DAILY = (
 # In these commands, a value that is dropped would select or submit other tasks than the user means.
 ABOUT_TASKS = ("run", "submit", "cancel", "retry", "wait", "list")
 # Run by programs, not by people.
-HIDDEN = {"supervisor": CommandEntry("supervisor", "supervisor", "Run the processes of a worker's tasks.")}
+HIDDEN = {"supervisor": LazyCommand("supervisor", "supervisor", "Run the processes of a worker's tasks.")}
 # These commands need a daemon, its files or systemd on this machine.
 LINUX_ONLY = (
     "start",
@@ -143,7 +143,7 @@ ADVICE = {
 SIMILARITY_MIN = 0.75
 # The subcommand that runs if one of these groups is called without a subcommand.
 ALONE = {"cluster": "status", "node": "list", "queue": "list", "schedule": "list"}
-COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
+COMMANDS = {name: lazy for section in SECTIONS.values() for name, lazy in section.items()}
 
 
 class ReaderGone(Exception):
@@ -163,10 +163,10 @@ class Commands(click.Group):
         return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        entry = COMMANDS.get(cmd_name) or HIDDEN.get(cmd_name)
-        if entry is None:
+        lazy = COMMANDS.get(cmd_name) or HIDDEN.get(cmd_name)
+        if lazy is None:
             return None
-        command: click.Command = getattr(import_module(f"taskd.cli.commands.{entry.module}"), entry.attribute)
+        command: click.Command = getattr(import_module(f"taskd.cli.commands.{lazy.module}"), lazy.attribute)
         return command
 
     def resolve_command(
@@ -188,8 +188,8 @@ class Commands(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         shows_all = ctx.meta.get(SHOW_ALL, False)
-        for heading, entries in SECTIONS.items():
-            rows = [(name, entry.help) for name, entry in entries.items() if shows_all or name in DAILY]
+        for heading, section in SECTIONS.items():
+            rows = [(name, lazy.help) for name, lazy in section.items() if shows_all or name in DAILY]
             with formatter.section(heading):
                 formatter.write_dl(rows, col_max=12)
         if not shows_all:

@@ -308,7 +308,7 @@ class SignalRequested(Event, frozen=True):
     target: msg.SignalTarget
 
 
-class EntryRequested(Event, frozen=True):
+class EnterRequested(Event, frozen=True):
     """A client asks for a stream into this attempt. The reply is that of RequeueRequested."""
 
     call: int

@@ -33,7 +33,7 @@ ClientRequest = (
     | ev.CancelRequested
     | ev.RequeueRequested
     | ev.SignalRequested
-    | ev.EntryRequested
+    | ev.EnterRequested
     | ev.DrainRequested
     | ev.ForgetRequested
     | ev.MetadataChangeRequested

@@ -22,13 +22,13 @@ from taskd.core.effects import Forged
 from taskd.daemon.logs import log
 from taskd.net.refusal_log import RefusalLog
 
-TEXT_CHARS_MAX = 1000  # Length limit for the path or the query in one entry.
+TEXT_CHARS_MAX = 1000  # Length limit for the path or the query in one record.
 _SUBMISSION = "/v1/tasks"
 
 _encode = msgspec.json.Encoder().encode
 
 
-class AuditEntry(Struct, frozen=True, omit_defaults=True):
+class AuditRecord(Struct, frozen=True, omit_defaults=True):
     """One line. `source`: the process that asked at this node's socket, or the node that relayed the request."""
 
     at: str
@@ -67,7 +67,7 @@ class AuditLog:
         at = datetime.fromtimestamp(now_utc, UTC).isoformat(timespec="milliseconds")
         query = {name: text[:TEXT_CHARS_MAX] for name, text in request.query.items()}
         caller = request.caller
-        entry = AuditEntry(
+        record = AuditRecord(
             at=at,
             user=caller.user,
             is_admin=caller.is_admin,
@@ -79,13 +79,13 @@ class AuditLog:
             did=response.did,
         )
         if request.path != _SUBMISSION and not request.path.startswith("/v1/executors/"):  # These are routine.
-            asked = f"{entry.method} {entry.path}"
-            if entry.status >= 400:
-                log("info", f"{entry.user} was refused {asked}", status=entry.status, source=entry.source)
+            asked = f"{record.method} {record.path}"
+            if record.status >= 400:
+                log("info", f"{record.user} was refused {asked}", status=record.status, source=record.source)
             else:
-                log("info", f"{entry.user} {entry.did or f'did {asked}'}", source=entry.source)
+                log("info", f"{record.user} {record.did or f'did {asked}'}", source=record.source)
         if self._bytes_max:
-            self._write(entry)
+            self._write(record)
 
     def forged(self, effect: Forged) -> None:
         """A worker has reported attempts that it never got. At most one line a minute for each worker."""
@@ -106,7 +106,7 @@ class AuditLog:
         did = f"{event}: {fields['fence']}"
         if self._bytes_max:
             self._write(
-                AuditEntry(
+                AuditRecord(
                     at=at,
                     user="",
                     is_admin=False,
@@ -118,8 +118,8 @@ class AuditLog:
                 )
             )
 
-    def _write(self, entry: AuditEntry) -> None:
-        line = _encode(entry) + b"\n"
+    def _write(self, record: AuditRecord) -> None:
+        line = _encode(record) + b"\n"
         try:
             if self._fd < 0:
                 self._open()

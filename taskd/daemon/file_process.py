@@ -210,8 +210,8 @@ class FileProcessMonitor:
                 asyncio.get_running_loop().add_reader(each, self._start, mesh)
 
     def _has_archives(self) -> bool:
-        with contextlib.suppress(OSError), os.scandir(self.directory) as entries:
-            return next(entries, None) is not None
+        with contextlib.suppress(OSError), os.scandir(self.directory) as dir_entries:
+            return next(dir_entries, None) is not None
         return False
 
     def _start(self, mesh: Mesh) -> None:

@@ -230,7 +230,7 @@ class DaemonTasks:
         return reached
 
     async def enter(self, key: AttemptKey, stream: str) -> bool:
-        return bool((await self._shell.ask(lambda call: ev.EntryRequested(call, key, stream))).value)
+        return bool((await self._shell.ask(lambda call: ev.EnterRequested(call, key, stream))).value)
 
     async def ask_directories(self, worker: int, query: DirectoryQuery, /) -> bytes:
         if worker == self._node.info.node_id and self._work is not None:

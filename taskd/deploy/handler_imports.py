@@ -26,7 +26,7 @@ def lost_in_copy(modules: Iterable[str], path: Sequence[str], copied: Iterable[s
         path: [worker] handler_path.
         copied: The names of the top-level modules of the copy.
     """
-    installed = [entry.module for entry in importlib.metadata.entry_points(group=HANDLER_ENTRY_POINTS)]
+    installed = [entry_point.module for entry_point in importlib.metadata.entry_points(group=HANDLER_ENTRY_POINTS)]
     lacking = _imported_from_elsewhere([*modules, *installed], path) - {*copied, *sys.stdlib_module_names, "__main__"}
     return sorted(name for name in lacking if importlib.util.find_spec(name) is not None)
 

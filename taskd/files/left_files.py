@@ -170,8 +170,8 @@ def _walk(top: str, unreadable: list[str]) -> Iterator[tuple[str, os.stat_result
     while pending:
         directory = pending.pop()
         try:
-            for entry in os.listdir(directory):
-                path = f"{directory}/{entry}"
+            for basename in os.listdir(directory):
+                path = f"{directory}/{basename}"
                 with contextlib.suppress(FileNotFoundError):  # The command may still run.
                     status = os.lstat(path)
                     if stat.S_ISDIR(status.st_mode):

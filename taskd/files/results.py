@@ -73,7 +73,7 @@ class FoundLink(NamedTuple):
 class SearchedTree(Protocol):
     """The files among which results are searched. Methods raise OSError."""
 
-    def entries(self, path: str) -> list[str]:
+    def basenames(self, path: str) -> list[str]:
         """The names in a directory."""
 
     def status(self, path: str) -> os.stat_result:
@@ -87,7 +87,7 @@ class SearchedTree(Protocol):
 
 
 class _TreeOnDisk:
-    def entries(self, path: str) -> list[str]:
+    def basenames(self, path: str) -> list[str]:
         return os.listdir(path)
 
     def status(self, path: str) -> os.stat_result:
@@ -175,16 +175,16 @@ class ResultSearch:
 
     def _search_in(self, name: str, path: str, parents: tuple[os.stat_result, ...], link: FoundLink | None) -> None:
         """`parents` ends with the status of this directory. `link` is the first link on the way here."""
-        entries = sorted(self._tree.entries(path))
-        if name and not entries and matches(name, self._patterns):
+        basenames = sorted(self._tree.basenames(path))
+        if name and not basenames and matches(name, self._patterns):
             self._add(name, path, parents[-1], link)
-        for entry in entries:
-            inner = f"{name}/{entry}" if name else entry
+        for basename in basenames:
+            inner = f"{name}/{basename}" if name else basename
             is_match = matches(inner, self._patterns)
             if not is_match and not may_contain_match(inner, self._patterns):
                 continue
             try:
-                self._look_at(inner, f"{path}/{entry}", parents, link, is_match=is_match)
+                self._look_at(inner, f"{path}/{basename}", parents, link, is_match=is_match)
             except _NotReturned as problem:
                 self._warn(f"not returned: {problem}")
             except OSError as error:

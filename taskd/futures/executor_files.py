@@ -21,7 +21,7 @@ class ExecutorFiles(NamedTuple):
     send: list[str]  # the archives that each process gets unpacked
     archives: list[str]  # all archives, including those of `data` and `project`
     root: str  # the root of the project on this machine; empty without a project
-    path: list[str]  # the entries of `sys.path` that are in the project, relative to the working directory
+    path: list[str]  # the directories of `sys.path` that are in the project, relative to the working directory
 
 
 def upload_files(files: TaskFiles, options: Mapping[str, Any], python: str) -> ExecutorFiles:
@@ -48,9 +48,11 @@ def upload_files(files: TaskFiles, options: Mapping[str, Any], python: str) -> E
     for name in archives:
         files.upload(name)
     root = found[0].root if found else ""
-    entries = [os.path.abspath(entry) for entry in sys.path]
-    own = [entry for entry in entries if is_in_project(entry, root)]
-    return ExecutorFiles(named, send, archives, root, [PurePath(os.path.relpath(entry)).as_posix() for entry in own])
+    import_paths = [os.path.abspath(import_path) for import_path in sys.path]
+    own = [import_path for import_path in import_paths if is_in_project(import_path, root)]
+    return ExecutorFiles(
+        named, send, archives, root, [PurePath(os.path.relpath(import_path)).as_posix() for import_path in own]
+    )
 
 
 def is_in_project(path: str, root: str) -> bool:

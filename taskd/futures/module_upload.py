@@ -173,9 +173,9 @@ def _files(location: str, name: str, followed: tuple[str, ...]) -> Iterator[tupl
     if os.path.isfile(target):
         yield name, target
     elif os.path.isdir(target) and target not in followed and os.access(target, os.R_OK | os.X_OK):
-        for entry in sorted(os.listdir(target)):
-            if not is_never_sent(path := os.path.join(target, entry)):
-                yield from _files(path, f"{name}/{entry}", (*followed, target))
+        for basename in sorted(os.listdir(target)):
+            if not is_never_sent(path := os.path.join(target, basename)):
+                yield from _files(path, f"{name}/{basename}", (*followed, target))
 
 
 def _check_size(paths: Iterable[str]) -> None:

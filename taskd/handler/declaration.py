@@ -508,10 +508,11 @@ def load(
     problems: list[LoadProblem] = []
     steps: list[tuple[str, Callable[[], object]]] = [("the setup of Django", django_support.set_up)]
     steps += [(f"module {name}", partial(importlib.import_module, name)) for name in modules]
-    entries = sorted(
-        importlib.metadata.entry_points(group=HANDLER_ENTRY_POINTS), key=lambda entry: (entry.name, entry.value)
+    entry_points = sorted(
+        importlib.metadata.entry_points(group=HANDLER_ENTRY_POINTS),
+        key=lambda entry_point: (entry_point.name, entry_point.value),
     )
-    steps += [(f"entry point {entry.name}", entry.load) for entry in entries]
+    steps += [(f"entry point {entry_point.name}", entry_point.load) for entry_point in entry_points]
     for step, action in steps:
         _run_step(step, action, skipped, entering, problems)
     for kind in _subclasses(TaskHandler):

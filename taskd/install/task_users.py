@@ -19,7 +19,7 @@ TASKS = f"{os.path.dirname(DIRECTORY)}/tasks"  # see supervisor/private_director
 
 
 def free_user(name: str) -> None:
-    """End the lease of a user, and delete its home, kept directories, temporary files, IPC objects and cache entries.
+    """End the lease of a user, and delete its home, kept directories, temporary files, IPC objects and cached data.
 
     Raises TaskdError, OSError.
     """

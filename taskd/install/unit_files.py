@@ -156,11 +156,11 @@ def _isolated(program: Sequence[str]) -> Sequence[str]:
 
 def _units(source: Traversable) -> list[tuple[str, str]]:
     found = []
-    for entry in source.iterdir():
-        if entry.is_dir() and entry.name.endswith(".d"):
-            found += [(f"{entry.name}/{part.name}", part.read_text()) for part in entry.iterdir()]
-        elif entry.name.endswith((".service", ".socket", ".slice", ".path")):
-            found.append((entry.name, entry.read_text()))
+    for child in source.iterdir():
+        if child.is_dir() and child.name.endswith(".d"):
+            found += [(f"{child.name}/{part.name}", part.read_text()) for part in child.iterdir()]
+        elif child.name.endswith((".service", ".socket", ".slice", ".path")):
+            found.append((child.name, child.read_text()))
     return sorted(found)
 
 

@@ -7,7 +7,7 @@ from enum import Enum, auto
 from msgspec import Struct
 
 REMEMBERED_S = 120.0
-REMEMBERED_MAX = 5  # Addresses that are remembered. Few, because any machine on the network can cause an entry.
+REMEMBERED_MAX = 5  # Addresses that are remembered. Few, because any machine on the network can add one.
 
 
 class DialCause(Enum):

@@ -896,4 +896,4 @@ Any: object = Union[tuple(MAY_SEND)]  # noqa: UP007  # not an annotation
 
 AT_ONCE: frozenset[type[Message]] = frozenset({Leading, Denied, Attach, Wanted, Page, Replicate, HandOver})
 """The messages that schedulers send without waiting for their disk, because they depend only on durable data. All other
-messages of schedulers wait (core/disk/outbox.py), so a forgotten entry makes taskd slow, not wrong."""
+messages of schedulers wait (core/disk/outbox.py), so a forgotten message makes taskd slow, not wrong."""

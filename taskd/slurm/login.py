@@ -28,7 +28,7 @@ def login_environment() -> dict[str, str]:
             )
         except (OSError, subprocess.SubprocessError) as error:
             sys.exit(f"taskd: the login shell {shell} has failed ({error}): correct your profile, or use --export=ALL")
-        pairs = (os.fsdecode(entry).partition("=") for entry in file.read().split(b"\0"))
+        pairs = (os.fsdecode(assignment).partition("=") for assignment in file.read().split(b"\0"))
         return {name: value for name, _, value in pairs if name}
 
 

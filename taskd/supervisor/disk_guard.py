@@ -20,7 +20,7 @@ from taskd.formats.sizes import format_size
 NEARLY_FULL_BYTES = 16 << 20
 PART_OF_DISK = 64  # On a small disk, the threshold is the disk's size divided by this number.
 PAUSE_S = 5.0  # Time to remove the directory of an ended task, before another task is ended.
-ENTRIES_MAX = 10_000  # How many entries are examined in all directories together. That takes about 30 ms.
+FILES_MAX = 10_000  # How many files are examined in all directories together. That takes about 30 ms.
 DEPTH_MAX = 50
 
 
@@ -29,7 +29,7 @@ class _Baseline(NamedTuple):
 
     free_bytes: int
     sizes: dict[str, int]
-    entries_max: int  # how many entries of each directory were examined
+    files_max: int  # how many files of each directory were examined
 
 
 class DiskGuard:
@@ -38,7 +38,7 @@ class DiskGuard:
     def __init__(self, directory: str) -> None:
         self._directory = directory
         self._check_at = 0.0
-        self._baseline = _Baseline(0, {}, ENTRIES_MAX)
+        self._baseline = _Baseline(0, {}, FILES_MAX)
         self.find({})  # The first task may fill the disk before the next call.
 
     def find(self, directories: Mapping[str, Sequence[str]]) -> list[tuple[str, ErrorInfo]]:
@@ -55,18 +55,18 @@ class DiskGuard:
             return []
         free_bytes = disk.f_bavail * disk.f_frsize
         nearly_full_bytes = min(NEARLY_FULL_BYTES, disk.f_blocks * disk.f_frsize // PART_OF_DISK)
-        entries_max = ENTRIES_MAX // max(len(directories), 1) + 1
+        files_max = FILES_MAX // max(len(directories), 1) + 1
         baseline = self._baseline
         if free_bytes >= nearly_full_bytes:
             # Measuring is slow, so it is repeated only when the free space has halved or doubled.
             if not baseline.free_bytes / 2 < free_bytes < baseline.free_bytes * 2:
-                self._baseline = _Baseline(free_bytes, _measure(directories, entries_max), entries_max)
+                self._baseline = _Baseline(free_bytes, _measure(directories, files_max), files_max)
             return []
         if not directories:
             return []
         self._check_at = now + PAUSE_S
-        # Entries that the baseline has left out would look like growth.
-        sizes = _measure(directories, min(entries_max, baseline.entries_max))
+        # Files that the baseline has left out would look like growth.
+        sizes = _measure(directories, min(files_max, baseline.files_max))
         grown_bytes, name = max((size - baseline.sizes.get(name, 0), name) for name, size in sizes.items())
         if sizes[name] < nearly_full_bytes or grown_bytes <= baseline.free_bytes / 2:
             return []
@@ -75,10 +75,10 @@ class DiskGuard:
         return [(name, error_info("DiskFull", why))]
 
 
-def _measure(directories: Mapping[str, Sequence[str]], entries_max: int) -> dict[str, int]:
-    """The bytes of each attempt, in the first `entries_max` entries of each of its directories."""
+def _measure(directories: Mapping[str, Sequence[str]], files_max: int) -> dict[str, int]:
+    """The bytes of each attempt, in the first `files_max` files of each of its directories."""
     return {
-        name: sum(size for path in paths for size in islice(file_sizes(path), entries_max))
+        name: sum(size for path in paths for size in islice(file_sizes(path), files_max))
         for name, paths in directories.items()
     }
 
@@ -92,11 +92,11 @@ def file_sizes(name: str, parent: int | None = None, depth: int = 0) -> Iterator
     with contextlib.suppress(OSError):
         directory = os.open(name, flags, dir_fd=parent)
         try:
-            with os.scandir(directory) as entries:
-                for entry in entries:
+            with os.scandir(directory) as dir_entries:
+                for dir_entry in dir_entries:
                     with contextlib.suppress(FileNotFoundError):
-                        yield entry.stat(follow_symlinks=False).st_blocks * 512
-                    if depth < DEPTH_MAX and entry.is_dir(follow_symlinks=False):
-                        yield from file_sizes(entry.name, directory, depth + 1)
+                        yield dir_entry.stat(follow_symlinks=False).st_blocks * 512
+                    if depth < DEPTH_MAX and dir_entry.is_dir(follow_symlinks=False):
+                        yield from file_sizes(dir_entry.name, directory, depth + 1)
         finally:
             os.close(directory)

@@ -25,11 +25,11 @@ class OwnerUsers:
         self._identities: dict[str, TaskIdentity] = {}
         for name in NAMES:
             with contextlib.suppress(KeyError):
-                entry = pwd.getpwnam(name)
-                if entry.pw_uid and entry.pw_gid:
-                    own = tuple(dict.fromkeys((entry.pw_gid, *groups)))
+                account = pwd.getpwnam(name)
+                if account.pw_uid and account.pw_gid:
+                    own = tuple(dict.fromkeys((account.pw_gid, *groups)))
                     home = leases.home_of(name)
-                    self._identities[name] = TaskIdentity(name, entry.pw_uid, entry.pw_gid, own, home, "/bin/sh")
+                    self._identities[name] = TaskIdentity(name, account.pw_uid, account.pw_gid, own, home, "/bin/sh")
         self._lent = {lease: name for name, lease in leases.all().items() if name in self._identities}
 
     @property

@@ -147,9 +147,11 @@ class PrivateDirectories:
         return False
 
     def _is_as_new(self, name: str, user: TaskIdentity) -> bool:
-        with contextlib.suppress(OSError), os.scandir(self._path_of(name)) as entries:
+        with contextlib.suppress(OSError), os.scandir(self._path_of(name)) as dir_entries:
             status = os.lstat(self._path_of(name))
-            return (status.st_uid, stat.S_IMODE(status.st_mode)) == (user.uid, 0o700) and next(entries, None) is None
+            return (status.st_uid, stat.S_IMODE(status.st_mode)) == (user.uid, 0o700) and next(
+                dir_entries, None
+            ) is None
         return False
 
     def acquire(self, name: str) -> str:

@@ -49,7 +49,7 @@ class TaskIdentity(Struct, frozen=True):
         """The user of this process."""
         try:
             return _identity(pwd.getpwuid(os.getuid()), tuple(os.getgroups()))
-        except KeyError:  # The user id has no passwd entry, as in a container started with a numeric user.
+        except KeyError:  # The user id has no passwd record, as in a container started with a numeric user.
             home = os.environ.get("HOME", "/")
             return cls(str(os.getuid()), os.getuid(), os.getgid(), tuple(os.getgroups()), home, "/bin/sh")
 
@@ -109,20 +109,20 @@ def check_submitter(name: str, group: str) -> TaskIdentity:
 
 def _look_up(name: str) -> TaskIdentity:
     try:
-        entry = pwd.getpwnam(name)
+        account = pwd.getpwnam(name)
     except (KeyError, ValueError):  # ValueError: the name contains a NUL.
-        entry = None
-    if entry is None or entry.pw_name != name:  # Some directory services match "ALICE" to "alice".
+        account = None
+    if account is None or account.pw_name != name:  # Some directory services match "ALICE" to "alice".
         raise ValueError("there is no such user on this machine")
-    groups = tuple(os.getgrouplist(name, entry.pw_gid))
-    if entry.pw_uid == 0:
+    groups = tuple(os.getgrouplist(name, account.pw_gid))
+    if account.pw_uid == 0:
         raise ValueError("it is root")
     if 0 in groups:
         raise ValueError("it is in the group of root")
-    return _identity(entry, groups)
+    return _identity(account, groups)
 
 
-def _identity(entry: pwd.struct_passwd, groups: tuple[int, ...]) -> TaskIdentity:
-    shell = entry.pw_shell or "/bin/sh"
+def _identity(account: pwd.struct_passwd, groups: tuple[int, ...]) -> TaskIdentity:
+    shell = account.pw_shell or "/bin/sh"
     shell = "/bin/sh" if os.path.basename(shell) in _NO_LOGIN else shell
-    return TaskIdentity(entry.pw_name, entry.pw_uid, entry.pw_gid, groups, entry.pw_dir or "/", shell)
+    return TaskIdentity(account.pw_name, account.pw_uid, account.pw_gid, groups, account.pw_dir or "/", shell)

@@ -34,11 +34,11 @@ class Workdirs:
         self._left_over: dict[str, int] = {}  # the user id of each path that its helper has not emptied
         os.makedirs(path, 0o711, exist_ok=True)
         os.chmod(path, 0o711)  # noqa: S103  # the user of a task passes through to the task's own directory
-        for entry in os.scandir(path):
-            if entry.name.isdecimal():
-                self._last_number = max(self._last_number, int(entry.name))
-            if not PRIVATE_NAME.fullmatch(entry.name):
-                self.remove(entry.path, entry.stat(follow_symlinks=False).st_uid)
+        for dir_entry in os.scandir(path):
+            if dir_entry.name.isdecimal():
+                self._last_number = max(self._last_number, int(dir_entry.name))
+            if not PRIVATE_NAME.fullmatch(dir_entry.name):
+                self.remove(dir_entry.path, dir_entry.stat(follow_symlinks=False).st_uid)
 
     def make(self, uid: int, gid: int) -> str:
         """The path of a new directory that only this user can enter. Raises OSError."""
@@ -144,15 +144,15 @@ def _flatten(top: int, name: str, pending: list[str]) -> None:
     os.chmod(name, 0o700, dir_fd=top)
     directory = os.open(name, _OPEN_DIRECTORY, dir_fd=top)
     try:
-        for entry in os.listdir(directory):
+        for child in os.listdir(directory):
             with contextlib.suppress(OSError):
                 try:
-                    os.unlink(entry, dir_fd=directory)
+                    os.unlink(child, dir_fd=directory)
                 except IsADirectoryError:
-                    if not os.access(entry, os.W_OK, dir_fd=directory):  # Moving a directory writes to it.
-                        os.chmod(entry, 0o700, dir_fd=directory)
+                    if not os.access(child, os.W_OK, dir_fd=directory):  # Moving a directory writes to it.
+                        os.chmod(child, 0o700, dir_fd=directory)
                     moved = os.urandom(8).hex()
-                    os.rename(entry, moved, src_dir_fd=directory, dst_dir_fd=top)
+                    os.rename(child, moved, src_dir_fd=directory, dst_dir_fd=top)
                     pending.append(moved)
     finally:
         os.close(directory)

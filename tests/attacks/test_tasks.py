@@ -282,12 +282,12 @@ def _processes_of(name: str, *, has_shims: bool = False) -> list[int]:
     """Those that live, without shims unless they are asked for."""
     uid = pwd.getpwnam(name).pw_uid
     found = []
-    for entry in filter(str.isdigit, os.listdir("/proc")):
+    for pid in filter(str.isdigit, os.listdir("/proc")):
         try:
-            status = Path(f"/proc/{entry}/stat").read_text()
+            status = Path(f"/proc/{pid}/stat").read_text()
             is_shim, is_zombie = "(taskd-shim)" in status, status.rpartition(") ")[2].startswith("Z")
-            if os.stat(f"/proc/{entry}").st_uid == uid and not is_zombie and (has_shims or not is_shim):
-                found.append(int(entry))
+            if os.stat(f"/proc/{pid}").st_uid == uid and not is_zombie and (has_shims or not is_shim):
+                found.append(int(pid))
         except OSError:
             continue
     return found

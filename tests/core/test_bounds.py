@@ -157,7 +157,7 @@ def test_a_worker_bounds_a_report_before_its_journal(world: WiredWorld, name: st
     (task,) = world.submit()
     world.report(Outcome.OK, report)
     assert (world.state(task), world.error(task)) == (TaskState.FAILED, error)
-    (journaled,) = [ended for entry in world.hosts[11].journal for ended in entry.ended]
+    (journaled,) = [ended for change in world.hosts[11].journal for ended in change.ended]
     assert len(journaled.report) < 200
     assert world.is_replicated()
 

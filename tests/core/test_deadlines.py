@@ -26,7 +26,7 @@ def test_deadlines_behave_like_a_dictionary_model(operations: list[Operation]) -
             deadlines.clear(key)
             model.pop(key, None)
         else:
-            due = sorted((entry, key) for key, entry in model.items() if entry[0] <= time)
+            due = sorted((item, key) for key, item in model.items() if item[0] <= time)
             assert deadlines.pop_due(time) == [key for _, key in due]
             for _, gone in due:
                 del model[gone]

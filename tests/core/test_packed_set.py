@@ -16,20 +16,20 @@ operations = st.lists(
 )
 
 
-def entry(number: int) -> bytes:
+def element(number: int) -> bytes:
     return number.to_bytes(2)
 
 
 @given(operations, st.integers(1, 4))
 def test_the_packed_set_behaves_like_a_sorted_set(steps: list[tuple[str, int]], chunk: int) -> None:
-    packed_before, packed_set.CHUNK_ENTRIES = packed_set.CHUNK_ENTRIES, chunk
+    packed_before, packed_set.CHUNK_ELEMENTS = packed_set.CHUNK_ELEMENTS, chunk
     try:
         made = PackedSet(2)
     finally:
-        packed_set.CHUNK_ENTRIES = packed_before
+        packed_set.CHUNK_ELEMENTS = packed_before
     model: list[bytes] = []
     for name, number in steps:
-        one = entry(number)
+        one = element(number)
         at = bisect_left(model, one)
         is_there = at < len(model) and model[at] == one
         match name:
@@ -38,7 +38,7 @@ def test_the_packed_set_behaves_like_a_sorted_set(steps: list[tuple[str, int]], 
                 if not is_there:
                     model.insert(at, one)
             case "extend":  # Ascending ones, and where the last two are the same, not.
-                many = [entry(number), entry(number + 1), entry(number + 3), entry(number + 3 - number % 2)]
+                many = [element(number), element(number + 1), element(number + 3), element(number + 3 - number % 2)]
                 made.extend(b"".join(many))
                 model = sorted({*model, *many})
             case "discard":
@@ -61,5 +61,5 @@ def test_the_packed_set_behaves_like_a_sorted_set(steps: list[tuple[str, int]], 
 
 def test_many_items_can_be_added_at_once_in_any_order() -> None:
     made = PackedSet(2)
-    made.extend(b"".join(entry(number) for number in (*range(0, 5000, 2), *range(1, 5000, 2))))
-    assert made.starting_with(b"", 10_000) == [entry(number) for number in range(5000)]
+    made.extend(b"".join(element(number) for number in (*range(0, 5000, 2), *range(1, 5000, 2))))
+    assert made.starting_with(b"", 10_000) == [element(number) for number in range(5000)]

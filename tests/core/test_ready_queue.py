@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskd.core.tasks.backlog import due_of, entry_of
+from taskd.core.tasks.backlog import due_of, timed_id_of
 from taskd.core.tasks.class_queue import GARBAGE_MIN, ClassQueue, rank_of
 from taskd.core.tasks.ready_queue import CLASSES_KEPT, ReadyQueue
 from taskd.core.tasks.scheduling_class import SchedulingClass
@@ -106,7 +106,7 @@ def test_tasks_on_disk_can_have_any_number_of_classes() -> None:
     queue = ReadyQueue(10_000)
     for number in range(2 * CLASSES_KEPT):
         spec = TaskSpec("command", resources={"cpus": number + 1}, submitted_s=1e9)
-        queue.load(spec, entry_of(1e9, number.to_bytes(16, "big")))
+        queue.load(spec, timed_id_of(1e9, number.to_bytes(16, "big")))
     assert sum(queue.waiting().values()) == 2 * CLASSES_KEPT
 
 
@@ -134,8 +134,8 @@ def test_the_mean_duration_starts_at_the_first_sample_and_moves_slowly() -> None
 def test_a_page_goes_over_priorities_in_their_order() -> None:
     queue = ReadyQueue(window=12)
     for place, priority in enumerate((1, 3, 2)):
-        entries = b"".join(entry_of(1e9 + place + 10 * age, bytes([place, age]) * 8) for age in range(3))
-        queue.load(TaskSpec("command", priority=priority, submitted_s=1e9), entries)
+        timed_ids = b"".join(timed_id_of(1e9 + place + 10 * age, bytes([place, age]) * 8) for age in range(3))
+        queue.load(TaskSpec("command", priority=priority, submitted_s=1e9), timed_ids)
     ((class_queue, page),) = queue.next_pages(1024)
-    assert [due_of(entry)[0] - 1e9 for entry in page] == [1, 11, 21, 2, 12, 22]
+    assert [due_of(timed_id)[0] - 1e9 for timed_id in page] == [1, 11, 21, 2, 12, 22]
     assert len(class_queue) == 9

@@ -1,4 +1,4 @@
-"""The table of states: no move outside it, no entry that is not used, and no way out of a final state."""
+"""The table of states: no move outside it, no row that is not used, and no way out of a final state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tables of events and messages: mypy does not compare the type of an entry with the one its function takes."""
+"""The tables of events and messages: mypy does not compare the type of a row with the one its function takes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TABLES = (
 
 @pytest.mark.parametrize(
     ("kind", "function"),
-    [pytest.param(*entry, id=entry[1].__qualname__) for table in TABLES for entry in table.items()],
+    [pytest.param(*row, id=row[1].__qualname__) for table in TABLES for row in table.items()],
 )
 def test_each_handler_takes_the_type_that_it_is_listed_for(kind: type, function: Callable[..., None]) -> None:
     hints: dict[str, Any] = get_type_hints(function)

@@ -75,8 +75,8 @@ def by_task(client: Client, shell: str = CHECKSUM) -> bytes:
 
 def archives_of(daemon: Daemon) -> dict[str, int]:
     """The inode of each complete archive, by its name."""
-    entries = (entry for directory in daemon.home.glob("*/files") for entry in os.scandir(directory))
-    return {entry.name: entry.inode() for entry in entries if len(entry.name) == 64}
+    dir_entries = (dir_entry for directory in daemon.home.glob("*/files") for dir_entry in os.scandir(directory))
+    return {dir_entry.name: dir_entry.inode() for dir_entry in dir_entries if len(dir_entry.name) == 64}
 
 
 def test_a_new_version_shares_the_files_of_its_old_parts(shared) -> None:

@@ -1,4 +1,4 @@
-"""Which entries the supervisor keeps in the worker's cache."""
+"""Which directories the supervisor keeps in the worker's cache."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from taskd.supervisor import cache
 from taskd.supervisor.cache import WorkerCache
 from taskd.supervisor.messages import CacheKey, Configure, TaskNeeds
-from taskd.supervisor.shim.cache_entry import MARKER
+from taskd.supervisor.shim.cached_directory import MARKER
 from taskd.supervisor.shim.task_setup import needed_keys
 from taskd.supervisor.shim_messages import ProcessEnvironment
 from taskd.supervisor.shim_pool import ShimKey
@@ -31,7 +31,7 @@ def shim_of(owner: str, origin: str = "scheduler") -> ShimKey:
 
 
 class Machine:
-    """A cache whose entries are removed at once."""
+    """A cache whose directories are removed at once."""
 
     leaving = frozenset[str]()
 
@@ -64,7 +64,7 @@ def machine(tmp_path: Path) -> Machine:
     return Machine(tmp_path)
 
 
-def test_owners_and_origins_never_share_an_entry(machine: Machine) -> None:
+def test_owners_and_origins_never_share_a_directory(machine: Machine) -> None:
     senders = [("ada", "scheduler"), ("bob", "scheduler"), ("ada", "worker"), ("ada", "scheduler")]
     paths = [machine.start("same", "environment", 1, owner, origin) for owner, origin in senders]
     assert [paths.index(path) for path in paths] == [0, 1, 2, 0]
@@ -101,7 +101,7 @@ def test_parts_are_only_taken_from_complete_versions_of_the_same_owner(machine: 
     assert found == {"a": str(machine.paths["a b"]), "b": str(machine.paths["b c"])}
 
 
-def test_entries_of_running_and_assigned_tasks_are_in_use_and_have_the_shared_parts(machine: Machine) -> None:
+def test_directories_of_running_and_assigned_tasks_are_in_use_and_have_the_shared_parts(machine: Machine) -> None:
     machine.start("running", "environment", 5)
     machine.used("a b", "data", 20, ago_s=9)
     machine.used("a c", "data", 20, ago_s=1)
@@ -111,7 +111,7 @@ def test_entries_of_running_and_assigned_tasks_are_in_use_and_have_the_shared_pa
     assert machine.kept() == ["running"]
 
 
-def test_entries_expire(machine: Machine) -> None:
+def test_directories_expire(machine: Machine) -> None:
     machine.used("recent", "environment", 1, ago_s=cache.UNUSED_S_MAX - 1000)
     machine.used("old", "environment", 1, ago_s=cache.UNUSED_S_MAX + 1000)
     assert machine.kept() == ["recent"]
@@ -123,7 +123,7 @@ def test_a_task_cannot_evict_the_data_of_others_by_lying(machine: Machine) -> No
     assert machine.kept() == ["honest", "liar"]
 
 
-def test_the_number_of_entries_is_limited(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_directories_is_limited(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cache, "UNUSED_MAX", 2)
     for ago_s in (3, 2, 1):
         machine.used(str(ago_s), "data", 1, ago_s)

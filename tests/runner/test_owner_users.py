@@ -22,11 +22,11 @@ from taskd.system.user_pool import NAMES, Lease, Leases
 
 @pytest.fixture
 def leases(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Leases:
-    def entry(name: str) -> pwd.struct_passwd:
+    def account(name: str) -> pwd.struct_passwd:
         number = 900 + NAMES.index(name)
         return pwd.struct_passwd((name, "x", number, number, "", "/", "/bin/false"))
 
-    monkeypatch.setattr(pwd, "getpwnam", entry)
+    monkeypatch.setattr(pwd, "getpwnam", account)
     monkeypatch.setattr(os, "chown", Mock())
     monkeypatch.setattr(os, "fsync", Mock())
     return Leases(str(tmp_path / "users"))

@@ -159,7 +159,7 @@ class Relay:
             tasks = self.host.node.scheduler.task_cache.tasks if self.host.node.scheduler is not None else {}
             keys = [key for task_id in wish.ids if task_id in tasks and (key := tasks[task_id].key) is not None]
             if wish.kind == "enter" and keys:
-                return self.host.tell(ev.EntryRequested(call, keys[0], "0" * 32))
+                return self.host.tell(ev.EnterRequested(call, keys[0], "0" * 32))
             if wish.kind != "requeue":
                 return self.host.tell(ev.SignalRequested(call, keys, 10, "all"))
             self.world.clients.requeued.update(keys)

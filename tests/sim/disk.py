@@ -203,7 +203,7 @@ class JournalFile:
     """A worker's journal: what was appended, and how much of that outlives a crash of the machine."""
 
     def __init__(self) -> None:
-        self.entries: list[fx.WriteJournal] = []
+        self.changes: list[fx.WriteJournal] = []
         self.synced = 0
         self.unsynced_since: float | None = None
 
@@ -211,33 +211,33 @@ class JournalFile:
         """What the daemon reads at start."""
         term, begun, ended = self.replay()
         proof = next(
-            (entry.proof for entry in reversed(self.entries) if entry.term is not None and entry.term == term), b""
+            (change.proof for change in reversed(self.changes) if change.term is not None and change.term == term), b""
         )
-        newest = next((entry.newest for entry in reversed(self.entries) if entry.newest is not None), None)
+        newest = next((change.newest for change in reversed(self.changes) if change.newest is not None), None)
         return ev.JournalLoaded(term, list(begun), list(ended.values()), proof, newest)
 
     def replay(self) -> tuple[Term | None, dict[AttemptKey, None], dict[AttemptKey, AttemptEnded]]:
-        """All entries taken together: the greatest term, attempts open, outcomes that nobody acknowledged."""
+        """All changes taken together: the greatest term, attempts open, outcomes that nobody acknowledged."""
         term: Term | None = None
         begun: dict[AttemptKey, None] = {}
         ended: dict[AttemptKey, AttemptEnded] = {}
-        for entry in self.entries:
-            if entry.term is not None and (term is None or entry.term.rank() > term.rank()):
-                term = entry.term
-            for key in entry.begun:
+        for change in self.changes:
+            if change.term is not None and (term is None or change.term.rank() > term.rank()):
+                term = change.term
+            for key in change.begun:
                 begun[key] = None
-            for outcome in entry.ended:
+            for outcome in change.ended:
                 begun.pop(outcome.key, None)
                 ended[outcome.key] = outcome
-            for key in entry.acknowledged:
+            for key in change.acknowledged:
                 begun.pop(key, None)
                 ended.pop(key, None)
         return term, begun, ended
 
     def keep(self, count: int) -> None:
-        """Lose what was appended after the first `count` entries."""
-        del self.entries[count:]
-        self.synced = min(self.synced, len(self.entries))
+        """Lose what was appended after the first `count` changes."""
+        del self.changes[count:]
+        self.synced = min(self.synced, len(self.changes))
         self.unsynced_since = None
 
 

@@ -257,7 +257,7 @@ class Host:
             self.processes.die()
             self.peers.die(is_silent=True)
             self.is_off = True
-            self.journal.keep(self.world.engine.random.randint(self.journal.synced, len(self.journal.entries)))
+            self.journal.keep(self.world.engine.random.randint(self.journal.synced, len(self.journal.changes)))
             self.world.checker.on_journal_cut(self)
 
     def _end(self, *, is_silent: bool) -> None:
@@ -557,7 +557,7 @@ class Host:
 
     def _journal(self, effect: fx.WriteJournal) -> None:
         self.world.checker.on_journal(self, effect)
-        self.journal.entries.append(effect)
+        self.journal.changes.append(effect)
         self.processes.take(ended.key for ended in effect.ended)
         if effect.ended and self.journal.unsynced_since is None:
             self.journal.unsynced_since = self.world.engine.now
@@ -567,7 +567,7 @@ class Host:
     def _sync_journal(self) -> None:
         self.journal.unsynced_since = None
         if self.node.worker is not None and self.node.worker.unacknowledged_count:
-            self.journal.synced = len(self.journal.entries)
+            self.journal.synced = len(self.journal.changes)
 
     def _log(self, effect: fx.Log) -> None:
         if self.world.on_log is not None:

@@ -731,17 +731,17 @@ class InvariantChecker:
 
     # -- Workers -------------------------------------------------------------------------------------------------------
 
-    def on_journal(self, host: Host, entry: fx.WriteJournal) -> None:
+    def on_journal(self, host: Host, change: fx.WriteJournal) -> None:
         """A worker writes down something."""
         sight = self.sight(host)
-        for outcome in entry.ended:
+        for outcome in change.ended:
             self._check_end(host, outcome)
             self.world.contents.check_report(host, outcome.report)
             self.reported[outcome.key] = outcome.outcome
-        if entry.term is not None:
-            if sight.term is not None and entry.term.rank() < sight.term.rank():
-                raise Violation("4", f"worker {host.name} obeys {entry.term} after {sight.term}")
-            sight.term = entry.term
+        if change.term is not None:
+            if sight.term is not None and change.term.rank() < sight.term.rank():
+                raise Violation("4", f"worker {host.name} obeys {change.term} after {sight.term}")
+            sight.term = change.term
 
     def _check_returns(self, host: Host, row: TaskRow) -> None:
         """No code of a returned attempt has run, and such an attempt costs its task nothing."""

@@ -33,7 +33,7 @@ def outcome(number: int, report: bytes = b"report") -> AttemptEnded:
     return AttemptEnded(key(number), 0, 1.5, 2.5, report)
 
 
-def entry(begun=(), ended=(), acknowledged=(), term: Term | None = None, report: bytes = b"report") -> WriteJournal:
+def change(begun=(), ended=(), acknowledged=(), term: Term | None = None, report: bytes = b"report") -> WriteJournal:
     return WriteJournal(
         term, [key(n) for n in begun], [outcome(n, report) for n in ended], [key(n) for n in acknowledged]
     )
@@ -57,9 +57,9 @@ def loaded(path: Path) -> tuple[Term | None, list[int], list[int]]:
     return found.term, [k.lsn for k in found.interrupted], [ended.key.lsn for ended in found.unacknowledged]
 
 
-def write(path: Path, *entries: WriteJournal) -> None:
+def write(path: Path, *changes: WriteJournal) -> None:
     with opened(path) as journal:
-        for one in entries:
+        for one in changes:
             journal.append(one)
 
 
@@ -73,35 +73,35 @@ def test_a_new_journal_is_empty_and_private(path: Path):
 
 
 @pytest.mark.parametrize(
-    ("entries", "expected"),
+    ("changes", "expected"),
     [
-        ([entry(begun=[1, 2])], (None, [1, 2], [])),
-        ([entry(begun=[1, 2]), entry(ended=[1])], (None, [2], [1])),
-        ([entry(begun=[1], ended=[1, 2])], (None, [], [1, 2])),
-        ([entry(ended=[1, 2]), entry(acknowledged=[1])], (None, [], [2])),
-        ([entry(begun=[1]), entry(acknowledged=[1])], (None, [], [])),
-        ([entry(ended=[1], acknowledged=[1])], (None, [], [])),
-        ([entry(acknowledged=[9])], (None, [], [])),
-        ([entry(term=Term(1, 1, 1)), entry(term=Term(2, 9, 1)), entry(term=Term(2, 3, 1))], (Term(2, 3, 1), [], [])),
-        ([entry(term=Term(2, 3, 1)), entry(term=Term(2, 4, 1))], (Term(2, 3, 1), [], [])),
+        ([change(begun=[1, 2])], (None, [1, 2], [])),
+        ([change(begun=[1, 2]), change(ended=[1])], (None, [2], [1])),
+        ([change(begun=[1], ended=[1, 2])], (None, [], [1, 2])),
+        ([change(ended=[1, 2]), change(acknowledged=[1])], (None, [], [2])),
+        ([change(begun=[1]), change(acknowledged=[1])], (None, [], [])),
+        ([change(ended=[1], acknowledged=[1])], (None, [], [])),
+        ([change(acknowledged=[9])], (None, [], [])),
+        ([change(term=Term(1, 1, 1)), change(term=Term(2, 9, 1)), change(term=Term(2, 3, 1))], (Term(2, 3, 1), [], [])),
+        ([change(term=Term(2, 3, 1)), change(term=Term(2, 4, 1))], (Term(2, 3, 1), [], [])),
     ],
 )
-def test_the_next_process_loads_the_written_entries(path: Path, entries: list[WriteJournal], expected):
-    write(path, *entries)
+def test_the_next_process_loads_the_written_changes(path: Path, changes: list[WriteJournal], expected):
+    write(path, *changes)
     assert loaded(path) == expected
     assert loaded(path) == expected  # Looking changes nothing.
 
 
 def test_outcomes_come_back_whole(path: Path):
-    write(path, entry(ended=[1], report=bytes(range(256)) * 5000))
+    write(path, change(ended=[1], report=bytes(range(256)) * 5000))
     with opened(path) as journal:
         assert journal.load().unacknowledged == [outcome(1, bytes(range(256)) * 5000)]
 
 
 def test_appending_goes_on_after_reopening(path: Path):
-    write(path, entry(begun=[1, 2]))
-    write(path, entry(ended=[1]))
-    write(path, entry(ended=[2], acknowledged=[1]))
+    write(path, change(begun=[1, 2]))
+    write(path, change(ended=[1]))
+    write(path, change(ended=[2], acknowledged=[1]))
     assert loaded(path) == (None, [], [2])
 
 
@@ -110,9 +110,9 @@ import os, signal, sys
 from tests.store.test_journal import *
 journal = Journal.open(sys.argv[1])
 for number in range(50):
-    journal.append(entry(begun=[number]))
-    journal.append(entry(ended=[number]))
-journal.append(entry(begun=[99]))
+    journal.append(change(begun=[number]))
+    journal.append(change(ended=[number]))
+journal.append(change(begun=[99]))
 os.kill(os.getpid(), signal.SIGKILL)
 """
 
@@ -126,7 +126,7 @@ def test_it_outlives_its_process_without_any_sync(path: Path):
 
 # -- Torn and damaged files --------------------------------------------------------------------------------------------
 
-HISTORY = [entry(begun=[n], ended=[n - 1] if n else [], acknowledged=[n - 2] if n > 1 else []) for n in range(6)]
+HISTORY = [change(begun=[n], ended=[n - 1] if n else [], acknowledged=[n - 2] if n > 1 else []) for n in range(6)]
 STATES = [
     (None, [n] if n >= 0 else [], [n - 1] if n > 0 else []) for n in range(-1, len(HISTORY))
 ]  # after none, one, two … records
@@ -145,7 +145,7 @@ def reopened(directory: Path, content: bytes) -> tuple[tuple, Path]:
     path = directory / "journal"
     path.write_bytes(content)
     found = loaded(path)
-    write(path, entry(begun=[77]))
+    write(path, change(begun=[77]))
     assert loaded(path) == (found[0], [*found[1], 77], found[2])
     return found, path.with_name("journal.damaged")
 
@@ -240,7 +240,7 @@ def fsyncs(monkeypatch) -> list[str]:
 
 async def test_the_first_sync_makes_the_name_durable_too(path: Path, fsyncs: list[str]):
     with opened(path) as journal:
-        journal.append(entry(begun=[1]))
+        journal.append(change(begun=[1]))
         assert fsyncs == []
         await journal.sync()
         assert fsyncs == ["journal", path.parent.name]
@@ -264,12 +264,12 @@ def small(monkeypatch) -> int:
 
 async def test_a_large_journal_is_compacted(path: Path, small: int, fsyncs: list[str]):
     with opened(path) as journal:
-        journal.append(entry(begun=[1000, 1001], term=TERM))
-        journal.append(entry(ended=[2000, 2001]))
+        journal.append(change(begun=[1000, 1001], term=TERM))
+        journal.append(change(ended=[2000, 2001]))
         await journal.sync()
         fsyncs.clear()
         for number in range(1000):
-            journal.append(entry(ended=[number], acknowledged=[number - 1] if number else []))
+            journal.append(change(ended=[number], acknowledged=[number - 1] if number else []))
             await settle(journal)
         assert os.stat(path).st_size < small + 200
         assert set(fsyncs) == {"journal.new"}  # Durable before it took the place of the old one.
@@ -282,23 +282,23 @@ async def test_a_large_journal_is_compacted(path: Path, small: int, fsyncs: list
 async def test_the_newest_attempt_survives_compaction(path: Path, small: int):
     with opened(path) as journal:
         journal.append(WriteJournal(None, [], [outcome(7)], [], newest=key(7)))
-        journal.append(entry(acknowledged=[7]))
-        journal.append(entry(ended=[1], report=bytes(small)))
+        journal.append(change(acknowledged=[7]))
+        journal.append(change(ended=[1], report=bytes(small)))
         await settle(journal)
-        journal.append(entry(acknowledged=[1]))
+        journal.append(change(acknowledged=[1]))
     with opened(path) as journal:
         assert journal.load().newest == key(7)
 
 
 async def test_entries_appended_during_compaction_are_kept(path: Path, small: int):
     with opened(path) as journal:
-        journal.append(entry(ended=[1]))
-        journal.append(entry(ended=[2], report=bytes(small)))
+        journal.append(change(ended=[1]))
+        journal.append(change(ended=[2], report=bytes(small)))
         assert journal._work is not None  # It is being written anew.
-        journal.append(entry(ended=[3], acknowledged=[1]))
-        journal.append(entry(begun=[4], acknowledged=[2]))
+        journal.append(change(ended=[3], acknowledged=[1]))
+        journal.append(change(begun=[4], acknowledged=[2]))
         await settle(journal)
-        journal.append(entry(ended=[5]))
+        journal.append(change(ended=[5]))
     assert os.stat(path).st_size < 2 * small
     assert loaded(path) == (None, [4], [3, 5])
 
@@ -306,7 +306,7 @@ async def test_entries_appended_during_compaction_are_kept(path: Path, small: in
 async def test_many_pending_outcomes_do_not_cause_repeated_compaction(path: Path, small: int, fsyncs: list[str]):
     with opened(path) as journal:
         for number in range(200):
-            journal.append(entry(ended=[number], report=bytes(1000)))
+            journal.append(change(ended=[number], report=bytes(1000)))
             await settle(journal)
         assert len(fsyncs) <= 5  # At 20,000 bytes, then whenever it has doubled.
     assert loaded(path) == (None, [], list(range(200)))
@@ -316,15 +316,15 @@ async def test_a_large_state_is_compacted_into_several_records(path: Path, monke
     monkeypatch.setattr(journal_module, "COMPACT_BYTES", 1 << 20)
     monkeypatch.setattr(journal_module, "RECORD_BYTES", 1 << 16)
     with opened(path) as journal:
-        journal.append(entry(ended=range(30), report=bytes(40_000)))
+        journal.append(change(ended=range(30), report=bytes(40_000)))
         await settle(journal)
-        journal.append(entry(acknowledged=[3]))
+        journal.append(change(acknowledged=[3]))
     assert loaded(path) == (None, [], [number for number in range(30) if number != 3])
 
 
 async def test_closing_during_compaction_keeps_the_old_file(path: Path, small: int):
     with opened(path) as journal:
-        journal.append(entry(ended=[1], report=bytes(small)))
+        journal.append(change(ended=[1], report=bytes(small)))
         assert journal._work is not None
     assert os.listdir(path.parent) == ["journal"]
     assert loaded(path) == (None, [], [1])
@@ -333,7 +333,7 @@ async def test_closing_during_compaction_keeps_the_old_file(path: Path, small: i
 async def test_a_leftover_compaction_file_is_ignored(path: Path, small: int):
     path.with_name("journal.new").write_bytes(b"half of it")
     with opened(path) as journal:
-        journal.append(entry(ended=[1, 2], report=bytes(small)))
+        journal.append(change(ended=[1, 2], report=bytes(small)))
         await settle(journal)
     assert os.listdir(path.parent) == ["journal"]
     assert loaded(path) == (None, [], [1, 2])
@@ -381,22 +381,22 @@ def faults(monkeypatch) -> Faults:
 @pytest.mark.parametrize("space_bytes", [0, 1, 11, 12, 30])
 def test_a_failed_write_is_repeated_later(path: Path, faults: Faults, space_bytes: int):
     with opened(path) as journal:
-        journal.append(entry(begun=[1, 2]))
+        journal.append(change(begun=[1, 2]))
         faults.write_bytes = space_bytes
         for number in (1, 2):
             with pytest.raises(StoreError, match="No space left"):
-                journal.append(entry(ended=[number]))
+                journal.append(change(ended=[number]))
         faults.write_bytes = None
-        journal.append(entry(acknowledged=[1]))
+        journal.append(change(acknowledged=[1]))
     assert loaded(path) == (None, [], [2])
 
 
 def test_a_process_that_dies_after_a_failed_write_leaves_a_good_file(path: Path, faults: Faults):
     with opened(path) as journal:
-        journal.append(entry(begun=[1]))
+        journal.append(change(begun=[1]))
         faults.write_bytes = 20
         with pytest.raises(StoreError):
-            journal.append(entry(ended=[1]))
+            journal.append(change(ended=[1]))
     faults.write_bytes = None
     with opened(path) as journal:
         assert journal.damage is None
@@ -407,7 +407,7 @@ async def test_a_sync_first_repeats_a_failed_write(path: Path, faults: Faults):
     with opened(path) as journal:
         faults.write_bytes = 0
         with pytest.raises(StoreError):
-            journal.append(entry(ended=[1]))
+            journal.append(change(ended=[1]))
         with pytest.raises(StoreError, match="No space left"):
             await journal.sync()
         faults.write_bytes = None
@@ -417,7 +417,7 @@ async def test_a_sync_first_repeats_a_failed_write(path: Path, faults: Faults):
 
 async def test_a_failed_fsync_is_never_tried_again_on_the_same_file(path: Path, faults: Faults):
     with opened(path) as journal:
-        journal.append(entry(ended=[1, 2]))
+        journal.append(change(ended=[1, 2]))
         file = os.stat(path).st_ino
         faults.fails = {"fdatasync"}
         with pytest.raises(StoreError, match="Input/output error"):
@@ -428,7 +428,7 @@ async def test_a_failed_fsync_is_never_tried_again_on_the_same_file(path: Path, 
         assert os.stat(path).st_ino == file
         faults.fails = set()
         faults.calls.clear()
-        journal.append(entry(acknowledged=[1]))
+        journal.append(change(acknowledged=[1]))
         await journal.sync()
         assert os.stat(path).st_ino != file
         assert faults.calls == ["fsync", "fdatasync", "fsync"]  # of the new file, of what came after, of the name
@@ -439,12 +439,12 @@ async def test_a_failed_fsync_is_never_tried_again_on_the_same_file(path: Path, 
 async def test_a_full_disk_postpones_compaction(path: Path, small: int, faults: Faults):
     with opened(path) as journal:
         faults.fails = {"fsync"}
-        journal.append(entry(ended=[1], report=bytes(small)))
+        journal.append(change(ended=[1], report=bytes(small)))
         await settle(journal)
-        journal.append(entry(ended=[2]))
+        journal.append(change(ended=[2]))
         assert journal._work is None  # Not at every append.
         faults.fails = set()
-        journal.append(entry(acknowledged=[1], ended=[3], report=bytes(small)))
+        journal.append(change(acknowledged=[1], ended=[3], report=bytes(small)))
         await settle(journal)
         assert os.stat(path).st_size < 2 * small
     assert os.listdir(path.parent) == ["journal"]
@@ -453,6 +453,6 @@ async def test_a_full_disk_postpones_compaction(path: Path, small: int, faults: 
 
 async def test_syncs_at_the_same_time_take_turns(path: Path, small: int):
     with opened(path) as journal:
-        journal.append(entry(ended=[1], report=bytes(small)))  # And it is being written anew.
+        journal.append(change(ended=[1], report=bytes(small)))  # And it is being written anew.
         await asyncio.gather(*(journal.sync() for _ in range(5)))
     assert loaded(path) == (None, [], [1])

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from taskd.core.effects import Purge
 from taskd.core.events import Loaded
-from taskd.core.tasks.backlog import Backlog, entry_of
+from taskd.core.tasks.backlog import Backlog, timed_id_of
 from taskd.core.tasks.spec import Record, TaskSpec, TaskState, encode
 from taskd.errors import StoreError
 from taskd.protocol.messages import CommitId, NodeRow, TaskRow, Term
@@ -350,8 +350,8 @@ async def test_the_backlog_comes_by_id_in_slices(store: Store):
     await store.commit(commit([task_row(number, states[number % 4]) for number in reversed(range(25_000))]))
     parts, ends = await backlog(store)
     assert ends == [task_id(2 * 9_999)]
-    entries = b"".join(part.ready[0].entries for part in parts)
-    assert entries == b"".join(entry_of(SUBMITTED_S, task_id(number)) for number in range(0, 25_000, 4))
+    timed_ids = b"".join(part.ready[0].timed_ids for part in parts)
+    assert timed_ids == b"".join(timed_id_of(SUBMITTED_S, task_id(number)) for number in range(0, 25_000, 4))
     assert numbers(row for part in parts for row in part.rows) == list(range(2, 25_000, 4))
     assert await store.backlog(task_id(25_000)) == (Backlog([], [], [], b""), None)
 
@@ -380,14 +380,14 @@ async def test_the_backlog_returns_compact_entries(store: Store):
     await store.commit(commit(rows))
     ((part,), _) = await backlog(store)
     assert numbers(part.rows) == [6, 7, 9]
-    one, two, three, eight = (entry_of(SUBMITTED_S, task_id(number)) for number in (1, 2, 3, 8))
-    assert sorted(ready.entries for ready in part.ready) == [one + eight, two, three]
-    entries = [(delayed.state, delayed.spec, delayed.entries) for delayed in part.delayed]
-    assert sorted(entries) == [
-        (S.SCHEDULED, rows[3].spec, entry_of(5.0, task_id(4))),
-        (S.RETRYING, rows[4].spec, entry_of(5.0, task_id(5))),
+    one, two, three, eight = (timed_id_of(SUBMITTED_S, task_id(number)) for number in (1, 2, 3, 8))
+    assert sorted(ready.timed_ids for ready in part.ready) == [one + eight, two, three]
+    timed_ids = [(delayed.state, delayed.spec, delayed.timed_ids) for delayed in part.delayed]
+    assert sorted(timed_ids) == [
+        (S.SCHEDULED, rows[3].spec, timed_id_of(5.0, task_id(4))),
+        (S.RETRYING, rows[4].spec, timed_id_of(5.0, task_id(5))),
     ]
-    assert part.deadlines == entry_of(9.0, task_id(2)) + entry_of(8.0, task_id(4))
+    assert part.deadlines == timed_id_of(9.0, task_id(2)) + timed_id_of(8.0, task_id(4))
 
 
 async def test_rows_of_any_number_of_ids_come_once_and_in_their_order(store: Store):

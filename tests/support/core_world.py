@@ -202,15 +202,15 @@ class World:
     @staticmethod
     def _journal_of(host: Host) -> ev.JournalLoaded:
         term, begun, ended, proof, newest = None, {}, {}, b"", None
-        for entry in host.journal:
-            if entry.term is not None:
-                term, proof = entry.term, entry.proof
-            newest = entry.newest or newest
-            begun.update(dict.fromkeys(entry.begun))
-            for outcome in entry.ended:
+        for change in host.journal:
+            if change.term is not None:
+                term, proof = change.term, change.proof
+            newest = change.newest or newest
+            begun.update(dict.fromkeys(change.begun))
+            for outcome in change.ended:
                 begun.pop(outcome.key, None)
                 ended[outcome.key] = outcome
-            for key in entry.acknowledged:
+            for key in change.acknowledged:
                 ended.pop(key, None)
         held = [ev.RunningAttempt(key, begin.spec, host.began_utc[key]) for key, begin in host.running.items()]
         held += [ev.RunningAttempt(it.key, TaskSpec("command"), it.started_utc) for it in host.untold]

@@ -78,5 +78,5 @@ async def test_known_users_are_served_while_no_thread_can_be_started(
 
 def test_the_groups_of_a_user_are_those_that_python_finds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(linux, "_USUAL_GROUPS_MAX", 0)
-    for entry in pwd.getpwall()[:20]:
-        assert linux.group_list(entry.pw_name, entry.pw_gid) == os.getgrouplist(entry.pw_name, entry.pw_gid)
+    for account in pwd.getpwall()[:20]:
+        assert linux.group_list(account.pw_name, account.pw_gid) == os.getgrouplist(account.pw_name, account.pw_gid)

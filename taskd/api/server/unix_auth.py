@@ -67,12 +67,12 @@ class UnixAuthenticator:
         """Whether a new login of this user would be admitted. Blocks while the directory of users hangs.
         Raises OSError."""
         try:
-            entry = pwd.getpwnam(user)
+            account = pwd.getpwnam(user)
         except (KeyError, ValueError):  # ValueError: the name has a NUL.
-            return user == "root" or user.isdecimal()  # UserDirectory returns these names without a passwd entry.
-        if entry.pw_uid in (0, self._own_uid) or self._is_open_to_others:
+            return user == "root" or user.isdecimal()  # UserDirectory returns these names without a passwd record.
+        if account.pw_uid in (0, self._own_uid) or self._is_open_to_others:
             return True
-        groups = linux.group_list(user, entry.pw_gid)
+        groups = linux.group_list(user, account.pw_gid)
         return any(user_directory.group_id(name) in groups for name in (self._group, ADMIN_GROUP))
 
 

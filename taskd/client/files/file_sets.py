@@ -80,9 +80,9 @@ class FileSet:
             inner = prefix.removeprefix(top).partition("/")[0]
             raise InvalidRequest(f"{inner!r} has more than {DEPTH_MAX} levels of directories")
         parent = os.path.join(directory.path, "")
-        for entry in sorted(os.listdir(parent)):
+        for basename in sorted(os.listdir(parent)):
             try:
-                member = _member(prefix + entry, parent + entry, os.lstat(parent + entry))
+                member = _member(prefix + basename, parent + basename, os.lstat(parent + basename))
             except FileNotFoundError:
                 continue  # The file was removed in the meantime.
             kind = stat.S_IFMT(member.mode)
@@ -91,7 +91,7 @@ class FileSet:
             if rules is not None and is_never_sent(member.path, may_be_directory=kind != stat.S_IFREG):
                 continue
             if rules is not None and (
-                _RESULTS.fullmatch(entry) or rules.exclude(entry, is_directory=member.is_directory)
+                _RESULTS.fullmatch(basename) or rules.exclude(basename, is_directory=member.is_directory)
             ):
                 self.left_out.append(member.name + ("/" if kind == stat.S_IFDIR else ""))
                 continue
@@ -146,7 +146,7 @@ def _is_at_its_place_in(inner: Source, outer: Source) -> bool:
 
 
 def is_never_sent(path: str, *, may_be_directory: bool = True) -> bool:
-    """Whether an entry of a directory is of no use on another machine: git's data, a cache, or an environment."""
+    """Whether a file or directory is of no use on another machine: git's data, a cache, or an environment."""
     name = os.path.basename(path)
     if name in (".git", "__pycache__") or name.startswith(OURS):
         return True

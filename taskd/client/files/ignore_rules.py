@@ -26,7 +26,7 @@ from taskd.files.patterns import with_ranges_for_classes
 OWN_FILE_NAME = ".taskdignore"
 GIT_FILE_NAME = ".gitignore"
 GIT_S_MAX = 120.0  # Git waits for ever if a .gitignore is a pipe.
-# A path is checked with one of these names appended, which no file can have: see `_for_the_entry_itself`.
+# A path is checked with one of these names appended, which no file can have: see `_for_the_path_itself`.
 _DIRECTORY = "\0d"
 _FILE = "\0f"
 _ANY_NAME = "any-name-8f3a"  # A rule that matches this name matches all files of a directory.
@@ -42,7 +42,7 @@ class IgnoreRules(NamedTuple):
 
     git_patterns: _Patterns
     own_patterns: _Patterns
-    # The entries that git has listed, or in which it has listed files. Each has such a mapping of its own entries.
+    # The names that git has listed, or in which it has listed files. Each has such a mapping of its own names.
     listed: Mapping[str, Any]
     lists_all: bool = False  # True: `listed` has each file that git does not ignore. False: only the tracked ones.
     is_ignored: bool = False  # Git's patterns exclude this directory, so only its tracked files are sent.
@@ -90,7 +90,7 @@ class IgnoreRules(NamedTuple):
         return rules._with_patterns_of(directory)
 
     def exclude(self, name: str, *, is_directory: bool) -> bool:
-        """Whether an entry of the directory is excluded."""
+        """Whether a name in the directory is excluded."""
         is_listed = self._key_of(name) in self.listed
         if self.is_ignored and not is_listed:
             return True  # As in git, no `!` brings back a file of an ignored directory.
@@ -134,10 +134,10 @@ class IgnoreRules(NamedTuple):
         paths = _git("-C", directory, "ls-files", "-z", *options)
         ignores_case = sys.platform != "linux" or "true" in _git("-C", directory, "config", "--bool", "core.ignoreCase")
         for path in (folded(paths) if ignores_case else paths).split("\0"):
-            entries = listed
+            subtree = listed
             for name in path.split("/"):
                 if name not in ("", "."):  # Inside a submodule that is not checked out, git lists only "./".
-                    entries = entries.setdefault(name, {})
+                    subtree = subtree.setdefault(name, {})
         return self._replace(listed=listed, lists_all=lists_all and bool(listed), ignores_case=ignores_case)
 
 
@@ -152,14 +152,14 @@ class _Patterns(NamedTuple):
         lines: list[str] = []
         for path in filter(os.path.isfile, paths):
             with open(path, encoding="utf-8-sig", errors="surrogateescape") as file:
-                lines += filter(None, map(_for_the_entry_itself, file.read().splitlines()))
+                lines += filter(None, map(_for_the_path_itself, file.read().splitlines()))
         return _Patterns((*self.levels, ("", GitIgnoreSpec.from_lines(lines)))) if lines else self
 
     def inside(self, name: str) -> _Patterns:
         return _Patterns(tuple((f"{prefix}{name}/", spec) for prefix, spec in self.levels))
 
     def decide(self, name: str, *, is_directory: bool) -> bool | None:
-        """Whether an entry is excluded; None if no pattern matches. The innermost file with a match decides."""
+        """Whether a name is excluded; None if no pattern matches. The innermost file with a match decides."""
         for prefix, spec in reversed(self.levels):
             decision = spec.check_file(f"{prefix}{name}/{_DIRECTORY if is_directory else _FILE}").include
             if decision is not None:
@@ -208,7 +208,7 @@ def _global_file() -> str:
     return os.path.join(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "git", "ignore")
 
 
-def _for_the_entry_itself(line: str) -> str:
+def _for_the_path_itself(line: str) -> str:
     """Rewrite a rule so that it ends with _DIRECTORY or _FILE. Empty for a comment, and for a line that is skipped.
 
     In git, `!logs` keeps the directory `logs`, and other rules still apply to its files. In pathspec, a rule that

@@ -110,7 +110,7 @@ def _breadth_first(root: Path) -> Iterator[Path]:
 
 def _subdirectories(directory: Path) -> list[Path]:
     """Without links and hidden directories."""
-    with contextlib.suppress(OSError), os.scandir(directory) as entries:
-        visible = (it for it in itertools.islice(entries, NAMES_PER_DIRECTORY_MAX) if not it.name.startswith("."))
-        return sorted(Path(entry) for entry in visible if entry.is_dir(follow_symlinks=False))
+    with contextlib.suppress(OSError), os.scandir(directory) as dir_entries:
+        visible = (it for it in itertools.islice(dir_entries, NAMES_PER_DIRECTORY_MAX) if not it.name.startswith("."))
+        return sorted(Path(dir_entry) for dir_entry in visible if dir_entry.is_dir(follow_symlinks=False))
     return []

@@ -236,8 +236,14 @@ def _unread_lists(project: Project, local: LocalEnvironment) -> Iterator[Project
 
 
 def _python_path(project: Project, variables: Collection[str]) -> Iterator[ProjectNote]:
-    entries = [Path(entry).absolute() for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry]
-    own = [os.path.relpath(entry) for entry in entries if entry.is_relative_to(project.sent_root)]
+    import_paths = [
+        Path(import_path).absolute()
+        for import_path in os.environ.get("PYTHONPATH", "").split(os.pathsep)
+        if import_path
+    ]
+    own = [
+        os.path.relpath(import_path) for import_path in import_paths if import_path.is_relative_to(project.sent_root)
+    ]
     if own and "PYTHONPATH" not in variables:
         text = f"your PYTHONPATH does not reach the task: add --env PYTHONPATH={shlex.quote(':'.join(own))}"
         yield ProjectNote(text, is_repeated=True)

@@ -23,7 +23,7 @@ class RecentChanges:
         self.ids_max = ids_max
         self._floor = VersionVector(version_vector.commit_ids())  # changes up to these commits are unknown
         # Each task's last commit, and the number of reads that had started before it; oldest change first. An
-        # OrderedDict, because a plain dict scans all deleted slots to find its oldest entry.
+        # OrderedDict, because a plain dict scans all deleted slots to find its oldest key.
         self._last: OrderedDict[bytes, tuple[CommitId, int]] = OrderedDict()
         self._reads = 0
         self._reading: dict[int, None] = {}  # the numbers of the reads in progress, oldest first

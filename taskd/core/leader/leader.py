@@ -501,7 +501,7 @@ class Leader:
             event.call, [msg.Signal(self.term, key, event.number, event.target) for key in event.keys]
         )
 
-    def on_entry_requested(self, event: ev.EntryRequested, now: float) -> None:
+    def on_enter_requested(self, event: ev.EnterRequested, now: float) -> None:
         self._pass_to_workers(event.call, [msg.Enter(self.term, event.key, event.stream)])
 
     def _pass_to_workers(self, call: int, messages: Iterable[msg.Preempt | msg.Signal | msg.Enter]) -> None:
@@ -711,7 +711,7 @@ ON_CLIENT: dict[type[ev.Event], Callable[[Leader, Any, float], None]] = {
     ev.CancelRequested: Leader.on_cancel_requested,
     ev.RequeueRequested: Leader.on_requeue_requested,
     ev.SignalRequested: Leader.on_signal_requested,
-    ev.EntryRequested: Leader.on_entry_requested,
+    ev.EnterRequested: Leader.on_enter_requested,
     ev.DrainRequested: Leader.on_drain_requested,
     ev.ForgetRequested: Leader.on_forget_requested,
     ev.MetadataChangeRequested: Leader.on_metadata_change_requested,

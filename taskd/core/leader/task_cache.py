@@ -14,7 +14,7 @@ from taskd.core.effects import ReadRows
 from taskd.core.events import RowsRead
 from taskd.core.leader.array_counts import ArrayCounts
 from taskd.core.tasks.arrays import array_prefix_of, is_entry
-from taskd.core.tasks.backlog import ENTRY_BYTES, ID_BYTES, Backlog, due_of
+from taskd.core.tasks.backlog import ID_BYTES, TIMED_ID_BYTES, Backlog, due_of
 from taskd.core.tasks.class_queue import ClassQueue
 from taskd.core.tasks.counts import Counts
 from taskd.core.tasks.packed_set import PackedSet
@@ -69,11 +69,11 @@ class TaskCache:
             self.add(task)
         for ready in backlog.ready:
             spec = decode_spec(ready.spec)
-            self.queue.load(spec, ready.entries)
-            self._count(QUEUED, spec, ready.entries)
+            self.queue.load(spec, ready.timed_ids)
+            self._count(QUEUED, spec, ready.timed_ids)
         for delayed in backlog.delayed:
-            self.timers.load(Due.READY, delayed.entries)
-            self._count(TaskState(delayed.state), decode_spec(delayed.spec), delayed.entries)
+            self.timers.load(Due.READY, delayed.timed_ids)
+            self._count(TaskState(delayed.state), decode_spec(delayed.spec), delayed.timed_ids)
         self.timers.load(Due.TOO_LATE, backlog.deadlines)
         for dependent in backlog.dependents:
             if dependent.state == WAITING:
@@ -82,13 +82,13 @@ class TaskCache:
             self.counts.add(WAITING, decode_spec(waiting.spec), waiting.count)
         return tasks
 
-    def _count(self, state: TaskState, spec: TaskSpec, entries: bytes) -> None:
+    def _count(self, state: TaskState, spec: TaskSpec, timed_ids: bytes) -> None:
         """Count tasks that are only on disk. The tasks of one call are either all array entries, or all ordinary
         tasks."""
-        self.counts.add(state, spec, len(entries) // ENTRY_BYTES)
-        if is_entry(due_of(entries[:ENTRY_BYTES])[1]):
-            for start in range(0, len(entries), ENTRY_BYTES):
-                self.array_counts.enter(due_of(entries[start : start + ENTRY_BYTES])[1], state)
+        self.counts.add(state, spec, len(timed_ids) // TIMED_ID_BYTES)
+        if is_entry(due_of(timed_ids[:TIMED_ID_BYTES])[1]):
+            for start in range(0, len(timed_ids), TIMED_ID_BYTES):
+                self.array_counts.enter(due_of(timed_ids[start : start + TIMED_ID_BYTES])[1], state)
 
     # -- In memory -----------------------------------------------------------------------------------------------------
 
@@ -183,7 +183,9 @@ class TaskCache:
             pages = self.queue.next_pages(PAGE_TASKS)
             if pages:  # Otherwise the next tasks of those class queues were still in memory.
                 self._pages_coming += 1
-                self._read([due_of(entry)[1] for _, page in pages for entry in page], partial(self._arrived, pages))
+                self._read(
+                    [due_of(timed_id)[1] for _, page in pages for timed_id in page], partial(self._arrived, pages)
+                )
         if self.timers.has_far and (due := self.timers.take_far(self._context.utc(now))):
             self._read(sorted({task_id for _, task_id in due}), partial(self._came_due, due))
 
@@ -233,7 +235,7 @@ class TaskCache:
         self._pages_coming -= 1
         tasks = {row.id: Task.from_row(row) for row in event.rows}
         for class_queue, page in pages:
-            found = [tasks[task_id] for entry in page if (task_id := due_of(entry)[1]) in tasks]
+            found = [tasks[task_id] for timed_id in page if (task_id := due_of(timed_id)[1]) in tasks]
             for task in self.queue.arrived(class_queue, page, found):
                 self.tasks[task.id] = task
                 self._set_deadline(task)

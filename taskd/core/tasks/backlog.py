@@ -15,32 +15,32 @@ from taskd.protocol.messages import TaskRow
 
 ID_BYTES = 16
 
-# An entry is a time and a task id. The bytes of entries are in the order of their times, from 1970 on.
-_ENTRY = Layout(f">d{ID_BYTES}s")
-ENTRY_BYTES = _ENTRY.size
-entry_of: Callable[[float, bytes], bytes] = _ENTRY.pack
-due_of: Callable[[bytes], tuple[float, bytes]] = _ENTRY.unpack
+# A timed id packs a time and a task id. Such bytes sort by their time, from 1970 on.
+_TIMED_ID = Layout(f">d{ID_BYTES}s")
+TIMED_ID_BYTES = _TIMED_ID.size
+timed_id_of: Callable[[float, bytes], bytes] = _TIMED_ID.pack
+due_of: Callable[[bytes], tuple[float, bytes]] = _TIMED_ID.unpack
 _QUEUED = int(TaskState.QUEUED)
 _WAITING = int(TaskState.WAITING)
 _DELAYED = (int(TaskState.SCHEDULED), int(TaskState.RETRYING))
 _IN_BRIEF = frozenset({_QUEUED, _WAITING, *_DELAYED})
 
 
-class ReadyEntries(Struct, array_like=True):
-    """Queued tasks of one scheduling class, priority and queue. `spec` is the spec of one of these tasks. `entries` has
-    the submission time and the id of each task."""
+class ReadyTasks(Struct, array_like=True):
+    """Queued tasks of one scheduling class, priority and queue. `spec` is the spec of one of these tasks. `timed_ids`
+    has the submission time and the id of each task."""
 
     spec: bytes
-    entries: bytes
+    timed_ids: bytes
 
 
-class DelayedEntries(Struct, array_like=True):
-    """Tasks of one scheduling class that wait for their start time. `spec` is the spec of one of these tasks. `entries`
-    has the due time and the id of each task."""
+class DelayedTasks(Struct, array_like=True):
+    """Tasks of one scheduling class that wait for their start time. `spec` is the spec of one of these tasks.
+    `timed_ids` has the due time and the id of each task."""
 
     state: int
     spec: bytes
-    entries: bytes
+    timed_ids: bytes
 
 
 class WaitingCount(Struct, array_like=True):
@@ -60,13 +60,13 @@ class Dependent(Struct, array_like=True):
 
 class Backlog(Struct, array_like=True):
     """The unfinished tasks, as a new leader loads them. Waiting tasks are in compact form; arrays and all other tasks
-    are whole `rows`. `deadlines` holds the entries of start deadlines, and `dependents` the compact tasks that have
+    are whole `rows`. `deadlines` holds the timed ids of start deadlines, and `dependents` the compact tasks that have
     dependencies. In `ready` and `delayed`, entries of arrays are grouped apart from other tasks. They have the
     conditions of their array."""
 
     rows: list[TaskRow]
-    ready: list[ReadyEntries]
-    delayed: list[DelayedEntries]
+    ready: list[ReadyTasks]
+    delayed: list[DelayedTasks]
     deadlines: bytes
     dependents: list[Dependent] = []
     waiting: list[WaitingCount] = []
@@ -157,7 +157,7 @@ class BacklogLoader:
             return False
         scheduling_class = _decode_class(spec)
         if scheduling_class.deadline_utc and not known.may_have_begun:
-            self._deadlines += entry_of(scheduling_class.deadline_utc, task_id)
+            self._deadlines += timed_id_of(scheduling_class.deadline_utc, task_id)
         is_of_array = is_entry(task_id)
         if scheduling_class.after and not is_of_array:
             self._dependents.append(Dependent(task_id, state, scheduling_class.after))
@@ -183,14 +183,14 @@ class BacklogLoader:
             self._waiting.setdefault(group, WaitingCount(spec, 0)).count += 1
         elif state in _DELAYED:
             delayed = self._delayed.setdefault((state, group), (state, spec, bytearray()))
-            delayed[2].extend(entry_of(known.due_utc, task_id))
+            delayed[2].extend(timed_id_of(known.due_utc, task_id))
         else:
             ready = self._ready.setdefault((priority, group), (spec, bytearray()))
-            ready[1].extend(entry_of(submitted_s, task_id))
+            ready[1].extend(timed_id_of(submitted_s, task_id))
         return True
 
     def backlog(self, whole: list[TaskRow]) -> Backlog:
         """The backlog of all added tasks, with the rows `whole` of those that `sift` yielded."""
-        ready = [ReadyEntries(spec, bytes(entries)) for spec, entries in self._ready.values()]
-        delayed = [DelayedEntries(state, spec, bytes(entries)) for state, spec, entries in self._delayed.values()]
+        ready = [ReadyTasks(spec, bytes(timed_ids)) for spec, timed_ids in self._ready.values()]
+        delayed = [DelayedTasks(state, spec, bytes(timed_ids)) for state, spec, timed_ids in self._delayed.values()]
         return Backlog(whole, ready, delayed, bytes(self._deadlines), self._dependents, list(self._waiting.values()))

@@ -6,7 +6,7 @@ read.
 
     head (a heap of tasks)  <  coming (being read)  <  spilled (tasks, not durable yet), on disk (their ids alone)
 
-Age is the time of submission, then the id. An entry packs both so that its bytes sort by age.
+Age is the time of submission, then the id. A timed id packs both so that its bytes sort by age.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from heapq import heapify, heappop, heappush, nsmallest
 from itertools import chain
 from typing import NamedTuple
 
-from taskd.core.tasks.backlog import ENTRY_BYTES, due_of, entry_of
+from taskd.core.tasks.backlog import TIMED_ID_BYTES, due_of, timed_id_of
 from taskd.core.tasks.packed_set import PackedSet, take_first
 from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
 from taskd.core.tasks.spec import TaskSpec
 from taskd.core.tasks.task import Task
 
-Rank = tuple[int, bytes]  # (-priority, entry): smaller goes first.
+Rank = tuple[int, bytes]  # (-priority, timed id): smaller goes first.
 
-GARBAGE_MIN = 64  # The heap is not rebuilt for fewer stale entries (of removed tasks) than this.
+GARBAGE_MIN = 64  # The heap is not rebuilt for fewer stale timed ids (of removed tasks) than this.
 
 
 class History(NamedTuple):
@@ -73,11 +73,11 @@ class ClassQueue:
         self.had_worker = False  # whether a worker has been found that could run its tasks
         self._window = window
         self._heap: list[Rank] = []
-        self._waiting: dict[bytes, Task] = {}  # the tasks of the head, by entry
+        self._waiting: dict[bytes, Task] = {}  # the tasks of the head, by timed id
         self._limit: Rank | None = None  # no task outside the head ranks before this
-        self._coming: dict[bytes, int] = {}  # for each entry whose task is being read: the negated priority
-        self._spilled: dict[bytes, Task] = {}  # tasks outside the head that are still in memory, by entry
-        # The entries of tasks that are only on disk, by negated priority; no set is empty.
+        self._coming: dict[bytes, int] = {}  # for each timed id whose task is being read: the negated priority
+        self._spilled: dict[bytes, Task] = {}  # tasks outside the head that are still in memory, by timed id
+        # The timed ids of tasks that are only on disk, by negated priority; no set is empty.
         self._on_disk: dict[int, PackedSet] = {}
 
     def __len__(self) -> int:
@@ -144,10 +144,10 @@ class ClassQueue:
 
     def remove(self, task: Task) -> None:
         """Remove a task that is in memory."""
-        entry = rank_of(task)[1]
-        if self._spilled.pop(entry, None) is not None:
+        timed_id = rank_of(task)[1]
+        if self._spilled.pop(timed_id, None) is not None:
             return
-        del self._waiting[entry]
+        del self._waiting[timed_id]
         # The task's heap item stays until it reaches the top, or until such items outnumber the others.
         if len(self._heap) > GARBAGE_MIN + 2 * len(self._waiting):
             self._heap = [rank for rank in self._heap if rank[1] in self._waiting]
@@ -160,22 +160,22 @@ class ClassQueue:
         ranks = sorted({rank for rank in self._heap if rank[1] in self._waiting})
         keep = max(1, self._window // 2)
         self._heap = ranks[:keep]
-        for _, entry in ranks[keep:]:
-            self._spilled[entry] = self._waiting.pop(entry)
+        for _, timed_id in ranks[keep:]:
+            self._spilled[timed_id] = self._waiting.pop(timed_id)
         self._limit = ranks[keep]
 
     def evict(self, is_durable: Callable[[bytes], bool]) -> list[Task]:
         """Remove spilled tasks that are on disk from memory; return them."""
-        evicted = {entry: task for entry, task in self._spilled.items() if is_durable(task.id)}
-        for entry, task in evicted.items():
-            del self._spilled[entry]
-            self._on_disk_of(-task.spec.priority).add(entry)
+        evicted = {timed_id: task for timed_id, task in self._spilled.items() if is_durable(task.id)}
+        for timed_id, task in evicted.items():
+            del self._spilled[timed_id]
+            self._on_disk_of(-task.spec.priority).add(timed_id)
         return list(evicted.values())
 
-    def load(self, priority: int, entries: bytes) -> None:
+    def load(self, priority: int, timed_ids: bytes) -> None:
         """Add many tasks that are only on disk."""
         packed = self._on_disk_of(-priority)
-        packed.extend(entries)
+        packed.extend(timed_ids)
         first = packed.first()
         if first is not None and (self._limit is None or (-priority, first) < self._limit):
             self._limit = (-priority, first)
@@ -183,25 +183,25 @@ class ClassQueue:
     def _on_disk_of(self, minus_priority: int) -> PackedSet:
         packed = self._on_disk.get(minus_priority)
         if packed is None:
-            packed = self._on_disk[minus_priority] = PackedSet(ENTRY_BYTES)
+            packed = self._on_disk[minus_priority] = PackedSet(TIMED_ID_BYTES)
         return packed
 
     def load_back(self, spec: TaskSpec, task_id: bytes) -> bool:
-        """Remove a task from the entries that are only on disk. Returns whether the task was among them."""
-        entry = entry_of(spec.submitted_s, task_id)
-        if self._coming.pop(entry, None) is not None:
+        """Remove a task from the timed ids that are only on disk. Returns whether the task was among them."""
+        timed_id = timed_id_of(spec.submitted_s, task_id)
+        if self._coming.pop(timed_id, None) is not None:
             if not self._coming:
                 self._come_back()
             return True
         packed = self._on_disk.get(-spec.priority)
-        if packed is None or not packed.discard(entry):
+        if packed is None or not packed.discard(timed_id):
             return False
         if not len(packed):
             del self._on_disk[-spec.priority]
         return True
 
     def next_page(self, count_max: int) -> list[bytes]:
-        """The entries of tasks to read next, for `arrived`. Empty if the next tasks are still in memory."""
+        """The timed ids of tasks to read next, for `arrived`. Empty if the next tasks are still in memory."""
         bound = self._first_spilled() if self._spilled else None
         self._coming = take_first(self._on_disk, min(max(1, self._window // 2), count_max), bound)
         if not self._coming:
@@ -220,8 +220,8 @@ class ClassQueue:
                 heappush(self._heap, rank)
                 self._waiting[rank[1]] = task
                 came.append(task)
-        for entry in page:
-            self._coming.pop(entry, None)
+        for timed_id in page:
+            self._coming.pop(timed_id, None)
         if not self._coming:
             self._come_back()
         return came
@@ -254,7 +254,7 @@ class ClassQueue:
         waiting = self._waiting
         count = sum(1 for other in {other for other in self._heap if other < rank} if other[1] in waiting)
         count += sum(1 for task in self._spilled.values() if rank_of(task) < rank)
-        count += sum(1 for entry, first in self._coming.items() if (first, entry) < rank)
+        count += sum(1 for timed_id, first in self._coming.items() if (first, timed_id) < rank)
         for first, packed in self._on_disk.items():
             if first < rank[0]:
                 count += len(packed)
@@ -266,10 +266,10 @@ class ClassQueue:
         """Since when the task that has waited longest is ready, UTC. For tasks that are only on disk, this is the time
         of their submission."""
         in_memory = (task.changed_s for task in chain(self._waiting.values(), self._spilled.values()))
-        on_disk = (due_of(entry)[0] for packed in self._on_disk.values() if (entry := packed.first()))
+        on_disk = (due_of(timed_id)[0] for packed in self._on_disk.values() if (timed_id := packed.first()))
         return min(chain(in_memory, on_disk), default=None)
 
 
 def rank_of(task: Task) -> Rank:
     """The sort key of a task in its class queue."""
-    return (-task.spec.priority, entry_of(task.spec.submitted_s, task.id))
+    return (-task.spec.priority, timed_id_of(task.spec.submitted_s, task.id))

@@ -10,82 +10,82 @@ from heapq import nsmallest
 from itertools import islice
 from operator import lt
 
-CHUNK_ENTRIES = 1024  # Entries in one chunk. An insertion in the middle moves at most twice this many entries.
+CHUNK_ELEMENTS = 1024  # Elements in one chunk. An insertion in the middle moves at most twice this many elements.
 
 
 class PackedSet:
-    """Entries of `width` bytes each, in the order of their bytes. Adding at the end is cheapest."""
+    """Elements of `width` bytes each, in the order of their bytes. Adding at the end is cheapest."""
 
     def __init__(self, width: int) -> None:
         self._width = width
-        self._chunk_bytes = CHUNK_ENTRIES * width
+        self._chunk_bytes = CHUNK_ELEMENTS * width
         self._chunks: list[bytearray] = []  # no chunk is empty
-        self._firsts: list[bytes] = []  # the first entry of each chunk
+        self._firsts: list[bytes] = []  # the first element of each chunk
         self._count = 0
 
     def __len__(self) -> int:
         return self._count
 
-    def __contains__(self, entry: bytes) -> bool:
+    def __contains__(self, element: bytes) -> bool:
         if not self._chunks:
             return False
-        chunk = self._chunks[self._chunk_of(entry)]
-        at = self._place(chunk, entry)
-        return chunk[at : at + self._width] == entry
+        chunk = self._chunks[self._chunk_of(element)]
+        at = self._place(chunk, element)
+        return chunk[at : at + self._width] == element
 
-    def add(self, entry: bytes) -> None:
-        """Add an entry, unless it is there already."""
+    def add(self, element: bytes) -> None:
+        """Add an element, unless it is there already."""
         width = self._width
         chunks = self._chunks
-        if not chunks or entry > chunks[-1][-width:]:
+        if not chunks or element > chunks[-1][-width:]:
             if not chunks or len(chunks[-1]) >= self._chunk_bytes:
                 chunks.append(bytearray())
-                self._firsts.append(entry)
-            chunks[-1] += entry
+                self._firsts.append(element)
+            chunks[-1] += element
             self._count += 1
             return
-        index = self._chunk_of(entry)
+        index = self._chunk_of(element)
         chunk = chunks[index]
-        at = self._place(chunk, entry)
-        if chunk[at : at + width] == entry:
+        at = self._place(chunk, element)
+        if chunk[at : at + width] == element:
             return
-        chunk[at:at] = entry
+        chunk[at:at] = element
         self._count += 1
         if at == 0:
-            self._firsts[index] = entry
+            self._firsts[index] = element
         if len(chunk) > 2 * self._chunk_bytes:
             rest = chunk[self._chunk_bytes :]
             del chunk[self._chunk_bytes :]
             chunks.insert(index + 1, rest)
             self._firsts.insert(index + 1, bytes(rest[:width]))
 
-    def extend(self, entries: bytes) -> None:
-        """Add many entries. This is fast if they ascend and come after all existing entries."""
+    def extend(self, elements: bytes) -> None:
+        """Add many elements. This is fast if they ascend and come after all existing elements."""
         width = self._width
         chunks = self._chunks
-        each = [entries[start : start + width] for start in range(0, len(entries), width)]
+        each = [elements[start : start + width] for start in range(0, len(elements), width)]
         if not all(map(lt, each, islice(each, 1, None))) or (each and chunks and each[0] <= chunks[-1][-width:]):
-            for entry in each:
-                self.add(entry)
+            for element in each:
+                self.add(element)
             return
         start = 0
-        while start < len(entries):
+        while start < len(elements):
             if not chunks or len(chunks[-1]) >= self._chunk_bytes:
                 chunks.append(bytearray())
-                self._firsts.append(entries[start : start + width])
+                self._firsts.append(elements[start : start + width])
             end = start + self._chunk_bytes - len(chunks[-1])
-            chunks[-1] += entries[start:end]
+            chunks[-1] += elements[start:end]
             start = end
         self._count += len(each)
 
-    def discard(self, entry: bytes) -> bool:
-        """Remove an entry. Returns whether it was there."""
+    def discard(self, element: bytes) -> bool:
+        """Remove an element. Returns whether it was there."""
         if not self._chunks:
             return False
-        index = self._chunk_of(entry)
+        index = self._chunk_of(element)
         chunk = self._chunks[index]
-        at = self._place(chunk, entry)
-        if chunk[at : at + self._width] != entry:
+        at = self._place(chunk, element)
+        if chunk[at : at + self._width] != element:
             return False
         del chunk[at : at + self._width]
         self._count -= 1
@@ -93,11 +93,11 @@ class PackedSet:
         return True
 
     def first(self) -> bytes | None:
-        """The smallest entry."""
+        """The smallest element."""
         return self._firsts[0] if self._firsts else None
 
     def starting_with(self, prefix: bytes, count: int, after: bytes = b"") -> list[bytes]:
-        """The smallest entries with this prefix, at most `count`, and only above `after` if that is given."""
+        """The smallest elements with this prefix, at most `count`, and only above `after` if that is given."""
         width = self._width
         low = after or prefix.ljust(width, b"\0")
         found: list[bytes] = []
@@ -105,16 +105,16 @@ class PackedSet:
         start = self._place(self._chunks[index], low) if self._chunks else 0
         for chunk in self._chunks[index:]:
             for place in range(start, len(chunk), width):
-                entry = bytes(chunk[place : place + width])
-                if len(found) == count or not entry.startswith(prefix):
+                element = bytes(chunk[place : place + width])
+                if len(found) == count or not element.startswith(prefix):
                     return found
-                if entry != after:
-                    found.append(entry)
+                if element != after:
+                    found.append(element)
             start = 0
         return found
 
     def take(self, count: int) -> list[bytes]:
-        """Remove and return the smallest entries, at most `count`."""
+        """Remove and return the smallest elements, at most `count`."""
         found = self.starting_with(b"", count)
         left = len(found) * self._width
         self._count -= len(found)
@@ -126,13 +126,13 @@ class PackedSet:
             self._trim(0)
         return found
 
-    def count_below(self, entry: bytes) -> int:
-        """How many entries are less than this one."""
+    def count_below(self, element: bytes) -> int:
+        """How many elements are less than this one."""
         if not self._chunks:
             return 0
-        index = self._chunk_of(entry)
+        index = self._chunk_of(element)
         before = sum(map(len, self._chunks[:index]))
-        return (before + self._place(self._chunks[index], entry)) // self._width
+        return (before + self._place(self._chunks[index], element)) // self._width
 
     def _trim(self, index: int) -> None:
         """Update `_firsts` after a removal from this chunk, or drop the chunk if it is empty."""
@@ -142,18 +142,18 @@ class PackedSet:
         else:
             del self._chunks[index], self._firsts[index]
 
-    def _chunk_of(self, entry: bytes) -> int:
-        """Which chunk an entry is in, or would be put into."""
-        return max(0, bisect_right(self._firsts, entry) - 1)
+    def _chunk_of(self, element: bytes) -> int:
+        """Which chunk an element is in, or would be put into."""
+        return max(0, bisect_right(self._firsts, element) - 1)
 
-    def _place(self, chunk: bytearray, entry: bytes) -> int:
-        """The byte offset at which an entry is in a chunk, or would be inserted."""
+    def _place(self, chunk: bytearray, element: bytes) -> int:
+        """The byte offset at which an element is in a chunk, or would be inserted."""
         width = self._width
         low = 0
         high = len(chunk) // width
         while low < high:
             middle = (low + high) // 2
-            if chunk[middle * width : (middle + 1) * width] < entry:
+            if chunk[middle * width : (middle + 1) * width] < element:
                 low = middle + 1
             else:
                 high = middle
@@ -161,8 +161,8 @@ class PackedSet:
 
 
 def take_first(sets: dict[int, PackedSet], count_max: int, bound: tuple[int, bytes] | None) -> dict[bytes, int]:
-    """Remove the first entries of several sets, ordered by the key of the set and then by entry. Takes at most
-    `count_max` entries, and only those before `bound`. Returns them in order, each with the key of its set. Sets that
+    """Remove the first elements of several sets, ordered by the key of the set and then by element. Takes at most
+    `count_max` elements, and only those before `bound`. Returns them in order, each with the key of its set. Sets that
     become empty are removed."""
     taken: dict[bytes, int] = {}
     for key in nsmallest(count_max, sets):  # No set is empty, and a user can make a million of them.

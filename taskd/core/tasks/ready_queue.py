@@ -158,11 +158,11 @@ class ReadyQueue:
 
     # -- Only on disk --------------------------------------------------------------------------------------------------
 
-    def load(self, spec: TaskSpec, entries: bytes) -> None:
+    def load(self, spec: TaskSpec, timed_ids: bytes) -> None:
         """Add many tasks of one scheduling class and priority that are only on disk."""
         scheduling_class = self.class_of(spec)  # This call may replace `_class_queues`.
         class_queue = self._class_queues[scheduling_class]
-        class_queue.load(spec.priority, entries)
+        class_queue.load(spec.priority, timed_ids)
         self._look_at(class_queue)
 
     def evict(self, is_durable: Callable[[bytes], bool]) -> list[Task]:
@@ -183,7 +183,7 @@ class ReadyQueue:
         return True
 
     def next_pages(self, count_max: int) -> list[tuple[ClassQueue, list[bytes]]]:
-        """The entries of the tasks to read next, by class queue, for `arrived`. At most `count_max` in all; the
+        """The timed ids of the tasks to read next, by class queue, for `arrived`. At most `count_max` in all; the
         remaining queues stay in `to_refill`."""
         pages = []
         while self.to_refill and count_max:

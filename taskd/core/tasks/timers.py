@@ -6,7 +6,7 @@ from collections.abc import Callable
 from enum import IntEnum
 
 from taskd.core.deadlines import Deadlines, earliest
-from taskd.core.tasks.backlog import ENTRY_BYTES, ID_BYTES, due_of, entry_of
+from taskd.core.tasks.backlog import ID_BYTES, TIMED_ID_BYTES, due_of, timed_id_of
 from taskd.core.tasks.packed_set import PackedSet
 from taskd.core.tasks.ready_queue import PAGE_TASKS
 
@@ -28,7 +28,7 @@ class TaskTimers:
     def __init__(self, window: int) -> None:
         self._window = window
         self._near: dict[Due, Deadlines[bytes]] = {kind: Deadlines() for kind in Due}
-        self._far: dict[Due, PackedSet] = {kind: PackedSet(ENTRY_BYTES) for kind in Due}
+        self._far: dict[Due, PackedSet] = {kind: PackedSet(TIMED_ID_BYTES) for kind in Due}
         self._coming: dict[tuple[Due, bytes], None] = {}
 
     @property
@@ -51,7 +51,9 @@ class TaskTimers:
         near = self._near
         due_utc = earliest(near[READY].next(), near[TOO_LATE].next())
         if self.has_far and not self._coming:
-            due_utc = earliest(due_utc, *(due_of(entry)[0] for far in self._far.values() if (entry := far.first())))
+            due_utc = earliest(
+                due_utc, *(due_of(timed_id)[0] for far in self._far.values() if (timed_id := far.first()))
+            )
         return due_utc
 
     def pop_due(self, now_utc: float) -> list[tuple[Due, bytes]]:
@@ -68,9 +70,9 @@ class TaskTimers:
 
     # -- Of tasks only on disk -----------------------------------------------------------------------------------------
 
-    def load(self, kind: Due, entries: bytes) -> None:
+    def load(self, kind: Due, timed_ids: bytes) -> None:
         """Add many far timers."""
-        self._far[kind].extend(entries)
+        self._far[kind].extend(timed_ids)
 
     @property
     def is_crowded(self) -> bool:
@@ -87,7 +89,7 @@ class TaskTimers:
         for task_id, due_utc in near.latest(len(near) - self._window // 2):
             if is_durable(task_id):
                 near.clear(task_id)
-                far.add(entry_of(due_utc, task_id))
+                far.add(timed_id_of(due_utc, task_id))
                 self.evict(task_id)
                 evicted.append(task_id)
         return evicted
@@ -97,20 +99,20 @@ class TaskTimers:
         due_utc = self._near[TOO_LATE].get(task_id)
         if due_utc is not None:
             self._near[TOO_LATE].clear(task_id)
-            self._far[TOO_LATE].add(entry_of(due_utc, task_id))
+            self._far[TOO_LATE].add(timed_id_of(due_utc, task_id))
 
     def load_back(self, kind: Due, task_id: bytes, due_utc: float) -> bool:
         """Remove the far timer of a task that is loaded into memory. Returns whether the timer existed."""
-        return self.came(kind, task_id) or self._far[kind].discard(entry_of(due_utc, task_id))
+        return self.came(kind, task_id) or self._far[kind].discard(timed_id_of(due_utc, task_id))
 
     def take_far(self, now_utc: float) -> list[tuple[Due, bytes]]:
         """The far timers that are due, so that their tasks can be read. Empty while a read is in progress."""
         if self._coming:
             return []
-        later = entry_of(now_utc, b"\xff" * ID_BYTES)  # `later` sorts after all entries with the time `now_utc`.
+        later = timed_id_of(now_utc, b"\xff" * ID_BYTES)  # `later` sorts after all timed ids with the time `now_utc`.
         for kind, far in self._far.items():
             count = min(far.count_below(later), max(1, self._window // 2), PAGE_TASKS)
-            self._coming.update(((kind, due_of(entry)[1]), None) for entry in far.take(count))
+            self._coming.update(((kind, due_of(timed_id)[1]), None) for timed_id in far.take(count))
         return list(self._coming)
 
     def came(self, kind: Due, task_id: bytes) -> bool:

@@ -72,7 +72,7 @@ class Software:
 
     def __init__(self, settings: WorkerSection, node_name: str) -> None:
         self._node_name = node_name
-        self._entries: dict[str, _Installation] = {}
+        self._installations: dict[str, _Installation] = {}
         self._known: dict[str, Given] = {}
         self.problems: list[Problem] = []
         self.change(settings)
@@ -84,13 +84,19 @@ class Software:
     def change(self, settings: WorkerSection) -> None:
         """The settings were read again. New software is offered after the next `check`."""
         self._path = base_environment(settings.environment)["PATH"]
-        kept = {name: entry for name, entry in self._entries.items() if settings.software.get(name) == entry.given}
-        self._entries = {name: kept.get(name) or _Installation(given) for name, given in settings.software.items()}
+        kept = {
+            name: installation
+            for name, installation in self._installations.items()
+            if settings.software.get(name) == installation.given
+        }
+        self._installations = {
+            name: kept.get(name) or _Installation(given) for name, given in settings.software.items()
+        }
         self._update()
 
     async def check(self) -> None:
         """Look at all software again. Returns within ANSWER_WAIT_S."""
-        await asyncio.gather(*(entry.check(self._path) for entry in self._entries.values()))
+        await asyncio.gather(*(installation.check(self._path) for installation in self._installations.values()))
         self._update()
 
     async def watch(self, on_change: Callable[[], None]) -> None:
@@ -106,17 +112,17 @@ class Software:
         reported = self.problems
         self.problems = []
         self._known = {SLURM_JOB: tuple(subprograms.command("slurm-job"))}  # Every worker offers this software.
-        for name, entry in self._entries.items():
-            if entry.finding is None:
+        for name, installation in self._installations.items():
+            if installation.finding is None:
                 continue
-            if not entry.finding.why_unusable:
-                self._known.setdefault(name, entry.given)
+            if not installation.finding.why_unusable:
+                self._known.setdefault(name, installation.given)
                 continue
-            text = f"the software {name!r} is not offered, because {entry.finding.why_unusable}"
+            text = f"the software {name!r} is not offered, because {installation.finding.why_unusable}"
             advice = "install it or check its disk. Or correct [worker.software], then: taskd reload"
             self.problems.append(Problem("software", text, advice, subject=name))
             if self.problems[-1] not in reported:
-                log("warning", "software is not offered", name=name, reason=entry.finding.why_unusable)
+                log("warning", "software is not offered", name=name, reason=installation.finding.why_unusable)
 
     def into(self, begin: Begin) -> Begin | ErrorInfo:
         """The same attempt, to be run with the software that it names, or why it cannot be.
@@ -130,7 +136,7 @@ class Software:
         if given is None:
             return error_info(MACHINE_ERROR, f"this worker does not have the software {spec.software!r} any more")
         if isinstance(given, str):
-            finding = self._entries[spec.software].finding
+            finding = self._installations[spec.software].finding
             kind = "VIRTUAL_ENV" if finding is not None and finding.is_venv else "CONDA_PREFIX"
             path = f"{given}/bin:{spec.env.get('PATH', self._path)}"
             return Begin(begin.key, replace(spec, env={**spec.env, "PATH": path, kind: given}, software=given))

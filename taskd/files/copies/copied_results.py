@@ -105,10 +105,10 @@ class _CopiedTree:
     def __init__(self, index: CopyIndex) -> None:
         self.nodes = {_path_of(name): node for name, node in index.nodes.items()}
         self._history = index.history
-        self._entries: defaultdict[str, list[str]] = defaultdict(list)
+        self._basenames: defaultdict[str, list[str]] = defaultdict(list)
         for path in self.nodes:
-            parent, _, entry = path.rpartition("/")
-            self._entries[parent].append(entry)
+            parent, _, basename = path.rpartition("/")
+            self._basenames[parent].append(basename)
         self.nodes[""] = TreeNode(stat.S_IFDIR | 0o700, 0, 0, 0, 0)
         self._looks_left = LOOKS_MIN + LOOKS_PER_NODE * len(self.nodes)
 
@@ -124,8 +124,8 @@ class _CopiedTree:
                 states[text] = state_of(self.status(_path_of(name)))
         return SentTree(states, links)
 
-    def entries(self, path: str) -> list[str]:
-        return self._entries[path]
+    def basenames(self, path: str) -> list[str]:
+        return self._basenames[path]
 
     def status(self, path: str) -> os.stat_result:
         node = self._look_up(path.removesuffix("/"))

@@ -57,8 +57,8 @@ class SentFiles:
 
     def move_all(self) -> None:
         """Fill an empty top. The files keep their times."""
-        for entry in os.listdir(self._unpacked):
-            os.rename(self._source_of(entry), self._path_of(entry))
+        for basename in os.listdir(self._unpacked):
+            os.rename(self._source_of(basename), self._path_of(basename))
         self._history.sent.update(self._files)
         self._moved.update(self._files)
 

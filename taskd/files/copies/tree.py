@@ -26,12 +26,12 @@ def walk(top: bytes, *, with_caches: bool = False) -> Iterator[tuple[bytes, os.s
     pending = [b""]
     while pending:
         prefix = pending.pop()
-        entries: list[bytes] = []
+        basenames: list[bytes] = []
         with contextlib.suppress(*_VANISHED):
-            entries = os.listdir(top + b"/" + prefix)
-        for entry in entries:
-            name = prefix + entry
-            if name.startswith(_OURS) or (entry == PYTHON_CACHE and not with_caches):
+            basenames = os.listdir(top + b"/" + prefix)
+        for basename in basenames:
+            name = prefix + basename
+            if name.startswith(_OURS) or (basename == PYTHON_CACHE and not with_caches):
                 continue
             try:
                 status = os.lstat(top + b"/" + name)

@@ -39,14 +39,14 @@ class Output:
     def _archive_others(self, held: set[str]) -> None:
         """Keep what lost attempts wrote, because they have no report."""
         os.makedirs(self._directory, 0o700, exist_ok=True)
-        for entry in list(os.scandir(self._directory)):
-            if entry.name.rpartition(".")[0] in held:
+        for dir_entry in list(os.scandir(self._directory)):
+            if dir_entry.name.rpartition(".")[0] in held:
                 continue
-            if entry.stat().st_size:
+            if dir_entry.stat().st_size:
                 with contextlib.suppress(ValueError):  # The file is not ours.
-                    self.archive.keep(entry.path, *attempt_of(entry.name))
+                    self.archive.keep(dir_entry.path, *attempt_of(dir_entry.name))
             else:
-                os.unlink(entry.path)
+                os.unlink(dir_entry.path)
 
     def begin(self, key: AttemptKey) -> tuple[Capture, list[int]]:
         """Make the files of a new attempt. The descriptors for its shim belong to the caller. Raises OSError."""

@@ -30,7 +30,7 @@ RECORD_BYTES = 1 << 20  # Approximate size of one record when the file is rewrit
 COPY_BYTES = 1 << 20
 
 
-class _Entry(Struct, array_like=True, frozen=True):
+class _JournalChange(Struct, array_like=True, frozen=True):
     """One record. `is_fresh`: ignore all earlier records."""
 
     is_fresh: bool
@@ -51,7 +51,7 @@ class Damage(Struct, frozen=True):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_entry = msgspec.msgpack.Decoder(_Entry).decode
+_decode_change = msgspec.msgpack.Decoder(_JournalChange).decode
 
 
 class _Content:
@@ -64,30 +64,30 @@ class _Content:
         self.open: dict[AttemptKey, None] = {}
         self.ended: dict[AttemptKey, AttemptEnded] = {}
 
-    def take(self, entry: _Entry | WriteJournal) -> None:
+    def take(self, change: _JournalChange | WriteJournal) -> None:
         """Apply one record."""
-        term = entry.term
+        term = change.term
         if term is not None and (self.term is None or term.rank() >= self.term.rank()):
             self.term = term
-            self.proof = entry.proof
-        self.newest = entry.newest or self.newest
-        for key in entry.begun:
+            self.proof = change.proof
+        self.newest = change.newest or self.newest
+        for key in change.begun:
             self.open[key] = None
-        for ended in entry.ended:
+        for ended in change.ended:
             self.open.pop(ended.key, None)
             self.ended[ended.key] = ended
-        for key in entry.acknowledged:
+        for key in change.acknowledged:
             self.open.pop(key, None)
             self.ended.pop(key, None)
 
     def records(self) -> Iterator[bytes]:
         """The content as records, from a copy made now."""
-        first = _Entry(True, self.term, list(self.open), [], [], self.proof, self.newest)
+        first = _JournalChange(True, self.term, list(self.open), [], [], self.proof, self.newest)
         ended = list(self.ended.values())
         return _records(first, ended)
 
 
-def _records(first: _Entry, ended: list[AttemptEnded]) -> Iterator[bytes]:
+def _records(first: _JournalChange, ended: list[AttemptEnded]) -> Iterator[bytes]:
     yield pack(_encode(first))
     part: list[AttemptEnded] = []
     size_bytes = 0
@@ -95,11 +95,11 @@ def _records(first: _Entry, ended: list[AttemptEnded]) -> Iterator[bytes]:
         part.append(outcome)
         size_bytes += len(outcome.report) + 100
         if size_bytes >= RECORD_BYTES:
-            yield pack(_encode(_Entry(False, None, [], part, [])))
+            yield pack(_encode(_JournalChange(False, None, [], part, [])))
             part = []
             size_bytes = 0
     if part:
-        yield pack(_encode(_Entry(False, None, [], part, [])))
+        yield pack(_encode(_JournalChange(False, None, [], part, [])))
 
 
 class Journal:
@@ -120,7 +120,7 @@ class Journal:
         self._compact_at_bytes = COMPACT_BYTES
         self._is_behind = False  # a write failed: the file lacks something that is in memory
         self._has_failed_fsync = False  # after a failed fsync, it is unknown which parts of this file are on disk
-        self._is_entry_durable = False  # whether the directory entry of this file is durable
+        self._is_name_durable = False  # whether the name of this file in its directory is durable
         self._executor = started_thread_pool(1, "journal")
         self._work: asyncio.Future[None] | None = None  # the job in the thread
         self._rewrite: _Rewrite | None = None
@@ -158,10 +158,10 @@ class Journal:
         if self._is_behind:
             self._catch_up()
         else:
-            entry = _Entry(
+            change = _JournalChange(
                 False, records.term, records.begun, records.ended, records.acknowledged, records.proof, records.newest
             )
-            self._write(pack(_encode(entry)))
+            self._write(pack(_encode(change)))
         if self._size_bytes >= self._compact_at_bytes and self._work is None:
             self._start_rewrite()
 
@@ -209,14 +209,14 @@ class Journal:
         self._size_bytes += len(data)
 
     def _start_sync(self) -> asyncio.Future[None]:
-        work = self._start(_sync, self._fd, None if self._is_entry_durable else self._path.parent)
+        work = self._start(_sync, self._fd, None if self._is_name_durable else self._path.parent)
         work.add_done_callback(self._end_sync)
         return work
 
     def _end_sync(self, work: asyncio.Future[None]) -> None:
         is_done = not work.cancelled() and work.exception() is None
         self._has_failed_fsync = not is_done
-        self._is_entry_durable |= is_done
+        self._is_name_durable |= is_done
 
     # -- Rewriting -----------------------------------------------------------------------------------------------------
 
@@ -244,7 +244,7 @@ class Journal:
         self._size_bytes = rewrite.size_bytes
         self._compact_at_bytes = max(COMPACT_BYTES, 2 * self._size_bytes)
         self._has_failed_fsync = False
-        self._is_entry_durable = False
+        self._is_name_durable = False
 
     def _start(self, job: Callable[..., None], *args: object) -> asyncio.Future[None]:
         """Run one job at a time in the thread."""
@@ -307,13 +307,13 @@ def _read(path: Path) -> tuple[_Content, int, Ending]:
         records = RecordReader(file)
         for body in records:
             try:
-                entry = _decode_entry(body)
+                change = _decode_change(body)
             except msgspec.DecodeError:
                 records.reject()
                 break
-            if entry.is_fresh:
+            if change.is_fresh:
                 live = _Content()
-            live.take(entry)
+            live.take(change)
     return live, records.good_bytes, records.ending
 
 

@@ -72,7 +72,7 @@ from taskd.system import job_processes
 CHECK_S = 1.0  # Interval between checks of progress and memory.
 ALIVE_S = 3.0  # Interval between two ShimAlive.
 RETRY_S = 1.0  # Retry interval while files cannot be transferred, or output cannot be written.
-SETUP_POLL_S = 0.1  # Interval between tries to get the lock of an entry of the cache.
+SETUP_POLL_S = 0.1  # Interval between tries to get the lock of a directory of the cache.
 QUIET_POLL_S = 0.01  # Interval between checks whether the moment for TERM has come.
 ATTACH_S_MAX = 60.0
 RECORD_AFTER_S = 0.05  # A shorter command needs a record of its known files only if its directory is kept.

@@ -1,6 +1,6 @@
-"""The data in one entry of the worker's cache, as a shim checks and makes it.
+"""The data in one directory of the worker's cache, as a shim checks and makes it.
 
-A cleaner of old files or a task may change the content at any time. So the entry has a record with checksums of names,
+A cleaner of old files or a task may change the content at any time. So a record beside it has checksums of names,
 sizes, modes and times. Content that differs is made again, in a new directory: running tasks hold a shared lock on
 their copy, and keep it. See docs/decisions/0097-stored-files-are-checked-again.md.
 """
@@ -22,7 +22,7 @@ from msgspec import Struct
 
 from taskd.files.left_files import DiskUsage
 from taskd.files.tar import name_bytes
-from taskd.supervisor.shim import cache_entry
+from taskd.supervisor.shim import cached_directory
 from taskd.supervisor.shim.task_files import read_if_possible
 from taskd.supervisor.workdirs import remove_contents
 
@@ -35,7 +35,7 @@ _OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 class Copy(NamedTuple):
-    """A directory with the content of an entry. No shim removes it until the descriptor `lock` is closed."""
+    """One copy of the data, inside its cached directory. No shim removes it until the descriptor `lock` is closed."""
 
     path: str
     lock: int
@@ -69,89 +69,89 @@ def describe(copy: str) -> Description:
         prefix = prefixes.pop()
         directory = os.open(f"{copy}/{prefix}", _OPEN_DIRECTORY)
         try:
-            with os.scandir(directory) as entries:
-                for entry in entries:
-                    name = prefix + entry.name
+            with os.scandir(directory) as dir_entries:
+                for dir_entry in dir_entries:
+                    name = prefix + dir_entry.name
                     names += 1
-                    if entry.is_file(follow_symlinks=False):
-                        files_checksum += checksum_of(name, entry.stat(follow_symlinks=False))
-                    elif entry.is_dir(follow_symlinks=False):
+                    if dir_entry.is_file(follow_symlinks=False):
+                        files_checksum += checksum_of(name, dir_entry.stat(follow_symlinks=False))
+                    elif dir_entry.is_dir(follow_symlinks=False):
                         # The size and time of a directory also change with a file that was added and removed again.
                         others_checksum += zlib.crc32(name_bytes(name))
                         prefixes.append(f"{name}/")
                     else:
-                        others_checksum += checksum_of(name, entry.stat(follow_symlinks=False))
+                        others_checksum += checksum_of(name, dir_entry.stat(follow_symlinks=False))
         finally:
             os.close(directory)
     return Description(names, files_checksum, others_checksum)
 
 
-def open_if_recent(entry: str) -> Copy | None:
-    """The content, unless it is missing or has to be checked. This is quick, and needs no lock on the entry."""
+def open_if_recent(cached_path: str) -> Copy | None:
+    """The content, unless it is missing or has to be checked. This is quick, and needs no lock on `cached_path`."""
     try:
-        age_s = time.time() - os.stat(f"{entry}/{RECORD}").st_mtime
+        age_s = time.time() - os.stat(f"{cached_path}/{RECORD}").st_mtime
     except OSError:
         return None
-    return _open(entry, checks_any_size=False) if abs(age_s) < CHECK_S else None
+    return _open(cached_path, checks_any_size=False) if abs(age_s) < CHECK_S else None
 
 
-def open_or_make(entry: str, make: Callable[[str], Description]) -> Copy:
-    """The content, which is checked, and made again if it differs. The caller holds the lock of the entry.
+def open_or_make(cached_path: str, make: Callable[[str], Description]) -> Copy:
+    """The content, which is checked, and made again if it differs. The caller holds the lock of the cached directory.
 
     `make` fills an empty directory, and describes it. Raises OSError, and what `make` raises.
     """
-    if copy := open_if_recent(entry):  # Another shim has done the work meanwhile.
+    if copy := open_if_recent(cached_path):  # Another shim has done the work meanwhile.
         return copy
-    if copy := _open(entry, checks_any_size=True):
+    if copy := _open(cached_path, checks_any_size=True):
         with contextlib.suppress(OSError):  # The next attempt checks again.
-            os.utime(f"{entry}/{RECORD}")
-        _remove_unused_copies(entry)
+            os.utime(f"{cached_path}/{RECORD}")
+        _remove_unused_copies(cached_path)
         return copy
-    for name in (cache_entry.MARKER, RECORD):
+    for name in (cached_directory.MARKER, RECORD):
         with contextlib.suppress(FileNotFoundError):
-            os.unlink(f"{entry}/{name}")
-    _remove_unused_copies(entry)
-    path = tempfile.mkdtemp(prefix=f"{_COPY_PREFIX}-", dir=entry)
+            os.unlink(f"{cached_path}/{name}")
+    _remove_unused_copies(cached_path)
+    path = tempfile.mkdtemp(prefix=f"{_COPY_PREFIX}-", dir=cached_path)
     try:
         record = _Record(os.path.basename(path), make(path))
-        with open(f"{entry}/{RECORD}", "wb") as file:
+        with open(f"{cached_path}/{RECORD}", "wb") as file:
             file.write(msgspec.json.encode(record))
         # The supervisor knows the bytes of data from its parts.
-        cache_entry.mark_complete(entry, DiskUsage(0, record.description.names))
+        cached_directory.mark_complete(cached_path, DiskUsage(0, record.description.names))
     except Exception:
-        _remove_unused_copies(entry)  # Otherwise a disk that this copy has filled would stay full.
+        _remove_unused_copies(cached_path)  # Otherwise a disk that this copy has filled would stay full.
         raise
     return Copy(path, _lock(path, fcntl.LOCK_SH))
 
 
-def newest_copy(entry: str) -> str:
-    """The path of the copy in a complete entry, which is neither checked nor locked. Empty if there is none."""
-    record = _read_record(entry)
-    return "" if record is None else f"{entry}/{record.directory}"
+def newest_copy(cached_path: str) -> str:
+    """The path of the copy in a complete cached directory, neither checked nor locked. Empty if there is none."""
+    record = _read_record(cached_path)
+    return "" if record is None else f"{cached_path}/{record.directory}"
 
 
-def _open(entry: str, *, checks_any_size: bool) -> Copy | None:
+def _open(cached_path: str, *, checks_any_size: bool) -> Copy | None:
     """The newest copy; None if there is none, or it differs from its record."""
-    record = _read_record(entry)
+    record = _read_record(cached_path)
     if record is None:
         return None
-    path = f"{entry}/{record.directory}"
+    path = f"{cached_path}/{record.directory}"
     with contextlib.suppress(OSError), contextlib.ExitStack() as unless_intact:
         lock = _lock(path, fcntl.LOCK_SH)
         unless_intact.callback(os.close, lock)
         must_check = checks_any_size or record.description.names <= QUICK_NAMES_MAX or not os.listdir(path)
         # Another shim may have replaced the copy before we had its lock.
-        if _read_record(entry) == record and (not must_check or describe(path) == record.description):
+        if _read_record(cached_path) == record and (not must_check or describe(path) == record.description):
             unless_intact.pop_all()
             return Copy(path, lock)
     return None
 
 
-def _read_record(entry: str) -> _Record | None:
-    if cache_entry.recorded_usage(entry) is None:
+def _read_record(cached_path: str) -> _Record | None:
+    if cached_directory.recorded_usage(cached_path) is None:
         return None
     try:
-        return msgspec.json.decode(read_if_possible(f"{entry}/{RECORD}", _RECORD_BYTES_MAX), type=_Record)
+        return msgspec.json.decode(read_if_possible(f"{cached_path}/{RECORD}", _RECORD_BYTES_MAX), type=_Record)
     except ValueError:
         return None
 
@@ -167,8 +167,8 @@ def _lock(directory: str, kind: int) -> int:
     return descriptor
 
 
-def _remove_unused_copies(entry: str) -> None:
-    for path in glob.glob(f"{glob.escape(entry)}/{_COPY_PREFIX}*"):
+def _remove_unused_copies(cached_path: str) -> None:
+    for path in glob.glob(f"{glob.escape(cached_path)}/{_COPY_PREFIX}*"):
         with contextlib.suppress(OSError):  # A task still uses this copy.
             lock = _lock(path, fcntl.LOCK_EX)
             remove_contents(path)

@@ -110,13 +110,13 @@ class CondaPrefix:
         total = os.stat(self._program).st_mtime_ns
         directories = [self.path]
         while directories:
-            with os.scandir(directories.pop()) as entries:
-                for entry in entries:
-                    if entry.is_dir(follow_symlinks=False):
-                        if not entry.path.endswith(_UNCHECKED):
-                            directories.append(entry.path)
-                    elif entry.path not in left_out:
-                        total += checksum_of(entry.path, entry.stat(follow_symlinks=False))
+            with os.scandir(directories.pop()) as dir_entries:
+                for dir_entry in dir_entries:
+                    if dir_entry.is_dir(follow_symlinks=False):
+                        if not dir_entry.path.endswith(_UNCHECKED):
+                            directories.append(dir_entry.path)
+                    elif dir_entry.path not in left_out:
+                        total += checksum_of(dir_entry.path, dir_entry.stat(follow_symlinks=False))
         return total
 
 

@@ -1,6 +1,6 @@
 """Makes one copy of a data set from its parts. This runs in a shim.
 
-A part that another version has already unpacked is not read: its files get hard links. For that, each entry of the
+A part that another version has already unpacked is not read: its files get hard links. For that, each directory of the
 cache has a listing of each of its parts. See docs/decisions/0099-large-directories-travel-in-parts.md.
 """
 
@@ -35,15 +35,15 @@ class _Listing(Struct, frozen=True):
 
 
 class CopyMaker:
-    """Makes a copy for one entry of the cache. `parts` are the open archives, by name."""
+    """Makes a copy for one directory of the cache. `parts` are the open archives, by name."""
 
-    def __init__(self, entry: str, parts: Mapping[str, int], staging: Staging) -> None:
-        self._entry = entry
+    def __init__(self, cached_path: str, parts: Mapping[str, int], staging: Staging) -> None:
+        self._cached_path = cached_path
         self._parts = parts
         self._staging = staging
 
     def make(self, copy: str, others: Mapping[str, str]) -> Description:
-        """Fill an empty directory. `others` has the entries of other versions, by the names of their parts.
+        """Fill an empty directory. `others` has the directories of other versions, by the names of their parts.
 
         Raises OSError, TaskdError.
         """
@@ -65,7 +65,7 @@ class CopyMaker:
             for part, archive in self._parts.items():
                 listing = _link(tree, part, others[part]) if part in others else self._unpack(tree, archive)
                 files_checksum += listing.files_checksum
-                with open(_listing_path(self._entry, part), "wb") as file:
+                with open(_listing_path(self._cached_path, part), "wb") as file:
                     file.write(msgspec.msgpack.encode(listing))
         os.chmod(copy, stat.S_IRUSR | stat.S_IXUSR)
         description = describe(copy)
@@ -91,11 +91,11 @@ class CopyMaker:
         return _Listing(files, sum(checksums), b"".join([*others, tar.END]))
 
 
-def _link(tree: NewTree, part: str, other_entry: str) -> _Listing:
-    with open(_listing_path(other_entry, part), "rb") as file:
+def _link(tree: NewTree, part: str, other_cached_path: str) -> _Listing:
+    with open(_listing_path(other_cached_path, part), "rb") as file:
         listing = msgspec.msgpack.decode(file.read(), type=_Listing)
     tree.unpack(io.BytesIO(listing.others))
-    source = os.open(newest_copy(other_entry), _OPEN_DIRECTORY)
+    source = os.open(newest_copy(other_cached_path), _OPEN_DIRECTORY)
     try:
         for name in listing.files:
             tree.add_hard_link(tar.name_text(name), source)
@@ -104,5 +104,5 @@ def _link(tree: NewTree, part: str, other_entry: str) -> _Listing:
     return listing
 
 
-def _listing_path(entry: str, part: str) -> str:
-    return f"{entry}/part-{part}"
+def _listing_path(cached_path: str, part: str) -> str:
+    return f"{cached_path}/part-{part}"

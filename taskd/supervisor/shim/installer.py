@@ -1,6 +1,6 @@
 """Runs uv and micromamba for one attempt, in its shim, and turns their failures into errors of the attempt.
 
-uv first tries with what it has downloaded before. Only an attempt that holds the lock of the environments' entry lets
+uv first tries with what it has downloaded before. Only an attempt that holds the lock of the environments lets
 uv use the network, so attempts that start together download each package once.
 """
 
@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from taskd.files import environment_archive
 from taskd.formats.urls import without_login
 from taskd.supervisor.machine_check import MACHINE_ERROR, check_disk
-from taskd.supervisor.shim import cache_entry
+from taskd.supervisor.shim import cached_directory
 from taskd.supervisor.shim.command import SETUP_FAILED_STATUS, NotStarted
 from taskd.supervisor.shim.task_files import AttemptDirectory, read_if_possible
 from taskd.supervisor.shim_messages import SetupStep
@@ -75,8 +75,8 @@ class UvPlaces(NamedTuple):
     """The paths with which uv works."""
 
     program: str
-    entry: str  # the entry of the cache with the environments
-    downloads: str  # the entry with uv's own cache
+    environments: str  # the directory of the cache with the environments
+    downloads: str  # the directory with uv's own cache
     attempt: AttemptDirectory
     list_directory: str  # see ProjectSpec
 
@@ -110,7 +110,7 @@ class Installer:
     """
 
     def __init__(self, host: SetupHost, places: UvPlaces, variables: Mapping[str, str], *, is_offline: bool) -> None:
-        self.entry = places.entry
+        self.environments = places.environments
         self.activation: dict[str, str] = {}  # the variables of a conda environment, whose compilers builds may need
         self.root = places.attempt.work
         self.scratch = places.attempt.path  # for files of ours, which the task does not see
@@ -124,7 +124,7 @@ class Installer:
             "UV_LINK_MODE": "hardlink",  # Symbolic links would break when the cache is cleaned.
             **variables,
             **_cache_variables(places.downloads),
-            "UV_PYTHON_INSTALL_DIR": f"{places.entry}/python",
+            "UV_PYTHON_INSTALL_DIR": f"{places.environments}/python",
         }
         self._is_offline = is_offline
         self._log = f"{self.scratch}/uv.log"
@@ -150,18 +150,18 @@ class Installer:
 
     def _discard_untrusted_cache(self) -> None:
         downloads = self._places.downloads
-        if not cache_entry.abandoned_marks(downloads):
+        if not cached_directory.abandoned_marks(downloads):
             return
         step = SetupStep("installing", "removes downloads that were interrupted")
         with self._lock(downloads, step):
-            if marks := cache_entry.abandoned_marks(downloads):
+            if marks := cached_directory.abandoned_marks(downloads):
                 with contextlib.suppress(FileNotFoundError):  # A power cut can empty it, and then uv refuses to clean.
                     Path(downloads, "uv/CACHEDIR.TAG").write_bytes(_CACHE_TAG)
                 if self._run(_Run(step, ["cache", "clean"], self._places.attempt.top, {})).status:
                     raise _machine_error(self._output())
                 shutil.rmtree(f"{downloads}/conda", ignore_errors=True)
-                if cache_entry.recorded_usage(self.entry) is None:
-                    shutil.rmtree(f"{self.entry}/python", ignore_errors=True)
+                if cached_directory.recorded_usage(self.environments) is None:
+                    shutil.rmtree(f"{self.environments}/python", ignore_errors=True)
                 for mark in marks:
                     os.unlink(mark)
 
@@ -215,13 +215,17 @@ class Installer:
         return cpu_s
 
     def record_sizes(self, step: SetupStep, new_place: str) -> None:
-        """Tell the supervisor how large the entries are, after a new environment was made in this directory."""
-        sizes = {self.entry: cache_entry.measure(new_place).times(len(glob.glob("[0-9]*", root_dir=self.entry)))}
-        if self._has_downloaded or cache_entry.recorded_usage(self._places.downloads) is None:
-            sizes[self._places.downloads] = cache_entry.measure(self._places.downloads)
+        """Tell the supervisor how large the directories are, after a new environment was made in this directory."""
+        sizes = {
+            self.environments: cached_directory.measure(new_place).times(
+                len(glob.glob("[0-9]*", root_dir=self.environments))
+            )
+        }
+        if self._has_downloaded or cached_directory.recorded_usage(self._places.downloads) is None:
+            sizes[self._places.downloads] = cached_directory.measure(self._places.downloads)
         self._host.report_step(replace(step, text=f"{step.text}: writes to the disk", activity="disk"))
-        for entry, usage in sizes.items():
-            cache_entry.mark_complete(entry, usage)
+        for cached_path, usage in sizes.items():
+            cached_directory.mark_complete(cached_path, usage)
 
     def _run_until_success(self, run: _Run) -> float:
         """Try without the network, and then with it. Returns the CPU seconds of the run that succeeded."""
@@ -230,18 +234,18 @@ class Installer:
             return self._run_without_cache(run, end, "--offline")
         if end.status == 0:
             return end.cpu_s
-        with self._lock(self.entry, run.step) as has_waited:
+        with self._lock(self.environments, run.step) as has_waited:
             if not has_waited:
                 return self._run_online(run)
         # Another attempt has downloaded something meanwhile. Builds that use it need not wait for each other.
         if (end := self._run(run, "--offline")).status == 0:
             return end.cpu_s
-        with self._lock(self.entry, run.step):
+        with self._lock(self.environments, run.step):
             return self._run_online(run)
 
     def _run_online(self, run: _Run) -> float:
         self._has_downloaded = True
-        with cache_entry.filling(self._places.downloads):
+        with cached_directory.filling(self._places.downloads):
             end = self._run(run)
             self._host.report_step(replace(run.step, text=f"{run.step.text}: writes to the disk", activity="disk"))
         return self._run_without_cache(run, end) if end.status else end.cpu_s
@@ -258,12 +262,12 @@ class Installer:
             shutil.rmtree(empty, ignore_errors=True)
         if end.status:
             raise failure
-        Path(self.entry, "failure").unlink(missing_ok=True)
-        cache_entry.distrust(self._places.downloads)
+        Path(self.environments, "failure").unlink(missing_ok=True)
+        cached_directory.distrust(self._places.downloads)
         return end.cpu_s
 
     @contextlib.contextmanager
-    def _lock(self, entry: str, step: SetupStep) -> Iterator[bool]:
+    def _lock(self, cached_path: str, step: SetupStep) -> Iterator[bool]:
         """Yields whether another attempt had the lock. Waiting for it does not count as progress."""
         has_waited = False
 
@@ -274,7 +278,7 @@ class Installer:
             has_waited = True
             self._host.pause()
 
-        with cache_entry.locked(entry, wait):
+        with cached_directory.locked(cached_path, wait):
             self._raise_recent_failure()
             yield has_waited
 
@@ -317,9 +321,9 @@ class Installer:
     def _failure(self, run: _Run, end: ToolEnd) -> NotStarted:
         """The error for a failed run. If the list is at fault, it is recorded for the other entries of the array."""
         output = self._without_logins(self._output()) or f"{run.program} ended with the status {end.status}"
-        problem = check_disk(self.entry, "Python environments", margin=1)
+        problem = check_disk(self.environments, "Python environments", margin=1)
         # A build of the project can print anything. That must not take a worker with a good disk away from others.
-        is_credible = not run.is_own_code or shutil.disk_usage(self.entry).free < BUILD_BYTES_MAX
+        is_credible = not run.is_own_code or shutil.disk_usage(self.environments).free < BUILD_BYTES_MAX
         if cause := (is_credible and _lack_of_space_in(output)) or (problem and problem.text):
             return _machine_error(cause, lacks_room=cause == os.strerror(errno.ENOSPC))
         if run.is_own_code:
@@ -329,7 +333,7 @@ class Installer:
             return not_built(f"{what}:\n{output}")
         message = f"the project's packages cannot be installed:\n{output}"
         failure = _BuildFailure(message, time.time(), self._variables.get("TASKD_ARRAY_ID", ""))
-        Path(self.entry, "failure").write_bytes(msgspec.json.encode(failure))
+        Path(self.environments, "failure").write_bytes(msgspec.json.encode(failure))
         return not_built(message)
 
     def _output(self) -> str:
@@ -354,7 +358,7 @@ class Installer:
     def _raise_recent_failure(self) -> None:
         """Raise the error that another entry of the array has met. Other tasks may have other variables."""
         with contextlib.suppress(msgspec.DecodeError):
-            text = read_if_possible(f"{self.entry}/failure", 10 * MESSAGE_BYTES_MAX)
+            text = read_if_possible(f"{self.environments}/failure", 10 * MESSAGE_BYTES_MAX)
             failure = msgspec.json.decode(text, type=_BuildFailure)
             kept_s = FAILURE_KEPT_S if self._variables.get("TASKD_ATTEMPT") == "1" else 0.0
             if (

@@ -19,7 +19,7 @@ import msgspec
 
 from taskd.core.tasks.spec import LocalPackage, ProjectSpec
 from taskd.files import environment_archive
-from taskd.supervisor.shim import cache_entry, installed_files
+from taskd.supervisor.shim import cached_directory, installed_files
 from taskd.supervisor.shim.command import NotStarted
 from taskd.supervisor.shim.conda_environment import CondaPrefix
 from taskd.supervisor.shim.installer import Installer, SetupHost, not_built
@@ -115,11 +115,11 @@ class PythonEnvironment:
         return False
 
     def _take_free_place(self) -> tuple[str, int]:
-        """The first directory of the entry that no other attempt has locked, and its lock."""
+        """The first directory for an environment that no other attempt has locked, and its lock."""
         for number in itertools.count():
-            place = f"{self._installer.entry}/{number}"
+            place = f"{self._installer.environments}/{number}"
             os.makedirs(place, 0o700, exist_ok=True)
-            if (lock := cache_entry.try_lock(place)) is not None:
+            if (lock := cached_directory.try_lock(place)) is not None:
                 self._host.close_at_end(lock)
                 return place, lock
         raise AssertionError

@@ -17,7 +17,7 @@ from taskd.errors import FilesDamaged, InvalidRequest
 from taskd.files import environment_archive
 from taskd.files.staging import FileTransfer, Staging, StoredFiles
 from taskd.supervisor.messages import CacheKey
-from taskd.supervisor.shim import cache_entry, checked_copy, data_copy
+from taskd.supervisor.shim import cached_directory, checked_copy, data_copy
 from taskd.supervisor.shim.installer import Installer, SetupHost, UvPlaces, not_built
 from taskd.supervisor.shim.python_environment import PythonEnvironment
 from taskd.supervisor.shim.task_files import AttemptDirectory
@@ -133,29 +133,29 @@ class TaskSetup:
 
     def _unpacked(self, what: str, parts: dict[str, int]) -> str:
         """The directory in which these archives are unpacked. It stays until the attempt has ended."""
-        entry = self._assignment.cached[_data_key(parts)]
+        cached_path = self._assignment.cached[_data_key(parts)]
         try:
-            copy = checked_copy.open_if_recent(entry) or self._check_or_unpack(entry, what, parts)
+            copy = checked_copy.open_if_recent(cached_path) or self._check_or_unpack(cached_path, what, parts)
         except FileNotFoundError:
             raise FilesDamaged(f"the data {what!r} was removed from the cache while it was unpacked") from None
         self._host.close_at_end(copy.lock)
         return copy.path
 
-    def _check_or_unpack(self, entry: str, what: str, parts: dict[str, int]) -> checked_copy.Copy:
+    def _check_or_unpack(self, cached_path: str, what: str, parts: dict[str, int]) -> checked_copy.Copy:
         """Only one task does this at a time. Waiting for the lock does not count as progress."""
         step = SetupStep("unpacking", f"unpacks {what}")
         others = {part: other for part, other in self._assignment.unpacked_parts.items() if part in parts}
 
         def make(path: str) -> checked_copy.Description:
             self._host.report_step(step)
-            description = data_copy.CopyMaker(entry, parts, self._staging).make(path, others)
+            description = data_copy.CopyMaker(cached_path, parts, self._staging).make(path, others)
             self._host.report_step(replace(step, text=f"{step.text}: writes to the disk", activity="disk"))
             return description
 
         self._host.report_step(replace(step, text=f"{step.text} for another task first", activity="none"))
-        with cache_entry.locked(entry, self._host.pause):
+        with cached_directory.locked(cached_path, self._host.pause):
             self._host.report_step(replace(step, text="checks its files in the cache"))
-            return checked_copy.open_or_make(entry, make)
+            return checked_copy.open_or_make(cached_path, make)
 
     def _environment(self, project: ProjectSpec, archive: int) -> dict[str, str]:
         """Provide the environment, and return the variables that activate it."""
@@ -166,8 +166,8 @@ class TaskSetup:
                 f"the archive of its environment lacks {environment_archive.TOP}/{environment_archive.PACKAGES}"
             )
         cached = self._assignment.cached
-        entry = cached[_environment_key(self._transfer.data, project)]
-        places = UvPlaces(self._assignment.uv, entry, cached[DOWNLOADS], self._directory, project.list_directory)
+        cached_path = cached[_environment_key(self._transfer.data, project)]
+        places = UvPlaces(self._assignment.uv, cached_path, cached[DOWNLOADS], self._directory, project.list_directory)
         variables = {**self._variables, environment_archive.TOP_VARIABLE: package_list}
         installer = Installer(self._host, places, variables, is_offline=bool(project.wheelhouse))
         environment = PythonEnvironment(self._host, installer, project, find_pythons(self._worker_path), package_list)

@@ -1,7 +1,7 @@
 """One directory of the worker's cache (cache.py), as a shim fills it.
 
-An entry is filled in its final place, because virtual environments cannot be moved. The shim holds a lock meanwhile,
-and writes a marker last. So an entry without a marker was interrupted, and the next shim fills it again.
+A directory is filled in its final place, because virtual environments cannot be moved. The shim holds a lock meanwhile,
+and writes a marker last. So a directory without a marker was interrupted, and the next shim fills it again.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ from taskd.supervisor.shim.task_files import read_if_possible
 from taskd.system import linux
 from taskd.system.private_files import sync_directory
 
-MARKER = "complete"  # This file has the bytes of the entry, which are 0 for data, and its inodes.
+MARKER = "complete"  # This file has the bytes of the directory, which are 0 for data, and its inodes.
 _FILLING = "filling-"
 _MARKER_BYTES_MAX = 40
 
 
 def recorded_usage(path: str) -> DiskUsage | None:
-    """The size of a complete entry; None if it is not complete."""
+    """The size of a complete directory; None if it is not complete."""
     words = read_if_possible(f"{path}/{MARKER}", _MARKER_BYTES_MAX).split()[:2]
     return DiskUsage(*map(int, words)) if words and all(word.isdigit() for word in words) else None
 
 
 @contextlib.contextmanager
 def locked(path: str, wait: Callable[[], None]) -> Iterator[None]:
-    """Hold the lock of an entry. `wait` is called while another shim has the lock. Raises OSError."""
+    """Hold the lock of a directory. `wait` is called while another shim has the lock. Raises OSError."""
     while (descriptor := try_lock(path)) is None:
         wait()
     try:
@@ -54,7 +54,7 @@ def try_lock(directory: str) -> int | None:
 
 @contextlib.contextmanager
 def filling(path: str) -> Iterator[None]:
-    """The time in which a tool adds to an entry without syncing. After a power cut, its files may exist and be empty.
+    """The time in which a tool adds to a directory without syncing. After a power cut, its files may be empty.
 
     A locked mark is on the disk before the block, and is removed when the additions are there too. Raises OSError.
     """
@@ -79,7 +79,7 @@ def distrust(path: str) -> None:
 
 
 def abandoned_marks(path: str) -> list[str]:
-    """The marks of `filling` that no shim holds. If there are any, the content of the entry cannot be trusted."""
+    """The marks of `filling` that no shim holds. If there are any, the content of the directory cannot be trusted."""
     found = []
     for mark in glob.glob(f"{glob.escape(path)}/{_FILLING}*"):
         with contextlib.suppress(OSError), open(mark, "rb") as file:
@@ -90,7 +90,7 @@ def abandoned_marks(path: str) -> list[str]:
 
 
 def measure(path: str) -> DiskUsage:
-    """The size of an entry's content. Raises OSError."""
+    """The size of a directory's content. Raises OSError."""
     sizes = [_share_of(os.path.join(parent, name)) for parent, _, names in os.walk(path) for name in names]
     return DiskUsage(sum(sizes), len(sizes))
 
