@@ -467,7 +467,7 @@ class Client(AnyClient[Transport]):
             after: Handles or ids of tasks that must succeed before this task starts. With `handle.ended`, any end is
                 enough.
             **params: The arguments of the handler: JSON values, or objects with a JSON form, such as paths,
-                dataclasses, pydantic models and datetimes. docs/how-to/python-tasks.md has the table.
+                dataclasses, pydantic models and datetimes. docs/reference/values.md has the table.
 
         Returns:
             The handle of the task.
@@ -747,8 +747,8 @@ class Client(AnyClient[Transport]):
 
         Args:
             reference: An id, an unambiguous end of an id, or "last" for the newest task of this user. With ".3" at the
-                end, that entry of an array. A name means your newest task with that name, which may be a retry of
-                only some entries of an array.
+                end, that entry of an array. A name means your newest task with that name. An array stands for
+                the whole sweep, with all its retries.
 
         Returns:
             The handle of the task.

@@ -1,4 +1,4 @@
-"""The JSON form of params and results. docs/how-to/python-tasks.md has the table of forms.
+"""The JSON form of params and results. docs/reference/values.md has the table of forms.
 
 A value gets its documented form, or is refused with an error that says what to change. Libraries such as NumPy and
 pydantic are never imported here: a program that has their objects has imported them already.
