@@ -79,25 +79,26 @@ def _part_at(position: int, path: str, part: str) -> str:
     return f"./{value}" if is_option else value
 
 
-def fill_item(text: str, number: int, item: str) -> str:
-    """The text for one entry of an array without names: `{}` is its item, `{.stem}` a part of it, `{#}` its number."""
+def fill_item(text: str, number: int, item: str | None) -> str:
+    """The text for one entry of an array without names: `{}` is its item, `{.stem}` a part of it, `{#}` its number.
+
+    If `item` is None, `{}` is the number too. A number has no parts, so `{.stem}` and `{{.stem}}` stay as they are.
+    """
 
     def replacement(found: re.Match[str]) -> str:
         key = found[0][1:-1]
         if not key:
-            return item
+            return str(number) if item is None else item
         if key == NUMBER:
             return str(number)
+        if key in ("{}", "{#}"):
+            return key
+        if item is None:
+            return found[0]
         is_literal = key.startswith("{")
         return key if is_literal else _part_at(found.start(), item, key.removeprefix("."))
 
     return ITEM_BRACES.sub(replacement, text) if "{" in text else text
-
-
-def fill_number(text: str, number: int) -> str:
-    """Like `fill_item`, for a command of an array without items. A number has no parts, so `{.name}` stays."""
-    values = {"{}": str(number), "{#}": str(number), "{{}}": "{}", "{{#}}": "{#}"}
-    return ITEM_BRACES.sub(lambda found: values.get(found[0], found[0]), text) if "{" in text else text
 
 
 def item_placeholders(text: str) -> list[str]:

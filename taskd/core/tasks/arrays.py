@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from taskd.core.tasks.job_numbers import later_number
 from taskd.core.tasks.spec import ArraySpec, Entry, TaskSpec
-from taskd.formats.placeholders import Placeholders, as_pattern, fill_item, fill_number, parameters_text
+from taskd.formats.placeholders import Placeholders, as_pattern, fill_item, parameters_text
 
 NUMBER_MAX = (1 << 24) - 1
 NAME_CHARS_MAX = 255
@@ -174,8 +174,8 @@ class Entries:
                 argv = tuple([fill_item(argument, number, item) for argument in argv])
                 shell = fill_item(shell, number, "{}")  # Only a number may become code.
             else:
-                argv = tuple([fill_number(argument, number) for argument in argv])
-                shell = fill_number(shell, number)
+                argv = tuple([fill_item(argument, number, None) for argument in argv])
+                shell = fill_item(shell, number, None)
             if common.files is not None:
                 fetch = tuple([fill_item(pattern, number, as_pattern(item)) for pattern in common.files.fetch])
                 common = replace(common, files=replace(common.files, fetch=fetch))
