@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import re
 import tomllib
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from taskd.client.project import uv_commands
@@ -40,9 +41,10 @@ class PackageLists:
         self._project = project
         self._manifest = project.manifest
         self._local = local
-        self._preferred = {**preferred, **{name: it.version for name, it in local.packages.items() if it.version}}
+        installed_versions = {name: package.version for name, package in local.packages.items() if package.version}
+        self._preferred = {**preferred, **installed_versions}
         # As by hand, a package of the project is installed if the user has installed it, even if no file lists it.
-        self._own = [package.requirement(path) for path, package in local.directories.items()]
+        self._directory_lines = [package.requirement(path) for path, package in local.directories.items()]
         self._exported: list[Pin] | None = None  # for all systems, if uv has a lock
         # The index of the user's torch also has packages that belong to that build, such as triton and xformers.
         self._pytorch_index = _index_of_build(local.packages["torch"].exact) if "torch" in local.packages else ""
@@ -63,8 +65,11 @@ class PackageLists:
         locked = self._exported or []
         if any(pin.applies(first.python) != pin.applies(other.python) for pin in locked):
             return False
-        unlocked = [pin for pin in pins if pin.name and pin not in locked and not pin.is_directory]
-        overrides = [pin for pin in pins if pin.version] if self._local.packages or locked else []
+        named = [pin for pin in pins if pin.name and not pin.is_directory]
+        unlocked = [pin for pin in named if pin not in locked]
+        overrides = []
+        if self._local.packages or locked:
+            overrides = [pin for pin in pins if pin.version]
         try:
             found = self._resolve(other, overrides, [pin.requirement for pin in unlocked])
             for index in set(pytorch_indexes(unlocked)):
@@ -78,11 +83,13 @@ class PackageLists:
         """The list for a Python that cannot have the same versions."""
         if self._exported is not None:
             return self._locked(target)
-        installed = [pin for pin in pins if self._local.gives_packages and pin.name in self._local.packages]
-        names = [pin.name if pin.version else pin.requirement for pin in installed]
+        installed = []
+        if self._local.gives_packages:
+            installed = [pin for pin in pins if pin.name in self._local.packages]
+        in_any_version = [pin.name if pin.version else pin.requirement for pin in installed]
         with contextlib.suppress(UvFailed):  # Old versions have no wheels for a newer Python, and rarely compile.
-            return self._resolve(target._replace(only_wheels=True), (), names)
-        return self._resolve(target, (), names)
+            return self._resolve(target._replace(only_wheels=True), more=in_any_version)
+        return self._resolve(target, more=in_any_version)
 
     # -- Without a lock file -------------------------------------------------------------------------------------------
 
@@ -109,14 +116,17 @@ class PackageLists:
             present = {pin.name for pin in installed} | self._local.own_names
             rest = self._declared(target, excluded=present)
             if all(pin.is_directory for pin in rest):
-                return [*rest, *self._read("\n".join(self._own))]
+                return [*rest, *self._directory_pins()]
         overrides = [pin for pin in installed if pin not in declared]
         return self._declared(target, overrides) if overrides else list(declared)
 
     def _needed_by_builds(self, installed: Sequence[Pin], target: Target) -> list[Pin]:
         """The dependencies of special builds, where neither the environment nor the declaration gives them."""
-        substitutes = [it for it in installed if it.version and not self._local.packages[it.name].is_pinned_by(it)]
-        of_pytorch = [] if self._local.gives_packages else list(filter(_is_from_pytorch, installed))
+        from_indexes = [pin for pin in installed if pin.version]
+        substitutes = [pin for pin in from_indexes if not self._local.packages[pin.name].is_pinned_by(pin)]
+        of_pytorch = []
+        if not self._local.gives_packages:
+            of_pytorch = [pin for pin in installed if _is_from_pytorch(pin)]
         requirements = [pin.requirement for pin in (*substitutes, *of_pytorch)]
         others = [pin.name for pin in installed if pin.requirement not in requirements]
         text = uv_commands.resolve(
@@ -135,32 +145,47 @@ class PackageLists:
         """What the project declares. If that cannot be resolved, the user's environment is enough, as it is by hand."""
         self.why_not_declared = ""
         try:
-            return self._resolve(target, overrides, (), excluded)
+            return self._resolve(target, overrides, excluded=excluded)
         except InvalidRequest as error:
-            names = self._local.packages.keys() | self._local.from_conda.keys() | self._local.own_names
-            if target.wheelhouse or not (self._local.gives_packages and names - IN_EACH_ENVIRONMENT):
+            if target.wheelhouse or not self._can_environment_give_list():
                 raise
             self.why_not_declared = error.message
-            return self._read("\n".join(self._own))
+            return self._directory_pins()
+
+    def _can_environment_give_list(self) -> bool:
+        """Whether the packages of the user's environment count, and are more than those of an empty environment."""
+        names = self._local.packages.keys() | self._local.from_conda.keys() | self._local.own_names
+        return self._local.gives_packages and bool(names - IN_EACH_ENVIRONMENT)
 
     def _resolve(
-        self, target: Target, overrides: Sequence[Pin], more: Sequence[str], excluded: Collection[str] = ()
+        self, target: Target, overrides: Sequence[Pin] = (), more: Sequence[str] = (), excluded: Collection[str] = ()
     ) -> list[Pin]:
+        """Let uv resolve the project's declaration, unless a lock or the user's environment has replaced it.
+
+        Args:
+            target: The system that the packages are for.
+            overrides: Versions that hold whatever other packages ask for.
+            more: Further requirements, which are resolved in any case.
+            excluded: The names of packages to leave out.
+        """
         is_declared = not self.why_not_declared and self._exported is None
         if is_declared and (why := why_unreadable(self._project)):
             raise InvalidRequest(why)
         # This resolution does not see PyTorch's index, so the dependencies of its packages are not in the answer.
-        elsewhere = list(filter(_is_from_pytorch, overrides))
+        of_pytorch = [pin for pin in overrides if _is_from_pytorch(pin)]
         text = uv_commands.resolve(
             self._project,
-            [*self._own, *more] if is_declared else more,
+            [*self._directory_lines, *more] if is_declared else more,
             target,
             is_declared=is_declared,
             preferred=self._preferred,
-            overrides=[pin.requirement for pin in overrides if pin not in elsewhere],
-            excluded=[*excluded, *self._local.from_conda, *(pin.name for pin in elsewhere)],
+            overrides=[pin.requirement for pin in overrides if pin not in of_pytorch],
+            excluded=[*excluded, *self._local.from_conda, *(pin.name for pin in of_pytorch)],
         )
-        return self._read(text if is_declared else "\n".join([text, *self._own]))
+        pins = self._read(text)
+        if not is_declared:
+            pins += self._directory_pins()
+        return pins
 
     def _look_up(self, packages: Iterable[InstalledPackage], target: Target) -> list[Pin]:
         """The pins of installed packages. One that no index has is left out, unless another build of it is there."""
@@ -178,8 +203,12 @@ class PackageLists:
                 with contextlib.suppress(UvFailed):
                     found += self._read(uv_commands.look_up(self._project, [requirement], target, index))
                     continue
-            if local_version := re.fullmatch(r"(\S+===.+)\+.+", requirement):
-                wanted[name] = local_version[1]
+            if special_build := re.fullmatch(r"(?P<usual_build>\S+===.+)\+.+", requirement):
+                wanted[name] = special_build["usual_build"]  # For example, 2.5.1 instead of 2.5.1+cu121.
+
+    def _directory_pins(self) -> list[Pin]:
+        """The packages that the user has installed from directories of the project."""
+        return self._read("\n".join(self._directory_lines))
 
     def _read(self, text: str) -> list[Pin]:
         return read_pins(text, (self._project.lock or self._manifest).parent)
@@ -192,25 +221,33 @@ class PackageLists:
         if lock is None:
             self._exported = self._read(uv_commands.resolve_script(self._project))
             return self._exported
-        in_lock = _IN_UV_LOCK.findall(lock.read_text("utf-8", "replace"))  # `uv export` does not name the indexes.
-        self._exported = [
-            pin._replace(indexes=tuple(url for *package, url in in_lock if package == [pin.name, pin.version]))
-            for pin in self._export_as_installed(target)
-        ]
-        pins = [pin for pin in self._exported if pin.applies(target.python)]
-        names = {pin.name for pin in pins} | {self._project.name}
-        pins = [pin for pin in pins if self._local.from_conda.get(pin.name) != pin.version]
-        pins = [pin for pin in pins if pin.is_directory or pin.name not in self._local.own_names]
-        if target.wheelhouse:  # Packages from git and other URLs have to be there as wheels.
-            wanted = [pin.line if pin.version else pin.name for pin in pins if pin.path is None]
-            found = self._read(uv_commands.look_up(self._project, wanted, target))
-            pins = [*(pin for pin in pins if pin.path is not None), *found]
-        pins = [*self._read("\n".join(self._own)), *pins]
+        self._exported = _with_indexes(lock.read_text("utf-8", "replace"), self._export_as_installed(target))
+        needed = [pin for pin in self._exported if pin.applies(target.python)]
+        locked_names = {pin.name for pin in needed} | {self._project.name}
+        pins = [pin for pin in needed if not self._comes_another_way(pin)]
+        if target.wheelhouse:
+            pins = self._from_wheelhouse(pins, target)
+        pins = [*self._directory_pins(), *pins]
         if not self._local.gives_packages:
             return pins
-        added = self._look_up((it for name, it in self._local.packages.items() if name not in names), target)
+        unlisted = [package for name, package in self._local.packages.items() if name not in locked_names]
+        added = self._look_up(unlisted, target)
         self.has_unlisted = bool(added)
         return [*pins, *added]
+
+    def _comes_another_way(self, pin: Pin) -> bool:
+        """Whether conda installs this very version, or a directory of the project replaces the locked package."""
+        if self._local.from_conda.get(pin.name) == pin.version:
+            return True
+        return pin.name in self._local.own_names and not pin.is_directory
+
+    def _from_wheelhouse(self, pins: Sequence[Pin], target: Target) -> list[Pin]:
+        """The same packages, with each download replaced by what the wheelhouse has."""
+        on_this_machine = [pin for pin in pins if pin.path is not None]
+        downloads = [pin for pin in pins if pin.path is None]
+        # Packages from git and other URLs have to be there as wheels, so they are looked up by name.
+        wanted = [pin.line if pin.version else pin.name for pin in downloads]
+        return on_this_machine + self._read(uv_commands.look_up(self._project, wanted, target))
 
     def _export_as_installed(self, target: Target) -> list[Pin]:
         """Export each extra and group whose packages the user has. Of two that conflict, the closer one is taken."""
@@ -224,34 +261,42 @@ class PackageLists:
 
         pins = export(())
         default = needed(pins)
-        matches: dict[str, int] = {}
+        equal_counts: Counter[str] = Counter()  # by option: how many of its versions the user has
         candidates = self._optional_parts() if self._local.gives_packages else []
         for option in candidates:
             with contextlib.suppress(UvFailed):
                 added = dict(needed(export([option])).items() - default.items())
                 equal_count = len(added.items() & installed.items())
-                if added.keys() <= installed.keys() and (equal_count or added.keys() - default.keys()):
-                    matches[option] = equal_count
+                is_installed = added.keys() <= installed.keys()
+                has_new_names = bool(added.keys() - default.keys())
+                if is_installed and (equal_count or has_new_names):
+                    equal_counts[option] = equal_count
         chosen: list[str] = []
-        for option in sorted(matches, key=matches.__getitem__, reverse=True):
+        for option, _ in equal_counts.most_common():
             with contextlib.suppress(UvFailed):
                 pins = export([*chosen, option])
                 chosen.append(option)
         return pins
 
     def _optional_parts(self) -> list[str]:
+        """The option of `uv export` for each extra and each dependency group of the project."""
         metadata = read_metadata(self._manifest)
         extras = metadata.get("project", {}).get("optional-dependencies", ())
-        return [*(f"--extra={it}" for it in extras), *(f"--group={it}" for it in metadata.get("dependency-groups", ()))]
+        groups = metadata.get("dependency-groups", ())
+        return [f"--extra={extra}" for extra in extras] + [f"--group={group}" for group in groups]
 
     def _has_locked_wheels(self, pins: Sequence[Pin], python: str) -> bool:
         """False if a package has wheels in the lock file, but none for this Python."""
         lock = self._project.lock
-        packages = tomllib.loads(lock.read_text("utf-8")).get("package", ()) if lock is not None else ()
+        if lock is None:
+            return True
         versions = _versions(pins)
-        fitting = re.compile(rf"-none-|-abi3-|-cp{python.replace('.', '')}-")
-        needed = (it for it in packages if (it["name"], it.get("version")) in versions)
-        return all(fitting.search(str(it["wheels"])) for it in needed if "wheels" in it)
+        fitting_tag = re.compile(rf"-none-|-abi3-|-cp{python.replace('.', '')}-")
+        for package in tomllib.loads(lock.read_text("utf-8")).get("package", ()):
+            is_needed = (package["name"], package.get("version")) in versions
+            if is_needed and "wheels" in package and not fitting_tag.search(str(package["wheels"])):
+                return False
+        return True
 
 
 def pytorch_indexes(pins: Iterable[Pin]) -> list[str]:
@@ -269,6 +314,14 @@ def _index_of_build(requirement: str) -> str:
 
 def _is_from_pytorch(pin: Pin) -> bool:
     return bool(pytorch_indexes([pin]))
+
+
+def _with_indexes(lock_text: str, pins: Iterable[Pin]) -> list[Pin]:
+    """The pins with the indexes that a uv.lock records for them. `uv export` does not name the indexes."""
+    urls: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
+    for name, version, url in _IN_UV_LOCK.findall(lock_text):
+        urls[name, version].append(url)
+    return [pin._replace(indexes=tuple(urls[pin.name, pin.version])) for pin in pins]
 
 
 def _merged(*lists: Sequence[Pin]) -> list[Pin]:
