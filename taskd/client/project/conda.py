@@ -148,9 +148,9 @@ def environment_file(root: Path) -> Path | None:
     """The environment.yml of a project, under any name; unless it has only Python and a pointer to requirements.txt."""
     for path in sorted(root.glob("*.y*ml"), key=lambda path: (path.stem != "environment", path)):
         with contextlib.suppress(OSError):
-            text = (
-                path.read_text("utf-8", "replace") if path.is_file() and path.stat().st_size < _FILE_BYTES_MAX else ""
-            )
+            if not path.is_file() or path.stat().st_size >= _FILE_BYTES_MAX:
+                continue
+            text = path.read_text("utf-8", "replace")
             packages = re.search(r"^dependencies:(.*?)(?=^\w|\Z)", text, re.MULTILINE | re.DOTALL)
             is_for_conda = re.search("env|conda", path.stem) or re.search("^channels:", text, re.MULTILINE)
             if packages and is_for_conda and re.search(r"\w", _NO_PACKAGE.sub("", packages[1])):

@@ -56,7 +56,7 @@ class Project(NamedTuple):
         """The canonical name in the table [project] of its pyproject.toml; empty if it has none."""
         if self.manifest is None or self.manifest.name != PYPROJECT:
             return ""
-        return canonicalize_name(str(read_metadata(self.manifest).get("project", {}).get("name", "")))
+        return declared_name(self.manifest)
 
     @property
     def is_script(self) -> bool:
@@ -96,7 +96,9 @@ def find_project(directory: str, words: Sequence[str] = ()) -> Project:
 def why_unreadable(project: Project) -> str:
     """Why uv cannot resolve the project's manifest without a lock file; empty if it can."""
     manifest = project.manifest
-    metadata = read_metadata(manifest) if manifest is not None and manifest.name == PYPROJECT else {}
+    if manifest is None or manifest.name != PYPROJECT:
+        return ""
+    metadata = read_metadata(manifest)
     if _is_only_for_poetry(metadata):
         return (
             f"{manifest}: uv reads [tool.poetry] only if Poetry's backend builds the project as a package. "
@@ -135,6 +137,18 @@ def read_metadata(path: Path) -> dict[str, Any]:
         raise InvalidRequest(f"{path} is not valid TOML: {error}") from None
 
 
+def declared_name(pyproject: Path, *, reads_poetry: bool = False) -> str:
+    """The canonical name of the package in a pyproject.toml; empty if it has none. Raises InvalidRequest.
+
+    With `reads_poetry`, [tool.poetry] stands in for a missing [project], as it does when the package is built.
+    """
+    metadata = read_metadata(pyproject)
+    table = metadata.get("project", {})
+    if reads_poetry and not table:
+        table = metadata.get("tool", {}).get("poetry", {})
+    return canonicalize_name(str(table.get("name", "")))
+
+
 def uv_settings(path: Path) -> dict[str, Any]:
     """The settings of uv in a uv.toml, a pyproject.toml or a script. Raises InvalidRequest."""
     metadata = read_metadata(path)
@@ -171,8 +185,11 @@ def directories_upwards(start: Path) -> list[Path]:
         if (found[-1] / ".git").exists() or parent in (Path.home(), Path(parent.anchor)):
             break
         status = parent.stat()
-        if os.name == "posix" and (status.st_mode & stat.S_IWOTH or status.st_uid not in {*trusted, os.geteuid()}):
-            break
+        if os.name == "posix":
+            is_world_writable = status.st_mode & stat.S_IWOTH
+            is_foreign = status.st_uid not in {*trusted, os.geteuid()}
+            if is_world_writable or is_foreign:
+                break
         found.append(parent)
     return found
 
@@ -215,7 +232,8 @@ def _pinned_python(directories: list[Path]) -> str:
 def _script_in(directory: Path, words: Sequence[str]) -> Path | None:
     """The script of a command, if it has a header: the program itself, or else the first Python file."""
     for place, word in enumerate(words):
-        is_script = word.endswith(".py") or (place == 0 and "/" in word and not Path(word).is_absolute())
+        is_relative_program = place == 0 and "/" in word and not Path(word).is_absolute()
+        is_script = word.endswith(".py") or is_relative_program
         if is_script and (directory / word).is_file():
             return directory / word if _header_of(directory / word) else None
     return None

@@ -111,13 +111,12 @@ def environment_of(
         pins = with_hashes_of(project.manifest, pins, python)
     needed = [pin for pin in pins if pin.applies(python)]
     directories = local_directories(project, all_pins, python, local) if needs_uv else []
-    if wheelhouse and (requirements := [line for directory in directories for line in directory.build_requirements]):
-        uv_commands.require_build_tools(
-            project, requirements, uv_commands.Target(python, resolution.processors[0], wheelhouse)
-        )
-    listed_in = (project.lock or project.manifest).name
-    sources = [listed_in] if project.manifest.exists() and not resolution.why_not_declared else []
-    sources += [local.path.name] if local.path and (resolution.has_unlisted or local.conda or not sources) else []
+    if wheelhouse:
+        build_tools = [line for directory in directories for line in directory.build_requirements]
+        if build_tools:
+            target = uv_commands.Target(python, resolution.processors[0], wheelhouse)
+            uv_commands.require_build_tools(project, build_tools, target)
+    sources = _package_sources(project, local, resolution)
     contents = _contents(project, options, pins, [] if wheelhouse else _own_indexes(project, directories, pins))
     contents |= _from_environment(project, local, resolution)
     environment = ProjectEnvironment(
@@ -145,6 +144,18 @@ def environment_of(
         text = f"the project's build asks git for its version or its data files. If they matter, add --send {git}"
         notes.append(ProjectNote(text))
     return environment, notes
+
+
+def _package_sources(project: Project, local: LocalEnvironment, resolution: Resolution) -> list[str]:
+    """Where the list of packages comes from: the name of the project's file, of the user's environment, or both."""
+    assert project.manifest is not None
+    sources = []
+    if project.manifest.exists() and not resolution.why_not_declared:
+        sources.append((project.lock or project.manifest).name)
+    is_environment_used = resolution.has_unlisted or local.conda is not None or not sources
+    if local.path and is_environment_used:
+        sources.append(local.path.name)
+    return sources
 
 
 def with_notes(error: InvalidRequest, notes: list[ProjectNote]) -> InvalidRequest:

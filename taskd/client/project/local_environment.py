@@ -132,15 +132,19 @@ def find_environment(
 
     `processors` are those of the workers; empty if no worker is known.
     """
+    if project.is_script:
+        return LocalEnvironment()
     root = Path(project.root)
-    fits_workers = sys.platform == "linux" and (not processors or platform.machine() in processors)
-    for path in () if project.is_script else (root / name for name in (*ENVIRONMENTS, activated) if name):
+    fits_processors = not processors or platform.machine() in processors
+    fits_workers = sys.platform == "linux" and fits_processors
+    candidates = [root / name for name in (*ENVIRONMENTS, activated) if name]
+    for path in candidates:
         marks = [mark for mark in (path / "pyvenv.cfg", path / "conda-meta") if mark.exists()]
         if marks and path != Path(activated):  # The user has not chosen it, and its Python is run here.
             refuse_foreign_files(root, root.stat().st_uid, [path])
         if (path / "pyvenv.cfg").is_file():
-            has_list = project.lock is not None or (project.manifest is not None and not why_unreadable(project))
-            is_for_this_project = path.is_relative_to(project.sent_root) or not (has_list and is_list_usable)
+            has_usable_list = _has_readable_list(project) and is_list_usable
+            is_for_this_project = path.is_relative_to(project.sent_root) or not has_usable_list
             return _read(project, path, None, gives_packages=fits_workers and is_for_this_project)
         if (path / "conda-meta").is_dir():
             if is_base(path) and (project.manifest is not None or environment_file(root)):
@@ -154,6 +158,13 @@ def find_environment(
                 )
             return _read(project, path, conda, gives_packages=True)
     return LocalEnvironment()
+
+
+def _has_readable_list(project: Project) -> bool:
+    """Whether the project lists its packages in a file that uv can read."""
+    if project.lock is not None:
+        return True
+    return project.manifest is not None and not why_unreadable(project)
 
 
 def _read(project: Project, path: Path, conda: CondaEnvironment | None, *, gives_packages: bool) -> LocalEnvironment:
@@ -260,7 +271,9 @@ def _recorded_module_sizes(record: Path) -> dict[str, int]:
 
 def _installed_ns(info: Path) -> int:
     """When a package was installed; 0 if only an empty directory is left of it."""
-    return 0 if info.is_dir() and not os.listdir(info) else info.lstat().st_mtime_ns
+    if info.is_dir() and not os.listdir(info):
+        return 0
+    return info.lstat().st_mtime_ns
 
 
 def _with_origin(package: InstalledPackage, info: Path) -> InstalledPackage:

@@ -10,10 +10,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from packaging.utils import canonicalize_name
-
 from taskd.client.project import uv_commands
-from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, Project, read_metadata
+from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, Project, declared_name, read_metadata
 from taskd.client.project.local_environment import GIT_S_MAX, LocalEnvironment
 from taskd.client.project.requirements import Pin, named_paths
 from taskd.client.user_cache import Records
@@ -77,29 +75,24 @@ def local_directories(
     project: Project, pins: Sequence[Pin], python: str, local: LocalEnvironment
 ) -> list[LocalDirectory]:
     """The directories that are installed on Linux with this minor version of Python."""
-    found = {
-        Path(os.path.normpath(pin.path)): pin.is_editable
-        for pin in pins
-        if pin.path is not None and pin.is_directory and pin.applies(python)
-    }
+    editable_by_path = {}
+    for pin in pins:
+        if pin.path is not None and pin.is_directory and pin.applies(python):
+            editable_by_path[Path(os.path.normpath(pin.path))] = pin.is_editable
     assert project.manifest is not None
-    if (own := project.manifest.parent) in local.directories:
-        found.setdefault(own, local.directories[own].is_editable)
+    own = project.manifest.parent
+    if own in local.directories:
+        editable_by_path.setdefault(own, local.directories[own].is_editable)
     if _is_package(project.manifest):
-        found.setdefault(own, True)
+        editable_by_path.setdefault(own, True)
     names = {path: package.name for path, package in local.directories.items()} | _listed_names(project)
-    directories = [
-        LocalDirectory(path, is_editable, _own_name(path) or names.get(path, "")) for path, is_editable in found.items()
-    ]
+    directories = []
+    for path, is_editable in editable_by_path.items():
+        name = declared_name(path / PYPROJECT, reads_poetry=True) or names.get(path, "")
+        directories.append(LocalDirectory(path, is_editable, name))
     # The user may run the examples of a repository with its published package.
     released = {pin.name for pin in pins if pin.version and pin.name in local.packages}
     return [directory for directory in directories if directory.name not in released]
-
-
-def _own_name(directory: Path) -> str:
-    metadata = read_metadata(directory / PYPROJECT)
-    table = metadata.get("project") or metadata.get("tool", {}).get("poetry", {})
-    return canonicalize_name(str(table.get("name", "")))
 
 
 def _listed_names(project: Project) -> dict[Path, str]:

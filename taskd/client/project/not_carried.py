@@ -112,9 +112,9 @@ def other_packages(
     by_name = {pin.name: pin for pin in pins}
     own = {name: package.commit[:8] or package.version for name, package in local.packages.items()} | local.from_conda
     changed = [
-        f"{name} {pin.commit[:8] or pin.version or 'as its URL has it now'} instead of {own[name]}"
+        f"{name} {_version_text(pin)} instead of {own[name]}"
         for name, pin in by_name.items()
-        if name in local.from_conda or (name in local.packages and not local.packages[name].is_pinned_by(pin))
+        if _replaces_installed(pin, local)
     ]
     changed += [f"{name} from the project instead of {own[name]}" for name in built if name in local.packages]
     parts = [short_list(changed, NAMED_MAX)] if changed else []
@@ -125,7 +125,8 @@ def other_packages(
     if r_packages := local.conda and local.conda.unrecorded_r_packages():
         by_reason["R has installed without conda"] = r_packages
     parts += (f"not {short_list(names, MISSING_NAMED_MAX)}, which {why}" for why, names in by_reason.items())
-    if (added := sorted(by_name.keys() - own.keys() - {""})) and local.gives_packages and local.python:
+    added = sorted(by_name.keys() - own.keys() - {""})
+    if added and local.gives_packages and local.python:
         parts.append(f"also {short_list(added, NAMED_MAX)}, which the project needs")
     if parts:
         text = f"the task gets other packages than {local.path} has: {'; '.join(parts)}"
@@ -137,6 +138,18 @@ def other_packages(
         yield ProjectNote(
             f"the package taskd of an index is another program: depend on the wheel of {OWN_DISTRIBUTION}"
         )
+
+
+def _version_text(pin: Pin) -> str:
+    return pin.commit[:8] or pin.version or "as its URL has it now"
+
+
+def _replaces_installed(pin: Pin, local: LocalEnvironment) -> bool:
+    """Whether the user has this package in another version or from another source."""
+    if pin.name in local.from_conda:
+        return True
+    installed = local.packages.get(pin.name)
+    return installed is not None and not installed.is_pinned_by(pin)
 
 
 def doubtful_origins(pins: Iterable[Pin], project: Project, local: LocalEnvironment) -> Iterator[ProjectNote]:
@@ -209,13 +222,13 @@ def _beside_the_environment(
 
 
 def _unread_lists(project: Project, local: LocalEnvironment) -> Iterator[ProjectNote]:
+    """Notes on the files and tables in which the project lists packages that the task does not get from there."""
     if local.conda is not None or project.lock or project.is_script:
         return
     is_own = local.gives_packages and local.path is not None and local.path.is_relative_to(project.sent_root)
     if not is_own and (file := environment_file(Path(project.root))):
         content = file.read_bytes()
-        named = re.search(rb"^name: *[\"']?([\w.-]+)", content, re.MULTILINE)
-        name = named[1].decode() if named and named[1] != b"base" else shlex.quote(Path(project.root).name)
+        name = _conda_name(content, project)
         create = f"conda env create -n {name} -f {shlex.quote(os.path.relpath(file))}"
         text = f"{file.name} is not read. For its packages, first type `{create}` and `conda activate {name}`"
         yield ProjectNote(text, is_repeated=project.manifest is None, cause=content)
@@ -235,6 +248,14 @@ def _unread_lists(project: Project, local: LocalEnvironment) -> Iterator[Project
                 )
 
 
+def _conda_name(environment_yml: bytes, project: Project) -> str:
+    """The name to suggest for a new conda environment: the name in the file, or else that of the project's root."""
+    named = re.search(rb"^name: *[\"']?(?P<name>[\w.-]+)", environment_yml, re.MULTILINE)
+    if named and named["name"] != b"base":
+        return named["name"].decode()
+    return shlex.quote(Path(project.root).name)
+
+
 def _python_path(project: Project, variables: Collection[str]) -> Iterator[ProjectNote]:
     import_paths = [
         Path(import_path).absolute()
@@ -251,8 +272,9 @@ def _python_path(project: Project, variables: Collection[str]) -> Iterator[Proje
 
 def _requirement_options(manifest: Path) -> Iterator[str]:
     options = dict(options_in(manifest)) if manifest.name == REQUIREMENTS else {}
-    for option in filter(options.__contains__, _IGNORED_BY_UV):
-        yield f"uv ignores {option} in {REQUIREMENTS}: remove it, or write uv's own setting into {UV_SETTINGS}"
+    for option in _IGNORED_BY_UV:
+        if option in options:
+            yield f"uv ignores {option} in {REQUIREMENTS}: remove it, or write uv's own setting into {UV_SETTINGS}"
 
 
 def _build_settings(project: Project) -> Iterator[str]:

@@ -88,9 +88,13 @@ class PythonChooser:
         return self._with_others(pythons[0], self._lists.nearest(pins, self._target(pythons[0])))
 
     def _with_others(self, python: str, pins: list[Pin]) -> Placeable:
+        """The list for `python`, with all other Pythons and processors of the workers that can use the same list."""
         first = self._target(python)
-        others = [] if self._project.pinned_python == python else [it for it in self._of_workers if it != python]
-        pythons = [python, *(it for it in others if self._lists.is_same_for(pins, first, self._target(it)))]
+        pythons = [python]
+        if self._project.pinned_python != python:
+            for other in self._of_workers:
+                if other != python and self._lists.is_same_for(pins, first, self._target(other)):
+                    pythons.append(other)
         processors = [self._processor]
         for processor in sorted(set(self._workers.processors) - {self._processor}):
             targets = (self._target(it)._replace(processor=processor) for it in pythons)
@@ -105,7 +109,8 @@ class PythonChooser:
     def _downloadable(self, wanted: str = "") -> list[str]:
         """The fitting versions that uv knows. Raises InvalidRequest if workers cannot get the wanted one, or any."""
         known = uv_commands.downloadable_pythons(self._project)
-        pythons = [it for it in known if it == wanted] if wanted else _fitting(self._project, known)
+        candidates = [wanted] if wanted else _fitting(self._project, known)
+        pythons = [python for python in candidates if python in known]
         if pythons and not (self._wheelhouse and self._workers.pythons):
             return pythons
         have = ", ".join(sorted(self._workers.pythons, key=Version)) or "none"
@@ -125,5 +130,8 @@ def _fitting(project: Project, pythons: Iterable[str]) -> list[str]:
         accepted = [SpecifierSet(alternative) for alternative in project.requires_python.split("||")]
     except InvalidSpecifier:
         raise InvalidRequest(f"requires-python is not valid: {project.requires_python!r}") from None
-    fitting = (it for it in pythons if any(f"{it}.{patch}" in each for each in accepted for patch in range(40)))
-    return sorted(fitting, key=Version)
+
+    def is_accepted(python: str) -> bool:
+        return any(f"{python}.{patch}" in specifiers for specifiers in accepted for patch in range(40))
+
+    return sorted(filter(is_accepted, pythons), key=Version)

@@ -95,16 +95,26 @@ def read_pins(text: str, directory: Path) -> list[Pin]:
             path = directory / path_of_url(location)
         elif location and "://" not in location:
             path = directory / location
-        name = found[0] if found else ""
-        if not name and path is not None and (archive := _ARCHIVE.fullmatch(path.name)):
-            name = archive[1]
+        name = found[0] if found else _name_of_archive(path)
         pins.append(Pin(line, canonicalize_name(name), marker.strip(), path))
     return pins
 
 
+def _name_of_archive(path: Path | None) -> str:
+    """The package in a file name such as tool-1.0.tar.gz; empty if the path is not such an archive."""
+    if path is None:
+        return ""
+    archive = _ARCHIVE.fullmatch(path.name)
+    return archive[1] if archive else ""
+
+
 def write_pins(pins: Iterable[Pin]) -> str:
     """The reverse of `read_pins`."""
-    return "".join(f"{line}\n" for pin in pins for line in (pin.line, *(f"# from {url}" for url in pin.indexes)))
+    lines = []
+    for pin in pins:
+        lines.append(f"{pin.line}\n")
+        lines += [f"# from {url}\n" for url in pin.indexes]
+    return "".join(lines)
 
 
 def _expanded(location: str, directory: Path) -> str:
@@ -147,8 +157,9 @@ def _hashes_for(pin: Pin, lines: Iterable[str]) -> list[str]:
     hashes = []
     for line in lines:
         exact = re.match(r"[^;@]*?(===?\s*[\w.!+*-]+)", line)
-        if not (exact and pin.version) or Specifier(exact[1]).contains(pin.version, prereleases=True):
-            hashes += _HASH.findall(line)
+        if exact and pin.version and not Specifier(exact[1]).contains(pin.version, prereleases=True):
+            continue
+        hashes += _HASH.findall(line)
     return hashes
 
 

@@ -25,7 +25,7 @@ from taskd.client.project.discovery import (
     Project,
     read_metadata,
 )
-from taskd.client.project.local_environment import LocalEnvironment
+from taskd.client.project.local_environment import InstalledPackage, LocalEnvironment
 from taskd.client.project.package_list import PackageLists
 from taskd.client.project.pythons import PythonChooser
 from taskd.client.project.requirements import Pin, read_pins, with_includes, write_pins
@@ -93,27 +93,38 @@ def resolution_of(
     pins = {pin.name: pin for pin in found.pins}
     installed = local.packages.values() if local.gives_packages else ()
     kept = [it for it in installed if it.name in pins and it.is_pinned_by(pins[it.name])]
-    is_doubtful = lists.why_not_declared or any(
-        it.exact and (it.url or "+" in it.version) and it not in kept for it in installed
-    )
+    has_lost_special_build = any(_is_special_build(package) for package in installed if package not in kept)
     if any(_can_move(pin, project, local) for pin in found.pins):
         expires_utc = 0.0  # The record still keeps the versions of the other packages.
-    elif is_doubtful:
+    elif lists.why_not_declared or has_lost_special_build:
         expires_utc = time.time() + DOUBTFUL_KEPT_S
     else:
         expires_utc = math.inf
     resolution = Resolution(
-        write_pins(found.pins),
-        found.pythons,
-        found.processors,
-        found.may_download_python,
-        lists.has_unlisted,
-        lists.why_not_declared,
-        {it.name: modules for it in kept if not it.url and (modules := it.largest_modules())},
-        expires_utc,
+        requirements=write_pins(found.pins),
+        pythons=found.pythons,
+        processors=found.processors,
+        may_download_python=found.may_download_python,
+        has_unlisted=lists.has_unlisted,
+        why_not_declared=lists.why_not_declared,
+        modules=_module_digests(kept),
+        expires_utc=expires_utc,
     )
     _RESOLUTIONS.remember({key: [_digest(project, resolution, conditions), bool(python), *resolution]})
     return resolution
+
+
+def _is_special_build(package: InstalledPackage) -> bool:
+    """Whether a package that can travel comes from a URL, or has a local version such as 2.5.1+cu121."""
+    if not package.exact:
+        return False
+    return bool(package.url) or "+" in package.version
+
+
+def _module_digests(packages: Sequence[InstalledPackage]) -> dict[str, list[str]]:
+    """The digests of the largest modules of each package that comes from an index, by the package's name."""
+    digests = {package.name: package.largest_modules() for package in packages if not package.url}
+    return {name: modules for name, modules in digests.items() if modules}
 
 
 def versions_in_other_lists(project: Project) -> dict[str, str]:
@@ -156,9 +167,11 @@ def _digest(project: Project, resolution: Resolution, conditions: object) -> str
 
 
 def _dependency_files(package: Path) -> list[Path]:
+    """The files that may list the dependencies of the package in this directory."""
     files = [file for pattern in _PACKAGE_FILES for file in sorted(package.glob(pattern))]
     project = read_metadata(package / PYPROJECT).get("project")
-    if project is not None and not any("dependencies" in name for name in project.get("dynamic", ())):
+    is_dynamic = project is None or any("dependencies" in name for name in project.get("dynamic", ()))
+    if not is_dynamic:
         return files
     # A build may read the dependencies from any file that its settings name. Code and texts change too often.
     settings = filter(Path.is_file, (package / name for name in (PYPROJECT, "setup.py", "setup.cfg")))

@@ -140,8 +140,12 @@ def look_up(project: Project, requirements: Sequence[str], target: Target, index
     """These packages without their dependencies, from the project's indexes or from this one. Raises UvFailed."""
     if not requirements:
         return ""
-    lines = [*([] if index or target.wheelhouse else option_lines(project)), *requirements]
-    arguments = ["--no-deps", *(["--default-index", index] if index else [])]
+    lines = list(requirements)
+    arguments = ["--no-deps"]
+    if index:
+        arguments += ["--default-index", index]
+    elif not target.wheelhouse:
+        lines = [*option_lines(project), *requirements]
     return _compile(project, lines, arguments, {}, target, "the packages of your environment cannot be looked up")
 
 
@@ -201,9 +205,14 @@ def _inputs(project: Project) -> list[str]:
     metadata = {} if project.is_script else read_metadata(project.manifest)
     settings = metadata.get("tool", {}).get("uv", {})
     defaults = settings.get("default-groups", ["dev"])
-    defined = {*metadata.get("dependency-groups", ()), *(["dev"] if "dev-dependencies" in settings else [])}
-    groups = [group for group in sorted(defined) if defaults == "all" or group in defaults]
-    return [str(project.manifest), *(f"--group={group}" for group in groups)] if project.manifest.exists() else []
+    groups = set(metadata.get("dependency-groups", ()))
+    if "dev-dependencies" in settings:
+        groups.add("dev")
+    if defaults != "all":
+        groups = {group for group in groups if group in defaults}
+    if not project.manifest.exists():
+        return []
+    return [str(project.manifest), *(f"--group={group}" for group in sorted(groups))]
 
 
 def _compile(
