@@ -30,7 +30,9 @@ def current_directory(*, is_required: bool = False) -> dict[str, Any] | None:
         found = os.stat(real)
     except (OSError, UnicodeEncodeError):
         return None
-    if not path.startswith("/") or (path == "/" and not is_required):
+    if not path.startswith("/"):
+        return None
+    if path == "/" and not is_required:
         return None
     private = os.environ.get("TASKD_TASK_DIR")
     is_private = private is not None and f"{real}/".startswith(f"{os.path.realpath(private)}/")

@@ -95,7 +95,7 @@ def end_executor(executor_id: str) -> HttpRequest:
     return HttpRequest("DELETE", f"/v1/executors/{executor_id}")
 
 
-def lists_of(tasks: Iterable[bytes], is_linked: Callable[[], bool] = bool) -> Iterator[tuple[int, bytes]]:
+def lists_of(tasks: Iterable[bytes], is_linked: Callable[[], bool] = lambda: False) -> Iterator[tuple[int, bytes]]:
     """Tasks (JSON) as lists to submit, each with its length. `tasks` is read no further than needed. `is_linked` says
     whether any task so far waits for another one of them. All tasks then stay in one list.
 
@@ -106,10 +106,12 @@ def lists_of(tasks: Iterable[bytes], is_linked: Callable[[], bool] = bool) -> It
     for number, task in enumerate(tasks, 1):
         if len(task) + 2 > BODY_BYTES_MAX:
             raise ValueError(f"task {number} has {len(task):,} bytes, more than a request may hold")
-        must_stay_together = is_linked()
-        if must_stay_together and (number > len(part) + 1 or size + len(task) + 2 > BODY_BYTES_MAX):
-            raise ValueError(f"task {number}: tasks that wait for each other must fit into one request")
-        if part and not must_stay_together and (len(part) >= LIST_TASKS_MAX or size + len(task) > LIST_BYTES_MAX):
+        is_full = len(part) >= LIST_TASKS_MAX or size + len(task) > LIST_BYTES_MAX
+        if is_linked():
+            is_already_split = number > len(part) + 1
+            if is_already_split or size + len(task) + 2 > BODY_BYTES_MAX:
+                raise ValueError(f"task {number}: tasks that wait for each other must fit into one request")
+        elif part and is_full:
             yield len(part), b"[%b]" % b",".join(part)
             part = []
             size = 0

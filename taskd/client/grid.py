@@ -70,7 +70,6 @@ def check_use(names: Sequence[str], task: Mapping[str, Any]) -> str:
     argv = [str(word) for word in task.get("argv", ())]
     templates = [task.get("name", ""), *task.get("env", {}).values(), *task.get("send", ()), *task.get("fetch", ())]
     text = "\n".join(map(str, (*argv, *templates)))
-    has_shell = any(_SHELL.fullmatch(word) for word in argv) and any(_OPTION_C.fullmatch(word) for word in argv)
     for option in _WITHOUT_PLACEHOLDERS:
         for name in Placeholders(names).names_in(str(task.get(option, ""))):
             raise ValueError(
@@ -80,12 +79,21 @@ def check_use(names: Sequence[str], task: Mapping[str, Any]) -> str:
         if word in names and word + part not in names and part.removeprefix(".") not in PARTS:
             known = ", ".join(f"{{{word}.{other}}}" for other in PARTS)
             return f"the command gets {{{word}{part}}} as it is. taskd replaces {{{word}}}, {known}"
-    shell_code = task.get("shell") or (" ".join(argv) if has_shell else "")
+    shell_code = task.get("shell") or _shell_code_in(argv)
     used = {*Placeholders(names).names_in(text), *re.findall(r"(?<![\w-])\w+", shell_code)}
     unused = next((name for name in names if used.isdisjoint((name, variable_of(name)))), "")
-    if unused and shell_code:
+    if not unused:
+        return ""
+    if shell_code:
         return f"the line has no ${variable_of(unused)}, so only a program that reads this variable gets the value"
-    return unused and f"the command does not get the value of {unused}. To pass it, write {{{unused}}}"
+    return f"the command does not get the value of {unused}. To pass it, write {{{unused}}}"
+
+
+def _shell_code_in(argv: Sequence[str]) -> str:
+    """A command such as `bash -c CODE` as one line; empty for any other command."""
+    has_shell = any(_SHELL.fullmatch(word) for word in argv)
+    has_option_c = any(_OPTION_C.fullmatch(word) for word in argv)
+    return " ".join(argv) if has_shell and has_option_c else ""
 
 
 def _read_axis(text: str, directory: str) -> Axis:
@@ -132,17 +140,27 @@ def _values_of(part: ListedValue, directory: str) -> list[str]:
     paths = sorted(glob.glob(os.path.expanduser(text), root_dir=directory or None, recursive=True))
     if exists and not re.search(r"[*?]", text):
         paths = [text]  # An exact name such as "Film [1080p].avi".
-    for path in paths:
-        if any("\ud800" <= char <= "\udfff" for char in path):
-            raise ValueError(f"the name of the file {path!r} is not UTF-8: rename it")
-    # A program would take a file such as "-rf" for an option.
-    return [_with_slashes(f"./{path}" if path.startswith("-") else path) for path in paths] or [text]
+    if not paths:
+        return [text]
+    return [_value_for_file(path) for path in paths]
+
+
+def _value_for_file(path: str) -> str:
+    """The path of a file as a task gets it. Raises ValueError."""
+    if any("\ud800" <= char <= "\udfff" for char in path):
+        raise ValueError(f"the name of the file {path!r} is not UTF-8: rename it")
+    if path.startswith("-"):  # A program would take a file such as "-rf" for an option.
+        path = f"./{path}"
+    return _with_slashes(path)
 
 
 def _note_on(name: str, parts: Sequence[ListedValue], values: Sequence[str], directory: str) -> str:
     """A note about the first value without quotes that is probably meant in another way."""
     counts = Counter(values)
-    for text in (part.text for part in parts if not part.is_quoted and part.text in counts):
+    for part in parts:
+        text = part.text
+        if part.is_quoted or text not in counts:
+            continue
         if not text or text != text.strip():
             return f"{name} gets the value {text!r}"
         if "*" in text and not os.path.lexists(os.path.join(directory, text)):

@@ -31,13 +31,14 @@ def encode_request(method: str, target: str, body: bytes = b"", header: str = ""
 
 
 def quote(text: str) -> str:
-    """Quote text for one part of a path or for a query."""
-    return "".join(chr(byte) if byte in _PLAIN else f"%{byte:02X}" for byte in text.encode("utf-8", "surrogateescape"))
+    """Percent-encode text for one part of a path or for a query."""
+    encoded = text.encode("utf-8", "surrogateescape")
+    return "".join(chr(byte) if byte in _PLAIN else f"%{byte:02X}" for byte in encoded)
 
 
 def query(**fields: str | int | float | None) -> str:
     """A query with its question mark. None and empty text are left out; without fields the result is empty."""
-    parts = [f"{name}={quote(str(value))}" for name, value in fields.items() if value is not None and value != ""]
+    parts = [f"{name}={quote(str(value))}" for name, value in fields.items() if value not in (None, "")]
     return "?" + "&".join(parts) if parts else ""
 
 
@@ -83,7 +84,8 @@ class ResponseReader:
             status_line, *lines = head.split("\r\n")
             version, _, rest = status_line.partition(" ")
             code = rest[:3]
-            if not version.startswith("HTTP/1.") or not (code.isascii() and code.isdigit()):
+            is_http = version.startswith("HTTP/1.") and code.isascii() and code.isdigit()
+            if not is_http:
                 raise ProtocolError(f"what listens there does not speak HTTP: it began with {status_line[:80]!r}")
             if code == "100":
                 self.has_continue = True

@@ -107,5 +107,10 @@ def _how_to_fetch(api: Transport, result: Result, *, is_only_task: bool) -> str:
 
 def _as_argument(name: str) -> str:
     """A pattern for this name that can be copied from a terminal, and does not look like an option."""
-    visible = "".join(as_pattern(letter) if letter.isprintable() and letter != "?" else "?" for letter in name)
+    visible = ""
+    for letter in name:
+        if letter.isprintable() and letter != "?":
+            visible += as_pattern(letter)
+        else:
+            visible += "?"  # matches any one character
     return f"./{visible}" if visible.startswith("-") else visible

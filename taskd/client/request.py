@@ -63,7 +63,9 @@ class Deadline:
         """Raises ValueError for NaN."""
         if timeout_s is not None and math.isnan(timeout_s):
             raise ValueError("the timeout is not a number of seconds: NaN")
-        self._deadline = None if timeout_s is None or timeout_s == math.inf else time.monotonic() + timeout_s
+        self._deadline: float | None = None
+        if timeout_s is not None and timeout_s != math.inf:
+            self._deadline = time.monotonic() + timeout_s
 
     @property
     def is_over(self) -> bool:

@@ -52,13 +52,19 @@ def row_of(result: Result, metric_prefix: str = FROM_OUTPUT) -> Row:
             row[prefix + name] = float(value)
     if result.worker_name is not None:
         row["worker_name"] = result.worker_name
-    if result.state != "succeeded" and (reason := reason_of(result) or result.note):
-        row["reason"] = reason
+    if result.state != "succeeded":
+        reason = reason_of(result) or result.note
+        if reason:
+            row["reason"] = reason
     return row
 
 
 def _is_same(text: str, value: object) -> bool:
-    return text == str(value) or (number_of(text) is not None and number_of(text) == value)
+    """Whether a value only repeats the text of a parameter, as 0.001 repeats "1e-3"."""
+    if text == str(value):
+        return True
+    number = number_of(text)
+    return number is not None and number == value
 
 
 def number_of(value: object) -> float | None:
@@ -86,8 +92,14 @@ def equal_columns(rows: Sequence[Row]) -> list[str]:
     """The parameters and results that have the same value in all of several rows."""
     if len(rows) < 2:
         return []
-    candidates = (column for column, value in rows[0].items() if column not in OWN_COLUMNS and value is not None)
-    return [column for column in candidates if all(row.get(column) == rows[0][column] for row in rows)]
+    filled = [column for column, value in rows[0].items() if value is not None]
+    candidates = [column for column in filled if column not in OWN_COLUMNS]
+    return [column for column in candidates if not varies(rows, column)]
+
+
+def varies(rows: Sequence[Row], column: str) -> bool:
+    """Whether the rows have different values in a column."""
+    return any(row.get(column) != rows[0].get(column) for row in rows)
 
 
 def sorted_by(rows: Sequence[Row], column: str, *, is_descending: bool = False) -> list[Row]:

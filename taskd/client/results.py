@@ -104,8 +104,13 @@ class MapWindow:
     def on_results(self, results: list[Result]) -> list[Result]:
         """Take in results, and return those that the user gets now: one for each call."""
         due = self._due(results)
-        calls = self._calls
-        return due if calls is None else [each for result in due for each in result.each(calls.pop(result.id))]
+        if self._calls is None:
+            return due
+        call_results: list[Result] = []
+        for result in due:
+            call_count = self._calls.pop(result.id)
+            call_results += result.each(call_count)
+        return call_results
 
     def _due(self, results: list[Result]) -> list[Result]:
         self._open_count -= len(results)

@@ -43,7 +43,10 @@ def local_zone() -> str | None:
     with suppress(OSError, UnicodeDecodeError):
         likely.insert(0, TIMEZONE.read_text().strip())  # The file may be out of date.
     fixed = [name for name in known if name.startswith("Etc/GMT")]
-    return next((name for name in (*likely, *fixed, *known) if name in known and _matches_local_clock(name)), None)
+    for name in (*likely, *fixed, *known):
+        if name in known and _matches_local_clock(name):
+            return name
+    return None
 
 
 def _known_zones() -> list[str]:

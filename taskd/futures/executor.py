@@ -232,7 +232,9 @@ class Executor(futures.Executor):
 
     def _count_workers(self) -> None:
         workers = [node for node in self._client.nodes() if node.slots]
-        able = [node for node in workers if not self._label or self._label in node.labels]
+        able = workers
+        if self._label:
+            able = [node for node in workers if self._label in node.labels]
         if workers and not able:
             labels = {label for node in workers for label in node.labels if label.startswith("python.")}
             versions = ", ".join(sorted(label.removeprefix("python.") for label in labels))

@@ -121,8 +121,10 @@ class MainProgram:
 
 
 def _explain(error: Exception, names: Set[str]) -> str:
+    """The message for an error in pickling these global variables. It names those that cannot be pickled."""
     present = main_globals()
-    culprits = [repr(name) for name in sorted(names) if name in present and not _inspect(present[name]).digest]
+    defined = sorted(name for name in names if name in present)
+    culprits = [repr(name) for name in defined if not _inspect(present[name]).digest]
     which = f"the global variable {', '.join(culprits)}" if culprits else "a global variable"
     return (
         f"{which} of the main program cannot be sent to other machines: {error}. Create it inside the function or in "
@@ -223,7 +225,9 @@ def _imported_objects() -> dict[int, tuple[str, str, object]]:
     found: dict[int, tuple[str, str, object]] = {}
     for module_name, module in modules.items():
         for name, value in list(vars(module).items()):
-            if id(value) in in_main and id(value) not in found and not is_reserved(name) and _is_plain(value, modules):
+            if id(value) not in in_main or id(value) in found:
+                continue
+            if not is_reserved(name) and _is_plain(value, modules):
                 # An object that cannot be copied cannot be pickled either. That is reported if a call needs it.
                 with suppress(Exception):
                     found[id(value)] = module_name, name, copy.copy(value)
@@ -235,5 +239,7 @@ def _is_plain(value: object, own_modules: Mapping[str, ModuleType]) -> bool:
     kind = type(value)
     if kind in (dict, list, set, object, SimpleNamespace):
         return True
-    is_own = all(cls.__module__ in own_modules and "__slots__" not in vars(cls) for cls in kind.__mro__[:-1])
-    return is_own and not hasattr(kind, "__setstate__")
+    for cls in kind.__mro__[:-1]:  # The last class is `object`.
+        if cls.__module__ not in own_modules or "__slots__" in vars(cls):
+            return False
+    return not hasattr(kind, "__setstate__")

@@ -47,7 +47,10 @@ class MapCalls:
         """Read up to `count` items. Raises what the iterator raises, and TimeoutError."""
         self._is_reading = True
         try:
-            while count > 0 and not self._is_stopped and (call := self._next_call()) is not None:
+            while count > 0 and not self._is_stopped:
+                call = self._next_call()
+                if call is None:
+                    break
                 count -= 1
                 with self._batch_ended:
                     self._unsent.append(call)

@@ -57,8 +57,10 @@ def valid_names(names: Iterable[str]) -> list[str]:
 
 
 def _checked(value: str) -> str:
-    """The values come from the daemon. They must not lead out of the directory that the user has typed."""
+    """Return a value from the daemon. Raises InvalidRequest if it could lead out of the directory of --to."""
     steps = [step for step in value.split("/") if step != "."]
-    if any(not step or step.startswith(".") for step in steps) or re.search(r"[\\:\0]", value):
+    has_hidden_or_parent = any(step.startswith(".") for step in steps)
+    has_special_character = re.search(r"[\\:\0]", value) is not None
+    if "" in steps or has_hidden_or_parent or has_special_character:
         raise InvalidRequest(f"the value {value!r} cannot be a part of --to: use {{#}}, or the value's .stem")
     return value

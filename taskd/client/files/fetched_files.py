@@ -282,13 +282,16 @@ class FetchedFiles:
         return dict.fromkeys(archive.files if shared and is_entry else shared, WhyAside.SAME_NAME)
 
     def _must_wait(self, archive: IncomingArchive) -> bool:
+        """Whether to hold an archive back, because other tasks may still return files with the same names."""
         if self._is_single or _has_own_names(archive.result, self.destination):
             return False
         if self._placement.sets_all_aside(archive.result):
             return False
         places = archive.files.keys() - self._apart(archive).keys()
         is_first_entry = archive.result.index is not None and not (self._can_compare or _is_named_after_entry(archive))
-        return any(is_first_entry or (path not in archive.identical and _is_taken(path)) for path in places)
+        if is_first_entry:
+            return bool(places)
+        return any(_is_taken(path) for path in places if path not in archive.identical)
 
     def _hold(self, archive: IncomingArchive, file: BinaryIO) -> None:
         if self._spool is None:

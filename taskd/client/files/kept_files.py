@@ -64,7 +64,9 @@ class KeptFiles:
         while group := list(islice(remaining, LOCATED_MAX)):
             wanted = [result.id for result in group if self._needs_directory(result)]
             # Ask for all at once, so that a machine that is off is waited for only once.
-            places = locate(self._api, wanted) if len(wanted) > 1 and self._attempt is None else {}
+            places = {}
+            if len(wanted) > 1 and self._attempt is None:
+                places = locate(self._api, wanted)
             for result in group:
                 if result.id in wanted:
                     self._take_from_worker(result, places.get(result.id))

@@ -48,8 +48,9 @@ def divide(sent: Sequence[Members], data: Sequence[Members]) -> tuple[list[Membe
     if small:
         together.append(sorted((member for source in small for member in source), key=attrgetter("name")))
     sources = [_SortedSource(members) for members in (*large, *data)]
+    archives_left = ARCHIVES_MAX - len(together)
     parts_max = PARTS_MAX
-    while parts_max > 1 and len(together) + sum(source.count(parts_max) for source in sources) > ARCHIVES_MAX:
+    while parts_max > 1 and sum(source.count(parts_max) for source in sources) > archives_left:
         parts_max -= 1
     divided = [source.parts(parts_max) for source in sources]
     return [*together, *(part for parts in divided[: len(large)] for part in parts)], divided[len(large) :]

@@ -123,7 +123,12 @@ class IncomingArchive:
     def _split(self, name: str, aside: str) -> tuple[str, str]:
         """A name without its `..`, and the directory at which it starts."""
         parents, rest = split_parents(name)
-        return rest, aside or (os.path.join(self.directory, *[".."] * parents) if self.is_at_start else self.directory)
+        if aside:
+            return rest, aside
+        if self.is_at_start:
+            steps_up = [".."] * parents
+            return rest, os.path.join(self.directory, *steps_up)
+        return rest, self.directory
 
 
 class WrittenFile(NamedTuple):
@@ -248,7 +253,9 @@ class Placement:
             return WhyAside.EDITED if is_edited else WhyAside.NOT_ENDED
         is_unsent = archive.is_at_start and destination.checkpoint is not None and name not in destination.checkpoint
         is_older = max(status.st_mtime_ns, status.st_ctime_ns) < destination.submitted_ns
-        return WhyAside.NOT_RESUMED if is_unsent and is_older and self._resumes(task_id) else None
+        if is_unsent and is_older and self._resumes(task_id):
+            return WhyAside.NOT_RESUMED
+        return None
 
     def _has_other_file(self, path: str, member: Header, archive: IncomingArchive) -> bool:
         """Whether another returned file is at this path. The file system may take two spellings for the same."""

@@ -89,8 +89,14 @@ def recall(tasks: Mapping[str, str | None]) -> dict[str, SubmissionRecord]:
     Each id comes with its `sweep` or `retry_of`. That record serves for a retry made elsewhere, as in the dashboard.
     """
     known = _RECORDS.recall_many({*tasks, *filter(None, tasks.values())})
-    found = {task_id: known.get(task_id) or known.get(original or "") for task_id, original in tasks.items()}
-    return {task_id: msgspec.convert(record, SubmissionRecord) for task_id, record in found.items() if record}
+    found = {}
+    for task_id, original in tasks.items():
+        record = known.get(task_id)
+        if not record and original:
+            record = known.get(original)
+        if record:
+            found[task_id] = msgspec.convert(record, SubmissionRecord)
+    return found
 
 
 def early_copies(task_id: str) -> list[State]:

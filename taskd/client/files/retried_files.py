@@ -26,8 +26,9 @@ class RetriedFiles:
     def take(self, result: Result) -> None:
         """Write the files of a task that has ended, if it is one of the retries or an entry of one."""
         writer = self.writers.get(result.array or result.id)
-        is_new = result.id not in self._seen and not is_array(result.id)
-        if writer is not None and is_new and (may_have_results(result) or result.is_success):
+        if writer is None or result.id in self._seen or is_array(result.id):
+            return
+        if may_have_results(result) or result.is_success:
             self._seen.add(result.id)
             writer.take(result)
 

@@ -548,7 +548,11 @@ def names_files(fields: Mapping[str, Any]) -> bool:
 
 def _records_of(details: Iterable[TaskDetail]) -> dict[str, SubmissionRecord]:
     """The records of these tasks by their ids. That of an entry is under the id of its array."""
-    return records.recall({detail.array or detail.id: detail.sweep or detail.retry_of for detail in details})
+    originals = {}
+    for detail in details:
+        submitted_id = detail.array or detail.id
+        originals[submitted_id] = detail.sweep or detail.retry_of
+    return records.recall(originals)
 
 
 def _destination(detail: TaskDetail, record: SubmissionRecord | None) -> Destination:

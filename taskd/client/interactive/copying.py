@@ -57,13 +57,19 @@ def copy_process(
                 heard_at = time.monotonic()
             if end.is_closed or time.monotonic() > heard_at + silence_s:
                 raise StreamBroken("the connection to the task was lost")
-            inputs = [input_file] if input_file is not None and not end.is_full else []
+            readers = [end.fileno(), *others]
+            if input_file is not None and not end.is_full:
+                readers.append(input_file)
             writers = [end.fileno()] if end.wants_to_write else []
-            ready = wait_for([end.fileno(), *inputs, *others], writers, CHECK_S)
+            ready = wait_for(readers, writers, CHECK_S)
             end.flush()
-            if input_file is not None and input_file in ready and (data := _read(input_file)) is not None:
-                end.send(FrameKind.DATA if data else FrameKind.EOF, data)
-                input_file = input_file if data else None
+            if input_file is not None and input_file in ready:
+                data = _read(input_file)
+                if data == b"":
+                    end.send(FrameKind.EOF)
+                    input_file = None
+                elif data is not None:
+                    end.send(FrameKind.DATA, data)
             for descriptor in ready & others.keys():
                 others[descriptor]()
             frames = end.receive()

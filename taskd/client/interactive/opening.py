@@ -68,7 +68,9 @@ def open_stream(transport: Transport, task_id: str, **request: Any) -> OpenStrea
         end.close()
         raise
     port = read_fields(content).get("port")
-    return OpenStream(end, rest, answer["worker"], port if isinstance(port, int) and 0 < port < 1 << 16 else 0)
+    if not isinstance(port, int) or not 0 < port <= 65535:
+        port = 0
+    return OpenStream(end, rest, answer["worker"], port)
 
 
 def wait_until_running(transport: Transport, task_id: str, warn: Callable[[str], None]) -> bool:
@@ -96,7 +98,9 @@ def read_fields(content: bytes) -> Json:
 
 def exit_code_in(fields: Json) -> int:
     code = fields.get("exit_code")
-    return code if isinstance(code, int) and 0 <= code <= 255 else STREAM_FAILED
+    if isinstance(code, int) and 0 <= code <= 255:
+        return code
+    return STREAM_FAILED
 
 
 def _first_frames(end: StreamEnd) -> list[tuple[int, bytes]]:

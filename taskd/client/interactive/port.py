@@ -146,7 +146,9 @@ class ForwardedConnection:
                 self._write()
                 if end.is_closed and self._is_receiving:
                     return
-                if self._is_shut_down and (end.is_closed or not (self._is_sending or end.wants_to_write)):
+                has_more_to_send = self._is_sending or end.wants_to_write
+                is_sending_over = end.is_closed or not has_more_to_send
+                if self._is_shut_down and is_sending_over:
                     return
                 ready = self._wait()
                 end.flush()
