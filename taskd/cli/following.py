@@ -150,7 +150,9 @@ class Printer:
         self._advice = ". The task goes on, and `taskd logs` has its output" if is_kept else ""
         self._in_line: set[str] = set()  # streams in the middle of a line
         self._files = {"stdout": sys.stdout, "stderr": sys.stderr}
-        self._filters = {name: TerminalFilter() for name, file in self._files.items() if file.isatty() and not is_raw}
+        self._filters: dict[str, TerminalFilter] = {}
+        if not is_raw:
+            self._filters = {name: TerminalFilter() for name, file in self._files.items() if file.isatty()}
 
     def write(self, stream: str, data: bytes) -> None:
         """Write bytes to stdout or stderr."""

@@ -177,7 +177,8 @@ class Commands(click.Group):
         if len(args) == 1 and args[0] in ALONE:
             args = [args[0], ALONE[args[0]]]
         _check_word(ctx, "taskd", args, (*COMMANDS, *HIDDEN))
-        if sys.platform != "linux" and args and args[0] in LINUX_ONLY and not ctx.resilient_parsing:
+        needs_linux = bool(args) and args[0] in LINUX_ONLY
+        if needs_linux and sys.platform != "linux" and not ctx.resilient_parsing:
             raise TaskdError(f"`taskd {args[0]}` runs on Linux only: type it on a machine of the cluster")
         name, command, rest = super().resolve_command(ctx, args)
         if isinstance(command, click.Group):
@@ -199,9 +200,11 @@ class Commands(click.Group):
 
 def _check_word(ctx: click.Context, path: str, args: list[str], commands: Collection[str]) -> None:
     """Raises UsageError if the first word is not one of these commands."""
-    if not args or args[0] in commands or args[0].startswith("-"):
+    if not args:
         return
-    raise click.UsageError(f"there is no command {args[0]!r}; {_hint(path, args[0], commands)}", ctx)
+    word = args[0]
+    if word not in commands and not word.startswith("-"):
+        raise click.UsageError(f"there is no command {word!r}; {_hint(path, word, commands)}", ctx)
 
 
 def _check_repeated(ctx: click.Context, args: list[str]) -> None:
@@ -211,7 +214,10 @@ def _check_repeated(ctx: click.Context, args: list[str]) -> None:
     except click.UsageError:
         return  # The command reports that itself.
     for option in given:
-        if isinstance(option, click.Option) and not (option.multiple or option.is_flag) and given.count(option) > 1:
+        if not isinstance(option, click.Option):
+            continue
+        may_repeat = option.multiple or option.is_flag
+        if given.count(option) > 1 and not may_repeat:
             raise click.UsageError(f"{max(option.opts, key=len)} takes one value: give it only once", ctx)
 
 

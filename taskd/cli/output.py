@@ -81,7 +81,13 @@ def clean(text: str, allowed: str = "") -> str:
     """
     if text.isprintable():
         return text
-    return "".join(char if char.isprintable() or char in allowed else ascii(char)[1:-1] for char in text)
+    shown = []
+    for char in text:
+        if char.isprintable() or char in allowed:
+            shown.append(char)
+        else:
+            shown.append(char.encode("unicode_escape").decode())
+    return "".join(shown)
 
 
 def state_text(state: str) -> str:
@@ -209,11 +215,22 @@ def table_lines(
     widths = {place: max(cells(_plain(row[place])) for row in table) for place in range(len(columns))}
     shown = widths
     if sys.stdout.isatty():
-        widths = {place: width for place, width in widths.items() if any(row[place] for row in table[1:])} or widths
+        widths = _without_empty_columns(widths, table[1:])
         places = {column: place for place, column in enumerate(columns)}
-        shown = _fitted(widths, {places[it] for it in flexible or ()}, [places[it] for it in optional if it in places])
+        flexible_places = {places[column] for column in flexible or ()}
+        optional_places = [places[column] for column in optional if column in places]
+        shown = _fitted(widths, flexible_places, optional_places)
     lines = [click.style(_table_line(columns, shown), dim=True), *(_table_line(row, shown) for row in table[1:])]
     return lines, [columns[place] for place in widths if place not in shown]
+
+
+def _without_empty_columns(widths: dict[int, int], rows: Sequence[Sequence[str]]) -> dict[int, int]:
+    """The widths of the columns that have text in some row. A table without any text keeps all its columns."""
+    filled = {}
+    for place, width in widths.items():
+        if any(row[place] for row in rows):
+            filled[place] = width
+    return filled or widths
 
 
 def cells(text: str) -> int:
@@ -235,7 +252,11 @@ def cut(text: str, width: int) -> str:
 
 
 def _fitted(widths: dict[int, int], flexible: set[int], optional: list[int]) -> dict[int, int]:
-    """The widths of the columns that a terminal shows, by their places."""
+    """The widths of the columns that a terminal shows, by their places.
+
+    The flexible columns and the last column start at their least width. While the table is too wide, optional columns
+    are left out, and then the widest column shrinks. Room that remains is shared among the columns that were cut.
+    """
     import shutil
 
     def free(widths: dict[int, int]) -> int:
@@ -248,10 +269,16 @@ def _fitted(widths: dict[int, int], flexible: set[int], optional: list[int]) -> 
     for place in optional:
         if free(fitted) < 0:
             fitted.pop(place, None)
-    while free(fitted) < 0 and fitted[widest := max(fitted, key=fitted.__getitem__)] > NARROW_CHARS:
+    while free(fitted) < 0:
+        widest = max(fitted, key=lambda place: fitted[place])
+        if fitted[widest] <= NARROW_CHARS:
+            break
         fitted[widest] -= 1
-    while free(fitted) > 0 and (short_ones := [place for place in fitted if fitted[place] < widths[place]]):
-        for place in short_ones[::-1][: free(fitted)]:
+    while free(fitted) > 0:
+        too_narrow = [place for place in reversed(fitted) if fitted[place] < widths[place]]
+        if not too_narrow:
+            break
+        for place in too_narrow[: free(fitted)]:
             fitted[place] += 1
     return fitted
 

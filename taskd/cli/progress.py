@@ -19,6 +19,7 @@ from taskd.schema.tasks import ProgressView, TaskView
 
 ENDED = ("succeeded", "failed", "cancelled")
 LINE_S = 10.0  # The time between two progress lines in a file or pipe.
+REDRAW_S = 0.1  # The same at a terminal.
 
 
 def count_text(count: Mapping[str, int]) -> str:
@@ -47,7 +48,9 @@ class ProgressLine:
         self._is_terminal = sys.stderr.isatty()
         self._is_quiet = is_quiet
         self._has_line = False  # whether the terminal shows a line that will be overwritten
-        self.is_shown = not is_quiet and (any(map(is_array, ids)) or (len(ids) > 1 and self._is_terminal))
+        has_array = any(map(is_array, ids))
+        has_several_at_terminal = len(ids) > 1 and self._is_terminal
+        self.is_shown = not is_quiet and (has_array or has_several_at_terminal)
         self._counts: dict[str, Mapping[str, int]] = {}  # the entries of each array by state, keyed by the array's id
         self._is_single = len(ids) == 1 and not is_array(ids[0])
         self._without_copies: set[str] = set()  # the ids of the tasks that have got a warning
@@ -115,7 +118,9 @@ class ProgressLine:
 
     def _show(self, *, is_due: bool = False) -> None:
         now = time.monotonic()
-        if self.is_shown and (is_due or now - self._shown_at >= (0.1 if self._is_terminal else LINE_S)):
+        interval_s = REDRAW_S if self._is_terminal else LINE_S
+        is_stale = now - self._shown_at >= interval_s
+        if self.is_shown and (is_due or is_stale):
             self._shown_at = now
             text = self._text()
             if phase := next(iter(self._phases.values()), ""):
@@ -131,7 +136,10 @@ class ProgressLine:
     def _text(self) -> str:
         waited_s = time.monotonic() - self._began_at
         rate = (_ended(self._sum) - self._sum["cancelled"] - self._before) / waited_s
-        return count_text(self._sum) + (f"  {rate:,.1f}/s" if waited_s > 1 and rate >= 0.1 else "")
+        text = count_text(self._sum)
+        if waited_s > 1 and rate >= 0.1:
+            text += f"  {rate:,.1f}/s"
+        return text
 
 
 def _ended(count: Mapping[str, int]) -> int:

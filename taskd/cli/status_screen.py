@@ -114,7 +114,11 @@ def _amounts(live: Live, width: int) -> list[str]:
     """What tasks have reserved, and below it what is really used."""
     reserved = live.reserved
     measured = [name for name in ("cpus", "memory", "gpus") if name in reserved]
-    names = [name for name in dict.fromkeys([*measured, *reserved]) if reserved[name][1] and name != "pids"]
+    names = []
+    for name in dict.fromkeys([*measured, *reserved]):
+        _, capacity = reserved[name]
+        if capacity and name != "pids":
+            names.append(name)
     needed = len("reserved") + sum(len(f"  {name}  100%") + BAR_CHARS for name in names)
     chars = BAR_CHARS if needed <= width else SHORT_BAR_CHARS
     lines = []

@@ -120,7 +120,9 @@ class Waiting:
         code = int(bool(self._failures))
         if len(self._ids) == 1:
             code = exit_code_of(to_builtins(self.results[self._ids[0]]))
-        return code or (OUTPUT_MISSING if self._returned is not None and self._returned.problem else 0)
+        if code == 0 and self._returned is not None and self._returned.problem:
+            return OUTPUT_MISSING
+        return code
 
     def print_json(self) -> None:
         """Print one document for one task, or a line for each of several."""
@@ -144,10 +146,12 @@ class Waiting:
             self._with_left_files[result.id] = result
         if self._retried:
             self._retried.take(result)
-        elif self._returned and (may_have_results(result) or (result.is_success and not is_array(result.id))):
-            self._returned.take(result)
         elif self._returned:
-            self._returned.compare(result)
+            is_successful_task = result.is_success and not is_array(result.id)
+            if is_successful_task or may_have_results(result):
+                self._returned.take(result)
+            else:
+                self._returned.compare(result)
 
     def _take_files_of_retries(self) -> None:
         """A task that was retried during the wait takes the place of the first one, so their names do not collide."""
@@ -203,7 +207,12 @@ class Waiting:
 
     def _print_origins(self, entries: Sequence[Result], first_array: str) -> None:
         """With `resume`: what the tasks of a sweep have started from, if they were started more than once."""
-        restarted = [it for it in entries if len(it.origins) > 1 or (it.origins and it.array != first_array)]
+
+        def was_restarted(entry: Result) -> bool:
+            is_retry = entry.array != first_array
+            return bool(entry.origins) if is_retry else len(entry.origins) > 1
+
+        restarted = [entry for entry in entries if was_restarted(entry)]
         for entry in restarted[:ORIGINS_SHOWN_MAX]:
             self._progress.on_origins(entry.id, entry.origins[-1:])
         if len(restarted) > ORIGINS_SHOWN_MAX:
@@ -276,14 +285,22 @@ class Waiting:
             note(advice)
         if self._failures and self._run:
             click.echo(f"run again what did not succeed: taskd retry --label run={self._run}", err=True)
-        causes = [result for result in self._failures if result.reason_code != "dependency"] or self._failures[:1]
-        ended = (self.results[task_id] for task_id in self._ids if task_id in self.results)
-        effects = [it for it in ended if it.reason_code == "dependency" and it not in causes[:1]]
+        causes, effects = self._causes_and_effects()
         if effects:
             names = short_list([clean(it.name) or short(it.id) for it in effects], CANCELLED_NAMED_MAX)
             click.echo(f"{'cancelled because of an earlier task' if causes else 'not needed'}: {names}", err=True)
         for line in self._failure_lines(causes):
             click.echo(line, err=True)
+
+    def _causes_and_effects(self) -> tuple[list[Result], list[Result]]:
+        """The failures to explain, and the tasks that have ended only because of a task that they waited for."""
+        causes = [result for result in self._failures if result.reason_code != "dependency"]
+        ended = (self.results[task_id] for task_id in self._ids if task_id in self.results)
+        effects = [result for result in ended if result.reason_code == "dependency"]
+        if not causes:  # The real cause is not among these failures, so the first of them is explained instead.
+            causes = self._failures[:1]
+            effects = [result for result in effects if result not in causes]
+        return causes, effects
 
     def _failure_lines(self, failures: list[Result]) -> Iterator[str]:
         others = [result for result in failures if result.index is None]
@@ -297,7 +314,8 @@ class Waiting:
             yield from self._causes.get(result.id, ())
             if len(self._ids) == 1 and result.reason_code == "broken_workers":
                 yield f"taskd: {clean(result.reason)}"
-        entries = sorted((it for it in self.results.values() if it.index is not None), key=lambda it: it.index or 0)
+        entries = [result for result in self.results.values() if result.index is not None]
+        entries.sort(key=lambda entry: entry.index or 0)
         if cancelled := sum(entry.state == "cancelled" for entry in entries):
             yield f"  {cancelled:,} cancelled"
         yield from self._cause_lines(entries)

@@ -36,7 +36,7 @@ def backup(session: Session, file: str, *, force: bool, as_json: bool) -> None:
 
     path = Path(file)
     # The backup is checked and then renamed, which would replace a link, a pipe or a device.
-    if file == "-" or not os.path.basename(file) or path.is_symlink() or (path.exists() and not path.is_file()):
+    if not _is_regular_or_new(file):
         raise ConfigError(f"{file!r} is not a regular file", advice="name the file itself, such as backup.tar")
     if path.exists() and not force:
         raise ConfigError(f"{path} already exists; use --force to replace it")
@@ -59,6 +59,16 @@ def backup(session: Session, file: str, *, force: bool, as_json: bool) -> None:
             f"{manifest.cluster}, made {manifest.made}"
         )
         note("the cluster key is not in it: keep that apart, see `taskd key show --role scheduler`")
+
+
+def _is_regular_or_new(file: str) -> bool:
+    """Whether an argument names a regular file, or a file that does not exist yet."""
+    if file == "-" or not os.path.basename(file):
+        return False
+    path = Path(file)
+    if path.is_symlink():
+        return False
+    return path.is_file() or not path.exists()
 
 
 @click.command(

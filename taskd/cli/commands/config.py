@@ -32,9 +32,8 @@ def check(argument: str | None, file: str | None, as_json: bool) -> None:
 
     path = Path(argument or file or paths.config_file())
     defaults = settings.Config()
-    changed = {
-        key: value for key, value in _load(argument or file).items() if value != settings.value_of(defaults, key)
-    }
+    loaded = _load(argument or file)
+    changed = {key: value for key, value in loaded.items() if value != settings.value_of(defaults, key)}
     if as_json:
         print_json({"file": str(path), "exists": path.exists(), "changed": changed})
         return

@@ -58,7 +58,8 @@ class TrialCheck(Protocol):
 
 def open_workers(nodes: list[NodeView]) -> list[NodeView]:
     """The workers that take tasks."""
-    return [node for node in nodes if "worker" in node.roles and node.state == "up" and not node.closed]
+    workers = [node for node in nodes if "worker" in node.roles]
+    return [worker for worker in workers if worker.state == "up" and not worker.closed]
 
 
 def run_trial(session: Session, workers: list[NodeView], check: TrialCheck) -> list[Finding]:

@@ -134,8 +134,11 @@ def _print(event: EventView, node: str) -> None:
     subject, _, word = kind.partition(".")
     padding = " " * (WORD_CHARS - len(word))
     if kind in SENTENCES:
-        text = SENTENCES[kind].format(node) + (f", {detail}" if detail and kind == "leader.changed" else "")
+        text = SENTENCES[kind].format(node)
+        if detail and kind == "leader.changed":
+            text += f", {detail}"
     else:
-        about = " on ".join(part for part in (short(event.id) if event.id else "", node) if part)
+        short_id = short(event.id) if event.id else ""
+        about = " on ".join(part for part in (short_id, node) if part)
         text = "  ".join(part for part in (about, detail) if part)
     click.echo(f"{click.style(at, dim=True)}  {subject:<{SUBJECT_CHARS}}  {state_text(word)}{padding}  {text}".rstrip())

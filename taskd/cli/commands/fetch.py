@@ -82,10 +82,19 @@ def fetch(
 
 
 def _with_choices(session: Session, task: str, words: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
-    """The tasks and the patterns. A word such as epoch=3.ckpt is a pattern, unless the sweep has that parameter."""
-    if not (words and CHOICE.match(words[0])) or may_name_several(task):
+    """Move leading words such as lr=0.1 into the reference `task`. Returns that reference and the remaining patterns.
+
+    A word such as epoch=3.ckpt is a pattern, unless the sweep has that parameter.
+    """
+    starts_with_choice = bool(words and CHOICE.match(words[0]))
+    if not starts_with_choice or may_name_several(task):
         return task, words
     array = session.ask(endpoints.task(task))["array_spec"]
     names = array.get("names", "item").split(",") if array else ()
-    choices = list(takewhile(lambda word: "=" in word and word.partition("=")[0] in names, words))
+
+    def is_choice(word: str) -> bool:
+        name, equals, _ = word.partition("=")
+        return bool(equals) and name in names
+
+    choices = list(takewhile(is_choice, words))
     return " ".join([task, *choices]), words[len(choices) :]

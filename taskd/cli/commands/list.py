@@ -93,12 +93,13 @@ def _without_rows(session: Session, filters: dict[str, Any], tasks: list[TaskVie
     sweep = session.read(endpoints.task(array or ""), TaskView)
     count = Counter(sweep.count)
     states = set(filters.get("states", ("queued", "cancelled")))
-    never = count["cancelled"] - sum(task.state == "cancelled" for task in tasks)
-    parts = [
-        f"{count['to_come']:,} to come" if count["to_come"] and states & {"queued", "unfinished"} else "",
-        f"{never:,} never started" if never > 0 and is_all and states & {"cancelled", "finished"} else "",
-    ]
-    return ", ".join(filter(None, parts))
+    never_started = count["cancelled"] - sum(task.state == "cancelled" for task in tasks)
+    parts = []
+    if count["to_come"] and states & {"queued", "unfinished"}:
+        parts.append(f"{count['to_come']:,} to come")
+    if never_started > 0 and is_all and states & {"cancelled", "finished"}:
+        parts.append(f"{never_started:,} never started")
+    return ", ".join(parts)
 
 
 def _without_common_words(tasks: list[TaskView]) -> list[TaskView]:
@@ -125,8 +126,9 @@ def _why_stuck(session: Session, tasks: list[TaskView]) -> dict[str, str]:
 def _print(tasks: list[TaskView], stuck: dict[str, str], user: str) -> None:
     now_utc = time.time()
     rows = [_row(task, now_utc, stuck.get(task.id, "")) for task in tasks]
-    has_owners = any(task.owner != user for task in tasks)
-    columns = [column for column in rows[0] if column != "OWNER" or has_owners]
+    columns = list(rows[0])
+    if all(task.owner == user for task in tasks):
+        columns = [column for column in columns if column != "OWNER"]
     cells = ([row[column] for column in columns] for row in rows)
     print_table(columns, cells, flexible=[] if tasks[0].array else ["TASK"], optional=["TOOK", "MACHINE", "OWNER"])
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+from collections.abc import Iterator
 
 import click
 
@@ -69,27 +70,23 @@ def logs(
     """Print the output of a task."""
     if is_following and to is not None:
         raise click.UsageError(f"-f does not write files. Wait first: taskd wait {task_id}")
-    streams = BOTH if stdout == stderr else ("stdout" if stdout else "stderr",)
+    streams = _chosen_streams(stdout=stdout, stderr=stderr)
     printer = Printer(is_raw=is_raw)
     if is_following:
         session.retry_for()
         whole_id, *others = session.whole_ids([task_id])  # `last` may mean another task later.
         if others or is_array(whole_id):
+            rounds = [_entries(session, task_id)] if others else _entries_and_retries(session, whole_id)
             is_complete = True
-            seen: set[str] = set()
-            # Tasks that are retried meanwhile follow at the end.
-            while new := [it for it in _entries(session, task_id if others else whole_id) if it.id not in seen]:
-                seen.update(entry.id for entry in new)
-                is_complete &= follow_entries(session, new, streams, attempt, is_raw=is_raw)
-                if others:
-                    break
+            for entries in filter(None, rounds):
+                is_complete &= follow_entries(session, entries, streams, attempt, is_raw=is_raw)
             return 0 if is_complete else OUTPUT_MISSING
         follow(session, whole_id, printer, streams, attempt)
         _explain_silence(session, whole_id, printer)
         return printer.exit_code()
     entries = _entries(session, task_id)
     started = [entry for entry in entries if entry.attempts]
-    is_one = len(entries) == 1 and (task_id == entries[0].id or re.search(r"\.\d+$|=", task_id) is not None)
+    is_one = _names_one_task(task_id, entries)
     unfinished = sum(entry.index is not None and entry.state not in ENDED_STATES for entry in entries)
     if unfinished and not is_one:
         warn(f"{plural(unfinished, 'task')} had not ended, so output is missing")
@@ -110,9 +107,34 @@ def logs(
     return printer.exit_code()
 
 
+def _chosen_streams(*, stdout: bool, stderr: bool) -> tuple[str, ...]:
+    if stdout == stderr:
+        return BOTH
+    return ("stdout",) if stdout else ("stderr",)
+
+
 def _entries(session: Session, task_id: str) -> list[Result]:
     """The entries of a sweep or of a choice such as `last.1-20`, or the task itself."""
     return list(map(decode_result, session.transport.lines(endpoints.results(task_id))))
+
+
+def _entries_and_retries(session: Session, sweep_id: str) -> Iterator[list[Result]]:
+    """Yield the entries of a sweep, and then those that were retried meanwhile, until no entry is new."""
+    seen: set[str] = set()
+    while True:
+        new = [entry for entry in _entries(session, sweep_id) if entry.id not in seen]
+        if not new:
+            return
+        seen.update(entry.id for entry in new)
+        yield new
+
+
+def _names_one_task(reference: str, entries: list[Result]) -> bool:
+    """Whether the user has asked for one task, and not for a sweep that happens to have only one."""
+    if len(entries) != 1:
+        return False
+    has_number_or_parameter = re.search(r"\.\d+$|=", reference) is not None
+    return has_number_or_parameter or reference == entries[0].id
 
 
 def _number(entry: Result) -> int | str:

@@ -41,7 +41,16 @@ from taskd.client import endpoints
 from taskd.client.answers import Result, decode_result
 from taskd.client.left_files import has_left_files
 from taskd.client.request import is_worth_repeating
-from taskd.client.result_table import FROM_OUTPUT, OWN_COLUMNS, Row, columns_of, equal_columns, row_of, sorted_by
+from taskd.client.result_table import (
+    FROM_OUTPUT,
+    OWN_COLUMNS,
+    Row,
+    columns_of,
+    equal_columns,
+    row_of,
+    sorted_by,
+    varies,
+)
 from taskd.errors import TaskdError
 from taskd.schema.tasks import UNFINISHED
 
@@ -94,7 +103,8 @@ def results(session: Session, task_id: str, *, sort: str | None, watch: bool, as
     has_result = Counter(result.result is not None for result in found if result.is_success)
     if has_result[True] and has_result[False]:
         warn(f"{plural(has_result[False], 'task')} succeeded without a result")
-    rows = [row_of(result, FROM_OUTPUT if as_csv or as_json else "") for result in found]
+    metric_prefix = FROM_OUTPUT if as_csv or as_json else ""
+    rows = [row_of(result, metric_prefix) for result in found]
     columns = columns_of(rows)
     if sort is not None and not watch and _sort_column(columns, sort) is None:
         raise click.UsageError(_no_such_column(columns, sort))
@@ -185,7 +195,9 @@ def _sorted(rows: list[Row], columns: Sequence[str], sort: str | None) -> list[R
 
 def _for_json(value: object) -> object:
     """JSON has no NaN and no infinity, so they are text, as in the API."""
-    return json.dumps(value) if isinstance(value, float) and not math.isfinite(value) else value
+    if isinstance(value, float) and not math.isfinite(value):
+        return json.dumps(value)
+    return value
 
 
 def _exact(value: object) -> object:
@@ -197,9 +209,11 @@ def _table(found: Sequence[Result], rows: list[Row], sort: str | None) -> tuple[
     columns = columns_of(rows)
     sort_column = None if sort is None else _sort_column(columns, sort)
     # In a pipe, the place of a column must not depend on its values.
-    equal = [it for it in equal_columns(rows) if it != sort_column] if sys.stdout.isatty() else []
-    shown = [it for it in columns if it not in equal]
-    headings = {it: clean(_heading(it, columns)) for it in shown if any(row.get(it) is not None for row in rows)}
+    equal = []
+    if sys.stdout.isatty():
+        equal = [column for column in equal_columns(rows) if column != sort_column]
+    shown = [column for column in columns if column not in equal]
+    headings = {column: clean(_heading(column, columns)) for column in shown if _has_values(rows, column)}
     marked = {result.index for result in found if result.metrics}
     formats: dict[str, Callable[[Any], str]] = {
         "state": cache(state_text) if sys.stdout.isatty() else str,
@@ -210,15 +224,22 @@ def _table(found: Sequence[Result], rows: list[Row], sort: str | None) -> tuple[
 
     def cells(row: Row, wanted: Iterable[str]) -> list[str]:
         plain = _metric_cell if row["index"] in marked else _cell
-        return ["" if row.get(it) is None else formats.get(it, plain)(row[it]) for it in wanted]
+        texts = []
+        for column in wanted:
+            value = row.get(column)
+            as_text = formats.get(column, plain)
+            texts.append("" if value is None else as_text(value))
+        return texts
 
-    optional = [headings[it] for it in _optional_columns(rows, shown) if it in headings and it != sort_column]
+    may_be_left_out = headings.keys() - {sort_column}
+    optional = [headings[column] for column in _optional_columns(rows, shown) if column in may_be_left_out]
     names = list(headings.values())
     body = (cells(row, headings) for row in _sorted(rows, columns, sort))
     lines, left_out = table_lines(names, body, flexible=names, optional=optional)
     if equal:
         values = ", ".join(f"{clean(it)}={text}" for it, text in zip(equal, cells(rows[0], equal), strict=True))
-        lines[:0] = textwrap.wrap(f"in all rows: {values}", get_terminal_size().columns, break_on_hyphens=False)
+        above = textwrap.wrap(f"in all rows: {values}", get_terminal_size().columns, break_on_hyphens=False)
+        lines = above + lines
     notes = []
     if left_out:
         notes.append(f"no room for {plural(len(left_out), 'column')}: to see all, add | less -S")
@@ -232,11 +253,15 @@ def _table(found: Sequence[Result], rows: list[Row], sort: str | None) -> tuple[
     return lines, notes
 
 
+def _has_values(rows: Sequence[Row], column: str) -> bool:
+    return any(row.get(column) is not None for row in rows)
+
+
 def _optional_columns(rows: Sequence[Row], columns: Sequence[str]) -> list[str]:
     """What a narrow terminal leaves out, first to last. It keeps the number, state, reason and two parameters."""
     parameters = columns[1 : columns.index("state")]
     values = [column for column in columns if column not in (*OWN_COLUMNS, *parameters)]
-    varying = [column for column in parameters if any(row.get(column) != rows[0].get(column) for row in rows)]
+    varying = [column for column in parameters if varies(rows, column)]
     by_need = [*values[:1], *varying, *values[:2], "seconds", *values[:4], "worker_name", *values, "memory_peak"]
     return [column for column in reversed(dict.fromkeys([*by_need, *parameters])) if column not in varying[:2]]
 

@@ -112,7 +112,13 @@ def _count_named(session: Session, new_ids: list[str], named: list[str]) -> int:
 
 def _new_tasks(session: Session, new_ids: list[str]) -> list[str]:
     """These ids, with each array replaced by its entries."""
-    return [one for new in new_ids for one in (entry_ids(session.ask(endpoints.task(new))) if is_array(new) else [new])]
+    task_ids: list[str] = []
+    for new_id in new_ids:
+        if is_array(new_id):
+            task_ids += entry_ids(session.ask(endpoints.task(new_id)))
+        else:
+            task_ids.append(new_id)
+    return task_ids
 
 
 def _waits_in_vain(session: Session, task_id: str) -> bool:
@@ -166,8 +172,10 @@ def _retry(
     except BaseException as error:
         if retried.ids:
             warn(f"retried before the error: {plural(len(retried.ids), 'task')}; the others were not")
-        if isinstance(error, ApiError) and (error.field or "").partition("[")[0] in options:
-            raise refusal(error) from None
+        if isinstance(error, ApiError) and error.field:
+            option, _, _ = error.field.partition("[")
+            if option in options:
+                raise refusal(error) from None
         raise
     if not quiet and (text := retried.changes_text()):
         warn(clean(text))

@@ -139,8 +139,10 @@ def _service_for(steps: Steps, *, is_removal: bool = False) -> SystemService | U
     from taskd.install.user_service import UserService
 
     if _is_for_system(steps):
-        uid = int(os.environ.get("SUDO_UID", "0"))
-        return SystemService(steps, pwd.getpwuid(uid) if uid and not steps.is_image else None)
+        sudo_uid = int(os.environ.get("SUDO_UID", "0"))
+        if sudo_uid and not steps.is_image:
+            return SystemService(steps, pwd.getpwuid(sudo_uid))
+        return SystemService(steps, None)
     facts = survey(MachineShell())
     has_own = is_removal and user_template(places()).exists()  # The system's service has just taken it over.
     if facts.scope == "system" and facts.roles and not has_own:

@@ -223,7 +223,9 @@ def _stored_text(files: StoredFiles, task: TaskDetail, now_utc: float) -> str:
 def _checkpoint_text(task: TaskDetail, now_utc: float) -> str:
     if task.copied is not None:
         return f"copied {instant_text(task.copied, now_utc)}"
-    return "not copied yet" if task.resume and task.attempts and not task.is_finished else ""
+    if task.resume and task.attempts and not task.is_finished:
+        return "not copied yet"
+    return ""
 
 
 def _input_text(task: TaskDetail) -> str:

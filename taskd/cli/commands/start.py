@@ -70,11 +70,11 @@ def start(roles: tuple[Role, ...] | None, config: str | None, handlers: tuple[st
         )
     from taskd.daemon.main import run
 
-    overrides = {
-        f"{'network' if name in ('listen', 'join') else 'node'}.{name}": value
-        for name, value in given.items()
-        if value not in (None, ())
-    }
+    overrides = {}
+    for name, value in given.items():
+        if value not in (None, ()):
+            section = "network" if name in ("listen", "join") else "node"
+            overrides[f"{section}.{name}"] = value
     if handlers:
         if "worker" not in roles:
             raise click.UsageError("--handlers is for workers: write --role scheduler,worker or --role worker")
@@ -86,4 +86,6 @@ def start(roles: tuple[Role, ...] | None, config: str | None, handlers: tuple[st
 def _working_directory() -> str:
     """The path as the shell has it, so that a reload follows a link that a deploy has changed."""
     logical = Path(os.environ.get("PWD", ""))
-    return str(logical if logical.is_absolute() and logical.exists() and logical.samefile(".") else Path.cwd())
+    if logical.is_absolute() and logical.exists() and logical.samefile("."):
+        return str(logical)
+    return str(Path.cwd())

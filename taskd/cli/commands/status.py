@@ -117,7 +117,9 @@ def _ticks(session: Session) -> Generator[tuple[Live, list[Failure]]]:
     for line in session.transport.lines_or_silence(endpoints.live(), QUIET_S):
         if line is None and not _is_led(session.read(endpoints.cluster(), ClusterView)):
             return  # Without a leader, the stream would report no further changes.
-        event = json.loads(line[5:]) if line and line.startswith(b"data:") else {}
+        if line is None or not line.startswith(b"data:"):
+            continue
+        event = json.loads(line.removeprefix(b"data:"))
         if "health" not in event:
             continue  # Another kind of event: the leader has changed.
         if time.monotonic() - asked_at >= FAILURES_S:
