@@ -82,7 +82,8 @@ def acquire(directory: str, allocation: JobAllocation, demand: StepDemand, on_wa
 def _try_to_acquire(directory: str, allocation: JobAllocation, demand: StepDemand) -> StepShare | None:
     with _locked(f"{directory}/step-count") as counter:
         running = list(_running_shares(f"{directory}/shares"))
-        free_gpus = [gpu for gpu in allocation.gpus if not any(gpu in share.gpus for share in running)]
+        taken_gpus = {gpu for share in running for gpu in share.gpus}
+        free_gpus = [gpu for gpu in allocation.gpus if gpu not in taken_gpus]
         free_cpus = allocation.cpus - sum(share.cpus for share in running)
         free_bytes = allocation.memory_bytes - sum(share.memory_bytes for share in running)
         if demand.cpus > free_cpus or demand.gpus > len(free_gpus) or demand.memory_bytes > free_bytes:

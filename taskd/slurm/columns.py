@@ -175,8 +175,11 @@ def node_count(job: Job) -> str:
 
 def features(job: Job) -> str:
     """The labels that the job asks for, without those that taskd adds."""
-    own = [text for text in job.constraints if " " not in text and not text.startswith(("software.", "files"))]
-    return "&".join(f"({text})" if "|" in text and len(own) > 1 else text for text in own) or NULL
+    labels = [text for text in job.constraints if " " not in text]
+    clauses = [text for text in labels if not text.startswith(("software.", "files"))]
+    if len(clauses) > 1:
+        clauses = [f"({clause})" if "|" in clause else clause for clause in clauses]
+    return "&".join(clauses) or NULL
 
 
 def work_directory(job: Job) -> str:

@@ -62,11 +62,17 @@ def export_of(text: str, environ: Mapping[str, str]) -> Export:
     variables = {}
     for name, equals, value in (item.partition("=") for item in items):
         if equals:
-            is_quoted = len(value) > 1 and value[0] == value[-1] and value[0] in "\"'"
-            variables[name] = value[1:-1] if is_quoted else value
+            variables[name] = _unquoted(value)
         elif name in environ:
             variables[name] = environ[name]
     return Export(not items or "ALL" in map(str.upper, items), variables)
+
+
+def _unquoted(value: str) -> str:
+    for mark in ('"', "'"):
+        if len(value) > 1 and value.startswith(mark) and value.endswith(mark):
+            return value[1:-1]
+    return value
 
 
 def of_submitter(environ: Mapping[str, str]) -> dict[str, str]:

@@ -28,15 +28,20 @@ def constraints(text: str) -> list[str]:
 
 
 def _expression(tokens: list[str]) -> Clauses:
-    """Take an expression from the end of `tokens`."""
+    """Take an expression from the end of `tokens`, and return it in conjunctive normal form."""
     clauses = _operand(tokens)
     while tokens and tokens[-1] in ("&", "|"):
         operator = tokens.pop()
         others = _operand(tokens)
-        clauses = clauses + others if operator == "&" else [left + right for left in clauses for right in others]
+        clauses = clauses + others if operator == "&" else _either(clauses, others)
         if len(clauses) > CLAUSES_MAX:
             raise ValueError("the expression is too long: give the machines that fit one label, and name that")
     return clauses
+
+
+def _either(first: Clauses, second: Clauses) -> Clauses:
+    """The clauses of `first | second`, by the distributive law: (a & b) | c is (a | c) & (b | c)."""
+    return [left + right for left in first for right in second]
 
 
 def _operand(tokens: list[str]) -> Clauses:

@@ -34,15 +34,18 @@ def gpus(text: str) -> list[GenericResource]:
 
 
 def _generic_resource(text: str) -> GenericResource:
+    """Read NAME[:MODEL][:COUNT], such as `gpu:a100:2`. Raises ValueError."""
     name, *parts = re.split("[:=]", text.strip())
     amount = re.fullmatch(r"([0-9]{1,9})([KMG]?)", parts[-1].upper()) if parts else None
     models = parts[:-1] if amount else parts
-    if len(models) > 1 or not all(re.fullmatch(r"\w(?:[\w.-]*\w)?", word, re.ASCII) for word in (name, *models)):
+    are_names_valid = all(re.fullmatch(r"\w(?:[\w.-]*\w)?", word, re.ASCII) for word in (name, *models))
+    if len(models) > 1 or not are_names_valid:
         raise ValueError("write a count, with a type if needed, such as --gpus=2 or --gres=gpu:a100:2")
     count = int(amount[1]) * _SUFFIXES[amount[2]] if amount else 1
     if count > AMOUNT_MAX:
         raise ValueError(f"write a count of at most {AMOUNT_MAX}. Disk space cannot be reserved, so remove that")
-    return GenericResource(name, "".join(models), count)
+    model = models[0] if models else ""
+    return GenericResource(name, model, count)
 
 
 class GpuBinding(NamedTuple):
@@ -77,6 +80,8 @@ def gpu_binding(text: str) -> GpuBinding:
     for item in items:
         if item is None or kind not in ("map_gpu", "mask_gpu"):
             raise ValueError("write none, closest, per_task:N, single:N, map_gpu:LIST or mask_gpu:LIST")
-        is_hexadecimal = kind == "mask_gpu" or not item[1].isdecimal()
-        numbers += [int(item[1], 16 if is_hexadecimal else 10)] * max(1, int(item[2] or 1))
+        digits, repeats = item.groups(default="1")
+        is_hexadecimal = kind == "mask_gpu" or not digits.isdecimal()
+        number = int(digits, 16 if is_hexadecimal else 10)
+        numbers += [number] * max(1, int(repeats))
     return GpuBinding(kind, numbers)

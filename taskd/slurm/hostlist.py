@@ -27,14 +27,18 @@ def expand(text: str) -> list[str]:
 
 
 def _numbers(text: str) -> list[str]:
+    """The numbers in a text such as `08-10,15`, with their leading zeros. Raises ValueError."""
     numbers: list[str] = []
     for part in text.split(","):
         found = re.fullmatch(r" *([0-9]{1,18})(?:-([0-9]{1,18}))? *", part)
-        if found is None or int(found[2] or found[1]) < int(found[1]):
+        if found is None:
             raise ValueError(_ADVICE)
-        span = range(int(found[1]), int(found[2] or found[1]) + 1)
+        first, last = found.groups()
+        span = range(int(first), int(last or first) + 1)
+        if not span:
+            raise ValueError(_ADVICE)
         _check_count(len(numbers) + len(span))
-        numbers += [str(number).zfill(len(found[1])) for number in span]
+        numbers += [str(number).zfill(len(first)) for number in span]
     return numbers
 
 
@@ -61,10 +65,19 @@ def _prefix(name: str) -> tuple[str, bool]:
 
 
 def _ranges(numbers: list[str]) -> str:
+    """The reverse of `_numbers`: consecutive numbers become a range."""
     runs: list[list[str]] = []
+    successor = None  # the number that would continue the last run
     for number in numbers:
-        if runs and number == str(int(runs[-1][-1]) + 1).zfill(len(runs[-1][0])):
-            runs[-1].append(number)
-        else:
-            runs.append([number])
-    return ",".join(run[0] if len(run) == 1 else f"{run[0]}-{run[-1]}" for run in runs)
+        if number != successor:
+            runs.append([])
+        run = runs[-1]
+        run.append(number)
+        successor = str(int(number) + 1).zfill(len(run[0]))
+    return ",".join(map(_run_text, runs))
+
+
+def _run_text(run: list[str]) -> str:
+    if len(run) == 1:
+        return run[0]
+    return f"{run[0]}-{run[-1]}"

@@ -10,7 +10,7 @@ import sys
 import time
 import zlib
 from binascii import b2a_base64
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from taskd.client import endpoints
 from taskd.client.directory import current_directory, current_umask
@@ -85,7 +85,9 @@ def _check_one_machine(options: GivenOptions) -> None:
     if tasks > (options.get(opt.NTASKS_PER_NODE) or tasks):
         raise InvalidRequest("--ntasks is above --ntasks-per-node, but a job has one machine: give only one of them")
     # Slurm takes all these machines, unless the options allow only one.
-    if len(options.get(opt.NODELIST) or ()) > 1 and opt.NODES not in options and options.get(opt.NTASKS) != 1:
+    hosts = options.get(opt.NODELIST) or ()
+    allows_only_one = opt.NODES in options or options.get(opt.NTASKS) == 1
+    if len(hosts) > 1 and not allows_only_one:
         raise InvalidRequest("--nodelist names several machines, but a job has one: add --nodes=1 to use any of them")
 
 
@@ -114,7 +116,8 @@ def _in_parts(hosts: Sequence[str]) -> Iterator[str]:
     """The hosts, joined by commas, in parts that each fit into one constraint."""
     part: list[str] = []
     for host in hosts:
-        if part and (len(part) == HOSTS_MAX or len(",".join([*part, host])) > HOSTS_CHARS_MAX):
+        is_full = len(part) == HOSTS_MAX or len(",".join([*part, host])) > HOSTS_CHARS_MAX
+        if part and is_full:
             yield ",".join(part)
             part = []
         part.append(host)
@@ -166,16 +169,22 @@ def input_of(options: GivenOptions, script: str, arguments: Sequence[str], varia
         arguments=list(arguments),
         environment=dict(variables),
         needs_login=False,
-        limits={
-            name: resource.getrlimit(vars(resource)[f"RLIMIT_{name}"])[0]
-            for name in (opt.LIMITS if propagated is None else propagated)
-        },
+        limits=_soft_limits(opt.LIMITS if propagated is None else propagated),
         appends=bool(options.get(opt.OPEN_MODE)),
         time_limit_s=time_limit_s,
         signal=warning.number if warning else 0,
         signal_before_s=warning.before_s if warning else 0,
         signals_script=warning is not None and warning.is_for_script,
     )
+
+
+def _soft_limits(names: Iterable[str]) -> dict[str, int]:
+    """The soft resource limits of this process, for names such as NOFILE."""
+    limits = {}
+    for name in names:
+        soft, _ = resource.getrlimit(vars(resource)[f"RLIMIT_{name}"])
+        limits[name] = soft
+    return limits
 
 
 def check_machines(transport: Transport, task: Json, command: str, other_way: Callable[[], str] | None = None) -> None:
@@ -190,11 +199,13 @@ def check_machines(transport: Transport, task: Json, command: str, other_way: Ca
         why = json.loads(transport.request(endpoints.plan(endpoints.encode(task))))["explanation"]
     except ApiError as error:
         if error.status == 404 and task.get("after"):
-            unknown = task["after"][int(re.sub(r"\D", "", error.field or "") or 0)].rpartition(":")[2]
+            place = int(re.sub(r"\D", "", error.field or "") or 0)  # The field is, for example, "after[2]".
+            _, _, unknown = task["after"][place].rpartition(":")
             raise InvalidRequest(f"Job dependency problem: there is no job {unknown}. sacct lists all") from None
         raise
     able = [node for node in why["nodes"] if node["ever"] is not False]
-    if able and "cwd" not in task and all(node.get("runs_as_owner") is False for node in able):
+    never_runs_as_owner = all(node.get("runs_as_owner") is False for node in able)
+    if able and never_runs_as_owner and "cwd" not in task:
         warn(command, f"{NOT_AS_SUBMITTER}\n{other_way()}" if other_way else NOT_AS_SUBMITTER)
     if why["reason"] != "NoMatchingNode":
         return

@@ -97,5 +97,10 @@ def _state(node: Json) -> NodeState:
 
 
 def _gres(amounts: dict[str, float]) -> str:
-    generic = {name: amount for name, amount in amounts.items() if amount and name not in ("cpus", "memory", "pids")}
-    return ",".join(f"{'gpu' if name == 'gpus' else name}:{amount:g}" for name, amount in generic.items()) or "(null)"
+    """The generic resources among these amounts as Slurm writes them, such as `gpu:2`."""
+    texts = []
+    for name, amount in amounts.items():
+        if amount and name not in ("cpus", "memory", "pids"):
+            slurm_name = "gpu" if name == "gpus" else name
+            texts.append(f"{slurm_name}:{amount:g}")
+    return ",".join(texts) or "(null)"

@@ -39,10 +39,13 @@ def file_name(pattern: str, variables: Mapping[str, str]) -> str:
     }
 
     def replace(found: re.Match[str]) -> str:
-        if not found[2]:  # Slurm drops the sign before a width that belongs to no letter.
-            return found[1] or "%"
-        text = replacements[found[2]]
-        return text.zfill(min(int(found[1] or 0), 10)) if text.isdecimal() else text
+        width, letter = found.groups()
+        if not letter:  # Slurm drops the sign before a width that belongs to no letter.
+            return width or "%"
+        text = replacements[letter]
+        if width and text.isdecimal():
+            return text.zfill(min(int(width), 10))
+        return text
 
     return re.sub(r"%([0-9]{0,9})([%AaJjNnstux]?)", replace, pattern)
 

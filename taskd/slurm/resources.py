@@ -47,7 +47,10 @@ def resources_of(options: GivenOptions) -> ResourceRequest:
         tasks = tasks or gpus * per_gpu
         gpus = gpus or ceil(tasks / per_gpu)
     cpus = _cpus(options, tasks or 1, gpus)
-    asked = [resource for option in GPU_OPTIONS for resource in options.get(option) or () if resource.amount]
+    asked = []
+    for option in GPU_OPTIONS:
+        listed = options.get(option) or ()
+        asked += [resource for resource in listed if resource.amount]
     return ResourceRequest(
         tasks=tasks,
         cpus=cpus,

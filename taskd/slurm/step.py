@@ -153,8 +153,11 @@ def _what_is_missing(plan: StepPlan, allocation: JobAllocation) -> str:
 
 
 def _wrong_machine(options: GivenOptions, host: str, environ: Mapping[str, str]) -> str:
+    """An error message if the options of a step rule out the job's machine; otherwise empty."""
     names = {host, environ.get("SLURMD_NODENAME", host)}
-    if names.isdisjoint(options.get(opt.NODELIST) or names) or names & set(options.get(opt.EXCLUDE) or ()):
+    wanted = options.get(opt.NODELIST) or names
+    excluded = options.get(opt.EXCLUDE) or ()
+    if names.isdisjoint(wanted) or names.intersection(excluded):
         return f"the job has only the machine {host}: remove --nodelist and --exclude from srun"
     return ""
 

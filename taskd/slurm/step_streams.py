@@ -91,7 +91,9 @@ class StepStreams:
         with suppress(OSError), open(source, "rb", buffering=0) as pipe:
             while data := self._read_output(pipe):
                 held += data
-                end = held.rfind(b"\n") + 1 or (len(held) if len(held) >= LINE_BYTES_MAX else 0)
+                end = held.rfind(b"\n") + 1
+                if not end and len(held) >= LINE_BYTES_MAX:
+                    end = len(held)
                 if end:
                     self._write(target, _labelled(held[:end], label, is_line_start))
                     is_line_start = held[:end].endswith(b"\n")

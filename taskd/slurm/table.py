@@ -69,8 +69,9 @@ class Layout(Generic[Row]):
                 raise InvalidRequest(f"the field {name} is unknown. The fields are {known}")
             found = re.fullmatch(r"(\.?)([0-9]{0,4})(.*)", form, re.DOTALL)
             assert found is not None  # Each part of the pattern is optional.
-            width = int(found[2] or 0) if colon else DEFAULT_WIDTH
-            cells.append(_Cell(by_name[name.lower()], width, bool(found[1]), found[3]))
+            dot, digits, suffix = found.groups()
+            width = int(digits or 0) if colon else DEFAULT_WIDTH
+            cells.append(_Cell(by_name[name.lower()], width, bool(dot), suffix))
         return cls("", cells)
 
     def header(self) -> str:
@@ -106,4 +107,6 @@ def _by_letter(letter: str, columns: Sequence[Column[Row]]) -> Column[Row]:
 
 def printable(text: str) -> str:
     """A text of another user without control characters, which could break a table or command the terminal."""
-    return text if text.isprintable() else "".join(letter if letter.isprintable() else "?" for letter in text)
+    if text.isprintable():
+        return text
+    return "".join(letter if letter.isprintable() else "?" for letter in text)

@@ -19,6 +19,7 @@ DEFAULT_WARNING_S = 60
 _TIMES_OF_DAY = {"midnight": "00:00", "elevenses": "11:00", "noon": "12:00", "fika": "15:00", "teatime": "16:00"}
 _UNITS_BYTES = {"K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40}
 _UNITS_S = {"": 1, "second": 1, "minute": 60, "hour": 3600, "day": 86400, "week": 7 * 86400}
+_ARRAY_ADVICE = "write numbers and ascending ranges, such as 1-300, 1,5,8, 0-99:10 or 1-300%20"
 
 
 def integer(text: str) -> int:
@@ -78,10 +79,14 @@ def instant_utc(text: str, *, is_past: bool = False) -> float:
 
     lowered = text.strip().lower()
     if relative := re.fullmatch(r"now(?:([-+][0-9]{1,9}) *(second|minute|hour|day|week)?s?)?", lowered):
-        return time.time() + int(relative[1] or 0) * _UNITS_S[relative[2] or ""]
+        amount, unit = relative.groups(default="")
+        return time.time() + int(amount or 0) * _UNITS_S[unit]
     if twelve_hours := re.fullmatch(r"([0-9]{1,2})((?::[0-9]{2})*) ?([ap])m", lowered):
-        hour = int(twelve_hours[1]) % 12 + (12 if twelve_hours[3] == "p" else 0)
-        lowered = f"{hour:02}{twelve_hours[2] or ':00'}"
+        hour_text, minutes_and_seconds, half_of_day = twelve_hours.groups()
+        hour = int(hour_text) % 12
+        if half_of_day == "p":
+            hour += 12
+        lowered = f"{hour:02}{minutes_and_seconds or ':00'}"
     lowered = _TIMES_OF_DAY.get(lowered, lowered)
     if is_past and re.fullmatch(r"[0-9]{1,2}(:[0-9]{2})+", lowered):
         lowered = f"today {lowered}"
@@ -117,9 +122,11 @@ def warning_signal(text: str) -> WarningSignal:
     """A value of --signal, such as `B:USR1@90`."""
     prefix, _, rest = text.rpartition(":")
     name, _, before = rest.partition("@")
-    if not set(prefix.upper()) <= {"B", "R"} or not (before or "0").isdecimal():
+    flags = set(prefix.upper())
+    seconds = before or str(DEFAULT_WARNING_S)
+    if not flags.issubset("BR") or not seconds.isdecimal():
         raise ValueError("write SIGNAL@SECONDS, such as USR1@90 or B:USR1@90")
-    return WarningSignal(signal_number(name), int(before or DEFAULT_WARNING_S), "B" in prefix.upper())
+    return WarningSignal(signal_number(name), int(seconds), is_for_script="B" in flags)
 
 
 class ArrayIndexes(NamedTuple):
@@ -133,22 +140,35 @@ class ArrayIndexes(NamedTuple):
 def array_indexes(text: str) -> ArrayIndexes:
     """A value of --array, such as `1-300%20`, `1,5,8` or `0-99:10`."""
     found = re.fullmatch(r"\[?([-0-9,: ]+)\]?(?:%([0-9]+))?\]?", text.strip())
-    parts = [
-        re.fullmatch(r" *([0-9]+)(?:-([0-9]{1,9})(?::([0-9]+))?)? *", part) for part in words(found[1] if found else "")
-    ]
+    if found is None:
+        raise ValueError(_ARRAY_ADVICE)
+    listed, at_once = found.groups(default="0")
+    parts = words(listed)
     indexes: set[int] = set()
     step = 1
     for part in parts:
-        if part is None or int(part[2] or part[1]) < int(part[1]) or int(part[3] or 1) == 0:
-            raise ValueError("write numbers and ascending ranges, such as 1-300, 1,5,8, 0-99:10 or 1-300%20")
-        step = int(part[3] or 1)
-        numbers = range(int(part[1]), int(part[2] or part[1]) + 1, step)
+        numbers = _index_range(part)
         if len(indexes) + len(numbers[: INDEXES_MAX + 1]) > INDEXES_MAX:
             raise ValueError(f"an array has at most {INDEXES_MAX:,} entries: split it")
         indexes.update(numbers)
-    if found is None or not indexes:
-        raise ValueError("write numbers and ascending ranges, such as 1-300, 1,5,8, 0-99:10 or 1-300%20")
-    return ArrayIndexes(sorted(indexes), step if len(parts) == 1 else 1, int(found[2] or 0))
+        if len(parts) == 1:
+            step = numbers.step
+    if not indexes:
+        raise ValueError(_ARRAY_ADVICE)
+    return ArrayIndexes(sorted(indexes), step, int(at_once))
+
+
+def _index_range(text: str) -> range:
+    """One part of a value of --array: `5`, `1-300` or `0-99:10`."""
+    found = re.fullmatch(r" *(?P<first>[0-9]+)(?:-(?P<last>[0-9]{1,9})(?::(?P<step>[0-9]+))?)? *", text)
+    if found is None:
+        raise ValueError(_ARRAY_ADVICE)
+    first = int(found["first"])
+    last = int(found["last"] or first)
+    step = int(found["step"] or 1)
+    if last < first or step == 0:
+        raise ValueError(_ARRAY_ADVICE)
+    return range(first, last + 1, step)
 
 
 def ranges_of(numbers: Iterable[int]) -> list[tuple[int, int]]:
@@ -159,9 +179,13 @@ def ranges_of(numbers: Iterable[int]) -> list[tuple[int, int]]:
 def joined_ranges(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
     """Ranges that do not overlap, in ascending order, with neighbours joined."""
     joined: list[tuple[int, int]] = []
+    previous_last = None
     for first, last in sorted(ranges):
-        start = joined.pop()[0] if joined and joined[-1][1] == first - 1 else first
+        start = first
+        if previous_last == first - 1:
+            start, _ = joined.pop()
         joined.append((start, last))
+        previous_last = last
     return joined
 
 
@@ -210,4 +234,6 @@ def _relative_form(seconds: float, now_utc: float) -> str:
 def size_text(size: float) -> str:
     """Bytes as `4G` or `500M`."""
     mebibytes = int(size) >> 20
-    return f"{mebibytes >> 10}G" if mebibytes and mebibytes % 1024 == 0 else f"{mebibytes}M"
+    if mebibytes and mebibytes % 1024 == 0:
+        return f"{mebibytes // 1024}G"
+    return f"{mebibytes}M"

@@ -67,7 +67,8 @@ def run(arguments: Sequence[str]) -> int:
     options = COMMAND.from_environment(os.environ, given)
     options.update(given, [[BATCH, FULL]])
     # A variable alone chooses no jobs, or `scancel $JOB` with an empty $JOB could cancel all.
-    if not words and not any(option in given for option in FILTERS):
+    has_filter = any(option in given for option in FILTERS)
+    if not words and not has_filter:
         raise InvalidRequest("no job is named: write scancel NUMBER, or scancel --me")
     ids = jobs.ids_in(words) if words else None
     if any(job_id.step not in ("", "batch") for job_id in ids or ()):
@@ -138,9 +139,14 @@ def _ranges_of_entries(job: Job) -> Iterator[str]:
 
 
 def _target(options: GivenOptions, words: Sequence[str]) -> str:
+    """Which processes of a job get the signal. `words` are the ids as the user has typed them."""
     if options.get(FULL):
         return "all"
-    return "script" if options.get(BATCH) or all(word.endswith(".batch") for word in words or [""]) else "steps"
+    if options.get(BATCH):
+        return "script"
+    if words and all(word.endswith(".batch") for word in words):
+        return "script"
+    return "steps"
 
 
 def _send_signal(transport: Transport, found: Sequence[Job], number: int, target: str) -> Iterator[str]:

@@ -227,8 +227,11 @@ def _default_format(options: GivenOptions) -> str:
 def _is_chosen(machine: Machine, options: GivenOptions) -> bool:
     if options.get(LIST_REASONS) and not machine.reason:
         return False
-    states = [state.lower() for state in options.get(STATES) or machine.state]
-    return machine.name in (options.get(NODES) or [machine.name]) and any(name in states for name in machine.state)
+    names = options.get(NODES)
+    if names and machine.name not in names:
+        return False
+    wanted_states = options.get(STATES) or machine.state
+    return any(state.lower() in machine.state for state in wanted_states)
 
 
 def _groups(
