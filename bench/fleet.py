@@ -52,7 +52,7 @@ def fleet(directory: Path, scale: float) -> Iterator[Figure]:
             assert status["leader"] == status["node_id"]
             leader.kill()
 
-        yield Figure("the first sweep, which starts the file processes", _sweep(standby, directory / "a", tasks), "s")
+        yield Figure("the first sweep", _sweep(standby, directory / "a", tasks), "s")
         yield Figure(
             f"{tasks} tasks of {TASK_S} s with files", _sweep(standby, directory / "b", tasks), "s", ideal_s, "ideal"
         )

@@ -44,6 +44,12 @@ FAULT_S = 30.0  # A fault of the file process stays listed this long, because it
 COMPARISON_S_MAX = 25.0
 EXIT_WAIT_S = 2.0
 SEE_LOG = "see the log there: sudo journalctl -u 'taskd*'"
+_VARIABLES = {
+    # asyncio's sendfile raises AttributeError when the other end of a TLS connection is gone.
+    "AIOHTTP_NOSENDFILE": "1",
+    # The process trusts only the cluster key. aiohttp would spend a fifth of the start on the system's certificates.
+    "SSL_CERT_FILE": os.devnull,
+}
 _decode_report = msgspec.msgpack.Decoder(Pong | Comparison | AttemptClaim | StoreLacksRoom).decode
 
 
@@ -140,6 +146,8 @@ class FileProcessMonitor:
 
         `on_reachable` is called when `leader_probe.is_reachable` has changed.
         """
+        if self._starts_at_once():
+            self._start(mesh)
         while True:
             ports = [files_port_of(peer) for peer in mesh.peers() if peer.files_port]
             self._set_cluster(Cluster(shell.leader, tuple(ports)))
@@ -191,6 +199,10 @@ class FileProcessMonitor:
                 close_listener(each)
             each.close()
 
+    def _starts_at_once(self) -> bool:
+        """A start takes up to a second, for which a worker's first task with files should not wait."""
+        return "worker" in self.node.roles
+
     def _set_cluster(self, cluster: Cluster) -> None:
         if not self._is_comparing:
             self._compared_at = monotonic()
@@ -228,8 +240,7 @@ class FileProcessMonitor:
                 subprograms.command("files", *files),
                 stdin=subprocess.DEVNULL,
                 pass_fds=files,
-                # asyncio's sendfile raises AttributeError when the other end of a TLS connection is gone.
-                env=subprograms.environment({**os.environ, "AIOHTTP_NOSENDFILE": "1"}),
+                env=subprograms.environment(os.environ | _VARIABLES),
                 process_group=0,  # The daemon handles a Ctrl-C at the terminal.
             )
         except OSError as error:  # `run` tries again.

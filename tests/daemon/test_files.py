@@ -93,6 +93,19 @@ async def test_a_worker_knows_whether_it_can_fetch_files(files: Files, monkeypat
     assert not files.process.is_running
 
 
+async def test_a_worker_starts_its_file_process_before_any_request(tmp_path: Path) -> None:
+    node = NodeInfo(1, "lab", ("worker",), b"s" * 16, 1, "1")
+    process = Files(tmp_path / "files", f"{tmp_path}/taskd.sock", Config(), node, None).process
+    shell = SimpleNamespace(leader=None, subscriptions=Subscriptions())
+    mesh = SimpleNamespace(peers=list, ring=SimpleNamespace(keys=Keys(KEY)))
+    running = asyncio.create_task(process.run(cast("Shell", shell), cast("Mesh", mesh), lambda: None))
+    try:
+        await until(lambda: process.is_running)
+    finally:
+        running.cancel()
+        process.close()
+
+
 async def test_files_are_compared_again_with_a_standby_that_has_restarted_between_two_checks(
     standby: Node, files: Files, tmp_path: Path
 ) -> None:

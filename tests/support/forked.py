@@ -22,6 +22,7 @@ from typing import NoReturn
 import msgspec
 
 from taskd.daemon import archive_deletion, archive_retention, old_copies, startup
+from taskd.daemon.file_process import FileProcessMonitor
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor import main as supervisor
 from taskd.supervisor import main as supervisor_main
@@ -99,6 +100,9 @@ def _run(arguments: list[str], env: dict[str, str], log: Path, directory: str, n
         startup.scheduler_settings = lambda config: msgspec.structs.replace(usual(config), history_age_max_s=year_s)
     if group := env.get("ALTERED_CGROUP"):
         supervisor_main.delegated = lambda *_: Cgroups(Path(group), frozenset())  # type: ignore[attr-defined]
+    if "PYTEST_CURRENT_TEST" in env:
+        # Most tests move no files, and a file process costs more than the rest of a forked daemon.
+        FileProcessMonitor._starts_at_once = lambda self: False  # type: ignore[method-assign]
     _fork_supervisor()
     sys.argv = ["taskd", *arguments]
     importlib.import_module("taskd.cli.main").main()
