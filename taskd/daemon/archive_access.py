@@ -65,6 +65,7 @@ class ArchiveAccess:
         for _ in range(DOWNLOADS_MAX):  # In a small cache, another download can evict the archive before we open it.
             if not store.renew(name):
                 await _count_arrivals(self._download(name), store, name, on_bytes)
+                verifies = False  # The file process has just verified the bytes as they arrived.
             with contextlib.suppress(FileNotFoundError), store.path(name).open("rb") as file:
                 if not verifies or await _is_intact(store, name, file.fileno(), on_bytes):
                     return os.dup(file.fileno())

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from taskd.core.tasks.checkpoints import CopyId
 from taskd.core.tasks.spec import ReturnedFiles, encodable
-from taskd.errors import DiskFull, NotFound, TaskdError, Unavailable, message_in
+from taskd.errors import Conflict, DiskFull, NotFound, TaskdError, Unavailable, message_in
 from taskd.files.archive import GZIP, INLINE_BYTES_MAX, SIZE_CHECK_NAME, HashingWriter, Member, Sink, WriteArchive
 from taskd.files.results import pack_results, result_name
 from taskd.files.staging import FileTransfer
@@ -26,7 +26,7 @@ from taskd.protocol.messages import COMPRESSED_BYTES_MAX
 UNCHECKED_BYTES_MAX = 256 << 20
 PROGRESS_S = 0.5  # The time between two reports of progress.
 COPY_HEADER = "X-Taskd-Copy"  # The archive belongs to a task with `resume`: see CopyId.
-_ERRORS: dict[int, type[TaskdError]] = {404: NotFound, 429: Unavailable, 503: Unavailable, 507: DiskFull}
+_ERRORS: dict[int, type[TaskdError]] = {404: NotFound, 409: Conflict, 429: Unavailable, 503: Unavailable, 507: DiskFull}
 
 Step = Literal["packs", "sends"]
 Wait = Callable[[TaskdError], None]
@@ -150,17 +150,22 @@ class ResultUpload:
         return ReturnedFiles(archive.name, archive.bytes, count)
 
     def _store(self, name: str, size_bytes: int, pack: WriteArchive) -> None:
+        """The leader compares the bytes with their name, so they are not hashed again here."""
+        changed = TaskdError("a file changed while it was sent: copy it into the task's directory first")
+
         def send(request: Sink) -> None:
-            sent = HashingWriter(_ProgressSink(request, size_bytes, partial(self._report, "sends")))
+            sent = _ProgressSink(request, size_bytes, partial(self._report, "sends"))
             pack(sent)
-            if sent.name != name:
-                raise TaskdError("a file changed while it was sent: copy it into the task's directory first")
+            if sent.done_bytes != size_bytes:
+                raise changed
             self._report("sends", 1.0)
 
         self._report("sends", 0.0)
         while True:
             try:
                 return self._connection.request("PUT", name, size_bytes, send)
+            except Conflict:
+                raise changed from None
             except (Unavailable, DiskFull) as error:
                 self._on_progress(self._progress.waiting(error))
                 self._wait(error)
@@ -258,15 +263,15 @@ class _ProgressSink:
         self._file = file
         self._total_bytes = total_bytes
         self._report = report
-        self._done_bytes = 0
+        self.done_bytes = 0
         self._report_at = time.monotonic() + PROGRESS_S
 
     def write(self, data: bytes, /) -> None:
         self._file.write(data)
-        self._done_bytes += len(data)
+        self.done_bytes += len(data)
         if (now := time.monotonic()) >= self._report_at:
             self._report_at = now + PROGRESS_S
-            self._report(self._done_bytes / max(self._done_bytes, self._total_bytes))
+            self._report(self.done_bytes / max(self.done_bytes, self._total_bytes))
 
 
 class _FirstBytes:

@@ -36,12 +36,7 @@ class VerifyingReader(io.FileIO):
 
     def read_at(self, start: int, size: int) -> bytes:
         """Read without changing the position. Raises FilesDamaged, OSError."""
-        try:
-            part = os.pread(self.fileno(), size, start)
-        except OSError as error:
-            if error.errno == errno.EIO:
-                raise FilesDamaged(f"a copy of the files {self._name} cannot be read from its disk") from None
-            raise
+        part = read_stored(self.fileno(), self._name, start, size)
         if start <= self._hashed.bytes:
             self._hashed.write(part[self._hashed.bytes - start :])
         return part
@@ -56,6 +51,16 @@ class VerifyingReader(io.FileIO):
             pass
         if self._hashed.name != self._name:
             raise FilesDamaged(f"a copy of the files {self._name} is damaged")
+
+
+def read_stored(descriptor: int, name: str, start: int, size: int = PART_BYTES) -> bytes:
+    """Read a part of a stored file. Raises FilesDamaged if the disk cannot read it, and OSError."""
+    try:
+        return os.pread(descriptor, size, start)
+    except OSError as error:
+        if error.errno == errno.EIO:
+            raise FilesDamaged(f"a copy of the files {name} cannot be read from its disk") from None
+        raise
 
 
 @contextlib.contextmanager

@@ -1,4 +1,4 @@
-"""Sends a stored archive to a client or to another node, and verifies the archive meanwhile."""
+"""Sends an archive to a client or to another node. Damaged bytes never pass for a complete download."""
 
 from __future__ import annotations
 
@@ -10,11 +10,14 @@ from collections.abc import Callable
 from aiohttp import web
 
 from taskd.errors import FilesDamaged, NotFound, Unavailable
-from taskd.files.verify import VerifyingReader
+from taskd.files.verify import PART_BYTES, VerifyingReader, read_stored
 from taskd.fileserver.blob_store import ArchiveStore
 
+# From another file process: it verifies the archive itself, and asks again without this header if it finds damage.
+RECEIVER_VERIFIES_HEADER = "X-Taskd-Receiver-Verifies"
 
-async def send_verified(
+
+async def send_stored(
     request: web.BaseRequest, store: ArchiveStore, name: str, headers: dict[str, str], on_damaged: Callable[[], object]
 ) -> web.StreamResponse:
     """Answer with a whole archive. Raises NotFound, Unavailable, OSError.
@@ -27,9 +30,14 @@ async def send_verified(
     except FileNotFoundError:
         raise NotFound from None
     response = web.StreamResponse(headers=headers)
+    response.content_type = "application/octet-stream"
     with file, contextlib.suppress(ConnectionError):  # The receiver may leave at any time.
         try:
-            await _send(request, response, VerifyingReader(file.fileno(), name))
+            response.content_length = os.fstat(file.fileno()).st_size
+            if RECEIVER_VERIFIES_HEADER in request.headers:
+                await _send_range(request, response, file.fileno(), name, 0, response.content_length)
+            else:
+                await _send_verified(request, response, VerifyingReader(file.fileno(), name))
         except FilesDamaged as error:
             store.drop_damaged(name, file.fileno())
             on_damaged()
@@ -40,10 +48,21 @@ async def send_verified(
     return response
 
 
-async def _send(request: web.BaseRequest, response: web.StreamResponse, reader: VerifyingReader) -> None:
+async def _send_range(
+    request: web.BaseRequest, response: web.StreamResponse, descriptor: int, name: str, start: int, end: int
+) -> None:
+    """Send the bytes from `start` to before `end`, without hashing them. Raises FilesDamaged, OSError."""
+    while start < end:
+        part = await asyncio.to_thread(read_stored, descriptor, name, start, min(PART_BYTES, end - start))
+        if not part:
+            raise FilesDamaged(f"a copy of the files {name} is damaged")
+        await response.prepare(request)
+        await response.write(part)
+        start += len(part)
+
+
+async def _send_verified(request: web.BaseRequest, response: web.StreamResponse, reader: VerifyingReader) -> None:
     """Raises FilesDamaged, OSError."""
-    response.content_type = "application/octet-stream"
-    response.content_length = os.fstat(reader.fileno()).st_size
     part = await asyncio.to_thread(reader.read_unhashed)
     while following := await asyncio.to_thread(reader.read_unhashed):
         await response.prepare(request)

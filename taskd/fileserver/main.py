@@ -55,7 +55,7 @@ from taskd.files.upload import COPY_HEADER
 from taskd.fileserver import replication
 from taskd.fileserver.attempt_claims import AttemptClaim, CheckedClaim, ClaimChecks, ClaimVerdict
 from taskd.fileserver.blob_store import NAME, ArchiveStore, Sender, parse_sender
-from taskd.fileserver.download import send_verified
+from taskd.fileserver.download import send_stored
 from taskd.fileserver.eviction import StoreEvictor
 from taskd.fileserver.old_replication import LISTING_NAME, LOOKUP_NAME, ArchiveLookup, OldReplicas
 from taskd.fileserver.schedulers import PART_BYTES, Cluster, OtherSchedulers
@@ -395,7 +395,7 @@ class FileProcess:
             headers[replication.SENDER_HEADER] = self._store.sender(name).text
         if request.method == "HEAD" or "Range" in request.headers:
             return web.FileResponse(self._store.path(name), PART_BYTES, headers=headers)
-        return await send_verified(request, self._store, name, headers, on_damaged=self._copies.compare_now.set)
+        return await send_stored(request, self._store, name, headers, on_damaged=self._copies.compare_now.set)
 
     async def _put(
         self, request: web.BaseRequest, client: FilesConnection, name: str, task: TaskRights | None

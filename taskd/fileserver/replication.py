@@ -32,6 +32,7 @@ from taskd.errors import (
 )
 from taskd.files.archive import SIZE_CHECK_NAME
 from taskd.fileserver.blob_store import NAME, RELEASED_UTC, ArchiveStore, Sender, Upload, parse_sender
+from taskd.fileserver.download import RECEIVER_VERIFIES_HEADER
 from taskd.fileserver.eviction import StoreEvictor
 from taskd.fileserver.schedulers import CONNECT_S, Cluster, FilesPort, OtherSchedulers
 
@@ -146,27 +147,20 @@ class Copies:
                 pass
 
     async def _download(self, name: str, used_utc: float | None) -> None:
+        """Try each scheduler, the leader first. If none sends the archive, raise the most informative error."""
         cluster = self._others.cluster
         problem: TaskdError = self._store.why_absent(name)
         if not self._others.is_led_from_here and all(port.node_id != cluster.leader for port in cluster.schedulers):
             problem = NoLeader()
         for port in sorted(cluster.schedulers, key=lambda port: port.node_id != cluster.leader):
             try:
-                async with self._others.ask(port, "GET", name, timeout=_until_silent()) as response:
-                    if response.status == HTTPStatus.OK:
-                        theirs_utc = float(response.headers.get(USED_HEADER, inf))
-                        if self._store.is_cleaned_copy(name, theirs_utc):
-                            continue
-                        if self._store.is_expired(theirs_utc):
-                            used_utc = theirs_utc  # Merely reading an old result does not make it safe.
-                        size = response.content_length or 0
-                        sender = parse_sender(response.headers.get(SENDER_HEADER, ""))
-                        upload = self._store.receive_copy(name, size, sender, used_utc)
-                        return await self.fill(upload, response.content)
-                    if response.status != HTTPStatus.NOT_FOUND:
-                        problem = port.error(f"{port.name} does not send the files {name}: {response.status}")
-                    elif type(problem) is NotFound:
-                        problem = await _deletion_in(response) or problem
+                with contextlib.suppress(Conflict):
+                    return await self._download_from(port, name, used_utc, {RECEIVER_VERIFIES_HEADER: "1"})
+                # The bytes were damaged. This time the scheduler verifies its copy, and removes it if it is the cause.
+                return await self._download_from(port, name, used_utc, {})
+            except NotFound as error:
+                if isinstance(error, FilesDeleted) and type(problem) is NotFound:
+                    problem = error
             except Unavailable as error:
                 problem = error
             except Conflict:
@@ -174,6 +168,22 @@ class Copies:
             except TooSlow:
                 problem = port.error(f"{port.name} has stopped sending the files {name}")
         raise problem
+
+    async def _download_from(self, port: FilesPort, name: str, used_utc: float | None, headers: dict[str, str]) -> None:
+        """Raises NotFound if that scheduler has no valid copy, Conflict for damaged bytes, and as `fill` does."""
+        async with self._others.ask(port, "GET", name, headers=headers, timeout=_until_silent()) as response:
+            if response.status == HTTPStatus.NOT_FOUND:
+                raise await _deletion_in(response) or NotFound()
+            if response.status != HTTPStatus.OK:
+                raise port.error(f"{port.name} does not send the files {name}: {response.status}")
+            theirs_utc = float(response.headers.get(USED_HEADER, inf))
+            if self._store.is_cleaned_copy(name, theirs_utc):
+                raise NotFound
+            if self._store.is_expired(theirs_utc):
+                used_utc = theirs_utc  # Merely reading an old result does not make it safe.
+            sender = parse_sender(response.headers.get(SENDER_HEADER, ""))
+            upload = self._store.receive_copy(name, response.content_length or 0, sender, used_utc)
+            await self.fill(upload, response.content)
 
     async def _copy(self, name: str) -> int:
         are_there = await asyncio.gather(*(self._send(port, name) for port in self._others.cluster.schedulers))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import secrets
 import socket
 from collections.abc import Callable, Iterator
@@ -19,8 +20,11 @@ import pytest
 from taskd.api.server.https import HANDSHAKES_MAX
 from taskd.api.server.unix_auth import UnixAuthenticator
 from taskd.config.settings import Config, NodeSection, SchedulerSection
-from taskd.errors import DiskFull, Forbidden
+from taskd.errors import DiskFull, Forbidden, TaskdError
+from taskd.files.archive import Member
 from taskd.files.keys import task_key
+from taskd.files.staging import FileTransfer
+from taskd.files.upload import DeliveryProgress, ResultUpload
 from taskd.fileserver import blob_store, main, replication, schedulers
 from taskd.fileserver.blob_store import Sender
 from taskd.fileserver.eviction import StoreEvictor
@@ -301,6 +305,28 @@ def test_a_refused_upload_says_why(make: Make) -> None:
     assert (status, json.loads(answer)["error"]["code"]) == (413, "too_large")
     assert "allows 1 MiB" in json.loads(answer)["error"]["message"]
     assert list(head.files.iterdir()) == []
+
+
+@pytest.mark.parametrize("change", ["content", "removal"])
+def test_a_result_that_changes_while_it_is_sent_is_an_error(make: Make, tmp_path: Path, change: str) -> None:
+    head, hand = cluster(make, 1, 1)
+    path = tmp_path / "model"
+    path.write_bytes(CONTENT)
+
+    def change_after_packing(progress: DeliveryProgress) -> None:
+        if (progress.step, progress.fraction) != ("sends", 0.0):
+            return
+        if change == "content":
+            path.write_bytes(CONTENT[::-1])
+        else:
+            path.unlink()
+
+    transfer = FileTransfer(hand.socket, task_key(SECRET, "ana", "scheduler"))
+    members = [Member.of("model", str(path), path.stat())]
+    upload = ResultUpload(transfer, members, change_after_packing, wait=lambda error: pytest.fail(error.message))
+    with pytest.raises(TaskdError, match="a file changed while it was sent"):
+        upload.run(warn=lambda text: None)
+    eventually(lambda: not os.listdir(head.files))
 
 
 def test_requests_for_one_archive_share_one_download(make: Make) -> None:
