@@ -633,7 +633,7 @@ class Upload:
 
     def __init__(self, path: Path, size_bytes: int, used_utc: float, sender: Sender, node_name: str) -> None:
         self.path = path
-        self._size_bytes = size_bytes
+        self.size_bytes = size_bytes
         self._node_name = node_name
         self.temporary = _first_temporary(path)
         if self.temporary.exists():  # The same archive can arrive twice at once.
@@ -651,7 +651,7 @@ class Upload:
     @property
     def missing_bytes(self) -> int:
         """What is announced, and has not arrived yet."""
-        return self._size_bytes - self._writer.bytes
+        return self.size_bytes - self._writer.bytes
 
     def write(self, part: bytes) -> None:
         """Add bytes. Raises DiskFull, OSError."""

@@ -5,16 +5,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 
 from aiohttp import web
 
 from taskd.errors import FilesDamaged, NotFound, Unavailable
 from taskd.files.verify import PART_BYTES, VerifyingReader, read_stored
-from taskd.fileserver.blob_store import ArchiveStore
+from taskd.fileserver.blob_store import ArchiveStore, Upload
 
 # From another file process: it verifies the archive itself, and asks again without this header if it finds damage.
 RECEIVER_VERIFIES_HEADER = "X-Taskd-Receiver-Verifies"
+FOLLOW_S = 0.1  # Interval between two looks at an archive that is arriving.
+# A client waits until a smaller archive has arrived. That costs little time, and a failure can be answered as an error.
+FOLLOWED_BYTES_MIN = 16 << 20
 
 
 async def send_stored(
@@ -45,6 +48,56 @@ async def send_stored(
                 raise Unavailable(f"{error.message}: try again") from None
             if request.transport is not None:
                 request.transport.abort()
+    return response
+
+
+async def send_while_fetching(
+    request: web.BaseRequest, fetch: Coroutine[None, None, None], arriving: Callable[[], Upload | None]
+) -> web.StreamResponse | None:
+    """Run `fetch`, which downloads an archive to this node, and pass a large archive on to the client as it arrives.
+
+    Returns None if the download has ended before anything was sent, or raises its error.
+    """
+    fetching = asyncio.create_task(fetch)
+    try:
+        while not fetching.done():
+            upload = arriving()
+            if upload is not None and upload.size_bytes >= FOLLOWED_BYTES_MIN:
+                # The file may just have been completed and renamed.
+                with contextlib.suppress(FileNotFoundError), upload.temporary.open("rb") as file:
+                    return await _follow(request, upload, file.fileno(), fetching)
+            await asyncio.wait([fetching], timeout=FOLLOW_S)
+        fetching.result()
+        return None
+    finally:
+        fetching.cancel()
+        await asyncio.gather(fetching, return_exceptions=True)
+
+
+async def _follow(
+    request: web.BaseRequest, upload: Upload, descriptor: int, fetching: asyncio.Task[None]
+) -> web.StreamResponse:
+    """Send the file of `upload` as it grows, and its last byte only when the whole has been verified.
+
+    If `upload` fails, the transfer breaks off after `fetching` has tried the other schedulers. The client asks again.
+    """
+    name = upload.path.name
+    response = web.StreamResponse()
+    response.content_type = "application/octet-stream"
+    response.content_length = upload.size_bytes
+    sent_bytes = 0
+    with contextlib.suppress(FilesDamaged, OSError):
+        await response.prepare(request)
+        while not fetching.done():
+            available_bytes = min(os.fstat(descriptor).st_size, upload.size_bytes - 1)
+            await _send_range(request, response, descriptor, name, sent_bytes, available_bytes)
+            sent_bytes = available_bytes
+            await asyncio.wait([fetching], timeout=FOLLOW_S)
+        if upload.is_kept:
+            await _send_range(request, response, descriptor, name, sent_bytes, upload.size_bytes)
+            return response
+    if request.transport is not None:
+        request.transport.abort()
     return response
 
 

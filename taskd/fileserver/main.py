@@ -20,6 +20,7 @@ import signal
 import socket
 import ssl
 from collections import Counter
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any
@@ -55,7 +56,7 @@ from taskd.files.upload import COPY_HEADER
 from taskd.fileserver import replication
 from taskd.fileserver.attempt_claims import AttemptClaim, CheckedClaim, ClaimChecks, ClaimVerdict
 from taskd.fileserver.blob_store import NAME, ArchiveStore, Sender, parse_sender
-from taskd.fileserver.download import send_stored
+from taskd.fileserver.download import send_stored, send_while_fetching
 from taskd.fileserver.eviction import StoreEvictor
 from taskd.fileserver.old_replication import LISTING_NAME, LOOKUP_NAME, ArchiveLookup, OldReplicas
 from taskd.fileserver.schedulers import PART_BYTES, Cluster, OtherSchedulers
@@ -375,8 +376,14 @@ class FileProcess:
         self, request: web.BaseRequest, client: FilesConnection, name: str, used_utc: float | None
     ) -> web.StreamResponse:
         # Do not fetch for a scheduler: it asks every other scheduler itself.
-        if request.method == "GET" and not client.is_scheduler:
-            await self._copies.fetch(name)
+        if request.method == "GET" and not client.is_scheduler and not self._store.path(name).exists():
+            if client.node_id or "Range" in request.headers:
+                await self._copies.fetch(name)
+            else:
+                arriving = partial(self._copies.arriving, name)
+                response = await send_while_fetching(request, self._copies.fetch(name), arriving)
+                if response is not None:
+                    return response
         if client.is_scheduler and replication.CLEANED_HEADER in request.headers:
             await asyncio.to_thread(self._store.clean, name)
             self._store.release(name)

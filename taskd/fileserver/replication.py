@@ -73,6 +73,7 @@ class Copies:
         self._others = others
         self._evictor = evictor
         self._downloads: dict[str, asyncio.Task[None]] = {}
+        self._fetched_into: dict[str, Upload] = {}
         self._arriving: Counter[str] = Counter()  # An archive has its name before its disk has confirmed that.
         self._copying: dict[str, asyncio.Task[int]] = {}
 
@@ -106,6 +107,10 @@ class Copies:
         """Download an archive from any scheduler, unless this node has it. Raises TaskdError."""
         if not self._store.path(name).exists():
             await _shared(self._downloads, name, lambda: self._download(name, used_utc))
+
+    def arriving(self, name: str) -> Upload | None:
+        """The file into which `fetch` is downloading this archive, if any."""
+        return self._fetched_into.get(name)
 
     async def copy(self, name: str) -> int:
         """Try to copy an archive to all connected schedulers. Returns the number of its copies."""
@@ -183,7 +188,11 @@ class Copies:
                 used_utc = theirs_utc  # Merely reading an old result does not make it safe.
             sender = parse_sender(response.headers.get(SENDER_HEADER, ""))
             upload = self._store.receive_copy(name, response.content_length or 0, sender, used_utc)
-            await self.fill(upload, response.content)
+            self._fetched_into[name] = upload
+            try:
+                await self.fill(upload, response.content)
+            finally:
+                del self._fetched_into[name]
 
     async def _copy(self, name: str) -> int:
         are_there = await asyncio.gather(*(self._send(port, name) for port in self._others.cluster.schedulers))

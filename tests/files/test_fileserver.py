@@ -10,7 +10,7 @@ import socket
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
-from http.client import HTTPConnection
+from http.client import HTTPConnection, IncompleteRead
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -25,7 +25,7 @@ from taskd.files.archive import Member
 from taskd.files.keys import task_key
 from taskd.files.staging import FileTransfer
 from taskd.files.upload import DeliveryProgress, ResultUpload
-from taskd.fileserver import blob_store, main, replication, schedulers
+from taskd.fileserver import blob_store, download, main, replication, schedulers
 from taskd.fileserver.blob_store import Sender
 from taskd.fileserver.eviction import StoreEvictor
 from taskd.fileserver.streams import SplicedEnd
@@ -137,7 +137,7 @@ def test_a_download_fails_when_its_scheduler_is_gone_and_not_after_a_minute_of_s
     with (head.files / NAME).open("wb") as file:
         file.truncate(1_000_000_000)
     with ThreadPoolExecutor(1) as pool:
-        download = pool.submit(hand.ask, "GET", NAME)
+        fetch = pool.submit(hand.ask, "GET", NAME, Range="bytes=0-0")
         (arriving,) = eventually(lambda: list(hand.files.glob("*.new")))
         head.freeze()
         sizes = [-1]
@@ -148,8 +148,43 @@ def test_a_download_fails_when_its_scheduler_is_gone_and_not_after_a_minute_of_s
 
         eventually(has_stalled)
         hand.tell(None)
-        status, answer = download.result()
+        status, answer = fetch.result()
     assert (status, b"no files can be sent to or from n1" in answer) == (503, True), answer
+
+
+@pytest.mark.parametrize("fault", ["none", "the leader's copy is damaged", "the leader dies"])
+def test_a_client_receives_a_large_archive_while_it_arrives_and_its_end_only_if_it_is_intact(
+    make: Make, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, fault: str
+) -> None:
+    read_stored = download.read_stored
+    gate = tmp_path / "gate"
+
+    def read_the_rest_later(descriptor: int, name: str, start: int, size: int) -> bytes:
+        eventually(lambda: start == 0 or gate.exists())
+        return read_stored(descriptor, name, start, size)
+
+    monkeypatch.setattr(download, "read_stored", read_the_rest_later)
+    monkeypatch.setattr(download, "FOLLOWED_BYTES_MIN", len(CONTENT))
+    head, standby, hand = cluster(make, 2, 1)
+    assert head.ask("PUT", NAME, CONTENT) == (200, b'{"copies": 2}')
+    if fault == "the leader's copy is damaged":
+        (head.files / NAME).write_bytes(CONTENT[:-9] + b"!" * 9)
+    with closing(HTTPConnection("files")) as connection:
+        connection.sock = socket.socket(socket.AF_UNIX)
+        connection.sock.connect(hand.socket)
+        connection.request("GET", f"/v1/files/{NAME}")
+        with connection.getresponse() as answer:
+            assert answer.read(10) == CONTENT[:10]
+            if fault == "the leader dies":
+                head.stop()
+            gate.touch()
+            if fault == "none":
+                assert answer.read() == CONTENT[10:]
+            else:
+                with pytest.raises((IncompleteRead, ConnectionError)):
+                    answer.read()
+    standby.stop()
+    assert hand.ask("GET", NAME) == (200, CONTENT)
 
 
 def begin_upload(node: Node, number: int, size: int, user: str) -> socket.socket:
