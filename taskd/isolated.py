@@ -2,6 +2,9 @@
 
 The system's service starts this way. Python then reads no `.pth` files, with which an editable installation adds a
 directory of its author. With -S it also ignores the virtual environment, so this script finds that as `site` does.
+
+The command `taskd` cannot be isolated: pip rewrites that script, and Python reads `.pth` files before its first line.
+So the installer and `doctor` also check where these files lead (install/linked_code.py).
 """
 
 import re

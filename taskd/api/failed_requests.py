@@ -1,6 +1,9 @@
 """Notices that a process keeps failing requests, whatever the reason is.
 
-See docs/decisions/0110-failed-requests-are-a-problem.md.
+Each other check knows one cause; this one also covers the causes that nobody has thought of. So a known cause, such as
+a full disk, can be listed twice. Each kind of request has its own count, because the dashboard's reads would succeed
+between the submissions that fail. An error counts unless it blames somebody else: a false alarm is noticed, and a
+missing alarm is not.
 """
 
 from __future__ import annotations

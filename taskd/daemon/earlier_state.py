@@ -2,6 +2,9 @@
 
 A user's state is in ~/.local/state/taskd/HOSTNAME. It is left behind when the machine gets another name. The daemon
 never moves it: with a shared home directory it may be another machine's.
+
+The machine id cannot settle that, and cannot name the directory either: cloned machines share their id, and containers
+have none.
 """
 
 from __future__ import annotations

@@ -2,7 +2,11 @@
 
 A file in the scheduler's directory names one commit that the database has had. A database never forgets which commits
 it has, and passes them on to standbys, backups and a shared database. So the content is lost for as long as that commit
-is missing. See docs/decisions/0086-lost-state-is-a-problem.md.
+is missing.
+
+The scheduler starts anyway, because it can copy everything from another scheduler. The problem has no time limit: a
+nightly schedule may be missing for weeks before somebody looks. Two losses are not noticed: an older copy of the same
+database, and the loss of the whole directory.
 """
 
 from __future__ import annotations

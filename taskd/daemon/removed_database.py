@@ -1,7 +1,10 @@
 """Notices that a scheduler's database was removed while the scheduler runs.
 
-The open files would still take commits, but they are no longer a copy: they vanish with the process. See
-docs/decisions/0111-what-changes-beside-a-daemon.md.
+The open files would still take commits, but they are no longer a copy: they vanish with the process.
+
+If another scheduler has the tasks, this one exits, and copies them at its next start (lost_state.py). So replication
+needs no state for a standby that answers but is not a copy. The only scheduler keeps running, because a backup can
+still be made from its open files.
 """
 
 from __future__ import annotations

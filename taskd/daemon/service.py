@@ -167,7 +167,11 @@ class DaemonService:
         return view.with_problems(self.problems.current())
 
     def moved_ports(self) -> tuple[MovedPort, ...]:
-        """The ports that this scheduler has taken because the usual ones were in use."""
+        """The ports that this scheduler has taken because the usual ones were in use.
+
+        This is a note and not a problem, because two schedulers on one machine work well. A port that does harm causes
+        a problem of its own.
+        """
         listeners = (self._shell.mesh, self._files.process)
         return tuple(MovedPort(self._node.info.name, it.taken_port, it.port) for it in listeners if it.taken_port)
 

@@ -1,4 +1,7 @@
-"""Compares the settings that a daemon uses with those that it would read now."""
+"""Compares the settings that a daemon uses with those that it would read now.
+
+A difference is listed, and not applied: the file may be half edited, and a reload also replaces the handlers.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 In an archive of results, names start at the directory in which the command has started. A project's command may also
 return files from above that directory. A tar file should not contain `..`, so PARENT stands for it.
+
+A link is returned as the content behind it, because a real link among the user's files could redirect later results.
 """
 
 from __future__ import annotations

@@ -49,7 +49,8 @@ Role = Literal["scheduler", "worker"]
 CHUNK_BYTES_MAX = 1 << 20  # Size of one part of a relayed body: small enough that heartbeats fit between two parts.
 SCHEDULER_HINTS_MAX = 32
 # Attempts on one worker, running or waiting, and in each list of its messages. An event loop handles this many in less
-# than 50 ms.
+# than 50 ms. The list in Register must be complete, because a missing attempt counts as lost. With this bound it fits
+# into one message, so the leader need not remember unfinished lists.
 ATTEMPTS_MAX = 2000
 HANDLERS_MAX = 4096  # Handlers in the offer of one worker.
 GPU_OWNERS_MAX = 8

@@ -6,6 +6,9 @@ Nothing that such a process does may block the worker, or take its descriptors:
   down the receiving direction before the process starts.
 - A process that splices into a pipe holds the lock of that pipe while it sleeps, which blocks every reader. So the
   process writes to a pipe of its shim, and only the shim writes to the worker's pipe: see `StartProcess.piped`.
+
+Handlers still share their output files and one page of memory with the worker. That makes short calls fast, and their
+code is the operator's.
 """
 
 from __future__ import annotations

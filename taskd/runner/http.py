@@ -178,7 +178,10 @@ class HttpRunner:
 
     def terminate(self, key: AttemptKey) -> None:
         """Keep waiting for the answer. HTTP cannot ask a service to stop, and most services continue when the
-        connection closes. So the call keeps its slot and its limits during the grace period."""
+        connection closes. So the call keeps its slot and its limits during the grace period.
+
+        The wait has a bound, because a service that hangs would otherwise hold its slots for ever.
+        """
         if (running := self._running.get(key)) is not None:
             running.is_in_grace = True
 

@@ -1,6 +1,10 @@
-"""Keeps the state of one cluster from being used under the name of another (decision 0128).
+"""Keeps the state of one cluster from being used under the name of another.
 
 The directory of each role has a file with the name, so the name follows a directory that is moved or copied.
+
+Without this check, a standby that is started once with `--cluster test` would lead with the real tasks, and later merge
+the test's changes into the real cluster. A directory for each name would be no better: after a typing error, a
+scheduler would start empty. The state is not tied to the key, because a lost key must be replaceable.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Names the largest home of the pool users when their disk is short. Only root can measure or empty these homes."""
+"""Names the largest home of the pool users when their disk is short. Only root can measure or empty these homes.
+
+A person decides what to delete, because a home may hold a model that took a day to download.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Looks up users and groups for an event loop. The answers may come from a server, such as LDAP, that hangs."""
+"""Looks up users and groups for an event loop. The answers may come from a server, such as LDAP, that hangs.
+
+An old answer is then used whatever its age. Access rarely depends on it: the kernel reports the groups of a caller.
+"""
 
 from __future__ import annotations
 

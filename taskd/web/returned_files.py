@@ -1,4 +1,7 @@
-"""The files that a task has returned or left, one by one. They come as an archive, which is downloaded for that."""
+"""The files that a task has returned or left, one by one. They come as an archive, which is downloaded for that.
+
+The dashboard's process unpacks the archive, so that the daemon never parses what a task has written.
+"""
 
 from __future__ import annotations
 

@@ -102,6 +102,7 @@ def with_retry_options(spec: TaskSpec, retry: RetryRequest) -> TaskSpec:
         spec = replace(spec, timeout_s=_timeout_s(retry.timeout, _NO_DEFAULTS))
     if retry.constraints:
         added = _constraints(retry.constraints)
+        # A new constraint replaces those about its label: no machine meets both node=a and node=b.
         keys = {parse(text).key for text in added}
         implied = {*_INTERACTIVE_CONSTRAINTS, SOFTWARE_LABEL + spec.software}
         implied.update(constraints_of(spec.files) if spec.files is not None else ())

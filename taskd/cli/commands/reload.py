@@ -29,6 +29,7 @@ def reload(session: Session) -> None:
     errors = [error for answer in answers_by_daemon for error in answer["errors"]]
     keys = dict.fromkeys(key for answer in answers_by_daemon for key in answer.get("needs_restart", ()))
     if keys:
+        # Only a warning: an error would stop each deployment of handlers, and each rotation of the key.
         warn(clean(f"these changed settings need a restart: {', '.join(keys)}"))
     if errors:
         raise click.ClickException("\n".join(map(clean, dict.fromkeys(errors))))

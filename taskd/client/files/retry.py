@@ -1,6 +1,9 @@
 """Retries tasks with the present state of the files that this user has sent with them.
 
 This module blocks, so AsyncClient calls it in a thread.
+
+A retry takes two requests. The first asks which tasks would be repeated, because only the daemon knows the earlier
+retries and the dependencies. The second brings new archives for the tasks that have a record here (records.py).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""When a task may wait at a busy worker, and when it is taken back (decisions 0010 and 0130).
+"""When a task may wait at a busy worker, and when it is taken back (decision 0010).
 
 Short tasks are sent ahead, so that no slot is idle while a result travels. `load_max` in worker_registry.py says how
 many. A worker starts its tasks in the order of their arrival, and "short" is only a guess. Two rules keep that from

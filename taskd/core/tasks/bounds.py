@@ -2,6 +2,9 @@
 
 A row is replicated in one message, and a report travels in one message. Stored data that no message can carry would
 stop replication, or a worker, for ever. tests/core/test_bounds.py adds these bounds up and compares them with a frame.
+
+The worker bounds a report before it writes its journal, so no runner can forget that. The leader does so again, because
+it does not trust a worker key. Splitting a row into several messages would not help: it is also read and written whole.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ TASKD_INPUTS with the results of the task's dependencies.
 The results are streamed to the disk, so that no process holds them in memory. Attempts with the same owner and the
 same dependencies share a file, so a worker fetches only one for all entries of an array. Only the worker can enter the
 directory of these files. Shims and handler processes get them as descriptors, because `ps` shows paths to all users.
+
+A shim copies the file into the attempt's directory, where it works in containers, and after a restart of the worker.
 """
 
 from __future__ import annotations
