@@ -27,7 +27,7 @@ PYTEST_IN_PARALLEL = $(BIN)/pytest -n $(TESTS_AT_ONCE) --dist loadfile --no-load
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help executables check test format docs demo sim venv clean test-all test-sample test-slow test-postgres test-faults test-applications test-web test-guest test-deploy test-pythons test-container test-windows test-others test-workflows test-trainings fuzz bench soak binary deb release picture web-pictures web-libs
+.PHONY: help executables check test format docs demo sim venv clean test-all coverage test-sample test-slow test-postgres test-faults test-applications test-web test-guest test-deploy test-pythons test-container test-windows test-others test-workflows test-trainings fuzz bench soak binary deb release picture web-pictures web-libs
 
 # What a benchmark or a soak test needs beyond the tools for developing.
 NEEDS_celery := $(VENV)/.applications
@@ -110,6 +110,9 @@ test-sample: executables | $(VENV)/.browses $(WEB)/node_modules ## A fixed sampl
 
 test-all: ## Every suite in turn, also after a failure, and a table at the end; several hours. SUITES="…" chooses some
 	@$(PYTHON) tests/suites.py $(SUITES)
+
+coverage: $(VENV)/.develops ## Run test-all, and list the lines that no process has run (needs Python 3.13)
+	$(BIN)/python -m tests.line_coverage $(PYTHON) tests/suites.py $(SUITES)
 
 test-slow: $(VENV)/.develops ## All other tests: real daemons and tasks, attacks, projects, the installed service, all mutants; half an hour
 	$(PYTEST_IN_PARALLEL) -m 'slow and not browser' tests $(ARGS)

@@ -1,0 +1,1 @@
+"""`make coverage`: which lines of taskd the suites run, in all of their processes."""
