@@ -21,7 +21,7 @@ import uvloop
 
 from taskd.config.settings import Config
 from taskd.core import events as ev
-from taskd.core.tasks.spec import Outcome, Report, encode, units
+from taskd.core.tasks.spec import Outcome, Report, encode, to_thousandths
 from taskd.core.worker.outcomes import OutcomeBatch
 from taskd.core.worker.worker import INVENTORY_S
 from taskd.daemon.worker.usage import REFRESH_S
@@ -46,7 +46,7 @@ class Worker:
         self.node = msg.NodeInfo(node_id, f"worker{number}", ("worker",), store_id, os.getpid(), VERSION)
         self.mesh: Mesh | None = None
         self.registered = asyncio.get_running_loop().create_future()
-        self._offer = msg.Offer(slots, {"cpus": units(slots)}, {}, ("command", "http"))
+        self._offer = msg.Offer(slots, {"cpus": to_thousandths(slots)}, {}, ("command", "http"))
         self._slots = slots
         self._task_s = task_s
         self._loop = asyncio.get_running_loop()

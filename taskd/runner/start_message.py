@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from taskd.core.tasks.spec import NOTIFY, TaskSpec
+from taskd.core.tasks.spec import NOTIFY, THOUSANDTHS_PER_UNIT, TaskSpec
 from taskd.files.staging import FileTransfer
 from taskd.runner.base import WorkerContext
 from taskd.runner.supervisor_client import SupervisorClient
@@ -65,5 +65,7 @@ def limits(resources: dict[str, int]) -> ProcessLimits | None:
     if not (memory or cpus or pids):
         return None
     return ProcessLimits(
-        memory // 1000 if memory else None, cpus / 1000 if cpus else None, max(1, pids // 1000) if pids else None
+        memory // THOUSANDTHS_PER_UNIT if memory else None,
+        cpus / THOUSANDTHS_PER_UNIT if cpus else None,
+        max(1, pids // THOUSANDTHS_PER_UNIT) if pids else None,
     )

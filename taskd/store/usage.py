@@ -9,7 +9,7 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
-from taskd.core.tasks.spec import NOTIFY, Attempt, decode_record, decode_report
+from taskd.core.tasks.spec import NOTIFY, THOUSANDTHS_PER_UNIT, Attempt, decode_record, decode_report
 
 SLICE_BYTES = 1 << 20  # Bytes of specs and records in one slice. A single row may be larger.
 
@@ -123,8 +123,8 @@ def _add_reserved(
 ) -> None:
     """Count what the leader reserves for an attempt: see KnownWorker in core/leader/worker_registry.py."""
     resources = reservation.resources
-    cpus = resources.get("cpus", 0) / 1000
-    gpus = resources.get("gpus", 0) / 1000
+    cpus = resources.get("cpus", 0) / THOUSANDTHS_PER_UNIT
+    gpus = resources.get("gpus", 0) / THOUSANDTHS_PER_UNIT
     if reservation.exclusive or not cpus:
         if worker is None:
             worker = ASSUMED_SIZE
@@ -138,7 +138,7 @@ def _add_reserved(
             cpus = worker.cpus_per_slot / worker.concurrency.get(type, 1)
     sums.cpu_reserved_s += cpus * seconds
     sums.gpu_reserved_s += gpus * seconds
-    sums.memory_reserved_byte_s += resources.get("memory", 0) / 1000 * seconds
+    sums.memory_reserved_byte_s += resources.get("memory", 0) / THOUSANDTHS_PER_UNIT * seconds
 
 
 def _add_used(sums: UsageSums, attempt: Attempt, seconds: float) -> None:

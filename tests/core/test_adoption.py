@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.tasks.retry import LOSSES_MAX
-from taskd.core.tasks.spec import Outcome, TaskState, units
+from taskd.core.tasks.spec import Outcome, TaskState, to_thousandths
 from taskd.protocol import messages as msg
 from tests.core.schedulers import cluster
 from tests.support.core_world import World, offer
@@ -35,7 +35,7 @@ def goes_on(world: World, task: bytes) -> bool:
 @pytest.mark.parametrize("outcome", [Outcome.OK, Outcome.TIMEOUT])
 def test_a_command_outlives_any_number_of_cuts_and_keeps_its_gpu(outcome: Outcome) -> None:
     world = World().cluster(offer=offer(gpus=1))
-    task, waiting = world.submit(2, resources={"gpus": units(1)})
+    task, waiting = world.submit(2, resources={"gpus": to_thousandths(1)})
     for _ in range(LOSSES_MAX + 1):
         give_up(world, task)
         come_back(world)

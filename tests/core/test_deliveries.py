@@ -8,7 +8,7 @@ import pytest
 
 from taskd.core import events as ev
 from taskd.core.tasks.arrays import array_id, entry_id
-from taskd.core.tasks.spec import ArraySpec, Condition, FilesSpec, TaskSpec, TaskState, encode, units
+from taskd.core.tasks.spec import ArraySpec, Condition, FilesSpec, TaskSpec, TaskState, encode, to_thousandths
 from taskd.protocol.messages import AttemptProgress, AttemptStarted
 from tests.core.lab import Lab
 
@@ -35,7 +35,7 @@ class FileLab(Lab):
         return [entry_id(array, number) for number in range(1, count + 1)]
 
 
-@pytest.mark.parametrize("options", [{}, {"resources": {"cpus": units(1)}}, {"exclusive": True}])
+@pytest.mark.parametrize("options", [{}, {"resources": {"cpus": to_thousandths(1)}}, {"exclusive": True}])
 def test_a_delivery_frees_its_slot_up_to_the_bound_of_its_owner(options: dict[str, Any]) -> None:
     lab = FileLab(1, slots=1)
     first, second, third, _ = lab.submit(4, files=FETCH, **options)
@@ -61,7 +61,7 @@ def test_limits_and_dependencies_wait_until_the_files_are_stored() -> None:
 
 def test_results_without_room_stop_only_tasks_of_their_owner_that_return_files() -> None:
     lab = FileLab(1, slots=2)
-    first, second = lab.submit(2, owner="ann", files=FETCH, resources={"cpus": units(2)})
+    first, second = lab.submit(2, owner="ann", files=FETCH, resources={"cpus": to_thousandths(2)})
     lab.deliver(first, is_store_full=True)
     others = [*lab.submit(owner="ann"), *lab.submit(owner="bob", files=FETCH)]
     lab.run(5.0)

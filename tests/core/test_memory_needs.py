@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from taskd.core import events as ev
 from taskd.core.tasks.arrays import array_id, entry_id
-from taskd.core.tasks.spec import ArraySpec, Outcome, Report, TaskSpec, TaskState, decode_report, encode, units
+from taskd.core.tasks.spec import ArraySpec, Outcome, Report, TaskSpec, TaskState, decode_report, encode, to_thousandths
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptProgress, AttemptStarted
 from taskd.supervisor.shim_messages import memory_full
 from tests.core.lab import Lab
@@ -158,7 +158,9 @@ def test_two_tasks_that_are_killed_together_were_not_alone() -> None:
     assert (lab.state(first), lab.state(second)) == (TaskState.FAILED, TaskState.RUNNING)
 
 
-@pytest.mark.parametrize("options", [{"on_lost": "fail"}, {"job_number": 1}, {"resources": {"memory": units(GIB)}}])
+@pytest.mark.parametrize(
+    "options", [{"on_lost": "fail"}, {"job_number": 1}, {"resources": {"memory": to_thousandths(GIB)}}]
+)
 def test_some_killed_tasks_fail_at_once(options: dict[str, Any]) -> None:
     lab = MemoryLab(8)
     lab.submit()
@@ -172,7 +174,7 @@ def test_a_reservation_waits_for_a_large_sweep_and_gets_its_turn() -> None:
     lab = MemoryLab(16)
     lab.grow(lab.sweep(20)[0], 7)
     lab.end_round()
-    (bobs,) = lab.submit(owner="bob", resources={"memory": units(12 * GIB)})
+    (bobs,) = lab.submit(owner="bob", resources={"memory": to_thousandths(12 * GIB)})
     assert lab.why(bobs).text == "other tasks need the memory of node11"
     for _ in range(3):
         lab.end(lab.running(11)[0], took_s=5.0)
@@ -194,7 +196,7 @@ def test_a_task_that_runs_alone_can_have_children() -> None:
 def test_a_stream_of_tasks_that_grow_does_not_starve_a_reservation() -> None:
     lab = MemoryLab(16)
     lab.submit(30, owner="ann")
-    (bobs,) = lab.submit(owner="bob", resources={"memory": units(12 * GIB)})
+    (bobs,) = lab.submit(owner="bob", resources={"memory": to_thousandths(12 * GIB)})
     for _ in range(4):
         for task_id in lab.running(11):
             lab.grow(task_id, 3)
@@ -206,7 +208,7 @@ def test_memory_that_was_given_back_is_free_again() -> None:
     lab = MemoryLab(16)
     (notebook,) = lab.submit()
     lab.grow(notebook, 15.5)
-    (reserved,) = lab.submit(resources={"memory": units(GIB)})
+    (reserved,) = lab.submit(resources={"memory": to_thousandths(GIB)})
     lab.grow(notebook, 0.01)
     assert lab.where(reserved) == [11]
 
@@ -233,7 +235,7 @@ def test_a_notebook_does_not_keep_a_task_from_a_machine_of_twice_the_size() -> N
 
 def test_a_task_that_was_killed_at_half_a_machine_does_not_wait_for_a_colleague() -> None:
     lab = MemoryLab(16)
-    lab.submit(owner="bob", resources={"memory": units(3 * GIB)})
+    lab.submit(owner="bob", resources={"memory": to_thousandths(3 * GIB)})
     (task,) = lab.submit()
     lab.kill_at(task, 8)
     assert task in lab.running(11)
@@ -242,7 +244,7 @@ def test_a_task_that_was_killed_at_half_a_machine_does_not_wait_for_a_colleague(
 @pytest.mark.parametrize(("sibling_gib", "starts"), [(4.9, True), (7, True), (4, False)])
 def test_a_killed_entry_needs_no_more_than_one_as_large_that_has_succeeded(sibling_gib: float, starts: bool) -> None:
     lab = MemoryLab(16)
-    lab.submit(owner="bob", resources={"memory": units(7 * GIB)})
+    lab.submit(owner="bob", resources={"memory": to_thousandths(7 * GIB)})
     killed, sibling = lab.sweep(2)
     lab.kill_at(killed, 5)
     assert killed not in lab.running(11)

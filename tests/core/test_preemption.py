@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
-from taskd.core.tasks.spec import FilesSpec, Outcome, TaskState, units
+from taskd.core.tasks.spec import FilesSpec, Outcome, TaskState, to_thousandths
 from taskd.errors import InvalidRequest
 from tests.core.lab import Lab
 from tests.support.core_world import offer
@@ -29,7 +29,7 @@ class GpuLab(Lab):
         self.run(1.0)
 
     def train(self, owner: str, count: int = 1, gpus: int = 1, **options: Any) -> list[bytes]:
-        resources = {"gpus": units(gpus)} if gpus else {}
+        resources = {"gpus": to_thousandths(gpus)} if gpus else {}
         return self.submit(count, **{"owner": owner, "resources": resources, "files": RESUME, **options})
 
     def stopped(self) -> list[bytes]:
@@ -228,7 +228,7 @@ def test_the_only_gpu_stays_with_a_user_who_has_all_of_something_else() -> None:
     lab = GpuLab(1)
     lab.post(WORKER, ev.OfferChanged(offer(8, gpus=1, licence=1)))
     lab.train("ann")
-    lab.submit(owner="ann", resources={"licence": units(1)})
+    lab.submit(owner="ann", resources={"licence": to_thousandths(1)})
     lab.run(610.0)
     lab.train("bob")
     lab.run(70.0)
@@ -237,7 +237,7 @@ def test_the_only_gpu_stays_with_a_user_who_has_all_of_something_else() -> None:
 
 def test_an_exclusive_task_gets_no_machine_that_is_larger_than_user_max() -> None:
     lab = GpuLab(user_max={"gpus": 2})
-    (task,) = lab.submit(exclusive=True, resources={"cpus": units(1)})
+    (task,) = lab.submit(exclusive=True, resources={"cpus": to_thousandths(1)})
     assert "user_max" in lab.why(task).text
     lab.add(12, "worker", offer=offer(8, gpus=2))
     lab.run(1.0)

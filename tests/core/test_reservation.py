@@ -7,13 +7,13 @@ import pytest
 from taskd.core import events as ev
 from taskd.core.leader.reservation import FIRST_SUSPICION_S
 from taskd.core.leader.stalls import IDLE_RESERVATION_S, STALLED_S, find_deadlocks, idle_reservations, stalled_tasks
-from taskd.core.tasks.spec import TaskSpec, TaskState, units
+from taskd.core.tasks.spec import TaskSpec, TaskState, to_thousandths
 from taskd.daemon.status.cluster_problems import _idle_reservations
 from taskd.protocol.messages import Offer
 from tests.core.lab import Lab
 from tests.support.core_world import offer
 
-WHOLE = {"cpus": units(2)}
+WHOLE = {"cpus": to_thousandths(2)}
 
 
 def reserved(lab: Lab) -> int | None:
@@ -39,8 +39,8 @@ def test_a_large_task_starts_when_one_worker_is_empty_and_the_others_stay_full(n
     lab = Lab(0)
     for node_id in (11, 12):
         lab.add(node_id, "worker", offer=offer(2, **{name: 2}))
-    lab.submit(20, resources={name: units(1)})
-    (large,) = lab.submit(resources={name: units(2)}, priority=100)
+    lab.submit(20, resources={name: to_thousandths(1)})
+    (large,) = lab.submit(resources={name: to_thousandths(2)}, priority=100)
     assert (lab.why(large).reason, lab.why(large).text) == ("Reservation", "node11 is being emptied for it")
     end_one(lab, 11)
     for _ in range(3):
@@ -76,9 +76,9 @@ def test_the_reservation_moves_to_a_worker_that_lacks_less() -> None:
 def test_tasks_that_fit_next_to_the_reservation_start() -> None:
     lab = Lab(0)
     lab.add(11, "worker", offer=offer(4, gpus=2))
-    lab.submit(resources={"gpus": units(1)})
-    lab.submit(resources={"gpus": units(2)})
-    (gpu,) = lab.submit(resources={"gpus": units(1)})
+    lab.submit(resources={"gpus": to_thousandths(1)})
+    lab.submit(resources={"gpus": to_thousandths(2)})
+    (gpu,) = lab.submit(resources={"gpus": to_thousandths(1)})
     plain = lab.submit(3)
     assert [lab.where(task) for task in (gpu, *plain)] == [[], [11], [11], []]
 
@@ -142,7 +142,7 @@ def test_a_large_task_waits_for_its_turn_except_on_workers_that_earlier_tasks_ca
     assert reserved(lab) is None
     lab = Lab(1)
     lab.add(12, "worker", offer=offer(2, gpus=2))
-    lab.submit(20, resources={"gpus": units(1)})
+    lab.submit(20, resources={"gpus": to_thousandths(1)})
     lab.submit()
     lab.submit(resources=WHOLE)
     assert reserved(lab) == 11
@@ -185,8 +185,8 @@ def test_a_large_task_that_was_sent_in_advance_is_not_passed_for_ever() -> None:
 def test_a_reservation_that_never_completes_is_found_and_does_not_stop_others() -> None:
     lab = Lab(1)
     lab.add(12, "worker", offer=offer(4, gpus=1))
-    lab.submit(owner="eve", resources={"gpus": units(0.5)})
-    (holder,) = lab.submit(owner="eve", resources={"gpus": units(1), "cpus": units(4)})
+    lab.submit(owner="eve", resources={"gpus": to_thousandths(0.5)})
+    (holder,) = lab.submit(owner="eve", resources={"gpus": to_thousandths(1), "cpus": to_thousandths(4)})
     lab.run(IDLE_RESERVATION_S + 5)
     assert not list(idle_reservations(lab.leader, lab.utc)), "no other task waits"
     lab.submit(20, owner="ann")
@@ -209,9 +209,9 @@ def test_a_small_task_does_not_starve_behind_tasks_that_fill_different_resources
     lab = Lab(0)
     lab.add(11, "worker", offer=offer(4, memory=4))
     for _ in range(5):
-        lab.submit(resources={"cpus": units(3.5), "memory": units(0.1)})
-        lab.submit(resources={"cpus": units(0.1), "memory": units(3.5)})
-    (small,) = lab.submit(resources={"cpus": units(1), "memory": units(1)}, priority=100)
+        lab.submit(resources={"cpus": to_thousandths(3.5), "memory": to_thousandths(0.1)})
+        lab.submit(resources={"cpus": to_thousandths(0.1), "memory": to_thousandths(3.5)})
+    (small,) = lab.submit(resources={"cpus": to_thousandths(1), "memory": to_thousandths(1)}, priority=100)
     end_one(lab, 11)
     end_one(lab, 11)
     assert lab.where(small) == [11]
@@ -250,7 +250,7 @@ def test_a_grandchild_passes_where_its_grandparent_runs() -> None:
     lab.add(12, "worker", offer=offer(1))
     (child,) = lab.submit(parent=parent)
     lab.submit(resources=WHOLE)
-    (grandchild,) = lab.submit(parent=child, resources={"gpus": units(1)})
+    (grandchild,) = lab.submit(parent=child, resources={"gpus": to_thousandths(1)})
     assert (lab.where(child), lab.where(grandchild)) == ([12], [11])
 
 
@@ -361,7 +361,7 @@ def test_a_worker_that_does_not_start_its_task_is_found() -> None:
 def test_a_task_that_waits_because_cpus_have_shrunk_is_not_stalled(cpus: int) -> None:
     lab = Lab(1)
     lab.submit()
-    lab.post(11, ev.OfferChanged(Offer(2, {"cpus": units(cpus)}, {}, ("command",))))
+    lab.post(11, ev.OfferChanged(Offer(2, {"cpus": to_thousandths(cpus)}, {}, ("command",))))
     lab.settle()
     (task,) = lab.submit()
     lab.run(2 * STALLED_S)

@@ -21,7 +21,7 @@ from taskd.core.tasks.spec import (
     TaskState,
     decode_record,
     encode,
-    units,
+    to_thousandths,
 )  # fmt: skip
 from taskd.core.tasks.task import IllegalTransition, Task
 from taskd.protocol.messages import AttemptEnded, AttemptKey, CommitId, Finished, Term
@@ -242,4 +242,4 @@ def test_a_task_without_an_open_attempt_has_no_key_after_the_disk() -> None:
     ("amount", "expected"), [(1, 1000), (0.5, 500), (0.0004, 0), (0.0006, 1), (1 << 40, 1000 << 40)]
 )
 def test_units_are_thousandths(amount: float, expected: int) -> None:
-    assert units(amount) == expected
+    assert to_thousandths(amount) == expected

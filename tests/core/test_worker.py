@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.tasks.spec import Outcome, Report, TaskSpec, decode_report, encode, units
+from taskd.core.tasks.spec import Outcome, Report, TaskSpec, decode_report, encode, to_thousandths
 from taskd.core.worker.outcomes import FINISHED_BYTES_MAX, REPORT_S
 from taskd.core.worker.run_queue import SCANNED_MAX
 from taskd.core.worker.worker import (
@@ -445,7 +445,7 @@ def test_attempts_that_the_supervisor_kept_continue() -> None:
     bench = Bench(offer(2, gpus=1), is_registered=False)
     runs, ended, dead, fresh, with_gpu = bench.keys(5)
     outcome = msg.AttemptEnded(ended, Outcome.OK, 1.0, 2.0)
-    kept = [held(runs, resources={"gpus": units(1)}), held(ended)]
+    kept = [held(runs, resources={"gpus": to_thousandths(1)}), held(ended)]
     bench.worker.on_journal_loaded(ev.JournalLoaded(TERM, [runs, dead], [outcome], held=kept), NOW)
     bench.worker.on_leading(1, msg.Leading(TERM), NOW)
     bench.worker.on_registered(1, msg.Registered(TERM), NOW)
@@ -455,7 +455,7 @@ def test_attempts_that_the_supervisor_kept_continue() -> None:
     assert register.held == (runs,)
     assert of(msg.Started, effects) == [msg.Started((msg.AttemptStarted(runs, NOW),))]
     assert finished(effects) == {ended: Outcome.OK, dead: Outcome.LOST}
-    assert begun(bench.run(with_gpu, resources={"gpus": units(1)})) == []
+    assert begun(bench.run(with_gpu, resources={"gpus": to_thousandths(1)})) == []
     assert begun(bench.run(fresh)) == [fresh]
     effects = bench.progress(ended={runs: Outcome.OK})
     assert finished(effects) == {runs: Outcome.OK}
@@ -481,7 +481,7 @@ def test_a_command_that_is_requeued_at_its_time_limit_runs_again(bench: Bench) -
 
 
 def test_at_a_restart_commands_run_on_and_all_else_goes_back() -> None:
-    bench = Bench(msg.Offer(2, {"cpus": units(2)}, {}, ("command", "http")))
+    bench = Bench(msg.Offer(2, {"cpus": to_thousandths(2)}, {}, ("command", "http")))
     command, call, waiting = bench.keys(3)
     bench.run(command)
     bench.run(call, type="http", grace_s=600.0)
@@ -551,7 +551,7 @@ def test_a_stop_ends_running_attempts_and_gives_back_waiting_ones(bench: Bench) 
 @pytest.mark.parametrize("keeps_tasks", [False, True], ids=["stop", "restart"])
 @pytest.mark.parametrize("type", ["http", "python", "pay"])
 def test_a_stop_lets_calls_finish_within_the_grace_period(type: str, keeps_tasks: bool) -> None:
-    bench = Bench(msg.Offer(3, {"cpus": units(3)}, {}, (type,)))
+    bench = Bench(msg.Offer(3, {"cpus": to_thousandths(3)}, {}, (type,)))
     good, bad, endless, waiting = bench.keys(4)
     bench.run(good, bad, endless, waiting, type=type, grace_s=600.0)
     bench.worker.on_stop_requested(ev.StopRequested(30.0, keeps_tasks), NOW)
@@ -571,7 +571,7 @@ def test_a_stop_lets_calls_finish_within_the_grace_period(type: str, keeps_tasks
 
 
 def test_a_hurried_stop_skips_the_grace_period() -> None:
-    bench = Bench(msg.Offer(2, {"cpus": units(2)}, {}, ("command", "http")))
+    bench = Bench(msg.Offer(2, {"cpus": to_thousandths(2)}, {}, ("command", "http")))
     command, call = bench.keys(2)
     bench.run(command)
     bench.run(call, type="http")

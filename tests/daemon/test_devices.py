@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from taskd.config.settings import WorkerSection
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import TaskSpec, units
+from taskd.core.tasks.spec import TaskSpec, to_thousandths
 from taskd.daemon.worker.devices import UUIDS_VARIABLE, Devices, GpuSet
 from taskd.protocol.messages import AttemptKey, Offer, Term
 from taskd.supervisor.machine_check import MACHINE_ERROR
@@ -17,14 +17,16 @@ def key(number: int) -> AttemptKey:
 
 
 def begin(number: int, kind: str = "command", env: dict[str, str] | None = None, **resources: float) -> Begin:
-    amounts = {name: units(amount) for name, amount in resources.items()}
+    amounts = {name: to_thousandths(amount) for name, amount in resources.items()}
     return Begin(key(number), TaskSpec(kind, resources=amounts, env=env or {}))
 
 
 def cards(uuids: str, withheld: str = "") -> GpuSet:
     """One GPU for each letter of `uuids`. `withheld` has the numbers of some."""
     by_name = {str(number): uuid for number, uuid in enumerate(uuids)}
-    return GpuSet(tuple(by_name), units(len(uuids)), frozenset(withheld), "", ("CUDA_VISIBLE_DEVICES",), by_name)
+    return GpuSet(
+        tuple(by_name), to_thousandths(len(uuids)), frozenset(withheld), "", ("CUDA_VISIBLE_DEVICES",), by_name
+    )
 
 
 def worker(count: int = 0, **settings: object) -> Devices:
@@ -112,14 +114,14 @@ def test_a_task_never_starts_without_its_gpu() -> None:
 
 def test_a_withheld_gpu_is_neither_offered_nor_given_and_never_counts_twice() -> None:
     devices = worker(2)
-    whole = Offer(4, {"gpus": units(2)}, {}, ())
+    whole = Offer(4, {"gpus": to_thousandths(2)}, {}, ())
     assert devices.into(begin(1, gpus=0.5)).spec.env[GPUS] == "0"
     devices.change_gpus(cards("ab", withheld="0"))
     assert devices.applied(whole) == Offer(
-        4, {"gpus": units(1.5)}, {}, (), withheld_gpus=units(0.5), draining_gpus=units(0.5)
+        4, {"gpus": to_thousandths(1.5)}, {}, (), withheld_gpus=to_thousandths(0.5), draining_gpus=to_thousandths(0.5)
     )
     assert devices.into(begin(2, gpus=0.5)).spec.env[GPUS] == "1"
     devices.release(key(1))
-    assert devices.applied(whole).capacity == {"gpus": units(1)}
+    assert devices.applied(whole).capacity == {"gpus": to_thousandths(1)}
     devices.change_gpus(cards("ab"))
     assert devices.applied(whole) == whole

@@ -10,7 +10,7 @@ import pytest
 from taskd.config.settings import WorkerSection
 from taskd.core.effects import Begin
 from taskd.core.tasks.constraints import matches, parse
-from taskd.core.tasks.spec import TaskSpec, units
+from taskd.core.tasks.spec import TaskSpec, to_thousandths
 from taskd.daemon.worker.devices import Devices
 from taskd.daemon.worker.gpu_inventory import GpuInventory, named_gpus
 from taskd.protocol.messages import AttemptKey, Term
@@ -220,7 +220,7 @@ def test_a_task_keeps_its_amd_card_when_another_card_vanishes_and_returns(machin
     def gpus_of_new_task(number: int) -> str:
         devices.change_gpus(machine.inventory.gpu_set())
         key = AttemptKey(number.to_bytes(16), 1, Term(1, 2, 3), 4)
-        begin = Begin(key, TaskSpec("command", resources={"gpus": units(1)}))
+        begin = Begin(key, TaskSpec("command", resources={"gpus": to_thousandths(1)}))
         return devices.into(begin).spec.env["ROCR_VISIBLE_DEVICES"]
 
     devices = Devices(WorkerSection())

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from taskd.core import events as ev
 from taskd.core.leader.explain import explain
-from taskd.core.tasks.spec import ArraySpec, units
+from taskd.core.tasks.spec import ArraySpec, to_thousandths
 from taskd.daemon.status.live_feed import LiveFeed
 from taskd.daemon.status.summary import digest, why_tasks_wait
 from taskd.protocol.messages import GpuUsage, Usage, id_text
@@ -56,7 +56,7 @@ def test_the_digest_groups_the_wait_reasons_of_explain() -> None:
     world = World().cluster(offer=offer(1))
     first, *_ = world.submit(5)
     world.end(first, took_s=10.0)
-    (huge,) = world.submit(resources={"memory": units(512)})
+    (huge,) = world.submit(resources={"memory": to_thousandths(512)})
     world.submit(3, not_before_utc=world.utc + 50)
     found = waits(world)
     assert [(it.count, it.reason, it.never) for it in found] == [

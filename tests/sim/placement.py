@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from taskd.core import events as ev
 from taskd.core.leader.stalls import stalled_tasks
 from taskd.core.tasks.arrays import entry_id
-from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, ArraySpec, Backoff, TaskSpec, TaskState, encode, units
+from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, ArraySpec, Backoff, TaskSpec, TaskState, encode, to_thousandths
 from taskd.core.tasks.work import FAILURES_MAX
 from tests.sim.sweeps import new_array
 from tests.sim.trace_format import short
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from tests.sim.host import Host
     from tests.sim.world import World
 
-MEMORY = units(MEMORY_BYTES)  # Of each worker.
+MEMORY = to_thousandths(MEMORY_BYTES)  # Of each worker.
 SMALL_TASK_S = 1.5  # At most.
 START_S = 20.0  # For a task behind the stream: some small tasks, and a task that is sent in advance and taken back.
 SWEEP_S = 50.0  # Less than the time until a trial entry.
@@ -75,7 +75,7 @@ class Placement:
         earlier = self.world.clients.ids[-5:]
         parent = self.random.choice(earlier) if earlier and self.random.random() < 0.3 else b""
         if len(self.world.clients.ids) % 11 == 7:
-            return replace(spec, resources={"cpus": units(1)}, exclusive=True, parent=parent)
+            return replace(spec, resources={"cpus": to_thousandths(1)}, exclusive=True, parent=parent)
         return replace(spec, resources={"memory": memory} if memory else {}, parent=parent)
 
     def check_no_stall(self, *, are_workers_well: bool) -> None:

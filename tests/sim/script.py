@@ -13,7 +13,7 @@ from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.arrays import entry_id
-from taskd.core.tasks.spec import ArraySpec, Backoff, Condition, FilesSpec, TaskSpec, TaskState, encode, units
+from taskd.core.tasks.spec import ArraySpec, Backoff, Condition, FilesSpec, TaskSpec, TaskState, encode, to_thousandths
 from taskd.protocol import messages as msg
 from tests.sim.host import Host
 from tests.sim.rows import record_of
@@ -104,8 +104,9 @@ def new_tasks(
     spec = TaskSpec(
         type, priority=priority, submitted_s=world.utc_s, argv=("true",), retries=retries,
         backoff=Backoff(initial_s=0.2, max_s=2.0), on_lost=on_lost, retry_of=retry_of,
-        after=tuple(map(Condition, after)), resources={"cpus": units(cpus)} if cpus else {}, timeout_s=timeout_s,
-        grace_s=0.2, origin=origin, files=FilesSpec(fetch=("ckpt",), resume=True) if resumes else None,
+        after=tuple(map(Condition, after)), resources={"cpus": to_thousandths(cpus)} if cpus else {},
+        timeout_s=timeout_s, grace_s=0.2, origin=origin,
+        files=FilesSpec(fetch=("ckpt",), resume=True) if resumes else None,
     )  # fmt: skip
     tasks = []
     for plan in plans:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from taskd.core.tasks.arrays import entry_id
-from taskd.core.tasks.spec import ArraySpec, FilesSpec, TaskSpec, TaskState, units
+from taskd.core.tasks.spec import ArraySpec, FilesSpec, TaskSpec, TaskState, to_thousandths
 from taskd.protocol.messages import AttemptKey, TaskRow
 from tests.sim.deliveries import draw_deliveries
 from tests.sim.rows import key_of, record_of
@@ -87,7 +87,7 @@ class Shortages:
         anns += submit(training, [LONG] * (sum(slots) - len(anns)))
         if not world.placement.run_until(lambda: all(map(world.checker.begun_count, anns)), 3.0):
             return
-        bobs = submit(replace(training, owner="bob", resources={"cpus": units(cpus)}), [LONG] * 2)
+        bobs = submit(replace(training, owner="bob", resources={"cpus": to_thousandths(cpus)}), [LONG] * 2)
         world.placement.run_until(lambda: False, WATCHED_S)
         owners = [owner for key, owner in self.stopped.items() if key.task_id in (*anns, *bobs)]
         if len(set(owners)) > 1:

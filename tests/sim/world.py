@@ -9,7 +9,7 @@ from typing import Any
 from taskd.core import effects as fx
 from taskd.core.leader import arrays as arrays_module
 from taskd.core.settings import SchedulerSettings
-from taskd.core.tasks.spec import units
+from taskd.core.tasks.spec import to_thousandths
 from taskd.core.tasks.worker_refusals import guards
 from taskd.protocol import messages as msg
 from tests.sim.absences import Absences
@@ -89,7 +89,9 @@ class World:
     def add(self, node_id: int, *roles: msg.Role, settings: SchedulerSettings | None = None, slots: int = 2) -> Host:
         """A machine, not started yet."""
         labels = guards(holds_scheduler_key="scheduler" in roles, is_root=False)
-        offer = msg.Offer(slots, {"cpus": units(slots), "memory": MEMORY}, labels, ("command", "http", "notify"))
+        offer = msg.Offer(
+            slots, {"cpus": to_thousandths(slots), "memory": MEMORY}, labels, ("command", "http", "notify")
+        )
         host = Host(self, len(self.hosts), node_id, roles, settings or SchedulerSettings(), offer)
         for other in self.hosts:
             for pair in ((host.index, other.index), (other.index, host.index)):

@@ -20,7 +20,17 @@ from taskd.core.scheduler import Scheduler
 from taskd.core.settings import SchedulerSettings
 from taskd.core.signing import Signer
 from taskd.core.tasks.schedule import ScheduledRun
-from taskd.core.tasks.spec import ArraySpec, Outcome, Record, Report, TaskSpec, TaskState, decode_record, encode, units
+from taskd.core.tasks.spec import (
+    ArraySpec,
+    Outcome,
+    Record,
+    Report,
+    TaskSpec,
+    TaskState,
+    decode_record,
+    encode,
+    to_thousandths,
+)
 from taskd.formats.cron import next_after
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import NodeRow, TaskRow
@@ -34,7 +44,7 @@ def info(node_id: int, *roles: msg.Role, boot: int = 1) -> msg.NodeInfo:
 
 
 def offer(slots: int = 2, **capacity: float) -> msg.Offer:
-    amounts = {"cpus": units(slots)} | {name: units(amount) for name, amount in capacity.items()}
+    amounts = {"cpus": to_thousandths(slots)} | {name: to_thousandths(amount) for name, amount in capacity.items()}
     return msg.Offer(slots, amounts, {}, ("command", "http"))
 
 

@@ -38,12 +38,13 @@ from taskd.core.tasks.spec import (
     RESUME_GRACE_S,
     SECRET_REFERENCE,
     SET_BY_WORKER,
+    THOUSANDTHS_PER_UNIT,
     Backoff,
     HttpCall,
     Notification,
     TaskSpec,
     encode,
-    units,
+    to_thousandths,
 )
 from taskd.errors import InvalidRequest, TaskdError, TooLarge
 from taskd.formats.limits import DURATION_S_MAX
@@ -412,10 +413,10 @@ def _resources(task: Submission) -> dict[str, int]:
                 f"{size} bytes is too little for any program; for megabytes write {size}M", field="memory"
             )
         if size:
-            resources["memory"] = size * 1000
+            resources["memory"] = size * THOUSANDTHS_PER_UNIT
     if task.gpus:
         resources["gpus"] = _amount(task.gpus, "gpus")
-        if task.gpus > 1 and resources["gpus"] % 1000:
+        if task.gpus > 1 and resources["gpus"] % THOUSANDTHS_PER_UNIT:
             raise InvalidRequest("a task gets whole GPUs, or a part of one", field="gpus")
     for name, amount in task.resources.items():
         if name in ("cpus", "memory", "gpus"):
@@ -428,7 +429,7 @@ def _resources(task: Submission) -> dict[str, int]:
 
 
 def _amount(amount: float, field: str) -> int:
-    thousandths = units(amount)
+    thousandths = to_thousandths(amount)
     if not thousandths:
         raise InvalidRequest("the smallest amount is 0.001", field=field)
     return thousandths

@@ -23,7 +23,7 @@ from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.arrays import number_of
 from taskd.core.tasks.constraints import FILES_LABEL, PYTHON_LABEL, Constraint, matches, mixes_size_and_number
 from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
-from taskd.core.tasks.spec import Outcome, TaskState, decode_report
+from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT, Outcome, TaskState, decode_report
 from taskd.core.tasks.task import Task
 from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL, WHY
 from taskd.errors import short_list
@@ -254,7 +254,9 @@ def _with_holders(
         for task in worker.at_work:
             owner = task.spec.owner
             assert task.scheduling_class is not None
-            if owner != wanted.owner and (amount := {**worker.amounts(task.scheduling_class), "slots": 1000}.get(name)):
+            if owner != wanted.owner and (
+                amount := {**worker.amounts(task.scheduling_class), "slots": THOUSANDTHS_PER_UNIT}.get(name)
+            ):
                 held[owner] += amount
                 holding.append(task)
                 held_s[owner] = max(held_s.get(owner, 0.0), now_utc - task.record.attempts[-1].dispatched_utc)
@@ -556,19 +558,23 @@ def _come_first(position: int) -> str:
     return "1 task comes first" if position == 1 else f"{position} tasks come first"
 
 
-def _quantity(name: str, units: int) -> str:
+def _quantity(name: str, thousandths: int) -> str:
     """For example "no GPU", "2 CPUs" or "4.0 GiB of memory"."""
     noun = {"cpus": "CPU", "gpus": "GPU", "slots": "slot"}.get(name)
-    if not units:
+    if not thousandths:
         return f"no {noun or name}"
-    amount = _amount(name, units)
+    amount = _amount(name, thousandths)
     if noun is None:
         return f"{amount} of {name}"
-    return f"{amount} {noun}" if units == 1000 else f"{amount} {noun}s"
+    return f"{amount} {noun}" if thousandths == THOUSANDTHS_PER_UNIT else f"{amount} {noun}s"
 
 
-def _amount(name: str, units: int) -> str:
-    return f"{round(units / 1000 / (1 << 30), 2):,} GiB" if name == "memory" else f"{units / 1000:g}"
+def _amount(name: str, thousandths: int) -> str:
+    return (
+        f"{round(thousandths / THOUSANDTHS_PER_UNIT / (1 << 30), 2):,} GiB"
+        if name == "memory"
+        else f"{thousandths / THOUSANDTHS_PER_UNIT:g}"
+    )
 
 
 def _suggest_type(wanted: str, workers: list[KnownWorker]) -> str:

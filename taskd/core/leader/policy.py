@@ -16,7 +16,7 @@ from msgspec import Struct
 from taskd.core.leader.queue_rates import RateLimits
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
-from taskd.core.tasks.spec import TaskSpec, units
+from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT, TaskSpec, to_thousandths
 from taskd.core.tasks.task import Task
 from taskd.errors import InvalidRequest
 from taskd.protocol.messages import MetadataRow
@@ -60,7 +60,7 @@ class SchedulingPolicy:
 
     def configure(self, settings: SchedulerSettings) -> None:
         self.is_fair = settings.fair_share
-        self.user_max = {name: units(amount) for name, amount in settings.user_max.items()}
+        self.user_max = {name: to_thousandths(amount) for name, amount in settings.user_max.items()}
         self._has_preemption = settings.preemption and settings.fair_share
 
     def load(self, rows: Iterable[MetadataRow], now: float) -> None:
@@ -209,7 +209,7 @@ class SchedulingPolicy:
 
     def user_max_text(self, name: str) -> str:
         """The setting for this resource, in words."""
-        most = self.user_max[name] // 1000
+        most = self.user_max[name] // THOUSANDTHS_PER_UNIT
         exception = ", apart from tasks that can give way (--resume)" if self._has_preemption else ""
         return f"one user may hold at most {most} {name} (user_max){exception}"
 
@@ -217,7 +217,9 @@ class SchedulingPolicy:
         """How much of a resource counts towards `user_max` for such a task."""
         if scheduling_class.is_notify or (scheduling_class.may_give_way and self._has_preemption):
             return 0
-        amount = {"slots": units(1), "cpus": units(1), **dict(scheduling_class.needs)}.get(name, 0)
+        amount = {"slots": THOUSANDTHS_PER_UNIT, "cpus": THOUSANDTHS_PER_UNIT, **dict(scheduling_class.needs)}.get(
+            name, 0
+        )
         if scheduling_class.is_exclusive and name in ("cpus", "gpus"):  # Its worker is not chosen yet.
             return max(amount, min(self.user_max[name], self.totals.get(name, 0)))
         return amount

@@ -16,7 +16,7 @@ from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.core.tasks.class_queue import ClassQueue, rank_of
 from taskd.core.tasks.ready_queue import ReadyQueue
 from taskd.core.tasks.scheduling_class import SchedulingClass
-from taskd.core.tasks.spec import RUNNING
+from taskd.core.tasks.spec import RUNNING, THOUSANDTHS_PER_UNIT
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import AttemptKey, Preempt, id_text
 
@@ -190,7 +190,7 @@ class Preemption:
         """The slots and resources that a task takes on this worker, with the estimate of its memory."""
         amounts = Counter(worker.amounts(_class_of(task)))
         amounts["slots"] = worker.offer.slots if task.needs_whole_machine else 1
-        amounts["memory"] = amounts["memory"] or 1000 * self._rules.memory.need(task, worker)
+        amounts["memory"] = amounts["memory"] or THOUSANDTHS_PER_UNIT * self._rules.memory.need(task, worker)
         return +amounts
 
     def _is_fair(self, task: Task, victims: Sequence[Task]) -> bool:
@@ -200,7 +200,9 @@ class Preemption:
             return False
         giver = victim.spec.owner
         taker = task.spec.owner
-        of_memory = 1000 * self._rules.memory.estimate(task) / (self._policy.totals.get("memory") or inf)
+        of_memory = (
+            THOUSANDTHS_PER_UNIT * self._rules.memory.estimate(task) / (self._policy.totals.get("memory") or inf)
+        )
         taken = max(self._share(taker, plus=[task]), of_memory)
         # Without the first condition, owners with equal shares could take a lesser resource from each other in turns.
         return self._share(giver) > self._share(taker) and taken < 1 and taken <= self._share(giver, without=victims)

@@ -13,7 +13,7 @@ from taskd.core.tasks.constraints import GPU_MEMORY_LABEL, GPU_MODEL_LABEL, matc
 from taskd.core.tasks.deliveries import owners_at_bound
 from taskd.core.tasks.scheduling_class import Needs, SchedulingClass
 from taskd.core.tasks.slots import parts_by_type, slots_for
-from taskd.core.tasks.spec import ASSIGNED, NOTIFY, NOTIFYING_MAX, WHOLE_MACHINE
+from taskd.core.tasks.spec import ASSIGNED, NOTIFY, NOTIFYING_MAX, THOUSANDTHS_PER_UNIT, WHOLE_MACHINE
 from taskd.core.tasks.task import Task
 from taskd.core.tasks.worker_refusals import refused_by
 from taskd.protocol.messages import ATTEMPTS_MAX, NOTHING_OFFERED, AttemptKey, NodeInfo, NodeRow, Offer, Usage
@@ -216,7 +216,7 @@ class KnownWorker:
     @property
     def memory_bytes(self) -> int:
         """The memory that the worker offers to tasks."""
-        return self.offer.capacity.get("memory", 0) // 1000
+        return self.offer.capacity.get("memory", 0) // THOUSANDTHS_PER_UNIT
 
     @property
     def not_begun(self) -> list[Task]:

@@ -1,7 +1,7 @@
 """The plain values that describe a task: the request (TaskSpec), its history (Record), and their enumerations.
 
 Times are UTC seconds since 1970, durations seconds, memory bytes. Resource amounts inside the core are integers in
-thousandths (`units`), so that sums stay exact; memory too, in thousandths of a byte.
+thousandths (`to_thousandths`), so that sums stay exact; memory too, in thousandths of a byte.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from taskd.protocol.messages import (
     id_text,
 )
 
+THOUSANDTHS_PER_UNIT = 1000  # The unit of a resource is one CPU, one GPU, one byte of memory, and so on.
 PARAMS_BYTES_MAX = 1 << 20
 RESULT_BYTES_MAX = 1 << 20
 OUTPUT_TAIL_BYTES = 64 << 10
@@ -437,7 +438,7 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     @property
     def memory_bytes(self) -> int:
         """The memory that the task has reserved; 0 if none."""
-        return self.resources.get("memory", 0) // 1000
+        return self.resources.get("memory", 0) // THOUSANDTHS_PER_UNIT
 
 
 class ErrorInfo(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -641,9 +642,9 @@ def is_lost_with_shared_process(report: bytes) -> bool:
     return error is not None and error.type == SHARED_PROCESS_FAILED
 
 
-def units(amount: float) -> int:
+def to_thousandths(amount: float) -> int:
     """An amount in thousandths, rounded to the nearest."""
-    return round(amount * 1000)
+    return round(amount * THOUSANDTHS_PER_UNIT)
 
 
 def sent_archives(spec: TaskSpec) -> tuple[str, ...]:

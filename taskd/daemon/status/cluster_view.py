@@ -18,7 +18,7 @@ from taskd.core.replication.standby_tracker import StandbyView
 from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.slots import SLOT_PARTS
-from taskd.core.tasks.spec import TaskSpec, TaskState
+from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT, TaskSpec, TaskState
 from taskd.core.tasks.worker_refusals import kinds_of
 from taskd.daemon.handler_registry import find_handler
 from taskd.daemon.shell import Shell, monotonic
@@ -482,8 +482,8 @@ class ClusterViews:
         return Ready(True, "")
 
 
-def _amounts(units: dict[str, int]) -> dict[str, float]:
-    return {name: amount / 1000 for name, amount in units.items()}
+def _amounts(thousandths: dict[str, int]) -> dict[str, float]:
+    return {name: amount / THOUSANDTHS_PER_UNIT for name, amount in thousandths.items()}
 
 
 @lru_cache(SCHEMAS_REMEMBERED)
@@ -503,5 +503,8 @@ def _size_of(worker: KnownWorker) -> WorkerSize:
     capacity = worker.offer.full_capacity
     concurrency = {type: SLOT_PARTS // parts for type, parts in worker.slot_parts.items()}
     return WorkerSize(
-        worker.slot_cpus / 1000, capacity.get("cpus", 0) / 1000, capacity.get("gpus", 0) / 1000, concurrency
+        worker.slot_cpus / THOUSANDTHS_PER_UNIT,
+        capacity.get("cpus", 0) / THOUSANDTHS_PER_UNIT,
+        capacity.get("gpus", 0) / THOUSANDTHS_PER_UNIT,
+        concurrency,
     )

@@ -15,6 +15,7 @@ from prometheus_client.registry import Collector
 from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.scheduler import Scheduler
 from taskd.core.stats import Histogram
+from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.machine_view import gpus_outside, used_amounts
 from taskd.net.mesh import PeerView
@@ -153,10 +154,15 @@ class NodeCollector(Collector):
         labels = ["node", "resource"]
         text = "What a worker offers; memory in bytes."
         capacity = GaugeMetricFamily("taskd_node_resource_capacity", text, labels=labels)
-        yield _each(capacity, (((worker.name, name), amount / 1000) for worker, name, amount in amounts))
+        yield _each(
+            capacity, (((worker.name, name), amount / THOUSANDTHS_PER_UNIT) for worker, name, amount in amounts)
+        )
         text = "What its tasks have asked for; memory in bytes."
         reserved = GaugeMetricFamily("taskd_node_resource_reserved", text, labels=labels)
-        yield _each(reserved, (((worker.name, name), worker.used.get(name, 0) / 1000) for worker, name, _ in amounts))
+        yield _each(
+            reserved,
+            (((worker.name, name), worker.used.get(name, 0) / THOUSANDTHS_PER_UNIT) for worker, name, _ in amounts),
+        )
 
 
 def _worker_state(worker: KnownWorker) -> str:

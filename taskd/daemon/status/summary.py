@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from taskd.core.leader.explain import explain_ready
 from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.scheduler import Scheduler
+from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT
 from taskd.daemon.status.machine_view import gpus_outside, node_owners, used_amounts, used_totals
 from taskd.formats.natural_order import natural_key
 from taskd.protocol.messages import id_text
@@ -19,7 +20,6 @@ from taskd.schema.live import Live, LiveCurves, LiveNode, LiveOwner, LiveWait
 CLASSES_MAX = 50  # The reason for waiting is computed for this many scheduling classes.
 OWNERS_MAX = 100
 AWAY_S = 86_400.0  # Machines that are away are shown for a day.
-UNIT = 1000  # See spec.units.
 # This text reveals no task types or constraints.
 UNFIT = "no worker can run it now: `taskd explain` shows its owner why"
 NOT_READY = {
@@ -71,7 +71,9 @@ def digest(
         ended=rates[0],
         failed=rates[1],
         slots=(running, running + free),
-        reserved={name: (taken[name] / UNIT, total / UNIT) for name, total in totals.items()},
+        reserved={
+            name: (taken[name] / THOUSANDTHS_PER_UNIT, total / THOUSANDTHS_PER_UNIT) for name, total in totals.items()
+        },
         used=used_totals(workers),
         nodes=nodes,
         schedulers=_schedulers(cluster),
@@ -130,7 +132,7 @@ def _owners(scheduler: Scheduler, running: int) -> list[LiveOwner]:
     found = []
     for name in policy.by_owner.keys() | waiting.keys():
         used = policy.by_owner.get(name, Counter[str]())
-        gpus = running_part * used["gpus"] / UNIT
+        gpus = running_part * used["gpus"] / THOUSANDTHS_PER_UNIT
         share = round(running_part * policy.share(name), 3)
         found.append(LiveOwner(name, round(running_part * used["slots"]), share, gpus, waiting[name]))
     return sorted(found, key=lambda owner: (-owner.share, -owner.waiting, owner.owner))[:OWNERS_MAX]

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from taskd.config.settings import WorkerSection
-from taskd.core.tasks.spec import NOTIFY, units
+from taskd.core.tasks.spec import NOTIFY, THOUSANDTHS_PER_UNIT, to_thousandths
 from taskd.protocol.messages import HandlerInfo, Offer
 from taskd.system.memory import bytes_for_tasks
 
@@ -26,9 +26,13 @@ def offer(settings: WorkerSection, handlers: tuple[HandlerInfo, ...], root: Path
     """What the worker offers, apart from GPUs. Tests pass another `root` of the file system."""
     cpus = settings.cpus or usable_cpus(root)
     memory = settings.memory or usable_memory_bytes(root)
-    capacity = {"cpus": units(cpus), "memory": memory * 1000, "pids": units(usable_pids(root))}
+    capacity = {
+        "cpus": to_thousandths(cpus),
+        "memory": memory * THOUSANDTHS_PER_UNIT,
+        "pids": to_thousandths(usable_pids(root)),
+    }
     for name, given in settings.resources.items():
-        capacity[name] = units(len(given) if isinstance(given, tuple) else given)
+        capacity[name] = to_thousandths(len(given) if isinstance(given, tuple) else given)
     labels = default_labels(root) | settings.labels
     types = (*settings.types, "python", NOTIFY) if "command" in settings.types else settings.types
     return Offer(settings.slots or max(1, int(cpus)), capacity, labels, types, handlers)

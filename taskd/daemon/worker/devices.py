@@ -15,11 +15,11 @@ from msgspec.structs import replace
 
 from taskd.config.settings import WorkerSection
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import ErrorInfo, TaskSpec, error_info, units
+from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT, ErrorInfo, TaskSpec, error_info
 from taskd.protocol.messages import AttemptKey, Offer
 from taskd.supervisor.machine_check import MACHINE_ERROR
 
-ONE = units(1)
+WHOLE_DEVICE = THOUSANDTHS_PER_UNIT
 UUIDS_VARIABLE = "TASKD_RESOURCE_GPU_UUIDS"
 NONE = "-1"  # A GPU number that does not exist. It hides all GPUs from a task.
 
@@ -83,7 +83,7 @@ class Devices:
         if not self._gpus.withheld:
             return 0
         taken = self._taken("gpus")
-        return min(self._gpus.amount, sum(max(0, ONE - taken[name]) for name in self._gpus.withheld))
+        return min(self._gpus.amount, sum(max(0, WHOLE_DEVICE - taken[name]) for name in self._gpus.withheld))
 
     def applied(self, offer: Offer) -> Offer:
         """The offer with the GPUs."""
@@ -95,7 +95,7 @@ class Devices:
             capacity={**offer.capacity, "gpus": self._gpus.amount - withheld},
             withheld_gpus=withheld,
             withheld_because=self._gpus.withheld_because,
-            draining_gpus=min(self._gpus.amount, ONE * len(self._gpus.withheld)) - withheld,
+            draining_gpus=min(self._gpus.amount, WHOLE_DEVICE * len(self._gpus.withheld)) - withheld,
         )
 
     def into(self, begin: Begin) -> Begin | ErrorInfo:
@@ -122,7 +122,7 @@ class Devices:
         picked = self.held.get(begin.key, {}).get("gpus")
         if picked is None:
             return None
-        are_enough = len(picked.names) * ONE >= begin.spec.resources["gpus"]
+        are_enough = len(picked.names) * WHOLE_DEVICE >= begin.spec.resources["gpus"]
         have_same_names = ",".join(picked.names) == begin.spec.env[_variable("gpus")]
         if are_enough and have_same_names and self._gpus.withheld.isdisjoint(picked.names):
             return None
@@ -132,7 +132,7 @@ class Devices:
         """An attempt of an earlier daemon is still running. Its GPUs count even if they have not been found yet."""
         for name in ("gpus", *self._other_devices):
             if names := spec.env.get(_variable(name)):
-                share = min(spec.resources.get(name, ONE), ONE)
+                share = min(spec.resources.get(name, WHOLE_DEVICE), WHOLE_DEVICE)
                 picked = Picked(tuple(names.split(",")), share, spec.owner)
                 if name == "gpus" and UUIDS_VARIABLE in spec.env:
                     picked = self._renumbered(replace(picked, uuids=tuple(spec.env[UUIDS_VARIABLE].split(","))))
@@ -153,12 +153,14 @@ class Devices:
         for name, offered in {"gpus": gpus, **self._other_devices}.items():
             if name not in wanted:
                 continue
-            share = min(wanted[name], ONE)
+            share = min(wanted[name], WHOLE_DEVICE)
             used = self._taken(name)
             # Prefer the fullest device that has enough free capacity, otherwise the emptiest. The leader counts only
             # totals, so a task can fit although no single device has enough.
-            best = sorted(offered, key=lambda device: -used[device] if used[device] + share <= ONE else used[device])
-            names = tuple(best[: ceil(wanted[name] / ONE)])
+            best = sorted(
+                offered, key=lambda device: -used[device] if used[device] + share <= WHOLE_DEVICE else used[device]
+            )
+            names = tuple(best[: ceil(wanted[name] / WHOLE_DEVICE)])
             picked[name] = Picked(names, share, owner, self._gpus.uuids_of(names) if name == "gpus" else ())
         if picked:
             self.held[key] = picked

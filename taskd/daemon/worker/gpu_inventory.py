@@ -6,7 +6,7 @@ import re
 from math import ceil
 
 from taskd.core.tasks.constraints import GPU_MEMORY_LABEL, GPU_MODEL_LABEL, MIXED, RANGE_SIGN
-from taskd.core.tasks.spec import units
+from taskd.core.tasks.spec import to_thousandths
 from taskd.daemon.worker.devices import GpuSet
 from taskd.errors import short_list
 from taskd.formats.natural_order import natural_key
@@ -105,7 +105,7 @@ class GpuInventory:
             count = self.setting  # It may be a fraction.
         return GpuSet(
             names=names,
-            amount=units(count),
+            amount=to_thousandths(count),
             withheld=frozenset(name for name in names if name not in usable or name in busy),
             withheld_because=", or ".join(reasons),
             variables=self._variables(),

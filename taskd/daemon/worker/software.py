@@ -22,7 +22,7 @@ from taskd.config.settings import WorkerSection
 from taskd.core.effects import Begin
 from taskd.core.tasks.constraints import SOFTWARE_LABEL
 from taskd.core.tasks.job_numbers import SLURM_JOB
-from taskd.core.tasks.spec import ErrorInfo, TaskSpec, error_info
+from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT, ErrorInfo, TaskSpec, error_info
 from taskd.daemon.logs import log
 from taskd.protocol.messages import Problem
 from taskd.runner.base import base_environment
@@ -150,7 +150,7 @@ class Software:
 
 def _job_environment(spec: TaskSpec, node_name: str) -> dict[str, str]:
     """The variables for the first process of a Slurm job, with its numbers and with the CPUs that it has got."""
-    cpus = max(1, spec.resources.get("cpus", 0) // 1000)
+    cpus = max(1, spec.resources.get("cpus", 0) // THOUSANDTHS_PER_UNIT)
     numbers = {"SLURM_JOB_ID": str(spec.job_number), "SLURM_CPUS_ON_NODE": str(cpus)}
     if spec.entry is not None:
         numbers["SLURM_ARRAY_JOB_ID"] = str(spec.entry.array_job_number)

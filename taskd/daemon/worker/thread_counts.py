@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from taskd.core.effects import Begin
 from taskd.core.tasks.job_numbers import SLURM_JOB
+from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT
 
 OPENMP_VARIABLE = "OMP_NUM_THREADS"
 THREAD_VARIABLES = (
@@ -28,5 +29,5 @@ def with_thread_counts(begin: Begin) -> Begin:
         return begin
     if OPENMP_VARIABLE in spec.env:  # The libraries use this variable only if their own variable is not set.
         return begin
-    count = max(1, spec.resources["cpus"] // 1000)
+    count = max(1, spec.resources["cpus"] // THOUSANDTHS_PER_UNIT)
     return Begin(begin.key, replace(spec, env={**dict.fromkeys(THREAD_VARIABLES, str(count)), **spec.env}))

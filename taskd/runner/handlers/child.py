@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from typing import Protocol
 
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskSpec, decode_report
+from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT, ErrorInfo, Outcome, Report, TaskSpec, decode_report
 from taskd.runner.base import say
 from taskd.runner.handlers.messages import (
     FRAME_FILES_MAX,
@@ -60,7 +60,7 @@ MEMORY_CHECK_S_MAX = 1.0
 
 def memory_limit(spec: TaskSpec) -> int:
     """The bytes that a call may use. 0: no limit."""
-    return spec.resources.get("memory", 0) // 1000
+    return spec.resources.get("memory", 0) // THOUSANDTHS_PER_UNIT
 
 
 class ChildOwner(Protocol):
