@@ -14,9 +14,9 @@ import click
 from taskd.cli.files import MissingFile, check_command, open_input, show_bytes, words_of_task
 from taskd.cli.output import clean, plural, size_text, warn
 from taskd.cli.session import Session
+from taskd.client.files.destination import Destination
 from taskd.client.files.fetch_directory import check_template
 from taskd.client.files.file_sets import FileSet, size_of
-from taskd.client.files.placement import Destination
 from taskd.client.files.task_files import TaskFiles
 from taskd.client.files.task_inputs import TaskInputs
 from taskd.client.project.notes import ProjectNotes

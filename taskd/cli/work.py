@@ -43,8 +43,8 @@ from taskd.formats.urls import without_password
 from taskd.system.running_task import parent_field
 
 if TYPE_CHECKING:
+    from taskd.client.files.destination import Destination
     from taskd.client.files.fetched_files import FetchedFiles
-    from taskd.client.files.placement import Destination
     from taskd.client.files.task_files import TaskFiles
     from taskd.client.project.notes import ProjectNotes
 

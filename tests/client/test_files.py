@@ -13,8 +13,8 @@ from typing import BinaryIO
 import pytest
 
 from taskd.client.answers import Result
+from taskd.client.files.destination import Destination
 from taskd.client.files.fetched_files import FetchedFiles
-from taskd.client.files.placement import Destination
 from taskd.client.files.task_files import TaskFiles
 from taskd.client.transport import Transport
 from taskd.errors import Forbidden, InvalidRequest, ProtocolError

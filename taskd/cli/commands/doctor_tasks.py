@@ -11,8 +11,8 @@ from taskd.cli.commands.doctor_trial import TaskVerdict, open_workers, run_trial
 from taskd.cli.output import plural
 from taskd.cli.session import Session
 from taskd.client.answers import Result
+from taskd.client.files.destination import Destination
 from taskd.client.files.fetched_files import FetchedFiles
-from taskd.client.files.placement import Destination
 from taskd.client.files.task_files import TaskFiles
 from taskd.client.request import Json
 from taskd.errors import TaskdError

@@ -22,8 +22,8 @@ from msgspec.structs import replace
 from taskd.client.answers import Result
 from taskd.client.arrays import short_id
 from taskd.client.errors import ApiError
+from taskd.client.files.destination import Destination, DestinationWriter, IncomingArchive, WhyAside
 from taskd.client.files.fetch_directory import directory_for
-from taskd.client.files.placement import Destination, IncomingArchive, Placement, WhyAside
 from taskd.client.left_files import has_left_files
 from taskd.errors import FilesDeleted, Forbidden, NotFound, TaskdError, short_list
 from taskd.files.archive import decompress
@@ -58,7 +58,7 @@ class FetchedFiles:
         files: Downloads the archives.
         destination: Where the files go.
         is_single: Only one task is fetched, so nothing is held back.
-        task_id: See Placement.
+        task_id: See DestinationWriter.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class FetchedFiles:
         self._not_stored: dict[str, str] = {}  # why returned files are gone, by the short name of the task
         self._files = files
         self._is_single = is_single
-        self._placement = Placement(destination, cache(files.resumes), task_id)
+        self._writer = DestinationWriter(destination, cache(files.resumes), task_id)
         self._claims: dict[str, IncomingArchive] = {}  # by path: the first archive with a file for that place
         self._shared: set[str] = set()  # the places for which several tasks have a file
         self._entry_states: dict[str, str] = {}  # of all entries so far, by id
@@ -100,19 +100,19 @@ class FetchedFiles:
     @property
     def written(self) -> list[str]:
         """The paths that were written, in order."""
-        return list(self._placement.written)
+        return list(self._writer.written)
 
     @property
     def problem(self) -> str:
         """A sentence about a file that is not where the user expects it; empty if there is none."""
         problems = [*self._about_not_stored(), *self.unavailable, *self._about_files_aside(_UNEXPECTED)]
-        return self._placement.refusal or next(iter(problems), "")
+        return self._writer.refusal or next(iter(problems), "")
 
     def sentences(self) -> list[str]:
         """Describe the files that were replaced, written elsewhere or are missing: one sentence for each reason."""
-        replaced = self._placement.replaced
+        replaced = self._writer.replaced
         sentences = [f"replaced {_count(replaced)}: {_listed(replaced)}"] if replaced else []
-        sentences += filter(None, [*self._about_files_aside(list(WhyAside)), self._placement.refusal])
+        sentences += filter(None, [*self._about_files_aside(list(WhyAside)), self._writer.refusal])
         gaps = (f"{count:,} task{'s have' if count > 1 else ' has'} {why}" for why, count in self.gaps.items())
         sentences += (why if count == 1 else f"{count:,} tasks: {why}" for why, count in self.unavailable.items())
         return [*self._about_copies(), *sentences, *self._about_not_stored(), *gaps]
@@ -220,7 +220,7 @@ class FetchedFiles:
         if self._must_wait(archive):
             self._hold(archive, file)
         else:
-            self._placement.write(archive, file, self._apart(archive))
+            self._writer.write(archive, file, self._apart(archive))
 
     def fetch_command(self, task: str) -> str:
         """The command that fetches the same files of this task or sweep into the same directory."""
@@ -257,7 +257,7 @@ class FetchedFiles:
                 self._shared.add(path)
                 rivals[first] = None
         for rival in rivals:
-            self._placement.take_back(rival, self._apart(rival))
+            self._writer.take_back(rival, self._apart(rival))
         could_compare = self._can_compare
         if result.index is not None:
             self._entry_states[result.id] = result.state
@@ -285,7 +285,7 @@ class FetchedFiles:
         """Whether to hold an archive back, because other tasks may still return files with the same names."""
         if self._is_single or _has_own_names(archive.result, self.destination):
             return False
-        if self._placement.sets_all_aside(archive.result):
+        if self._writer.sets_all_aside(archive.result):
             return False
         places = archive.files.keys() - self._apart(archive).keys()
         is_first_entry = archive.result.index is not None and not (self._can_compare or _is_named_after_entry(archive))
@@ -311,7 +311,7 @@ class FetchedFiles:
                 assert self._spool is not None
                 self._spool.seek(self._held.pop(archive))
                 with self._advising(archive.result, archive.directory):
-                    self._placement.write(archive, self._spool, apart)
+                    self._writer.write(archive, self._spool, apart)
 
     @contextmanager
     def _open(self, returned: FilesView, directory: str) -> Iterator[BinaryIO]:
@@ -351,7 +351,7 @@ class FetchedFiles:
 
     def _about_files_aside(self, reasons: Collection[WhyAside]) -> Iterator[str]:
         groups = defaultdict[tuple[WhyAside, str], list[str]](list)
-        for path, file in self._placement.written.items():
+        for path, file in self._writer.written.items():
             if file.why_aside is not None and file.why_aside in reasons:
                 advice = f". To write among your files: {self.fetch_command(file.task)} --force"
                 groups[file.why_aside, "" if file.why_aside in _IN_SPITE_OF_FORCE else advice].append(path)

@@ -15,7 +15,7 @@ from taskd.files.archive import DEPTH_MAX, NAMES_MAX, OURS, Member, leads_out
 if TYPE_CHECKING:
     from taskd.client.files.ignore_rules import IgnoreRules
 
-# The directories that placement.py makes for results. An id needs a letter here, because task-20260101 is the user's.
+# The directories that destination.py makes for results. An id needs a letter, because task-20260101 is the user's.
 _RESULTS = re.compile(r"task-(?![0-9]{8})[0-9a-f]{8}(-[0-9]+)?")
 
 

@@ -28,8 +28,8 @@ from taskd.client.arrays import is_array, short_id
 from taskd.client.errors import ApiError, ConnectionLost, NoDaemon
 from taskd.client.files import records, task_inputs
 from taskd.client.files.archives import Archives
+from taskd.client.files.destination import Destination
 from taskd.client.files.fetched_files import NOT_OWN, FetchedFiles
-from taskd.client.files.placement import Destination
 from taskd.client.files.records import SubmissionRecord, archives_key
 from taskd.client.files.retried_files import RetriedFiles
 from taskd.client.files.transfer import FilesChanged, OnBytes, TransferProgress, UploadBody, two_at_a_time

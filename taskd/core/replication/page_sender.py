@@ -40,11 +40,13 @@ class PageSender:
         If the receiver may have missed a purge, it also gets the ids of all our tasks. All our rows must be durable.
         """
         last_purge = self._outbox.last_purge
-        must_sweep = last_purge is not None and not theirs.covers(last_purge)
+        must_send_ids = last_purge is not None and not theirs.covers(last_purge)
         ours = self._outbox.version_vector
         ids = None if self._outbox.has_unreplicated else self._outbox.recent_changes.beyond(theirs, ours)
         metadata = list(self._outbox.durable_metadata.values())
-        stream = self._streams[receiver] = _Stream(receiver, term, theirs, ours.commit_ids(), metadata, must_sweep, ids)
+        stream = self._streams[receiver] = _Stream(
+            receiver, term, theirs, ours.commit_ids(), metadata, must_send_ids, ids
+        )
         self._go_on(stream)
 
     def stop(self, receiver: int) -> None:
@@ -81,8 +83,8 @@ class PageSender:
             after = stream.after
             version_vector = stream.theirs.commit_ids()
             self._read(stream, lambda call: ReadLacking(call, version_vector, after), self._on_rows)
-        elif stream.must_sweep:
-            after = stream.swept
+        elif stream.must_send_ids:
+            after = stream.ids_sent_up_to
             self._read(stream, lambda call: ReadIds(call, after), self._on_ids)
         else:
             metadata = stream.take_metadata()
@@ -103,10 +105,10 @@ class PageSender:
         self._go_on(stream)
 
     def _on_ids(self, stream: _Stream, event: IdsRead) -> None:
-        after = stream.swept
+        after = stream.ids_sent_up_to
         until = event.ids[-1] if event.after is not None and event.ids else b""
-        stream.swept = until
-        stream.must_sweep = event.after is not None
+        stream.ids_sent_up_to = until
+        stream.must_send_ids = event.after is not None
         self._send(stream, (), present=tuple(event.ids), after=after, until=until)
 
     def _send(
@@ -145,14 +147,14 @@ class _Stream(Struct, eq=False):
     theirs: VersionVector
     ours: tuple[CommitId, ...]
     metadata: list[MetadataRow]  # as of `ours`; the rows that are still to be sent, after all tasks
-    must_sweep: bool
+    must_send_ids: bool
     ids: list[bytes] | None  # tasks still to be read; None: scan the table
     number: int = 0
     is_sent: bool = False  # page `number` was sent and is not yet acknowledged
     given: int = 0  # the number of tasks sent
     rows: list[TaskRow] = []  # rows that were read but not sent yet
     after: bytes | None = b""  # where the table scan continues; None at the end
-    swept: bytes = b""  # the ids up to this id were sent
+    ids_sent_up_to: bytes = b""
 
     def take_rows(self) -> tuple[TaskRow, ...]:
         """The rows of the next page."""

@@ -140,7 +140,7 @@ class WrittenFile(NamedTuple):
     task: str  # the short id that the user can type
 
 
-class Placement:
+class DestinationWriter:
     """Writes archives to one destination. Methods raise OSError and TaskdError.
 
     Args:
