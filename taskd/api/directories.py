@@ -133,7 +133,7 @@ def gone_error(place: AttemptPlace, service: Service) -> DirectoryGone:
         return DirectoryGone(f"the command of the task has not started yet on {worker}")
     if place.attempt.outcome is Outcome.OK:
         return DirectoryGone(f"the task has left no files on {worker}")
-    return DirectoryGone(f"{worker} has no directory of the task")
+    return DirectoryGone(f"{worker} does not have the task's directory")
 
 
 async def states_of(

@@ -90,7 +90,7 @@ async def _of_the_leader(route: Route, request: ApiRequest, service: Service) ->
             raise
     size = len(request.path) + len(urlencode(request.query)) + 1
     if size > TARGET_CHARS_MAX:
-        raise TooLarge(f"path and query take {size} characters; {TARGET_CHARS_MAX} are allowed")
+        raise TooLarge(f"the path and query have {size} characters; {TARGET_CHARS_MAX} are allowed")
     return await service.node.relay(request)
 
 
@@ -148,7 +148,9 @@ def _check(route: Route, request: ApiRequest, *, is_relayed: bool) -> None:
         raise Forbidden(f"{route.path} is only for clients of this node: use its own socket")
     if route.changes and not request.caller.may_change:
         role = "admin" if route.needs_admin else "user"
-        raise Forbidden(f"this token may only read; `taskd token create NAME --role {role}` makes one that may do this")
+        raise Forbidden(
+            f"this token may only read; `taskd token create NAME --role {role}` creates a token that may do this"
+        )
     if route.needs_admin and not request.caller.is_admin:
         raise Forbidden()
     if route.refuses_tasks and request.caller.is_task:

@@ -46,7 +46,7 @@ def parse_own_id(text: str, now_utc: float, field: str) -> bytes:
             f"{text!r} is not a UUID of version 7; leave `id` out, or send an Idempotency-Key instead", field=field
         )
     if _is_of_the_future(task_id, now_utc):
-        problem = "the clock that has made this id is more than an hour ahead of the leader's: set the client's clock"
+        problem = "the clock that generated this id is more than an hour ahead of the leader's: set the client's clock"
         raise InvalidRequest(problem, field=field)
     return task_id
 
@@ -68,7 +68,9 @@ class RequestIds:
         if len(first_id) != 16 or not _is_version_7(first_id):
             raise InvalidRequest("another node relayed this request with an invalid id")
         if _is_of_the_future(first_id, now_utc):
-            raise InvalidRequest("the clock of the node that was asked is more than an hour ahead of the leader's")
+            raise InvalidRequest(
+                "the clock of the node that received the request is more than an hour ahead of the leader's"
+            )
         self._high = first_id[:8]
         self._low = int.from_bytes(first_id[8:]) & _LOW_BITS
 

@@ -23,7 +23,7 @@ _ERROR_TEXTS = {
     404: "Not found",
     408: "The client has sent nothing for a minute",
     409: "The state does not allow this, or the id is ambiguous",
-    413: "More than the limit",
+    413: "The request exceeds a size limit",
     429: "Too many tasks or requests are waiting; try again later",
     500: "Something went wrong inside taskd; the message has a reference to its log",
     503: "Temporarily unavailable: no leader, or a part of the cluster does not answer",
@@ -49,7 +49,7 @@ _ARCHIVE_BODY = {
 _ABOUT = (
     "The HTTP interface of a taskd daemon, on its Unix socket. Any node answers; it relays to the leader what only the "
     "leader can do. Times are UTC seconds since 1970; requests also take ISO 8601 (UTC where no zone is named). "
-    "Durations are seconds or text such as 1h30m, sizes bytes or text such as 2GiB. Who calls is known from the "
+    "Durations are seconds or text such as 1h30m, sizes bytes or text such as 2GiB. The caller is identified by the "
     "socket's peer credentials. A streamed answer that breaks off ends without its closing chunk."
 )
 
@@ -104,7 +104,7 @@ def _operation(route: Route, schema_of: dict[int, dict[str, Any]]) -> dict[str, 
         "tags": [group],
         "responses": {
             "200": {
-                "description": "What was asked for",
+                "description": "Success",
                 "content": {
                     content_type: {"schema": _schema(kinds, schema_of)} for content_type, kinds in route.answers.items()
                 },
@@ -146,7 +146,7 @@ def _parameters(route: Route, group: str) -> list[dict[str, Any]]:
             described |= {"style": "form", "explode": False}
         parameters.append(described)
         if parameter.name == "idempotency_key":
-            text = "The same key names the same tasks for a day: sent again, a submission makes no second ones"
+            text = "The same key names the same tasks for a day: repeating a submission creates no duplicates"
             parameters.append({"name": "Idempotency-Key", "in": "header", "description": text, "schema": schema})
     return parameters
 

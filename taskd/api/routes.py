@@ -135,7 +135,7 @@ ROUTES: tuple[Route, ...] = (
         changes=True,
     ),
     Route(
-        "POST", "/v1/tasks/{id}/retry", retry.retry, "Run a finished task again, with the files that it had",
+        "POST", "/v1/tasks/{id}/retry", retry.retry, "Run a finished task again, with its original files",
         {JSON: (t.RetriedTasks,)}, errors=(404, *_SUBMIT_ERRORS), makes_tasks=True, changes=True,
     ),
     Route(
@@ -192,7 +192,7 @@ ROUTES: tuple[Route, ...] = (
         {JSON: (t.AffectedTasks,)}, body=jt.JobAttempts, errors=(409, 413), changes=True,
     ),
     Route(
-        "GET", "/v1/files", files.file_store, "How much of the file store each owner has", {JSON: (ct.FileStore,)},
+        "GET", "/v1/files", files.file_store, "How much of the file store each owner uses", {JSON: (ct.FileStore,)},
         needs_admin=True,
     ),
     Route(
@@ -203,7 +203,7 @@ ROUTES: tuple[Route, ...] = (
         "GET", "/v1/files/{id}", files.get_files, "An archive from the file store", {TAR: ()},
         by_leader=False, errors=(404, 503, 507),
     ),
-    Route("GET", "/v1/nodes", cluster.nodes, "All nodes, including those that are away", {JSON: (ct.Nodes,)}),
+    Route("GET", "/v1/nodes", cluster.nodes, "All nodes, including those that are offline", {JSON: (ct.Nodes,)}),
     Route("GET", "/v1/nodes/{id}", cluster.node, "One node", {JSON: (ct.NodeView,)}, errors=_TASK_ERRORS),
     Route(
         "POST", "/v1/nodes/{id}/drain", cluster.drain, "Give a node no new tasks; running tasks continue",
@@ -216,18 +216,19 @@ ROUTES: tuple[Route, ...] = (
         changes=True,
     ),
     Route(
-        "POST", "/v1/nodes/{id}/forget", cluster.forget, "Forget a node, or all of a name, if away and without tasks",
+        "POST", "/v1/nodes/{id}/forget", cluster.forget,
+        "Forget a node, or all nodes with this name, if offline and without tasks",
         {JSON: (ct.NodeView,)}, needs_admin=True, errors=_TASK_ERRORS, changes=True,
     ),
     Route(
         "POST", "/v1/node/pause", cluster.pause,
-        "Start no new tasks on the node that is asked, for some hours. For administrators and [worker] pause_group",
+        "Start no new tasks on this node for a few hours. For administrators and [worker] pause_group",
         {JSON: (ct.OwnWorker,)}, body=ct.PauseRequest, body_may_be_empty=True, by_leader=False, errors=(409,),
         changes=True,
     ),
     Route(
         "POST", "/v1/node/reload", cluster.reload,
-        "Read the key, the settings, the certificate and the handlers of the node that is asked again, as SIGHUP does",
+        "Reload the key, the settings, the certificate and the handlers of this node, as SIGHUP does",
         {JSON: (ct.Reloaded,)}, needs_admin=True, by_leader=False, errors=(409,), changes=True,
     ),
     Route(
@@ -269,7 +270,7 @@ ROUTES: tuple[Route, ...] = (
         "DELETE", "/v1/queues/{id}", queues.remove_queue, "Forget the settings of a queue; its tasks stay",
         {JSON: (ct.QueueView,)}, needs_admin=True, errors=(404,), changes=True,
     ),
-    Route("GET", "/v1/limits", queues.limits, "Limits that unfinished tasks name", {JSON: (ct.Limits,)}),
+    Route("GET", "/v1/limits", queues.limits, "Limits used by unfinished tasks", {JSON: (ct.Limits,)}),
     Route(
         "GET", "/v1/usage", usage.usage, "What tasks have reserved and used, for each user, queue or machine",
         {JSON: (UsageReport,)}, (usage.SINCE, usage.UNTIL, usage.BY),
@@ -285,7 +286,7 @@ ROUTES: tuple[Route, ...] = (
         {EVENTS_TYPE: (lt.Live,)}, resumes="events",
     ),
     Route("GET", "/v1/failures", live.failures, "The newest failures, by cause", {JSON: (lt.Failures,)}),
-    Route("GET", "/v1/me", live.me, "Who asks, and what they may do", {JSON: (lt.Me,)}, by_leader=False),
+    Route("GET", "/v1/me", live.me, "The caller's identity and permissions", {JSON: (lt.Me,)}, by_leader=False),
     Route(
         "GET", "/v1/cluster", cluster.cluster, "The cluster: health, leader, and which schedulers have a copy",
         {JSON: (ct.ClusterView,)}, (cluster.OWN,), by_leader=False, by_node_for_nodes=True,
@@ -299,7 +300,7 @@ ROUTES: tuple[Route, ...] = (
         "GET", "/v1/backup", cluster.backup, "A consistent backup of this scheduler, as a tar file",
         {TAR: ()}, by_leader=False, needs_admin=True, gives_all=True, errors=(409, 507),
     ),
-    Route("GET", "/metrics", cluster.metrics, "Figures for Prometheus", {TEXT: ()}, by_leader=False),
+    Route("GET", "/metrics", cluster.metrics, "Metrics for Prometheus", {TEXT: ()}, by_leader=False),
     Route("GET", "/openapi.json", openapi, "This description", {JSON: (dict[str, Any],)}, by_leader=False),
     Route("GET", "/", cluster.root, "Where to look", {JSON: (ct.ApiIndex,)}, by_leader=False),
 )  # fmt: skip

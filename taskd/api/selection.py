@@ -65,7 +65,7 @@ async def find_row(request: ApiRequest, service: Service, text: str = "", field:
     text = text or request.argument
     ids = await _find_each(text, request, service, field)
     if len(ids) > 1:
-        raise InvalidRequest(f"{text} are several tasks; one is expected here", field=field)
+        raise InvalidRequest(f"{text} selects several tasks; one is expected here", field=field)
     rows = await rows_of(ids, service)
     if not rows:
         raise NotFound(f"there is no task {text}", field=field)
@@ -222,7 +222,7 @@ async def _find_by_digits(text: str, request: ApiRequest, service: Service, fiel
     if len(found) > 1:
         # Any user can choose the end of an id, and lists show only the end.
         ids = [id_text(task_id) + (" (yours)" if await _is_own(task_id, request, service) else "") for task_id in found]
-        raise Ambiguous(f"the ids of several tasks end in {text}; give a whole id: {', '.join(ids)}", field=field)
+        raise Ambiguous(f"the ids of several tasks end in {text}; give a full id: {', '.join(ids)}", field=field)
     return found[0]
 
 
@@ -256,7 +256,7 @@ async def find_ids(texts: Sequence[str], request: ApiRequest, service: Service) 
     endings = [place for place, task_id in enumerate(ids) if task_id is None] if None in ids else []
     if len(endings) > ENDINGS_MAX:
         field = f"ids[{endings[ENDINGS_MAX]}]"
-        raise TooLarge(f"at most {ENDINGS_MAX} ids may be given by their end", field=field)
+        raise TooLarge(f"at most {ENDINGS_MAX} ids may be given in short form", field=field)
     for place in reversed(endings):
         ids[place : place + 1] = await _find_each(texts[place], request, service, f"ids[{place}]")
         if len(ids) > IDS_MAX:
@@ -271,7 +271,7 @@ def find_states(words: Iterable[str], field: str) -> tuple[int, ...]:
     for word in words:
         matching = _STATE_WORDS.get(word)
         if matching is None:
-            raise InvalidRequest(f"{word!r} is not a state: {', '.join(_STATE_WORDS)} are", field=field)
+            raise InvalidRequest(f"{word!r} is not a state: choose from {', '.join(_STATE_WORDS)}", field=field)
         states.update(matching)
     return tuple(sorted(states))
 

@@ -427,7 +427,7 @@ async def results_of(changes: list[Change], service: Service, caller: Caller) ->
         row = rows.get(change.id)
         if change.omitted_bytes:
             if row is None:
-                raise NotFound(f"the task {id_text(change.id)} is no longer there")
+                raise NotFound(f"the task {id_text(change.id)} no longer exists")
             change = change_of(row)
         return _result(change, row, is_provisional, caller)
 

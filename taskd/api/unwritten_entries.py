@@ -72,7 +72,7 @@ async def check_cancellable(rows: list[TaskRow], service: Service) -> None:
     for array, _, _ in await _arrays_of(waiting, service):
         if array.state in (TaskState.SCHEDULED, TaskState.WAITING):
             raise Conflict(
-                "single tasks of a sweep can be cancelled only after it has begun. Cancel the whole sweep, and "
+                "individual tasks of a sweep can be cancelled only after it has begun. Cancel the whole sweep, and "
                 f"submit the others again: taskd cancel {id_text(array.id)[-8:]}"
             )
 

@@ -52,19 +52,21 @@ def array_of(
     """The field `array` for these options; empty without them. Raises UsageError."""
     limits = {name: limit for name, limit in limits.items() if limit is not None}
     if each and (numbers or each_line or null):
-        raise click.UsageError("--each does not go with --array and --each-line: for numbers, add --each seed=1-5")
+        raise click.UsageError(
+            "--each cannot be combined with --array or --each-line: for numbers, add --each seed=1-5"
+        )
     if each:
         return {"array": grid_array({**task, **options}, each, is_scheduled=is_scheduled) | limits}
     if null and (each_line is None or "type" in task):
-        raise click.UsageError("--null goes with --each-line, for a command")
+        raise click.UsageError("--null requires --each-line and a command")
     if numbers is None and each_line is None:
         if limits:
-            raise click.UsageError("--at-once and --max-failures go with --each, --array or --each-line")
+            raise click.UsageError("--at-once and --max-failures require --each, --array or --each-line")
         return {}
     if not task:
         raise click.UsageError("--array and --each-line are for one command; a task in a file has a field `array`")
     if numbers and each_line:
-        raise click.UsageError("--array and --each-line do not go together: {#} is the number of a line")
+        raise click.UsageError("--array and --each-line cannot be combined: {#} is the number of a line")
     if numbers and "%" in numbers:
         raise click.UsageError(f"--array {numbers}: write --array {numbers.replace('%', ' --at-once ')}")
     _note_once(_note_on_items(task, options, numbers))
@@ -91,7 +93,7 @@ def _note_on_items(task: Json, options: Json, numbers: str | None) -> str:
     if not (is_used or numbers):
         return "each task gets the same arguments. For its line, write {}, or let the program read $TASKD_ITEM"
     if any(re.search(r'":\s*\{\}|-exec.* \{\}', word) for word in (*command, task.get("shell", ""))):
-        return "taskd replaces each {}, also in JSON and for find. For the braces themselves, write {{}}"
+        return "taskd replaces each {}, even in JSON and for find. For literal braces, write {{}}"
     if numbers and numbers.isdecimal() and numbers not in ("0", "1"):
         return f"this is one task, number {numbers}; for {numbers} tasks: --array 1-{numbers}"
     return ""

@@ -264,7 +264,7 @@ def _missing_arguments(
 def _why_missing(path: str, typed: str, here: str, inputs: TaskInputs | None) -> MissingFile | None:
     if IS_WINDOWS and path.find("\\") > 0:  # A word that begins with a backslash is more likely a regular expression.
         better = os.path.basename(path) if os.path.isabs(path) else path.replace("\\", "/")
-        return MissingFile(path, f"is a path of Windows, but workers run Linux: send the file, and write {better}")
+        return MissingFile(path, f"is a Windows path, but workers run Linux: send the file, and write {better}")
     if inputs is not None and inputs.has(path):
         return None
     if inputs is not None and (name := inputs.arrival_of(here)):
@@ -323,7 +323,10 @@ def _check_line_ends(program: str, arguments: list[str]) -> None:
     is_shell = os.path.basename(program) in ("sh", "bash")
     script = arguments[0] if is_shell and arguments else program
     if (is_shell or "/" in program) and _has_crlf(script):
-        warn(f"the lines of {script} end with CR LF, which Linux takes as part of each line: save it with LF line ends")
+        warn(
+            f"the lines of {script} end with CR LF, which Linux takes as part of each line: "
+            "save it with LF line endings"
+        )
 
 
 def _has_crlf(path: str) -> bool:

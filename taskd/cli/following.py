@@ -147,7 +147,7 @@ class Printer:
 
     def __init__(self, *, is_raw: bool = False, is_kept: bool = True) -> None:
         """`is_kept`: whether the output is that of the task itself, which its worker keeps."""
-        self._advice = ". The task goes on, and `taskd logs` has its output" if is_kept else ""
+        self._advice = ". The task keeps running, and `taskd logs` has its output" if is_kept else ""
         self._in_line: set[str] = set()  # streams in the middle of a line
         self._files = {"stdout": sys.stdout, "stderr": sys.stderr}
         self._filters: dict[str, TerminalFilter] = {}

@@ -42,7 +42,7 @@ SECTIONS: dict[str, dict[str, LazyCommand]] = {
         "schedule": LazyCommand("schedule", "schedule", "Run tasks every night, or at any other times."),
         "fetch": LazyCommand("fetch", "fetch", "Fetch the files that tasks have written."),
         "clean": LazyCommand("clean", "clean_tasks", "Delete the files of your finished tasks."),
-        "slurm": LazyCommand("slurm", "slurm", "Use sbatch, squeue and others of Slurm with taskd."),
+        "slurm": LazyCommand("slurm", "slurm", "Use sbatch, squeue and other Slurm commands with taskd."),
         "forward": LazyCommand("forward", "forward", "Submit tasks from a PostgreSQL database."),
     },
     "Look": {
@@ -59,10 +59,10 @@ SECTIONS: dict[str, dict[str, LazyCommand]] = {
     "The cluster": {
         "start": LazyCommand("start", "start", "Start a daemon: a scheduler, a worker, or both."),
         "reload": LazyCommand("reload", "reload", "Reload the settings and the Python handlers."),
-        "cluster": LazyCommand("cluster", "cluster", "Show who leads and who has a copy."),
+        "cluster": LazyCommand("cluster", "cluster", "Show the leader and its standbys."),
         "node": LazyCommand("node", "node", "List, add, upgrade, drain and remove machines."),
         "queue": LazyCommand("queue", "queue", "List, limit, pause and resume queues."),
-        "pause": LazyCommand("pause", "pause", "Start no new tasks on this machine for some hours."),
+        "pause": LazyCommand("pause", "pause", "Start no new tasks on this machine for a few hours."),
         "resume": LazyCommand("pause", "resume", "End a pause of this machine."),
         "key": LazyCommand("key", "key", "Show or import the cluster key."),
         "token": LazyCommand("token", "token", "Create, list and revoke tokens for HTTPS."),
@@ -119,10 +119,10 @@ INSTEAD = {
     "edit": "add",
     "create": "add",
 }
-_STOP = "press Ctrl-C where `taskd start` runs; the system's service: sudo systemctl stop taskd@worker taskd@scheduler"
+_STOP = "press Ctrl-C where `taskd start` runs; the system service: sudo systemctl stop taskd@worker taskd@scheduler"
 _RELOAD = "to read the settings and the handlers again: taskd reload"
 _RESTART = (
-    "press Ctrl-C where `taskd start` runs, and start it again; the system's service: sudo systemctl restart 'taskd@*'"
+    "press Ctrl-C where `taskd start` runs, and start it again; the system service: sudo systemctl restart 'taskd@*'"
 )
 # Commands that people guess, and what to do instead.
 ADVICE = {
@@ -243,7 +243,7 @@ def _hint(path: str, word: str, commands: Collection[str]) -> str:
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog="""\b
 `taskd COMMAND --help` shows options and examples.
-Exit codes: 2 for a wrong call, 3 if no daemon answers, 1 for other errors.
+Exit codes: 2 for a usage error, 3 if no daemon answers, 1 for other errors.
 `run` and `wait` end with the exit code of the task.""",
 )
 @click.version_option(VERSION, message="taskd %(version)s")

@@ -80,7 +80,7 @@ def _variable(text: str) -> tuple[str, str]:
     if "=" in text:
         return _pair(text)
     if text not in os.environ:
-        raise ValueError(f"there is no variable {text} to take over; write {text}=VALUE")
+        raise ValueError(f"there is no variable {text} to copy; write {text}=VALUE")
     return text, os.environ[text]
 
 
@@ -114,7 +114,7 @@ def _backoff(text: str) -> dict[str, float]:
         elif name in ("factor", "jitter"):
             parts[name] = float(value)
         else:
-            raise ValueError(f"{part!r} is none of initial, factor, max and jitter")
+            raise ValueError(f"{part!r} is not one of initial, factor, max and jitter")
     return parts
 
 

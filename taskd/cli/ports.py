@@ -17,9 +17,9 @@ def forward_port(session: Session, task_id: str, port: int = 0, *, has_terminal:
         address = f"http://127.0.0.1:{local_port}/"
         if port:
             shared = "Its tasks share their ports, so the server of another task may answer"
-            say(f"{address} leads to port {port} of the machine {worker}. {shared}")
+            say(f"{address} forwards to port {port} of the machine {worker}. {shared}")
         else:
-            say(f"{address} leads to the port of the task on {worker}")
+            say(f"{address} forwards to the port of the task on {worker}")
 
     forwarder = PortForwarder(session.transport, task_id, on_listening, say, port)
     forwarder.start()

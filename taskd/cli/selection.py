@@ -71,7 +71,7 @@ def filters(function: Function) -> Function:
     for option in (
         click.option("--in", "array", type=_filter_value, metavar="ID", help="Tasks of this sweep."),
         click.option("--owner", type=_filter_value, metavar="USER", help="Tasks of this user, of `me`, or of `all`."),
-        click.option("--name", type=_filter_value, metavar="TEXT", help="Tasks of this name."),
+        click.option("--name", type=_filter_value, metavar="TEXT", help="Tasks with this name."),
         click.option(
             "--label",
             "labels",
@@ -82,7 +82,7 @@ def filters(function: Function) -> Function:
         ),
         click.option("--type", "types", type=_filter_value, multiple=True, metavar="TYPE", help="Tasks of this type."),
         click.option(
-            "--queue", "queues", type=_filter_value, multiple=True, metavar="QUEUE", help="Tasks of this queue."
+            "--queue", "queues", type=_filter_value, multiple=True, metavar="QUEUE", help="Tasks in this queue."
         ),
         click.option(
             "-s",

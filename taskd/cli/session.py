@@ -130,9 +130,7 @@ def as_answer(document: object, kind: type[Kind]) -> Kind:
     try:
         return msgspec.convert(document, kind)
     except msgspec.ValidationError as error:
-        raise ProtocolError(
-            f"the answer of the daemon cannot be read: {error}", advice="compare the versions"
-        ) from None
+        raise ProtocolError(f"the daemon's answer cannot be read: {error}", advice="compare the versions") from None
 
 
 def daemon_beside(path: str, role: str) -> Session | None:

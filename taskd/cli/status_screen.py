@@ -104,7 +104,7 @@ def _load(live: Live, width: int) -> list[str]:
         counts["running" if state in ("running", "cancelling") else "waiting"] += count
     texts = [f"{counts[word]:,} {word}" for word in ("running", "waiting") if counts[word]]
     if not texts:
-        return ["no task runs or waits"]
+        return ["no tasks are running or waiting"]
     if live.ended >= SPEED_MIN:
         texts.append(f"{live.ended:,.0f} ending per second")
     return [_line([(f"tasks: {', '.join(texts)}", None)], width), *_amounts(live, width)]

@@ -216,7 +216,7 @@ class Waiting:
         for entry in restarted[:ORIGINS_SHOWN_MAX]:
             self._progress.on_origins(entry.id, entry.origins[-1:])
         if len(restarted) > ORIGINS_SHOWN_MAX:
-            warn(f"{len(restarted):,} tasks in all were started again. `taskd show` says from what")
+            warn(f"{len(restarted):,} tasks in all were started again. `taskd show` shows where each started from")
 
     def _read_outcomes(self, sweep: TaskDetail) -> list[Result]:
         """The entries without their results and files, which can be large. Notes whether there were files."""
@@ -268,7 +268,7 @@ class Waiting:
             left = len(self._ids) - len(self.results)
             warn(f"{plural(left, 'task')} of {len(self._ids):,} had not ended in time")
         if any(result.provisional for result in self.results.values()):
-            note("provisional: a scheduler that is away may have another result")
+            note("provisional: a scheduler that is offline may have a different result")
         if self._progress.is_shown:
             self._progress.end()
         if self._with_files and not (self._returned or self._retried):
@@ -284,7 +284,7 @@ class Waiting:
         for advice in self._advice[:FAILURES_SHOWN_MAX]:
             note(advice)
         if self._failures and self._run:
-            click.echo(f"run again what did not succeed: taskd retry --label run={self._run}", err=True)
+            click.echo(f"retry the tasks that did not succeed: taskd retry --label run={self._run}", err=True)
         causes, effects = self._causes_and_effects()
         if effects:
             names = short_list([clean(it.name) or short(it.id) for it in effects], CANCELLED_NAMED_MAX)

@@ -266,7 +266,7 @@ def _warn_of_no_effect(fields: Json, *, is_command: bool) -> None:
     if fields["backoff"] is not None and is_command and not fields["retries"]:
         warn("--backoff has no effect without --retries")
     if fields["name"] == "last":
-        warn("other commands take `last` for your newest task, so they will find this task only by its id")
+        warn("other commands interpret `last` as your newest task, so they will find this task only by its id")
     if fields["at"] and fields["at"] < time.time() - PAST_S_MIN:
         warn("the time of --at has passed, so the task may start at once")
 

@@ -110,7 +110,7 @@ class Result(TaskResult, frozen=True):
         if self.state == "timed_out":
             return TaskTimedOut(f"{who} ran longer than its timeout{because}", self.id, self.reason)
         if self.state == "expired":
-            return TaskExpired(f"{who} had not begun by its deadline{because}", self.id, self.reason)
+            return TaskExpired(f"{who} had not started by its deadline{because}", self.id, self.reason)
         detail = self.error or ErrorView("")
         if detail.type:
             because = f": {detail.type}: {detail.message}" if detail.message else f": {detail.type}"

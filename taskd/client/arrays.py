@@ -67,7 +67,9 @@ def packed(items: Iterable[Item], encode: Callable[[list[Item]], bytes]) -> list
         data = zlib.compress(encode(block))
         size += len(data)
         if len(blocks) * BLOCK_ITEMS + len(block) > ENTRIES_MAX or size > ITEMS_BYTES_MAX:
-            raise ValueError(f"one sweep takes at most {ENTRIES_MAX:,} items, and 8 MiB when compressed: make several")
+            raise ValueError(
+                f"one sweep takes at most {ENTRIES_MAX:,} items, and 8 MiB when compressed: split it into several"
+            )
         blocks.append(binascii.b2a_base64(data, newline=False).decode())
     if not blocks:
         raise ValueError("there are no items")

@@ -267,5 +267,5 @@ class AsyncTransport(AnyTransport):
         if isinstance(error, aiohttp.ServerFingerprintMismatch) and self._remote is not None:
             return self._remote.mismatch()
         if isinstance(error, aiohttp.ClientResponseError):
-            return ProtocolError(f"what listens there does not speak HTTP: {error.message}")
+            return ProtocolError(f"the server at that address does not speak HTTP: {error.message}")
         return ConnectionLost()

@@ -50,12 +50,14 @@ class Grid:
         self.note = next((axis.note for axis in self._axes if axis.note), "")
         self.pattern = next((axis.pattern for axis in self._axes if axis.pattern), "")
         if twice := next((name for name in self.names if self.names.count(name) > 1), ""):
-            raise ValueError(f"the name {twice} is there twice: give all its values at once, as in {twice}=1,2")
+            raise ValueError(f"the name {twice} appears twice: give all its values at once, as in {twice}=1,2")
         if len(self.names) > NAMES_MAX:
             raise ValueError(f"there are {len(self.names)} names, and {NAMES_MAX} are allowed")
         if self.count > ENTRIES_MAX:
             sizes = " x ".join(f"{len(axis.rows):,}" for axis in self._axes)
-            raise ValueError(f"{sizes} = {self.count:,} tasks, and a sweep has at most {ENTRIES_MAX:,}: make several")
+            raise ValueError(
+                f"{sizes} = {self.count:,} tasks, and a sweep has at most {ENTRIES_MAX:,}: split it into several"
+            )
 
     def rows(self) -> Iterator[list[str]]:
         """The values of each entry, in the order of `names`."""
@@ -78,7 +80,7 @@ def check_use(names: Sequence[str], task: Mapping[str, Any]) -> str:
     for word, part in _WITH_PART.findall(text):
         if word in names and word + part not in names and part.removeprefix(".") not in PARTS:
             known = ", ".join(f"{{{word}.{other}}}" for other in PARTS)
-            return f"the command gets {{{word}{part}}} as it is. taskd replaces {{{word}}}, {known}"
+            return f"the command receives {{{word}{part}}} unchanged. taskd replaces {{{word}}}, {known}"
     shell_code = task.get("shell") or _shell_code_in(argv)
     used = {*Placeholders(names).names_in(text), *re.findall(r"(?<![\w-])\w+", shell_code)}
     unused = next((name for name in names if used.isdisjoint((name, variable_of(name)))), "")
@@ -129,7 +131,7 @@ def _values_of(part: ListedValue, directory: str) -> list[str]:
     """The values for one item of a list: a range, the files that match a pattern, or else the text itself."""
     text = part.text
     if len(part.numbers) > ENTRIES_MAX:
-        raise ValueError(f"{text} has more than the {ENTRIES_MAX:,} tasks that a sweep can have: make several")
+        raise ValueError(f"{text} has more than the {ENTRIES_MAX:,} tasks that a sweep can have: split it into several")
     if part.numbers or part.is_quoted:
         return list(map(part.number_text, part.numbers)) or [text]
     exists = os.path.lexists(os.path.join(directory, text))
@@ -166,7 +168,7 @@ def _note_on(name: str, parts: Sequence[ListedValue], values: Sequence[str], dir
         if "*" in text and not os.path.lexists(os.path.join(directory, text)):
             return f"no file matches {text} in {os.path.abspath(directory)}, so {name} gets that text"
         if _OTHER_RANGE.fullmatch(text) and not _MONTH.fullmatch(text):
-            return f"{text} is one value of {name}. A range has rising whole numbers, as in 1-5 or 0-100:10"
+            return f"{text} is one value of {name}. A range needs ascending whole numbers, as in 1-5 or 0-100:10"
     ranges = [part.text for part in parts if part.numbers]
     if ranges and len(counts) < len(values):
         as_text = f"{name}={','.join(as_listed(part.text) for part in parts)}"

@@ -86,7 +86,9 @@ class ResponseReader:
             code = rest[:3]
             is_http = version.startswith("HTTP/1.") and code.isascii() and code.isdigit()
             if not is_http:
-                raise ProtocolError(f"what listens there does not speak HTTP: it began with {status_line[:80]!r}")
+                raise ProtocolError(
+                    f"the server at that address does not speak HTTP: it began with {status_line[:80]!r}"
+                )
             if code == "100":
                 self.has_continue = True
         self.status = int(code)
@@ -99,7 +101,7 @@ class ResponseReader:
             yield from self._read_chunks()
         elif length is not None:
             if not (length.isascii() and length.isdigit()):
-                raise ProtocolError(f"the length of the answer is no number: {length[:80]!r}")
+                raise ProtocolError(f"the length of the answer is not a number: {length[:80]!r}")
             yield from self._take(int(length))
         else:
             self.is_reusable = False

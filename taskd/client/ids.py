@@ -64,5 +64,5 @@ def whole_id(task_id: object) -> str:
     """The text of an id, also of a UUID object. Raises ApiError for anything else, such as "last" or an id's end."""
     text = str(task_id)
     if re.fullmatch(r"[0-9a-fA-F]{8}(-?)(?:[0-9a-fA-F]{4}\1){3}[0-9a-fA-F]{12}", text) is None:
-        raise ApiError(404, "not_found", f"{text!r:.80} is not the whole id of a task; Client.find takes short forms")
+        raise ApiError(404, "not_found", f"{text!r:.80} is not the full id of a task; Client.find takes short forms")
     return text

@@ -100,8 +100,8 @@ def _read(path: Path) -> Mapping[str, str]:
         raise ConfigError(f"{path}: {error}") from None
     for name in ("url", "token"):
         if not isinstance(fields.get(name), str) or not fields[name]:
-            raise ConfigError(f"{path} names no {name}; `taskd token create` writes such a file")
+            raise ConfigError(f"{path} has no {name}; `taskd token create` writes such a file")
     unknown = sorted(set(fields) - _KEYS)
     if unknown or not all(isinstance(value, str) for value in fields.values()):
-        raise ConfigError(f"{path} holds more than url, token and fingerprint, each a text: {', '.join(unknown)}")
+        raise ConfigError(f"{path} may contain only the strings url, token and fingerprint: {', '.join(unknown)}")
     return fields

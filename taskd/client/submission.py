@@ -265,7 +265,7 @@ def one(head: bytes, params: Mapping[str, Any] | list[Mapping[str, Any]] | None 
 def map_head(task: object, options: Mapping[str, Any], calls: int) -> bytes:
     """The common part of tasks that each make `calls` calls of a handler. Raises ValueError."""
     if calls < 1:
-        raise ValueError(f"a chunk has at least one call, not {calls}")
+        raise ValueError(f"a chunk needs at least one call, not {calls}")
     return head(task_type(task), options, **({"many": True} if calls > 1 else {}))
 
 

@@ -135,7 +135,7 @@ def file_path() -> Rule:
         if not isinstance(value, str):
             raise ValueError
         if KEY_MARK in value:
-            raise ValueError("this is a key itself: put it into a file of mode 0600 and name that file")
+            raise ValueError("this is the key itself, not a path: put it in a file with mode 0600 and name that file")
         path = os.path.expanduser(value)
         if value and (not os.path.isabs(path) or "\0" in path or len(os.fsencode(path)) > PATH_BYTES_MAX):
             raise ValueError

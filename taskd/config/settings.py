@@ -43,7 +43,7 @@ _LABEL = rules.printable(255)
 _WORD = rules.text(r"[^\x00]{1,4096}", "text")
 _VARIABLE = rules.text(
     r"(?!LD_|PYTHON|TASKD_|BASH_ENV|ENV$)[A-Za-z_][A-Za-z0-9_]{0,254}\*?",
-    "the name of a variable, or the beginning of names and a *; none of LD_*, PYTHON*, TASKD_*, ENV, BASH_ENV",
+    "the name of a variable, or a prefix followed by *; none of LD_*, PYTHON*, TASKD_*, ENV, BASH_ENV",
 )
 _GROUP = rules.text(r"|[A-Za-z_][A-Za-z0-9_.-]{0,31}", "the name of a group")
 _INHERITED = ("PATH", "HOME", "LANG", "LC_*", "TZ", "USER", "LOGNAME", "SHELL")
@@ -219,7 +219,7 @@ def load(
     if timeout_s < 2 * heartbeat_s:
         sources.disagree(
             {"network.heartbeat_s": heartbeat_s, "network.peer_timeout_s": timeout_s},
-            "the time-out must be at least twice the heartbeat, or one late heartbeat is taken for a lost node",
+            "the timeout must be at least twice the heartbeat, or one late heartbeat is mistaken for a lost node",
         )
     if bool(config.api.certificate) != bool(config.api.certificate_key):
         sources.disagree(

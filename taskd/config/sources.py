@@ -47,7 +47,8 @@ class Sources:
                 if os.geteuid() == 0 and _is_open_to_all(file.fileno()):
                     self._problem(
                         "",
-                        f"{path}: every user can write to it, and root would obey: chmod o-w {shlex.quote(str(path))}",
+                        f"{path}: every user can write to it, and root would use its settings: "
+                        f"chmod o-w {shlex.quote(str(path))}",
                     )
         except FileNotFoundError:
             if must_exist:
@@ -57,10 +58,10 @@ class Sources:
             self._problem("", f"{path}: cannot be read: {error.strerror or error}")
             return
         if len(raw) > FILE_BYTES_MAX:
-            self._problem("", f"{path}: is no configuration: it has more than {FILE_BYTES_MAX} bytes")
+            self._problem("", f"{path}: is not a configuration file: it has more than {FILE_BYTES_MAX} bytes")
             return
         if any(line.count(b".") > LINE_DOTS_MAX for line in raw.splitlines()):
-            self._problem("", f"{path}: is no configuration: a line has more than {LINE_DOTS_MAX} dots")
+            self._problem("", f"{path}: is not a configuration file: a line has more than {LINE_DOTS_MAX} dots")
             return
         try:
             sections = tomllib.loads(raw.decode("utf-8-sig"))

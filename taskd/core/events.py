@@ -217,8 +217,8 @@ class Collided(Event, frozen=True):
         """The error message for the operator of this node."""
         if self.is_copy:
             return (
-                f"a copy of this node's disk runs already, as {self.name} at {self.address}: stop one of the two, or "
-                "give this one an empty state directory"
+                f"a copy of this node's disk is already running, as {self.name} at {self.address}: "
+                "stop one of the two, or give this one an empty state directory"
             )
         return f"node id {node_id} is taken by {self.name} at {self.address}: start with another --node-id"
 

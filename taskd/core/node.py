@@ -122,7 +122,7 @@ class Node:
             if is_settled:
                 break
         else:
-            raise AssertionError("a node does not stop talking to itself")
+            raise AssertionError("a node keeps sending messages to itself")
         if self._is_stopping and self._has_stopped():
             self._is_stopping = False
             done.append(Exit(0, "stopped"))

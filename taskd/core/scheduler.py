@@ -195,7 +195,7 @@ class Scheduler:
         if self.leadership.is_stopping:
             return Stopping()
         if self.lacks_copies:
-            return Unavailable("no standby keeps a copy, and min_replicas asks for one")
+            return Unavailable("no standby keeps a copy, and min_replicas requires one")
         return None
 
     def on_copies_awaited(self, event: ev.CopiesAwaited, now: float) -> None:

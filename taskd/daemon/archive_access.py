@@ -124,7 +124,7 @@ async def _is_intact(store: ArchiveStore, name: str, descriptor: int, on_bytes: 
                 on_bytes(len(part))
             reader.verify()
         except FilesDamaged as error:
-            log("warning", "damaged files of tasks are fetched again", reason=error.message)
+            log("warning", "damaged task files are being fetched again", reason=error.message)
             store.drop_damaged(name, descriptor)
             return False
     return True

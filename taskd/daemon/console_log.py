@@ -30,7 +30,7 @@ NO_KEY = """This machine has no cluster key yet. Continue as soon as it has one:
   taskd key show --role worker    type this on a machine of the cluster
   taskd key import                type this here in a second terminal"""
 CALLS = "running calls ({calls}) have {seconds} s to finish. Press Ctrl-C again to interrupt them; they will run again"
-FILES = "waiting for the files of tasks ({tasks}). Press Ctrl-C again to give them up.\n  {progress}"
+FILES = "waiting for the files of tasks ({tasks}). Press Ctrl-C again to discard them.\n  {progress}"
 
 
 class ConsoleFormatter(logging.Formatter):

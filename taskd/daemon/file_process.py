@@ -121,7 +121,7 @@ class FileProcessMonitor:
         elif self._has_hung or monotonic() < self._hung_again_at + STEADY_S:
             found.append(Problem("files_process", "the process that moves files does not answer", check_disk))
         elif self._crashes.is_flapping(self.node.node_id, monotonic()):
-            found.append(Problem("files_process", "the process that moves files ends again and again", SEE_LOG))
+            found.append(Problem("files_process", "the process that moves files keeps exiting", SEE_LOG))
         elif monotonic() < self._fault_at + FAULT_S:
             found.append(Problem("files_process", f"files cannot be stored or moved: {self._fault}", check_disk))
         return [*found, *self._reported]
@@ -271,7 +271,7 @@ class FileProcessMonitor:
     def _on_hung(self) -> None:
         """Kill the file process, which ends its connections. The next one starts only after it has exited, so that
         processes do not pile up on a disk that hangs."""
-        log("error", "the process that moves files does not answer, and is replaced")
+        log("error", "the process that moves files does not answer, and is being replaced")
         self._has_hung = True
         if monotonic() < self._hung_at + STEADY_S:
             self._hung_again_at = monotonic()

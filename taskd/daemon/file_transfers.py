@@ -90,7 +90,7 @@ class FileTransfers:
                 raise WorkerUnreachable("the worker has not sent the files", advice="see `taskd status`")
             yield reader
         except (OSError, EOFError):
-            raise WorkerUnreachable("the transfer from the worker has broken off") from None
+            raise WorkerUnreachable("the transfer from the worker was interrupted") from None
         finally:
             writer.close()
 

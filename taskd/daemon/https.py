@@ -44,7 +44,7 @@ class _Certificate(NamedTuple):
         """The end of a sentence about this certificate. Empty if it is valid."""
         if now < self.valid_from:
             return f"is not valid before {self.valid_from:{_TIME}}"
-        return f"has expired on {self.expiry:{_TIME}}" if now > self.expiry else ""
+        return f"expired on {self.expiry:{_TIME}}" if now > self.expiry else ""
 
 
 class Https:
@@ -89,7 +89,7 @@ class Https:
         self._listeners = [TlsListener(made, certificate.context, self._server.http) for made in sockets]
         self._server.listeners += self._listeners
         addresses = ",".join(each.address for each in self._listeners)
-        log("info", "the API listens", address=addresses, fingerprint=certificate.fingerprint)
+        log("info", "the API is listening", address=addresses, fingerprint=certificate.fingerprint)
         return True
 
     async def reload(self) -> None:

@@ -178,7 +178,7 @@ class Daemon:
             try:
                 if keys := await self._key_disk.run(self._load_or_make_keys):
                     return keys
-                event, advice = "waiting for the cluster key", "bring it with `taskd key import`"
+                event, advice = "waiting for the cluster key", "import it with `taskd key import`"
             except DiskHangs:
                 event, advice = "waiting for the disk of the cluster key", "check its disk, which does not answer"
             if event != reported:
@@ -202,7 +202,7 @@ class Daemon:
                 return keys
             raise
         self._is_founder = True
-        log("info", "a new cluster key was made", path=str(self._key_path), cluster=made.fingerprint)
+        log("info", "a new cluster key was created", path=str(self._key_path), cluster=made.fingerprint)
         return Keys(made)
 
     def _load_keys(self) -> Keys | None:

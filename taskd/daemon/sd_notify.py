@@ -167,9 +167,9 @@ class HealthCheck:
         """What is stuck, in words; empty if everything works."""
         silence_s = self._silence_s()
         if silence_s > self._silence_s_max:
-            return f"a connected peer was not heard for {silence_s:.0f} s"
+            return f"a connected peer was silent for {silence_s:.0f} s"
         if not await self._is_answered():
-            return f"the own socket {self._socket} does not answer"
+            return f"the daemon's own socket {self._socket} does not answer"
         return ""
 
     async def _is_answered(self) -> bool:

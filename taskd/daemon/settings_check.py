@@ -91,7 +91,7 @@ class SettingsCheck:
         found = []
         if keys := self._used(changes(self._started_with, config)[1]):
             text = f"changed settings need a restart: {', '.join(keys)}"
-            advice = "restart taskd there. For the system's service: sudo systemctl restart 'taskd@*'"
+            advice = "restart taskd there. For the system service: sudo systemctl restart 'taskd@*'"
             found.append(Problem("configuration", text, advice, subject="restart"))
         if keys := self._used(changes(self._applied, config)[0]):
             text = f"changed settings need a reload: {', '.join(keys)}"

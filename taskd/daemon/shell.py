@@ -258,7 +258,7 @@ class Shell:
 
     def _break(self, error: Exception) -> None:
         self._is_broken = True
-        log_bug("a bug ends this process: please report it", error)
+        log_bug("this process is exiting because of a bug: please report it", error)
         self._exit(1, f"a bug: {error!r}")
 
     def _set_timer(self, now: float) -> None:
@@ -390,7 +390,7 @@ class Shell:
                 self._commit_started_at = monotonic()  # The database has answered.
             except StoreUnavailable as error:
                 if not is_away:
-                    log("error", "the database is away; tasks that run continue", reason=error.message)
+                    log("error", "the database is unreachable; running tasks continue", reason=error.message)
                 is_away = True
             await asyncio.sleep(COMMIT_RETRY_S)
         if self.lacks_room:
@@ -407,7 +407,7 @@ class Shell:
             if self.is_stopping:
                 raise StoreError("the database was removed")
             if not is_logged:
-                log("error", "commits wait until the database is back; tasks that run continue")
+                log("error", "commits wait until the database is back; running tasks continue")
             is_logged = True
             await asyncio.sleep(COMMIT_RETRY_S)
 

@@ -137,8 +137,8 @@ async def wait_for_users(config: Config, stop_wanted: asyncio.Event, startup: St
                 await users.group_id(group)
         except (DirectoryHangs, OSError) as error:
             if not is_logged:
-                log("error", "waiting for the directory of users", reason=str(error))
-                startup.waits_for("the directory of users (for example LDAP), which does not answer")
+                log("error", "waiting for the user directory service", reason=str(error))
+                startup.waits_for("the user directory service (for example LDAP), which does not answer")
             is_logged = True
         else:
             return users
@@ -225,7 +225,11 @@ async def start_worker(
     if (damage := journal.damage) is not None:
         log("error", "the journal is damaged", moved_to=damage.moved_to, size_bytes=damage.size_bytes)
     elif journal.is_new and (directory / RUNNING_NAME).exists():  # Each start makes that directory, after the journal.
-        log("error", "the journal is missing or empty: results that no leader had are lost", state_dir=str(directory))
+        log(
+            "error",
+            "the journal is missing or empty: results that had not reached a leader are lost",
+            state_dir=str(directory),
+        )
     work = WorkerRunners(
         directory,
         store_id,
@@ -442,7 +446,7 @@ async def join_cluster(parts: Parts) -> None:
     await mesh.start()
     resources.stack.push_async_callback(mesh.stop, "stopping")
     for moved in parts.service.moved_ports():
-        log("info", "the usual port is in use, so another one is taken", usual=moved.usual, port=moved.port)
+        log("info", "the usual port is in use, so another one was chosen", usual=moved.usual, port=moved.port)
     parts.background.start(addresses.keep())
     if shell.node.scheduler is None:
         sources = ["mDNS", *network.join] if network.mdns else list(network.join)

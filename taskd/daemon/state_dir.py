@@ -102,7 +102,7 @@ class StateDirectory:
             directory.mkdir(mode=0o700, exist_ok=True)
             status = directory.lstat()
             if stat.S_ISLNK(status.st_mode) and status.st_uid not in (0, os.geteuid()):
-                raise ConfigError(f"{directory} is a link that another user has made: put the directory in its place")
+                raise ConfigError(f"{directory} is a link that another user created: put the directory in its place")
             mode = directory.stat().st_mode
             if mode & (stat.S_IWGRP | stat.S_IWOTH):
                 raise ConfigError(
@@ -141,7 +141,7 @@ def identify(state: StateDirectory, wanted_id: int, now_utc: float) -> Identity:
         return identity
     if wanted_id not in (0, identity.node_id):
         raise ConfigError(
-            f"node id {wanted_id} is asked for, but {state.main} belongs to node {identity.node_id}: "
+            f"node id {wanted_id} was requested, but {state.main} belongs to node {identity.node_id}: "
             "leave the id out, or give the new node a directory of its own with --state-dir",
             field="node.id",
         )

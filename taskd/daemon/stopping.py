@@ -38,7 +38,7 @@ async def wait_until_stopped(
     grace_ends_at = time.monotonic() + longest_grace_s
     give_up_at = grace_ends_at + STOP_MARGIN_S
     log_at = 0.0
-    systemctl = NamedPath("a directory in PATH", "systemd cannot be asked")
+    systemctl = NamedPath("a directory in PATH", "systemd cannot be queried")
     while not shell.exited.done():
         now = time.monotonic()
         if now >= give_up_at:

@@ -116,7 +116,7 @@ class DaemonTasks:
         has_copies = await self.need_files(tasks)
         if not has_copies and self._scheduler.settings.min_replicas and not self._scheduler.lacks_copies:
             raise Unavailable(
-                "new tasks are refused: no standby takes a copy of their files, and min_replicas asks for one"
+                "new tasks are refused: no standby takes a copy of their files, and min_replicas requires one"
             )
         receipt = await self._submit(tasks, run, may_use_reserve)
         return receipt if has_copies else Receipt(receipt.known, "local")
@@ -202,7 +202,7 @@ class DaemonTasks:
                 if shell.is_store_away:
                     raise Unavailable(f"{NO_DATABASE}. Submit again when it is back")
                 if self._views.disk_full:
-                    raise DiskFull(f"{self._views.disk_full}. New tasks are accepted again when there is enough")
+                    raise DiskFull(f"{self._views.disk_full}. New tasks are accepted again when there is enough space")
             # The node is asked even if all tasks are known, because recent tasks may not be replicated yet.
             answered = await shell.ask(lambda call: ev.Submitted(call, new, rest, run, list_id, may_use_reserve))
         known.update(answered.value)

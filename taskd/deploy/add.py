@@ -115,11 +115,11 @@ class Addition:
     def _check(self, machine: ManagedMachine, names: Counter[str]) -> None:
         if names[machine.node_name] > 1:
             raise MachineFailed(
-                f"its name {machine.node_name} is also that of this machine, or of another one that you have added. "
+                f"its name {machine.node_name} is already used by this machine, or by another one that you have added. "
                 "Always name a machine in the same way, or rename one with `sudo hostnamectl set-hostname NAME`"
             )
         if "scheduler" in machine.roles and self._key_role(machine) != "scheduler":
-            raise MachineFailed("it has a scheduler. If it may get the scheduler key, add --role scheduler,worker")
+            raise MachineFailed("it has a scheduler. If it may hold the scheduler key, add --role scheduler,worker")
         for role in set(machine.roles) - set(self._roles):
             advice = f"To remove it, type there: taskd service remove --role {role}"
             self._console.warn(f"{machine.label} keeps its {role}. {advice}")

@@ -52,7 +52,7 @@ class ManagedMachine:
                 f'have forged that. If you know that it is true, give it "scope": "{self.scope}" in {inventory_path()}'
             )
         if avoids_sudo and shell.destination and self.scope == "system":
-            raise MachineFailed("--no-sudo is not possible: you log in as root there, or it has the system's service")
+            raise MachineFailed("--no-sudo is not possible: you log in as root there, or it has the system service")
         try:
             self.program = shlex.split(facts.program) or ([] if shell.destination else own_command())
         except ValueError as error:

@@ -28,7 +28,7 @@ def remove_machines(fleet: Fleet, wanted: Sequence[str]) -> None:
     def uninstall(machine: ManagedMachine) -> None:
         worker = connected_node(nodes, names[machine.label], "worker")
         if "worker" in machine.roles:
-            fleet.console.warn(f"{machine.label}: of the output of its tasks, only the last lines will stay")
+            fleet.console.warn(f"{machine.label}: only the last lines of its tasks' output will be kept")
         if worker is not None:
             if worker["running"]:
                 fleet.console.say(f"{machine.label}: waiting for its tasks to end: {worker['running']}")

@@ -24,7 +24,7 @@ def rotate_everywhere(fleet: Fleet, grace_s: float | None) -> None:
     fleet.connect(inventory)
     known = {here.node_name, *(added.name for added in inventory.values())}
     for name in sorted({node["name"] for node in list_nodes(here) if is_connected(node)} - known):
-        fleet.failures[name] = MachineFailed("it was not added from here: bring the key with `taskd key import`")
+        fleet.failures[name] = MachineFailed("it was not added from here: install the key with `taskd key import`")
     if grace_s == 0:
         here.taskd("key", "end-grace")
     # A rotation that is not complete does not replace this one, because a machine may have left with its key since.
@@ -60,7 +60,7 @@ def _spread(fleet: Fleet, inventory: dict[str, AddedMachine]) -> bool:
     if fleet.failures:
         fleet.console.warn(
             f"the old key is still accepted, until {format_instant(keys.until_utc)}. "
-            "Type the command again when all machines are back, or end the old key now with --grace 0"
+            "Type the command again when all machines are back, or revoke the old key now with --grace 0"
         )
         return False
     _end_grace(here)  # This machine is the last, because its file shows whether a rotation is complete.

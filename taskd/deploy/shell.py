@@ -84,7 +84,7 @@ class MachineShell:
         if done.returncode == SSH_FAILED and self.destination:
             raise _unreachable(self.destination, errors)
         if done.returncode != 0:
-            problem = _last_lines(errors) or f"a command has ended with the exit code {done.returncode}"
+            problem = _last_lines(errors) or f"a command ended with exit code {done.returncode}"
             raise MachineFailed(problem, details={"exit_code": done.returncode})
         return done.stdout.decode(errors="replace")
 
@@ -142,13 +142,13 @@ def _write_some(pipe: int, data: memoryview) -> memoryview:
 def _unreachable(destination: str, errors: str) -> Unreachable:
     if "IDENTIFICATION HAS CHANGED" in errors:
         return Unreachable(
-            "its ssh host key is not the one that you know. If the machine was reinstalled, "
+            "its ssh host key differs from the known one. If the machine was reinstalled, "
             f"`ssh {destination}` prints how to forget the old key"
         )
     if "Host key verification failed" in errors:
         return Unreachable(f"its ssh host key is not known yet: log in once with `ssh {destination}`", needs_user=True)
     if "Permission denied" in errors:
-        return Unreachable(f"ssh cannot log in without a password: `ssh-copy-id {destination}` helps", needs_user=True)
+        return Unreachable(f"ssh cannot log in without a password: run `ssh-copy-id {destination}`", needs_user=True)
     return Unreachable(_last_lines(errors) or "the connection has ended")
 
 

@@ -73,7 +73,7 @@ def _check_complete(fleet: Fleet, inventory: dict[str, str], nodes: list[Node]) 
         names = " ".join(sorted(unknown))
         raise ConfigError(
             f"these machines were not added from here, and would be cut off: {names}. Stop taskd on them, or add "
-            f"them with the present version: {shlex.join(fleet.here.program)} node add {names}"
+            f"them with the current version: {shlex.join(fleet.here.program)} node add {names}"
         )
     connected = {node["name"] for node in nodes if is_connected(node)}
     for destination, error in fleet.failures.items():
@@ -111,7 +111,7 @@ def _back_up(fleet: Fleet) -> None:
     try:
         here.taskd("backup", path)
     except MachineFailed as error:
-        raise ConfigError(f"the backup has failed, so nothing was changed: {error.message}") from None
+        raise ConfigError(f"the backup failed, so nothing was changed: {error.message}") from None
     fleet.console.say(f"the backup is in {path}")
 
 
@@ -131,7 +131,7 @@ def _wait_until_back(fleet: Fleet, machines: list[ManagedMachine]) -> None:
 
     def report(machine: ManagedMachine) -> None:
         if not _has_joined(machine, nodes):
-            raise MachineFailed(f"it was restarted, but has not joined again\n{machine.last_log_lines()}".strip())
+            raise MachineFailed(f"it was restarted, but has not rejoined\n{machine.last_log_lines()}".strip())
         fleet.console.say(f"{machine.label} runs taskd {VERSION}")
 
     fleet.each(report, restarted)

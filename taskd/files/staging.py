@@ -138,7 +138,7 @@ class Staging:
     def _unpack_results(self, archive: BinaryIO, top: str) -> None:
         """A name loses its `..`, unless the task has returned both `a` and `../a`."""
         if os.path.lexists(f"{self._directory}/{top}"):
-            raise InvalidRequest(f"{top} was sent, and is also for an earlier task: rename one")
+            raise InvalidRequest(f"{top} was sent, but an earlier task's files need that name: rename one")
         os.mkdir(f"{self._directory}/{top}")
 
         def note_sent(name: str, status: os.stat_result) -> None:

@@ -151,7 +151,7 @@ class ResultUpload:
 
     def _store(self, name: str, size_bytes: int, pack: WriteArchive) -> None:
         """The leader compares the bytes with their name, so they are not hashed again here."""
-        changed = TaskdError("a file changed while it was sent: copy it into the task's directory first")
+        changed = TaskdError("a file changed while it was being sent: copy it into the task's directory first")
 
         def send(request: Sink) -> None:
             sent = _ProgressSink(request, size_bytes, partial(self._report, "sends"))

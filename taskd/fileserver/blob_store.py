@@ -531,7 +531,7 @@ class ArchiveStore:
         size_max = int(self.bytes_max * min(_share_of_all(sender, is_result), user_share) * machine_share)
         if size > size_max:
             raise TooLarge(
-                f"these files have {size >> 20} MiB. {self._setting()}, which allows {size_max >> 20} MiB for them: "
+                f"these files total {size >> 20} MiB. {self._setting()}, which allows {size_max >> 20} MiB for them: "
                 "raise it, or use a shared disk"
             )
 
@@ -666,7 +666,7 @@ class Upload:
         OSError."""
         with self._lock, _explained(self._node_name):
             if self._writer.name != self.path.name:
-                raise Conflict(f"these are not the bytes of {self.path.name}: send the files again")
+                raise Conflict(f"the uploaded bytes do not match {self.path.name}: send the files again")
             self._file.flush()
             os.fsync(self._file)
             os.utime(self.temporary, (self.used_utc, self.used_utc))

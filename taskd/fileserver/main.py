@@ -144,7 +144,7 @@ class FilesConnection(HttpConnection):
         if self._file_process.connections[self.source] > CONNECTIONS_MAX:
             transport.abort()
         elif is_beyond_total:
-            self._file_process.failures.failed(CONNECTIONS, Unavailable("too many connections of workers are open"))
+            self._file_process.failures.failed(CONNECTIONS, Unavailable("too many worker connections are open"))
             transport.abort()
         else:
             self._file_process.failures.succeeded(CONNECTIONS)

@@ -169,7 +169,7 @@ class Copies:
             except Unavailable as error:
                 problem = error
             except Conflict:
-                problem = port.error(f"the files {name} have arrived damaged from {port.name}")
+                problem = port.error(f"the files {name} arrived damaged from {port.name}")
             except TooSlow:
                 problem = port.error(f"{port.name} has stopped sending the files {name}")
         raise problem
@@ -276,7 +276,7 @@ class Copies:
         only_ours = self._wanted(ours) - theirs.keys() - on_their_way - self._copying.keys()
         lacking.update((name, theirs[name]) for name in only_theirs)
         if only_ours:
-            return f"{port.name} lacks {_archives(len(only_ours))}: if that stays so, make room for them there"
+            return f"{port.name} lacks {_archives(len(only_ours))}: if that persists, make room for them there"
         return f"the leader still has to fetch {_archives(len(only_theirs))} from {port.name}" if only_theirs else ""
 
     def _wanted(self, used_by_name: dict[str, float]) -> set[str]:

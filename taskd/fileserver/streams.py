@@ -110,7 +110,7 @@ class StreamRelay:
         outgoing = await self._others.connect(leader)
         if transport.is_closing():
             outgoing.abort()
-            raise ConnectionResetError("the client has left")
+            raise ConnectionResetError("the client has disconnected")
         end = SplicedEnd(transport)
         end.join(SplicedEnd(outgoing))
         outgoing.write(request)

@@ -111,10 +111,10 @@ class BackupFile:
             raise StoreError(f"{self.path} is damaged: {error}") from None
         if size != self.manifest.bytes:
             raise StoreError(
-                f"{self.path} is not whole: {size} of {self.manifest.bytes} bytes of the database are there"
+                f"{self.path} is incomplete: {size} of {self.manifest.bytes} bytes of the database are present"
             )
         if digest.hexdigest() != self.manifest.sha256:
-            raise StoreError(f"{self.path} is damaged: its checksum is another one than when it was made")
+            raise StoreError(f"{self.path} is damaged: its checksum does not match")
 
     def _opened(self) -> tarfile.TarFile:
         if not self._file.seekable():
@@ -123,17 +123,17 @@ class BackupFile:
             return tarfile.open(fileobj=self._file, mode="r:")
         except tarfile.TarError as error:
             advice = "if you have compressed or encrypted it, undo that first"
-            raise StoreError(f"{self.path} is not a backup of taskd: {error}", advice=advice) from None
+            raise StoreError(f"{self.path} is not a taskd backup: {error}", advice=advice) from None
 
     def _read_manifest(self) -> Manifest:
         try:
             member = self._tar.next()
             if member is None or member.name != _MANIFEST or member.size > _MANIFEST_BYTES_MAX:
-                raise StoreError(f"{self.path} is not a backup of taskd")
+                raise StoreError(f"{self.path} is not a taskd backup")
             content = self._tar.extractfile(member)
             manifest = msgspec.json.decode(content.read() if content is not None else b"", type=Manifest)
         except (tarfile.TarError, EOFError, msgspec.DecodeError) as error:
-            raise StoreError(f"{self.path} is not a backup of taskd, or is damaged: {error}") from None
+            raise StoreError(f"{self.path} is not a taskd backup, or is damaged: {error}") from None
         if manifest.format != FORMAT:
             raise StoreError(
                 f"{self.path} has format {manifest.format}, and this taskd ({FORMAT}) cannot read that: it was made by "

@@ -45,7 +45,7 @@ def find_next(pattern: str, zone: str, moment_utc: float) -> float:
     if pattern in INSTEAD:
         raise ValueError(f"write '{INSTEAD[pattern]}' instead of {pattern}")
     if len(fields) != 5:
-        reasons = {1: " (put the whole pattern in quotes)", 6: " (there is none for seconds)"}
+        reasons = {1: " (put the whole pattern in quotes)", 6: " (there is no field for seconds)"}
         reason = "" if pattern.startswith("@") else reasons.get(len(fields), "")
         raise ValueError(f"{pattern!r} does not have five fields{reason}. Example: {EXAMPLE}")
     if "*" in fields[1] or "/" in fields[1]:
@@ -56,8 +56,8 @@ def find_next(pattern: str, zone: str, moment_utc: float) -> float:
         moments = (found.timestamp() for found in CronSim(" ".join(fields), start))
         return next(found_utc for found_utc in moments if found_utc > moment_utc)
     except (CronSimError, StopIteration) as error:
-        problem = str(error).lower() or "it never comes"
-        raise ValueError(f"{pattern!r} names no time ({problem}). Example: {EXAMPLE}") from None
+        problem = str(error).lower() or "that date never occurs"
+        raise ValueError(f"{pattern!r} matches no time ({problem}). Example: {EXAMPLE}") from None
 
 
 def check_steps(pattern: str) -> None:

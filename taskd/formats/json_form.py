@@ -172,7 +172,9 @@ def _refuse_losses(value: Any, place: str) -> None:
     if isinstance(value, float):
         _refuse_non_finite(value, place)
     elif hasattr(value, "get_secret_value"):
-        raise TypeError(f"{place} is a secret, which would arrive as stars; use the task's `secrets`, or plain text")
+        raise TypeError(
+            f"{place} is a secret, which would arrive as asterisks; use the task's `secrets`, or plain text"
+        )
     elif isinstance(value, dict):
         _refuse_repeated_key([(str(key), item) for key, item in value.items()])
         for key, item in value.items():

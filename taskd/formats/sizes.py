@@ -24,7 +24,7 @@ def size_bytes(text: str) -> int:
     factor = base ** (_PREFIXES.index(prefix) + 1) if prefix else 1
     size: float = float(number) * factor
     if size > SIZE_BYTES_MAX:
-        raise ValueError(f"{text!r} is too much for a size: at most 1 PiB")
+        raise ValueError(f"{text!r} is too large for a size: at most 1 PiB")
     return round(size)
 
 

@@ -92,11 +92,11 @@ def instant_utc(text: str, now_utc: float, zone: tzinfo | None = UTC) -> float:
     if lowered == "now":
         return now_utc
     if lowered.startswith("+"):
-        return _bounded(now_utc + duration_s(lowered[1:]), INSTANT_UTC_MAX, text, "an instant", "the year 5138")
+        return _bounded(now_utc + duration_s(lowered[1:]), INSTANT_UTC_MAX, text, "a point in time", "the year 5138")
     if lowered.startswith("@"):
         if _SECONDS.fullmatch(lowered[1:]) is None:
-            raise ValueError(f"{text!r} is not an instant: after @ come seconds since 1970")
-        return _bounded(float(lowered[1:]), INSTANT_UTC_MAX, text, "an instant", "the year 5138")
+            raise ValueError(f"{text!r} is not a point in time: @ must be followed by seconds since 1970")
+        return _bounded(float(lowered[1:]), INSTANT_UTC_MAX, text, "a point in time", "the year 5138")
     found = _DAY_WORD.fullmatch(lowered) if lowered else None
     try:
         moment = datetime.fromisoformat(stripped) if found is None else _on_day(found, now_utc, zone)
@@ -105,7 +105,8 @@ def instant_utc(text: str, now_utc: float, zone: tzinfo | None = UTC) -> float:
         seconds = moment.timestamp()
     except (ValueError, OverflowError, OSError):
         raise ValueError(
-            f"{text!r} is not an instant: write ISO 8601 such as 2026-03-01T09:00:00Z, or +1h30m, 03:00, tomorrow 09:00"
+            f"{text!r} is not a point in time: "
+            "write ISO 8601 such as 2026-03-01T09:00:00Z, or +1h30m, 03:00, tomorrow 09:00"
         ) from None
     if seconds < 0:
         raise ValueError(f"{text!r} lies before 1970")
@@ -169,7 +170,7 @@ def format_instant(seconds: float, zone: tzinfo | None = UTC) -> str:
 
 def _bounded(amount: float, bound: float, text: str, what: str, bound_text: str) -> float:
     if amount > bound:
-        raise ValueError(f"{text!r} is too much for {what}: at most {bound_text}")
+        raise ValueError(f"{text!r} is too large for {what}: at most {bound_text}")
     return amount
 
 

@@ -55,7 +55,7 @@ def _explained(error: Exception, url: str) -> TaskdError:
         case asyncpg.InvalidAuthorizationSpecificationError() if "does not exist" in text:
             return ConfigError(f"{text}: {create}")
         case asyncpg.InvalidAuthorizationSpecificationError():
-            return ConfigError(f"{text}. A password belongs into ~/.pgpass, or into the file that $PGPASSFILE names")
+            return ConfigError(f"{text}. Put the password in ~/.pgpass, or in the file named by $PGPASSFILE")
         case asyncpg.InvalidCatalogNameError():
             return ConfigError(f"{text}: `psql --list` shows all databases")
         case ValueError():

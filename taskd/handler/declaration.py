@@ -189,7 +189,7 @@ def checked_fraction(fraction: float | None) -> float | None:
     if fraction is None:
         return None
     if not math.isfinite(fraction):
-        raise ValueError(f"progress is a number from 0 to 1, not {fraction}; use None if it is unknown")
+        raise ValueError(f"progress must be a number from 0 to 1, not {fraction}; use None if it is unknown")
     return float(fraction)
 
 
@@ -294,12 +294,12 @@ class Handler:
 def _refuse_positional(type: str, function: Callable[..., Any]) -> None:
     for name, parameter in inspect.signature(function).parameters.items():
         if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.VAR_POSITIONAL):
-            raise HandlerError(f"{type}: params have names, so that {name!r} cannot be positional only")
+            raise HandlerError(f"{type}: params are passed by name, so {name!r} cannot be positional only")
 
 
 def _retries(type: str, retries: int) -> int:
     if not isinstance(retries, int) or not 0 <= retries <= RETRIES_MAX:
-        raise HandlerError(f"{type}: retries are a number from 0 to {RETRIES_MAX}, not {retries!r}")
+        raise HandlerError(f"{type}: retries must be a number from 0 to {RETRIES_MAX}, not {retries!r}")
     return retries
 
 
@@ -317,12 +317,12 @@ def _timeout_s(type: str, timeout: Duration) -> float:
     try:
         return _seconds(timeout)
     except (TypeError, ValueError):
-        raise HandlerError(f'{type}: a timeout is seconds or text such as "10m", not {timeout!r}') from None
+        raise HandlerError(f'{type}: a timeout must be seconds or text such as "10m", not {timeout!r}') from None
 
 
 def _backoff(type: str, backoff: Duration | Mapping[str, Duration]) -> dict[str, float]:
     given = backoff if isinstance(backoff, Mapping) else {"initial": backoff}
-    problem = HandlerError(f'{type}: a backoff is a duration such as "10s", or a dict like {BACKOFF_DEFAULTS}')
+    problem = HandlerError(f'{type}: a backoff must be a duration such as "10s", or a dict like {BACKOFF_DEFAULTS}')
     try:
         values = BACKOFF_DEFAULTS | {name: _seconds(value) for name, value in given.items()}
     except (TypeError, ValueError):
@@ -337,7 +337,7 @@ def _backoff(type: str, backoff: Duration | Mapping[str, Duration]) -> dict[str,
 def _exception_types(name: str, retry_on: object) -> tuple[type[BaseException], ...]:
     types = tuple(retry_on) if isinstance(retry_on, tuple | list) else (retry_on,)
     if not all(isinstance(each, type) and issubclass(each, BaseException) for each in types):
-        raise HandlerError(f"{name}: retry_on is a tuple of exception classes, not {retry_on!r}")
+        raise HandlerError(f"{name}: retry_on must be a tuple of exception classes, not {retry_on!r}")
     return types
 
 
@@ -349,7 +349,7 @@ def _queue(type: str, queue: str) -> str:
 
 def _concurrency(type: str, concurrency: int, *, is_async: bool) -> int:
     if not isinstance(concurrency, int) or not 1 <= concurrency <= CONCURRENCY_MAX:
-        raise HandlerError(f"{type}: concurrency is a number from 1 to {CONCURRENCY_MAX}, not {concurrency!r}")
+        raise HandlerError(f"{type}: concurrency must be a number from 1 to {CONCURRENCY_MAX}, not {concurrency!r}")
     if concurrency > 1 and not is_async:
         raise HandlerError(f"{type}: concurrency is only for `async def`. For other handlers, raise [worker] slots")
     return concurrency
@@ -469,7 +469,7 @@ def around_calls(hook: Hook) -> Hook:
     """
     is_generator: bool = inspect.isgeneratorfunction(hook)
     if not is_generator:
-        raise HandlerError("a hook is a plain `def` with one `yield`, without @contextmanager")
+        raise HandlerError("a hook must be a plain `def` with one `yield`, without @contextmanager")
     hooks[_origin(hook)] = contextlib.contextmanager(hook)
     return hook
 
@@ -528,7 +528,7 @@ def load(
 def _offer(handler: Handler, handlers: dict[str, Handler]) -> None:
     """Add a handler if it can be used. Raises UnusableHint, HandlerError."""
     if handler.is_ambiguous:
-        raise HandlerError('a function makes several handlers of this name: name each with @task("NAME")')
+        raise HandlerError('a function creates several handlers with this name: name each with @task("NAME")')
     _ = handler.parameters
     handlers[handler.type] = handler
 

@@ -26,8 +26,8 @@ def check_linked_code(program: str) -> None:
             for path in (linked, Path(os.path.realpath(linked))):
                 if (part := untrusted_part(path) or _open_to_all(path)) is not None:
                     raise ConfigError(
-                        f"{source} makes taskd import from {linked}, and {part} can be changed by others than root. "
-                        "They could run code as the service and as root",
+                        f"{source} makes taskd import from {linked}, and {part} can be changed by users other than "
+                        "root. They could run code as the service and as root",
                         advice="install that package again, without -e",
                     )
 

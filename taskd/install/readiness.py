@@ -93,7 +93,7 @@ class Readiness:
             return None  # The only user has just typed a command that works.
         command = installed_command(is_system=True)
         if command is None:
-            return Missing("other users have no command taskd", "install taskd into this environment with pip")
+            return Missing("other users cannot run the command `taskd`", "install taskd into this environment with pip")
         if fault := fault_of_command(command, self.request.program):
             return Missing(fault, repair_of_system_command(command, self.request.program, self.request.roles))
         return None

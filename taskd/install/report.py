@@ -49,8 +49,11 @@ def lines_after_removal(roles_before: Sequence[str], roles_left: Sequence[str]) 
     if roles_left:
         result = f"{host} is only a {roles_left[0]} now, so tasks need a {removed[0]} on another machine"
     else:
-        result = f"{host} has no service of taskd now"
-    return [f"removed: {result}", f"if the cluster goes on, let it forget what was removed: taskd node forget {host}"]
+        result = f"{host} no longer runs taskd as a service"
+    return [
+        f"removed: {result}",
+        f"if the cluster stays in use, let it forget what was removed: taskd node forget {host}",
+    ]
 
 
 def _as_typed(program: Sequence[str]) -> str:

@@ -40,7 +40,7 @@ class Steps:
     def check_systemd(self) -> None:
         """Raises ConfigError."""
         if not (self.is_dry or self.is_image or _BOOTED.exists()):
-            raise ConfigError("systemd does not run this machine: start taskd with the service manager that does")
+            raise ConfigError("systemd does not manage this machine: start taskd with the service manager that does")
 
     def read(self, name: str) -> str | None:
         try:

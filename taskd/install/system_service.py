@@ -76,18 +76,20 @@ class SystemService:
         user_roles = self._roles_of_user_service()
         if user_roles and by_hand is None:
             raise ConfigError(
-                "your own service cannot be taken over: root does not find its key in ~/.config/taskd, or the system's "
-                "service exists too. To go on without its tasks, first type without sudo: "
+                "your own service cannot be taken over: root does not find its key in ~/.config/taskd, or the system "
+                "service exists too. To continue without its tasks, first type without sudo: "
                 f"taskd service remove --role {','.join(user_roles)}"
             )
         if missing := [role for role in user_roles if role not in request.roles]:
-            raise ConfigError(f"your own service has the role {missing[0]}, and ends now: use --role scheduler,worker")
+            raise ConfigError(
+                f"your own service has the role {missing[0]}, and would be stopped: use --role scheduler,worker"
+            )
         if by_hand is not None:
             refuse_obsolete_state(Path(by_hand.state))
             takeover.check_idle(by_hand)
             old, new = (Path(places.state, "scheduler") for places in (by_hand, paths.SYSTEM))
             if os.path.isdir(old) and os.path.isdir(new):
-                raise ConfigError(f"both {old} and {new} have tasks: move the one away that you do not want")
+                raise ConfigError(f"both {old} and {new} have tasks: move away the one that you do not want")
         self._check_cluster_name(request, by_hand)
 
     def install(self, request: InstallRequest) -> None:
@@ -181,7 +183,7 @@ class SystemService:
         elif is_purge:
             for path in (str(Path(CONFIG).parent), *STATE, "run/taskd"):
                 steps.remove(path)
-            steps.report("keep", f"the users {', '.join(USERS)}: a file somewhere may still be theirs")
+            steps.report("keep", f"the users {', '.join(USERS)}: they may still own files")
         else:
             steps.report("keep", f"/{CONFIG} and /{STATE[0]}; --purge removes them")
         remove_copies(steps, SYSTEM_PROGRAMS, SYSTEM_COMMAND)
@@ -202,7 +204,7 @@ class SystemService:
 
     def _check_permitted(self) -> None:
         if os.geteuid() != 0 and not self._steps.is_dry:
-            raise ConfigError("installing the system's service takes root; --dry-run shows what would be done")
+            raise ConfigError("installing the system service requires root; --dry-run shows what would be done")
         self._steps.check_systemd()
 
     # -- The cluster of the user who has typed sudo --------------------------------------------------------------------
@@ -315,7 +317,7 @@ class SystemService:
             if is_hidden:
                 steps.remove(file.path)
             else:
-                steps.report("keep", f"/{file.path}: the system's package has it")
+                steps.report("keep", f"/{file.path}: it belongs to the system's package")
         return is_hidden
 
     def _put_settings(self) -> None:

@@ -60,7 +60,7 @@ def check_idle(places: paths.Places) -> None:
     """Raise Conflict if the daemons that use this state directory run tasks."""
     if _daemons(places) and (running := _running_tasks(places)):
         raise Conflict(
-            f"your present daemon runs tasks on this machine: {running}. Try again when they have ended, or stop "
+            f"your current daemon is running tasks on this machine: {running}. Try again when they have ended, or stop "
             "that daemon, which starts them again later: with Ctrl-C, or `systemctl --user stop 'taskd*'`"
         )
 

@@ -111,8 +111,8 @@ def check_reachable(words: Sequence[str]) -> None:
     for word in words:
         if word.startswith("/") and any(PurePosixPath(word).is_relative_to(hidden) for hidden in _HIDDEN):
             raise ConfigError(
-                f"the service cannot reach {word}: it sees no homes and no temporary files. Install taskd elsewhere, "
-                "such as in a virtual environment in /opt/taskd, or name another one with --program"
+                f"the service cannot reach {word}: it cannot see home directories or temporary files. Install taskd "
+                "elsewhere, such as in a virtual environment in /opt/taskd, or name another one with --program"
             )
 
 
@@ -122,8 +122,8 @@ def check_trusted(paths: Iterable[Path]) -> None:
     for path in paths:
         if (part := untrusted_part(path)) is not None:
             raise ConfigError(
-                f"{part} can be changed by others than root, and a part of the service runs as root: install taskd "
-                f"as root, such as in a virtual environment in /opt/taskd, or type: "
+                f"{part} can be changed by users other than root, and a part of the service runs as root: "
+                "install taskd as root, such as in a virtual environment in /opt/taskd, or type: "
                 f"sudo chown root {shlex.quote(str(part))} && sudo chmod go-w {shlex.quote(str(part))}"
             )
 

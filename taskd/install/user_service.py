@@ -121,7 +121,7 @@ class UserService:
         if others and is_purge:
             raise ConfigError(f"the role {others[0]} uses the same settings and key: use --role scheduler,worker")
         if steps.read(self._template) is None:
-            steps.report("keep", "nothing: this user has no service. For the system's service, use sudo")
+            steps.report("keep", "nothing: this user has no service. For the system service, use sudo")
         else:
             units = [_unit(role) for role in STOP_ORDER if role in roles]
             steps.run("systemctl", "--user", "disable", "--now", "--quiet", *units)

@@ -121,7 +121,7 @@ class FrameStream:
     def take_descriptors(self, count: int) -> list[int]:
         """The open files of the next frame that has some. They belong to the caller now. Raises ValueError."""
         if len(self._descriptors) < count:
-            raise ValueError("the files that were announced did not come")
+            raise ValueError("the files that were announced did not arrive")
         return [self._descriptors.popleft() for _ in range(count)]
 
     def end_sending(self) -> None:

@@ -36,7 +36,7 @@ _KEY_REASONS = {
     _UNKNOWN_KEY_NAME: "asks for a cluster key that is not ours",
 }
 # Not a sign of another key: the banner or the server name would have shown that.
-_BROKE_OFF = "broke off the handshake"
+_BROKE_OFF = "aborted the handshake"
 
 
 class MeshContext(Protocol):
@@ -225,15 +225,15 @@ class Connection(asyncio.Protocol):
         """Before TLS, accept only the banner. A man in the middle could have added more bytes, which must never be read
         as if the peer had sent them."""
         if not self.is_dialled or self._banner.done():
-            self.close("does not wait for its turn, as a node of ours would", is_refusal=True)
+            self.close("does not wait for its turn, as a real node would", is_refusal=True)
         elif not (self._early.startswith(BANNER) or BANNER.startswith(self._early)):
-            self.close("is no taskd scheduler", is_refusal=True)
+            self.close("is not a taskd scheduler", is_refusal=True)
         elif self._early.endswith(b"\n"):
             offered = self._early[len(BANNER) : -1].decode(errors="replace").split(",")
             self._early.clear()
             self._banner.set_result(tuple(offered))
         elif b"\n" in self._early or len(self._early) > BANNER_BYTES_MAX:
-            self.close("does not wait for its turn, as a node of ours would", is_refusal=True)
+            self.close("does not wait for its turn, as a real node would", is_refusal=True)
 
     def _receive(self, data: bytes) -> None:
         session = self.session
@@ -420,8 +420,8 @@ def _tls_reason(error: ssl.SSLError) -> str:
     reason = error.reason or str(error)
     words: dict[str, str] = {
         **_KEY_REASONS,
-        "PEER_DID_NOT_RETURN_A_CERTIFICATE": "shows no certificate",
-        "TLSV13_ALERT_CERTIFICATE_REQUIRED": "wants a certificate",
+        "PEER_DID_NOT_RETURN_A_CERTIFICATE": "presents no certificate",
+        "TLSV13_ALERT_CERTIFICATE_REQUIRED": "requires a certificate",
         "UNSUPPORTED_PROTOCOL": "does not speak TLS 1.3",
         "WRONG_VERSION_NUMBER": "does not speak TLS",
         "HTTP_REQUEST": "speaks HTTP and not TLS",

@@ -236,7 +236,7 @@ class Discovery:
         while True:
             await asyncio.sleep(GUARD_S)
             if records.count > HEARD_PER_S_MAX * GUARD_S or len(zeroconf.cache.names()) > HEARD_KEPT_MAX:
-                raise OSError("the LAN is flooded with mDNS announcements: none are heard for a while")
+                raise OSError("the LAN is flooded with mDNS announcements: they are ignored for a while")
             records.count = 0
             if self._fingerprints() != fingerprints:
                 return

@@ -47,9 +47,9 @@ class HandshakeLimiter:
         else:
             bucket = _bucket(self._sources, source_of(host), SOURCE_PER_S, SOURCE_BURST, now)
         if not bucket.has(now):
-            return "begins too many handshakes"
+            return "starts too many handshakes"
         if not is_known and not self._all_strangers.take(now):
-            return "comes while too many strangers begin handshakes"
+            return "connects while too many unknown peers are starting handshakes"
         bucket.take(now)
         return ""
 

@@ -225,7 +225,7 @@ class KeyRing:
         for credentials in self._valid:
             if context in (credentials.client, credentials.server):
                 return credentials
-        raise KeyRefused("uses a cluster key whose time is over")
+        raise KeyRefused("uses an expired cluster key")
 
     def _choose_server(self, tls: ssl.SSLObject, name: str | None, context: ssl.SSLContext) -> int | None:
         """During a handshake: answer with the key that the other side asks for."""

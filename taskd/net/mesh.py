@@ -441,7 +441,7 @@ class Mesh:
                 other=node.name,
             )
         elif old.peer.boot == node.boot:
-            connection.goodbye("there is a connection already")
+            connection.goodbye("there is already a connection")
         else:
             self._check_restart_or_copy(connection, node, old, now)
         return False
@@ -455,14 +455,14 @@ class Mesh:
         asked, number = self._probes.get(node.node_id, (None, 0))
         assert old.session is not None
         if asked is old and old.session.answered >= number:
-            reason = f"a copy of the disk of node {node.node_id} runs at {old.host} already: stop one of the two"
+            reason = f"a copy of the disk of node {node.node_id} is already running at {old.host}: stop one of the two"
             connection.goodbye(reason, old.peer.name if old.peer is not None else "", is_copy=True)
             self._refused_nodes.note("same_id", connection.host, f"runs from a copy of the disk of {node.name}", now)
             self.refusals.say(
                 f"copies of {node.node_id}",
                 now,
                 "error",
-                "a copy of a node's disk runs as well",
+                "a copy of a node's disk is also running",
                 node=node.node_id,
                 name=node.name,
                 one=old.address,
@@ -471,7 +471,7 @@ class Mesh:
             return
         if asked is not old:
             self._probes[node.node_id] = (old, old.probe())
-        connection.goodbye("an earlier process of this node is connected: it is asked whether it lives")
+        connection.goodbye("an earlier process of this node is connected: checking whether it is still alive")
 
     def connection_received(self, connection: Connection, messages: list[msg.Message]) -> None:
         """Dispatch messages: relayed calls go to `on_call`, and messages for the core to `on_event`."""

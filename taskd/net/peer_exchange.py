@@ -19,7 +19,7 @@ RESEND_S = 60.0
 HINT_LIFETIME_S = 600.0  # A hint expires after this time unless it is repeated, because its scheduler may be gone.
 UNREACHED_S = 20.0  # Time to connect to a scheduler that another scheduler has named.
 # The name of hints from peers in the address book. Hints from mDNS have the name of their record.
-HINT_NAME = "told by a scheduler"
+HINT_NAME = "reported by a scheduler"
 
 
 class PeerExchange:

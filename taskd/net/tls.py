@@ -256,7 +256,7 @@ class Credentials:
         authority. Raises Refused.
         """
         if peer_certificate is None:
-            raise Refused("shows no certificate")
+            raise Refused("presents no certificate")
         try:
             certificate = x509.load_der_x509_certificate(peer_certificate)
             names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -265,11 +265,11 @@ class Credentials:
             roles = tuple(roles_text.split(","))
             node_id = int(id_text)
         except (ValueError, *_CERTIFICATE_ERRORS):
-            raise Refused("shows a certificate that names no node") from None
+            raise Refused("presents a certificate that names no node") from None
         if scheme != "taskd" or fingerprint != self.fingerprint:
-            raise Refused("shows a certificate of another cluster")
+            raise Refused("presents a certificate of another cluster")
         if not roles or not set(roles) <= {"scheduler", "worker"}:
-            raise Refused("shows a certificate with roles that do not exist")
+            raise Refused("presents a certificate with roles that do not exist")
         key_role: Role = "scheduler" if certificate.issuer == _authority_name("scheduler") else "worker"
         if key_role == "worker" and roles != ("worker",):
             raise Refused("poses as a scheduler with a worker's key")

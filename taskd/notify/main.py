@@ -27,7 +27,7 @@ ANSWER_S_MAX = 60.0  # With Apprise's 4 s, a slow server would get the message a
 # Causes of a failure, by a pattern for Apprise's log.
 CAUSES = {
     r"Connection refused": "the connection was refused",
-    r"timed out": "the server did not answer in time. If it is only slow, it may have the message nevertheless",
+    r"timed out": "the server did not answer in time. If it is only slow, it may still have received the message",
     r"Name or service not known|name resolution": "the host name is unknown on this worker",
     r"Network is unreachable|No route to host": "this worker cannot reach the server",
     r"CERTIFICATE_VERIFY_FAILED": "the server's certificate is not trusted",

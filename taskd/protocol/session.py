@@ -206,13 +206,13 @@ class PeerSession:
 
     def _refuse_cluster(self, cluster: str) -> Refused:
         self.mismatch = "other_cluster"
-        return Refused(f"belongs to the cluster {cluster!r}, we to {self._cluster!r}")
+        return Refused(f"belongs to the cluster {cluster!r}, but this node belongs to {self._cluster!r}")
 
     def _greet(self, message: msg.Message, now: float) -> None:
         if isinstance(message, msg.Goodbye):
             self.taken_by = message.taken_by
             self.is_copy = message.is_copy
-            raise Refused(f"does not take us in: {message.reason}")
+            raise Refused(f"refuses this node: {message.reason}")
         if not isinstance(message, msg.Hello):
             raise ProtocolError(f"the first message must be Hello, not {type(message).__name__}")
         node = message.node
@@ -227,11 +227,11 @@ class PeerSession:
             self.taken_by = node.name
             self.is_copy = True
             self.mismatch = "same_id"
-            raise Refused("runs from a copy of our own disk: stop one of us")
+            raise Refused("runs from a copy of this node's disk: stop one of the two")
         if node.node_id == self._node.node_id:
             self.taken_by = node.name
             self.mismatch = "same_id"
-            raise Refused(f"has our node id {node.node_id} and another store: give one of us another --node-id")
+            raise Refused(f"has our node id {node.node_id} and another store: give one of the two another --node-id")
         self.peer = node
         self.state = State.OPEN
         self._ping(now)

@@ -154,7 +154,7 @@ class EndBuffer:
 
     def lacks_files(self, key: AttemptKey, error: OSError) -> None:
         """End an attempt that cannot start because the worker cannot create or open its files."""
-        self.add(not_started(key, error_info(MACHINE_ERROR, f"the worker cannot make its files: {error}")))
+        self.add(not_started(key, error_info(MACHINE_ERROR, f"the worker cannot create the task's files: {error}")))
 
     def close(self) -> None:
         """Report all collected ends now."""

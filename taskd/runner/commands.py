@@ -140,7 +140,7 @@ class CommandRunner:
                 self._idle = self._loop.create_future()
                 await asyncio.wait([self._idle], timeout=CLOSE_S_MAX)
             for name in tuple(self._running):
-                self.on_lost(name, error_info("Unkillable", "it was killed and does not end"))
+                self.on_lost(name, error_info("Unkillable", "it was killed but has not exited"))
         self._ends.close()
 
     def written_down(self, attempts: list[AttemptEnded]) -> None:
@@ -305,7 +305,7 @@ def _advice_for_denied_access(spec: TaskSpec, line: CommandLine) -> str:
         differences.append("--data is read-only: if the command writes there, use --send instead")
     if not line.runs_as_submitter:
         differences.append(
-            f"the task ran as another user than {spec.owner}: if it needs your files, use --send and --fetch, "
+            f"the task ran as a user other than {spec.owner}: if it needs your files, use --send and --fetch, "
             'or see "Tasks that run as you" in docs/how-to/users-and-permissions.md'
         )
     return ". Also, ".join(differences)

@@ -59,8 +59,8 @@ EXCERPT_BYTES = 1024  # How much of an error response is shown.
 DISCARDED_BYTES_MAX = 64 << 20  # How much is read of a good answer that is too large to keep.
 RETRY_AFTER_S_MAX = 86400.0
 WARNING_CHARS_MAX = 200
-NO_ANSWER = ErrorInfo(NO_ANSWER_TYPE, "the service may still be working, so a later call may run beside this one")
-FINISHED_LATE = ErrorInfo(LATE_SUCCESS, "the call should have stopped, but the service has finished it all the same")
+NO_ANSWER = ErrorInfo(NO_ANSWER_TYPE, "the service may still be working, so a later call may overlap with this one")
+FINISHED_LATE = ErrorInfo(LATE_SUCCESS, "the call should have stopped, but the service finished it anyway")
 _BODYLESS = ("GET", "HEAD", "DELETE")  # These methods have a body only if the task has params.
 _HOST_NAME_CODECS = ("idna", "punycode")  # They are no charsets, and take minutes for a megabyte.
 _COMPRESSIONS = ("gzip", "deflate", "br", "zstd", "compress")
@@ -281,7 +281,7 @@ def _cause_of(error: Exception) -> str:
     if isinstance(error, aiohttp.ClientResponseError):
         return f"the answer cannot be read as HTTP: {error.message}"
     if isinstance(error, aiohttp.ClientOSError) and not isinstance(error, aiohttp.ClientConnectorError):
-        return os.strerror(error.errno) if error.errno else "the connection has broken"
+        return os.strerror(error.errno) if error.errno else "the connection was broken"
     return "the URL is not valid" if isinstance(error, aiohttp.InvalidURL) else str(error)
 
 

@@ -148,7 +148,11 @@ class HttpProcess:
         return self._answer_count if self._answer_count > 0 and self._requests.is_unread else None
 
     def _on_hung(self) -> None:
-        say(logging.WARNING, "a process for HTTP calls takes no calls, and is replaced", process=self._process.name)
+        say(
+            logging.WARNING,
+            "a process for HTTP calls accepts no calls, and is being replaced",
+            process=self._process.name,
+        )
         self.stop()
 
     def _on_answer(self, frame: bytes) -> None:

@@ -177,7 +177,7 @@ class PythonRunner:
         if self.processes:
             await asyncio.wait([process.gone for process in self.processes], timeout=CLOSE_S_MAX)
         for process in tuple(self.processes):
-            process.on_lost("", error_info("Unkillable", "its process was killed and does not end"))
+            process.on_lost("", error_info("Unkillable", "its process was killed but has not exited"))
         self.ends.close()
 
     def _kind_of(self, spec: TaskSpec) -> ProcessKind:
@@ -285,7 +285,11 @@ class PythonProcess:
         return self._answer_count if is_due else None
 
     def _on_hung(self) -> None:
-        say(logging.WARNING, "a process of an Executor takes no calls, and is replaced", process=self._process.name)
+        say(
+            logging.WARNING,
+            "a process of an Executor accepts no calls, and is being replaced",
+            process=self._process.name,
+        )
         self._has_hung = True
         self.signal(signal.SIGKILL)
 

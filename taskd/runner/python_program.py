@@ -298,7 +298,7 @@ def _add_advice(error: BaseException, copy_of_modules: str) -> None:
         )
         error.args = (error.errno, error.strerror)
     elif isinstance(error, NameError) and str(error).endswith("is not defined"):
-        error.args = (f"{error}. A worker has only those global variables that the code of a function names",)
+        error.args = (f"{error}. A worker has only those global variables that the function's code refers to",)
     elif isinstance(error, AttributeError) and "<module '__main__'" in str(error):
         error.args = (f"{error}. It cannot be copied from the main program: put it into a module",)
 

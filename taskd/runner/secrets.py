@@ -93,7 +93,7 @@ def _value(directory: int, name: str, spec: TaskSpec) -> str:
     except UnicodeDecodeError:
         raise SecretRefused(f"the secret {name!r} is not text: store it in base64") from None
     if "\0" in value:
-        raise SecretRefused(f"the secret {name!r} holds a NUL character, which no variable can")
+        raise SecretRefused(f"the secret {name!r} contains a NUL character, which is not allowed in a variable")
     return value
 
 
@@ -105,7 +105,7 @@ def _check_access(directory: int, name: str, spec: TaskSpec) -> None:
     try:
         access = msgspec.toml.decode(raw, type=_Access)
     except (msgspec.DecodeError, ValueError):
-        problem = 'must say users = ["…"], and may say types = ["…"] and origin = "scheduler", and nothing else'
+        problem = 'must contain users = ["…"], may contain types = ["…"] and origin = "scheduler", and nothing else'
         raise SecretRefused(f"the secret {name!r} cannot be used: {name}{ACCESS_SUFFIX} {problem}") from None
     if spec.owner not in access.users and ANYBODY not in access.users:
         raise SecretRefused(f"tasks of {spec.owner!r} may not use the secret {name!r}")
@@ -144,6 +144,6 @@ def _check_owner(status: os.stat_result, what: str) -> None:
     if status.st_uid not in (0, os.geteuid()) or status.st_mode & _OTHERS:
         mode = "700" if stat.S_ISDIR(status.st_mode) else "600"
         raise SecretRefused(
-            f"{what} must belong to root or taskd, and be open to nobody else and no group: give it the mode {mode}, "
+            f"{what} must belong to root or taskd, and be accessible only to its owner: give it the mode {mode}, "
             "see docs/how-to/configuration.md"
         )

@@ -45,7 +45,7 @@ PROBE_S = 1.0
 # pause of the worker counts only once.
 SILENT_PROBES_MAX = 10
 RECONNECT_S_MAX = 10.0  # A lost connection is a problem after this time.
-FROM_BEFORE_UPGRADE = "the supervisor of tasks is from before the upgrade, and has to finish its tasks first"
+FROM_BEFORE_UPGRADE = "the task supervisor is from before the upgrade, and has to finish its tasks first"
 # Forget is delayed so that it can travel with the next start, because waking the supervisor is expensive.
 FORGET_S = 0.1
 SOCKET_NAME = "tasks.sock"
@@ -140,7 +140,7 @@ class SupervisorClient:
                 welcome = await self._connect()
         except (OSError, EOFError, ValueError, TimeoutError) as error:
             self._disconnect()
-            what = f"the service that starts tasks ({self._service})" if self._service else "the supervisor of tasks"
+            what = f"the service that starts tasks ({self._service})" if self._service else "the task supervisor"
             raise ConfigError(f"{what} does not answer: {_words(error)}") from None
         self.held = {process.name: process for process in welcome.held}
         if self._service or self._settings.user:
@@ -148,7 +148,7 @@ class SupervisorClient:
         if why := self.no_groups_because:
             say(logging.INFO, "tasks can take more memory and CPU time than they reserved", reason=why)
         if not self._is_current(welcome):
-            say(logging.WARNING, "the supervisor of tasks is from before the upgrade; it is replaced when it is idle")
+            say(logging.WARNING, "the task supervisor is from before the upgrade; it is replaced when it is idle")
         if welcome.killed:
             say(logging.WARNING, "processes of an earlier supervisor were ended", killed=welcome.killed)
         self._keeper = asyncio.create_task(self._keep())
@@ -354,7 +354,9 @@ class SupervisorClient:
                 break
             stream.close()
             if not isinstance(answer, msg.Declined) or not answer.is_temporary:
-                raise ValueError(answer.reason if isinstance(answer, msg.Declined) else "its answer is not a welcome")
+                raise ValueError(
+                    answer.reason if isinstance(answer, msg.Declined) else "its answer is not the expected greeting"
+                )
             await asyncio.sleep(RETRY_S)
         self.version = answer.version
         self.pid = answer.pid
@@ -500,13 +502,13 @@ class SupervisorClient:
         """The problem, if the supervisor does not answer, has been gone for some time, or cannot start tasks."""
         if self._channel is None and time.monotonic() - self._lost_at > RECONNECT_S_MAX:
             command = "sudo journalctl -u taskd-tasks" if self._service else f"tail {self._log_path}"
-            text = f"the supervisor of tasks cannot be reached or started: {self.trouble}"
+            text = f"the task supervisor cannot be reached or started: {self.trouble}"
             return Problem("supervisor", text, f"its log has the reason: {command}")
         restart = "sudo systemctl restart taskd-tasks" if self._service else f"kill -KILL {self.pid}"
         if self._channel is not None and self._silent_probes > SILENT_PROBES_MAX:
             sudo = "sudo " if self._service else ""
             advice = f"if it was stopped: {sudo}kill -CONT {self.pid}; otherwise end it with its tasks: {restart}"
-            return Problem("supervisor", "the supervisor of tasks does not answer", advice)
+            return Problem("supervisor", "the task supervisor does not answer", advice)
         if self._has_other_protocol:
             advice = f"wait, or end them, which loses their work since their start or their last copy: {restart}"
             return Problem("supervisor", FROM_BEFORE_UPGRADE, advice)
@@ -536,7 +538,7 @@ class SupervisorClient:
                 async with asyncio.timeout(PROBE_S):
                     await self._lost.wait()
             if self._lost.is_set():
-                say(logging.ERROR, "the connection to the supervisor of tasks is lost", reason=self.trouble)
+                say(logging.ERROR, "the connection to the task supervisor is lost", reason=self.trouble)
                 await self._connect_again()
             elif self._is_outdated and not self._owners and not self._has_dismissed:
                 self._disconnect()
@@ -572,7 +574,7 @@ class SupervisorClient:
         # A process reported as lost must not run together with its retry.
         for name in (known & held) - self._owners.keys():
             self._abandoned.add(name)
-            self.kill(name, "the attempt was given up")
+            self.kill(name, "the attempt was abandoned")
         for signal in self._signals.values():  # The signal may have been in transit when the connection broke.
             self._send(signal)
         waiting = self._unsent
@@ -596,4 +598,4 @@ class SupervisorClient:
 def _words(error: Exception) -> str:
     if isinstance(error, EOFError):
         return "it closed the connection at once, and its log has the reason"
-    return str(error) or f"nothing came within {CONNECT_S_MAX:g} s"
+    return str(error) or f"no answer within {CONNECT_S_MAX:g} s"

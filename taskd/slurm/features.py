@@ -35,7 +35,9 @@ def _expression(tokens: list[str]) -> Clauses:
         others = _operand(tokens)
         clauses = clauses + others if operator == "&" else _either(clauses, others)
         if len(clauses) > CLAUSES_MAX:
-            raise ValueError("the expression is too long: give the machines that fit one label, and name that")
+            raise ValueError(
+                "the expression is too long: give the suitable machines a common label, and use that label"
+            )
     return clauses
 
 

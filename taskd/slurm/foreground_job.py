@@ -86,7 +86,7 @@ def _read_input() -> bytes:
     if stat.S_ISCHR(mode):
         return b""
     if not select.select([0], [], [], INPUT_WAIT_S)[0]:
-        job_submission.warn("srun", "the standard input is silent, so the job gets none. To send it, use a file")
+        job_submission.warn("srun", "nothing arrived on standard input, so the job gets none. To send it, use a file")
         return b""
     data = sys.stdin.buffer.read(INPUT_BYTES_MAX + 1)
     if len(data) > INPUT_BYTES_MAX:

@@ -66,6 +66,6 @@ def _words(line: str, number: int) -> Iterator[str]:
         else:
             word = (word or "") + character
     if quote:
-        raise InvalidRequest(f"line {number} of the script has an opening {quote} only: close the quotation")
+        raise InvalidRequest(f"line {number} of the script has an unmatched {quote}: add the closing quote")
     if word is not None:
         yield word

@@ -131,7 +131,7 @@ def _start_fields(options: GivenOptions, name: str) -> Json:
     if deadline_utc := options.get(opt.DEADLINE):
         fields["deadline"] = deadline_utc - (options.get(opt.TIME) or 0) - time.time()
         if fields["deadline"] <= 0:
-            raise InvalidRequest("the job cannot end before its --deadline: move that, or shorten --time")
+            raise InvalidRequest("the job cannot end before its --deadline: extend the deadline, or shorten --time")
     if dependencies := options.get(opt.DEPENDENCY):
         fields["after"] = dependencies.after
         if dependencies.is_singleton:  # The name is hashed, because all users see the names of limits.
@@ -194,7 +194,10 @@ def check_machines(transport: Transport, task: Json, command: str, other_way: Ca
     `other_way` gives the lines that follow the warning. Raises InvalidRequest, ApiError.
     """
     if _GPU_PARTITION.search(task["queue"]) and not (task["gpus"] or task["exclusive"]):
-        warn(command, f"the job will see no GPU, because the partition {task['queue']} does not give one: add --gpus=1")
+        warn(
+            command,
+            f"the job will see no GPU, because the partition {task['queue']} does not provide one: add --gpus=1",
+        )
     try:
         why = json.loads(transport.request(endpoints.plan(endpoints.encode(task))))["explanation"]
     except ApiError as error:

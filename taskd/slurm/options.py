@@ -33,7 +33,9 @@ def _name(text: str) -> str:
 
 def _whole_machine(text: str) -> str:
     if text.lower() in ("user", "mcs"):
-        raise ValueError("a job cannot keep away only some jobs: write --exclusive for the whole machine, or remove it")
+        raise ValueError(
+            "a job cannot exclude only some other jobs: write --exclusive for the whole machine, or remove it"
+        )
     return text
 
 
@@ -78,12 +80,12 @@ NTASKS_PER_NODE = Option(
     aliases=["tasks-per-node"],
     help="The same as --ntasks, because a job has one machine.",
 )
-NTASKS_PER_GPU = Option("ntasks-per-gpu", read=values.count, value="N", help="So many tasks share each GPU.")
+NTASKS_PER_GPU = Option("ntasks-per-gpu", read=values.count, value="N", help="This many tasks share each GPU.")
 CPUS_PER_TASK = Option("cpus-per-task", "c", read=values.positive, value="N", help="CPUs to reserve for each task.")
 CPUS_PER_GPU = Option(
     "cpus-per-gpu", read=values.count, value="N", variable="SBATCH_CPUS_PER_GPU", help="CPUs to reserve for each GPU."
 )
-MINCPUS = Option("mincpus", read=values.count, value="N", help="Reserve at least so many CPUs.")
+MINCPUS = Option("mincpus", read=values.count, value="N", help="Reserve at least this many CPUs.")
 OVERCOMMIT = flag("overcommit", "O", variable="SBATCH_OVERCOMMIT", help="Allow more tasks than CPUs.")
 EXCLUSIVE = Option(
     "exclusive",
@@ -135,7 +137,11 @@ GPU_BIND = Option(
 # -- Where and when ----------------------------------------------------------------------------------------------------
 
 PARTITION = text_option(
-    "partition", "p", value="NAME", variable="SBATCH_PARTITION", help="The queue; of several, the first."
+    "partition",
+    "p",
+    value="NAME",
+    variable="SBATCH_PARTITION",
+    help="The queue. If several are given, the first is used.",
 )
 CONSTRAINT = Option(
     "constraint",
@@ -184,7 +190,7 @@ SIGNAL = Option(
 
 JOB_NAME = Option("job-name", "J", read=_name, value="NAME", variable="SBATCH_JOB_NAME", help="The name of the job.")
 ACCOUNT = text_option("account", "A", value="NAME", variable="SBATCH_ACCOUNT", help="Sets the label account.")
-COMMENT = text_option("comment", value="TEXT", help="A text that squeue and sacct can show.")
+COMMENT = text_option("comment", value="TEXT", help="A comment that squeue and sacct can show.")
 QOS = text_option("qos", "q", value="NAME", variable="SBATCH_QOS", help="Only sets SLURM_JOB_QOS.")
 CHDIR = text_option("chdir", "D", value="DIRECTORY", aliases=["workdir"], help="The working directory.")
 OUTPUT = text_option(
@@ -298,8 +304,8 @@ ARRAY = Option(
     variable="SBATCH_ARRAY_INX",
     help="Submit an array: 1-300, 1,5,8, 0-99:10, or 1-300%20 for at most 20 at a time.",
 )
-WRAP = text_option("wrap", value="LINE", help="The script is this line of the shell.")
-WAIT = flag("wait", "W", variable="SBATCH_WAIT", help="Wait for the end, and exit with the job's exit code.")
+WRAP = text_option("wrap", value="LINE", help="Use this shell command as the script.")
+WAIT = flag("wait", "W", variable="SBATCH_WAIT", help="Wait for the job to end, and exit with its exit code.")
 PARSABLE = flag("parsable", help="Print only the number of the job.")
 TEST_ONLY = flag("test-only", help="Check the job, and submit nothing.")
 REQUEUE = flag("requeue", variable="SBATCH_REQUEUE", help="The job runs again if its machine is lost (the default).")
@@ -316,7 +322,7 @@ IGNORE_PBS = flag("ignore-pbs", variable="SBATCH_IGNORE_PBS", help="Treat #PBS a
 SBATCH = Command(
     "sbatch",
     "[SCRIPT [ARGUMENT...]]",
-    "Submit a job script. Options come from its #SBATCH lines, then from SBATCH_* variables, then from here.",
+    "Submit a job script. Options come from its #SBATCH lines, then SBATCH_* variables, then the command line.",
     [
         *(ARRAY, WRAP, WAIT, PARSABLE, TEST_ONLY, REQUEUE, NO_REQUEUE, GET_USER_ENV, IGNORE_PBS),
         *_OF_BOTH,
@@ -349,7 +355,7 @@ KILL_ON_BAD_EXIT = Option(
 WAIT_FOR_OTHERS = Option(
     "wait", "W", read=values.count, value="SECONDS", help="End the other tasks this long after the first has ended."
 )
-MPI = text_option("mpi", value="TYPE", help="pmi2 (the default) makes the tasks one world of MPICH; none does not.")
+MPI = text_option("mpi", value="TYPE", help="pmi2 (the default) joins the tasks into one MPICH world; none does not.")
 PTY = flag("pty", help="Give task 0 your terminal. The other tasks get no input, and their output is dropped.")
 PRESERVE_ENV = flag("preserve-env", "E", help="Keep SLURM_NTASKS as it is in the job.")
 JOB_ID = text_option("jobid", value="JOB", help="Only the job in which srun runs.")

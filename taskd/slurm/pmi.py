@@ -59,7 +59,7 @@ class PmiServer:
 
     def _check_all_are_there(self) -> None:
         if self._has_mpi and self._left_early is not None:
-            self._fail(f"task {self._left_early} has ended without MPI_Finalize, so the others would wait for ever")
+            self._fail(f"task {self._left_early} has ended without MPI_Finalize, so the others would wait forever")
 
     def _answer(self, rank: int, request: Mapping[str, str]) -> str:
         """The answer after `cmd=`; empty if the step has to end."""

@@ -36,7 +36,7 @@ def resources_of(options: GivenOptions) -> ResourceRequest:
     tasks = options.get(opt.NTASKS) or options.get(opt.NTASKS_PER_NODE)
     gpus = max(gpu_count(options, opt.GPUS_PER_NODE), gpu_count(options, opt.GRES))
     if gpus and gpu_count(options, opt.GPUS) > gpus:
-        raise InvalidRequest("--gpus is above the GPUs for each node, but a job has one machine: give only --gpus")
+        raise InvalidRequest("--gpus exceeds the GPUs per node, but a job has one machine: give only --gpus")
     gpus = gpus or gpu_count(options, opt.GPUS)
     if per_task := gpu_count(options, opt.GPUS_PER_TASK):
         tasks = tasks or gpus // per_task or 1
@@ -79,7 +79,7 @@ def _memory_bytes(options: GivenOptions, cpus: int, gpus: int) -> int:
     factors = {opt.MEM: 1, opt.MEM_PER_CPU: cpus, opt.MEM_PER_GPU: gpus}
     given = [option for option in factors if option in options]
     if len(given) > 1:
-        raise InvalidRequest("--mem, --mem-per-cpu and --mem-per-gpu exclude each other: keep only one of them")
+        raise InvalidRequest("--mem, --mem-per-cpu and --mem-per-gpu are mutually exclusive: keep only one of them")
     if not given:
         return 0
     size_bytes = options.get(given[0]) or 0

@@ -69,7 +69,7 @@ def run_step(given: GivenOptions, command: Sequence[str]) -> int:
     code = StepTasks(options, program, command, environments, allocation).run()
     # A single task is tried, because it may not use MPI at all. Its output does not pass through srun.
     if code and plan.tasks == 1 and mpi.needs_pmix(program):
-        print("srun: this is a program of Open MPI. If MPI has failed, start it with mpirun instead", file=sys.stderr)
+        print("srun: this is an Open MPI program. If MPI has failed, start it with mpirun instead", file=sys.stderr)
     return code
 
 

@@ -75,7 +75,7 @@ class StepTasks:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM, signal.SIGINT})
         self._streams.finish()
         if self._exit_code and self._streams.shows_open_mpi:
-            _report("this is a program of Open MPI: start it with mpirun instead of srun")
+            _report("this is an Open MPI program: start it with mpirun instead of srun")
         return self._exit_code
 
     def _start_all(self) -> None:

@@ -70,7 +70,7 @@ class SubmitCommand:
             f"  {shlex.join([*words, '--shell', self._shell_line()])}",
         ]
         if lacking := list(self._without_equal()):
-            lines.append(f"It has no equal for {', '.join(lacking)}")
+            lines.append(f"It has no equivalent for {', '.join(lacking)}")
         return "\n".join(lines)
 
     def _option_words(self) -> Iterator[str]:

@@ -37,7 +37,7 @@ def count(text: str) -> int:
 
 def positive(text: str) -> int:
     if integer(text) < 1:
-        raise ValueError("write a number from 1 on")
+        raise ValueError("write a number of 1 or more")
     return int(text)
 
 

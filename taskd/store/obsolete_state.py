@@ -38,7 +38,7 @@ def refuse_obsolete_state(state_dir: Path) -> None:
         moves = [shlex.join([*sudo, "mv", str(directory), _unused_name(directory)]) for directory in obsolete]
         raise obsolete_format(
             f"the state in {state_dir}",
-            "to go on without its tasks, results and schedules, stop any daemon that uses it, "
+            "to continue without its tasks, results and schedules, stop any daemon that uses it, "
             f"type this, and try again:\n  {' && '.join(moves)}",
         )
 

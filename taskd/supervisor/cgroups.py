@@ -144,7 +144,7 @@ def delegated(
     if path.name == _DAEMON_LEAF:  # An earlier daemon moved to the leaf, and we were started in its place.
         path = path.parent
     if not (path / "cgroup.type").exists():
-        return "the root of the machine's control groups is not ours to manage"
+        return "taskd may not manage the machine's root control group"
     if path != root and not _is_marked_delegated(path):
         return f"the control group {path} is not delegated to taskd"
     try:

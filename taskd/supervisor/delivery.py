@@ -130,7 +130,7 @@ class Delivery:
         report = replace(ended.report, warnings=(*ended.report.warnings, f"{subject} {fate}, because {reason}"))
         if ended.outcome is not Outcome.OK:
             return replace(ended, report=report)
-        error = error_info("FilesLost", "the command has succeeded, but its files did not arrive")
+        error = error_info("FilesLost", "the command succeeded, but its files did not arrive")
         return replace(ended, outcome=Outcome.PREEMPTED, report=replace(report, error=error))
 
 

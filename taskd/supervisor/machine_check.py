@@ -39,7 +39,7 @@ PIDS_SHOWN_MAX = 5
 _DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.EUCLEAN, errno.ESTALE)
 _LOST_SERVER_ERRNOS = (errno.ENOTCONN, errno.ECONNABORTED, errno.EHOSTDOWN)  # of FUSE and of network file systems
 _LIMIT_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.EAGAIN, errno.ENOMEM)
-_SUPERVISOR = "the supervisor of tasks"
+_SUPERVISOR = "the task supervisor"
 _decode_problems = msgspec.msgpack.Decoder(list[Problem]).decode
 
 
@@ -141,8 +141,8 @@ def check_processes(who: str, pid: int, margin: int) -> Problem | None:
 
 def _process_problem(who: str, pid: int) -> Problem:
     advice = (
-        "end processes of the user who has most: ps -eLo user= | sort | uniq -c; or raise the limit that is reached: "
-        f"prlimit --pid {pid} --nproc; systemctl status {pid}"
+        "end processes of the user who has the most: ps -eLo user= | sort | uniq -c; "
+        f"or raise the limit that is reached: prlimit --pid {pid} --nproc; systemctl status {pid}"
     )
     return Problem("processes", f"{who} cannot start processes: a limit of processes or memory is reached", advice, who)
 

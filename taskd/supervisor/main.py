@@ -233,7 +233,7 @@ class SupervisorServer:
     def _why_not(self, message: msg.Connect) -> str:
         if message.user == SUBMITTER and not self._settings.submitters:
             return (
-                "tasks cannot run as those who submitted them until root names their group: type `systemctl edit "
+                "tasks cannot run as the users who submitted them until root names their group: type `systemctl edit "
                 "taskd-tasks`, and write Environment=TASKD_SUBMITTERS=GROUP below [Service]"
             )
         if message.user not in ("", SUBMITTER, self._identity.name):
@@ -310,7 +310,7 @@ def _require_access(directory: str, identity: TaskIdentity) -> None:
             if status.st_gid in identity.groups and status.st_mode & 0o010:
                 continue
             raise ConfigError(
-                f"{identity.name!r} cannot come to {directory}: "
+                f"{identity.name!r} cannot reach {directory}: "
                 f"let others search {above} (chmod o+x {shlex.quote(str(above))})"
             )
 

@@ -37,17 +37,17 @@ OVERDUE_S = 5.0
 # A shim that is silent for this long is blocked, usually by a disk. It is reported and not killed, because its command
 # may have run for days.
 SILENT_S = 10.0
-BLOCKED = AttemptProgress(None, "does not hear from the process that looks after the task", "blocked")
+BLOCKED = AttemptProgress(None, "receives no reports from the process that monitors the task", "blocked")
 WAITS_FOR_DIRECTORY = AttemptProgress(
     None, "waits for its directory, which an earlier attempt, `taskd exec` or `taskd fetch` still uses", "starting"
 )
-WAITS_FOR_ROOM = AttemptProgress(None, "waits for room on its disk, until earlier results have left", "starting")
+WAITS_FOR_ROOM = AttemptProgress(None, "waits for room on its disk, until earlier results are uploaded", "starting")
 _DISK_ERRORS = ("DiskFull", "OutputLost")
 READER_SILENT_S = 120.0  # A shim that only reads a directory is killed after this time without progress.
 GONE = error_info(DIRECTORY_GONE, "the directory of the earlier task was removed")
 JUST_GONE = error_info(MACHINE_ERROR, "the directory in which it was to continue can no longer be used")
 OF_OTHER_USER = error_info("OtherUser", "it belongs to the system user of an earlier setting of [worker] task_user")
-CROWDED_OUT = error_info(MACHINE_ERROR, "it failed while the disk was short of room that the files of other tasks took")
+CROWDED_OUT = error_info(MACHINE_ERROR, "it failed while the files of other tasks were filling the disk")
 
 
 class SupervisedProcess:
@@ -396,7 +396,7 @@ class SupervisedProcess:
 
     def on_shim_lost(self, how: str) -> None:
         """See ShimListener. The command may or may not have run, so this attempt is never started again."""
-        self._abort(Outcome.LOST, Report(error=error_info("ShimLost", f"the shim that looked after it {how}")))
+        self._abort(Outcome.LOST, Report(error=error_info("ShimLost", f"the process that monitored it {how}")))
 
     # -- The end -------------------------------------------------------------------------------------------------------
 
@@ -408,7 +408,7 @@ class SupervisedProcess:
         except Exception as error:
             traceback.print_exc()
             problem = error_info(
-                "SupervisorFailed", f"taskd failed while it ran this: {error!r}", traceback.format_exc()
+                "SupervisorFailed", f"taskd failed while running this task: {error!r}", traceback.format_exc()
             )
             self._abort(Outcome.EXCEPTION, Report(error=problem))
 
@@ -420,7 +420,7 @@ class SupervisedProcess:
 
         def on_killed(are_gone: bool) -> None:
             if not are_gone:
-                self._error = error_info("Unkillable", "its processes were killed and do not end")
+                self._error = error_info("Unkillable", "its processes were killed but have not exited")
             self._finish(outcome, report, ended_utc or time.time())
 
         if self._group is not None:

@@ -153,7 +153,7 @@ class Supervisor:
         self._is_stopping = True
         for process in list(self._processes.values()):
             process.preempt()
-        reason = "the supervisor of tasks on its machine was stopped"
+        reason = "the task supervisor on its machine was stopped"
         self._loop.call_later(STOP_GRACE_S, lambda: self._kill_all(reason))
 
     def close(self) -> None:

@@ -95,7 +95,7 @@ def check_submitter(name: str, group: str) -> TaskIdentity:
     wait for a server that knows the users: see UserLookup."""
     identity = _look_up(name)
     if identity.uid < SUBMITTER_UID_MIN:
-        raise ValueError(f"the user id {identity.uid} is below {SUBMITTER_UID_MIN}, as those of services are")
+        raise ValueError(f"the user id {identity.uid} is below {SUBMITTER_UID_MIN}, in the range for system accounts")
     if (other := pwd.getpwuid(identity.uid).pw_name) != name:
         raise ValueError(f"the user id {identity.uid} also belongs to {other!r}")
     try:
@@ -118,7 +118,7 @@ def _look_up(name: str) -> TaskIdentity:
     if account.pw_uid == 0:
         raise ValueError("it is root")
     if 0 in groups:
-        raise ValueError("it is in the group of root")
+        raise ValueError("it is in root's group")
     return _identity(account, groups)
 
 

@@ -20,7 +20,7 @@ class _Trap:
         self._name, colon, count = wanted.partition(":")
         self._hits_left = int(count) if colon else 1
         if not self._name or self._hits_left < 1:
-            raise ValueError(f"{VARIABLE} must be NAME or NAME:COUNT, COUNT from 1 on, not {wanted!r}")
+            raise ValueError(f"{VARIABLE} must be NAME or NAME:COUNT, with a COUNT of 1 or more, not {wanted!r}")
 
     def hit(self, name: str, *, with_parent: bool = False) -> None:
         """Like the module's function `hit`."""

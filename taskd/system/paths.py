@@ -116,7 +116,7 @@ def checked_socket_path(path: str) -> str:
     size = len(os.fsencode(absolute))
     if size > SOCKET_PATH_BYTES_MAX:
         raise ConfigError(
-            f"the socket path {absolute} has {size} bytes, and the kernel takes at most {SOCKET_PATH_BYTES_MAX}: "
+            f"the socket path {absolute} has {size} bytes, and the kernel allows at most {SOCKET_PATH_BYTES_MAX}: "
             "choose a shorter one with --socket"
         )
     return absolute
@@ -176,7 +176,7 @@ def find_socket(explicit: str | None = None) -> str:
     looked = ", ".join(dict.fromkeys(os.path.dirname(path) for path in candidates))
     where = f"Looked in {looked}. If it runs with --state-dir D, name its socket {NAMED}: D/taskd.sock"
     if os.path.isdir(SYSTEM.runtime):
-        hint = "the service may be stopped, or wait for its key: systemctl status 'taskd@*'"
+        hint = "the service may be stopped, or waiting for its key: systemctl status 'taskd@*'"
     raise NoDaemon("no daemon was found on this machine", advice=f"{hint}\n{where}")
 
 

@@ -37,8 +37,7 @@ def read_private(path: Path, *, may_be_mounted: bool = False) -> str | None:
                 return file.read(FILE_CHARS_MAX)
             if status.st_mode & 0o077:
                 raise ConfigError(
-                    f"{path} can be read by others than its owner: "
-                    f"make it private with chmod 600 {shlex.quote(str(path))}"
+                    f"{path} can be read by other users: make it private with chmod 600 {shlex.quote(str(path))}"
                 )
             if status.st_uid not in _owners(path.parent):
                 raise ConfigError(
@@ -98,7 +97,7 @@ def save_private(path: Path, text: str, force: bool, mode: int = 0o600) -> None:
             except FileExistsError:
                 there = read_private(path)
                 if there is None or there.strip() != text:
-                    raise ConfigError(f"{path} holds another key already; use --force to replace it") from None
+                    raise ConfigError(f"{path} already holds another key; use --force to replace it") from None
         sync_directory(path.parent)
     except OSError as error:
         raise ConfigError(f"{path} cannot be written: {error.strerror}") from None

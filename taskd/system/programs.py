@@ -47,7 +47,7 @@ def why_not_found(name: str, shown_path: str) -> str:
     """The message for a name that `find_program` has not found."""
     hint = f": for the file in the working directory, write ./{name}" if os.path.isfile(name) else ""
     if " " in name:
-        hint = ": for a line of the shell, use --shell"
+        hint = ": for a shell command line, use --shell"
     return f"there is no program {name!r} on this worker (PATH is {shown_path}){hint}"
 
 

@@ -31,7 +31,7 @@ def advice_for(uid: int) -> str:
     except KeyError:
         return f"the user {uid} needs an account in the group {GROUP}"
     if user == USUAL_TASK_USER:
-        return f"to let handlers submit tasks, type while none runs: {command_to_add([user])}; {RESTART}"
+        return f"to let handlers submit tasks, type this while no task is running: {command_to_add([user])}; {RESTART}"
     if user in members():
         return f"this login is older than your membership of the group {GROUP}. Log in again, or type: newgrp {GROUP}"
     return f"ask an administrator to type `{command_to_add([user])}`, and then log in again"

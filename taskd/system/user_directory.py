@@ -21,7 +21,7 @@ KNOWN_FOR_S = 10.0  # An answer is used for this long, so that a connection usua
 ANSWERS_MAX = 4096
 ANSWER_S_MAX = 5.0
 LOOK_UPS_MAX = 32  # Each look-up has a thread, so that a local user is found while another look-up waits for a server.
-HANGS = "the directory of users (for example LDAP) does not answer"
+HANGS = "the user directory service (for example LDAP) does not answer"
 
 Found = TypeVar("Found")
 _Question = tuple[Hashable, ...]  # a function and its arguments

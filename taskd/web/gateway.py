@@ -126,7 +126,7 @@ class Gateway:
             return False
         if user is not None and user not in self._users:
             name = user_name(user)
-            self._say_once(f'refused a connection of {name}. Start "taskd dashboard" as {name}')
+            self._say_once(f'refused a connection from {name}. Start "taskd dashboard" as {name}')
         return user in self._users
 
     def _say_once(self, line: str) -> None:
@@ -211,7 +211,7 @@ class Gateway:
             files = [{"name": file.name, "bytes": file.bytes} for file in archive.files]
             return _json({"archive": archive.name, "count": archive.count, "files": files})
         if request.query.get("archive") != archive.name or int(place) >= len(archive.files):
-            raise Conflict("the task has returned other files meanwhile: load the page again")
+            raise Conflict("the task has returned different files since: reload the page")
         return await _send_file(request, archive, archive.files[int(place)])
 
     async def _pass_on(self, request: web.BaseRequest) -> web.StreamResponse:
@@ -235,7 +235,7 @@ class Gateway:
                 await out.write(part)  # Waits for a slow reader, and so does the daemon.
             await out.write_eof()
         except ClientError as error:
-            raise ConnectionResetError("the daemon has broken off") from error  # The browser sees this, too.
+            raise ConnectionResetError("the daemon closed the connection") from error  # The browser sees this, too.
         finally:
             answer.close()
         return out

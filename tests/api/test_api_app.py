@@ -177,7 +177,7 @@ async def test_a_body_beyond_the_bound_is_refused_before_it_is_sent(
         http.send("POST", "/v1/tasks", None, Content_Length=str(app.BODY_BYTES_MAX + 1), **headers)
         status, headers, raw = await http.answer()
         assert (status, headers["connection"]) == (413, "close")
-        assert b"a body takes at most 16777216 bytes" in raw
+        assert b"a request body is limited to 16777216 bytes" in raw
 
 
 @on_both_loops

@@ -112,18 +112,18 @@ BOMB = b64encode(zlib.compress(b"[" + b"0," * (8 << 20) + b"0]")).decode()
         ({"array": {"numbers": "1", "at_once": 10_001}}, "array.at_once", "at most 10,000"),
         ({"array": {"items": []}}, "array.items", "no items"),
         ({"array": {"items": {"a": 1}}}, None, "must be a list"),
-        ({"array": {"numbers": "1-5,3"}}, "array.numbers", "there twice"),
+        ({"array": {"numbers": "1-5,3"}}, "array.numbers", "appears twice"),
         ({"array": {"items": ["a", 1]}}, "array.items", "item 2 must be text"),
         ({"array": {"items": ["a\0"]}}, "array.items", "item 1 must be text"),
         ({"array": {"items": ["a" * 70_000]}}, "array.items", "item 1 must be text of at most 65"),
-        ({"array": {"items": ["a" * 2000] * BLOCK_ITEMS}}, "array.items", "1000 items take at most"),
+        ({"array": {"items": ["a" * 2000] * BLOCK_ITEMS}}, "array.items", "1000 items are limited to"),
         ({"array": {"items": [0] * 100_002}}, "array.items", "as `packed`"),
         ({"argv": ["{}"] * 100, "array": {"items": ["a" * 1000]}}, "array.items", "text of at most 6"),
         ({"array": {"packed": ["AAAA"]}}, "array.packed[0]", "cannot be read"),
         ({"array": {"packed": [block(*"a" * 1000), NOT_UTF8]}}, "array.packed", "item 1001 cannot be read"),
         ({"array": {"packed": [BOMB]}}, "array.packed[0]", "more than 1048576 bytes"),
-        ({"array": {"packed": [block("a"), block("b")]}}, "array.packed", "only the last one fewer"),
-        ({"array": {"packed": [block()]}}, "array.packed", "only the last one fewer"),
+        ({"array": {"packed": [block("a"), block("b")]}}, "array.packed", "only the last may have fewer"),
+        ({"array": {"packed": [block()]}}, "array.packed", "only the last may have fewer"),
         ({"array": {"packed": [block(*"a" * 1000)] * 1001}}, "array.packed", "several sweeps"),
         ({"array": {"numbers": "1"}, "deadline": "1h"}, "deadline", "no deadline"),
         ({"array": {"items": ["a"]}, "argv": [], "shell": "rm {}"}, "shell", '"$TASKD_ITEM"'),
@@ -199,7 +199,7 @@ async def test_a_list_whose_tasks_name_each_other_is_not_written_in_parts(servic
     tasks[-1] = {"argv": ["a"], "after": ["@first"]}
     status, where, message = await refused(service, {"argv": ["a"]}, *tasks)
     assert (status, where) == (413, f"[{WHOLE_TASKS}].after[0]")
-    assert f"at most {WHOLE_TASKS} tasks can name each other" in message
+    assert f"at most {WHOLE_TASKS} tasks can refer to each other" in message
     assert (await service.ask("POST", "/v1/tasks", tasks))[0] == 200
 
 
@@ -249,7 +249,7 @@ async def test_a_deleted_entry_of_an_old_array_is_not_called_cancelled(service: 
     assert (await service.ask("GET", f"/v1/tasks/{array}/results"))[0] == 200
     del service.stored[raw_id(first)]
     status, answer = await service.ask("GET", f"/v1/tasks/{array}/results")
-    assert (status, answer["error"]["message"].endswith("is away")) == (404, True)
+    assert (status, answer["error"]["message"].endswith("is offline")) == (404, True)
     assert (await service.ask("GET", f"/v1/tasks/{array}.1"))[0] == 404
     assert (await service.ask("GET", f"/v1/tasks/{array}.2"))[0] == 404, "a sweep goes as a whole"
     assert (await service.ask("GET", "/v1/tasks"))[1]["tasks"] == []
@@ -410,7 +410,7 @@ async def test_each_number_of_a_retried_array_has_one_newest_result(service: Fak
     one, rest = await retried(service, f"{array}.1"), await retried(service, array)
     assert await after_of(service, array) == (Condition(raw_id(rest)),)
     # What runs again is not started a second time, however it is asked for.
-    assert "has not ended yet" in await why_not(service, array)
+    assert "the remaining tasks have not ended yet" in await why_not(service, array)
     assert (await service.ask("POST", "/v1/tasks/retry", {"ids": [f"{array}.1-3"]}))[1]["ids"] == []
     failed = {"states": ["failed"], "in": array}
     assert (await service.ask("POST", "/v1/tasks/retry", failed))[1]["ids"] == []

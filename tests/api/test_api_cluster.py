@@ -216,7 +216,9 @@ async def test_unknown_event_kinds_are_refused(service: FakeService) -> None:
     for kind in ("bogus", "task.lost", "TASK", "node.up.x"):
         status, answer = await service.ask("GET", f"/v1/events?kind=node,{kind}")
         assert (status, answer["error"]["field"]) == (400, "kind")
-        assert answer["error"]["message"].startswith(f"{kind!r} begins no kind of events: task.scheduled, ")
+        assert answer["error"]["message"].startswith(
+            f"{kind!r} is not an event kind or a prefix of one: task.scheduled, "
+        )
 
 
 def test_kinds_of_events_are_those_of_the_document() -> None:

@@ -167,7 +167,7 @@ async def test_every_request_for_a_backup_is_audited(service: FakeService) -> No
     await service.ask("GET", "/v1/backup", caller=ALICE)
     await service.ask("GET", "/v1/backup", caller=ROOT, is_relayed=True)
     assert [(asked.caller, answered.status, answered.did) for asked, answered in service.audited] == [
-        (ROOT, 200, "gave a backup"), (ALICE, 403, ""), (ROOT, 403, ""),
+        (ROOT, 200, "downloaded a backup"), (ALICE, 403, ""), (ROOT, 403, ""),
     ]  # fmt: skip
 
 
@@ -188,8 +188,12 @@ async def test_only_modifying_requests_are_audited(service: FakeService) -> None
 @pytest.mark.parametrize(
     ("path", "caller", "words"),
     [
-        ("/v1/nodes/8/drain", READER, "this token may only read; `taskd token create NAME --role admin` makes one"),
-        ("/v1/tasks/cancel", READER, "this token may only read; `taskd token create NAME --role user` makes one"),
+        (
+            "/v1/nodes/8/drain",
+            READER,
+            "this token may only read; `taskd token create NAME --role admin` creates a token",
+        ),
+        ("/v1/tasks/cancel", READER, "this token may only read; `taskd token create NAME --role user` creates a token"),
         ("/v1/nodes/8/drain", ALICE, "a member of the group taskd-admin, or a token with the role admin"),
     ],
 )

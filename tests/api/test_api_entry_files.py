@@ -73,7 +73,7 @@ async def test_a_user_does_not_get_the_files_of_another_users_task(service: Fake
     task = {"argv": ["true"], "after": [await service.add(RETURNS)], "after_files": True}
     status, answer = await service.ask("POST", "/v1/tasks", task, BOB)
     assert status == 400
-    assert "alone gets its files" in answer["error"]["message"]
+    assert "and only its owner may use its files" in answer["error"]["message"]
 
 
 @pytest.mark.parametrize(

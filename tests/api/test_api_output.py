@@ -368,5 +368,5 @@ async def test_a_task_that_is_purged_while_it_is_followed(service: FakeService) 
     response = await service.response("GET", f"/v1/tasks/{task}/output?follow=1")
     assert response.stream is not None
     service.stored.clear()
-    with pytest.raises(NotFound, match="no longer there"):
+    with pytest.raises(NotFound, match="no longer exists"):
         await anext(response.stream)

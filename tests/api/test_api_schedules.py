@@ -84,7 +84,7 @@ async def test_a_run_is_named_by_its_moment_and_waits_for_the_last_one(service: 
     assert len(made) == 2
     assert int.from_bytes(made[0][:6]) == (NOW_UTC + 10) * 1000
     assert {decode_spec(row.spec).owner for row in service.stored.values()} == {"alice"}
-    assert await start_run(second, service) == RunLeftOut(second, "skipped", "the run before it had not ended")
+    assert await start_run(second, service) == RunLeftOut(second, "skipped", "the previous run had not ended")
 
 
 async def test_a_run_that_was_left_out_is_shown_until_the_next_one(service: FakeService) -> None:

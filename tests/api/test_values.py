@@ -210,7 +210,7 @@ def test_instants(text: str, seconds: float) -> None:
     ],
 )
 def test_invalid_instants_are_refused(text: str) -> None:
-    with pytest.raises(ValueError, match=r"is not an instant|is not a duration"):
+    with pytest.raises(ValueError, match=r"is not a point in time|is not a duration"):
         instant_utc(text, NOW_UTC)
 
 

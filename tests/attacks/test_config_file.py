@@ -190,7 +190,7 @@ def test_a_daemon_does_not_start_with_a_hostile_config(tmp_path: Path) -> None:
         timeout=60, check=False,
     )  # fmt: skip
     assert started.returncode == 2  # Which a service manager is told not to try again.
-    assert started.stderr.startswith(f"taskd: {path}: is no configuration")
+    assert started.stderr.startswith(f"taskd: {path}: is not a configuration")
     assert not (tmp_path / "state").exists()
 
 

@@ -63,7 +63,7 @@ async def test_another_user_gets_no_answer_even_with_the_secret(lab: Dashboard) 
     for _ in range(2):
         assert await answered(lab, USER, request) == ""
     assert len(lab.daemon.asked) == 1
-    assert lab.said == [f'refused a connection of {USER}. Start "taskd dashboard" as {USER}']
+    assert lab.said == [f'refused a connection from {USER}. Start "taskd dashboard" as {USER}']
 
 
 def test_a_closed_connection_is_not_taken_for_one_of_root() -> None:

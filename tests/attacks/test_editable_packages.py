@@ -77,7 +77,7 @@ def test_the_installer_refuses_it_and_doctor_finds_it(place: Path, kind: str) ->
         (packages_of(place) / "shop-1.dist-info").mkdir()
         origin = {"url": (place / "checkout").as_uri(), "dir_info": {"editable": True}}
         (packages_of(place) / "shop-1.dist-info/direct_url.json").write_text(json.dumps(origin))
-    words = f"{place}/checkout can be changed by others than root"
+    words = f"{place}/checkout can be changed by users other than root"
     refused = install(place)
     assert (refused.returncode != 0, words in refused.stderr) == (True, True), refused.stderr
     findings = look_at_installation("", is_system=True, root=place / "image")

@@ -386,7 +386,7 @@ WITH_SCHEDULER_KEY: dict[str, tuple[Any, str]] = {
     "leads in a term of long ago": (as_scheduler(msg.Leading(msg.Term(0, BIG - 1, 7), True)), STAYS),
     "claims with an epoch that cannot be": (as_scheduler(msg.Claim(ABSURD, ())), STAYS),
     "claims with an epoch of long ago": (as_scheduler(msg.Claim(msg.Term(0, BIG - 1, 7), ())), STAYS),
-    "claims in another's name": (as_scheduler(msg.Claim(msg.Term(5, 3, 7), ())), "in another's name"),
+    "claims in another's name": (as_scheduler(msg.Claim(msg.Term(5, 3, 7), ())), "for another node"),
     "denies with a term that cannot be": (as_scheduler(msg.Denied(TERM, ABSURD, ABSURD)), STAYS),
     "denies what nobody claims": (as_scheduler(msg.Denied(TERM, None, None)), STAYS),
     "attaches to a leader that is none": (as_scheduler(msg.Attach(ABSURD, (DOT,), True)), STAYS),

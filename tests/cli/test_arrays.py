@@ -78,8 +78,8 @@ def test_lines_are_packed_in_blocks(taskd: Taskd, daemon: FakeDaemon, tmp_path: 
     ("args", "text", "answer"),
     [
         (("--array=1-300%50", "--", "x", "{}"), b"", "write --array 1-300 --at-once 50"),
-        (("--array", "1-3", "--each-line", "-", "--", "x", "{}"), b"a", "do not go together"),
-        (("--at-once", "3", "--", "x"), b"", "go with --each, --array or --each-line"),
+        (("--array", "1-3", "--each-line", "-", "--", "x", "{}"), b"a", "cannot be combined"),
+        (("--at-once", "3", "--", "x"), b"", "require --each, --array or --each-line"),
         (("--each-line", "-", "--", "x", "{}"), b"", "there are no items"),
         (
             ("--each-line", "-", "--", "x", "{}"),
@@ -88,7 +88,7 @@ def test_lines_are_packed_in_blocks(taskd: Taskd, daemon: FakeDaemon, tmp_path: 
         ),
         (("--each-line", "-", "--", "x", "{}"), b"a\xff\n", "this is not UTF-8 text"),
         (("--each-line", "-", "--", "x", "{}"), b"a\0b\0", "for the output of find -print0, add -0"),
-        (("-0", "--", "x"), b"", "--null goes with --each-line"),
+        (("-0", "--", "x"), b"", "--null requires --each-line"),
         (("--depend", "afterok:7", "--", "x"), b"", "--after ID"),
         (("nightly.toml",), b"", "taskd submit --from-toml nightly.toml"),
         (("--each-line", "-", "--type", "echo"), b"7\n", "line 1 is not an object such as"),

@@ -51,9 +51,9 @@ def stdin(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
 def test_a_queue_keeps_the_settings_that_are_not_named(taskd: Taskd, daemon: FakeDaemon) -> None:
     assert (
         taskd("queue", "set", "gpu", "--at-once", "8").out
-        == "gpu: at most 8 at once; no unfinished task names this queue\n"
+        == "gpu: at most 8 at once; no unfinished task uses this queue\n"
     )
-    assert taskd("queue", "pause", "gup").out == "gup: paused; no unfinished task names this queue; did you mean gpu?\n"
+    assert taskd("queue", "pause", "gup").out == "gup: paused; no unfinished task uses this queue; did you mean gpu?\n"
     assert taskd("queue", "remove", "gup").out == "gup has no settings any more; 2 waiting tasks may start now\n"
     assert taskd("queue", "pause", "gpu").out == "gpu: paused; 1 running, 2 tasks waiting\n"
     assert taskd("queue", "set", "gpu", "--priority", "3").code == 0
@@ -253,7 +253,7 @@ def test_cluster_status_shows_the_lag_of_each_scheduler(taskd: Taskd, daemon: Fa
         "8   h          away                  -",
         "9   i          up                    -",
     ]
-    daemon.service.change_cluster(refuses="min_replicas asks for a copy")
+    daemon.service.change_cluster(refuses="min_replicas requires a copy")
     assert "durability  local: no standby is in sync" in taskd("cluster", "status").out.splitlines()
     daemon.service.change_cluster(durability="replicated")
     assert "replicated: accepted tasks are on the disks of two or more schedulers" in taskd("cluster", "status").out
@@ -448,7 +448,7 @@ def test_the_doctor_finds_what_is_wrong(
     assert code == 1
     assert found["settings"][0] == "fail"
     assert found["key"][0] == "fail"
-    assert "can be read by others" in found["key"][1]
+    assert "can be read by other users" in found["key"][1]
     assert found["version"][0] == found["privacy"][0] == "warn"
     daemon.service.change_cluster(health="down", problems=[problem("no_leader", "the leader, head, does not answer")])
     assert findings(taskd)[1]["no leader"] == ("fail", "the leader, head, does not answer")

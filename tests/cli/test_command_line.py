@@ -195,7 +195,7 @@ def test_a_listener_that_is_not_a_daemon_is_reported(taskd: Taskd, tmp_path: Pat
         ran = taskd("list", "--socket", str(tmp_path / "other"))
         thread.join()
     assert ran.code == 1
-    assert ran.err == "taskd: what listens there does not speak HTTP: it began with '220 mail ready'\n"
+    assert ran.err == "taskd: the server at that address does not speak HTTP: it began with '220 mail ready'\n"
 
 
 def test_errors_of_the_daemon_have_one_form(taskd: Taskd, daemon: FakeDaemon) -> None:

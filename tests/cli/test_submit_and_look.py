@@ -108,9 +108,9 @@ def test_handlers_services_and_shell_lines(taskd: Taskd, daemon: FakeDaemon, tmp
     ("args", "message"),
     [
         ((), "No command given"),
-        (("--shell", "x", "--", "y"), "a command and --shell do not go together"),
-        (("--params", "{}", "--", "x"), "--params goes with --type or --http"),
-        (("--http-method", "GET", "--", "x"), "go with --http"),
+        (("--shell", "x", "--", "y"), "a command and --shell cannot be combined"),
+        (("--params", "{}", "--", "x"), "--params requires --type or --http"),
+        (("--http-method", "GET", "--", "x"), "require --http"),
         (("--http", "http://x", "--http-method", "SHOUT"), "Error: --http-method: 'SHOUT' is not"),
         (("--http", "http://x", "--http-header", "a b=c"), "Error: --http-header: "),
         (("--type", "x", "--params", "{"), "it is not JSON"),
@@ -118,14 +118,14 @@ def test_handlers_services_and_shell_lines(taskd: Taskd, daemon: FakeDaemon, tmp
         (("--memory", "lots", "--", "x"), "'--memory': 'lots' is not a size"),
         (("echo hi | wc -c",), "For a shell line, write: --shell 'echo hi | wc -c'"),
         (("--timeout", "soon", "--", "x"), "is not a duration"),
-        (("--at", "whenever", "--", "x"), "is not an instant"),
+        (("--at", "whenever", "--", "x"), "is not a point in time"),
         (("--resource", "x", "--", "x"), "not of the form key=value"),
         (("--resource", "x=y", "--", "x"), "is not a number"),
         (("--resource", "x=inf", "--", "x"), "'inf' is not a number of 0 or more"),
         (("--cpus", "nan", "--", "x"), "'nan' is not a number of 0 or more"),
         (("--gpus", "-1", "--", "x"), "'-1' is not a number of 0 or more"),
         (("--env", "NOT_THERE_AT_ALL", "--", "x"), "there is no variable NOT_THERE_AT_ALL"),
-        (("--backoff", "start=1", "--", "x"), "none of initial, factor, max and jitter"),
+        (("--backoff", "start=1", "--", "x"), "not one of initial, factor, max and jitter"),
         (("--retries", "-1", "--", "x"), "'-1' is not a whole number"),
         (("--nonsense", "--", "x"), "No such option"),
     ],
@@ -372,7 +372,7 @@ def test_show_of_a_task_that_two_leaders_ran(taskd: Taskd, daemon: FakeDaemon) -
     second = replace(attempt, number=2, term=Term(5, 1, 1))
     daemon.service.doubted.add(TERM.node_id)
     page = page_with(failed, second, retries=1)
-    assert "provisional  it ended while a scheduler was away" in page
+    assert "provisional  it ended while a scheduler was offline" in page
     assert json.loads(taskd("wait", "last", "--json").out)["provisional"] is True
     for text in ("history", "started by node"):
         assert text not in page, "one attempt after the other"
@@ -628,7 +628,7 @@ def test_retry_makes_new_tasks(taskd: Taskd, daemon: FakeDaemon) -> None:
     assert daemon.bodies[-1]["states"] == ["failed", "timed_out", "expired"]
     taskd("submit", "--", "hold")
     first, *_, last = daemon.tasks
-    why = "taskd: it has not ended; to wait for the end: taskd wait last\n"
+    why = "taskd: it has not ended; to wait for completion: taskd wait last\n"
     assert taskd("retry", "last") == (1, "", why)
     assert taskd("retry", "--json", "last") == (1, '{"ids": []}\n', why)
     ran = taskd("retry", first, last)

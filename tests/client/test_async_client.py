@@ -277,7 +277,7 @@ async def test_large_bodies_are_sent_without_a_warning(client: AsyncClient, daem
     text = "x" * 1_000_000
     assert [await handle for handle in await client.submit_many("echo", [{"value": text}] * 3)] == [text] * 3
     assert len(daemon.bodies[0]) == 3
-    with pytest.raises(ApiError, match="a body takes at most 16777216 bytes"):
+    with pytest.raises(ApiError, match="a request body is limited to 16777216 bytes"):
         await client.submit("echo", value="x" * (17 << 20))
     # The connection still has a part of that body to send, and ends when the daemon does.
     await client.close()

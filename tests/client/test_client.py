@@ -419,9 +419,9 @@ def test_a_task_that_does_not_exist_is_not_waited_for(client: Client, daemon: Fa
         client.find("ffffffff")
     known = client.submit("echo").id
     for guess in ("last", known[-6:], known[1:], f"{known}.1", f"{known}\n", ""):
-        with pytest.raises(ApiError, match="not the whole id"):
+        with pytest.raises(ApiError, match="not the full id"):
             client.handle(guess)
-        with pytest.raises(ApiError, match="not the whole id"):
+        with pytest.raises(ApiError, match="not the full id"):
             client.cancel([guess])
     assert (caught.value.status, caught.value.code) == (404, "not_found")
     handle = client.submit("hold")

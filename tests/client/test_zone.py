@@ -69,5 +69,5 @@ def test_a_copied_file_is_recognised_by_its_times(set_zone: SetZone, tmp_path: P
 def test_a_pattern_does_not_silently_run_in_another_zone(set_zone: SetZone) -> None:
     set_zone("ODD-1:23")
     assert zone.default_zone(has_cron=False) == "UTC"
-    with pytest.raises(InvalidRequest, match="fits no known time zone"):
+    with pytest.raises(InvalidRequest, match="matches no known time zone"):
         zone.default_zone(has_cron=True)

@@ -262,14 +262,14 @@ def test_a_key_in_place_of_its_file_is_refused_and_not_shown(write):
         problems(environ={"TASKD_NODE_KEY_FILE": key}),
         problems(node__key_file=key),
     ):
-        assert "put it into a file" in found[0]
+        assert "put it in a file" in found[0]
         assert "c2VjcmV0" not in found[0]
 
 
 def test_a_file_that_cannot_be_read_is_named(tmp_path, write):
     assert problems(tmp_path / "none") == [f"{tmp_path / 'none'}: there is no such file"]
     assert problems(tmp_path) == [f"{tmp_path}: cannot be read: Is a directory"]
-    assert "is no configuration" in problems(write("#" * (1 << 20) + "\n"))[0]
+    assert "is not a configuration" in problems(write("#" * (1 << 20) + "\n"))[0]
     path = write("")
     path.write_bytes(b"[node]\nname = '\xff'\n")
     assert f"{path}: is not valid TOML" in problems(path)[0]

@@ -50,8 +50,8 @@ def test_constraints_are_parsed(text: str, constraint: Constraint, canonical: st
         ("zone!= ", "has no value"),
         ("zone in", "has an empty value"),
         ("zone in a,,b", "has an empty value"),
-        ("zone=a\0b", "cannot be printed"),
-        ("zone=a\nb", "cannot be printed"),
+        ("zone=a\0b", "unprintable characters"),
+        ("zone=a\nb", "unprintable characters"),
         ("zone in " + ",".join(map(str, range(VALUES_MAX + 1))), "64 are allowed"),
     ],
 )

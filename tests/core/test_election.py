@@ -42,7 +42,7 @@ def test_a_scheduler_does_not_claim_during_the_join_period(election: Election) -
 def test_an_empty_disk_is_given_as_the_reason_for_no_leader(election: Election) -> None:
     assert "looking for each other" in election.why_not(100.0)
     election.join(100.0, 10.0)
-    assert "disk is empty or was restored: it leads in 8 s" in election.why_not(102.0)
+    assert "disk is empty or was restored: it will lead in 8 s" in election.why_not(102.0)
     assert "looking for each other" in election.why_not(109.9)
 
 

@@ -85,7 +85,7 @@ def test_a_leader_can_trust_workers_about_users(world: World) -> None:
 def test_a_worker_that_cannot_fetch_files_names_the_port_to_open(world: World) -> None:
     world.cluster()
     (task,) = world.submit(constraints=("files",))
-    assert "no connected worker may run it: node11 does not reach port 7712 of the leader" in why(world, task).text
+    assert "no connected worker may run it: node11 cannot reach port 7712 of the leader" in why(world, task).text
 
 
 def test_assigned_running_and_cancelling_tasks_are_explained(world: World) -> None:
@@ -155,7 +155,7 @@ def test_the_worker_that_is_named_is_the_one_that_meets_the_constraints(world: W
     (task,) = world.submit(resources={"memory": (8 << 30) * 1000}, constraints=("node=small",))
     assert why(world, task).text.endswith("node12 has 1.0 GiB of memory (the task needs 8.0 GiB)")
     (task,) = world.submit(constraints=("files", "node=small"))
-    assert "may run it: node12 does not reach port" in why(world, task).text
+    assert "may run it: node12 cannot reach port" in why(world, task).text
 
 
 def test_an_array_has_the_reason_of_its_first_entry_that_waits(world: World) -> None:
@@ -308,7 +308,7 @@ def test_a_queue_that_is_paused_or_full(world: World) -> None:
     first, second = world.submit(2, queue="ci")
     assert (why(world, second).reason, why(world, second).text) == (
         "QueueFull",
-        "its queue ci runs at most 1 at once, and as many run",
+        "its queue ci runs at most 1 at once, and that limit is reached",
     )
     world.set_queue("ci", b'{"paused": true}')
     world.end(first)
@@ -332,7 +332,7 @@ def test_the_shares_of_two_users(world: World) -> None:
     first = world.submit(20, owner="ann")
     second = world.submit(2, owner="bob")
     assert why(world, first[-1]).reason == "Share"
-    assert why(world, first[-1]).text.endswith("who has least: ann has 100% of the cluster, bob 0%")
+    assert why(world, first[-1]).text.endswith("with the smallest share: ann has 100% of the cluster, bob 0%")
     assert (why(world, second[-1]).reason, why(world, second[-1]).position) == ("Resources", 1)
     for task in first[:2]:
         world.end(task, took_s=100.0)

@@ -130,7 +130,7 @@ def test_a_killed_task_gets_twice_its_size_then_the_largest_machine_and_then_fai
     assert lab.running(12) == [task]
     lab.kill_at(task, 31)
     assert lab.outcomes(task) == [Outcome.PREEMPTED, Outcome.PREEMPTED, Outcome.OOM]
-    assert "killed at 31GiB; node12 has 32GiB for tasks. It had that to itself" in lab.error_of(task)
+    assert "killed at 31GiB; node12 has 32GiB for tasks. The task was alone on that machine" in lab.error_of(task)
 
 
 @pytest.mark.parametrize(("other_gib", "where"), [(8, [11]), (32, [11, 12])])

@@ -66,7 +66,7 @@ async def test_a_scheduler_that_restarts_in_a_flood_lets_its_workers_in(tmp_path
     for number in range(2 * int(STRANGERS_BURST)):
         handshake_limiter.admit(f"10.1.{number >> 8}.{number & 255}", now)
     assert handshake_limiter.admit("10.0.0.7", now) == handshake_limiter.admit("10.0.0.9", now) == ""
-    assert "strangers" in handshake_limiter.admit("10.0.0.8", now)
+    assert "unknown peers" in handshake_limiter.admit("10.0.0.8", now)
 
 
 async def test_addresses_are_saved_while_the_daemon_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -223,7 +223,7 @@ async def test_an_error_of_the_next_leader_is_the_last_line(cluster: Cluster) ->
 
 
 async def test_other_errors_at_the_end_of_a_stream_are_passed_on(cluster: Cluster) -> None:
-    last = error_body(NotFound("the task is no longer there")) + b"\n"
+    last = error_body(NotFound("the task no longer exists")) + b"\n"
     cluster.answers[ONE] = [stream(line("a"), last)]
     assert await read(await cluster.relay.ask(WAIT)) == line("a") + last
 

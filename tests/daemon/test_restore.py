@@ -150,15 +150,15 @@ def flip(content: bytes) -> bytes:
 @pytest.mark.parametrize(
     ("spoil", "says"),
     [
-        (cut, "not whole|is damaged"),
+        (cut, "is incomplete|is damaged"),
         (flip, "checksum"),
-        (lambda content: content[:700], "not a backup of taskd|not whole"),
-        (lambda content: b"", "not a backup"),
-        (lambda content: b"\0" * 4096, "not a backup"),
-        (lambda content: b"PK" + content, "not a backup"),
+        (lambda content: content[:700], "not a taskd backup|is incomplete"),
+        (lambda content: b"", "not a taskd backup"),
+        (lambda content: b"\0" * 4096, "not a taskd backup"),
+        (lambda content: b"PK" + content, "not a taskd backup"),
         (lambda content: content.replace(b'"format": 1', b'"format": 2'), "format 2"),
-        (lambda content: content.replace(b'"bytes"', b'"bites"'), "not a backup"),
-        (lambda content: content.replace(b"taskd.db", b"taskd.xx"), "not whole"),
+        (lambda content: content.replace(b'"bytes"', b'"bites"'), "not a taskd backup"),
+        (lambda content: content.replace(b"taskd.db", b"taskd.xx"), "is incomplete"),
     ],
 )
 async def test_a_damaged_backup_changes_nothing(backup, tmp_path, spoil, says):

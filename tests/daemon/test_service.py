@@ -288,7 +288,7 @@ async def test_a_worker_knows_who_leads() -> None:
     stage.follow(None)
     stage.peers, stage.now_utc = [], 1060.0
     view = stage.service.status()
-    assert view.why == "no scheduler is connected: none is running, or the network blocks the way"
+    assert view.why == "no scheduler is connected: none is running, or the network blocks the connection"
     assert [(one.name, one.replication, one.seen) for one in view.replicas] == [
         ("node-1", "away", 1000.0), ("node-8", "away", 1000.0)
     ]  # fmt: skip

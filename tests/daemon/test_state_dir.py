@@ -152,7 +152,7 @@ def test_a_directory_that_another_user_has_linked_is_refused(tmp_path):
     link.symlink_to(tmp_path / "elsewhere")
     StateDirectory(tmp_path / "state", ("scheduler",)).close()
     os.chown(link, 65534, 65534, follow_symlinks=False)
-    with pytest.raises(ConfigError, match="a link that another user has made"):
+    with pytest.raises(ConfigError, match="a link that another user created"):
         StateDirectory(tmp_path / "state", ("scheduler",))
 
 
@@ -180,7 +180,7 @@ def test_a_scheduler_has_its_store_id_in_its_database(tmp_path):
 
 def test_an_id_asked_for_is_taken_once_and_another_refused(tmp_path):
     assert new_identity(tmp_path, wanted_id=5).node_id == 5
-    with pytest.raises(ConfigError, match=r"node id 6 is asked for, but .* belongs to node 5") as caught:
+    with pytest.raises(ConfigError, match=r"node id 6 was requested, but .* belongs to node 5") as caught:
         new_identity(tmp_path, wanted_id=6)
     assert caught.value.field == "node.id"
     assert new_identity(tmp_path).node_id == 5

@@ -211,7 +211,7 @@ async def test_any_answer_of_the_socket_counts_as_healthy(tmp_path: Path, answer
 
 async def test_a_peer_that_stays_connected_without_data_is_unhealthy(tmp_path: Path) -> None:
     async with answering(tmp_path / "s", b"HTTP/1.1 200 OK\r\n\r\n") as path:
-        assert await HealthCheck(path, lambda: 7.6, 2.5).why_not() == "a connected peer was not heard for 8 s"
+        assert await HealthCheck(path, lambda: 7.6, 2.5).why_not() == "a connected peer was silent for 8 s"
 
 
 async def test_a_missing_or_silent_socket_is_unhealthy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -140,7 +140,7 @@ class Installations:
             self._lab.anna("rm .config/taskd/machines.json")
         purge = " --purge" if is_purge else ""
         said = self._type(f"{self._sudo}{self._installed_command()} service remove --role {BOTH}{purge}")
-        assert "lab1 has no service of taskd now" in said
+        assert "lab1 no longer runs taskd as a service" in said
         self._lab[1].until("! grep -lsz '[t]askd' /proc/[0-9]*/cmdline | grep .")
         self._lab[1].fails("test -L /usr/local/bin/taskd || test -e /usr/local/lib/taskd")
         self._roles.clear()

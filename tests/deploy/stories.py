@@ -177,7 +177,7 @@ IN_THE_CLUSTER = {
             + until("taskd exec last -- true </dev/null"),
         },
         answers={"taskd run -t": ("$ ", "exit"), "taskd exec last.1": ("$ ", "exit")},
-        running={"taskd run --gpus": "leads to the port"},
+        running={"taskd run --gpus": "forwards to the port"},
         check="tar -tf checkpoints.tar checkpoints/last && taskd cancel --state unfinished",
     ),
     "kept-files.md": Story(check="test -s model.pt -a -s runs/3/curve.csv"),

@@ -67,7 +67,7 @@ def test_the_lines_of_the_readme_make_a_shared_cluster_and_none_is_undone(lab: L
     key = said.splitlines()[-1]
 
     (task,) = start_long_commands(lab, ["lab1"])
-    assert "runs tasks on this machine: 1" in lab.anna_fails(shared)
+    assert "is running tasks on this machine: 1" in lab.anna_fails(shared)
     lab[1].fails("test -e /usr/local/lib/taskd")
     end_long_commands(lab, [1], [task])
 

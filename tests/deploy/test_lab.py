@@ -179,7 +179,7 @@ print(len(tasks), {{tuple(it.outcome for it in task.attempts if it.started) for 
 def test_a_removed_machine_cannot_connect_after_a_rotation(lab: Lab) -> None:
     stolen = lab[3].run("cat /var/lib/taskd/cluster.key")
     ids = start_long_commands(lab, ["lab1", "lab2", "lab5"])
-    assert "only the last lines will stay" in lab.anna("taskd node remove lab3")
+    assert "only the last lines of its tasks' output will be kept" in lab.anna("taskd node remove lab3")
     assert "lab3" not in lab.anna("taskd node list")
     lab.power_off(4)
     assert "the old key is still accepted" in lab.anna_fails("taskd key rotate")
@@ -199,7 +199,7 @@ def test_a_removed_machine_cannot_connect_after_a_rotation(lab: Lab) -> None:
 def test_a_worker_that_claims_to_be_a_scheduler_does_not_get_that_key(lab: Lab) -> None:
     claim = ".config/systemd/user/default.target.wants/taskd-lab5@scheduler.service"
     lab.anna(f"ln -s nowhere {claim}", number=5)
-    assert "If it may get the scheduler key" in lab.anna_fails("taskd node add lab5")
+    assert "If it may hold the scheduler key" in lab.anna_fails("taskd node add lab5")
     lab.anna("taskd key rotate")
     assert lab.anna(f"rm {claim} && taskd key fingerprint", number=5).startswith("worker key")
 

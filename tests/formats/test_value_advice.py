@@ -46,7 +46,7 @@ REMEDIES = {
     ),
     "a large grid": Remedy(
         "Grid(['a=1-2000', 'b=1-1000'])",
-        "at most 1,000,000: make several",
+        "at most 1,000,000: split it into several",
         "[Grid([half, 'b=1-1000']).count for half in ('a=1-1000', 'a=1001-2000')]",
         [[1_000_000] * 2],
     ),

@@ -371,4 +371,4 @@ def test_handlers_of_one_name_from_a_factory_are_not_offered() -> None:
             return number * factor
 
     handlers, problems = load([])
-    assert (handlers, "several handlers of this name" in str(problems[0])) == ({}, True)
+    assert (handlers, "several handlers with this name" in str(problems[0])) == ({}, True)

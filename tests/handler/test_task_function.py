@@ -71,7 +71,7 @@ def test_a_declared_function_is_still_a_function() -> None:
     [
         ({"max_retries": 3}, "The options are retries, retry_on"),
         ({"retry_on": "OSError"}, "exception classes"),
-        ({"backoff": {"first": 1}}, "a backoff is"),
+        ({"backoff": {"first": 1}}, "a backoff must be"),
         ({"backoff": {"initial": "1h", "max": "5m"}}, "at least its `initial`"),
         ({"concurrency": 10}, "only for `async def`"),
         ({"queue": ""}, "name of a queue"),

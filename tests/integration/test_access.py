@@ -63,7 +63,7 @@ def test_a_root_worker_without_a_task_user_refuses_other_users(machines: tuple[D
     first, _ = machines
     with stranger():
         (waits,) = first.submit({"argv": ["id", "-u"]})
-    assert "is root's" in eventually(lambda: refusals(first, waits))["first"]
+    assert "runs as root" in eventually(lambda: refusals(first, waits))["first"]
     why = first.ok("GET", f"/v1/tasks/{waits}/explain")
     assert why["reason"] == "NoMatchingNode"
     assert "task_user" in why["text"]

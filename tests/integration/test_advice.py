@@ -108,7 +108,7 @@ CASES = {
         "taskd submit --array 1-2 --wait -- true {}; taskd retry last", "as in: (.*)", "ADVICE --wait"
     ),
     "a retry of what has not ended": Case(
-        "taskd retry $(taskd submit --delay 3s true)", "wait for the end: (.*)", "ADVICE && taskd retry last --wait"
+        "taskd retry $(taskd submit --delay 3s true)", "wait for completion: (.*)", "ADVICE && taskd retry last --wait"
     ),
     "a retry at the end of a chain": Case(
         "echo false >job.sh; taskd submit --send job.sh sh job.sh; taskd submit --after last true; "
@@ -187,14 +187,16 @@ CASES = {
         "taskd show $(taskd submit --delay 1h true)", "why it waits: (.*)", "ADVICE | grep BeginTime"
     ),
     "left files in show": Case(
-        "taskd run --send . --shell 'echo 1 >m'; taskd show last", "to get some: (.*) PATTERN", "ADVICE m && test -e m"
+        "taskd run --send . --shell 'echo 1 >m'; taskd show last",
+        "to download files: (.*) PATTERN",
+        "ADVICE m && test -e m",
     ),
     "a task that no machine can run": Case(
         "taskd submit --gpus 9 true", "see `(.*)`", "ADVICE | grep 'could ever' && taskd cancel last"
     ),
     "an entry in explain": Case(
         "taskd submit --name v1.x --gpus 9 --array 1-2 true {}; taskd explain v1.x",
-        r"(taskd explain \S+)N says",
+        r"(taskd explain \S+)N shows",
         "ADVICE2 && taskd cancel last",
     ),
     "a timeout in the status": Case(
@@ -252,7 +254,7 @@ CASES = {
     ),
     "braces in the code of a shell": Case(
         "echo a >l; taskd submit --each-line l --shell 'echo {}'",
-        "themselves, write (.*)",
+        "literal braces, write (.*)",
         "taskd submit --each-line l --wait --shell 'echo ADVICE' && taskd logs last.1 | grep -x {}",
     ),
     "a line that is not used": Case(
@@ -449,7 +451,7 @@ AS_ANOTHER_USER = {
     ),
     "a schedule that reads a private file": Case(
         "umask 77; echo 7 >in; taskd schedule add s --every 9d cat $PWD/in; taskd schedule run s; taskd wait last",
-        r"ran as another user than root: .*? use (--\w+)",
+        r"ran as a user other than root: .*? use (--\w+)",
         "taskd schedule add s --every 9d ADVICE in cat in && taskd schedule run s && taskd wait last",
     ),
 }

@@ -176,7 +176,7 @@ def test_entries_leave_a_frozen_supervisor_and_run_once(lab: Cluster) -> None:
     runs = lab.directory / "runs"
     with frozen(supervisor_pid(broken_worker(lab).home)):
         run_entries(lab, 16, f"echo $TASKD_INDEX >> {runs}; sleep 0.2")
-        wait_until_out_of_order(lab, "the supervisor of tasks does not answer")
+        wait_until_out_of_order(lab, "the task supervisor does not answer")
     wait_until_it_returns(lab)
     assert len(runs.read_text().split()) == 16
 

@@ -127,7 +127,7 @@ def test_a_certificate_that_is_not_valid_now(fresh: Cluster, tmp_path: Path, mon
     port = free_port()
     valid = issue(0)
     head = fresh.add("head", "scheduler,worker", env=https_settings(tmp_path, port)).start()
-    for in_days, reason in ((-40, "has expired on"), (10, "is not valid before")):
+    for in_days, reason in ((-40, "expired on"), (10, "is not valid before")):
         issue(in_days)
         code, message = reload(head)
         assert (code, reason in message, served(port)) == (1, True, valid)

@@ -201,7 +201,7 @@ GIVEN_UP = {
     ),
     "shutdown": Way(EXITS, [delivering, shut_down], "preempted", "queued", {}, "the machine was shut down"),
     "stop of the supervisor": Way(
-        EXITS, [delivering, drain, stop_supervisor], "preempted", "queued", {}, "the supervisor of tasks on its machine"
+        EXITS, [delivering, drain, stop_supervisor], "preempted", "queued", {}, "the task supervisor on its machine"
     ),
     "no progress": Way(SAVES_AT_TERM, [block_files, cancel], "preempted", "cancelled", {}, "the task had to end"),
 }

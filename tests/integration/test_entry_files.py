@@ -131,7 +131,7 @@ def test_an_array_that_can_never_run_says_why_at_once(here: Path, capfd: pytest.
     assert taskd(["explain", "last"]) == 0
     explanation = capfd.readouterr().out
     assert "is running" not in explanation
-    assert ".N says why task N of them waits" in explanation
+    assert ".N shows why task N is waiting" in explanation
     assert "No machine could ever run it" in explanation
     assert taskd(["cancel", "last"]) == 0
 

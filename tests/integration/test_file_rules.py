@@ -118,4 +118,4 @@ def test_a_retry_refuses_a_directory_with_another_owner(taskd: Taskd, options: s
         os.symlink("home", "work")
     os.lchown("work", 4242, 4242)
     code, said = taskd(f"retry last {options}")
-    assert (code != 0, "/work has another owner" in said, os.path.exists("work/out")) == (True, True, False), said
+    assert (code != 0, "/work has changed its owner" in said, os.path.exists("work/out")) == (True, True, False), said

@@ -270,7 +270,7 @@ def test_a_line_has_the_parts_of_a_path(taskd: Taskd) -> None:
     copy = "{.dir}/{.stem}.copy"
     taskd("submit", "--each-line=list", "--send={.dir}/{.name}", "--fetch", copy, "--wait", "--", "cp", "{}", copy)
     assert sorted(map(str, Path().rglob("*.copy"))) == ["b.copy", "in/a [1].copy"]
-    assert "`{.stem}` is not filled" in taskd("submit", "--each-line=list", "--shell", "echo {.stem}").stderr
+    assert "`{.stem}` is not substituted" in taskd("submit", "--each-line=list", "--shell", "echo {.stem}").stderr
 
 
 def test_a_number_has_no_parts(taskd: Taskd) -> None:
@@ -337,4 +337,7 @@ def test_names_can_have_dots(taskd: Taskd) -> None:
     for column in ("-optim.lr", "-test_score"):
         rows = csv.DictReader(taskd("results", "dots", "--sort", column, "--csv").stdout.splitlines())
         assert [row["output.Test score"] for row in rows] == ["0.2", "0.1"]
-    assert "two names are one variable" in taskd("submit", "--each=a.b=1", "--each=a_b=2", "--shell", "true").stderr
+    assert (
+        "two names map to the same shell variable"
+        in taskd("submit", "--each=a.b=1", "--each=a_b=2", "--shell", "true").stderr
+    )

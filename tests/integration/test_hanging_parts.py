@@ -64,7 +64,7 @@ def test_a_file_process_that_ends_again_and_again_is_a_problem(made: Cluster, tm
         os.kill(child_of(worker, FILES), signal.SIGKILL)
         eventually(lambda count=count: worker.log.read_text().count("moves files has ended") == count)
         run_with_a_new_file(made.head, tmp_path)
-    assert_shown(made.head, "files_process", "ends again and again")
+    assert_shown(made.head, "files_process", "keeps exiting")
 
 
 def test_a_file_process_without_descriptors_is_a_problem(made: Cluster) -> None:
@@ -107,7 +107,7 @@ def test_an_upload_does_not_wait_long_for_a_silent_standby(tmp_path: Path) -> No
         standby = lab.schedulers[1]
         process = stop_file_process(standby, client)
         client.files.store(b"The standby gets this later.")
-        assert "is replaced" not in standby.log.read_text()
+        assert "is being replaced" not in standby.log.read_text()
         os.kill(process, signal.SIGCONT)
         assert_all_well(lab.schedulers[0])
 
@@ -126,7 +126,7 @@ def test_a_file_process_that_hangs_again_stays_listed(made: Cluster, tmp_path: P
     worker = made.daemons[1]
     for count in (1, 2):
         os.kill(child_of(worker, FILES), signal.SIGSTOP)
-        eventually(lambda count=count: worker.log.read_text().count("is replaced") == count, HEALS_S)
+        eventually(lambda count=count: worker.log.read_text().count("is being replaced") == count, HEALS_S)
         run_with_a_new_file(made.head, tmp_path)
     assert_shown(made.head, "files_process", "does not answer")
 
@@ -175,7 +175,7 @@ def test_a_worker_whose_link_keeps_failing_is_a_problem(lab: Replicas, network: 
         eventually(lambda: leader.ok("GET", "/v1/cluster")["workers"] == 0)
         network.mend(3)
         lab.wait_for_workers(1)
-    assert_shown(leader, "node_lost", "again and again")
+    assert_shown(leader, "node_lost", "keeps losing its connection")
     assert_all_well(leader)
 
 

@@ -65,7 +65,7 @@ def test_a_key_is_replaced_and_no_task_notices(fresh: Cluster) -> None:
     eventually(lambda: head.ok("GET", f"/v1/tasks/{task}")["state"] == "running")
 
     said = taskd("key", "rotate", "--grace", "1h", "--key-file", str(fresh.key))
-    assert "made the key of cluster" in said
+    assert "created the key of cluster" in said
     assert "is accepted until" in said
     reload(head, "cluster key reloaded")
     late.start()  # With the old key only, in the grace time.

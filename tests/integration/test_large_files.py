@@ -163,4 +163,4 @@ def test_the_command_line_refuses_a_huge_file_without_reading_it(
     video.touch()
     os.truncate(video, 1 << 40)  # Reading this sparse file would exceed the time limit of a test.
     assert taskd(["submit", "--access", str(access_of(made.daemons[1])), option, str(video), "--", "true"]) != 0
-    assert "these files have 1048576 MiB. [node] files_max" in capsys.readouterr().err
+    assert "these files total 1048576 MiB. [node] files_max" in capsys.readouterr().err

@@ -66,7 +66,7 @@ def test_each_command_takes_each_form(taskd: Taskd, form: str, numbers: list[int
     assert [json.loads(it)["index"] for it in taskd(f"results --json {tasks}").splitlines()] == numbers
     assert named_by(f"submit --dry-run --json --after 'any:{tasks}' true") == numbers
     if len(numbers) > 1:
-        assert "are several tasks" in taskd(f"exec {tasks} -- true")
+        assert "selects several tasks" in taskd(f"exec {tasks} -- true")
     taskd(f"retry --wait {tasks}")
     retried = [n for n in range(1, 5) if json.loads(taskd(f"show --json {sweep}.{n}"))["retry_of"]]
     assert retried == numbers

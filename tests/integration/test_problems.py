@@ -191,7 +191,7 @@ def test_a_node_with_another_key(fresh: Cluster, tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("altered")
 @pytest.mark.parametrize(
-    ("variable", "words"), [("ALTERED_VERSION", "has version 1, and"), ("ALTERED_PROTOCOL", "speaks version 1 of")]
+    ("variable", "words"), [("ALTERED_VERSION", "runs version 1, but"), ("ALTERED_PROTOCOL", "speaks version 1 of")]
 )
 def test_a_node_with_another_version(fresh: Cluster, variable: str, words: str) -> None:
     head, address = start_head(fresh)
@@ -211,7 +211,7 @@ def test_two_schedulers_from_one_disk_image(fresh: Cluster) -> None:
     head.start()
     copy.signal(signal.SIGCONT)
     for daemon in (head, copy):
-        assert_shown(daemon, "same_id", "runs from a copy of our own disk")
+        assert_shown(daemon, "same_id", "runs from a copy of this node's disk")
     copy.stop()
     assert_all_well(head)
 
@@ -329,4 +329,7 @@ def test_a_scheduler_whose_usual_ports_are_taken(fresh: Cluster) -> None:
         assert b"all well" in subprocess.check_output(command, stderr=errors)
         os.set_blocking(terminal, False)
         shown = screen.read(4096) or b""
-    assert re.findall(rb"head listens on port \d+, because another program had (\d+)", shown) == [b"7710", b"7712"]
+    assert re.findall(rb"head listens on port \d+, because another program was using (\d+)", shown) == [
+        b"7710",
+        b"7712",
+    ]

@@ -238,7 +238,7 @@ def _names_no_leader(client: Client) -> bool:
         ("/token/d", ConfigError, "names no token"),
         ("s/^url/uri/", ConfigError, "names no url"),
         ("s/taskd_/taskd_ä/", ConfigError, "invalid characters"),
-        ("$a colour = \"red\"", ConfigError, "holds more than url, token and fingerprint"),
+        ("$a colour = \"red\"", ConfigError, "may contain only the strings url, token and fingerprint"),
         ("$a [", ConfigError, "access: "),
     ],
 )  # fmt: skip

@@ -57,7 +57,7 @@ def test_the_command_gives_the_files_of_the_job(shell: Shell, tmp_path: Path) ->
     (tmp_path / "my job.sh").write_text(SWEEP)
     (tmp_path / "input").write_text("sent")
     warning = shell("""sbatch --test-only 'my job.sh' "it's" '{}'""").stderr
-    assert "no equal" not in warning
+    assert "no equivalent" not in warning
     shell(command_in(warning))
     results = {path.name: path.read_text() for path in (tmp_path / "out").iterdir()}
     assert results == dict.fromkeys(["0.1", "0.01", "0.001"], "sent it's {} a b red 1 the rates\n")

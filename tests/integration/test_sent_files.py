@@ -100,7 +100,7 @@ def test_files_that_somebody_else_has_named_go_into_a_new_directory(
     assert sorted(out.split()) == [
         f"{new}/{name}" for name in (".ssh/authorized_keys", "link/file", "result.csv", "sim.sh")
     ]
-    assert "you have not typed the patterns" in err
+    assert "this machine has no record that you asked for these files" in err
     assert Path("sim.sh").read_text() == SCRIPT
     assert not Path("data/file").exists()
 
@@ -253,7 +253,7 @@ def test_files_that_change_while_they_are_sent_are_sent_again(shared: Cluster, h
             assert (changes, task.output().decode()) == ([], content)
         Path("data/new").touch()
         client.files = TaskFiles(client.transport, lambda done, size: Path("data/new").write_text(os.urandom(8).hex()))
-        with pytest.raises(InvalidRequest, match="data changed while it was sent: try again"):
+        with pytest.raises(InvalidRequest, match="data changed while it was being sent: try again"):
             client.submit_command(["true"], send=["data"])
 
 

@@ -32,7 +32,7 @@ NOT_RUN = {
 REPEATED = ("taskd status", "taskd cluster status")
 # Here all machines, and the clusters of other tests, share the ports of one computer.
 MEMORY_COLUMN = re.compile(r"\bmemory\b|[0-9.]+[KM]iB")  # A task is measured only if it runs for a quarter of a second.
-MOVED_PORT = re.compile(r"^\w+ listens on port \d+, because another program had .*\n", re.MULTILINE)
+MOVED_PORT = re.compile(r"^\w+ listens on port \d+, because another program was using .*\n", re.MULTILINE)
 
 
 class Lab:

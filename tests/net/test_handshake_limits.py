@@ -32,14 +32,14 @@ def admitted(handshake_limiter: HandshakeLimiter, host: str, tries: int, now: fl
 def test_one_address_has_a_budget_that_comes_back_slowly() -> None:
     handshake_limiter = HandshakeLimiter(0.0)
     assert admitted(handshake_limiter, "10.0.0.1", 1000) == SOURCE_BURST
-    assert handshake_limiter.admit("10.0.0.1", 0.0) == "begins too many handshakes"
+    assert handshake_limiter.admit("10.0.0.1", 0.0) == "starts too many handshakes"
     assert admitted(handshake_limiter, "10.0.0.1", 1000, 2.0) == 2 * SOURCE_PER_S
 
 
 def test_all_unknown_addresses_share_one_budget() -> None:
     handshake_limiter = HandshakeLimiter(0.0)
     assert sum(admitted(handshake_limiter, f"10.0.{number}.1", 10) for number in range(200)) == STRANGERS_BURST
-    assert "strangers" in handshake_limiter.admit("10.1.0.1", 0.0)
+    assert "unknown peers" in handshake_limiter.admit("10.1.0.1", 0.0)
 
 
 def test_a_node_that_came_before_is_kept_out_by_no_flood() -> None:
@@ -48,10 +48,10 @@ def test_a_node_that_came_before_is_kept_out_by_no_flood() -> None:
     handshake_limiter.greeted("10.0.0.7", 0.0)
     for number in range(300):
         admitted(handshake_limiter, f"10.0.{number % 200}.1", 10)
-    assert "strangers" in handshake_limiter.admit("10.9.0.1", 0.0)
+    assert "unknown peers" in handshake_limiter.admit("10.9.0.1", 0.0)
     assert admitted(handshake_limiter, "10.0.0.7", 1000) == KNOWN_BURST
     assert (
-        "strangers" in handshake_limiter.admit("10.0.0.7", KNOWN_S)
+        "unknown peers" in handshake_limiter.admit("10.0.0.7", KNOWN_S)
         or admitted(handshake_limiter, "10.0.0.7", 1000, KNOWN_S) < KNOWN_BURST
     )
 

@@ -193,7 +193,7 @@ async def test_a_handshake_that_outlasts_the_grace_opens_nothing() -> None:
     assert context is not None
     assert ring.of(context).fingerprint == OLD.fingerprint
     now[0] = 1001.0
-    with pytest.raises(Exception, match="time is over"):
+    with pytest.raises(Exception, match="expired cluster key"):
         ring.of(context)
     assert ring.signing_secrets == ((NEW.signing_secret,), (OLD.signing_secret,))
     assert ring.ends_in_s is None

@@ -312,8 +312,8 @@ async def test_a_copied_disk_that_runs_twice_is_recognised(peers: Peers) -> None
     await head.until_peers(2)
     copy = await peers.start(2, "worker", key=KEY.worker_key, join=[head], store_id=store_id)
     await copy.until(lambda: any(isinstance(event, Collided) and event.is_copy for event in copy.events))
-    assert "a copy of the disk of node 2 runs at 127.0.0.1 already" in copy.downs()[-1].reason
-    assert [text for level, text, _ in head.lines if level == "error"] == ["a copy of a node's disk runs as well"]
+    assert "a copy of the disk of node 2 is already running at 127.0.0.1" in copy.downs()[-1].reason
+    assert [text for level, text, _ in head.lines if level == "error"] == ["a copy of a node's disk is also running"]
     assert head.downs() == first.downs() == []
     assert [up.node for up in head.ups()] == [first.info]
 
@@ -328,7 +328,7 @@ async def test_two_copies_of_one_scheduler_recognise_each_other(peers: Peers) ->
         (event,) = node.events
         assert isinstance(event, Collided)
         assert event.is_copy
-        assert "a copy of this node's disk runs already" in event.text(1)
+        assert "a copy of this node's disk is already running" in event.text(1)
 
 
 async def test_a_node_that_joins_itself_logs_nothing(peers: Peers) -> None:
@@ -350,7 +350,7 @@ async def test_a_second_connection_of_the_same_start_is_turned_away(peers: Peers
     context = hand.mesh.ring.current.client
     second = await Stranger.tls(head, context)
     second.say(encode(msg.Hello(msg.PROTOCOL_VERSION, "home", hand.info)))
-    assert goodbyes(await second.end()) == ["there is a connection already"]
+    assert goodbyes(await second.end()) == ["there is already a connection"]
     assert head.peers == {2}
     assert head.downs() == []
     second.close()
@@ -456,7 +456,7 @@ async def test_no_certificate_is_refused(peers: Peers) -> None:
     head = await peers.start(1, "scheduler")
     stranger = await Stranger.tls(head, context_without_certificate())
     stranger.say(encode(msg.Goodbye("hello")))
-    await refused(head, "shows no certificate")
+    await refused(head, "presents no certificate")
     assert await stranger.end() == b""
     stranger.close()
 
@@ -538,7 +538,7 @@ async def test_plain_text_injected_before_tls_is_never_read_as_a_message(peers: 
     connection.data_received(injected)  # In the same turn of the loop, before TLS has begun.
     await securing
     assert connection.ended.done()
-    assert hand.refusals() == ["does not wait for its turn, as a node of ours would"]
+    assert hand.refusals() == ["does not wait for its turn, as a real node would"]
     assert hand.events == head.events == []
 
 
@@ -550,7 +550,7 @@ async def test_a_server_of_something_else_is_no_scheduler(peers: Peers) -> None:
     false = FalseScheduler(answer)
     hand = await peers.start(2, "worker", key=KEY.worker_key)
     hand.mesh.add_hint(1, [false.address])
-    await refused(hand, "is no taskd scheduler")
+    await refused(hand, "is not a taskd scheduler")
     await false.served()
 
 
@@ -565,7 +565,7 @@ async def test_a_scheduler_that_breaks_off_a_handshake_is_not_suspected_of_anoth
     hand = await peers.start(2, "worker", key=KEY.worker_key)
     before = time.monotonic()
     hand.mesh.add_hint(1, [false.address])
-    await refused(hand, "broke off the handshake")
+    await refused(hand, "aborted the handshake")
     assert DialCause.KEY not in hand.mesh.dial_errors.causes(before)
     assert "key" not in hand.refusals()[0]
     await false.served()
@@ -633,7 +633,7 @@ async def test_only_the_member_that_breaks_the_rules_is_disconnected(peers: Peer
 async def test_another_cluster_on_the_same_key_is_refused_with_a_reason(peers: Peers) -> None:
     head = await peers.start(1, "scheduler")
     hand = await peers.start(2, "worker", key=KEY.worker_key, cluster="away", join=[head])
-    await refused(head, "belongs to the cluster 'away', we to 'home'")
+    await refused(head, "belongs to the cluster 'away', but this node belongs to 'home'")
     await hand.until(hand.refusals)
     assert hand.events == []
 

@@ -139,7 +139,7 @@ def test_another_key_is_not_overwritten_unless_asked(tmp_path: Path) -> None:
     KEY.save(path)
     KEY.save(path)  # The same one again is no harm.
     other = SchedulerKey.generate()
-    with pytest.raises(ConfigError, match="another key already"):
+    with pytest.raises(ConfigError, match="already holds another key"):
         other.save(path)
     assert path.read_text().strip() == KEY.text
     other.save(path, force=True)

@@ -196,7 +196,7 @@ def test_errors_say_what_to_do(database: Server) -> None:
 
 
 def test_status_shows_reasons(database: Server) -> None:
-    assert said(database.url(), "--status", code=0) == "no tasks wait, and none were refused\n"
+    assert said(database.url(), "--status", code=0) == "no tasks are waiting, and none were refused\n"
     submit(database, ADD, ADD, ADD)
     database.psql(
         "UPDATE taskd_outbox.tasks SET refused = 'no' WHERE id = (SELECT max(id::text)::uuid FROM taskd_outbox.tasks)"

@@ -116,7 +116,7 @@ def test_a_task_sees_what_the_same_command_sees_by_hand(
     for home in ([], ["--env", f"HOME={full_home}"]):
         ran = taskd("run", "--project", *home, "--", "sh", "observe.sh", sample.command)
         assert (ran.returncode, ran.stdout) == (0, by_hand), ran.stderr
-        assert "other packages" not in ran.stderr
+        assert "packages differ" not in ran.stderr
     assert "installs" not in ran.stderr
 
 

@@ -35,7 +35,7 @@ def test_small_files_share_a_stored_file_and_a_changed_size_is_noticed(tmp_path:
     assert [(member.name, b"".join(content)) for member, content in read_members(stored)] == [("b", b"b")]
 
     (tmp_path / "a").write_text("a" * 1000)
-    with pytest.raises(InvalidRequest, match="a changed while it was sent"):
+    with pytest.raises(InvalidRequest, match="a changed while it was being sent"):
         archives.name_again(name)
 
 

@@ -125,4 +125,4 @@ def test_a_strangers_package_of_the_same_name_and_version_is_never_imported(
     for command in (f"venv --python {pythons[OWN]}", f"pip install --no-index --find-links {wheels} plain"):
         subprocess.run([find_uv(), "--quiet", *command.split()], check=True)
     ran = taskd("run", "--project", "--", "python", "-c", "import plain")
-    assert (ran.returncode, "another program than your environment" in ran.stderr) == (125, True), ran.stderr
+    assert (ran.returncode, "have different programs" in ran.stderr) == (125, True), ran.stderr

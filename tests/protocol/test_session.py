@@ -52,7 +52,7 @@ def test_nothing_counts_before_hello(message: Message) -> None:
 
 
 def test_a_refusal_is_accepted_before_hello() -> None:
-    with pytest.raises(Refused, match="does not take us in: refused: no"):
+    with pytest.raises(Refused, match="refuses this node: refused: no"):
         session().receive(encode(Goodbye("refused: no")), 0.0)
 
 
@@ -66,7 +66,7 @@ def test_a_refusal_is_accepted_before_hello() -> None:
         (hello(roles=("scheduler",)), "certificate"),
         (hello(roles=("scheduler", "worker")), "certificate"),
         (hello(store_id=WE.store_id, boot=WE.boot), "this node itself"),
-        (hello(store_id=WE.store_id), "copy of our own disk"),
+        (hello(store_id=WE.store_id), "copy of this node's disk"),
     ],
 )
 def test_unacceptable_peers_are_refused(greeting: bytes, complaint: str) -> None:

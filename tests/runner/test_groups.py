@@ -81,7 +81,7 @@ def test_cgroups_that_are_not_delegated_are_left_alone(kernel: Kernel, tmp_path:
     (kernel.root / "cgroup.controllers").write_text("cpuset io\n")
     assert "none of the controllers" in str(kernel.delegated())
     (kernel.root / "cgroup.type").unlink()
-    assert "the root of the machine's" in str(kernel.delegated())
+    assert "taskd may not manage the machine's root" in str(kernel.delegated())
     (kernel.root / "cgroup.controllers").unlink()
     assert "no cgroup v2" in str(kernel.delegated())
     kernel.membership.write_text("12:pids:/x\n")

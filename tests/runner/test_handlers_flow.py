@@ -193,7 +193,7 @@ async def test_a_process_that_takes_too_much_memory_is_replaced(tmp_path: Path) 
 async def test_an_impossible_memory_limit_is_reported_and_raised(tmp_path: Path) -> None:
     async with HandlerStage(tmp_path, memory_max=1 << 20) as stage:
         (problem,) = stage.pool.problems
-        assert "handler processes take" in problem.step
+        assert "handler processes use" in problem.step
         pids = stage.pids
         for _ in range(5):
             assert await stage.result("noop") is None

@@ -89,7 +89,7 @@ def test_many_questions_about_one_user_are_one_process(
     assert ask(loop, members, "nobody", 3) == [TaskIdentity.named("nobody")] * 3
     assert ask(loop, members, "nobody") == [TaskIdentity.named("nobody")]
     assert len(forks) == 1
-    assert ask(loop, members, "daemon") == ["the user id 1 is below 1000, as those of services are"]
+    assert ask(loop, members, "daemon") == ["the user id 1 is below 1000, in the range for system accounts"]
 
 
 def test_a_user_database_that_does_not_answer_blocks_no_other_task(

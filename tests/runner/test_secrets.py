@@ -89,19 +89,19 @@ def test_names_that_lead_elsewhere_are_refused(vault: Vault, name: str) -> None:
 def test_an_invalid_access_file_allows_nothing(vault: Vault, text: str) -> None:
     vault.add("key")
     (vault.path / "key.access").write_bytes(text.encode("latin-1"))
-    assert "cannot be used: key.access must say" in vault.refusal("key")
+    assert "cannot be used: key.access must contain" in vault.refusal("key")
 
 
 def test_files_that_others_can_touch_are_refused(vault: Vault, tmp_path: Path) -> None:
     path = vault.add("key")
     for mode in (0o604, 0o602, 0o660, 0o644, 0o640, 0o610):
         path.chmod(mode)
-        assert "key must belong to root or taskd, and be open to nobody else and no group" in vault.refusal("key")
+        assert "key must belong to root or taskd, and be accessible only to its owner" in vault.refusal("key")
         assert "give it the mode 600" in vault.refusal("key")
     path.chmod(0o600)
     for mode in (0o602, 0o640):
         (vault.path / "key.access").chmod(mode)
-        assert "key.access must belong to root or taskd, and be open to nobody else" in vault.refusal("key")
+        assert "key.access must belong to root or taskd, and be accessible only to its owner" in vault.refusal("key")
     (vault.path / "key.access").chmod(0o600)
     for mode in (0o755, 0o750, 0o710):
         vault.path.chmod(mode)

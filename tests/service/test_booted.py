@@ -421,7 +421,7 @@ def test_an_installation_keeps_settings_and_secrets(machine: Machine) -> None:
 
 def test_the_command_for_installing_finds_all_done(machine: Machine) -> None:
     said = machine.run("taskd service install --role worker --now --verbose").splitlines()
-    assert sum("the system's package has it" in line for line in said) == 11
+    assert sum("belongs to the system's package" in line for line in said) == 11
     assert not any(line.startswith(("write", "replace")) for line in said)
 
 

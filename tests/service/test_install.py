@@ -207,7 +207,7 @@ def test_files_of_the_system_package_are_not_written_again(image: Path) -> None:
         path.write_text(file.text)
     said = taskd("install", "--role", "scheduler", "--root", str(image), "--program", "/usr/bin/taskd", "--verbose")
     assert not (image / "etc/systemd/system/taskd@.service").exists()
-    assert sum("the system's package has it" in line for line in said) == 11
+    assert sum("belongs to the system's package" in line for line in said) == 11
 
 
 @needs_root
@@ -238,18 +238,18 @@ def test_the_state_of_another_cluster_is_refused_before_anything_changes(image: 
 
 def test_a_program_without_its_path_is_a_wrong_call(image: Path) -> None:
     (said,) = taskd("install", "--role", "worker", "--dry-run", "--root", str(image), "--program", "taskd", code=1)
-    assert "give the whole path" in said
+    assert "give the full path" in said
 
 
 @needs_root
 def test_without_a_running_systemd_nothing_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(steps, "_BOOTED", tmp_path / "none")
     monkeypatch.setattr(Steps, "write", lambda self, name, text: pytest.fail(f"{name} was written"))
-    with pytest.raises(ConfigError, match="systemd does not run this machine"):
+    with pytest.raises(ConfigError, match="systemd does not manage this machine"):
         SystemService(Steps(Path("/"), False, print)).install(InstallRequest(["worker"], [PROGRAM], is_now=True))
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may")
 def test_a_user_other_than_root_gets_an_error(image: Path) -> None:
     said = taskd("install", "--role", "worker", "--root", str(image), "--program", PROGRAM, code=1)
-    assert "takes root" in said[-1]
+    assert "requires root" in said[-1]

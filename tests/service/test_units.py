@@ -130,7 +130,7 @@ def test_a_program_that_somebody_else_could_replace_is_refused(tmp_path: Path) -
         (program, lambda path: os.chown(path, 65534, -1), lambda path: os.chown(path, 0, -1)),
     ):
         change(path)
-        with pytest.raises(ConfigError, match=f"{path} can be changed by others"):
+        with pytest.raises(ConfigError, match=f"{path} can be changed by users other than root"):
             check_trusted([program])
         undo(path)
     program.parent.chmod(0o1777)

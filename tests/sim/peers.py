@@ -138,7 +138,7 @@ class Peers:
                 end.goodbye(f"node id {node.node_id} is taken")
                 return
             if old.peer.boot == node.boot and is_alive:
-                end.goodbye("there is a connection already")
+                end.goodbye("there is already a connection")
                 return
             old.close("replaced by a newer connection")
         self.open[node.node_id] = end

@@ -34,7 +34,9 @@ REMEDIES = {
     },
     "constraints": {
         "half an expression": Remedy("-C ssd&", "such as (.*)", "-C ADVICE", [["ssd", "a100|h100"]]),
-        "a long expression": Remedy("-C (a&b&c)|(d&e&f)|(g&h&i)", "one label, and name that", "-C fits", [["fits"]]),
+        "a long expression": Remedy(
+            "-C (a&b&c)|(d&e&f)|(g&h&i)", "a common label, and use that label", "-C fits", [["fits"]]
+        ),
         "half a range of hosts": Remedy(
             "-x lab[1-", "such as (.*)", "-x ADVICE", [["node not in lab1,lab2,lab3,lab4,lab7,big"]]
         ),
@@ -68,12 +70,12 @@ REMEDIES = {
         "tasks for no GPU": Remedy("--ntasks-per-gpu=2", r"add (\S+)N", "--ntasks-per-gpu=2 ADVICE3", [6]),
         "a fraction": Remedy("-c 1.5", "write a whole number", "-c 2", [2]),
         "a negative number": Remedy("--mincpus=-2", "not negative", "--mincpus=0", [1]),
-        "no CPU": Remedy("-c 0", r"from (\d+) on", "-c ADVICE", [1]),
+        "no CPU": Remedy("-c 0", r"of (\d+) or more", "-c ADVICE", [1]),
     },
     "memory": {
         "memory twice": Remedy(
             "-c2 -G3 --mem=1G --mem-per-cpu=1G",
-            r"(\S+), (\S+) and (\S+) exclude .* keep only one",
+            r"(\S+), (\S+) and (\S+) are mutually exclusive: keep only one",
             "-c2 -G3 ADVICE=1G",
             [1 << 30, 2 << 30, 3 << 30],
         ),
@@ -87,7 +89,7 @@ REMEDIES = {
         "a limit of decades": Remedy("-t 9999-0", "ten years, or (.*)", "-t ADVICE", [0]),
     },
     "name": {
-        "an open quotation": Remedy("-J 'a b", "opening (.) only: close", "-J 'a bADVICE", ["a b"]),
+        "an open quotation": Remedy("-J 'a b", "unmatched (.): add", "-J 'a bADVICE", ["a b"]),
         "a tab in a name": Remedy("-J 'a\tb'", "printable characters", "-J 'a b'", ["a b"]),
         "a missing value": Remedy("-J", "write (.*)", "ADVICE", ["NAME"]),
     },

@@ -91,7 +91,7 @@ async def test_closing_leaves_one_file(path: Path):
 
 
 def test_a_directory_that_is_not_there(path: Path):
-    with pytest.raises(StoreError, match="cannot be made"):
+    with pytest.raises(StoreError, match="cannot be created"):
         SQLiteStore(path.parent / "no" / "taskd.db")
 
 

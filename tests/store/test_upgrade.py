@@ -43,7 +43,7 @@ async def test_each_step_runs_once_and_the_tasks_stay(path, upgrade):
 async def test_an_upgrade_is_logged_because_it_can_take_long(path, caplog):
     caplog.set_level("INFO", "taskd")
     schema.prepare(path)
-    assert "brought up to date" in caplog.text
+    assert "is being upgraded" in caplog.text
 
 
 def test_steps_that_an_earlier_build_has_left_in_the_package_are_ignored(tmp_path, monkeypatch):

@@ -71,5 +71,5 @@ def test_a_read_only_key_is_read_only_if_tasks_cannot_reach_it(
         path.parent.chmod(directory_mode)
         if is_read:
             assert read_private(path, may_be_mounted=True) == "secret"
-        with pytest.raises(ConfigError, match="can be read by others"):
+        with pytest.raises(ConfigError, match="can be read by other users"):
             read_private(path, may_be_mounted=not is_read)

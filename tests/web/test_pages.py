@@ -48,7 +48,7 @@ def test_every_page_is_sound(visit: Visit, tasks: dict[str, str], scheme: str, w
         f"/task/{tasks['never']}": "stuck:",
         f"/task/{tasks['bad']}?tab=attempts": "exit 3",
         f"/task/{tasks['good']}?tab=details": "shell",
-        f"/task/{tasks['array']}": "A cell is a task",
+        f"/task/{tasks['array']}": "Each cell is a task",
     }
     for place, text in pages.items():
         visitor.go(place)

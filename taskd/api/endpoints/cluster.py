@@ -39,8 +39,8 @@ METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 LEADER_CHANGED = "leader.changed"
 EXECUTOR_ID = re.compile("[0-9a-f]{32}")
 
-OWN = Flag("own", "What the node that is asked knows, without asking the leader")
-KIND = Words("kind", "Kinds of events, or how they begin: task, task.failed, node, leader, problem")
+OWN = Flag("own", "Return this node's own view, without asking the leader")
+KIND = Words("kind", "Kinds of events, or their prefixes: task, task.failed, node, leader, problem")
 TASK = Words("task", "Events of these tasks only")
 
 _read_view = msgspec.json.Decoder(ClusterView).decode
@@ -170,7 +170,9 @@ async def events(request: ApiRequest, service: Service) -> ApiResponse:
     kinds = KIND.read(request.query)
     for kind in kinds:
         if not any(known.startswith(kind) for known in EVENT_KINDS):
-            raise InvalidRequest(f"{kind!r} begins no kind of events: {', '.join(EVENT_KINDS)}", field=KIND.name)
+            raise InvalidRequest(
+                f"{kind!r} is not an event kind or a prefix of one: {', '.join(EVENT_KINDS)}", field=KIND.name
+            )
     tasks = frozenset(await find_ids(TASK.read(request.query), request, service))
     stream = server_sent(service.tasks.events(EventFilter(kinds, tasks)), lambda events: b"".join(map(_block, events)))
     return ApiResponse(content_type=EVENTS_TYPE, stream=stream)
@@ -227,8 +229,8 @@ async def end_pause(request: ApiRequest, service: Service) -> ApiResponse:
 def _check_may_pause(request: ApiRequest) -> None:
     if not (request.caller.is_admin or request.caller.may_pause):
         raise Forbidden(
-            "only administrators may pause or resume this worker, and on its own machine the members of the group "
-            "that [worker] pause_group names"
+            "only administrators may pause or resume this worker, and local users in the group named by [worker] "
+            "pause_group"
         )
 
 
@@ -258,7 +260,7 @@ async def metrics(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def backup(request: ApiRequest, service: Service) -> ApiResponse:
     """A consistent copy of the scheduler's data."""
-    return ApiResponse(content_type=TAR_TYPE, stream=service.node.backup(), did="gave a backup")
+    return ApiResponse(content_type=TAR_TYPE, stream=service.node.backup(), did="downloaded a backup")
 
 
 async def root(request: ApiRequest, service: Service) -> ApiResponse:

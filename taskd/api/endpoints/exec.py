@@ -35,7 +35,7 @@ async def exec_after_end(request: ApiRequest, service: Service) -> ApiResponse:
     if row.state not in FINAL:
         raise Conflict(f"the task has not ended: it is {TaskState(row.state).word}")
     if not (places := places_of(row)):
-        raise Conflict("the task has ended before it got to a worker")
+        raise Conflict("the task ended before it reached a worker")
     place = places[-1]
     fence = await _kept_directory(place, service)
     worker = next((node for node in service.cluster.nodes() if node.node_id == place.attempt.worker), None)

@@ -49,10 +49,14 @@ _MAY_LEAVE_NOTHING = frozenset({Outcome.LOST, Outcome.PREEMPTED, Outcome.RETURNE
 # Parts of stdout and stderr together that are buffered for a reader that is slower than the task.
 PARTS_WAITING_MAX = 8
 
-STREAM = Choice("stream", "Which stream; `both` answers lines of JSON", ("stdout", "stderr", "both"), "stdout")
-AS_LINES = Flag("lines", "Answer lines of JSON for one stream too. They count missing bytes apart from the data")
+STREAM = Choice("stream", "Which stream; `both` returns JSON lines", ("stdout", "stderr", "both"), "stdout")
+AS_LINES = Flag(
+    "lines", "Return JSON lines for a single stream too. They report missing bytes separately from the data"
+)
 FOLLOW = Flag("follow", "Continue until the task has ended, including retries; wait for it to start")
-OFFSET = WholeNumber("offset", "Bytes to skip; below 0 it counts from the end of what is written", -1 << 62, 1 << 62, 0)
+OFFSET = WholeNumber(
+    "offset", "Bytes to skip; a negative number counts from the end of the output so far", -1 << 62, 1 << 62, 0
+)
 ATTEMPT = WholeNumber("attempt", "Number of the attempt. Default: the newest", 1, 1 << 31)
 
 
@@ -253,7 +257,7 @@ async def _followed(wanted: _WantedOutput, service: Service) -> _Parts:
 async def _read_task(wanted: _WantedOutput, service: Service) -> tuple[TaskState, Record]:
     rows = await service.tasks.rows([wanted.task_id])
     if not rows:
-        raise NotFound(f"the task {id_text(wanted.task_id)} is no longer there")
+        raise NotFound(f"the task {id_text(wanted.task_id)} no longer exists")
     return TaskState(rows[0].state), decode_record(rows[0].record)
 
 

@@ -26,7 +26,7 @@ SELECTED_RANGES_MAX = 100
 NUMBERS = Words("numbers", f"Only these entries: up to {SELECTED_RANGES_MAX} numbers or ranges, such as 1-50,72")
 WITH_ARRAY = Flag("with_array", "Begin with a line for the array itself")
 WITHOUT_METRICS = Flag("without_metrics", "Leave out the numbers from the output, and where running tasks are")
-PREFER = Words("prefer", "Of the entries with one number, the newest in these states, such as `succeeded`, if any")
+PREFER = Words("prefer", "For each number, prefer the newest entry in these states, such as `succeeded`")
 
 
 class SelectedEntries(NamedTuple):
@@ -68,7 +68,7 @@ async def find_selection(request: ApiRequest, service: Service) -> SelectedEntri
     sweep = await Sweeps(service).of(row.id)
     if not sweep.has_all_arrays:
         rest = f"{id_text(row.id)[-8:]}.0-{NUMBER_MAX}"
-        raise NotFound(f"a part of this sweep was deleted, or is on a scheduler that is away. The rest is {rest}")
+        raise NotFound(f"a part of this sweep was deleted, or is on a scheduler that is offline. The rest is {rest}")
     return SelectedEntries(sweep, chain.from_iterable(sweep.numbers(*bounds) for bounds in ranges), row)
 
 

@@ -108,7 +108,7 @@ async def _find(selection: Selection, request: ApiRequest, service: Service) -> 
                 cursor = found[-1].id
                 break
     if cursor is not None and any(decode_spec(row.spec).after for row in found):
-        raise TooLarge("some of these tasks wait for others, and they are too many to retry together: select fewer")
+        raise TooLarge("some of these tasks wait for others, and there are too many to retry together: select fewer")
     return found, cursor
 
 
@@ -187,7 +187,7 @@ class _Repeats:
                     notifications[row.id] = spec
             elif spec.exec_of is not None:  # It would change the same files again, and lack its terminal.
                 entered = id_text(spec.exec_of.task)
-                why = f"`taskd exec` has started this task. To run the entered task again: taskd retry {entered}"
+                why = f"`taskd exec` started this task. To run the original task again: taskd retry {entered}"
             elif spec.entry is not None:
                 numbers = wanted.setdefault((await self._sweeps.of(spec.entry.array)).newest.id, set())
                 if numbers is not None:
@@ -224,14 +224,14 @@ class _Repeats:
         if picked is None and any(part.was_cancelled for part in sweep.unfinished):
             return f"the sweep is still stopping its tasks, and a retry would leave those out. First: {wait}"
         if not sweep.has_all_arrays:
-            return "a part of this sweep was deleted, or is on a scheduler that is away: submit it again"
+            return "a part of this sweep was deleted, or is on a scheduler that is offline: submit it again"
         why = _all_succeeded(sweep)
         # Each task keeps the options and the files of its own last run. So one retry may need several arrays.
         groups: list[tuple[TaskSpec, Ranges]] = []
         by_part: dict[SweepPart, Ranges] = {}
         async for number, state in self._sweeps.states(sweep, sweep.numbers() if picked is None else sorted(picked)):
             if state not in FINAL:
-                why = f"what has not succeeded has not ended yet; to wait for the end: {wait}"
+                why = f"the remaining tasks have not ended yet; to wait for them: {wait}"
             elif state != SUCCEEDED or (picked and are_named):
                 part = sweep.part_with(number)
                 if part not in by_part:
@@ -302,7 +302,7 @@ class _Repeats:
             self._check_keeps_repairs(spec, inherited.values())
             self.new[new] = replace(spec, array=replace(spec.array, inherited=inherited))
             if len(encode(self.new[new])) > ARRAY_SPEC_BYTES_MAX:
-                text = f"one retry cannot name the states of {len(inherited):,} tasks"
+                text = f"one retry cannot carry over the saved states of {len(inherited):,} tasks"
                 raise TooLarge(f"{text}: retry some by their numbers first, such as ID.1-1000")
 
     def _check_keeps_repairs(self, spec: TaskSpec, states: Iterable[ResumeState]) -> None:
@@ -385,7 +385,7 @@ class _Repeats:
             if left == spec.after or not await self._has_been_released(spec):
                 continue
             if spec.files is not None and spec.files.after_files:
-                raise Conflict("a task whose files it gets is no longer listed: submit both again")
+                raise Conflict("a task whose files this task needs is no longer listed: submit both again")
             self.new[task_id] = replace(spec, after=left)
             self.without_upstream += 1
 
@@ -440,7 +440,7 @@ def _group_of(spec: TaskSpec, groups: list[tuple[TaskSpec, Ranges]]) -> Ranges:
 def _check_size(sweep: Sweep, retries: list[Ranges]) -> None:
     count = sum(map(len, retries))
     if count > RANGES_MAX:
-        text = f"the tasks that did not succeed are in {count:,} places, more than {RANGES_MAX:,}"
+        text = f"the tasks that did not succeed form {count:,} separate ranges, more than {RANGES_MAX:,}"
         raise TooLarge(f"{text}: retry some by their numbers first, such as ID.1-10000")
     if len(sweep.parts) + len(retries) > 1 + SWEEP_RETRIES_MAX or sweep.range_count + count > SWEEP_RANGES_MAX:
         text = f"a sweep can be retried {SWEEP_RETRIES_MAX:,} times, with {SWEEP_RANGES_MAX:,} ranges of numbers in all"

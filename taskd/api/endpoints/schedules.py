@@ -63,7 +63,7 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     name = request.argument
     owner = _owner(request)
     if not _NAME.fullmatch(name):
-        raise InvalidRequest(f"{name!r}: up to 63 letters, digits, dots, hyphens and underscores make a name")
+        raise InvalidRequest(f"{name!r}: a name consists of up to 63 letters, digits, dots, hyphens and underscores")
     asked = decode(_request, request.body)
     schedule = await _schedule(asked, owner, request, service)
     row = service.cluster.metadata.get("schedule", owner, name)
@@ -87,7 +87,7 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
         schedule = replace(schedule, ran_utc=0.0 if is_in_future else _last_utc(row, before, service))
     value = encode(schedule)
     if len(value) > METADATA_BYTES_MAX:
-        raise TooLarge(f"a schedule takes at most {METADATA_BYTES_MAX >> 10} KiB: put the rest into a file")
+        raise TooLarge(f"a schedule is limited to {METADATA_BYTES_MAX >> 10} KiB: put the rest into a file")
     await service.cluster.set_metadata("schedule", owner, name, value, may_use_reserve=request.may_use_reserve)
     return answer(await _view(_find(request, service), service), did=f"set the schedule {name} of {owner}")
 
@@ -161,7 +161,7 @@ async def _schedule(asked: ScheduleRequest, owner: str, request: ApiRequest, ser
     await service.tasks.need_files(await new_tasks(submission, service, lambda place: place.to_bytes(16)))
     for task in map(_decode_submission, split_list(body)):
         if task.id or task.at:
-            raise InvalidRequest("each run of a schedule has its own", field="id" if task.id else "at")
+            raise InvalidRequest("the schedule sets this field for each run", field="id" if task.id else "at")
     return Schedule(
         int(service.node.now_utc()),
         asked.tasks,

@@ -70,13 +70,13 @@ KEY_CHARS_MAX = 255
 SHORT_BYTES = 4 << 10  # A list of tasks up to this size does not wait for memory in `TimeSlicer.lists`.
 
 WAIT = Span("wait", "Wait up to this time for all tasks to end, and return the results", WAIT_S_MAX)
-STREAM = Flag("stream", "Return lines of JSON: what was accepted, then each result as it arrives")
+STREAM = Flag("stream", "Return JSON lines: what was accepted, then each result as it arrives")
 KEY = TextLine("idempotency_key", "The same as the header Idempotency-Key", KEY_CHARS_MAX)
 
 STATE = Words("state", "States, or `unfinished`, or `finished`")
 QUEUE = Words("queue", "Names of queues")
 TYPE = Words("type", "Types of tasks")
-LABEL = Words("label", "Labels that all must match, each as key=value")
+LABEL = Words("label", "Labels that must all match, each as key=value")
 OWNER = Words("owner", "Users; `me` stands for the caller, and `all` for everybody")
 NAME = Words("name", "Names of tasks")
 IN = TextLine("in", "A sweep: lists its current entries, which are left out otherwise", 255)
@@ -86,7 +86,9 @@ WITH_RETRIES = Flag("with_retries", "Not needed any more: an array always has th
 ENDED_WITHIN = Span("ended_within", "Leave out tasks that ended longer ago than this", 1e9)
 CURSOR = TextLine("cursor", "The `cursor` of the previous page", 36)
 LIMIT = WholeNumber("limit", "Tasks on a page", 1, PAGE_TASKS_MAX, 100)
-SEARCH_TIME = Span("search_time", "Answer after this time with what was found, and a cursor to search on", SEARCH_S_MAX)
+SEARCH_TIME = Span(
+    "search_time", "Answer after this time with what was found, and a cursor to continue the search", SEARCH_S_MAX
+)
 TICK = TextLine("tick", f"`at` of the newest digest. Equal requests share one answer, with `search_time` {TICK_S}", 32)
 
 CANCELLABLE = tuple(state for state in TaskState if not state.is_final)
@@ -351,7 +353,7 @@ async def cancel(request: ApiRequest, service: Service) -> ApiResponse:
     if not cancelled:
         state = TaskState((await _read_again(row, service)).state)
         if state is not TaskState.CANCELLED:
-            raise Conflict(f"the task has ended already: {state.word.replace('_', ' ')}")
+            raise Conflict(f"the task has already ended: {state.word.replace('_', ' ')}")
     return await _answer_cancelled(service, cancelled)
 
 

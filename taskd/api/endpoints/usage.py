@@ -18,7 +18,7 @@ from taskd.store.usage import GroupBy, UsageQuery, UsageSlice, UsageSums
 
 SINCE = TextLine("since", "The start: a duration before now such as 30d, or ISO 8601 with a zone. Default: 7d", 64)
 UNTIL = TextLine("until", "The end, in the same form. Default: now", 64)
-BY = Choice("by", "What a row stands for", get_args(GroupBy), "user")
+BY = Choice("by", "How to group the rows", get_args(GroupBy), "user")
 
 SINCE_DEFAULT = "7d"
 ROWS_MAX = 10_000  # Users can invent any number of queues. Further names share the row OTHERS.

@@ -65,7 +65,7 @@ async def _later_result(task_id: bytes, wait_s: float, service: Service, caller:
             return
     rows = await rows_of([task_id], service)
     if not rows:
-        raise NotFound(f"the task {id_text(task_id)} is no longer there")
+        raise NotFound(f"the task {id_text(task_id)} no longer exists")
     yield encode(result_of_row(await Sweeps(service).whole(rows[0]), service, caller))
 
 

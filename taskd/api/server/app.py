@@ -57,7 +57,7 @@ _HEADERS = {
     429: {"Retry-After": "1"},
     503: {"Retry-After": "2"},
 }
-_TOO_MANY = Overloaded("too many connections are open already", advice="try again later")
+_TOO_MANY = Overloaded("too many connections are already open", advice="try again later")
 _REVOKED = "the token was revoked, or has expired"
 _log = logging.getLogger("taskd.api")
 
@@ -253,7 +253,7 @@ async def _send_stream(
             request.transport.abort()  # A normal close would wait until the client has read the buffered data.
         raise ConnectionResetError("the client has stopped reading") from None
     except TaskdError as error:
-        _log.info("stream broken off: path=%s reason=%s", request.path, error.message)
+        _log.info("stream interrupted: path=%s reason=%s", request.path, error.message)
         raise ConnectionResetError(error.message) from None
     finally:
         await close_stream(stream)
@@ -330,7 +330,9 @@ class _Connection(HttpConnection):
             self.caller = await entrance.admit(peer)
             self._fits(self.caller.user, is_admin=self.caller.is_admin)
         except (TaskdError, OSError) as error:
-            self.refusal = error if isinstance(error, TaskdError) else Unavailable(f"your user is not found: {error}")
+            self.refusal = (
+                error if isinstance(error, TaskdError) else Unavailable(f"your user cannot be looked up: {error}")
+            )
             self._fits(self._user, is_admin=False)
         finally:
             self.identified.set()

@@ -137,4 +137,4 @@ def _check_encoding(request: web.BaseRequest) -> None:
 
 
 def _too_large(bytes_max: int) -> TooLarge:
-    return TooLarge(f"a body takes at most {bytes_max} bytes")
+    return TooLarge(f"a request body is limited to {bytes_max} bytes")

@@ -57,7 +57,7 @@ class SocketFile:
             else:
                 self._error = ""
                 if listener is not None:
-                    _log.warning("the socket %s was removed, and is created again", self.path)
+                    _log.warning("the socket %s was removed, and is being recreated", self.path)
                     on_new_listener(listener)
 
     def _restore(self) -> socket.socket | None:

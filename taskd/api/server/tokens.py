@@ -65,7 +65,7 @@ class TokenFile:
         try:
             return _decode(text)
         except msgspec.DecodeError as error:
-            raise ConfigError(f"{self.path} is not a file of tokens: {error}") from None
+            raise ConfigError(f"{self.path} is not a token file: {error}") from None
 
     def make(self, name: str, user: str, role: Role, now_utc: float, expires_utc: float) -> str:
         """Make a token and return its secret, which is not stored. Raises ConfigError, also if the name belongs to a
@@ -74,9 +74,9 @@ class TokenFile:
         with changing(self.path):
             tokens = [token for token in self.load() if not token.is_over(now_utc)]
             if any(token.name == name for token in tokens):
-                raise ConfigError(f"there is a token {name!r} already: revoke it first, or choose another name")
+                raise ConfigError(f"the token {name!r} already exists: revoke it first, or choose another name")
             if len(tokens) >= TOKENS_MAX:
-                raise ConfigError(f"there are {TOKENS_MAX} tokens already: revoke some")
+                raise ConfigError(f"there are already {TOKENS_MAX} tokens: revoke some")
             self._save([*tokens, Token(name, user, role, now_utc, expires_utc, digest(secret))])
         return secret
 

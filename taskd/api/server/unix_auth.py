@@ -81,7 +81,7 @@ def _owner_of(pool_user: str) -> Caller:
     Forbidden, OSError."""
     lease = user_pool.Leases().of(pool_user)
     if lease is None:
-        raise Forbidden(f"the user {pool_user} is not lent to any owner of tasks")
+        raise Forbidden(f"the user {pool_user} is not lent to any task owner")
     return Caller(lease.owner, False, origin="scheduler" if lease.origin == "scheduler" else "worker", is_task=True)
 
 

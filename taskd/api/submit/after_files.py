@@ -17,7 +17,9 @@ def check_sources(owner: str, earlier: Mapping[bytes, TaskSpec]) -> None:
     """Raises InvalidRequest unless these tasks, by id, return files of this owner, each for another directory."""
     for spec in earlier.values():
         if spec.owner != owner:
-            raise InvalidRequest(f"a task in `after` belongs to {spec.owner}, who alone gets its files", field=FIELD)
+            raise InvalidRequest(
+                f"a task in `after` belongs to {spec.owner}, and only its owner may use its files", field=FIELD
+            )
     sources = {task_id: spec for task_id, spec in earlier.items() if spec.files is not None and spec.files.fetch}
     if not sources:
         raise InvalidRequest("the earlier tasks return no files: submit them with --fetch PATTERN", field=FIELD)

@@ -61,7 +61,7 @@ async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | 
     if spec.deadline_utc:
         raise InvalidRequest("a sweep has no deadline; `timeout` limits each of its tasks", field="deadline")
     if len(task.spec_bytes) > ENTRY_BYTES_MAX:
-        raise TooLarge(f"one task of a sweep takes at most {ENTRY_BYTES_MAX} bytes: put the rest into a file")
+        raise TooLarge(f"one task of a sweep is limited to {ENTRY_BYTES_MAX} bytes: put the rest into a file")
     if asked.names:
         spec = _with_parameters(spec, asked)
     else:
@@ -95,8 +95,8 @@ def _check_items_are_not_code(spec: TaskSpec, asked: ArrayRequest) -> None:
     if asked.numbers:
         return
     for placeholder in item_placeholders("\n".join([spec.shell, *shell_code(spec.argv)])):
-        text = f"`{placeholder}` is not filled into the code of a shell, where a line could run as code"
-        literal = f"For the braces themselves, write {{{placeholder}}}"
+        text = f"`{placeholder}` is not substituted into shell code, where a line could run as code"
+        literal = f"For literal braces, write {{{placeholder}}}"
         raise InvalidRequest(f'{text}: write "$TASKD_ITEM". {literal}', field="shell" if spec.shell else "argv")
 
 
@@ -105,19 +105,21 @@ def _with_parameters(spec: TaskSpec, asked: ArrayRequest) -> TaskSpec:
     if spec.type != "command" or asked.numbers or spec.software == SLURM_JOB:
         raise InvalidRequest("only a command with `items` or `packed` can have names", field="array.names")
     if len(set(asked.names)) < len(asked.names) or not all(re.fullmatch(NAME_PATTERN, name) for name in asked.names):
-        raise InvalidRequest("a name is there twice, or ends with a line break", field="array.names")
+        raise InvalidRequest("a name appears twice, or ends with a line break", field="array.names")
     codes = [spec.shell] if spec.shell else list(shell_code(spec.argv))
     if not codes:
         return spec
     for name in Placeholders(asked.names).names_in("\n".join(codes)):
-        text = f"{{{name}}} is not filled into the code of a shell, where a value could run as a command"
-        literal = f"For the braces themselves, write {{{{{name}}}}}"
+        text = f"{{{name}}} is not substituted into shell code, where a value could run as a command"
+        literal = f"For literal braces, write {{{{{name}}}}}"
         raise InvalidRequest(
             f'{text}: write "${variable_of(name)}". {literal}', field="shell" if spec.shell else "argv"
         )
     variables = {variable_of(name): f"{{{name}}}" for name in asked.names}
     if len(variables) < len(asked.names):
-        raise InvalidRequest("two names are one variable for the shell, where . is _: rename one", field="array.names")
+        raise InvalidRequest(
+            "two names map to the same shell variable, because . becomes _: rename one", field="array.names"
+        )
     for name in filter(_SHELL_VARIABLE.fullmatch, variables):
         raise InvalidRequest(f"the shell needs its own variable {name}: choose another name", field="array.names")
     for name, placeholder in variables.items():
@@ -169,7 +171,7 @@ async def _read_numbers(text: str, service: Service) -> ArraySpec:
     await service.time_slicer.each(lambda part: _add_ranges(part, ranges), text.split(","))
     ranges.sort()
     if any(last >= first for (_, last), (first, _) in pairwise(ranges)):
-        raise InvalidRequest("a number is there twice", field="array.numbers")
+        raise InvalidRequest("a number appears twice", field="array.numbers")
     if sum(last - first + 1 for first, last in ranges) > ENTRIES_MAX:
         raise TooLarge(f"a sweep has at most {ENTRIES_MAX} tasks", field="array.numbers")
     return ArraySpec(tuple(ranges))
@@ -211,9 +213,9 @@ async def _read_items(asked: ArrayRequest, spec: TaskSpec, copies: int) -> Array
     for block, items in _blocks(asked):
         size += len(block)
         if count % BLOCK_ITEMS or not 0 < len(items) <= BLOCK_ITEMS:
-            raise InvalidRequest(f"each block has {BLOCK_ITEMS} items, only the last one fewer", field=field)
+            raise InvalidRequest(f"each block must have {BLOCK_ITEMS} items; only the last may have fewer", field=field)
         if count == ENTRIES_MAX or size > ITEMS_BYTES_MAX:
-            text = f"a sweep has at most {ENTRIES_MAX} items, which take {ITEMS_BYTES_MAX} bytes when packed"
+            text = f"a sweep has at most {ENTRIES_MAX} items, which may take up to {ITEMS_BYTES_MAX} bytes when packed"
             raise TooLarge(f"{text}: make several sweeps", field=field)
         for item in map(bytes, items):
             count += 1
@@ -242,7 +244,7 @@ def _kind_of_items(asked: ArrayRequest, spec: TaskSpec) -> tuple[Callable[[bytes
         except (msgspec.DecodeError, UnicodeDecodeError):
             return False
 
-    return has_all_values, "a list with one text for each name,"
+    return has_all_values, "a list with one string for each name,"
 
 
 def _count_placeholders(spec: TaskSpec, submission: Submission) -> int:
@@ -273,7 +275,7 @@ def _blocks(asked: ArrayRequest) -> Iterator[tuple[bytes, list[msgspec.Raw]]]:
     if asked.packed:
         return
     if bytes(asked.items).count(b",") >= COMMAS_MAX:
-        raise TooLarge("so many items have to be sent as `packed`", field="array.items")
+        raise TooLarge("this many items must be sent as `packed`", field="array.items")
     found = decode(_list, asked.items)
     if not found:
         raise InvalidRequest("there are no items", field="array.items")
@@ -281,5 +283,5 @@ def _blocks(asked: ArrayRequest) -> Iterator[tuple[bytes, list[msgspec.Raw]]]:
         part = found[start : start + BLOCK_ITEMS]
         text = msgspec.json.encode(part)
         if len(text) > BLOCK_BYTES_MAX:
-            raise TooLarge(f"{BLOCK_ITEMS} items take at most {BLOCK_BYTES_MAX} bytes", field="array.items")
+            raise TooLarge(f"{BLOCK_ITEMS} items are limited to {BLOCK_BYTES_MAX} bytes", field="array.items")
         yield zlib.compress(text, 1), part

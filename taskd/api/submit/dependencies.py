@@ -44,7 +44,7 @@ async def complete(
         earlier = names.get(name[1:]) if name.startswith("@") else own_ids.get(parse_id(name.lower()) or b"")
         if earlier is not None and earlier < place:
             if len(tasks) > WHOLE_TASKS:
-                raise TooLarge(f"at most {WHOLE_TASKS} tasks can name each other", field=field)
+                raise TooLarge(f"at most {WHOLE_TASKS} tasks can refer to each other", field=field)
             return tasks[earlier].id
         if name.startswith("@"):
             raise InvalidRequest(f"no earlier task of this list has the name {name[1:]!r}", field=field)

@@ -20,7 +20,7 @@ def check_use(task: Submission) -> None:
     if task.entry_archives and not task.send_each:
         raise InvalidRequest("say in `send_each` which paths an entry gets", field="entry_archives")
     if task.send_each and (task.type != "command" or task.array is None):
-        raise InvalidRequest("only a sweep of commands has files for its single tasks", field="send_each")
+        raise InvalidRequest("only a sweep of commands can send separate files to each task", field="send_each")
 
 
 def with_archives(array: ArraySpec, archives: EntryArchives) -> ArraySpec:

@@ -85,9 +85,9 @@ async def returned_files(request: ApiRequest, service: Service) -> ApiResponse:
 def implied_by(task: Submission) -> tuple[str, ...]:
     """The constraints that the input and the software of a command imply. Raises InvalidRequest, TooLarge."""
     if task.type != "command" and (task.input or task.type != "python"):
-        raise InvalidRequest("only a command can have this", field="input" if task.input else "software")
+        raise InvalidRequest("only a command supports this field", field="input" if task.input else "software")
     if len(task.input) > INPUT_BYTES_MAX:
-        text = f"the input takes {len(task.input)} bytes; {INPUT_BYTES_MAX} are allowed"
+        text = f"the input is {len(task.input)} bytes; {INPUT_BYTES_MAX} are allowed"
         raise TooLarge(f"{text}: store it as a file, and name that in `input_file`", field="input")
     if task.software and not is_label_key(task.software):
         raise InvalidRequest(f"{task.software!r} cannot be the name of software on a worker", field="software")
@@ -97,7 +97,7 @@ def implied_by(task: Submission) -> tuple[str, ...]:
 def directory_of(task: Submission, files: FilesSpec | None) -> str:
     """The working directory of a command. Raises InvalidRequest."""
     if not (task.cwd.startswith("/") or files is not None):
-        raise InvalidRequest("give an absolute path: it is one on the worker", field="cwd")
+        raise InvalidRequest("give an absolute path: it refers to a directory on the worker", field="cwd")
     if task.fetch and task.cwd.startswith("/"):
         text = "only files in the task's own directory can be fetched, and this command would write to another one"
         raise InvalidRequest(f"{text}: leave out `cwd` or `fetch`", field="cwd")
@@ -153,7 +153,7 @@ def _check_after_files(task: Submission) -> None:
     if task.type != "command":
         raise InvalidRequest("only commands have files", field="after_files")
     if not task.after:
-        raise InvalidRequest("name the tasks whose files this task gets, with --after ID", field="after_files")
+        raise InvalidRequest("name the tasks whose files this task needs, with --after ID", field="after_files")
     if task.cwd.startswith("/"):
         text = "the files arrive in the task's own directory, and this command would start in another one"
         raise InvalidRequest(f"{text}: leave out `cwd`", field="after_files")

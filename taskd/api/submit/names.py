@@ -18,7 +18,7 @@ checked: set[str] = set()  # Names that were checked before: thousands of tasks 
 def check_name(name: str, field: str) -> None:
     """Raise InvalidRequest if `name` is not a valid name."""
     if _NAME.fullmatch(name) is None or not name.isprintable() or len(name) > NAME_CHARS_MAX:
-        raise InvalidRequest(f"{name!r}: printable characters without commas are allowed", field=field)
+        raise InvalidRequest(f"{name!r}: use printable characters, and no commas", field=field)
     if len(checked) >= _NAMES_KEPT:
         checked.clear()
     checked.add(name)
@@ -33,7 +33,9 @@ def limits_of(texts: tuple[str, ...], owner: str) -> dict[str, int]:
         if name.startswith(OWN):
             name = _own_limit(name.removeprefix(OWN), owner, f"limits[{place}]")
         if not (colon and count.isascii() and count.isdigit() and 1 <= int(count) <= LIMIT_MAX) or name in limits:
-            problem = "is there twice" if name in limits else f"must be like matlab:2, from 1 to {LIMIT_MAX:,}"
+            problem = (
+                "appears twice" if name in limits else f"must look like matlab:2, with a number from 1 to {LIMIT_MAX:,}"
+            )
             raise InvalidRequest(f"{text!r} {problem}", field=f"limits[{place}]")
         check_name(name, f"limits[{place}]")
         limits[name] = int(count)
@@ -42,5 +44,5 @@ def limits_of(texts: tuple[str, ...], owner: str) -> dict[str, int]:
 
 def _own_limit(name: str, owner: str, field: str) -> str:
     if not name or "/" in name:  # Otherwise the name could contain a part of another owner's name.
-        raise InvalidRequest(f"a limit of your own is like {OWN}scan:2, with only one slash", field=field)
+        raise InvalidRequest(f"a limit of your own looks like {OWN}scan:2, with only one slash", field=field)
     return f"{OWN}{owner}/{name}"

@@ -31,7 +31,7 @@ def by_task(replacements: Sequence[FileReplacement]) -> dict[bytes, FileReplacem
         for text in replacement.ids:
             task_id = parse_id(text.lower())
             if task_id is None or task_id in found:
-                raise InvalidRequest(f"{text!r} is not a whole id, or is given twice", field=f"files[{place}].ids")
+                raise InvalidRequest(f"{text!r} is not a full id, or is given twice", field=f"files[{place}].ids")
             found[task_id] = replacement
     return found
 
@@ -41,7 +41,9 @@ def with_replaced_files(spec: TaskSpec, replacement: FileReplacement, user: str)
     if spec.owner != user:  # The files are code, which would run with the rights of the owner.
         raise Forbidden(f"the task belongs to {spec.owner}, and only its owner can replace its files")
     if spec.files is None or not has_sent_files(spec):
-        raise InvalidRequest("only a command with `send`, `data` or `project` can get other files", field="files")
+        raise InvalidRequest(
+            "only a command with `send`, `data` or `project` can have its files replaced", field="files"
+        )
     submission = Submission(
         send=replacement.send,
         data=replacement.data,

@@ -216,7 +216,7 @@ def _spec(task: Submission, owner: str, origin: Role, now_utc: float, defaults: 
             if http.method in _METHODS_WITHOUT_BODY:
                 params = b""
         elif task.http is not None:
-            raise InvalidRequest("only a task of type `http` takes this", field="http")
+            raise InvalidRequest("only a task of type `http` supports this field", field="http")
     if kind not in checked:
         check_name(kind, "type")
     queue = defaults.queue if task.queue is _UNSET else task.queue
@@ -289,7 +289,7 @@ def _notification(task: Submission) -> Notification:
 def _parent(text: str) -> bytes:
     parent = parse_id(text)
     if parent is None:
-        raise InvalidRequest(f"{text!r} is not the whole id of a task", field="parent")
+        raise InvalidRequest(f"{text!r} is not the full id of a task", field="parent")
     return parent
 
 
@@ -299,7 +299,7 @@ def _parent(text: str) -> bytes:
 def _check_interactive(task: Submission) -> None:
     field = "terminal" if task.terminal else "port"
     if task.type != "command" or task.array is not None:
-        raise InvalidRequest("only a single command can have this", field=field)
+        raise InvalidRequest("only a single command supports this field", field=field)
     if task.on_lost == "retry" or task.retries not in (_UNSET, 0):
         wrong = "on_lost" if task.on_lost == "retry" else "retries"
         raise InvalidRequest(f"a command with a {field} runs only once", field=wrong)
@@ -313,7 +313,7 @@ def _check_command(task: Submission) -> None:
     if argv and shell:
         raise InvalidRequest("give either `argv` or `shell`, not both", field="shell")
     if task.http is not None:
-        raise InvalidRequest("only a task of type `http` takes this", field="http")
+        raise InvalidRequest("only a task of type `http` supports this field", field="http")
     if bytes(task.params):
         raise InvalidRequest("a command takes no params; use `argv` or `env`", field="params")
     if argv and not argv[0]:
@@ -333,7 +333,7 @@ def _check_strings(strings: tuple[str, ...], field: str, bytes_max: int) -> None
     if size > ARGUMENT_BYTES_MAX:
         longest = max(len(string.encode()) for string in strings)
         if longest > ARGUMENT_BYTES_MAX:
-            raise TooLarge(f"one of the strings takes {longest} bytes; {ARGUMENT_BYTES_MAX} are allowed", field=field)
+            raise TooLarge(f"one of the strings is {longest} bytes; {ARGUMENT_BYTES_MAX} are allowed", field=field)
 
 
 def _bytes_of_env(task: Submission) -> int:
@@ -349,7 +349,7 @@ def _env(task: Submission) -> dict[str, str]:
         if "\0" in value:
             raise InvalidRequest("a NUL character cannot be passed to a program", field=f"env.{name}")
         if len(name.encode()) + len(value.encode()) + 1 > ARGUMENT_BYTES_MAX:
-            raise TooLarge(f"a variable takes at most {ARGUMENT_BYTES_MAX} bytes", field=f"env.{name}")
+            raise TooLarge(f"a variable is limited to {ARGUMENT_BYTES_MAX} bytes", field=f"env.{name}")
     if _bytes_of_env(task) > ARGUMENTS_BYTES_MAX:
         raise TooLarge(f"the environment takes more than {ARGUMENTS_BYTES_MAX} bytes", field="env")
     return task.env
@@ -358,7 +358,7 @@ def _env(task: Submission) -> dict[str, str]:
 def _secrets(task: Submission) -> dict[str, str]:
     for variable, name in task.secrets.items():
         if _VARIABLE.fullmatch(variable) is None or variable in task.env or variable.startswith("TASKD_"):
-            problem = "is set in `env` too" if variable in task.env else "cannot be the variable of a secret"
+            problem = "is set in `env` too" if variable in task.env else "is not a valid variable name for a secret"
             raise InvalidRequest(f"{variable!r} {problem}", field="secrets")
         if _SECRET.fullmatch(name) is None:
             problem = "cannot be the name of a secret: letters, digits, dots, hyphens, underscores"
@@ -369,7 +369,7 @@ def _secrets(task: Submission) -> dict[str, str]:
 def _http(task: Submission) -> HttpCall:
     target = task.http
     if target is None:
-        raise InvalidRequest("a task of type `http` needs the call: at least its url", field="http")
+        raise InvalidRequest("a task of type `http` must describe its call: give at least the url", field="http")
     if task.env or task.cwd:
         raise InvalidRequest("an http task runs no program", field="env" if task.env else "cwd")
     if not is_http_url(target.url):
@@ -383,7 +383,7 @@ def _http(task: Submission) -> HttpCall:
         if name.lower() in _HEADERS_OF_OURS | _HEADERS_OF_ATTEMPTS:
             raise InvalidRequest("taskd sets this header itself", field=f"http.headers.{name}")
         if (first := spellings.setdefault(name.lower(), name)) != name:
-            raise InvalidRequest(f"this is the header {first} again: join the values", field=f"http.headers.{name}")
+            raise InvalidRequest(f"this repeats the header {first}: join the values", field=f"http.headers.{name}")
         if name.lower() == "content-type" and value.strip().lower().startswith(_FORM_TYPES):
             text = "the body is always JSON. To send a form, run curl as a command"
             raise InvalidRequest(text, field=f"http.headers.{name}")
@@ -417,7 +417,7 @@ def _resources(task: Submission) -> dict[str, int]:
     if task.gpus:
         resources["gpus"] = _amount(task.gpus, "gpus")
         if task.gpus > 1 and resources["gpus"] % THOUSANDTHS_PER_UNIT:
-            raise InvalidRequest("a task gets whole GPUs, or a part of one", field="gpus")
+            raise InvalidRequest("a task can reserve whole GPUs, or a fraction of one", field="gpus")
     for name, amount in task.resources.items():
         if name in ("cpus", "memory", "gpus"):
             raise InvalidRequest(f"{name} has a field of its own", field=f"resources.{name}")
@@ -506,4 +506,4 @@ def _labels(task: Submission) -> dict[str, str]:
 
 
 def _unprintable(field: str) -> str:
-    raise InvalidRequest("printable characters are allowed, in one line", field=field)
+    raise InvalidRequest("use printable characters, on one line", field=field)

@@ -23,14 +23,14 @@ Examples:
   taskd backup nightly.tar --force            replaces the last one
 
 A backup holds the tasks, their results and the nodes, as they were when it began: all that a scheduler keeps. It does
-not hold the cluster key, and not what tasks wrote beyond their last lines, which is at the workers.""",
+not hold the cluster key, or task output beyond the last lines, which stays on the workers.""",
 )
 @click.argument("file", type=click.Path(dir_okay=False))
 @click.option("--force", is_flag=True, help="Replace FILE once the new backup is complete.")
 @click.option("--json", "as_json", is_flag=True, help="Print a description of the backup as JSON.")
 @pass_session
 def backup(session: Session, file: str, *, force: bool, as_json: bool) -> None:
-    """Write a consistent copy of a scheduler's state to FILE, while it serves."""
+    """Write a consistent copy of a scheduler's state to FILE, while it is running."""
     from taskd.formats.backup_file import BackupFile
     from taskd.system.private_files import sync_directory
 
@@ -58,7 +58,7 @@ def backup(session: Session, file: str, *, force: bool, as_json: bool) -> None:
             f"{path}: {size_text(manifest.bytes)}, node {manifest.node_id} ({manifest.node_name}) of cluster "
             f"{manifest.cluster}, made {manifest.made}"
         )
-        note("the cluster key is not in it: keep that apart, see `taskd key show --role scheduler`")
+        note("the cluster key is not in the backup: store it separately. See `taskd key show --role scheduler`")
 
 
 def _is_regular_or_new(file: str) -> bool:
@@ -85,7 +85,7 @@ copies everything from the other.""",
 )
 @click.argument("file", type=click.Path(dir_okay=False))
 @click.option("--state-dir", metavar="D", type=click.Path(file_okay=False), help="Where the scheduler keeps its state.")
-@click.option("--key-file", metavar="F", type=click.Path(dir_okay=False), help="Where the scheduler has its key.")
+@click.option("--key-file", metavar="F", type=click.Path(dir_okay=False), help="Where the scheduler keeps its key.")
 @click.option("--force", is_flag=True, help="Move existing state aside.")
 @click.option(
     "--new-node", is_flag=True, help="Use a new node id, because the node of the backup still runs elsewhere."
@@ -94,7 +94,7 @@ copies everything from the other.""",
 def restore(
     file: str, state_dir: str | None, key_file: str | None, *, force: bool, new_node: bool, as_json: bool
 ) -> None:
-    """Put a backup into the state directory of a scheduler that is stopped."""
+    """Restore a backup into the state directory of a stopped scheduler."""
     from taskd.config import settings as config
     from taskd.daemon.admin.restore import not_restored, require_key
     from taskd.daemon.admin.restore import restore as put_in_place

@@ -56,7 +56,7 @@ def cancel(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], a
             what = "the whole sweep " if is_array(task.id) else ""
             what += f"{clean(task.name or task.command)} ({name_of(task)})"
             if task.progress is not None and task.progress.phase == "sending_results":
-                what += ". Its command has ended, so it can still succeed, unless a second cancel gives up its files"
+                what += ". Its command has ended, so it can still succeed, unless a second cancel discards its files"
         click.echo(f"cancelled {what}" + (f", {ended:,} had already ended" if ended > 0 else ""))
 
 

@@ -28,9 +28,9 @@ Examples:
 \b
 A sweep stands for its finished tasks, with all retries. The tasks stay in the
 list, with their results, their output, and returned files of a few KiB.
-Inputs that several tasks share go when you clean those together. A retry then
+Inputs that several tasks share are deleted when you clean those together. A retry then
 needs your originals. Files in your own directories are never deleted.
-Workers keep their caches of sent files until those expire or must give way.
+Workers keep their caches of sent files until those expire or space runs out.
 The exit code is 1 if a worker does not answer.""",
 )
 @ids_argument
@@ -57,7 +57,7 @@ def _report(cleaned: Cleaned) -> list[str]:
     in_use = f"; kept {cleaned.in_use:,} {kinds} that other tasks still use" if cleaned.in_use else ""
     lines = [f"deleted {directories}{stored}{in_use}"]
     if cleaned.shared_inputs:
-        lines.append("kept sent files that other tasks share: they go when you clean those together")
+        lines.append("kept sent files that other tasks share: to delete them, clean those tasks together")
     if cleaned.inline_files:
         lines.append(f"kept {plural(cleaned.inline_files, 'small returned file')}, stored with the task")
     if cleaned.cached_on:

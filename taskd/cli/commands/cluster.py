@@ -36,7 +36,7 @@ Exit codes: 0 if a leader answers, 1 if none does, 3 if no daemon answers.
 Example:
   taskd cluster status --json | jq -r .durability""",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print it as JSON.")
+@click.option("--json", "as_json", is_flag=True, help="Print the status as JSON.")
 @pass_session
 def status(session: Session, as_json: bool) -> int:
     """Show the leader, the standbys, the workers and all problems. Any node can be asked."""
@@ -51,8 +51,8 @@ def status(session: Session, as_json: bool) -> int:
 @cluster.command(
     "files",
     epilog="""\b
-LIMIT is how much an owner may have after sending more files.
-OLD are results and states beyond finished_age_max. They count for no limit,
+LIMIT is how much an owner may use after sending more files.
+OLD are results and states beyond finished_age_max. They count toward no limit,
 and are deleted when their room is needed. To make more room, use taskd clean.
 
 \b
@@ -60,15 +60,19 @@ Examples:
   taskd cluster files
   taskd clean --owner bob""",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print it as JSON.")
+@click.option("--json", "as_json", is_flag=True, help="Print the status as JSON.")
 @pass_session
 def files(session: Session, as_json: bool) -> None:
-    """Show how much of the file store each owner has. Only for administrators."""
+    """Show how much of the file store each owner uses. Only for administrators."""
     found = session.read(endpoints.file_store(), FileStore)
     if as_json:
         print_json(found)
         return
-    old = f", and {size_text(found.old_bytes)} of old files that give way" if found.old_bytes else ""
+    old = (
+        f", and {size_text(found.old_bytes)} of old files that are deleted when space is needed"
+        if found.old_bytes
+        else ""
+    )
     click.echo(f"the file store has {size_text(found.bytes)} of {size_text(found.bytes_max)}{old}")
     if found.owners:
         rows = [

@@ -46,7 +46,11 @@ def check(argument: str | None, file: str | None, as_json: bool) -> None:
 @config.command("show")
 @click.option("--json", "as_json", is_flag=True, help="Print all settings as JSON.")
 @click.option(
-    "--config", "file", metavar="F", type=click.Path(dir_okay=False), help="The configuration file; else the usual one."
+    "--config",
+    "file",
+    metavar="F",
+    type=click.Path(dir_okay=False),
+    help="The configuration file, if not the default one.",
 )
 def show(file: str | None, as_json: bool) -> None:
     """Show every setting with the value that a daemon would use."""

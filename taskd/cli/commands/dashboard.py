@@ -63,7 +63,7 @@ async def _serve(session: Session, port: int, may_open: bool) -> None:
             command = _ssh_command(gateway.port)
             click.echo(f"To see it on another computer, run this there, then open the address:\n  {command}", err=True)
         click.echo(f"The address works for {CODE_S:.0f} s. If you open it later, a new one appears here.", err=True)
-        click.echo("Ctrl-C ends the dashboard.", err=True)
+        click.echo("Ctrl-C stops the dashboard.", err=True)
         while not end.is_set() and not _is_unread():
             with suppress(TimeoutError):
                 await asyncio.wait_for(end.wait(), READER_CHECK_S)

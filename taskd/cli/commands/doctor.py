@@ -112,7 +112,7 @@ def _daemon(session: Session, found: ClusterView) -> Iterator[Finding]:
             yield from _supervisor(worker, worker.supervisor)
     if found.version != VERSION:
         advice = "restart the daemon after an upgrade"
-        yield Finding(WARN, "version", f"the daemon has {found.version}, this command {VERSION}", advice)
+        yield Finding(WARN, "version", f"the daemon is version {found.version}, but this command is {VERSION}", advice)
     for problem in problem_texts(found.problems, time.time()):
         yield Finding(FAIL, problem.kind.replace("_", " "), problem.text, problem.advice)
     if found.health == "down":
@@ -129,8 +129,10 @@ def _daemon(session: Session, found: ClusterView) -> Iterator[Finding]:
     yield from _kept_away(nodes)
     yield _keys(nodes)
     if len(read := found.read) > 1:
-        text = f"[api] read is {read[0]!r} on the leader, {read[1]!r} here: what users see depends on who answers"
-        yield Finding(WARN, "privacy", text, "set it to the same on each scheduler, and restart taskd there")
+        text = (
+            f"[api] read is {read[0]!r} on the leader, {read[1]!r} here: what users see depends on which node answers"
+        )
+        yield Finding(WARN, "privacy", text, "set the same value on each scheduler, and restart taskd there")
 
 
 def _supervisor(worker: ClusterView, supervisor: SupervisorView) -> Iterator[Finding]:
@@ -140,15 +142,15 @@ def _supervisor(worker: ClusterView, supervisor: SupervisorView) -> Iterator[Fin
         drain = f"so that no new ones start: taskd node drain {worker.name}"
         yield Finding(NOTE, "supervisor", text, f"{drain}. Afterwards: taskd node resume {worker.name}")
     if user := supervisor.shared_user:
-        text = f"the tasks of all users share the system user {user}, so they can read and end each other"
+        text = f"the tasks of all users share the system user {user}, so they can spy on and kill each other"
         advice = (
-            "for a system user for each owner, remove task_user from /etc/taskd/taskd.toml, then: "
+            "to give each owner a separate system user, remove task_user from /etc/taskd/taskd.toml, then: "
             "sudo systemctl restart taskd@worker"
         )
         yield Finding(WARN, "task user", text, advice)
     if supervisor.no_limits_because:
         text = f"a task can exceed its CPUs, and briefly its memory before it is killed: {supervisor.no_limits_because}"
-        advice = "exact limits need both a kernel with cgroup v2, and the system's service"
+        advice = "exact limits need both a kernel with cgroup v2, and the system service"
         yield Finding(NOTE, "limits", text, advice)
     else:
         yield Finding(OK, "limits", "tasks cannot take more memory and CPU time than they reserve")
@@ -192,7 +194,7 @@ def _keys(nodes: list[NodeView]) -> Finding:
     )
     if len(names_by_key) > 1:
         return Finding(
-            WARN, "keys", text, "the key is being replaced: give all nodes the new one before the old one ends"
+            WARN, "keys", text, "the key is being replaced: give all nodes the new one before the old one expires"
         )
     return Finding(OK, "keys", text)
 

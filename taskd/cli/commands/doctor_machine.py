@@ -69,7 +69,7 @@ def look_at_machine(
     yield finding
     checks = [_state, _disk, _interfaces, _discovery]
     if installation.needs_sudo:
-        text = "only root can check the key, the secrets and the state of the system's service"
+        text = "only root can check the key, the secrets and the state of the system service"
         yield Finding(NOTE if has_daemon else WARN, "service", text, SUDO_ADVICE)
     else:
         yield _key(settings, has_daemon=has_daemon, are_settings_read=finding.level == OK)
@@ -121,12 +121,12 @@ def _key(settings: Config, *, has_daemon: bool, are_settings_read: bool) -> Find
     except TaskdError as error:
         return Finding(FAIL, "key", error.message, "repair the file, or import the key again: taskd key import --force")
     if keys is None and has_daemon:
-        return Finding(OK, "key", "the daemon uses one in another place")
+        return Finding(OK, "key", "the daemon uses a key from another location")
     if keys is None and not are_settings_read:
         return Finding(NOTE, "key", "it is checked when the settings are correct, because they may name its file")
     if keys is None:
-        advice = "a scheduler makes one at its first start; a worker needs: taskd key import"
-        return Finding(WARN, "key", f"there is none in {path}", advice)
+        advice = "a scheduler creates the key at its first start; a worker needs: taskd key import"
+        return Finding(WARN, "key", f"there is no key in {path}", advice)
     return Finding(OK, "key", f"{keys.role} key of cluster {keys.current.fingerprint} in {path}")
 
 
@@ -184,7 +184,10 @@ def _state(settings: Config) -> Finding:
         refuse_other_cluster(directory, settings.node.cluster)
     except StateOfOtherCluster as error:  # Only a note, because the daemon may get its name from --cluster.
         return Finding(
-            NOTE, "state", error.problem, "a daemon needs the name of its state in --cluster or [node] cluster"
+            NOTE,
+            "state",
+            error.problem,
+            "a daemon needs the cluster name of its state directory in --cluster or [node] cluster",
         )
     return Finding(OK, "state", f"{directory} is private")
 
@@ -283,8 +286,8 @@ def _discovery(settings: Config) -> Finding:
         )
     if not heard:
         advice = "if one is running: let UDP 5353 through the firewalls, or name it: --join HOST:PORT"
-        return Finding(WARN, "discovery", "no scheduler is heard by mDNS", advice)
-    return Finding(OK, "discovery", "schedulers are heard by mDNS")
+        return Finding(WARN, "discovery", "no scheduler was found by mDNS", advice)
+    return Finding(OK, "discovery", "schedulers were found by mDNS")
 
 
 def _port(settings: Config) -> Finding:

@@ -32,7 +32,7 @@ def look_at_installation(state_dir: str, *, is_system: bool | None, root: Path =
         if root == Path("/"):
             yield _command(program, installed.system_roles(root), is_system=True)
     elif not has_daemon and (user := _sudo_user_with_service()):
-        text = f"this machine has the service of the user {user}, and not the system's"
+        text = f"this machine has the service of the user {user}, not the system service"
         yield Finding(WARN, "service", text, "type it without sudo: taskd doctor")
     else:
         own = installed.user_service(paths.places())
@@ -66,7 +66,7 @@ def _command(program: list[str], roles: list[str], *, is_system: bool) -> Findin
     command = installed_command(is_system=is_system)
     if command is None:
         if is_system:
-            return Finding(FAIL, "command", "other users have no command taskd", repair)
+            return Finding(FAIL, "command", "other users cannot run the command `taskd`", repair)
         return Finding(NOTE, "command", f"there is no ~/.local/bin/taskd. The service runs {shlex.join(program)}")
     fault = fault_of_command(command, program)
     if not fault:

@@ -55,7 +55,7 @@ class _FileCheck:
         except (TaskdError, OSError) as error:
             return TaskVerdict(FAIL, f"its file cannot be fetched: {error}")
         if content != self._content:
-            return TaskVerdict(FAIL, "its file has changed on the way")
+            return TaskVerdict(FAIL, "its file was corrupted in transit")
         return TaskVerdict(OK, "")
 
     def success_text(self, names: list[str], reason: str) -> str:

@@ -57,7 +57,7 @@ Shows only new events, until you press Ctrl-C. If whatever reads them is too slo
 )
 @click.option("--task", multiple=True, metavar="ID", help="Only events of this task; may be repeated.")
 @click.option("-n", "--count", type=click.IntRange(min=1), metavar="N", help="Stop after this many events.")
-@click.option("--json", "as_json", is_flag=True, help="Print a JSON document a line.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 @pass_session
 def events(
     session: Session, *, follow: bool, kind: tuple[str, ...], task: tuple[str, ...], count: int | None, as_json: bool

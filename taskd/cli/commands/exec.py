@@ -53,7 +53,7 @@ def exec_in_task(session: Session, task_id: str, command: tuple[str, ...], port:
     command = command[len(choices) :]
     whole_id, *others = session.whole_ids([task_id])
     if others:
-        raise click.UsageError(f"{task_id} are several tasks: name one")
+        raise click.UsageError(f"{task_id} selects several tasks: name one")
     if any(os.fsencode(word).decode(errors="replace") != word for word in command):
         raise click.UsageError("an argument is not UTF-8: let a shell in the task make it, with sh -c")
     check_local(session, "taskd exec")

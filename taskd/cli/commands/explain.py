@@ -41,7 +41,7 @@ def explain(session: Session, task_id: str, as_json: bool) -> None:
         reason = "" if is_held_by_array else f" ({why.reason})"
         click.echo(f"{kind} {name}{state}: {text}{reason}")
     if is_open_array:
-        click.echo(f"taskd explain {name}.N says why task N of them waits")
+        click.echo(f"taskd explain {name}.N shows why task N is waiting")
     if why.position and why.reason not in WITH_OWN_POSITION:
         click.echo(f"{plural(why.position, 'task')} {'comes' if why.position == 1 else 'come'} first")
     if why.until is not None:

@@ -26,13 +26,15 @@ Examples:
 
 In the application:  SELECT taskd_outbox.submit('{"type": "confirm", "params": {"order": 42}}')
 
-Passwords belong into ~/.pgpass, or into the file that $PGPASSFILE names.
+Put passwords in ~/.pgpass, or in the file named by $PGPASSFILE.
 See docs/how-to/postgresql-transactions.md.""",
 )
 @click.argument("url", required=False)
 @click.option("--type", "types", multiple=True, metavar="TYPE", help="Submit tasks of this type; repeatable.")
 @click.option("--sql", metavar="ROLE", help="Print the SQL that lets the application with this role submit tasks.")
-@click.option("--status", "is_status", is_flag=True, help="Show how many tasks wait, and why tasks were refused.")
+@click.option(
+    "--status", "is_status", is_flag=True, help="Show how many tasks are waiting, and why tasks were refused."
+)
 @click.option("--json", "as_json", is_flag=True, help="With --status: print one JSON object per line.")
 @click.option(
     "--max-age",
@@ -83,7 +85,7 @@ def forward(
             print_lines(map(dict, rows))
             return
         if not rows:
-            click.echo("no tasks wait, and none were refused")
+            click.echo("no tasks are waiting, and none were refused")
         for row in rows:
             what = "waiting" if row["refused"] is None else f"refused: {clean(row['refused'])}"
             click.echo(f"{plural(row['count'], 'task')} {what} (oldest: {row['oldest']})")

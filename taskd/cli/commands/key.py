@@ -36,7 +36,7 @@ _key_file = click.option(
     metavar="F",
     type=click.Path(dir_okay=False),
     callback=lambda ctx, param, given: _key_path(given),
-    help="The key's file.",
+    help="The key file.",
 )
 
 
@@ -44,7 +44,7 @@ _key_file = click.option(
 def key() -> None:
     """Create, show, import or replace the cluster key.
 
-    The first scheduler makes the key. A machine that only works needs no more than the worker key: a thief of that key
+    The first scheduler creates the key. A machine without a scheduler needs only the worker key: a thief of that key
     cannot pose as a scheduler.
     """
 
@@ -55,7 +55,9 @@ def key() -> None:
 Example, to add a worker from the scheduler's machine:
   taskd key show --role worker | ssh other taskd key import""",
 )
-@click.option("--role", type=_role, default="worker", show_default=True, help="For which machines.")
+@click.option(
+    "--role", type=_role, default="worker", show_default=True, help="The role of the machines that will use the key."
+)
 @_key_file
 def show(role: str, path: Path) -> None:
     """Print the key that other machines need. Keep it secret."""
@@ -70,11 +72,11 @@ def show(role: str, path: Path) -> None:
 @key.command("create", epilog="\b\nExample, for the secret of a container:\n  taskd key create --key-file cluster.key")
 @_key_file
 def create(path: Path) -> None:
-    """Make the key of a new cluster in advance. Otherwise the first scheduler makes it."""
+    """Create the key of a new cluster in advance. Otherwise the first scheduler creates it."""
     from taskd.net.tls import SchedulerKey
 
     if path.exists():
-        raise ConfigError(f"{path} exists already. To replace the key of a cluster: taskd key rotate")
+        raise ConfigError(f"{path} already exists. To replace the key of a cluster: taskd key rotate")
     made = SchedulerKey.generate()
     made.save(path)
     note(f"the key of cluster {made.fingerprint} is in {path}")
@@ -109,12 +111,12 @@ Examples:
 )
 @click.option("--role", type=_role, help="Store only the key for this role.")
 @_key_file
-@click.option("--force", is_flag=True, help="Replace another key.")
+@click.option("--force", is_flag=True, help="Replace an existing key.")
 @click.argument("words", nargs=-1, metavar="")
 def import_key(role: str | None, path: Path, force: bool, words: tuple[str, ...]) -> None:
-    """Store a key that another machine showed; it is read from the standard input.
+    """Store a key from another machine, read from standard input.
 
-    The next key of the same cluster, which `taskd key rotate` has made there, takes the place of the present one.
+    The next key of the same cluster, which `taskd key rotate` has made there, replaces the current one.
     """
     from taskd.install.key_file import store_key
     from taskd.net.keyring import parse_keys
@@ -156,18 +158,18 @@ For each machine that was added by hand:
     "--grace",
     type=DURATION,
     metavar="D",
-    help="How long the present key is still accepted.  [default: [node] key_grace]",
+    help="How long the current key is still accepted.  [default: [node] key_grace]",
 )
-@click.option("--only-here", "is_only_here", is_flag=True, help="Do not bring the new key to other machines.")
+@click.option("--only-here", "is_only_here", is_flag=True, help="Do not copy the new key to other machines.")
 @click.option("--key-file", "given", metavar="F", type=click.Path(dir_okay=False), help="Change only this file.")
 def rotate(grace: float | None, is_only_here: bool, given: str | None) -> None:
-    """Make a new cluster key, and accept the present one for a while.
+    """Create a new cluster key, and accept the current one for a while.
 
     The machines that you have added with `taskd node add` get the new key through ssh. When all have it, the grace ends
     at once. If one is off, type the command again later.
 
-    Until the grace is over, machines with the new key and machines with only the present one go on talking. Machines
-    without the new key are refused afterwards. With --grace 0, the present key is useless from the reload on.
+    During the grace period, machines with the new key and machines with the old one can still connect. Machines
+    without the new key are refused afterwards. With --grace 0, the old key stops working at the reload.
     """
     from taskd.deploy.inventory import inventory_path
 
@@ -197,7 +199,7 @@ def _rotate_file(path: Path, grace: float | None) -> None:
     grace_s = load().node.key_grace if grace is None else grace
     new = found.followed_by(SchedulerKey.generate(), float(int(now_utc + grace_s)) if grace_s else None)
     new.save(path, force=True)
-    click.echo(f"made the key of cluster {new.current.fingerprint} in {path}")
+    click.echo(f"created the key of cluster {new.current.fingerprint} in {path}")
     until = f"accepted until {format_instant(new.until_utc)}"
     if not grace_s:
         until = "no longer accepted by nodes that have read the new one"
@@ -223,5 +225,5 @@ def _load(path: Path) -> Keys:
 
     found = load_keys(path)
     if found is None:
-        raise ConfigError(f"there is no key in {path} yet: the first `taskd start --role scheduler` makes one")
+        raise ConfigError(f"there is no key in {path} yet: the first `taskd start --role scheduler` creates one")
     return found

@@ -148,7 +148,7 @@ def _explain_silence(session: Session, task_id: str, printer: Printer) -> None:
     task = session.read(endpoints.task(task_id), TaskView)
     if _may_share_processes(session, task):
         worker = f"the worker {clean(task.worker_name)}" if task.worker_name else "their workers"
-        warn(f"no output; what calls with `concurrency` print in a shared process is in the log of {worker}")
+        warn(f"no output; calls with `concurrency` share a process, whose output is in the log of {worker}")
     elif sys.stderr.isatty():
         note(f"no output; {clean(session.ask(endpoints.explain(task_id))['text'])}")
 

@@ -18,7 +18,7 @@ from taskd.schema.cluster import OwnWorker
 @click.option("--stop", is_flag=True, help="Also end the tasks that run here. They start again on other machines.")
 @pass_session
 def pause(session: Session, duration_s: float, stop: bool) -> None:
-    """Start no new tasks on this machine for some hours. Running tasks continue.
+    """Start no new tasks on this machine for a few hours. Running tasks continue.
 
     For administrators, and for members of the group in the setting [worker] pause_group.
     """
@@ -40,7 +40,7 @@ def resume(session: Session) -> None:
 def _ask(session: Session, call: HttpRequest) -> OwnWorker:
     """Send a request to this machine's worker, which may be a second daemon next to a scheduler."""
     if session.transport.is_remote:
-        raise click.UsageError("this is for the machine where you type it; for another one: taskd node drain NAME")
+        raise click.UsageError("this command affects only the local machine; for another one: taskd node drain NAME")
     try:
         return session.read(call, OwnWorker)
     except ApiError as error:

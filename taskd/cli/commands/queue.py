@@ -67,7 +67,10 @@ def _rate(text: str) -> float:
 )
 @click.option("--at-once", type=count(LIMIT_MAX), metavar="N", help="Run at most N of its tasks at once. 0: no limit.")
 @click.option(
-    "--rate", type=Parsed("rate", _rate), metavar="N/s", help="Start at most so many, evenly: 10/s, 30/m. 0: no limit."
+    "--rate",
+    type=Parsed("rate", _rate),
+    metavar="N/s",
+    help="Maximum rate of starts, evenly spaced: 10/s, 30/m. 0: no limit.",
 )
 @click.option("--priority", type=int, metavar="N", help="Queues with a higher priority go first; default 0.")
 @_queue_options
@@ -128,7 +131,7 @@ def _change(session: Session, name: str, changes: Json, as_json: bool) -> None:
     if now is None:
         from difflib import get_close_matches
 
-        tasks = "no unfinished task names this queue"
+        tasks = "no unfinished task uses this queue"
         tasks += "".join(f"; did you mean {clean(other)}?" for other in get_close_matches(name, names, 1))
     click.echo(f"{clean(name)}: {', '.join(parts)}; {tasks}")
     if found.paused:

@@ -15,7 +15,7 @@ from taskd.system.paths import ROLE_SOCKET_NAMES, answers
 def reload(session: Session) -> None:
     """Reload the settings, the key, the certificate and the Python handlers of this machine's daemons.
 
-    Only for administrators. It names the changed settings that need a restart.
+    Only for administrators. It lists the changed settings that need a restart.
 
     It returns when the new code takes calls. Calls that are running finish with the old code. If the new code cannot be
     imported, the old code stays, and the exit code is 1.

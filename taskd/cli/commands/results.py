@@ -97,7 +97,7 @@ is prefixed with '. --json prints all text unchanged.""",
 def results(session: Session, task_id: str, *, sort: str | None, watch: bool, as_csv: bool, as_json: bool) -> None:
     """Show a sweep as a table, with the parameters, state and result of each task."""
     if as_csv + as_json + watch > 1:
-        raise click.UsageError("--watch, --csv and --json do not go together: give one of them")
+        raise click.UsageError("--watch, --csv and --json cannot be combined: give one of them")
     found = _watch(session, task_id, sort) if watch else _read(session, task_id)
     print_warnings(Counter(warning for result in found if result.state != "cancelled" for warning in result.warnings))
     has_result = Counter(result.result is not None for result in found if result.is_success)

@@ -93,7 +93,7 @@ def retry(
     left = len(named) - _count_named(session, acted, named)
     if left > 0:
         which = "it" if len(named) == 1 else f"{plural(left, 'task')} of {len(named):,}"
-        advice = "" if acted else f"; to wait for the end: taskd wait {shlex.join(ids)}"
+        advice = "" if acted else f"; to wait for completion: taskd wait {shlex.join(ids)}"
         warn(f"{which} has not ended{advice}")
     elif not acted and not (as_json or quiet):
         note(f"nothing to run again: no such task{of_yours(chosen)} has failed, or it was retried")

@@ -100,7 +100,7 @@ pattern of files. Download the results of a run with `taskd fetch NAME`.""",
 @click.option(
     "--missed",
     type=click.Choice(["last", "none"]),
-    help="After a downtime, start the last missed run (default), or none.",
+    help="After downtime, start the last missed run (default), or none.",
 )
 @click.option(
     "--overlap",
@@ -159,9 +159,9 @@ def add(
     then = f"still paused: taskd schedule resume {which}" if view.paused else f"next run {_next(view)}"
     click.echo(f"{called}: {_when(view)}{replaced}; {then}")
     if has_files or work["each_line"]:
-        warn(f"every run gets your {'files' if has_files else 'lines'} as they are now. {FOR_NEW_FILES}")
+        warn(f"every run uses your {'files' if has_files else 'lines'} as they are now. {FOR_NEW_FILES}")
     elif pattern := _pattern_behind(work["command"]):
-        warn(clean(f"every run gets these very names. If you typed {pattern}, put the command into --shell '...'"))
+        warn(clean(f"every run uses only these file names. If you typed {pattern}, put the command into --shell '...'"))
     _warn_of_origin(before, view)
 
 
@@ -189,7 +189,7 @@ def list_schedules(session: Session, *, as_json: bool) -> None:
         for schedule, last in zip(found, lasts, strict=True)
     ]
     if not rows:
-        note(f"there are none yet. Example: {EXAMPLE}")
+        note(f"there are no schedules yet. Example: {EXAMPLE}")
     shown = 5 if len({schedule.owner for schedule in found}) > 1 else 4
     print_table(["NAME", "WHEN", "NEXT", "LAST", "OWNER"][:shown], [row[:shown] for row in rows], flexible=["WHEN"])
     for schedule in found:
@@ -241,7 +241,7 @@ def pause(session: Session, *, name: str, owner: str) -> None:
 @schedule.command("resume")
 @_schedule_options
 def resume(session: Session, *, name: str, owner: str) -> None:
-    """Start runs again. Those of the pause are left out."""
+    """Start runs again. Runs missed during the pause are skipped."""
     click.echo(f"{name}: next run {_next(_change(session, name, owner, is_paused=False))}")
 
 

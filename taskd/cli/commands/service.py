@@ -146,7 +146,7 @@ def _service_for(steps: Steps, *, is_removal: bool = False) -> SystemService | U
     facts = survey(MachineShell())
     has_own = is_removal and user_template(places()).exists()  # The system's service has just taken it over.
     if facts.scope == "system" and facts.roles and not has_own:
-        raise ConfigError("this machine has the system's service: to change that, type the command with sudo")
+        raise ConfigError("this machine has the system service: to change that, type the command with sudo")
     return UserService(steps, Path(facts.user_directory), is_home_shared=facts.is_home_shared)
 
 
@@ -161,7 +161,7 @@ def _program_for(steps: Steps, programs: Path, given: str | None, roles: tuple[R
 
     if given is not None:
         if not given.startswith("/"):
-            raise ConfigError(f"--program {given}: give the whole path", field="program")
+            raise ConfigError(f"--program {given}: give the full path", field="program")
         if not steps.is_image:
             if not steps.is_dry and shutil.which(given) is None:
                 raise ConfigError(f"--program {given}: there is no such program", field="program")
@@ -192,7 +192,7 @@ def _program_for(steps: Steps, programs: Path, given: str | None, roles: tuple[R
         return [here.command_of(program)]
     here.check_room_for(program)
     if sys.stderr.isatty():
-        note(f"copying taskd to {here.programs}, which takes some seconds")
+        note(f"copying taskd to {here.programs}, which takes a few seconds")
     return [here.copy(program)]
 
 
@@ -214,7 +214,7 @@ def _check_handlers(steps: Steps, program: Program, roles: tuple[Role, ...]) -> 
     if _is_for_system(steps):
         packages = shlex.join(requirements_of(["taskd", *lost]))
         way_out = (
-            "The system's service needs an environment that belongs to root:\n"
+            "The system service needs an environment that belongs to root:\n"
             f"  sudo python3 -m venv /opt/taskd && sudo /opt/taskd/bin/pip install {packages} && "
             f"sudo /opt/taskd/bin/taskd {install}"
         )

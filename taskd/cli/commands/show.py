@@ -45,10 +45,10 @@ WORKER_S = 5.0  # The timeout for the list of files.
 LEADER_S = 1.0  # The timeout for asking the leader about a running task.
 TAB = "\t"
 VALUE_CHARS_MAX = 2000  # The limit for params and results; --json prints everything.
-PROVISIONAL = "it ended while a scheduler was away; that scheduler may have another result"
+PROVISIONAL = "it ended while a scheduler was offline; that scheduler may have a different result"
 DIVIDED = "two leaders that could not reach each other both started it"
-CAME_BACK = "a worker that had been given up came back with a result"
-TOO_OFTEN = "it ran more often than its retries allow, because a worker or scheduler was out of reach"
+CAME_BACK = "a worker that was considered lost came back with a result"
+TOO_OFTEN = "it ran more often than its retries allow, because a worker or scheduler was unreachable"
 ELSEWHERE = "a new one, because this worker cannot enter yours or runs tasks as another user"
 STORED_KINDS = {"sent": "sent files", "returned": "returned", "state": "last state"}
 UNCOUNTED = (None, "lost", "preempted", "returned", "unavailable")  # These outcomes do not count as retries.
@@ -60,7 +60,7 @@ UNCOUNTED = (None, "lost", "preempted", "returned", "unavailable")  # These outc
 @pass_session
 @for_each
 def show(session: Session, task_id: str, as_json: bool) -> None:
-    """Show a task: what it is, how it stands, its attempts, its error, the end of its output."""
+    """Show a task: its definition, state, attempts and error, and the end of its output."""
     task = session.read(endpoints.task_with_stored(task_id), TaskDetail)
     if as_json:
         print_json(task)
@@ -297,7 +297,7 @@ def _show_files(session: Session, task: TaskDetail) -> None:
         lines.append(f"and {listing.count - len(lines):,} more")
     if lines:
         _show_block(f"files on {clean(listing.worker_name)}", "\n".join(lines))
-        note(f"to get some: taskd fetch {name_of(task)} PATTERN")
+        note(f"to download files: taskd fetch {name_of(task)} PATTERN")
 
 
 def _show_tails(task: TaskDetail) -> None:

@@ -71,8 +71,9 @@ def _note_moved_ports(session: Session) -> None:
     with suppress(TaskdError):
         for moved in session.read(endpoints.cluster(), ClusterView).moved_ports:
             note(
-                f"{clean(moved.node)} listens on port {moved.port}, because another program had {moved.usual}. "
-                f"A firewall or --join may not know that. To find it: sudo ss -ltnp 'sport = :{moved.usual}'"
+                f"{clean(moved.node)} listens on port {moved.port}, because another program was using {moved.usual}. "
+                "A firewall or --join may still expect that port. "
+                f"To find the program: sudo ss -ltnp 'sport = :{moved.usual}'"
             )
 
 

@@ -24,13 +24,15 @@ def store() -> None:
 @click.argument("url")
 @click.option("--json", "as_json", is_flag=True, help="Print the report as JSON.")
 def check(url: str, as_json: bool) -> None:
-    """Check whether schedulers can use the database at URL, and how quick it is."""
+    """Check whether schedulers can use the database at URL, and how fast it is."""
     report = asyncio.run(_tools().check(url))
     if as_json:
         print_json(report._asdict())
         return
-    leads = "no tasks yet" if report.last_leader is None else f"node {report.last_leader} has led last"
-    kept = "replicated: commits wait for a second server" if report.replicated else "local: commits wait for no copy"
+    leads = "no tasks yet" if report.last_leader is None else f"node {report.last_leader} was the last leader"
+    kept = (
+        "replicated: commits wait for a second server" if report.replicated else "local: commits do not wait for a copy"
+    )
     click.echo(f"ok: PostgreSQL {report.version}, {leads}\nround trip: {report.round_trip_ms:.1f} ms\n{kept}")
 
 
@@ -41,7 +43,7 @@ On the scheduler that leads, while it runs, this copies the tasks:
   taskd store move postgresql://taskd@db1/taskd
 
 Then stop all schedulers, and run it again on each of them. Set `url` in the section [store] of /etc/taskd/taskd.toml,
-and start them. Workers go on meanwhile.""",
+and start them. Workers keep running meanwhile.""",
 )
 @click.argument("url")
 @click.option("--back", is_flag=True, help="Move the tasks from URL into the scheduler's own database again.")
@@ -62,7 +64,7 @@ def move(url: str, state_dir: str | None, *, back: bool) -> None:
     if is_running and count is not None:
         click.echo(f"copied {plural(count, 'task')}. Now stop all schedulers, and run this again")
         return
-    what = "another scheduler has moved the tasks already" if count is None else f"moved {plural(count, 'task')}"
+    what = "another scheduler has already moved the tasks" if count is None else f"moved {plural(count, 'task')}"
     shown = without_password(url)
     password = "" if shown == url else " with the password instead of ***"
     click.echo(

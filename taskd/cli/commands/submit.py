@@ -247,23 +247,24 @@ def what_to_do(
     if len(said) != 1:
         if not said:
             raise click.UsageError(f"No command given. Example: taskd {verb} -- hostname. Other ways: {ways}")
-        raise click.UsageError(f"{' and '.join(said)} do not go together: give one of them")
+        raise click.UsageError(f"{' and '.join(said)} cannot be combined: give one of them")
     is_quoted_line = len(command) == 1 and "/" not in command[0] and len(command[0].split()) > 1
     if is_quoted_line and not os.path.isfile(command[0]):
         raise click.UsageError(
-            f"{command[0]!r} would be a program's name. For a shell line, write: --shell {shlex.quote(command[0])}"
+            f"{command[0]!r} would be treated as a program name. "
+            f"For a shell line, write: --shell {shlex.quote(command[0])}"
         )
     if len(command) == 1 and command[0].endswith(".toml"):
         reader = "submit" if verb == "run" else verb
         raise click.UsageError(
-            f"{command[0]} is no program. Write: taskd {reader} --from-toml {shlex.quote(command[0])}"
+            f"{command[0]} is not a program. Write: taskd {reader} --from-toml {shlex.quote(command[0])}"
         )
     if late := [word for word in command if word in ("--cwd", "--wait", "--send", "--fetch")]:
         note(f"{late[0]} was passed to {command[0]}: write options of taskd before the command")
     if params is not None and not (task_type or url):
-        raise click.UsageError("--params goes with --type or --http")
+        raise click.UsageError("--params requires --type or --http")
     if (http_method or http_header) and not url:
-        raise click.UsageError("--http-method and --http-header go with --http")
+        raise click.UsageError("--http-method and --http-header require --http")
     task: Json = {} if params is None else {"params": params}
     if command:
         task["argv"] = list(command)
@@ -351,7 +352,7 @@ def _print_ids(ids: list[str], quiet: bool, run: str) -> None:
     if len(ids) > 1 and not quiet and sys.stdout.isatty():
         click.echo(f"submitted {plural(len(ids), 'task')}")
         tasks = "them" if run else "all your tasks"
-        note(f"wait for {tasks}: taskd wait {_filter(run)}; see how they stand: taskd list {_filter(run)}")
+        note(f"wait for {tasks}: taskd wait {_filter(run)}; check their progress: taskd list {_filter(run)}")
         return
     for task_id in ids:
         click.echo(task_id)

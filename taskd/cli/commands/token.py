@@ -33,10 +33,10 @@ _config = click.option(
 
 @click.group("token")
 def token() -> None:
-    """Make, list and revoke tokens for HTTPS.
+    """Create, list and revoke tokens for HTTPS.
 
-    Where `[api] listen` is set, the daemon of this machine serves HTTPS, to holders of a token only. Making and
-    revoking tokens takes effect immediately: nothing need be restarted.
+    Where `[api] listen` is set, the daemon of this machine serves HTTPS, to holders of a token only. Creating and
+    revoking tokens takes effect immediately: no restart is needed.
     """
 
 
@@ -72,7 +72,7 @@ def create(
     output: str | None,
     settings: Config,
 ) -> None:
-    """Make a token, and the file that clients need to use it: URL, fingerprint and token.
+    """Create a token, and the file that clients need to use it: URL, fingerprint and token.
 
     The token is shown only once: this machine keeps a digest of it. Anyone who can read the file acts as that user.
     """
@@ -80,7 +80,7 @@ def create(
     from taskd.system.private_files import save_private
 
     if expires == 0:
-        raise click.UsageError("--expires 0 would never be valid. For a token without an end, leave out --expires")
+        raise click.UsageError("--expires 0 would never be valid. For a token that never expires, leave out --expires")
     user = user or name
     for what, text in (("a token's name", name), ("a user's name", user)):
         if not _NAME.fullmatch(text):
@@ -117,7 +117,7 @@ def create(
 
 
 @token.command("list")
-@click.option("--json", "as_json", is_flag=True, help="Print a JSON document a line.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 @_config
 def list_tokens(as_json: bool, settings: Config) -> None:
     """List the tokens of this machine's daemon."""

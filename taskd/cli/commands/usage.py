@@ -46,7 +46,11 @@ deleted after finished_age_max, 7d by default, and then no longer count.""",
 @click.option("--since", type=PAST_TIME, default="7d", show_default=True, help="How long ago, or a date or time.")
 @click.option("--until", type=PAST_TIME, help="How long ago, or a date or time. Default: now.")
 @click.option(
-    "--by", type=click.Choice(["user", "queue", "machine"]), default="user", show_default=True, help="What a row is."
+    "--by",
+    type=click.Choice(["user", "queue", "machine"]),
+    default="user",
+    show_default=True,
+    help="How to group the rows.",
 )
 @click.option("--csv", "as_csv", is_flag=True, help="Print CSV, with exact numbers and without the total.")
 @click.option("--json", "as_json", is_flag=True, help="Print the report as JSON.")
@@ -54,7 +58,7 @@ deleted after finished_age_max, 7d by default, and then no longer count.""",
 def usage(session: Session, *, since: str, until: str | None, by: str, as_csv: bool, as_json: bool) -> None:
     """Show the CPU hours, GPU hours and memory of each user, queue or machine."""
     if as_csv and as_json:
-        raise click.UsageError("--csv and --json do not go together: give one of them")
+        raise click.UsageError("--csv and --json cannot be combined: give one of them")
     report = session.read(endpoints.usage(since, until, by), UsageReport)
     if as_json:
         print_json(report)

@@ -26,7 +26,7 @@ Examples:
 The exit code is that of the task. For several tasks: 0 if all succeeded, else 1.
 124 means that --timeout has passed.
 
-A sweep includes its retries, also those that are made during the wait.""",
+A sweep includes its retries, even those submitted during the wait.""",
 )
 @ids_argument
 @filters
@@ -43,7 +43,7 @@ def wait(
     as_json: bool,
     quiet: bool,
 ) -> int:
-    """Wait until tasks have ended. Filters mean unfinished tasks, --label also those that have ended."""
+    """Wait until tasks have ended. Filters select unfinished tasks; --label also selects finished ones."""
     from taskd.cli.waiting import Waiting
 
     selection(ids, filters)

@@ -58,13 +58,13 @@ class WhyAside(Enum):
 
     SAME_NAME = "several tasks have returned the same name"
     UNDECIDED = "other tasks of the sweep may still return the same name"
-    NOT_TYPED = "you have not typed the patterns of this task here"
+    NOT_TYPED = "this machine has no record that you asked for these files"
     NOT_SUCCEEDED = "the files of a task that has not succeeded may be incomplete"
-    NOT_ENDED = "a task that has not ended replaces none of your files"
+    NOT_ENDED = "a task that has not ended never overwrites your files"
     NOT_RESUMED = "your own checkpoint was not sent, so the task has not continued from it"
-    EDITED = "yours was changed after the task was submitted"
+    EDITED = "your file was changed after the task was submitted"
     OCCUPIED = "another file or directory is in the way"
-    HIDDEN = "a placeholder does not stand for a hidden name"
+    HIDDEN = "a placeholder is not allowed to produce a hidden file name"
 
 
 class IncomingArchive:

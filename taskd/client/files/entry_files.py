@@ -100,7 +100,7 @@ def _check_path(path: str) -> None:
             "change to a directory above the files, and name them from there"
         )
     if posixpath.normpath(path) == ".":
-        raise InvalidRequest(f"a task would get the whole directory {path!r}: for all tasks, write --send .")
+        raise InvalidRequest(f"a task would receive the whole directory {path!r}: for all tasks, write --send .")
 
 
 class EntryFiles:
@@ -193,6 +193,6 @@ class _JoinedArchives:
         previous = ""
         for path, members in self._parts.items():
             if self.offsets.setdefault(path, counter.bytes) != counter.bytes:
-                raise InvalidRequest(f"{previous} changed while it was sent: try again")
+                raise InvalidRequest(f"{previous} changed while it was being sent: try again")
             write(members, counter)
             previous = path

@@ -48,7 +48,7 @@ def _check_names(template: str, names: Sequence[str]) -> None:
     for word in _PLACEHOLDER.findall(template):
         if not Placeholders(names).names_in(f"{{{word}}}"):
             known = ", ".join(f"{{{name}}}" for name in ("#", *names))
-            raise InvalidRequest(f"--to {template}: {{{word}}} is not known; these are: {known}")
+            raise InvalidRequest(f"--to {template}: {{{word}}} is not known; choose from: {known}")
 
 
 def valid_names(names: Iterable[str]) -> list[str]:

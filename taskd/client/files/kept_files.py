@@ -104,7 +104,7 @@ class KeptFiles:
                 return
             except (ApiError, ConnectionLost) as error:
                 if not tries_left:
-                    self._do_without(result, f"the files have not arrived in {TRIES_MAX} tries: {error.message}")
+                    self._do_without(result, f"the files did not arrive after {TRIES_MAX} tries: {error.message}")
 
     def _do_without(self, result: Result, why: str) -> None:
         has_returned = result.files is not None and self._attempt is None
@@ -130,7 +130,9 @@ class KeptFiles:
         else:
             with self._open(packed, directory_for(self._fetched.destination.to, result)) as file:
                 if sum(header.is_file for header in read_headers(file)) < packed.count:
-                    self._fetched.unavailable["some files were removed on the worker before their turn"] += 1
+                    self._fetched.unavailable[
+                        "some files were removed on the worker before they could be downloaded"
+                    ] += 1
                 self._fetched.write(result, file, set(packed.sent))
             if packed.unmatched:
                 self._fetched.warnings[f"no file matches {shlex.join(packed.unmatched)}"] += 1

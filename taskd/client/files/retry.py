@@ -98,7 +98,7 @@ class Retry:
         if not self._gone_paths:
             return ""
         paths = short_list(self._gone_paths, NAMED_MAX)
-        return f"tasks get the copy that was sent before, if their file does not exist any more: {paths}"
+        return f"tasks receive the copy that was sent before, if their file does not exist any more: {paths}"
 
     def _unknown_paths_text(self) -> str:
         if not self._with_old_files:

@@ -287,7 +287,7 @@ class TaskFiles:
     def _upload(self, name: str, progress: TransferProgress) -> None:
         """The daemon compares the bytes with their name, so they are not hashed again here."""
         what, pack, size, _ = self._archives.known[name]
-        changed = FilesChanged(f"{what} changed while it was sent: try again")
+        changed = FilesChanged(f"{what} changed while it was being sent: try again")
 
         def send(connection: BinaryIO) -> None:
             body = UploadBody(connection, size, changed, partial(progress.update, name))
@@ -537,7 +537,7 @@ class TaskFiles:
                 received.write(part)
                 progress.update(name, received.bytes)
         if received.name != name:
-            raise ProtocolError("the files of the task have arrived damaged: try again")
+            raise ProtocolError("the files of the task arrived damaged: try again")
         file.seek(0)
 
 

@@ -232,7 +232,7 @@ def _with_checkpoint(inputs: TaskInputs, options: Mapping[str, Any]) -> TaskInpu
 def _wants_project(options: Mapping[str, Any]) -> bool:
     wanted = options.get("project", False)
     if not isinstance(wanted, bool):
-        raise InvalidRequest(f"give true or false, not {wanted!r}: the project is found by itself", field="project")
+        raise InvalidRequest(f"give true or false, not {wanted!r}: the project is found automatically", field="project")
     return wanted
 
 

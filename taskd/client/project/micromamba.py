@@ -49,14 +49,14 @@ def find_micromamba() -> Path:
 
 def _download() -> bytes:
     if platform.machine() not in _BY_PROCESSOR:
-        raise OSError(f"none is known for {platform.machine()}")
+        raise OSError(f"no download is known for {platform.machine()}")
     subdir, sha256 = _BY_PROCESSOR[platform.machine()]
     url = _URL.format(subdir)
     with urllib.request.urlopen(url, timeout=SILENCE_S_MAX) as response:  # noqa: S310  # a fixed URL
         package = response.read()
     if hashlib.sha256(package).hexdigest() != sha256:
         raise InvalidRequest(
-            f"the download of {url} has a wrong checksum, so it is not used: "
+            f"the download of {url} has the wrong checksum, so it is not used: "
             "check whether a proxy or a login page changes downloads in this network, and try again"
         )
     with tarfile.open(fileobj=io.BytesIO(package)) as archive:

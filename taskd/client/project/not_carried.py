@@ -129,19 +129,19 @@ def other_packages(
     if added and local.gives_packages and local.python:
         parts.append(f"also {short_list(added, NAMED_MAX)}, which the project needs")
     if parts:
-        text = f"the task gets other packages than {local.path} has: {'; '.join(parts)}"
+        text = f"the task's packages differ from those in {local.path}: {'; '.join(parts)}"
         yield ProjectNote(text, cause=ascii((changed, dict(by_reason), added)).encode())
     if why_not_declared:
         reason = textwrap.shorten(why_not_declared, REASON_CHARS_MAX)
         yield ProjectNote(f"the task gets only the packages of {local.path}, because {reason}")
     if "taskd" in by_name and by_name["taskd"].version:
         yield ProjectNote(
-            f"the package taskd of an index is another program: depend on the wheel of {OWN_DISTRIBUTION}"
+            f"the package taskd on the index is a different program: depend on the wheel of {OWN_DISTRIBUTION}"
         )
 
 
 def _version_text(pin: Pin) -> str:
-    return pin.commit[:8] or pin.version or "as its URL has it now"
+    return pin.commit[:8] or pin.version or "as currently found at its URL"
 
 
 def _replaces_installed(pin: Pin, local: LocalEnvironment) -> bool:
@@ -187,7 +187,7 @@ def other_versions_than_locked(pins: Iterable[Pin], locked: Mapping[str, str]) -
     kept = {pin.name for pin in chosen if pin.version == locked[pin.name]}
     if changes := [f"{pin.name} {pin.version} instead of {locked[pin.name]}" for pin in chosen if pin.name not in kept]:
         yield ProjectNote(
-            f"the task gets other versions than your lock file or {REQUIREMENTS} has: "
+            f"the task's versions differ from those in your lock file or {REQUIREMENTS}: "
             f"{short_list(changes, NAMED_MAX)}. To insist on a version, write it into {PYPROJECT}",
             cause=ascii(changes).encode(),
         )

@@ -102,4 +102,6 @@ def _sizes_in(directory: Path, top: Path, rules: IgnoreRules, skipped: Collectio
         elif is_file:
             os.close(os.open(path, os.O_RDONLY))
         elif stat.S_ISLNK(status.st_mode) and leads_out(path.relative_to(top).as_posix(), path.readlink().as_posix()):
-            raise InvalidRequest(f"the link {path} leads out. Name it with --data, or leave it out in .taskdignore")
+            raise InvalidRequest(
+                f"the link {path} leads out of the repository. Name it with --data, or leave it out in .taskdignore"
+            )

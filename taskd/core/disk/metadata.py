@@ -104,7 +104,7 @@ class MetadataTable:
         if more > 0 and own + more > most:
             what = f"the schedules of {row.owner}" if row.kind == "schedule" else "the settings of queues"
             raise DiskFull(
-                f"{what} may take {most >> 10:,} KiB at the moment, and take {own >> 10:,} KiB: remove some",
+                f"{what} are currently limited to {most >> 10:,} KiB, and take {own >> 10:,} KiB: remove some",
                 details={"owner": row.owner},
             )
 

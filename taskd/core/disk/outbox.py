@@ -22,7 +22,7 @@ from taskd.errors import Unavailable
 from taskd.protocol.messages import AT_ONCE, CommitId, Message, MetadataKey, MetadataRow, TaskRow, Term
 
 NO_TERM = Term(0, 0, 0)
-NO_COPY = "no standby keeps a copy, and min_replicas asks for one: submit again when `taskd cluster status` shows one"
+NO_COPY = "no standby keeps a copy, and min_replicas requires one: submit again when `taskd cluster status` shows one"
 
 
 class Continue(Effect, frozen=True):

@@ -121,7 +121,7 @@ class Election:
         peer.may_lead = message.may_lead
         if term is not None:
             if not is_proven and not peer.is_scheduler:
-                raise ValueError(f"a worker follows term {term.epoch}, and shows no signature of it")
+                raise ValueError(f"a worker follows term {term.epoch}, but has no signature for it")
             self.learn(term)
         peer.follows = term
         if not peer.is_scheduler:
@@ -190,12 +190,12 @@ class Election:
         if self._joined_at is not None and self._joined_at - now > JOIN_S:
             left_s = self._joined_at - now
             why = "this scheduler's disk is empty or was restored"
-            return f"{why}: it leads in {left_s:.0f} s unless it finds one that has tasks"
+            return f"{why}: it will lead in {left_s:.0f} s unless it finds a scheduler that has tasks"
         if not self.is_ready(now):
             return "no scheduler leads yet: they are still looking for each other"
         for peer in self._peers.values():
             if peer.follows is not None and peer.follows.node_id != self.node.node_id:
-                return f"{peer.info.name} hears a leader (node {peer.follows.node_id}) that is out of our reach"
+                return f"{peer.info.name} sees a leader (node {peer.follows.node_id}) that this node cannot reach"
         return "no scheduler leads: they are about to agree on one"
 
     def next_term(self) -> Term:

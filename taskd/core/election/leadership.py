@@ -199,7 +199,7 @@ class Leadership:
                 greatest = self.election.greatest
                 is_news = greatest is None or term.rank() > greatest.rank()  # Only a new term needs a signature.
                 if is_news and sender != self._node.node_id and not self._signer.holds(term, message.proof):
-                    raise ValueError(f"a worker has obeyed term {term.epoch}, and shows no signature of it")
+                    raise ValueError(f"a worker has followed term {term.epoch}, but has no signature for it")
                 self.election.learn(term)
 
         if not self._learn(sender, learn, now):
@@ -228,7 +228,7 @@ class Leadership:
             if self.claim is not None and greatest.rank() > self.claim.term.rank():
                 self._drop_claim()
             if self.leader is not None and greatest.rank() > self.leader.term.rank():
-                self._step_down(f"node {greatest.node_id} has a greater term", now)
+                self._step_down(f"node {greatest.node_id} has a higher term", now)
         return True
 
     # -- Claims --------------------------------------------------------------------------------------------------------
@@ -299,7 +299,7 @@ class Leadership:
     def on_claim(self, sender: int, message: msg.Claim, now: float) -> None:
         """Another scheduler wants to lead: obey its term, and send it the rows that it lacks."""
         if message.term.node_id != sender:
-            self._outbox.at_once(Disconnect(sender, "it claims in another's name"))
+            self._outbox.at_once(Disconnect(sender, "it claimed leadership for another node"))
             return
         is_possible = self._learn(sender, lambda: self.election.learn(message.term), now)
         if not is_possible or self.election.greatest != message.term:
@@ -409,7 +409,7 @@ class Leadership:
         if self.quiesce.successor is not None and self.leader is not None:
             self.leader.standbys.put_off(self.quiesce.successor, now)
         if was_asked and self.leader is not None and not self.is_stopping:
-            self._step_down("the standby that was to lead does not answer", now)
+            self._step_down("the standby chosen as the next leader does not answer", now)
             self.election.next_term()
             self._start_claim(now)
         else:

@@ -69,7 +69,7 @@ class OtherVersions:
                 age = "a newer" if other.is_newer else "an older"
                 return f"{other.name} leads with {age} version of taskd, so this scheduler waits"
         if blocking:
-            return f"{blocking[0].name} has a newer version of taskd and goes first, so this scheduler waits"
+            return f"{blocking[0].name} has a newer version of taskd and takes precedence, so this scheduler waits"
         return ""
 
     def newer_leader(self, now: float) -> str | None:

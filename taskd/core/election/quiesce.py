@@ -18,10 +18,10 @@ SUCCESSOR_WAIT_S = 5.0  # How long a stopping leader waits for a standby that is
 class QuiesceReason(Enum):
     """What a leader waits for."""
 
-    LOOKING_AROUND = "it stood still and looks around"
-    AWAITING_SUCCESSOR = "it stops once another has everything"
-    FINISHING = "it hands over once the other has everything"
-    HANDING_OVER = "another is about to claim"
+    LOOKING_AROUND = "it was stalled, and is checking for a newer leader"
+    AWAITING_SUCCESSOR = "it stops once another scheduler is in sync"
+    FINISHING = "it hands over once its successor is in sync"
+    HANDING_OVER = "another scheduler is about to take over"
 
 
 class Quiesce:

@@ -133,7 +133,7 @@ class Admission:
         most = share(LIMITS_MAX, len(all_names - own_names), may_use_reserve=may_use_reserve)
         if new_names <= own_names or len(own_names | new_names) <= most:
             return None
-        return f"the unfinished tasks of {owner} may name {most:,} limits at the moment; use fewer, or try again later"
+        return f"the unfinished tasks of {owner} may use {most:,} limits at the moment; use fewer, or try again later"
 
     def _too_many_arrays(self, demand: Demand, may_use_reserve: bool) -> str | None:
         if not demand.arrays:

@@ -74,7 +74,7 @@ class Dependencies:
         more = " and others" if len(upstreams) > NAMED_MAX else ""
         unknown = [upstream for upstream in upstreams if upstream in self._unknown]
         if unknown:
-            return f"another scheduler, which is away, may know how {short(unknown[0])} has ended"
+            return f"another scheduler, which is offline, may know how {short(unknown[0])} ended"
         return f"it waits for the end of {', '.join(map(short, upstreams[:NAMED_MAX]))}{more}"
 
     def is_needed(self, task_id: bytes) -> bool:

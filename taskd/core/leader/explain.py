@@ -40,11 +40,11 @@ _ENDINGS = {
 }
 _KEPT_AWAY = {
     PlacementRule.STATE: "has room, but lacks the newest state of the task",
-    PlacementRule.RETURN: "has just connected, so the worker on which the task may still run gets a moment to follow",
+    PlacementRule.RETURN: "has just connected, so taskd briefly waits for the worker that may still run the task",
     PlacementRule.AVOIDANCE: "has room, but the task has failed there",
     PlacementRule.OBSTACLE: "has room, but could not start or serve such a task",
     PlacementRule.MISS: "has room, but lacks its program",
-    PlacementRule.FAILURES: "has room, but gets only trials: several such tasks in a row have failed there",
+    PlacementRule.FAILURES: "has room, but receives only trial tasks: several such tasks in a row have failed there",
     PlacementRule.MEMORY: "has a free slot, but too little memory",
     PlacementRule.DELIVERIES: "has room, but earlier results of this user are not stored yet",
     PlacementRule.RESERVATION: "is being emptied for a larger task",
@@ -142,7 +142,7 @@ def _explain_open(scheduler: Scheduler, task: Task) -> WaitReason:
         return WaitReason("WorkerAway", text, until_utc=scheduler.gives_up_utc(task))
     if task.progress is not None and task.progress.is_delivery:
         is_cancelled = scheduler.leader is not None and scheduler.leader.was_cancelled_by_user(task)
-        advice = ". To give up its files, cancel it again" if is_cancelled else ""
+        advice = ". To discard its files, cancel it again" if is_cancelled else ""
         return WaitReason("Delivery", f"its command has ended, and {where} {_phase_text(task.progress)}{advice}")
     if task.state is TaskState.CANCELLING:
         return WaitReason("Cancelling", f"it is being stopped on {where}")
@@ -178,19 +178,20 @@ def _deadlock(scheduler: Scheduler, task: Task | None) -> str:
         cure = "raise user_max" if kind == "user" else f"give the inner tasks another {kind}"
         return (
             f"a running task submitted it, and {cap} is full of tasks with unfinished tasks of their own. "
-            f"If they wait for these, it is a deadlock: cancel one, or {cure}"
+            f"If they wait for those tasks, it is a deadlock: cancel one, or {cure}"
         )
     where = short_list(deadlock.workers, NAMED_MAX)
     return (
-        f"a running task submitted it, and all that it could use is held by tasks with unfinished tasks of their own "
-        f"({len(deadlock.parents)} on {where}). If they wait for these, it is a deadlock: cancel one, or add slots"
+        f"a running task submitted it, and everything it could use is held by tasks with unfinished tasks of their own "
+        f"({len(deadlock.parents)} on {where}). "
+        "If they wait for those tasks, it is a deadlock: cancel one, or add slots"
     )
 
 
 def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task: Task | None = None) -> WaitReason:
     """Why the ready tasks of a scheduling class wait. `position` is slow to count, and is only given for a `task`."""
     workers = sorted(scheduler.registry, key=lambda worker: worker.node_id)
-    no_files = f"does not reach port {scheduler.leadership.files_port} of the leader for files: open it in the firewall"
+    no_files = f"cannot reach port {scheduler.leadership.files_port} of the leader for files: open it in the firewall"
     fits = tuple(_fit(worker, scheduling_class, no_files) for worker in workers)
     connected = [worker for worker in workers if worker.is_connected]
     queue = scheduler.task_cache.queue
@@ -227,7 +228,7 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
             return WaitReason("WorkerClosed", short_list(closed, NAMED_MAX), position, fits=fits)
         return WaitReason("NoMatchingNode", "every worker that could run it is drained", position, fits=fits)
     if queue.is_kept_back(scheduling_class):
-        text = "another scheduler is away and may know that it has run, and on_lost is fail"
+        text = "another scheduler is offline and may know that it has run, and on_lost is fail"
         return WaitReason("MayHaveRun", text, position, queue.kept_until_utc, fits)
     why = _explain_turn(scheduler, scheduling_class, task or queue.first_task(scheduling_class), position, fits)
     if why.reason == "Resources" and (withheld := _withheld_gpus(connected, scheduling_class)):
@@ -358,7 +359,7 @@ def _explain_rules(
         return WaitReason("Preemption", text, position, fits=fits)
     awaited_worker = rules.awaited_by(task)
     if awaited_worker is not None and awaited_worker not in against:
-        text = f"it waits for {awaited_worker.name}, which alone has the newest state of its directory"
+        text = f"it waits for {awaited_worker.name}, the only worker with the newest state of its directory"
         if awaited_worker not in able and awaited_worker.offer.withheld_because:
             text += f". Its GPUs are {awaited_worker.offer.withheld_because}"
             text += ". If that worker is stopped, the task starts from its last copy"
@@ -381,7 +382,9 @@ def _deliveries_text(owner: str, workers: list[KnownWorker]) -> str:
     own = (task for worker in workers for task in worker.deliveries.values() if task.spec.owner == owner)
     if any(task.progress is not None and task.progress.is_store_full for task in own):
         return f"the file store has no room for earlier results of {owner}: use taskd clean, or raise files_max"
-    return f"earlier results of {owner} are still leaving {short_list([it.name for it in workers], NAMED_MAX)}"
+    return (
+        f"earlier results of {owner} are still being uploaded from {short_list([it.name for it in workers], NAMED_MAX)}"
+    )
 
 
 def _memory_text(memory: MemoryNeeds, task: Task, full: list[KnownWorker]) -> str:
@@ -415,7 +418,7 @@ def _stopped(cap: Cap, scheduling_class: SchedulingClass, registry: WorkerRegist
     if kind == "user":
         policy = registry.policy
         if resource := policy.beyond_user_max(scheduling_class, even_alone=True):
-            return "UserMax", f"it cannot start until this is raised: {policy.user_max_text(resource)}"
+            return "UserMax", f"it cannot start until this limit is raised: {policy.user_max_text(resource)}"
         return "UserMax", policy.user_max_text(policy.beyond_user_max(scheduling_class))
     if kind == "rate":
         rate = registry.policy.queues[name].rate
@@ -427,7 +430,7 @@ def _stopped(cap: Cap, scheduling_class: SchedulingClass, registry: WorkerRegist
                 "QueuePaused",
                 f"its queue {name} is paused, until somebody resumes it: taskd queue resume {shlex.quote(name)}",
             )
-        return "QueueFull", f"its queue {name} runs at most {settings.at_once} at once, and as many run"
+        return "QueueFull", f"its queue {name} runs at most {settings.at_once} at once, and that limit is reached"
     holders = registry.holders()[name]
     ((most, count),) = holders.most_common(1)
     total = holders.total()
@@ -459,7 +462,9 @@ def _share(scheduler: Scheduler, scheduling_class: SchedulingClass, able: list[K
         return ""
     shares = ", ".join(f"{owner} {share:.0%}" for share, owner in least)
     owner = scheduling_class.owner
-    return f"the next free slot is for the user who has least: {owner} has {own:.0%} of the cluster, {shares}"
+    return (
+        f"the next free slot goes to the user with the smallest share: {owner} has {own:.0%} of the cluster, {shares}"
+    )
 
 
 def _fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) -> WorkerFit:

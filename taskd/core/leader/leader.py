@@ -676,7 +676,7 @@ class Leader:
                 if not (spares_long_tasks and self._is_worth_waiting(task, now))
             ]
             if lost or not spares_long_tasks:
-                self._log("warning", "worker given up", worker=worker.name, open=len(lost))
+                self._log("warning", "worker declared lost", worker=worker.name, open=len(lost))
             self._lose(worker, lost, "its worker is gone", "worker_lost", now)
 
     def _recall_overdue(self, now: float) -> None:

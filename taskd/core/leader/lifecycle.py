@@ -294,7 +294,12 @@ class TaskLifecycle:
         elif task.spec.on_lost == "fail":
             self.finish(task, FAILED, now_utc, f"lost ({reason}), and on_lost is fail")
         elif retry.is_lost_too_often(task.record, self._crash_limit):
-            self.finish(task, FAILED, now_utc, f"lost {retry.losses(task.record.attempts)} times: it may be the cause")
+            self.finish(
+                task,
+                FAILED,
+                now_utc,
+                f"lost {retry.losses(task.record.attempts)} times: the task itself may be the cause",
+            )
         else:
             self._requeue(task, now_utc)
 

@@ -175,7 +175,7 @@ class MemoryNeeds:
         sequel = self._why_it_fails(task, worker, was_alone=was_alone)
         if not sequel:
             ended = replace(ended, outcome=Outcome.PREEMPTED)
-            sequel = "It starts again with more room"
+            sequel = "It starts again with more memory"
             if was_alone:  # No machine of this size is enough.
                 room = _with_margin(int(worker.memory_bytes / SAME_SIZE), self._largest_bytes(task))
             task.record.memory_bytes = WHOLE_MACHINE if task.record.memory_bytes else max(1, room)
@@ -185,10 +185,10 @@ class MemoryNeeds:
     def _why_it_fails(self, task: Task, worker: KnownWorker, *, was_alone: bool) -> str:
         """A sentence for the owner of a killed task. Empty if the task is given back."""
         if task.spec.memory_bytes:
-            return "It had kept to its --memory, so other programs have filled the machine"
+            return "The task stayed within its --memory, so other programs have filled the machine"
         is_largest = SAME_SIZE * self._largest_bytes(task) <= worker.memory_bytes
         if task.needs_whole_machine or (was_alone and is_largest):
-            return "It had that to itself, and no larger machine could take it"
+            return "The task was alone on that machine, and no larger one is available"
         if not task.spec.may_start_again or task.record.cancel_wanted:
             return f"Reserve what it needs with {'--mem' if task.spec.job_number else '--memory'}"
         return ""

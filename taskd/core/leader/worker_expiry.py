@@ -71,7 +71,7 @@ class WorkerExpiry:
             return Conflict("the node is connected: stop taskd there first")
         if worker is not None and (count := len(worker.assigned) + len(worker.foreign)):
             return Conflict(
-                f"the node still has {count} unfinished tasks: try again when they are given up, or cancel them"
+                f"the node still has {count} unfinished tasks: try again when they are declared lost, or cancel them"
             )
         return None
 

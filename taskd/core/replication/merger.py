@@ -221,7 +221,7 @@ class Merger:
         after = TaskState(winner.state)
         self._outbox.after_durable(Superseded(loser.id, before, after))
         fields: dict[str, object] = {"task": loser.id.hex(), "before": before.word, "after": after.word}
-        self._outbox.after_durable(Log("warning", "a result was superseded by one of another leader", fields))
+        self._outbox.after_durable(Log("warning", "a result was superseded by a result from another leader", fields))
 
 
 def _was_purged(row: TaskRow, theirs: VersionVector) -> bool:

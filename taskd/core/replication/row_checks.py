@@ -48,18 +48,18 @@ def _problem(row: TaskRow) -> str:
         for text in spec.constraints:
             parse(text)
     except ValueError as error:
-        return f"a constraint of it cannot be read: {error}"
+        return f"one of its constraints cannot be read: {error}"
     if row.state not in _STATES:
         return f"there is no state {row.state}"
     columns = (row.queue, row.type, row.owner, row.priority, row.job_number)
     if columns != (spec.queue, spec.type, spec.owner, spec.priority, spec.job_number):
-        return "its columns are not those of its specification"
+        return "its columns do not match its specification"
     if abs(spec.priority) > PRIORITY_MAX:
         return f"its priority is {spec.priority}"
     if not all(map(isfinite, _times(row, spec, record))):
-        return "one of its times is no number"
+        return "one of its times is not a number"
     if (record.open_attempt is not None) != (row.state in _WITH_ATTEMPT):
-        return f"its attempts do not go with the state {TaskState(row.state).word}"
+        return f"its attempts do not match the state {TaskState(row.state).word}"
     return ""
 
 

@@ -295,7 +295,7 @@ class StandbyTracker:
         if self._alone_at is not None and now >= self._alone_at:
             self._alone_at = None
             self._is_replicated = False
-            text = "no standby keeps a copy any more: what is accepted from now on is on this machine's disk alone"
+            text = "no standby keeps a copy any more: new tasks are stored only on this machine's disk"
             self._log("warning", "durability is local", reason=text)
             self._announce("durability.local", text)
             self._outbox.at_once(*self._outbox.do_without_copies())
@@ -305,7 +305,7 @@ class StandbyTracker:
             if now >= self._stall_of(standby):
                 standby.stage = StandbyStage.STALLED
                 standby.since = now
-                self._log("warning", "standby does not keep up", node=standby.info.name)
+                self._log("warning", "standby is falling behind", node=standby.info.name)
                 self._outbox.at_once(AnnounceNode("standby.behind", standby.info.node_id, standby.info.name))
         self._check_copies(now)
 

@@ -65,7 +65,7 @@ def parse(text: str) -> Constraint:
     """Read a constraint. Raises ValueError with a text that says what is wrong and what is allowed."""
     stripped = text.strip()
     if not stripped.isprintable():
-        raise ValueError(f"the constraint {text!r} holds characters that cannot be printed")
+        raise ValueError(f"the constraint {text!r} contains unprintable characters")
     if _ANY_KEY.fullmatch(stripped):
         return Constraint(stripped, "has")
     if at_least := _AT_LEAST.fullmatch(stripped):

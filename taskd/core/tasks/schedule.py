@@ -13,7 +13,7 @@ from taskd.protocol.messages import CommitId, MetadataRow, Role
 
 # Why a run is skipped. Any other reason is an error.
 MISSED = "it was missed"
-OVERLAPS = "the run before it had not ended"
+OVERLAPS = "the previous run had not ended"
 CLOCK_SLACK_S = 60.0  # The clock of an earlier leader may have been this many seconds ahead without harm.
 
 NextAfter = Callable[[str, str, float], float | None]

@@ -607,7 +607,7 @@ class Record(Struct, array_like=True, gc=False):
         return sum(1 for attempt in self.attempts[:-1] if attempt.started_utc and attempt.may_have_begun)
 
 
-RAN_TWICE = "it was handed out twice while the cluster was divided"
+RAN_TWICE = "it was dispatched twice during a network partition"
 NO_ATTEMPT = Attempt(0, Term(0, 0, 0), 0, 0, 0.0)
 
 

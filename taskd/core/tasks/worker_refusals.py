@@ -25,11 +25,11 @@ _GUARDS = {
 }
 WHY = {
     FROM_WORKER: "runs only tasks submitted on a scheduler's machine, unless its [worker] task_user is set",
-    OF_OTHERS: "is root's and runs only commands of root, unless its [worker] task_user is set",
+    OF_OTHERS: "runs as root and accepts only commands of root, unless its [worker] task_user is set",
     OF_ROOT: "runs commands as the user who submitted them, and none as root: submit as another user",
     UNPROVEN: (
-        "runs commands as the user who submitted them, and believes only schedulers about that: submit with a token "
-        "from `taskd token create` on a scheduler, or set [scheduler] trust_workers_about_users"
+        "runs commands as the user who submitted them, and trusts only schedulers to identify that user: "
+        "submit with a token from `taskd token create` on a scheduler, or set [scheduler] trust_workers_about_users"
     ),
 }
 

@@ -57,7 +57,9 @@ REPEATED_CANCEL_S = 10.0
 INTERRUPTED_S = 2.0  # The time from TERM to KILL for a call that has not finished in the grace period of a stop.
 # How long a restart waits, after the grace period, for interrupted calls. They end with the worker in any case.
 RESTART_S = INTERRUPTED_S + 1.0
-DELIVERIES_WAIT = ErrorInfo("DeliveriesWait", "earlier results of its owner have not left this worker yet")
+DELIVERIES_WAIT = ErrorInfo(
+    "DeliveriesWait", "earlier results of its owner have not been uploaded from this worker yet"
+)
 
 
 class Worker:
@@ -238,7 +240,7 @@ class Worker:
                 spec = decode_spec(assignment.spec)
             except (msgspec.DecodeError, UnicodeDecodeError) as error:
                 # The spec is damaged or comes from a newer scheduler. Another worker may be able to read it.
-                text = ErrorInfo("UnreadableTask", f"this worker cannot read what it is to run: {error}")
+                text = ErrorInfo("UnreadableTask", f"this worker cannot read the task's specification: {error}")
                 self._end(msg.AttemptEnded(key, Outcome.SPAWN_FAILED, 0.0, self.utc(now), encode(Report(error=text))))
                 continue
             if self.is_stopping or not self._run_queue.could_run(spec):

@@ -46,7 +46,7 @@ class Backups:
         needed_bytes = self._store.size_bytes() + self._free_min_bytes
         if self._store.free_bytes() < needed_bytes:
             raise DiskFull(
-                f"a backup is written next to the database, and {self._database.parent} has not enough space: "
+                f"a backup is written next to the database, and {self._database.parent} does not have enough space: "
                 f"{needed_bytes >> 20} MiB must be free"
             )
         self._is_busy = True

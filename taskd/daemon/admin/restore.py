@@ -85,7 +85,7 @@ def require_key(path: Path) -> None:
         raise Conflict(
             f"there is no scheduler key in {path}, and a backup contains none. Without it no worker could join. "
             "First type `taskd key import` and paste it. If it is lost, start and stop the scheduler once: "
-            "it makes a new key, which all other machines have to import"
+            "it creates a new key, which all other machines have to import"
         )
 
 

@@ -59,7 +59,7 @@ class Inbox:
             return None  # A call number must be used only once, so this request cannot be answered.
         if len(calls) >= CALLS_PER_PEER_MAX or self.open >= CALLS_MAX:
             whose = f"{len(calls)} calls of this node" if self.open < CALLS_MAX else f"{CALLS_MAX} calls of other nodes"
-            self._refuse(node_id, request.call, Overloaded(f"{whose} are under way"))
+            self._refuse(node_id, request.call, Overloaded(f"{whose} are in progress"))
             return None
         incoming = Incoming(node_id, request)
         self._calls.setdefault(node_id, {})[request.call] = incoming
@@ -95,15 +95,13 @@ class Inbox:
     def _check_limits(self, incoming: Incoming) -> TaskdError | None:
         """The error if this call exceeds a limit. Drops calls that have been incomplete for too long."""
         if incoming.size_bytes > BODY_BYTES_MAX:
-            return TooLarge(f"a relayed body takes at most {BODY_BYTES_MAX} bytes")
+            return TooLarge(f"a relayed body is limited to {BODY_BYTES_MAX} bytes")
         if sum(other.size_bytes for other in self._calls[incoming.node_id].values()) > BODIES_PER_PEER_BYTES_MAX:
-            return Overloaded(
-                "the requests of this node that are under way are too large together", advice="try again later"
-            )
+            return Overloaded("this node's pending requests are too large together", advice="try again later")
         while self._size_bytes > BODIES_BYTES_MAX:
             oldest = next(iter(self._unfinished), incoming)
             age_s = asyncio.get_running_loop().time() - oldest.started_utc
-            full = Overloaded("the requests that are under way are too large together", advice="try again later")
+            full = Overloaded("the pending requests are too large together", advice="try again later")
             if oldest is incoming or age_s < BODY_STALE_S:
                 return full
             self._give_up(oldest, full)

@@ -31,7 +31,7 @@ def output_request(task_id: bytes, attempt: int, stream: str, offset: int, follo
 def answer_output(request: ApiRequest, read_output: ReadOutput | None, failures: FailedRequests) -> ApiResponse:
     """The answer of the worker. Raises NotFound, InvalidRequest."""
     if read_output is None:
-        raise NotFound("this node is no worker")
+        raise NotFound("this node is not a worker")
     try:
         task, attempt, stream = request.path.removeprefix(PREFIX).split("/")
         task_id = bytes.fromhex(task)

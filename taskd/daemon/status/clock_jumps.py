@@ -27,5 +27,5 @@ class ClockJumps:
             self._accepted_offset_s = offset_s
             return []
         text = f"the clock has jumped {'forward' if jump_s > 0 else 'back'} by {format_duration(round(abs(jump_s)))}"
-        advice = "check the time there: timedatectl. If it is right, this problem ends after ten minutes"
+        advice = "check the time there: timedatectl. If it is right, this problem clears after ten minutes"
         return [Problem("clock_jump", text, advice)]

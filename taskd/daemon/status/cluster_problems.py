@@ -169,17 +169,17 @@ class ClusterProblems:
         """Nodes that are lost again and again. With the kind of a lost node, a long gap is not a new problem."""
         node_ids = {it.node_id for it in scheduler.registry if not it.has_stopped and it.drain_reason is None}
         node_ids.update(view.node_id for view in self._views.schedulers())
-        advice = "check the network of that machine, and whether its daemon keeps ending: sudo journalctl -u 'taskd*'"
+        advice = "check the network of that machine, and whether its daemon keeps exiting: sudo journalctl -u 'taskd*'"
         now = monotonic()
         for node_id in sorted(node_ids):
             if scheduler.flaps.is_flapping(node_id, now):
-                yield node_id, Problem("node_lost", "loses its connection again and again", advice)
+                yield node_id, Problem("node_lost", "keeps losing its connection", advice)
 
     def _versions(self) -> Iterator[Found]:
         own = self._shell.node.info.version
         for peer in self._peers():
             if peer.node.version != own:
-                text = f"taskd has version {peer.node.version}, and version {own} on the leader"
+                text = f"this node runs version {peer.node.version}, but the leader runs version {own}"
                 yield peer.node.node_id, Problem("other_version", text, VERSION_ADVICE)
 
     def _clocks(self) -> Iterator[Found]:
@@ -245,7 +245,7 @@ def _overdue_copies(leader: Leader) -> Iterator[Found]:
     for (node_id, owner), task in tasks.items():
         text = f"a task of {owner} with --resume has no recent copy, so its work would be lost with this machine"
         advice = (
-            "make room if that is lacking. Otherwise let the program write scratch files to $TMPDIR, or send data with "
+            "free some space if it is low. Otherwise let the program write scratch files to $TMPDIR, or send data with "
             f"--data. See also: taskd show {id_text(task.id)}"
         )
         detail = leader.lifecycle.copy_problem(task)
@@ -259,7 +259,9 @@ def _states_on_drained_workers(leader: Leader) -> Iterator[Found]:
         worker = leader.rules.awaited_by(task) if task is not None else None
         if task is not None and worker is not None and worker.drain_reason is not None:
             owner = task.spec.owner
-            text = f"a task of {owner} waits for this drained worker, which alone has the newest state of its directory"
+            text = (
+                f"a task of {owner} waits for this drained worker, the only one with the newest state of its directory"
+            )
             advice = f"taskd node resume {worker.name}. If the worker is stopped, the task starts from its last copy"
             yield worker.node_id, Problem("no_copy", text, advice, subject=f"{owner}, waiting", owner=owner)
 
@@ -271,7 +273,8 @@ def _failing_workers(leader: Leader) -> Iterator[Found]:
         if failing.succeeds_elsewhere:
             text += ", and succeed on other workers"
         advice = (
-            f"see the error: taskd show {id_text(failing.last_task)}. This ends when a trial task succeeds there. "
+            f"see the error: taskd show {id_text(failing.last_task)}. "
+            "This problem clears when a trial task succeeds there. "
             f"After a repair, make the next task a trial: taskd node resume {leader.registry.name_of(failing.node_id)}"
         )
         detail = f"{failing.type}: {failing.last_error}" if failing.kind == "calls" else failing.last_error
@@ -284,7 +287,7 @@ def _unknown_tasks(leader: Leader) -> Iterator[Found]:
         if worker.is_connected and worker.foreign:
             count = "a task" if len(worker.foreign) == 1 else f"{len(worker.foreign):,} tasks"
             text = f"the worker holds {count} that this leader does not know, and cannot list or cancel"
-            advice = "bring back the scheduler that is away. After a restore, wait: their results will be dropped"
+            advice = "bring back the scheduler that is offline. After a restore, wait: their results will be dropped"
             yield worker.node_id, Problem("unknown_tasks", text, advice)
 
 

@@ -42,8 +42,8 @@ from taskd.schema.cluster import (
 from taskd.store.usage import WorkerSize
 from taskd.version import VERSION
 
-NO_STANDBY = "new tasks are refused: no standby keeps a copy, and min_replicas asks for one"
-NO_COPY = "new tasks are refused: min_replicas asks for a copy, and the database has no synchronous_standby_names"
+NO_STANDBY = "new tasks are refused: no standby keeps a copy, and min_replicas requires one"
+NO_COPY = "new tasks are refused: min_replicas requires a copy, and the database has no synchronous_standby_names"
 SCHEMAS_REMEMBERED = 1000  # Schemas that were checked for validity; up to 64 KiB each.
 NO_ROOM = "the scheduler's disk is full: free some space"
 NO_DATABASE = "the schedulers' database does not answer: see `taskd store check URL`"
@@ -457,9 +457,11 @@ class ClusterViews:
             if names:
                 return f"no scheduler leads yet, of those that are connected: {', '.join(names)}"
             dial_errors = "; ".join(self._shell.mesh.dial_errors.sentences(monotonic()))
-            return f"no scheduler is connected: {dial_errors or 'none is running, or the network blocks the way'}"
+            return (
+                f"no scheduler is connected: {dial_errors or 'none is running, or the network blocks the connection'}"
+            )
         if scheduler.is_loading:
-            return "this scheduler is becoming the leader and still reads its tasks"
+            return "this scheduler is becoming the leader and is still loading its tasks"
         return scheduler.election.why_not(monotonic())
 
     def dial_causes(self) -> set[DialCause]:

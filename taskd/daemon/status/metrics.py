@@ -61,7 +61,9 @@ class NodeCollector(Collector):
         )
         yield _histogram("taskd_event_loop_lag_seconds", "How late the event loop wakes.", shell.loop_lag)
         yield _each(
-            GaugeMetricFamily("taskd_clock_offset_seconds", "Clocks of peers against ours.", labels=["node"]),
+            GaugeMetricFamily(
+                "taskd_clock_offset_seconds", "Offset of each peer's clock from this node's.", labels=["node"]
+            ),
             (((peer.node_name,), peer.clock_offset_s) for peer in self._peers() if peer.clock_offset_s is not None),
         )
         text = "Current problems: all of them on the leader, otherwise those of this node."
@@ -87,9 +89,9 @@ class NodeCollector(Collector):
         yield self._by_type(finished, (((*names, end.word), count) for (*names, end), count in stats.finished.items()))
         lost = CounterMetricFamily("taskd_attempts_lost", "Attempts lost with their worker.", labels=["cause"])
         yield _each(lost, (((cause,), count) for cause, count in stats.lost.items()))
-        yield CounterMetricFamily("taskd_retries", "Attempts made again.", value=stats.retries)
+        yield CounterMetricFamily("taskd_retries", "Attempts that were retries.", value=stats.retries)
         yield CounterMetricFamily(
-            "taskd_stale_results_rejected", "Results of attempts that were over.", value=stats.late_results
+            "taskd_stale_results_rejected", "Results of attempts that had already ended.", value=stats.late_results
         )
         yield CounterMetricFamily("taskd_leader_changes", "Times this node took over.", value=stats.leader_changes)
         yield _histogram("taskd_task_wait_seconds", "From submission to the first dispatch.", stats.wait)
@@ -128,7 +130,7 @@ class NodeCollector(Collector):
 
     def _copies(self, scheduler: Scheduler) -> Iterator[Metric]:
         is_replicated = scheduler.durability == "replicated"
-        yield GaugeMetricFamily("taskd_durability", "Whether what is accepted is on two disks.", value=is_replicated)
+        yield GaugeMetricFamily("taskd_durability", "Whether accepted tasks are on two disks.", value=is_replicated)
         standbys = scheduler.standbys(monotonic())
         count = sum(1 for standby in standbys if standby.stage == "in_sync")
         yield GaugeMetricFamily("taskd_standbys_in_sync", "Standbys that hold everything.", value=count)
@@ -136,7 +138,9 @@ class NodeCollector(Collector):
         names = {node_id: (row.name if row is not None else str(node_id),) for node_id, row in rows.items()}
         commits = GaugeMetricFamily("taskd_replication_lag_commits", "How far a standby is behind.", labels=["node"])
         yield _each(commits, ((names[standby.node_id], standby.lag_commits) for standby in standbys))
-        seconds = GaugeMetricFamily("taskd_replication_lag_seconds", "For how long it is behind.", labels=["node"])
+        seconds = GaugeMetricFamily(
+            "taskd_replication_lag_seconds", "How long a standby has been behind.", labels=["node"]
+        )
         yield _each(seconds, ((names[standby.node_id], standby.lag_s) for standby in standbys))
 
     def _live(self, scheduler: Scheduler) -> Iterator[Metric]:
@@ -157,7 +161,7 @@ class NodeCollector(Collector):
         yield _each(
             capacity, (((worker.name, name), amount / THOUSANDTHS_PER_UNIT) for worker, name, amount in amounts)
         )
-        text = "What its tasks have asked for; memory in bytes."
+        text = "What a worker's tasks have reserved; memory in bytes."
         reserved = GaugeMetricFamily("taskd_node_resource_reserved", text, labels=labels)
         yield _each(
             reserved,

@@ -187,7 +187,7 @@ def why_tasks_wait(scheduler: Scheduler, tasks: dict[str, int], *, hides_types: 
     ]
     if rest := sum(waiting.values()) - sum(waiting[scheduling_class] for scheduling_class in scheduling_classes):
         found.append(
-            LiveWait("", "", rest, "Others", "for reasons that `taskd explain` names", never=False, left_s=None)
+            LiveWait("", "", rest, "Others", "for reasons that `taskd explain` shows", never=False, left_s=None)
         )
     return sorted(_merged(found), key=lambda wait: (not wait.never, -wait.count))
 

@@ -114,4 +114,4 @@ def _check_name(result: _EarlierResult, name: str) -> None:
     if not name:
         raise Forbidden(f"task {result.id} belongs to another user")
     if not re.fullmatch(ARCHIVE_NAME_PATTERN, name):  # A worker has reported this name.
-        raise ProtocolError(f"task {result.id} has an invalid name of an archive")
+        raise ProtocolError(f"task {result.id} has an invalid archive name")

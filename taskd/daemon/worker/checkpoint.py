@@ -71,7 +71,7 @@ class ResumePlanner:
         try:
             uses = await asyncio.wait_for(self._supervisor.last_uses(query), STATES_S_MAX)
         except TimeoutError:
-            raise Unavailable("the supervisor of tasks does not answer") from None
+            raise Unavailable("the task supervisor does not answer") from None
         for directory, use in zip(state.directories, uses, strict=True):
             if use is not None:
                 return directory, use

@@ -144,7 +144,7 @@ class WorkerHealth:
             self._seen_at[key] = now
         for key, seen_at in list(self._seen_at.items()):
             if now - seen_at > RECOVERY_S:
-                log("info", "a problem of this worker is gone", problem=self._problems.pop(key).text)
+                log("info", "a problem on this worker is resolved", problem=self._problems.pop(key).text)
                 del self._seen_at[key]
 
     def _release(self) -> None:

@@ -138,7 +138,7 @@ class Inputs:
         stored: list[int] = []
         try:
             if file is not None:
-                fetch.what = "the results of the tasks before it"
+                fetch.what = "the results of the earlier tasks"
                 fetch.results_path = file.get_name()  # A download is named after its file.
                 spec = replace(spec, after=(), env={**spec.env, INPUTS_VARIABLE: await asyncio.shield(file)})
             if spec.files is not None:
@@ -148,7 +148,7 @@ class Inputs:
                     # The shim reads one archive from here on. It refuses an empty rest.
                     os.lseek(descriptor, min(offset, os.fstat(descriptor).st_size), os.SEEK_SET)
                 if spec.files.after_files:
-                    fetch.what = "the files of the tasks before it"
+                    fetch.what = "the files of the earlier tasks"
                     stored.append(await open_after_files(spec.env[INPUTS_VARIABLE], self._archives, fetch.add))
                 if spec.files.resume:
                     fetch.what = "the files of its earlier attempts"

@@ -350,14 +350,14 @@ def _supervisor_client(context: WorkerContext, settings: WorkerSection, files_ma
         return supervisor
     if user == SUBMITTER:
         raise ConfigError(
-            "only the installed service can run tasks as those who submitted them: "
+            "only the installed service can run tasks as the users who submitted them: "
             "see docs/how-to/users-and-permissions.md",
             field="worker.task_user",
         )
     if user and os.geteuid() != 0:
         raise ConfigError(
-            f"tasks are to run as {user!r}, which only root can start: install taskd as a service with the package, or "
-            "run the worker as root",
+            f"tasks are configured to run as {user!r}, which only root can start: "
+            "install taskd as a service with the package, or run the worker as root",
             field="worker.task_user",
         )
     delegated()  # The supervisor starts in the control group that we move to, and makes groups next to it.

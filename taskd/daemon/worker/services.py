@@ -137,7 +137,7 @@ class Services:
             if problem.subject not in reported:
                 log("warning", "a service does not work", type=problem.subject, reason=problem.detail)
         for type in reported - {problem.subject for problem in self.problems}:
-            log("info", "the problem of a service is gone", type=type)
+            log("info", "a problem with a service is resolved", type=type)
         handlers = tuple(
             HandlerInfo(type, b"{}") for type, service in self._services.items() if service.accepts_connections
         )
@@ -155,7 +155,7 @@ class Services:
             return begin
         options = {"env": spec.env, "cwd": spec.cwd, "secrets": spec.secrets, "chunk": spec.many}
         if given := [name for name, value in options.items() if value]:
-            text = f"{spec.type!r} is an HTTP service, which gets only params: submit the task without `{given[0]}`"
+            text = f"{spec.type!r} is an HTTP service, which accepts only params: submit the task without `{given[0]}`"
             return error_info("UnsupportedOption", text)
         return Begin(begin.key, replace(spec, http=HttpCall(service.url)))
 
@@ -205,5 +205,5 @@ def _problem(type: str, service: _Service) -> Problem:
         advice = "start it. Or correct its URL in [worker.services], then run on that machine: taskd reload"
     else:
         text = f"the service {type!r} was unavailable at its last call"
-        advice = "read its log, and repair it. Then the next call ends this problem, or on that machine: taskd reload"
+        advice = "read its log, and repair it. Then the next call clears this problem, or on that machine: taskd reload"
     return Problem("service", text, advice, subject=type, detail=service.connect_error or service.call_error)

@@ -256,7 +256,7 @@ class Child:
         return begun if first > begun else None
 
     def _on_hung(self) -> None:
-        say(logging.WARNING, "a handler process takes no calls, and is replaced", process=self.pid)
+        say(logging.WARNING, "a handler process accepts no calls, and is being replaced", process=self.pid)
         self.has_hung = True
         self.is_leaving = True
         self.kill()

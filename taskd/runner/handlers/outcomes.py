@@ -24,7 +24,7 @@ class Terminated(BaseException):
     """Raised inside a handler whose task was cancelled or has timed out."""
 
     def __str__(self) -> str:
-        return "the handler was told to end while it did this"
+        return "the handler was interrupted at this point"
 
 
 class UnusableResult(Exception):

@@ -225,7 +225,7 @@ class HandlerPool:
         # These processes were killed, but the kernel has not ended them.
         for child in (*self._process_manager.children, *self._concurrent.processes.children):
             for begin in child.outstanding.values():
-                problem = error_info("Unkillable", f"process {child.pid} was killed and does not end")
+                problem = error_info("Unkillable", f"process {child.pid} was killed but has not exited")
                 self._ends.add(ended(begin.key, Outcome.SIGNAL, Report(signal=signal.SIGKILL, error=problem)))
         if self._checker is not None:
             self._checker.cancel()
@@ -430,7 +430,7 @@ class HandlerPool:
         is_for_limit = outcome is Outcome.OOM and (error is None or error.type != MEMORY_FULL)
         is_for_other_limit = is_for_limit and error != out_of_memory(memory_limit(begin.spec))
         if is_for_other_call or is_for_other_limit:
-            lost = error_info("ProcessKilled", "its process was ended for the sake of a call that had just ended")
+            lost = error_info("ProcessKilled", "its process was killed while taskd was stopping another call")
             return ended(begin.key, Outcome.LOST, Report(error=lost, **written), started_utc)
         if outcome is Outcome.OK:
             outcome = Outcome.EXIT_NONZERO  # The exit code is 0, but the handler did not return.

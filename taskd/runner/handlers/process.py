@@ -126,10 +126,10 @@ class HandlerProcess:
         if setup.memory_bytes_max and (memory_bytes := self._memory_bytes()) >= setup.memory_bytes_max:
             self._memory_bytes_max = 2 * memory_bytes
             text = (
-                f"handler processes take {memory_bytes} bytes when they have loaded their modules, "
-                f"and may take {setup.memory_bytes_max}"
+                f"handler processes use {memory_bytes} bytes after loading their modules, and the "
+                f"limit is {setup.memory_bytes_max}"
             )
-            problems.append(LoadProblem(text, "they are replaced when they take twice as much as in the beginning"))
+            problems.append(LoadProblem(text, "they are replaced when they use twice as much as at the start"))
         self._page.enter("")
         ready = Ready(described(loaded), tuple(problems), os.getpid(), has_failed_steps)
         self._pool.send_results(framed(encode(ready)))

@@ -295,7 +295,7 @@ class ProcessManager:
 
     def _on_slow_start(self, child: Child, waited_s: float) -> None:
         reason = f"{child.page.step or 'its start'} has not ended after {waited_s:.0f} s"
-        say(logging.WARNING, "a handler process does not get ready, and is replaced", reason=reason)
+        say(logging.WARNING, "a handler process did not become ready, and is being replaced", reason=reason)
         self._start_s = min(2 * waited_s, START_S_MAX)
         child.is_proved = True  # Waiting calls must not fail for a hang that may pass.
         child.kill()
@@ -322,7 +322,7 @@ def _why_not_loaded(child: Child, exceeded_s: float | None) -> LoadProblem:
     """The problem of a process that has died while it loaded the modules, or has exceeded this time."""
     step = child.step or "the start of handler processes"
     if exceeded_s is None:
-        return LoadProblem(f"{step} has taken its process down", end_of(child))
+        return LoadProblem(f"{step} crashed its process", end_of(child))
     return LoadProblem(f"{step} took more than {exceeded_s:g} s")
 
 
@@ -331,7 +331,7 @@ def _why_unusable(ready: Ready) -> list[LoadProblem]:
     if ready.problems:
         return list(ready.problems)
     if ready.handlers:
-        return [LoadProblem("the modules have lost a handler", "reload the worker")]
+        return [LoadProblem("a handler has disappeared from the modules", "reload the worker")]
     return [LoadProblem("the modules have no handlers any more")]
 
 

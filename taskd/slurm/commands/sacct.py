@@ -123,12 +123,12 @@ NOHEADER = flag("noheader", "n", help="Print no header.")
 PARSABLE = flag("parsable", "p", help="End each column with |.")
 PARSABLE2 = flag("parsable2", "P", help="Separate the columns by |.")
 DELIMITER = text_option("delimiter", value="TEXT", help="Use this text instead of |.")
-ARRAY = flag("array", help="Show each pending entry of an array in a line of its own.")
+ARRAY = flag("array", help="Show each pending entry of an array on its own line.")
 
 COMMAND = Command(
     "sacct",
     "",
-    "List your jobs of today, or those that the options select. Steps have no lines of their own.",
+    "List your jobs from today, or those that the options select. Steps have no lines of their own.",
     [
         *(jobs.JOBS, USER, jobs.ME, ACCOUNT, QOS, STATE, NAME, PARTITION, NODELIST, ALLUSERS),
         *(STARTTIME, ENDTIME, FORMAT, HELPFORMAT, BRIEF, LONG, NOHEADER, PARSABLE, PARSABLE2, DELIMITER, ARRAY),

@@ -41,7 +41,7 @@ FILTERS = (USER, jobs.ME, ACCOUNT, QOS, STATE, NAME, PARTITION, NODELIST)
 COMMAND = Command(
     "scancel",
     "[JOB...]",
-    "Cancel the jobs that are named and that fit all options. They get TERM, and KILL 30 s later. "
+    "Cancel the jobs that are named and that match all options. They get TERM, and KILL 30 s later. "
     "Without JOB or --user, only your own jobs are cancelled.",
     [
         *FILTERS,

@@ -26,7 +26,7 @@ REQUEUE_S_MAX = 120.0  # A job has 30 s to end after TERM, and the leader may ch
 # The fields of one thing, line by line.
 Description = Sequence[Mapping[str, object]]
 
-ONELINER = flag("oneliner", "o", help="Print each job, node or partition in one line.")
+ONELINER = flag("oneliner", "o", help="Print each job, node or partition on one line.")
 COMMAND = Command(
     "scontrol",
     "show job|node|partition|hostnames|hostlist|config [NAME] | requeue JOB...",
@@ -215,7 +215,8 @@ def _requeue(words: Sequence[str]) -> None:
             current = [job for job in _named_jobs(transport, words) if attempts.get(job.id) == job.attempt]
             if ended := [job for job in current if job.finished]:
                 raise InvalidRequest(
-                    f"job {columns.job_id(ended[0])} has ended first. To repeat it: taskd retry NUMBER"
+                    f"job {columns.job_id(ended[0])} ended before it could be requeued. "
+                    "To repeat it: taskd retry NUMBER"
                 )
             if not any(job.worker_name for job in current):
                 return

@@ -85,13 +85,13 @@ FORMAT_BY_NAMES = text_option(
 SORT = text_option("sort", "S", value="LETTERS", variable="SQUEUE_SORT", help="Sort by these columns: P,-M.")
 LONG = flag("long", "l", help="Show more columns.")
 START = flag("start", help="Show pending jobs, with the start time if --begin has set one.")
-ARRAY = flag("array", "r", variable="SQUEUE_ARRAY", help="Show each pending entry of an array in a line of its own.")
+ARRAY = flag("array", "r", variable="SQUEUE_ARRAY", help="Show each pending entry of an array on its own line.")
 NOHEADER = flag("noheader", "h", help="Print no header.")
 
 COMMAND = Command(
     "squeue",
     "",
-    "List the jobs that wait or run. With --states, also those that ended in the last five minutes.",
+    "List the jobs that are waiting or running. With --states, also those that ended in the last five minutes.",
     [
         *(jobs.JOBS, USER, jobs.ME, ACCOUNT, QOS, STATES, NAME, PARTITION, NODELIST),
         *(FORMAT, FORMAT_BY_NAMES, SORT, LONG, START, ARRAY, NOHEADER),

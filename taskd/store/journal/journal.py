@@ -143,7 +143,7 @@ class Journal:
             return journal
         except OSError as error:
             os.close(fd)
-            raise StoreError(f"{path} cannot be read or mended: {error.strerror}") from error
+            raise StoreError(f"{path} cannot be read or repaired: {error.strerror}") from error
 
     def load(self) -> JournalLoaded:
         """What the last process left. To be called once, directly after opening."""
@@ -179,9 +179,9 @@ class Journal:
             if not self._has_failed_fsync:
                 await asyncio.shield(self._start_sync())
         except OSError as error:
-            raise StoreError(f"{self._path} cannot be made safe: {error.strerror}") from error
+            raise StoreError(f"{self._path} cannot be synced to disk: {error.strerror}") from error
         if self._has_failed_fsync:
-            raise StoreError(f"{self._path} cannot be made safe: it could not be rewritten")
+            raise StoreError(f"{self._path} cannot be synced to disk: it could not be rewritten")
 
     def close(self) -> None:
         """Close the file. Waits for an fsync in progress."""

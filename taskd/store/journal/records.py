@@ -25,7 +25,7 @@ class Ending(Enum):
 
     CLEAN = "nothing"
     TORN = "the beginning of a record: the process or the machine died while it was written"
-    DAMAGED = "something that was never written so"
+    DAMAGED = "corrupted data"
 
 
 def pack(body: bytes) -> bytes:

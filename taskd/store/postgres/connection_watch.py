@@ -67,7 +67,7 @@ class ConnectionWatch:
     async def _ask_about(self, overdue: list[_Use]) -> None:
         working = await self._working({use.server_pid for use in overdue})
         if any(use in self._uses and use.server_pid not in working for use in overdue):
-            _log.error("the database server does not answer: connecting again")
+            _log.error("the database server does not answer: reconnecting")
             self._servers.close_connections()  # Idle connections lead to the same server.
         for use in overdue:
             use.waited_s = 0.0

@@ -93,7 +93,7 @@ async def _copy(source: apsw.Connection, ours: Loaded, target: Any, place: str, 
     if has_leader and lacks_some:
         raise Conflict(
             f"both {place} and this scheduler have tasks that the other one lacks. "
-            "To use those of this one: psql -c 'DROP SCHEMA taskd CASCADE', and move again"
+            "To use this scheduler's tasks: psql -c 'DROP SCHEMA taskd CASCADE', and move again"
         )
     if lacks_some:
         known = {}  # The shared database holds a copy of another cluster, or a backup was restored since the copy.

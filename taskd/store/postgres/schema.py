@@ -11,7 +11,7 @@ from taskd.store.migrations import Migrations
 MIGRATIONS = Migrations(
     "taskd.store.postgres",
     first=9,
-    obsolete_advice="to go on without its tasks, results and schedules, stop all schedulers, "
+    obsolete_advice="to continue without its tasks, results and schedules, stop all schedulers, "
     "run this in that database with psql, and try again:\n  ALTER SCHEMA taskd RENAME TO taskd_obsolete;",
 )
 # Not to_regclass: its cache may be older than the commit of the scheduler that we have waited for.
@@ -40,7 +40,7 @@ async def prepare_tables(connection: Any) -> None:
             return
         if version:
             fields = {"from": version, "to": MIGRATIONS.newest}
-            _log.info("the database is brought up to date; a large one takes a while", extra={"fields": fields})
+            _log.info("the database is being upgraded; a large one takes a while", extra={"fields": fields})
         elif await connection.fetchval(_HAS_TABLE, "taskd_moved_back", "tasks"):
             raise MovedBack()
         for step in steps:

@@ -289,7 +289,7 @@ class PostgresStore:
             for commit_id in repair.resend:
                 if not await self._write(connection, commits[commit_id], commit_id):
                     # The next try finds out which scheduler leads.
-                    raise StoreUnavailable("another scheduler takes the lead")
+                    raise StoreUnavailable("another scheduler is taking over as leader")
             if repair.vacant_term is not None:
                 await self._claim(connection, repair.vacant_term)
         if repair.vacant_term is not None:

@@ -77,7 +77,7 @@ class Writer:
         execute = self.connection.execute
         execute("BEGIN IMMEDIATE")
         if execute("SELECT value FROM meta WHERE key = 'writer'").get != self._writer:
-            self._broken = StoreError(f"{self._path} was opened by another taskd: this one writes no more")
+            self._broken = StoreError(f"{self._path} was opened by another taskd: this one has stopped writing")
             raise self._broken
         changes.apply(self.connection, write)
         failpoints.hit("store.before_commit", with_parent=True)

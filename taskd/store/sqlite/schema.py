@@ -67,7 +67,7 @@ def prepare(path: Path) -> StoreIdentity:
     except OSError as error:
         if error.errno == errno.ENOSPC:
             raise NoRoom(f"the disk of {path} is full: free some space") from error
-        raise StoreError(f"{path} cannot be made: {error.strerror}") from error
+        raise StoreError(f"{path} cannot be created: {error.strerror}") from error
     try:
         with contextlib.closing(_open(path, apsw.SQLITE_OPEN_READONLY)) as connection:
             _check_ours(connection, path)
@@ -84,7 +84,7 @@ def open_writer(path: Path, *, is_new: bool = False) -> apsw.Connection:
         connection.pragma("page_size", PAGE_BYTES)  # Has no effect on a database that already has pages.
     if connection.pragma("journal_mode", "wal") != "wal":
         connection.close()
-        raise StoreError(f"the file system of {path} cannot hold a write-ahead log: use a local disk")
+        raise StoreError(f"the file system of {path} does not support a write-ahead log: use a local disk")
     connection.pragma("synchronous", "full")
     connection.pragma("journal_size_limit", WAL_BYTES_KEPT)
     connection.pragma("cache_size", -WRITER_CACHE_KIB)
@@ -113,7 +113,7 @@ def explain(error: apsw.Error, path: Path) -> StoreError:
         case apsw.CantOpenError():
             what = f"{path} cannot be opened ({text}): check that its directory exists and may be written"
         case apsw.BusyError() | apsw.LockedError():
-            what = f"another program holds {path} ({text})"
+            what = f"another program has locked {path} ({text})"
         case apsw.IOError():
             what = f"reading or writing {path} failed ({text}): check the disk"
         case _:
@@ -144,7 +144,7 @@ def _claim(connection: apsw.Connection, path: Path) -> StoreIdentity:
         # An upgrade takes about 2 s for a million tasks, and everything waits for it.
         if 0 < version < MIGRATIONS.newest:
             fields = {"path": path, "size_bytes": path.stat().st_size, "from": version, "to": MIGRATIONS.newest}
-            _logger.info("the database is brought up to date; a large one takes a while", extra={"fields": fields})
+            _logger.info("the database is being upgraded; a large one takes a while", extra={"fields": fields})
         for migration in MIGRATIONS.after(version, str(path)):
             connection.execute(migration)
         if not version:

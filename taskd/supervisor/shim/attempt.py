@@ -203,7 +203,7 @@ class ShimAttempt:
             self._ending.abort(problem.error, Outcome.SPAWN_FAILED)
         except Exception as error:
             status = None
-            bug = error_info("ShimFailed", f"taskd failed while it ran this: {error!r}", traceback.format_exc())
+            bug = error_info("ShimFailed", f"taskd failed while running this task: {error!r}", traceback.format_exc())
             self._ending.abort(bug, Outcome.EXCEPTION)
             self._kill_leftovers()
         self._close()
@@ -458,7 +458,7 @@ class ShimAttempt:
         self._kill_all(self.processes)
         if self.processes.are_alive:
             self._fail(
-                error_info("Unkillable", f"it left processes that do not end: {', '.join(self.processes.names())}")
+                error_info("Unkillable", f"it left processes that do not exit: {', '.join(self.processes.names())}")
             )
         for output in self._outputs:
             self._write_output(output.copy_rest)

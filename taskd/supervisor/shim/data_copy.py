@@ -55,7 +55,7 @@ class CopyMaker:
             remove_contents(copy)
         if description := self._fill(copy, {}):
             return description
-        raise FilesDamaged("data in the cache was changed while it was unpacked")
+        raise FilesDamaged("data in the cache was changed while it was being unpacked")
 
     def _fill(self, copy: str, others: Mapping[str, str]) -> Description | None:
         """None if the files in the copy are not those of the parts."""

@@ -117,7 +117,7 @@ class Pauses:
                 time.sleep(POLL_S)
             yield
             if not self._advance():
-                raise TaskdError("one of its processes went on during the pause")
+                raise TaskdError("one of its processes kept running during the pause")
         finally:
             self.end("")
             self.cpu_s += time.thread_time() - cpu_before_s

@@ -154,7 +154,7 @@ class PythonEnvironment:
         modules = msgspec.json.decode(path.read_bytes(), type=dict[str, list[str]]) if path.exists() else {}
         if names := installed_files.unrelated_packages(target, modules):
             raise not_built(
-                f"the index has another program than your environment under the name {', '.join(names)}: "
+                f"the index and your environment have different programs under the name {', '.join(names)}: "
                 "name the right index in the project, or install the package from its wheel file"
             )
 

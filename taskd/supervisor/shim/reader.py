@@ -133,7 +133,7 @@ def _pack(members: Sequence[Member], file: Sink) -> None:
         with contextlib.suppress(FileNotFoundError):  # The client compares the count.
             writer.add(member, as_it_is_now=True)
         if writer.has_padded:
-            raise TaskdError(f"{result_name(member.name)!r} became shorter while it was read")
+            raise TaskdError(f"{result_name(member.name)!r} became shorter while it was being read")
     writer.end()
 
 

@@ -211,7 +211,7 @@ class Sessions:
     def _open_port(self, request: OpenRequest) -> AttemptSession:
         port = request.port or self.port
         if not (port and _is_listening(port)):
-            raise ValueError("no program of the task's user listens, or another user has the same port")
+            raise ValueError("no program of the task's user is listening, or another user has the same port")
         connection = socket.socket()
         try:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

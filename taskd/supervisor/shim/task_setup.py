@@ -137,7 +137,7 @@ class TaskSetup:
         try:
             copy = checked_copy.open_if_recent(cached_path) or self._check_or_unpack(cached_path, what, parts)
         except FileNotFoundError:
-            raise FilesDamaged(f"the data {what!r} was removed from the cache while it was unpacked") from None
+            raise FilesDamaged(f"the data {what!r} was removed from the cache while it was being unpacked") from None
         self._host.close_at_end(copy.lock)
         return copy.path
 

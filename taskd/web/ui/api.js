@@ -169,7 +169,7 @@ async function readDigests(connection) {
 async function lose(error) {
   changed();
   if (live.state === "signed out") return digests.close();
-  Object.assign(live, { state: "reconnecting", why: error.message ?? "The cluster is silent" });
+  Object.assign(live, { state: "reconnecting", why: error.message ?? "The cluster does not answer" });
   const own = await ask("GET", "/v1/cluster?own=1").catch(() => null);
   if (own?.why && live.state === "reconnecting") changed((live.why = own.why));
 }

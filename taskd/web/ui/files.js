@@ -101,7 +101,7 @@ export class ReturnedFiles {
 
   view() {
     const { archive, listing, error } = this;
-    if (!archive.name) return html`<p class="calm">It has returned files, which only its owner can get.</p>`;
+    if (!archive.name) return html`<p class="calm">It has returned files, which only its owner can download.</p>`;
     const again = html`<button @click=${() => this.list()}>${error ? "try again" : `list them (${size(archive.bytes)})`}</button>`;
     return html`<section class="files" aria-label="Files">
       <div class="tools"><h2>${listing ? many(listing.count, "file") : "Files"}</h2>

@@ -94,7 +94,7 @@ function machines({ nodes, schedulers, tasks }) {
   const urgency = ({ state, note, gpus_outside: gpus }) => (state === "up" ? 0 : 2) + (note || gpus.length ? 1 : 0);
   all.sort((one, other) => urgency(other) - urgency(one) || naturally(one.name, other.name));
   const waiting = waitingOf(tasks);
-  const running = tasks.running ? `${many(tasks.running, "task")} running` : "no task runs";
+  const running = tasks.running ? `${many(tasks.running, "task")} running` : "no tasks running";
   return html`<section aria-label="Machines"><div class="tools"><h2>${many(all.length, "machine")}</h2>
       <span class="calm">${running}${waiting ? `, ${number(waiting)} waiting` : ""}</span>
       <a class="right" href="#/nodes">${all.length > MACHINES ? `${number(all.length - MACHINES)} more` : "details"}</a></div>
@@ -121,7 +121,7 @@ function waits(reasons) {
       <a href=${listOf({ state: NOT_READY[reason] ?? "queued", queue, type })}>
         ${short(what || (count === 1 ? "task" : "tasks"), 24)}</a>
       <span>${never ? stateOf("never", "stuck:") : ""}
-        ${first ? html`<a href="#/task/${first}?tab=why" title="Why the first of them waits">${text}</a>` : text}</span></li>`;
+        ${first ? html`<a href="#/task/${first}?tab=why" title="Why the first one is waiting">${text}</a>` : text}</span></li>`;
   };
   return html`<section><h2>Why tasks wait</h2><ul>${reasons.slice(0, ROWS).map(row)}</ul></section>`;
 }

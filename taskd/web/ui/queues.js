@@ -57,7 +57,7 @@ function rateText(perSecond) {
 function limitTable(all) {
   const users = (owners) => Object.entries(owners).map(([owner, count]) => `${owner} ${number(count)}`).join(", ");
   const rows = all.map(({ name, running, owners }) => [short(name), number(running), users(owners)]);
-  return html`<h2>Limits that tasks name</h2>${figureTable(["limit", "running", "users"], rows)}`;
+  return html`<h2>Limits used by tasks</h2>${figureTable(["limit", "running", "users"], rows)}`;
 }
 
 function setPaused({ name, waiting }, paused) {

@@ -196,7 +196,7 @@ function summary(task) {
     task.resume && (task.copied ? html`checkpoint copied ${when(task.copied)}` : task.count ? "resumes from checkpoints" : "no checkpoint copied"),
     peak && `used ${size(peak)} of memory`, progress && html`${progress.fraction === null ? "" : bar(progress.fraction, 1, "done")} ${progress.text}`,
     retry && !count && html`retried as <a href="#/task/${retry}">${shortId(retry)}</a>`,
-    provisional && "may get another result, because a scheduler was away",
+    provisional && "its result may change, because a scheduler was offline",
     ...(questions.stored.value?.stored ?? []).filter((it) => it.deleted && it.kind !== "sent").map((it) => deletion(it, task)),
   ];
 }
@@ -216,13 +216,13 @@ function outputView(task) {
     ${all.map(([it, text]) => html`<option value=${it} ?selected=${it === output[key]}>${text}</option>`)}</select>`;
   const numbers = questions.attempts.value.attempts.map((it) => [String(it.number), `attempt ${it.number}`]);
   const wrap = () => void (localStorage.wrap = output.element.classList.toggle("wrap") ? "yes" : "no");
-  let nothing = output.isEnded ? "It wrote nothing." : task.attempt ? "Nothing yet." : "It has not begun.";
+  let nothing = output.isEnded ? "It wrote nothing." : task.attempt ? "Nothing yet." : "The task has not started.";
   if (questions.handlers.value?.handlers.some(({ type, concurrency }) => type === task.type && concurrency > 1))
-    nothing = "What calls print in a shared process is in the log of their worker.";
+    nothing = "The output of calls in a shared process is in the log of their worker.";
   return html`<div class="tools">${numbers.length > 1 ? choose("attempt", [["", "newest attempt"], ...numbers]) : ""}
       ${choose("stream", [["both", "both streams"], ["stdout", "stdout"], ["stderr", "stderr"]])}
       <button @click=${wrap}>wrap</button>
-      <button @click=${save} title="Save all of it. This page has the end">save</button>
+      <button @click=${save} title="Save the full output. This page shows only the end">save</button>
       ${output.isFollowing ? "" : html`<button @click=${() => output.showEnd()}>to the end ↓</button>`}
       <span class="right">${output.isEnded ? "" : stateOf("running", "live")}</span></div>
     ${output.error && warning(output.error)} ${output.hasText ? "" : html`<p class="empty">${nothing}</p>`}
@@ -253,7 +253,7 @@ function why() {
 
 function attempts() {
   const known = questions.attempts.value?.attempts ?? [];
-  if (!known.length) return html`<p class="empty">It has not begun.</p>`;
+  if (!known.length) return html`<p class="empty">The task has not started.</p>`;
   const states = { null: "running", ok: "succeeded", lost: "lost", preempted: "cancelled", returned: "cancelled", timeout: "timed_out" };
   const cause = ({ exit_code: exit, signal, error, reason, origin, warnings = [] }) => html`
     ${[exit && `exit ${exit}`, signal && `signal ${signal}`, error?.message, reason, origin, ...warnings].filter(Boolean).join(": ")}

@@ -58,7 +58,7 @@ function view() {
 function reportView() {
   const { rows, total, by, warnings } = report;
   const notes = warnings.map((text) => warning(text));
-  if (!rows.length) return html`${notes}<p class="empty">No task ran in this time.</p>`;
+  if (!rows.length) return html`${notes}<p class="empty">No task ran in this period.</p>`;
   const shown = rows.length > 1 ? [...rows.slice(0, ROWS), total] : rows;
   return html`${notes} ${figureTable([by, ...HEADS], shown.map(cells))}
     ${rows.length > ROWS ? html`<p class="calm">The CSV file has ${many(rows.length - ROWS, "more row")}.</p>` : ""}

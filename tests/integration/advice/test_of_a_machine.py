@@ -72,7 +72,7 @@ KEYS = {
     "half a key": Case(OTHER_KEY + "head -c 40 other | taskd key import", "copy all of it", "taskd key import <other"),
     "a key as a setting": Case(
         OTHER_KEY + "TASKD_NODE_KEY_FILE=$(<other) taskd key show",
-        r"file of mode (\d+)",
+        r"file with mode (\d+)",
         "install -m ADVICE other f; TASKD_NODE_KEY_FILE=f taskd key show",
     ),
     "a damaged key": Case(
@@ -85,7 +85,7 @@ TOKEN = HTTPS + "taskd token create t --role admin --config c --output a; "
 TOKENS = {
     "a token that may only read": Case(
         HTTPS + "taskd token create t --role read-only --config c --output a; taskd queue pause q --access a",
-        "`(.*)` makes one",
+        "`(.*)` creates a token",
         "ADVICE --config c --output b && taskd queue pause q --access b",
     ),
     "no token": Case(
@@ -95,7 +95,7 @@ TOKENS = {
     ),
     "a second token of a name": Case(
         "taskd token create t; taskd token create t",
-        r"already: (\w+) it first",
+        r"already exists: (\w+) it first",
         "taskd token ADVICE t && taskd token create t",
     ),
     "a token without an end": Case(
@@ -174,7 +174,7 @@ STATE = {
     ),
     "the key beside a backup": Case(
         BACKUP,
-        "apart, see `(.*)`",
+        "separately. See `(.*)`",
         "ADVICE >saved; stop; rm -r key state; taskd key import <saved && taskd restore b" + IS_KEPT,
     ),
     "the backup of another cluster": Case(
@@ -359,7 +359,7 @@ DAEMONS = {
 AS_ROOT = {
     "settings that all can change": Case(
         "install -m 666 c 'a b'; taskd config check --config 'a b'",
-        "obey: (.*)",
+        "its settings: (.*)",
         "ADVICE && taskd config check --config 'a b'",
     ),
     "a secret of another user": Case(

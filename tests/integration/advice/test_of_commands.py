@@ -43,11 +43,11 @@ USAGE = {
     ),
     "two forms of results": Case(
         SWEEP + "taskd results last --csv --json",
-        r"(--\w+) and (--\w+) do not go together: give one",
+        r"(--\w+) and (--\w+) cannot be combined: give one",
         "taskd results last ADVICE | grep succeeded",
     ),
     "two forms of usage": Case(
-        "taskd usage --csv --json", r"(--\w+) and (--\w+) do not go together: give one", "taskd usage ADVICE"
+        "taskd usage --csv --json", r"(--\w+) and (--\w+) cannot be combined: give one", "taskd usage ADVICE"
     ),
     "a shell without a terminal": Case(
         "script -qec 'taskd run bash'",
@@ -83,7 +83,7 @@ USAGE = {
     ),
     "several tasks at a terminal": Case(
         r"""printf '[task.%s]\nshell = "true"\n' a b >t; taskd submit --from-toml t >&2""",
-        "for them: (.*); see how they stand: (.*)",
+        "for them: (.*); check their progress: (.*)",
         "ADVICE 2>&1 | grep succeeded",
     ),
     "Ctrl-C in a wait": Case(INTERRUPT, "wait again: (.*);", "taskd queue resume held; ADVICE"),
@@ -179,7 +179,7 @@ USAGE = {
     ),
     "a line as a program": Case(
         """echo '{"argv": ["echo 7"]}' | taskd submit --from-json - --wait""",
-        r"shell, use (--\w+)",
+        r"command line, use (--\w+)",
         "taskd run ADVICE 'echo 7' | grep 7",
     ),
     "a process of a handler": Case(
@@ -234,7 +234,7 @@ SWEEPS = {
     ),
     "braces beside a parameter": Case(
         "taskd submit --each n=1 --shell 'echo $n {n}'",
-        "themselves, write (.*)",
+        "literal braces, write (.*)",
         "taskd submit --each n=1 --wait --shell 'echo $n ADVICE' && taskd logs last.1 | grep -x '1 {n}'",
     ),
     "many numbers with a step": Case(
@@ -249,7 +249,7 @@ SWEEPS = {
     ),
     "braces in JSON": Case(
         """taskd submit --array 1-2 echo '"a": {}'""",
-        "themselves, write (.*)",
+        "literal braces, write (.*)",
         """taskd submit --array 1-2 --wait echo '"a": ADVICE' && taskd logs last.1 | grep ': {}'""",
     ),
     "lines from a terminal": Case(
@@ -374,7 +374,9 @@ FILES = {
         "taskd run echo 7 >/dev/full", "`(.*)` has its output", "ADVICE last | grep 7"
     ),
     "line ends of Windows": Case(
-        r"printf 'true\r\n' >s; taskd run --send s sh s", "with LF line ends", "echo true >s; taskd run --send s sh s"
+        r"printf 'true\r\n' >s; taskd run --send s sh s",
+        "with LF line endings",
+        "echo true >s; taskd run --send s sh s",
     ),
     "a pattern that the shell has expanded": Case(
         "touch a.x b.x; taskd run --fetch *.x -- touch c.x",

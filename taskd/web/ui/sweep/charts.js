@@ -19,7 +19,7 @@ const LOSS = /loss|err|mse/i;
 const EXPLODED = 1000; // times the lowest peak of any line
 const GAP_TEXTS = {
   unreachable: (worker) => `${worker} does not answer, so the curves lack what was printed there.`,
-  deleted: (worker) => `${worker} has not kept all output, so the curves lack a part.`,
+  deleted: (worker) => `${worker} has not kept all output, so the curves are incomplete.`,
   too_old: () => "The curves lack the oldest attempts.",
 };
 

@@ -123,7 +123,7 @@ function curves({ options, column, legend, tones }) {
         @change=${(event) => choose({ lines: event.target.value })}>${options.map(option)}</select>
       ${legend.map(({ tone, text }) => html`<span><i class=${tone}></i>${text}</span>`)}</p>
     ${lines.length === LINES_MAX && shownRows().length > LINES_MAX
-      ? html`<small>${LINES_MAX} tasks: those that run, and the first of the table</small>` : ""}`;
+      ? html`<small>${LINES_MAX} tasks: the running ones, and the first in the table</small>` : ""}`;
   return html`<section class="curves" aria-label="Curves">${charts.view(lines, widthOf(".curves"), tools)}</section>`;
 }
 
@@ -211,8 +211,8 @@ function map(width) {
   const describe = (row) => `${entryName(row, results)}: ${row.get("state").replace("_", " ")}`;
   const point = (row) => changed((pointed = row ? describe(row) : ""));
   const click = (event) => under(event) && (location.hash = entryAddress(under(event)));
-  let hint = "A cell is a task. A click opens it.";
-  if (each > 1) hint = `A cell is ${number(each)} tasks, and red if any has failed.`;
+  let hint = "Each cell is a task. Click to open it.";
+  if (each > 1) hint = `Each cell is ${number(each)} tasks, and red if any has failed.`;
   return html`<h2>Tasks</h2><div class="map" @click=${click} @mousemove=${(event) => point(under(event))}
       @mouseleave=${() => point(null)}>${cells(letters, columns, pixels, "The state of each task")}</div>
     <small>${pointed || hint}</small>`;
