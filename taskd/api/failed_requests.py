@@ -49,9 +49,8 @@ class FailedRequests:
     def problems(self) -> list[Problem]:
         """One problem for all kinds that fail. The reason may name a user's task or file, so it is private."""
         since = monotonic() - LISTED_S
-        kinds = sorted(
-            kind for kind, count in self._counts.items() if count >= IN_A_ROW and self._last[kind].at > since
-        )
+        repeated = [kind for kind, count in self._counts.items() if count >= IN_A_ROW]
+        kinds = sorted(kind for kind in repeated if self._last[kind].at > since)
         if not kinds:
             return []
         text = f"{self._process} has failed {IN_A_ROW} or more requests in a row ({', '.join(kinds)})"

@@ -81,7 +81,9 @@ class RequestIds:
 
 def run_ids(digest: bytes, at_utc: float) -> RequestIds:
     """The ids for the tasks of a scheduled run. Only schedulers know the digest, so users cannot take future ids."""
-    bits = bytes((_VERSION_7 | digest[0] & 0xF, digest[1], _VARIANT | digest[2] & 0x3F))
+    version_byte = _VERSION_7 | (digest[0] & 0xF)
+    variant_byte = _VARIANT | (digest[2] & 0x3F)
+    bits = bytes((version_byte, digest[1], variant_byte))
     return RequestIds(round(at_utc * 1000).to_bytes(6) + bits + digest[3:10], at_utc)
 
 

@@ -106,7 +106,9 @@ class Words(Parameter, frozen=True):
     def read(self, query: Mapping[str, str]) -> tuple[str, ...]:
         """The words; empty if the field is missing or empty."""
         text = query.get(self.name)
-        return tuple(word for word in text.split(",") if word) if text else ()
+        if not text:
+            return ()
+        return tuple(word for word in text.split(",") if word)
 
 
 class Choice(Parameter, frozen=True):

@@ -38,12 +38,19 @@ _JOB_NUMBER = re.compile(r"[0-9]{9,10}")
 _ENDING = re.compile(r"[0-9a-f-]{4,36}")
 _SHOWN_ID = re.compile(r"(?=.*[0-9])(?=.*[a-f])[0-9a-f]{8,}")
 _FORMS = "give a name, an id, at least the last 4 characters of an id, or `last` for your newest task"
-_STATE_WORDS = {
-    state.word: tuple(int(same) for same in TaskState if same.word == state.word) for state in TaskState
-} | {
-    "unfinished": tuple(int(state) for state in TaskState if not state.is_final),
-    "finished": tuple(int(state) for state in TaskState if state.is_final),
-}
+
+
+def _states_by_word() -> dict[str, tuple[int, ...]]:
+    """The states that each word of a filter selects. Several states can share a word."""
+    states: dict[str, tuple[int, ...]] = {}
+    for state in TaskState:
+        states[state.word] = (*states.get(state.word, ()), int(state))
+    states["unfinished"] = tuple(int(state) for state in TaskState if not state.is_final)
+    states["finished"] = tuple(int(state) for state in TaskState if state.is_final)
+    return states
+
+
+_STATE_WORDS = _states_by_word()
 
 
 # -- One task ----------------------------------------------------------------------------------------------------------
@@ -253,7 +260,9 @@ async def find_ids(texts: Sequence[str], request: ApiRequest, service: Service) 
     if len(texts) > IDS_MAX:
         raise TooLarge(f"one request takes at most {IDS_MAX} ids", field="ids")
     ids = await service.time_slicer.each(lambda text: parse_id(text.lower()), texts)
-    endings = [place for place, task_id in enumerate(ids) if task_id is None] if None in ids else []
+    endings = []  # the places of the texts that are not whole ids
+    if None in ids:
+        endings = [place for place, task_id in enumerate(ids) if task_id is None]
     if len(endings) > ENDINGS_MAX:
         field = f"ids[{endings[ENDINGS_MAX]}]"
         raise TooLarge(f"at most {ENDINGS_MAX} ids may be given in short form", field=field)

@@ -80,7 +80,9 @@ def _returned_archives(row: TaskRow) -> set[str] | None:
 
 def _state_archives(row: TaskRow) -> set[str]:
     state = state_for_retry(row)
-    return set(state.newest.copy.archives) if state is not None and state.newest is not None else set()
+    if state is None or state.newest is None:
+        return set()
+    return set(state.newest.copy.archives)
 
 
 # -- Submitting --------------------------------------------------------------------------------------------------------

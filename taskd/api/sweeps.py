@@ -114,14 +114,16 @@ class Sweeps:
 
         That array has the state of its sweep, and filters by state use that state. `query.array` names a sweep.
         """
-        rest = None
+        next_array_before = None  # where the scan continues when it has read one array of the sweep
         if query.array:
             arrays = sorted(part.id for part in (await self.of(query.array)).current)
-            arrays = [array for array in arrays if not query.before or entry_id(array, 0) < query.before]
+            if query.before:
+                arrays = [array for array in arrays if entry_id(array, 0) < query.before]
             if not arrays:
                 return [], None
             query = replace(query, array=arrays.pop())
-            rest = entry_id(query.array, 0) if arrays else None
+            if arrays:
+                next_array_before = entry_id(query.array, 0)
         elif len(self._known) > query.limit:
             self._known = {array: sweep for array, sweep in self._known.items() if len(sweep.parts) > 1}
         wanted = query.states
@@ -130,7 +132,9 @@ class Sweeps:
         rows, before = await self._service.tasks.scan(query)
         rows = [row for row in rows if await self._is_listed(row)]
         rows = [replace(row, state=await self._shown_state(row)) if row.state == OPEN else row for row in rows]
-        return [row for row in rows if not wanted or row.state in wanted], before or rest
+        if wanted:
+            rows = [row for row in rows if row.state in wanted]
+        return rows, before or next_array_before
 
     async def _shown_state(self, array: TaskRow) -> int:
         """An open array counts as queued while no task of its sweep runs, has succeeded or has failed."""
@@ -211,8 +215,13 @@ def state_without_row(part: SweepPart) -> TaskState:
 
 
 def _has_had_entries(part: SweepPart) -> bool:
-    """A cancelled array may have waited until then: for other tasks, or as a retry for its turn under `at_once`."""
-    return not part.was_cancelled or (part.has_opened and not (part.spec.retry_of and part.array.at_once))
+    """Whether an array has certainly had entries. A cancelled array may still have been waiting at that time."""
+    if not part.was_cancelled:
+        return True
+    if not part.has_opened:
+        return False  # It waited for other tasks.
+    may_have_awaited_its_turn = part.spec.retry_of and part.array.at_once
+    return not may_have_awaited_its_turn
 
 
 def _incomplete(array_id: bytes) -> NotFound:

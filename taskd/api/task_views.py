@@ -331,34 +331,35 @@ def _target(http: HttpCall) -> HttpTarget:
 
 def attempt_views(task_id: bytes, record: Record, service: Service) -> list[AttemptView]:
     """All attempts of a task."""
-    return [
-        AttemptView(
-            number=attempt.number,
-            worker=attempt.worker,
-            worker_name=service.cluster.node_name(attempt.worker),
-            dispatched=attempt.dispatched_utc,
-            started=attempt.started_utc or None,
-            ended=attempt.ended_utc or None,
-            outcome=None if attempt.outcome is None else Outcome(attempt.outcome).word,
-            fence=attempt.key(task_id).fence,
-            exit_code=report.exit_code,
-            signal=report.signal,
-            error=_error(report.error),
-            reason=attempt.reason,
-            stdout_tail=report.stdout_tail.decode(errors="replace"),
-            stderr_tail=report.stderr_tail.decode(errors="replace"),
-            stdout_bytes=report.stdout_bytes,
-            stderr_bytes=report.stderr_bytes,
-            memory_peak_bytes=report.memory_peak_bytes,
-            cpu_s=report.cpu_s,
-            missed_submit_dir=report.missed_submit_dir,
-            warnings=report.warnings,
-            left=_left(report.left),
-            origin=attempt.origin.text if attempt.origin is not None else "",
-        )
-        for attempt in record.attempts
-        for report in (decode_report(attempt.report),)
-    ]
+    return [_attempt_view(task_id, attempt, service) for attempt in record.attempts]
+
+
+def _attempt_view(task_id: bytes, attempt: Attempt, service: Service) -> AttemptView:
+    report = decode_report(attempt.report)
+    return AttemptView(
+        number=attempt.number,
+        worker=attempt.worker,
+        worker_name=service.cluster.node_name(attempt.worker),
+        dispatched=attempt.dispatched_utc,
+        started=attempt.started_utc or None,
+        ended=attempt.ended_utc or None,
+        outcome=None if attempt.outcome is None else Outcome(attempt.outcome).word,
+        fence=attempt.key(task_id).fence,
+        exit_code=report.exit_code,
+        signal=report.signal,
+        error=_error(report.error),
+        reason=attempt.reason,
+        stdout_tail=report.stdout_tail.decode(errors="replace"),
+        stderr_tail=report.stderr_tail.decode(errors="replace"),
+        stdout_bytes=report.stdout_bytes,
+        stderr_bytes=report.stderr_bytes,
+        memory_peak_bytes=report.memory_peak_bytes,
+        cpu_s=report.cpu_s,
+        missed_submit_dir=report.missed_submit_dir,
+        warnings=report.warnings,
+        left=_left(report.left),
+        origin=attempt.origin.text if attempt.origin is not None else "",
+    )
 
 
 # -- Results -----------------------------------------------------------------------------------------------------------
@@ -411,15 +412,7 @@ def result_with_metrics(row: TaskRow, service: Service, caller: Caller) -> TaskR
 
 async def results_of(changes: list[Change], service: Service, caller: Caller) -> list[TaskResult]:
     """The results of tasks that have just ended, up to 1,000. Raises NotFound."""
-    in_rows = [
-        change.id
-        for change in changes
-        if is_entry(change.id)
-        or change.omitted_bytes
-        or _FILES in change.report
-        or _COPIES in change.report
-        or (change.state != SUCCEEDED and change.attempt)  # With `resume`, earlier attempts count too.
-    ]
+    in_rows = _ids_that_need_rows(changes)
     rows = {row.id: row for row in await service.tasks.rows(in_rows)} if in_rows else {}
     is_provisional = cache(service.tasks.is_provisional)  # Hundreds of tasks end in one commit.
 
@@ -434,10 +427,24 @@ async def results_of(changes: list[Change], service: Service, caller: Caller) ->
     return await service.time_slicer.each(result_of, changes)
 
 
+def _ids_that_need_rows(changes: list[Change]) -> list[bytes]:
+    """The tasks whose results cannot be made from their changes alone."""
+    ids = []
+    for change in changes:
+        if is_entry(change.id) or change.omitted_bytes:
+            ids.append(change.id)
+            continue
+        has_files = _FILES in change.report or _COPIES in change.report
+        may_have_earlier_files = change.state != SUCCEEDED and change.attempt  # of an earlier attempt, with `resume`
+        if has_files or may_have_earlier_files:
+            ids.append(change.id)
+    return ids
+
+
 def _result(
     change: Change, row: TaskRow | None, is_provisional: Callable[[CommitId], bool], caller: Caller
 ) -> TaskResult:
-    """`row` is needed for entries of arrays, and for tasks that returned files."""
+    """A task's result, as this caller may see it. Entries of arrays and tasks with files need their `row`."""
     report = decode_report(change.report)
     reason = change.reason
     entry = Entry(b"", number_of(change.id)) if is_entry(change.id) else None
@@ -457,8 +464,10 @@ def _result(
         if spec.resumes:
             origins = tuple(filter(None, map(origin_line, record.attempts)))
             copy = _copied_files(row, spec, record, caller)
-    if files is not None and not (caller.is_admin or (row is not None and row.owner == caller.user)):
-        files = replace(files, name="", data=None)
+    if files is not None:
+        is_owner = row is not None and row.owner == caller.user
+        if not (is_owner or caller.is_admin):
+            files = replace(files, name="", data=None)
     if not reason and report.exit_code and change.state == TaskState.FAILED:
         reason = report.error.message if report.error is not None else last_line(report.stderr_tail)
     # Positional arguments, because a stream may have 100,000 results.

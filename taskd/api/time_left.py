@@ -52,7 +52,10 @@ def estimate_s(
     `successes` has the start and the end of its latest successes, and `starts` the starts of running tasks, all in UTC.
     """
     durations = [end_utc - start_utc for start_utc, end_utc in successes]
-    if len(durations) < SUCCESSES_MIN or not starts or now_utc - min(starts) > OVERDUE_FACTOR * max(1.0, *durations):
+    if len(durations) < SUCCESSES_MIN or not starts:
+        return None
+    longest_running_s = now_utc - min(starts)
+    if longest_running_s > OVERDUE_FACTOR * max(1.0, *durations):
         return None
     mean_s = fmean(durations)
     waiting = count["queued"] + count["to_come"]

@@ -102,7 +102,9 @@ def _find_nodes(text: str, service: Service, *likely: Callable[[NodeView], bool]
     """The node with this id, else those with this name. A machine with two services has two nodes with one name, and
     old nodes may be remembered too. Among several, the `likely` ones win. Raises NotFound."""
     views = _nodes(service)
-    found = [view for view in views if str(view.node_id) == text] or [view for view in views if view.name == text]
+    found = [view for view in views if str(view.node_id) == text]
+    if not found:
+        found = [view for view in views if view.name == text]
     if not found:
         raise NotFound(f"there is no node {text}", field="id")
     for is_likely in likely or (_is_connected,):

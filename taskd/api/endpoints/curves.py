@@ -96,9 +96,8 @@ class _CurveReader:
         for task_id, attempt in attempts[-ATTEMPTS_MAX:]:
             stdout = await self._read_stream(attempt, SeriesQuery(task_id, attempt.number, "stdout", points_max))
             stderr = await self._read_stream(attempt, SeriesQuery(task_id, attempt.number, "stderr", points_max))
-            # A worker keeps no file for an empty stream. An open attempt without files has ended a moment ago.
-            is_gone = not (stdout.found.is_found or stderr.found.is_found) and attempt.outcome is not None
-            if reason := stdout.gap or stderr.gap or ("deleted" if is_gone else ""):
+            reason = _gap_reason(attempt, stdout, stderr)
+            if reason:
                 gaps.append(self._gap(task_id, attempt, reason))
             unread_bytes += stdout.found.unread_bytes + stderr.found.unread_bytes
             series = of_both_streams(stdout.found.series, stderr.found.series)
@@ -152,6 +151,17 @@ class _CurveReader:
 
     def _gap(self, task_id: bytes, attempt: Attempt, reason: str) -> CurveGap:
         return CurveGap(id_text(task_id), attempt.number, self._service.cluster.node_name(attempt.worker), reason)
+
+
+def _gap_reason(attempt: Attempt, stdout: _ReadStream, stderr: _ReadStream) -> str:
+    """Why output of this attempt is missing, as a reason of CurveGap. Empty if nothing is missing."""
+    if reason := stdout.gap or stderr.gap:
+        return reason
+    # A worker keeps no file for an empty stream. An open attempt without files has ended a moment ago.
+    has_file = stdout.found.is_found or stderr.found.is_found
+    if has_file or attempt.outcome is None:
+        return ""
+    return "deleted"
 
 
 async def _retry_chain(row: TaskRow, service: Service) -> AsyncGenerator[TaskRow, None]:

@@ -69,15 +69,21 @@ async def locate(request: ApiRequest, service: Service) -> ApiResponse:
     if len(ids) > LOCATED_MAX:
         raise TooLarge(f"one request takes at most {LOCATED_MAX} tasks", field="ids")
     rows = await service.tasks.rows(ids)
-    places = {row.id: found[-1] for row in rows if (found := places_of(row))}
-    allowed = [places[row.id] for row in rows if row.id in places and not why_forbidden(row, request)]
-    states = await states_of({place.directory: place.attempt.worker for place in allowed}, service)
-    views = [
-        DirectoryView(
-            id_text(task), service.cluster.node_name(it.attempt.worker), states.get(it.directory, "forbidden")
-        )
-        for task, it in places.items()
-    ]
+    last_places = {}
+    workers_by_directory = {}  # only of the tasks whose files the caller may read
+    for row in rows:
+        places = places_of(row)
+        if not places:
+            continue
+        place = places[-1]
+        last_places[row.id] = place
+        if not why_forbidden(row, request):
+            workers_by_directory[place.directory] = place.attempt.worker
+    states = await states_of(workers_by_directory, service)
+    views = []
+    for task_id, place in last_places.items():
+        worker_name = service.cluster.node_name(place.attempt.worker)
+        views.append(DirectoryView(id_text(task_id), worker_name, states.get(place.directory, "forbidden")))
     return answer(Directories(views))
 
 
@@ -86,13 +92,14 @@ async def _find_files(
 ) -> tuple[str, FoundFiles]:
     """The name of the task's worker, and its answer. Raises TaskdError."""
     number = ATTEMPT.read(request.query)
-    places = [place for place in places_of(row) if not number or place.attempt.number == number]
+    places = places_of(row)
+    if number:
+        places = [place for place in places if place.attempt.number == number]
     if not places:
         raise DirectoryGone(f"attempt {number} of the task has not started" if number else "the task has not started")
     place = places[-1]
-    if service.cluster.would_refuse(
-        place.attempt.worker, place.spec
-    ):  # Reading gives the rights that a task would get.
+    # Reading gives the rights that a task would get.
+    if service.cluster.would_refuse(place.attempt.worker, place.spec):
         raise Forbidden("the worker of the task no longer acts for this user and origin: ask its administrator")
     files = place.spec.files or FilesSpec()
     start = files.project.directory if files.project is not None else ""

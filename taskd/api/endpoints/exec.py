@@ -86,7 +86,7 @@ def _like(place: AttemptPlace, plain: TaskSpec, target: ExecTarget, node: str) -
     return replace(
         plain,
         exec_of=target,
-        name=old.name if old.exec_of is not None else f"exec {old.name[:200] or id_text(target.task)[-8:]}",
+        name=_name_after(old, target.task),
         origin=old.origin,  # The directory belongs to the system user for this origin.
         queue=old.queue,
         priority=old.priority,
@@ -102,6 +102,15 @@ def _like(place: AttemptPlace, plain: TaskSpec, target: ExecTarget, node: str) -
         submit_dir=old.submit_dir if place.shared_directory else None,
         files=files,
     )
+
+
+def _name_after(entered: TaskSpec, entered_id: bytes) -> str:
+    """The name for a command that enters this task, such as "exec train"."""
+    if entered.exec_of is not None:
+        return entered.name  # It already begins with "exec".
+    if entered.name:
+        return f"exec {entered.name[:200]}"
+    return f"exec {id_text(entered_id)[-8:]}"
 
 
 async def _conditions_for_inputs(old: TaskSpec, service: Service) -> tuple[Condition, ...]:

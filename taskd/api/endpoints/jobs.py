@@ -77,9 +77,13 @@ async def _named(selection: JobSelection, service: Service) -> AsyncIterator[lis
         if count % NUMBERS_AT_ONCE == 0:
             await service.time_slicer.wait()
     arrays = {array_prefix_of(task_id) for task_id in ids if is_array(task_id)}
-    ids = [task_id for task_id in ids if not (is_entry(task_id) and array_prefix(task_id) in arrays)]
+    in_named_arrays = {task_id for task_id in filter(is_entry, ids) if array_prefix(task_id) in arrays}
+    ids = [task_id for task_id in ids if task_id not in in_named_arrays]
     async for rows in _rows_of(ids, service):
-        yield [row for row in rows if not selection.owners or row.owner in selection.owners]
+        if selection.owners:
+            yield [row for row in rows if row.owner in selection.owners]
+        else:
+            yield rows
 
 
 async def _rows_of(ids: list[bytes], service: Service) -> AsyncIterator[list[TaskRow]]:

@@ -59,6 +59,7 @@ async def failures(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def _failures(service: Service, owners: tuple[str, ...]) -> Failures:
+    """The tasks that have failed lately and were not retried, grouped by cause. The newest group comes first."""
     groups: dict[tuple[str, ...], list[TaskView]] = {}
     since_utc = service.node.now_utc() - FAILURES_AGE_S
     seen = 0
@@ -77,11 +78,13 @@ async def _failures(service: Service, owners: tuple[str, ...]) -> Failures:
     while before is not None and seen < FAILURES_MAX:
         rows, before = await service.tasks.scan(replace(query, before=before))
         seen += len(rows)
-        # Skip arrays: an array fails only because its entries fail, and the entries are listed.
-        lately = [row for row in rows if not is_array(row.id) and not row.id.startswith(DOCTOR_ID_START)]
-        for row in lately:
+        for row in rows:
+            # An array fails only because its entries fail, and the entries are listed.
+            if is_array(row.id) or row.id.startswith(DOCTOR_ID_START):
+                continue
             if await sweeps.current(row) == row.id:
-                views.append(view := task_view(row, service))
+                view = task_view(row, service)
+                views.append(view)
                 if is_entry(row.id):
                     entries[view.id] = view.reason, own_values(parameters_of(decode_spec(row.spec)), view.index)
                 await asyncio.sleep(0)

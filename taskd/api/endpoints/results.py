@@ -59,7 +59,7 @@ async def find_selection(request: ApiRequest, service: Service) -> SelectedEntri
     ranges = _selected_ranges(request)
     if chosen := await find_entries(request.argument, request, service, "id"):
         sweep, named = chosen
-        return SelectedEntries(sweep, (it for it in named if any(low <= it <= high for low, high in ranges)))
+        return SelectedEntries(sweep, (number for number in named if _is_within(number, ranges)))
     row = await find_row(request, service)
     if not is_array(row.id):
         if NUMBERS.read(request.query):
@@ -70,6 +70,10 @@ async def find_selection(request: ApiRequest, service: Service) -> SelectedEntri
         rest = f"{id_text(row.id)[-8:]}.0-{NUMBER_MAX}"
         raise NotFound(f"a part of this sweep was deleted, or is on a scheduler that is offline. The rest is {rest}")
     return SelectedEntries(sweep, chain.from_iterable(sweep.numbers(*bounds) for bounds in ranges), row)
+
+
+def _is_within(number: int, ranges: Collection[tuple[int, int]]) -> bool:
+    return any(first <= number <= last for first, last in ranges)
 
 
 def _selected_ranges(request: ApiRequest) -> list[tuple[int, int]]:
@@ -85,12 +89,25 @@ async def entry_pages(
     """The ids of these entries, in pages."""
     sweep, numbers, _ = selection
     while page := {number: sweep.current_entry(number) for number in islice(numbers, ROWS_AT_ONCE)}:
-        retried = [number for number in page if sweep.part_with(number) is not sweep.first] if preferred else []
-        if candidates := [entry for number in retried for entry in reversed(sweep.history(number))]:
-            states = await service.tasks.states(candidates)
-            page.update((number_of(entry), entry) for entry in candidates if states.get(entry) in preferred)
+        if preferred:
+            page.update(await _preferred_runs(sweep, page.keys(), preferred, service))
         yield list(page.values())
         await asyncio.sleep(0)
+
+
+async def _preferred_runs(
+    sweep: Sweep, numbers: Collection[int], preferred: Collection[int], service: Service
+) -> dict[int, bytes]:
+    """For each of these numbers that was retried: the id of its newest run in a `preferred` state, if there is any."""
+    runs: list[bytes] = []  # the oldest first
+    for number in numbers:
+        was_retried = sweep.part_with(number) is not sweep.first
+        if was_retried:
+            runs += reversed(sweep.history(number))
+    if not runs:
+        return {}
+    states = await service.tasks.states(runs)
+    return {number_of(run): run for run in runs if states.get(run) in preferred}
 
 
 async def _lines(

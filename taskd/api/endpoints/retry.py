@@ -196,12 +196,12 @@ class _Repeats:
                 wanted[await self._sweeps.current(row)] = None
             elif spec.resumes and await self._sweeps.current(row) != row.id:
                 # The newest retry is repeated instead, because it has the newest state.
-                later = await self._service.tasks.rows([row.retried_as]) if row.id not in self._made else []
-                rows += [one for one in later if one.state in FINAL and one.id not in self._made.values()]
+                rows += await self._finished_retry_of(row)
                 why = f"it is being retried as {id_text(row.retried_as)[-8:]}"
             elif row.id not in self._made:
                 self._add(row.id, self._changed(row.id, spec))
-            arrays = {after.id for after in spec.after if is_array(after.id) and not after.allows_failure} - upstreams
+            must_succeed = [after.id for after in spec.after if not after.allows_failure]
+            arrays = set(filter(is_array, must_succeed)) - upstreams
             if not arrays:
                 continue
             upstreams |= arrays
@@ -215,11 +215,21 @@ class _Repeats:
                 why = await self._add_array(sweep, numbers, are_named=are_named) or why
         for old, spec in notifications.items():
             # The retry of a task brings a new message, which replaces the old message.
-            if old not in self._made and not any(after.id in self._made for after in spec.after):
+            is_replaced = any(after.id in self._made for after in spec.after)
+            if old not in self._made and not is_replaced:
                 self._add(old, spec)
         return why
 
+    async def _finished_retry_of(self, row: TaskRow) -> list[TaskRow]:
+        """The row of a task's retry, if that has ended and does not come from this request. Else an empty list."""
+        if row.id in self._made:
+            return []
+        retries = await self._service.tasks.rows([row.retried_as])
+        finished = [retry for retry in retries if retry.state in FINAL]
+        return [retry for retry in finished if retry.id not in self._made.values()]
+
     async def _add_array(self, sweep: Sweep, picked: set[int] | None, *, are_named: bool) -> str:
+        """Add arrays that retry the `picked` numbers (None: all). Returns the reason if nothing can be retried."""
         wait = f"taskd wait {id_text(sweep.id)[-8:]}"
         if picked is None and any(part.was_cancelled for part in sweep.unfinished):
             return f"the sweep is still stopping its tasks, and a retry would leave those out. First: {wait}"
@@ -236,9 +246,7 @@ class _Repeats:
                 part = sweep.part_with(number)
                 if part not in by_part:
                     by_part[part] = _group_of(self._changed(sweep.newest.id, _own_options(part, sweep)), groups)
-                ranges = by_part[part]
-                first = ranges.pop()[0] if ranges and ranges[-1][1] == number - 1 else number
-                ranges.append((first, number))
+                _append_number(by_part[part], number)
         if not groups:
             return why
         _check_size(sweep, [ranges for _, ranges in groups])
@@ -322,11 +330,10 @@ class _Repeats:
         parts = await self._service.time_slicer.each(sweep.part_with, numbers)
         ids = [entry_id(part.id, number) for part, number in zip(parts, numbers, strict=True)]
         of_rows = await self._states_of(ids)
-        passed_on = {
-            task_id: part.array.inherited[number]
-            for part, number, task_id in zip(parts, numbers, ids, strict=True)
-            if task_id not in of_rows and number in part.array.inherited
-        }
+        passed_on = {}
+        for part, number, task_id in zip(parts, numbers, ids, strict=True):
+            if task_id not in of_rows and number in part.array.inherited:
+                passed_on[task_id] = part.array.inherited[number]
         states = of_rows | await self._still_stored(passed_on, [])
         return {number_of(task_id): state for task_id, state in states.items() if state is not None}
 
@@ -435,6 +442,16 @@ def _group_of(spec: TaskSpec, groups: list[tuple[TaskSpec, Ranges]]) -> Ranges:
             return ranges
     groups.append((spec, []))
     return groups[-1][1]
+
+
+def _append_number(ranges: Ranges, number: int) -> None:
+    """Extend the last range if the number follows it directly. Else begin a new range."""
+    if ranges:
+        first, last = ranges[-1]
+        if number == last + 1:
+            ranges[-1] = (first, number)
+            return
+    ranges.append((number, number))
 
 
 def _check_size(sweep: Sweep, retries: list[Ranges]) -> None:

@@ -273,7 +273,9 @@ async def start_run(run: ScheduledRun, service: Service) -> RunLeftOut | None:
                 return RunLeftOut(run, "skipped", OVERLAPS)
         await _submit(run, row, service, schedule.origin)
     except TaskdError as error:
-        return RunLeftOut(run, "failed", error.message) if error.status < 500 and error.status != 429 else None
+        is_temporary = error.status >= 500 or error.status == 429  # 429: too many requests
+        if not is_temporary:
+            return RunLeftOut(run, "failed", error.message)
     except Exception:
         _log.exception("a run of the schedule %s failed", run.name)
         return RunLeftOut(run, "failed", "something went wrong inside taskd; its log has the details")

@@ -112,15 +112,17 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
     ):
         made = RequestIds(request.first_id, service.node.now_utc())
         key = KEY.read(request.query)
-        id_of, is_known = (
-            await ids_of_key(caller.user, key, request.body, service) if key else (made.id, b'"id"' in request.body)
-        )
+        if key:
+            id_of, may_be_known = await ids_of_key(caller.user, key, request.body, service)
+        else:
+            id_of = made.id
+            may_be_known = b'"id"' in request.body
         tasks = await new_tasks(request, service, id_of)
         count = len(tasks)
         tasks += notifications_for(tasks)
         # A list is accepted whole or not at all, so its conflicts are looked for first. A single task that exists
         # changes nothing, and is compared afterwards. That saves a read for each new task.
-        compared = await count_known(tasks, service) if is_known and len(tasks) > 1 else 0
+        compared = await count_known(tasks, service) if may_be_known and len(tasks) > 1 else 0
         receipt = await submit_with_inputs(tasks, service, may_use_reserve=request.may_use_reserve)
         known = receipt.known
         del tasks[count:]  # The answer has only the tasks of the request.
@@ -129,8 +131,12 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
             # A leader may have accepted these tasks and failed before it answered. Then their ids are known now, but
             # for the client the tasks are new.
             task_id = tasks[place].id
-            own = made.id(place)
-            return task_id in known and task_id not in (array_ids(own, service) if is_array(task_id) else (own,))
+            own_id = made.id(place)
+            if task_id not in known:
+                return False
+            if is_array(task_id):
+                return task_id not in array_ids(own_id, service)
+            return task_id != own_id
 
         existing = sum(await time_slicer.each(is_older, range(len(tasks)))) if known else 0
         if existing > compared:  # A single task, or another request with the same ids was faster.
@@ -149,7 +155,11 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
 
 def some_tasks(ids: list[str]) -> str:
     """A short summary of tasks, for the audit file."""
-    return f"{len(ids)} tasks, {ids[0]} to {ids[-1]}" if len(ids) > 1 else (ids or ["nothing"])[0]
+    if not ids:
+        return "nothing"
+    if len(ids) == 1:
+        return ids[0]
+    return f"{len(ids)} tasks, {ids[0]} to {ids[-1]}"
 
 
 async def plan(request: ApiRequest, service: Service) -> ApiResponse:

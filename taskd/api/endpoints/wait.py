@@ -88,8 +88,13 @@ def awaited_ids(request: ApiRequest) -> list[bytes] | None:
         return None
     if len(asked.ids) > ROWS_AT_ONCE:
         return None
-    ids = {parse_id(text.lower()): None for text in asked.ids}
-    return None if None in ids else [task_id for task_id in ids if task_id is not None]
+    ids = []
+    for text in asked.ids:
+        task_id = parse_id(text.lower())
+        if task_id is None:
+            return None
+        ids.append(task_id)
+    return list(dict.fromkeys(ids))
 
 
 def shortened(request: ApiRequest, elapsed_s: float) -> ApiRequest:
@@ -155,7 +160,7 @@ async def lines(
     clock = asyncio.get_running_loop().time
     next_count_at = 0.0
     next_search_at = 0.0
-    watched = [task_id for task_id in ids if is_array(task_id) or len(ids) == 1][:COUNTED_MAX]
+    watched = _with_progress_lines(ids)
     sent: dict[bytes, dict[str, int] | ProgressView | None] = {}
     were_held: dict[bytes, ProgressView | None] = {}
     with closing(await watch_all(ids, service)) as watch:
@@ -190,6 +195,13 @@ async def lines(
             yield error_line(Stopping(advice="ask again for the tasks that are missing here"))
 
 
+def _with_progress_lines(ids: list[bytes]) -> list[bytes]:
+    """The tasks whose progress a stream reports: its only task, or else its first arrays."""
+    if len(ids) == 1:
+        return list(ids)
+    return list(filter(is_array, ids))[:COUNTED_MAX]
+
+
 async def _progress(task_id: bytes, sweeps: Sweeps, service: Service) -> dict[str, int] | ProgressView | None:
     if not is_array(task_id):
         return service.tasks.reported(task_id)
@@ -204,7 +216,11 @@ async def _held_up(ids: list[bytes], watched: list[bytes], service: Service) -> 
     awaited = set(ids)
     for array in filter(is_array, watched):
         awaited.update(part.id for part in (await sweeps.of(array)).parts)
-    return [task for task, array in found.items() if task in awaited or array in awaited][:COUNTED_MAX]
+    held_up = []
+    for task_id, array in found.items():
+        if task_id in awaited or array in awaited:
+            held_up.append(task_id)
+    return held_up[:COUNTED_MAX]
 
 
 async def _first(watch: Watch, ids: list[bytes], service: Service) -> list[Change]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from taskd.core.tasks.arrays import has_number
-from taskd.core.tasks.spec import TaskSpec
+from taskd.core.tasks.spec import ArraySpec, TaskSpec
 from taskd.errors import InvalidRequest
 from taskd.files.after_files import directory_of
 from taskd.protocol.messages import id_text
@@ -32,8 +32,15 @@ def check_sources(owner: str, earlier: Mapping[bytes, TaskSpec]) -> None:
         if spec.array is not None:
             continue
         directory = directory_of(id_text(task_id), spec.name, spec.entry.number if spec.entry is not None else None)
-        is_number = directory.isdecimal() and directory == str(int(directory))
-        if directory in taken or (is_number and any(has_number(array, int(directory)) for array in arrays)):
+        if directory in taken or _is_directory_of_entry(directory, arrays):
             text = f"two earlier tasks would have their files in inputs/{directory}/"
             raise InvalidRequest(f"{text}: give them different names with --name", field=FIELD)
         taken.add(directory)
+
+
+def _is_directory_of_entry(directory: str, arrays: list[ArraySpec]) -> bool:
+    """Whether an entry of these arrays has this directory, which is named by the entry's number."""
+    is_number = directory.isdecimal() and directory == str(int(directory))  # "07" is not the directory of entry 7.
+    if not is_number:
+        return False
+    return any(has_number(array, int(directory)) for array in arrays)

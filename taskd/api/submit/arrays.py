@@ -56,7 +56,8 @@ async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | 
     spec = task.spec
     asked = submission.array
     assert asked is not None
-    if bool(asked.numbers) + bool(bytes(asked.items)) + bool(asked.packed) != 1:
+    given = [source for source in (asked.numbers, bytes(asked.items), asked.packed) if source]
+    if len(given) != 1:
         raise InvalidRequest("give one of `numbers`, `items` and `packed`", field="array")
     if spec.deadline_utc:
         raise InvalidRequest("a sweep has no deadline; `timeout` limits each of its tasks", field="deadline")
@@ -104,12 +105,15 @@ def _with_parameters(spec: TaskSpec, asked: ArrayRequest) -> TaskSpec:
     """Check an array with named parameters. If its command has a shell, the values become variables."""
     if spec.type != "command" or asked.numbers or spec.software == SLURM_JOB:
         raise InvalidRequest("only a command with `items` or `packed` can have names", field="array.names")
-    if len(set(asked.names)) < len(asked.names) or not all(re.fullmatch(NAME_PATTERN, name) for name in asked.names):
+    has_duplicates = len(set(asked.names)) < len(asked.names)
+    are_well_formed = all(re.fullmatch(NAME_PATTERN, name) for name in asked.names)
+    if has_duplicates or not are_well_formed:
         raise InvalidRequest("a name appears twice, or ends with a line break", field="array.names")
     codes = [spec.shell] if spec.shell else list(shell_code(spec.argv))
     if not codes:
         return spec
-    for name in Placeholders(asked.names).names_in("\n".join(codes)):
+    if names_in_code := Placeholders(asked.names).names_in("\n".join(codes)):
+        name = names_in_code[0]
         text = f"{{{name}}} is not substituted into shell code, where a value could run as a command"
         literal = f"For literal braces, write {{{{{name}}}}}"
         raise InvalidRequest(
@@ -120,8 +124,9 @@ def _with_parameters(spec: TaskSpec, asked: ArrayRequest) -> TaskSpec:
         raise InvalidRequest(
             "two names map to the same shell variable, because . becomes _: rename one", field="array.names"
         )
-    for name in filter(_SHELL_VARIABLE.fullmatch, variables):
-        raise InvalidRequest(f"the shell needs its own variable {name}: choose another name", field="array.names")
+    for name in variables:
+        if _SHELL_VARIABLE.fullmatch(name):
+            raise InvalidRequest(f"the shell needs its own variable {name}: choose another name", field="array.names")
     for name, placeholder in variables.items():
         if name in spec.secrets or spec.env.get(name, placeholder) != placeholder:
             raise InvalidRequest(
@@ -194,12 +199,14 @@ def _add_ranges(text: str, ranges: list[tuple[int, int]]) -> None:
 
 def read_range(text: str, field: str = "array.numbers") -> tuple[int, int]:
     """Both ends of a range such as "5-9", or of "5". Raises InvalidRequest."""
-    found = _RANGE.fullmatch(text)
-    first, last = (int(found[1]), int(found[2] or found[1])) if found is not None else (1, 0)
-    if not first <= last <= NUMBER_MAX:
-        text = f"{text[:40]!r} is not a range of numbers, such as 1-400; the greatest is {NUMBER_MAX}"
-        raise InvalidRequest(text, field=field)
-    return first, last
+    if found := _RANGE.fullmatch(text):
+        first_text, last_text = found.groups()
+        first = int(first_text)
+        last = int(last_text) if last_text else first
+        if first <= last <= NUMBER_MAX:
+            return first, last
+    text = f"{text[:40]!r} is not a range of numbers, such as 1-400; the greatest is {NUMBER_MAX}"
+    raise InvalidRequest(text, field=field)
 
 
 async def _read_items(asked: ArrayRequest, spec: TaskSpec, copies: int) -> ArraySpec:

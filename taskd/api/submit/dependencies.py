@@ -40,8 +40,16 @@ async def complete(
     found: dict[str, bytes] = {}  # by the text that names a task outside this submission
     sweeps = Sweeps(service)
 
+    def index_of(name: str) -> int | None:
+        """Where this submission has the task with this "@name" or id."""
+        if name.startswith("@"):
+            return names.get(name[1:])
+        task_id = parse_id(name.lower())
+        return own_ids.get(task_id) if task_id is not None else None
+
     async def find(name: str, place: int, field: str) -> bytes:
-        earlier = names.get(name[1:]) if name.startswith("@") else own_ids.get(parse_id(name.lower()) or b"")
+        """The id of the task that the task at `place` names in `after`."""
+        earlier = index_of(name)
         if earlier is not None and earlier < place:
             if len(tasks) > WHOLE_TASKS:
                 raise TooLarge(f"at most {WHOLE_TASKS} tasks can refer to each other", field=field)

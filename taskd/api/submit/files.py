@@ -116,7 +116,7 @@ def files_of(task: Submission) -> FilesSpec:
         _check_after_files(task)
     if task.resume and task.type != "command":
         raise InvalidRequest("only a command has a directory in which it can resume", field="resume")
-    if task.type != "command" and (task.fetch or task.input_file or task.type != "python"):
+    if not _type_allows_files(task):
         given = {"project": task.project, "send": task.send, "fetch": task.fetch, "data": task.data}
         field = next((name for name, value in given.items() if value), "input_file")
         raise InvalidRequest("only commands have files", field=field)
@@ -144,9 +144,24 @@ def files_of(task: Submission) -> FilesSpec:
         resume=task.resume,
         after_files=task.after_files,
     )
-    if len(files.needed) + len(task.send_each) > FILES_MAX + bool(files.input):
-        raise InvalidRequest(f"a task can have at most {FILES_MAX} archives", field="send")
+    check_archive_count(files, len(task.send_each), "send")
     return files
+
+
+def check_archive_count(files: FilesSpec, of_entries: int, field: str) -> None:
+    """Raises InvalidRequest if a task has too many archives, together with those of its entries."""
+    count = len(files.needed) + of_entries
+    if files.input:
+        count -= 1  # The file for stdin does not count.
+    if count > FILES_MAX:
+        raise InvalidRequest(f"a task can have at most {FILES_MAX} archives", field=field)
+
+
+def _type_allows_files(task: Submission) -> bool:
+    """A command can have files of all kinds. A function can get files, but has no `fetch` and no `input_file`."""
+    if task.type == "python":
+        return not (task.fetch or task.input_file)
+    return task.type == "command"
 
 
 def _check_after_files(task: Submission) -> None:
@@ -209,7 +224,12 @@ def submit_dir_of(task: Submission, directory: SubmitDirectory) -> SubmitDir | N
         raise InvalidRequest("a NUL character cannot be part of a path", field="submit_dir.path")
     if directory.inode >= 1 << 64:
         raise InvalidRequest("an inode number has at most 64 bits", field="submit_dir.inode")
-    has_files = task.data or task.project or (task.type == "command" and (task.send or task.fetch or task.resume))
-    gets_files = has_files or task.send_each or task.after_files
-    starts_there = task.type in ("command", "python") and not (task.cwd or gets_files)
-    return SubmitDir(directory.path, directory.inode, directory.uid, directory.required) if starts_there else None
+    if task.type not in ("command", "python"):
+        return None
+    # A task that names a directory starts there, and a task with files starts in a private directory.
+    if task.cwd or task.data or task.project or task.send_each or task.after_files:
+        return None
+    uses_own_files = task.send or task.fetch or task.resume
+    if task.type == "command" and uses_own_files:
+        return None
+    return SubmitDir(directory.path, directory.inode, directory.uid, directory.required)

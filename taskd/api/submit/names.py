@@ -29,15 +29,18 @@ def limits_of(texts: tuple[str, ...], owner: str) -> dict[str, int]:
     Raises InvalidRequest."""
     limits: dict[str, int] = {}
     for place, text in enumerate(texts):
+        field = f"limits[{place}]"
         name, colon, count = text.rpartition(":")
         if name.startswith(OWN):
-            name = _own_limit(name.removeprefix(OWN), owner, f"limits[{place}]")
-        if not (colon and count.isascii() and count.isdigit() and 1 <= int(count) <= LIMIT_MAX) or name in limits:
-            problem = (
-                "appears twice" if name in limits else f"must look like matlab:2, with a number from 1 to {LIMIT_MAX:,}"
+            name = _own_limit(name.removeprefix(OWN), owner, field)
+        if name in limits:
+            raise InvalidRequest(f"{text!r} appears twice", field=field)
+        has_count = colon and count.isascii() and count.isdigit()
+        if not has_count or not 1 <= int(count) <= LIMIT_MAX:
+            raise InvalidRequest(
+                f"{text!r} must look like matlab:2, with a number from 1 to {LIMIT_MAX:,}", field=field
             )
-            raise InvalidRequest(f"{text!r} {problem}", field=f"limits[{place}]")
-        check_name(name, f"limits[{place}]")
+        check_name(name, field)
         limits[name] = int(count)
     return limits
 

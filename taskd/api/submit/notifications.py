@@ -56,14 +56,18 @@ def check_whole(tasks: list[NewTask]) -> None:
 
 
 def _notify_task(tasks: list[NewTask], notification: Notification) -> NewTask:
-    """The task has no name and no labels, so that a search by these finds only the user's own work."""
+    """The task that sends one message when all these tasks have ended.
+
+    It has no name and no labels, so that a search by these finds only the user's own work.
+    """
     first = tasks[0].spec
     assert first.notify is not None
-    runs = {task.spec.labels.get("run", "") for task in tasks}
-    run = runs.pop() if len(runs) == 1 and len(tasks) > 1 else ""
     if len(tasks) == 1:
+        run = ""
         title = first.name or command_text(replace(first, params=b""))
     else:
+        runs = {task.spec.labels.get("run", "") for task in tasks}
+        run = runs.pop() if len(runs) == 1 else ""
         title = run or f"{len(tasks):,} tasks"
     spec = TaskSpec(
         NOTIFY,

@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from taskd.api.ids import parse_id
 from taskd.api.submit.entry_files import with_newer_archives
-from taskd.api.submit.files import constraints_of, files_of
+from taskd.api.submit.files import check_archive_count, constraints_of, files_of
 from taskd.core.tasks.spec import TaskSpec
 from taskd.errors import Forbidden, InvalidRequest
-from taskd.schema.tasks import FILES_MAX, FileReplacement, Submission
+from taskd.schema.tasks import FileReplacement, Submission
 
 
 def has_sent_files(spec: TaskSpec) -> bool:
@@ -19,7 +19,9 @@ def has_sent_files(spec: TaskSpec) -> bool:
     files = spec.files
     if spec.array is not None and spec.array.send:
         return True
-    return spec.type == "command" and files is not None and bool(files.send or files.data or files.project)
+    if spec.type != "command" or files is None:
+        return False
+    return bool(files.send or files.data or files.project)
 
 
 def by_task(replacements: Sequence[FileReplacement]) -> dict[bytes, FileReplacement]:
@@ -55,8 +57,8 @@ def with_replaced_files(spec: TaskSpec, replacement: FileReplacement, user: str)
         software=spec.software,
     )
     files = replace(files_of(submission), after_files=spec.files.after_files)
-    if spec.array is not None and len(files.needed) + len(spec.array.send) > FILES_MAX + bool(files.input):
-        raise InvalidRequest(f"a task can have at most {FILES_MAX} archives", field="files")
+    if spec.array is not None:
+        check_archive_count(files, len(spec.array.send), "files")
     array = spec.array
     if replacement.entry_archives:
         if array is None:

@@ -104,10 +104,10 @@ def with_retry_options(spec: TaskSpec, retry: RetryRequest) -> TaskSpec:
     if retry.constraints:
         added = _constraints(retry.constraints)
         # A new constraint replaces those about its label: no machine meets both node=a and node=b.
-        keys = {parse(text).key for text in added}
+        replaced_keys = {parse(text).key for text in added}
         implied = {*_INTERACTIVE_CONSTRAINTS, SOFTWARE_LABEL + spec.software}
         implied.update(constraints_of(spec.files) if spec.files is not None else ())
-        kept = [text for text in spec.constraints if text in implied or parse(text).key not in keys]
+        kept = [text for text in spec.constraints if text in implied or parse(text).key not in replaced_keys]
         if len({*kept, *added} - implied) > CONSTRAINTS_MAX:
             raise InvalidRequest(f"a task can have at most {CONSTRAINTS_MAX} constraints", field="constraints")
         spec = replace(spec, constraints=tuple(dict.fromkeys([*kept, *added])))
@@ -171,21 +171,24 @@ class SubmissionValidator:
             if submission.type == NOTIFY:
                 raise InvalidRequest("taskd adds tasks of this type itself: set `notify` in another task", field="type")
             kind = self._kinds[submission.type] = service.cluster.handler(submission.type)
-        if (submission.env or submission.cwd) and submission.type not in _BUILT_IN and not self._is_admin:
+        defaults, check_params = kind
+        is_handler = submission.type not in _BUILT_IN
+        changes_process = submission.env or submission.cwd
+        if is_handler and changes_process and not self._is_admin:
             # A variable such as BASH_ENV would run the submitter's code among the secrets of the handlers.
             problem = "only administrators may change the variables or the directory of a handler: use a parameter"
             raise InvalidRequest(problem, field="env" if submission.env else "cwd")
-        spec = _spec(submission, self._owner, self._origin, now_utc, kind[0])
+        spec = _spec(submission, self._owner, self._origin, now_utc, defaults)
         if submission.after or submission.array is not None:
-            self.linked[self._place] = submission, kind[1]
+            self.linked[self._place] = submission, check_params
         if submission.many:
-            if submission.type in _BUILT_IN:
+            if not is_handler:
                 raise InvalidRequest("only a handler can be called many times", field="many")
-            calls = check_each(submission, kind[1])
+            calls = check_each(submission, check_params)
             if calls > 1 and spec.timeout_s and submission.timeout is _UNSET:  # A handler's timeout is for one call.
                 spec = replace(spec, timeout_s=min(calls * spec.timeout_s, DURATION_S_MAX))
-        elif kind[1] is not None and submission.array is None:
-            kind[1](spec.params)
+        elif check_params is not None and submission.array is None:
+            check_params(spec.params)
         if submission.id:
             task_id = parse_own_id(submission.id, now_utc, "id")
             first = self.own_ids.setdefault(task_id, self._place)
@@ -223,8 +226,12 @@ def _spec(task: Submission, owner: str, origin: Role, now_utc: float, defaults: 
     if queue not in checked:
         check_name(queue, "queue")
     not_before_utc = _not_before_utc(task, now_utc) if task.delay or task.at else NO_TIME_S
-    has_files = task.send or task.fetch or task.input_file or task.data or task.project or task.resume
-    files = files_of(task) if has_files or task.send_each or task.entry_archives or task.after_files else None
+    gets_files = task.send or task.input_file or task.data or task.project or task.after_files
+    entries_get_files = task.send_each or task.entry_archives
+    returns_files = task.fetch or task.resume
+    files = None
+    if gets_files or entries_get_files or returns_files:
+        files = files_of(task)
     constraints = task.constraints if files is None else (*task.constraints, *constraints_of(files))
     if task.input or task.software:
         constraints += implied_by(task)
@@ -236,9 +243,14 @@ def _spec(task: Submission, owner: str, origin: Role, now_utc: float, defaults: 
     if on_lost is _UNSET:
         on_lost = "fail" if task.terminal or task.port else "retry"
     has_resources = task.cpus or task.memory or task.gpus or task.resources or task.exclusive
+    if task.name and not task.name.isprintable():
+        raise _unprintable("name")
+    has_timeout = task.timeout is not _UNSET or defaults.timeout_s
+    has_default_grace = task.grace is None and not task.resume
+    default_backoff = defaults.backoff or _BACKOFF
     return TaskSpec(
         type=kind,
-        name=task.name if not task.name or task.name.isprintable() else _unprintable("name"),
+        name=task.name,
         queue=queue,
         priority=task.priority,
         owner=owner,
@@ -265,10 +277,10 @@ def _spec(task: Submission, owner: str, origin: Role, now_utc: float, defaults: 
         limits=limits_of(task.limits, owner) if task.limits else {},
         not_before_utc=not_before_utc,
         deadline_utc=_deadline_utc(task, now_utc, not_before_utc) if task.deadline else NO_TIME_S,
-        timeout_s=_timeout_s(task.timeout, defaults) if task.timeout is not _UNSET or defaults.timeout_s else NO_TIME_S,
-        grace_s=_GRACE_S if task.grace is None and not task.resume else _grace_s(task),
+        timeout_s=_timeout_s(task.timeout, defaults) if has_timeout else NO_TIME_S,
+        grace_s=_GRACE_S if has_default_grace else _grace_s(task),
         retries=defaults.retries if task.retries is _UNSET else task.retries,
-        backoff=(defaults.backoff or _BACKOFF) if task.backoff is _PLAIN_BACKOFF else _backoff(task.backoff),
+        backoff=default_backoff if task.backoff is _PLAIN_BACKOFF else _backoff(task.backoff),
         on_lost=on_lost,
         labels=_labels(task) if task.labels else task.labels,
         parent=_parent(task.parent) if task.parent else b"",
@@ -501,9 +513,9 @@ def _labels(task: Submission) -> dict[str, str]:
         if not is_label_key(name):
             raise InvalidRequest(f"{name!r} cannot be a label: letters, digits and ._/- are allowed", field="labels")
         if not value.isprintable():
-            _unprintable(f"labels.{name}")
+            raise _unprintable(f"labels.{name}")
     return task.labels
 
 
-def _unprintable(field: str) -> str:
-    raise InvalidRequest("use printable characters, on one line", field=field)
+def _unprintable(field: str) -> InvalidRequest:
+    return InvalidRequest("use printable characters, on one line", field=field)
