@@ -165,7 +165,7 @@ class ArchiveRetention:
         unneeded = set(names)
         query = UNFINISHED if first_utc is None else Query(ended_after_utc=first_utc)
         async for row, named in tasks_that_name(unneeded, self._store, query):
-            unneeded -= {name for name in named if not row.finished_s or row.finished_s > (cleaned[name] or inf)}
+            unneeded -= {name for name in named if _keeps_released(row, cleaned[name])}
         for name in names:
             async with self._files.deletion.lock:
                 if name in unneeded:
@@ -208,6 +208,15 @@ class ArchiveRetention:
             elif row.id not in tasks:
                 names -= _lasting_archives(row) if is_old(row) else named
         return names
+
+
+def _keeps_released(row: TaskRow, cleaned_utc: float | None) -> bool:
+    """Whether a task keeps a released archive that it names. `cleaned_utc` is None if the archive was not cleaned."""
+    if not row.finished_s:
+        return True
+    if not cleaned_utc:
+        return False
+    return row.finished_s > cleaned_utc
 
 
 def _lasting_archives(row: TaskRow) -> set[str]:

@@ -82,7 +82,8 @@ def _is_in_use(directory: Path) -> bool:
 
 def _refusal(earlier: Path, path: Path, missing: Sequence[Role]) -> ConfigError:
     # All roles move together, because a node with both has its identity in the directory of the scheduler.
-    moved = [earlier / role for role in _ROLES if _has_state(earlier, [role]) and not (path / role).exists()]
+    roles_with_state = [role for role in _ROLES if _has_state(earlier, [role])]
+    moved = [earlier / role for role in roles_with_state if not (path / role).exists()]
     move = shlex.join(["mv", *map(str, moved), f"{path}/"])
     make = shlex.join(["mkdir", "-m", "700", *(str(path / role) for role in missing)])
     return ConfigError(

@@ -12,6 +12,7 @@ from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.tasks.spec import Backoff
 from taskd.errors import InvalidRequest
 from taskd.formats.param_schema import SCHEMA_BYTES_MAX, Checker
+from taskd.protocol.messages import HandlerInfo
 
 SCHEMAS_MAX = 8  # Schemas checked for one task type. Preparing the check for 64 KiB of schemas takes up to 30 ms.
 CHECKERS_MAX = 1000
@@ -21,13 +22,7 @@ _checker = lru_cache(CHECKERS_MAX)(Checker)
 
 def find_handler(type: str, registry: Iterable[KnownWorker]) -> tuple[HandlerDefaults, ParamsCheck | None]:
     """See Service.handler."""
-    found = [
-        handler
-        for worker in registry
-        if worker.is_connected and type in worker.types and type not in worker.offer.types  # Services declare nothing.
-        for handler in worker.offer.handlers
-        if handler.type == type
-    ]
+    found = _declarations(type, registry)
     if not found:
         return HandlerDefaults(), None
     times_s = [handler.timeout_s for handler in found]
@@ -50,3 +45,17 @@ def find_handler(type: str, registry: Iterable[KnownWorker]) -> tuple[HandlerDef
         raise InvalidRequest(f"the params do not fit the handler {type!r}: {wrong}", field="params")
 
     return defaults, check
+
+
+def _declarations(type: str, registry: Iterable[KnownWorker]) -> list[HandlerInfo]:
+    """How each connected worker declares the handler of this type."""
+    found = []
+    for worker in registry:
+        if not worker.is_connected or type not in worker.types:
+            continue
+        if type in worker.offer.types:  # Services declare nothing.
+            continue
+        for handler in worker.offer.handlers:
+            if handler.type == type:
+                found.append(handler)
+    return found

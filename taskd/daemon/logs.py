@@ -49,9 +49,12 @@ def set_up(
     second call replaces the first."""
     stream = stream if stream is not None else sys.stderr
     is_journal = _is_journal(stream, environ)
-    formatter: logging.Formatter = _JsonLines() if format == "json" else _TextLines(format != "auto" or not is_journal)
     handler = _Handler(stream, is_journal)
-    handler.setFormatter(formatter)
+    if format == "json":
+        handler.setFormatter(_JsonLines())
+    else:
+        leaves_time_to_journal = format == "auto" and is_journal
+        handler.setFormatter(_TextLines(shows_time=not leaves_time_to_journal))
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(logging.WARNING)  # Libraries: only warnings and errors.
@@ -132,7 +135,10 @@ class _JsonLines(logging.Formatter):
 
 
 def _is_json(value: object) -> bool:
-    return value is None or isinstance(value, int) or (isinstance(value, float) and math.isfinite(value))
+    """Whether JSON can hold this value as a number, a boolean or null."""
+    if isinstance(value, float):
+        return math.isfinite(value)
+    return value is None or isinstance(value, int)
 
 
 def escape(text: str) -> str:

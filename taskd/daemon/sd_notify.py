@@ -254,4 +254,5 @@ def _watchdog_s(environ: Mapping[str, str]) -> float | None:
 
 def _status(text: str) -> str:
     """The status as one line, so that it cannot contain other sd_notify messages."""
-    return "STATUS=" + "".join(char if char.isprintable() else " " for char in text)[:STATUS_CHARS_MAX]
+    line = "".join(char if char.isprintable() else " " for char in text)
+    return f"STATUS={line[:STATUS_CHARS_MAX]}"

@@ -50,7 +50,8 @@ async def wait_until_stopped(
             if now >= log_at:
                 log_at = now + LOG_EVERY_S
                 log("info", "waiting for the files of tasks", tasks=len(deliveries), progress=_describe(deliveries))
-        if now >= hurry_at and (deliveries or now < grace_ends_at) and await _ask_systemd(systemctl):
+        waits_for_tasks = deliveries or now < grace_ends_at
+        if now >= hurry_at and waits_for_tasks and await _ask_systemd(systemctl):
             shell.post_event(ev.StopHurried("the machine was shut down"))
         await asyncio.wait([shell.exited], timeout=CHECK_S)
     return True

@@ -153,11 +153,13 @@ class _EventStream:
         if len(part) < SLICE:
             self._pieces.popleft()
             self._unread -= PIECE_COST
-        return [
-            _event(item) if isinstance(item, Change) else item
-            for item in part
-            if isinstance(item, EventView) or self.wanted.wants(_KINDS[item.state], item.id)
-        ]
+        events = []
+        for item in part:
+            if isinstance(item, EventView):
+                events.append(item)
+            elif self.wanted.wants(_KINDS[item.state], item.id):
+                events.append(_event(item))
+        return events
 
 
 class Subscriptions:
@@ -177,7 +179,10 @@ class Subscriptions:
     def unsubscribe(self, task_id: bytes, watch: TaskWatch) -> None:
         """Undo subscribe."""
         watches = self._watches.pop(task_id, ())
-        if watches is not watch.alone and (others := tuple(other for other in watches if other is not watch)):
+        if watches is watch.alone:
+            return
+        others = tuple(other for other in watches if other is not watch)
+        if others:
             self._watches[task_id] = others
 
     def release(self, task_ids: set[bytes], watch: TaskWatch) -> None:

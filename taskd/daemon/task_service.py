@@ -274,15 +274,17 @@ class DaemonTasks:
         return self._held_up
 
     def _find_held_up(self) -> dict[bytes, bytes]:
+        """The tasks that cannot store their files, or whose setup takes long. Each id maps to its array, or to b""."""
         leader = self._scheduler.leader
         tasks = leader.lifecycle.with_copy_problems() if leader is not None else []
         deliveries = (task for worker in self._scheduler.registry for task in worker.deliveries.values())
         tasks += [task for task in deliveries if task.progress is not None and task.progress.is_store_full]
         long_ago_utc = self._shell.utc() - LONG_SETUP_S
         at_work = (task for worker in self._scheduler.registry if worker.is_connected for task in worker.at_work)
-        tasks += [
-            it for it in at_work if it.progress is not None and it.progress.is_setup and it.changed_s < long_ago_utc
-        ]
+        for task in at_work:
+            is_in_setup = task.progress is not None and task.progress.is_setup
+            if is_in_setup and task.changed_s < long_ago_utc:
+                tasks.append(task)
         return {task.id: task.spec.entry.array if task.spec.entry is not None else b"" for task in tasks}
 
     async def count(self, array: TaskRow) -> dict[str, int]:
@@ -312,7 +314,11 @@ class DaemonTasks:
         watch.add_open(ids)
         task_cache = self._scheduler.task_cache
         outbox = self._scheduler.outbox
-        return [task_id for task_id in ids if not (task_id in task_cache.tasks or task_id in outbox)]
+        not_in_memory = []
+        for task_id in ids:
+            if task_id not in task_cache.tasks and task_id not in outbox:
+                not_in_memory.append(task_id)
+        return not_in_memory
 
     async def _look(self, watch: TaskWatch, ids: list[bytes]) -> None:
         """Report the tasks that have ended. Subscriptions notifies the watch of a task that ends during the read."""
@@ -321,11 +327,15 @@ class DaemonTasks:
         for row in rows:
             if TaskState(row.state).is_final:
                 watch.add_ended(change_of(row))
-        # A missing row may be an array entry that is still to come, which the caller has checked.
         if len(rows) < len(ids):
-            unknown = set(ids) - {row.id for row in rows}
-            is_new = self._scheduler.outbox.is_outdated
-            watch.drop([task_id for task_id in unknown if not (is_entry(task_id) or is_new(task_id, None))])
+            without_row = set(ids) - {row.id for row in rows}
+            watch.drop([task_id for task_id in without_row if not self._may_get_row(task_id)])
+
+    def _may_get_row(self, task_id: bytes) -> bool:
+        """Whether a task whose row was not found may still exist."""
+        if is_entry(task_id):
+            return True  # It may be still to come, which the caller has checked.
+        return self._scheduler.outbox.is_outdated(task_id, None)
 
     def is_provisional(self, commit_id: CommitId) -> bool:
         return self._scheduler.is_provisional(commit_id)

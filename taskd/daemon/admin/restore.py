@@ -57,7 +57,8 @@ def restore(backup: Path, state_dir: Path, *, is_forced: bool, is_new_node: bool
             raise Conflict(
                 f"{directory} holds a scheduler's state: with --force it is moved aside and replaced by the backup"
             )
-        if identity is not None and not is_new_node and identity.node_id != manifest.node_id and not is_forced:
+        may_replace_node = is_new_node or is_forced
+        if identity is not None and identity.node_id != manifest.node_id and not may_replace_node:
             raise Conflict(
                 f"{directory} belongs to node {identity.node_id}, and the backup to node {manifest.node_id}: "
                 "restore it into another directory, or with --new-node, or replace the node with --force"

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from taskd.core.leader.leader import Leader
 from taskd.core.leader.schedules import StuckSchedule
 from taskd.core.leader.stalls import find_deadlocks, idle_reservations, stalled_tasks
+from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.scheduler import Scheduler
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.cluster_view import ClusterViews
@@ -132,8 +133,8 @@ class ClusterProblems:
             return
         seen_utc_by_id = {
             worker.node_id: self._views.seen_utc(worker)
-            for worker in scheduler.registry
-            if not (worker.is_connected or worker.has_stopped or worker.drain_reason is not None)
+            for worker in _workers_in_service(scheduler)
+            if not worker.is_connected
         }
         for view in self._views.schedulers():
             if view.replication == "away":
@@ -167,7 +168,7 @@ class ClusterProblems:
 
     def _flapping_nodes(self, scheduler: Scheduler) -> Iterator[Found]:
         """Nodes that are lost again and again. With the kind of a lost node, a long gap is not a new problem."""
-        node_ids = {it.node_id for it in scheduler.registry if not it.has_stopped and it.drain_reason is None}
+        node_ids = {worker.node_id for worker in _workers_in_service(scheduler)}
         node_ids.update(view.node_id for view in self._views.schedulers())
         advice = "check the network of that machine, and whether its daemon keeps exiting: sudo journalctl -u 'taskd*'"
         now = monotonic()
@@ -191,6 +192,13 @@ class ClusterProblems:
                 text = f"the clock is {format_duration(abs(offset_s))} {side} that of {own}"
                 advice = "on both machines: sudo timedatectl set-ntp true"
                 yield peer.node.node_id, Problem("clock_offset", text, advice)
+
+
+def _workers_in_service(scheduler: Scheduler) -> Iterator[KnownWorker]:
+    """The workers that should be connected, because nobody has stopped or drained them."""
+    for worker in scheduler.registry:
+        if not worker.has_stopped and worker.drain_reason is None:
+            yield worker
 
 
 def _deadlocks(leader: Leader, now_utc: float) -> Iterator[Found]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import lru_cache
+from typing import NamedTuple
 
 import msgspec
 
@@ -59,6 +60,13 @@ class _Link(msgspec.Struct, frozen=True):
     fingerprint: str  # of that node's newest cluster key
 
 
+class _Sighting(NamedTuple):
+    """When a scheduler was last seen, and under which name."""
+
+    name: str
+    seen_utc: float
+
+
 class ClusterViews:
     """The cluster as one node sees it. Implements taskd.api.service.ClusterService, which documents each method."""
 
@@ -78,7 +86,7 @@ class ClusterViews:
         self._state_dir = state_dir
         self._supervisor = supervisor
         # Schedulers by id: their names, and when they were last connected, UTC.
-        self._noticed: dict[int, tuple[str, float]] = {}
+        self._noticed: dict[int, _Sighting] = {}
         self._peers_seen_utc: dict[int, float] = {}  # when each node was last connected to this node
 
     @property
@@ -142,21 +150,28 @@ class ClusterViews:
         """Remember which schedulers are connected, and which ones the cluster remembers. The cluster stores this
         only now and then, so this node's own observations may be newer."""
         now_utc = self._shell.utc()
-        noticed = self._noticed
-        noticed.update((node_id, (name, now_utc)) for node_id, name in connected.items())
-        if self._node.scheduler is not None:
-            for row in self._node.scheduler.nodes.values():
-                if not row.roles and noticed.get(row.node_id, ("", row.seen_utc))[1] < row.seen_utc:
-                    del noticed[row.node_id]  # The scheduler was forgotten after we last saw it.
-                elif "scheduler" in row.roles and row.seen_utc > noticed.get(row.node_id, ("", -1.0))[1]:
-                    noticed[row.node_id] = (row.name, row.seen_utc)
-        # A scheduler that the cluster has stored stays until it is forgotten. Workers do not hear of that.
+        for node_id, name in connected.items():
+            self._noticed[node_id] = _Sighting(name, now_utc)
         scheduler = self._node.scheduler
-        self._noticed = {
-            node_id: (name, seen_utc)
-            for node_id, (name, seen_utc) in noticed.items()
-            if seen_utc > now_utc - AWAY_MAX_S or (scheduler is not None and scheduler.nodes.is_scheduler(node_id))
-        }
+        if scheduler is not None:
+            self._notice_stored(scheduler)
+        for node_id, sighting in list(self._noticed.items()):
+            if sighting.seen_utc > now_utc - AWAY_MAX_S:
+                continue
+            # A scheduler that the cluster has stored stays until it is forgotten. Workers do not hear of that.
+            if scheduler is None or not scheduler.nodes.is_scheduler(node_id):
+                del self._noticed[node_id]
+
+    def _notice_stored(self, scheduler: Scheduler) -> None:
+        """Take over what the cluster has stored about schedulers, where it is newer than this node's observations."""
+        for row in scheduler.nodes.values():
+            sighting = self._noticed.get(row.node_id)
+            if sighting is not None and sighting.seen_utc >= row.seen_utc:
+                continue
+            if not row.roles:  # The node was forgotten after we last saw it.
+                self._noticed.pop(row.node_id, None)
+            elif "scheduler" in row.roles:
+                self._noticed[row.node_id] = _Sighting(row.name, row.seen_utc)
 
     def _scheduler_view(
         self, node_id: int, name: str, is_connected: bool, seen_utc: float, standby: StandbyView | None
@@ -246,27 +261,21 @@ class ClusterViews:
         peer: PeerView | None,
         replica: SchedulerView | None,
     ) -> NodeView:
-        scheduler = self._node.scheduler
-        row = scheduler.nodes.get(node_id) if scheduler is not None else None
         is_self = node_id == self._node.info.node_id
         is_connected = is_self or peer is not None
-        has_stopped = worker is not None and worker.has_stopped
-        state = "up"
-        if not is_connected:
-            state = "stopped" if has_stopped else "lost"
         running = 0
-        if worker is not None and is_connected and worker.drain_reason is not None:
-            state = "draining" if worker.assigned else "drained"
         if worker is not None:
             running = sum(1 for task in worker.without_deliveries() if task.state is not TaskState.ASSIGNED)
         offer = worker.offer if worker is not None else None
-        seen_utc = max(self.seen_utc(worker) if worker is not None else 0.0, (replica and replica.seen) or 0.0)
+        seen_utc = self.seen_utc(worker) if worker is not None else 0.0
+        if replica is not None and replica.seen:
+            seen_utc = max(seen_utc, replica.seen)
         link = self._link(peer, is_self=is_self)
         return NodeView(
             node_id=node_id,
             name=info.name if info is not None else self.node_name(node_id),
-            roles=list(info.roles if info is not None else (row and row.roles) or ("worker",)),
-            state=state,
+            roles=self._roles(node_id, info),
+            state=_node_state(worker, is_connected=is_connected),
             is_leader=node_id == self._shell.leader,
             version=info.version if info is not None else "",
             address=link.address,
@@ -291,6 +300,16 @@ class ClusterViews:
             closed_by=offer.closed_by if offer is not None and is_connected else "",
             files_port=link.files_port,
         )
+
+    def _roles(self, node_id: int, info: NodeInfo | None) -> list[str]:
+        """The roles that a node announces, else those that the cluster has stored. Any other node is a worker."""
+        if info is not None:
+            return list(info.roles)
+        scheduler = self._node.scheduler
+        row = scheduler.nodes.get(node_id) if scheduler is not None else None
+        if row is not None and row.roles:
+            return list(row.roles)
+        return ["worker"]
 
     def _link(self, peer: PeerView | None, *, is_self: bool) -> _Link:
         if is_self:
@@ -383,11 +402,6 @@ class ClusterViews:
         drained = [worker for worker in connected if worker.drain_reason is not None]
         replicas = self.schedulers()
         refusal = self.refusal()
-        has_copy = scheduler is not None and (
-            scheduler.durability == "replicated"
-            if self._shell.leads or scheduler.outbox.is_shared
-            else scheduler.is_in_sync
-        )
         return ClusterView(
             cluster=self._cluster,
             node_id=info.node_id,
@@ -398,7 +412,7 @@ class ClusterViews:
             term=term.epoch if term is not None else None,
             health="ok",
             why="",
-            durability="replicated" if has_copy else "local",
+            durability="replicated" if self._is_replicated() else "local",
             schedulers=sum(1 for view in replicas if view.replication != "away"),
             workers=len(connected),
             slots=sum(worker.offer.slots for worker in connected),
@@ -414,6 +428,15 @@ class ClusterViews:
             supervisor=_supervisor_view(self._supervisor) if self._supervisor is not None else None,
             shares_database=scheduler is not None and scheduler.outbox.is_shared,
         )
+
+    def _is_replicated(self) -> bool:
+        """Whether this node knows of a second copy of the tasks. A standby knows only whether it is such a copy."""
+        scheduler = self._node.scheduler
+        if scheduler is None:
+            return False
+        if self._shell.leads or scheduler.outbox.is_shared:
+            return scheduler.durability == "replicated"
+        return scheduler.is_in_sync
 
     def refusal(self) -> Problem | None:
         """Why this node, if it leads, accepts no new tasks."""
@@ -482,6 +505,15 @@ class ClusterViews:
         if self._shell.is_store_removed:
             return Ready(False, "the database of this scheduler was removed")
         return Ready(True, "")
+
+
+def _node_state(worker: KnownWorker | None, *, is_connected: bool) -> str:
+    if not is_connected:
+        has_stopped = worker is not None and worker.has_stopped
+        return "stopped" if has_stopped else "lost"
+    if worker is None or worker.drain_reason is None:
+        return "up"
+    return "draining" if worker.assigned else "drained"
 
 
 def _amounts(thousandths: dict[str, int]) -> dict[str, float]:

@@ -128,9 +128,12 @@ class LiveFeed:
         counted_at, ended_before, failed_before = self._ended
         if now < counted_at + RATES_S:
             return
-        finished = scheduler.stats.finished.items()
-        ended = sum(count for _, count in finished)
-        failed = sum(count for (*_, outcome), count in finished if is_failure(outcome) or outcome is Outcome.LOST)
+        ended = 0
+        failed = 0
+        for (*_, outcome), count in scheduler.stats.finished.items():
+            ended += count
+            if is_failure(outcome) or outcome is Outcome.LOST:
+                failed += count
         self._ended = (now, ended, failed)
         took_s = now - counted_at
         self._rates = (round((ended - ended_before) / took_s, 1), round((failed - failed_before) / took_s, 1))

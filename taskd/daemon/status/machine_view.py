@@ -61,7 +61,9 @@ def used_totals(workers: Iterable[KnownWorker]) -> dict[str, tuple[float, float]
 
 def gpus_outside(usage: Usage | None) -> list[str]:
     """The names of the GPUs that are in use outside taskd."""
-    return [gpu.name for gpu in usage.gpus if gpu.is_used_outside] if usage is not None else []
+    if usage is None:
+        return []
+    return [gpu.name for gpu in usage.gpus if gpu.is_used_outside]
 
 
 def node_tasks(worker: KnownWorker) -> list[NodeTask]:

@@ -44,9 +44,12 @@ def digest(
     connected = {worker.name for worker in registry if worker.is_connected}
 
     def is_shown(worker: KnownWorker) -> bool:
+        if worker.is_connected or worker.assigned:
+            return True
         # A machine whose role has changed has a new node id. Its old id remains as a stopped worker.
-        is_old = worker.has_stopped and worker.name in connected
-        return worker.is_connected or bool(worker.assigned) or (utc - worker.seen_utc < AWAY_S and not is_old)
+        if worker.has_stopped and worker.name in connected:
+            return False
+        return utc - worker.seen_utc < AWAY_S
 
     workers = list(filter(is_shown, registry))
     for worker in workers:

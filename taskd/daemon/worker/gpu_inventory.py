@@ -103,10 +103,11 @@ class GpuInventory:
         count: float = len(names)
         if not isinstance(self.setting, tuple) and self.setting > 0:
             count = self.setting  # It may be a fraction.
+        available = set(usable) - busy.keys()
         return GpuSet(
             names=names,
             amount=to_thousandths(count),
-            withheld=frozenset(name for name in names if name not in usable or name in busy),
+            withheld=frozenset(names) - available,
             withheld_because=", or ".join(reasons),
             variables=self._variables(),
             uuids={name: uuid for name in names if (uuid := self._uuid_of(name))},
@@ -219,7 +220,11 @@ def _model_label(gpus: list[FoundGpu | None]) -> str:
 
 
 def _memory_label(gpus: list[FoundGpu | None]) -> str:
-    sizes_gib = [round(gpu.memory_mib / 1024) for gpu in gpus if gpu is not None and gpu.memory_mib is not None]
+    """The memory of each GPU, or its range if they differ. MIXED if it is known for only some, and empty for none."""
+    sizes_gib = []
+    for gpu in gpus:
+        if gpu is not None and gpu.memory_mib is not None:
+            sizes_gib.append(round(gpu.memory_mib / 1024))
     if not sizes_gib:
         return ""
     if len(sizes_gib) < len(gpus):

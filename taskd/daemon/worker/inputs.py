@@ -102,7 +102,7 @@ class Inputs:
         for begin in begins:
             wanted = begin.spec.owner, begin.spec.after, begin.spec.type == NOTIFY
             file = self._files.get(wanted)
-            if begin.spec.after and (file is None or (file.done() and file.exception() is not None)):
+            if begin.spec.after and _must_fetch(file):
                 path = f"{self._directory}/{token_hex(16)}"
                 file = self._files[wanted] = asyncio.create_task(self._fetch(path, *wanted), name=path)
                 weakref.finalize(file, _unlink, path)
@@ -195,6 +195,13 @@ class Inputs:
             _unlink(path)
             raise
         return path
+
+
+def _must_fetch(earlier_fetch: asyncio.Task[str] | None) -> bool:
+    """Whether a file was never fetched, or its fetch has failed."""
+    if earlier_fetch is None:
+        return True
+    return earlier_fetch.done() and earlier_fetch.exception() is not None
 
 
 class _FetchProgress:

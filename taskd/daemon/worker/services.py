@@ -46,6 +46,13 @@ class _Service:
         self.check_due_at = 0.0
 
     @property
+    def has_problem(self) -> bool:
+        """Whether the last check has failed, or a recent call."""
+        if self.connect_error:
+            return True
+        return bool(self.call_error) and monotonic() < self.failed_at + FAILED_CALL_S
+
+    @property
     def needs_check(self) -> bool:
         # A server with one thread accepts nothing during a call, and checks would fill its queue of connections.
         is_busy = self.running_calls > 0 and self.accepts_connections and not self.call_error
@@ -90,12 +97,14 @@ class Services:
     def change(self, urls: Mapping[str, str]) -> None:
         """The settings were read again. Failed calls are forgotten. A new URL is offered after its first check."""
         old = self._services
-        self._services = {
-            type: old[type] if type in old and old[type].url == url else _Service(url) for type, url in urls.items()
-        }
-        for service in self._services.values():
+        self._services = {}
+        for type, url in urls.items():
+            service = old.get(type)
+            if service is None or service.url != url:
+                service = _Service(url)
             service.call_error = ""
             service.check_due_at = 0.0
+            self._services[type] = service
         self._update()
 
     # -- Checks --------------------------------------------------------------------------------------------------------
@@ -128,11 +137,7 @@ class Services:
 
     def _update(self) -> None:
         reported = {problem.subject for problem in self.problems}
-        self.problems = [
-            _problem(type, service)
-            for type, service in self._services.items()
-            if service.connect_error or (service.call_error and monotonic() < service.failed_at + FAILED_CALL_S)
-        ]
+        self.problems = [_problem(type, service) for type, service in self._services.items() if service.has_problem]
         for problem in self.problems:
             if problem.subject not in reported:
                 log("warning", "a service does not work", type=problem.subject, reason=problem.detail)

@@ -166,11 +166,13 @@ def _look_at(given: Given, path: str) -> _Finding:
 
 
 def _needed_paths(given: Given, path: str) -> list[str]:
-    """Of the arguments, only images count. Any other path may be one inside the container."""
+    """The paths that must exist for this software: the `bin` of a directory, or a command's program and images."""
     if isinstance(given, str):
         return [f"{given}/bin"]
-    program = "".join(given[:1])
-    images = [word for word in given[1:] if os.path.isabs(word) and word.endswith(".sif")]
+    program = given[0] if given else ""
+    # Of the arguments, only images count. Any other path may be one inside the container.
+    absolute_paths = filter(os.path.isabs, given[1:])
+    images = [word for word in absolute_paths if word.endswith(".sif")]
     return [shutil.which(program, path=path) or program, *images]
 
 

@@ -67,9 +67,12 @@ class UnpackedData:
                 self._has_work.clear()
 
     def _parts_of(self, spec: TaskSpec) -> list[str]:
-        """The processes of functions are started again from the same open archives, so those have to stay."""
+        """The archives that a task needs only as data, so that the worker can do without them once unpacked."""
         files = spec.files
-        if files is None or not files.data or spec.type != "command" or not self._files.access.is_cache:
+        if files is None or not files.data:
+            return []
+        # The processes of functions are started again from the same open archives, so those have to stay.
+        if spec.type != "command" or not self._files.access.is_cache:
             return []
         return sorted(set(files.needed).difference(replace(files, data={}).needed, self._kept))
 

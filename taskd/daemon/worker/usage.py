@@ -87,21 +87,25 @@ class UsageMeter:
 
 def is_large_change(old: Usage, new: Usage) -> bool:
     """Whether people would see the difference."""
+    if len(old.gpus) != len(new.gpus):
+        return True
+    memory_step_bytes = MEMORY_STEP * new.memory_bytes
+    disk_step_bytes = DISK_STEP * (old.disk_free_bytes or 0)
     return (
         _differs(old.cpu_load, new.cpu_load, LOAD_STEP)
-        or _differs(old.memory_available_bytes, new.memory_available_bytes, MEMORY_STEP * new.memory_bytes)
-        or _differs(old.disk_free_bytes, new.disk_free_bytes, DISK_STEP * (old.disk_free_bytes or 0))
-        or len(old.gpus) != len(new.gpus)
+        or _differs(old.memory_available_bytes, new.memory_available_bytes, memory_step_bytes)
+        or _differs(old.disk_free_bytes, new.disk_free_bytes, disk_step_bytes)
         or any(map(_is_large_gpu_change, old.gpus, new.gpus))
     )
 
 
 def _is_large_gpu_change(old: GpuUsage, new: GpuUsage) -> bool:
-    return (
-        (old.name, old.is_used_outside, old.owners) != (new.name, new.is_used_outside, new.owners)
-        or _differs(old.load, new.load, LOAD_STEP)
-        or _differs(old.memory_used_bytes, new.memory_used_bytes, MEMORY_STEP * (new.memory_bytes or 0))
-    )
+    if (old.name, old.is_used_outside, old.owners) != (new.name, new.is_used_outside, new.owners):
+        return True
+    if _differs(old.load, new.load, LOAD_STEP):
+        return True
+    memory_step_bytes = MEMORY_STEP * (new.memory_bytes or 0)
+    return _differs(old.memory_used_bytes, new.memory_used_bytes, memory_step_bytes)
 
 
 def _differs(old: float | None, new: float | None, step: float) -> bool:
