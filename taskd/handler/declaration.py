@@ -342,7 +342,8 @@ def _exception_types(name: str, retry_on: object) -> tuple[type[BaseException], 
 
 
 def _queue(type: str, queue: str) -> str:
-    if not isinstance(queue, str) or not 0 < len(queue) <= 255 or not queue.isprintable():
+    is_valid = isinstance(queue, str) and 0 < len(queue) <= 255 and queue.isprintable()
+    if not is_valid:
         raise HandlerError(f"{type}: {queue!r} cannot be the name of a queue")
     return queue
 

@@ -136,8 +136,12 @@ def _without_paths_next_to_text(hint: Any) -> Any:
     members = typing.get_args(hint)
     if not _is_union(hint) or str not in members:
         return hint
-    others = tuple(member for member in members if not _is_path(typing.get_origin(member) or member))
-    return typing.Union[others]  # noqa: UP007  # made at run time
+    others = []
+    for member in members:
+        kind = typing.get_origin(member) or member  # `PathLike` for `PathLike[str]`
+        if not _is_path(kind):
+            others.append(member)
+    return typing.Union[tuple(others)]  # noqa: UP007  # made at run time
 
 
 class _EnumStandIn(abc.ABC):  # An ABC, because `_stand_in_for_enum` needs `register`.
@@ -273,7 +277,8 @@ def _pydantic_reader(hint: Any, parts: list[Any]) -> Callable[[Any], Any]:
             return adapter.validate_json(b"[%b]" % text, by_alias=True, by_name=True, extra=extra)[0]
         except pydantic.ValidationError as error:
             first = error.errors()[0]
-            place = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"][1:])
+            steps = first["loc"][1:]  # without the index in the wrapping list
+            place = "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in steps)
             raise msgspec.ValidationError(f"{first['msg']} - at `${place}`") from None
 
     return read

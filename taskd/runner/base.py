@@ -100,23 +100,25 @@ class WorkerContext(Struct, frozen=True):
 
 def base_environment(inherited: Sequence[str] = INHERITED) -> dict[str, str]:
     """The daemon's environment variables that match the patterns in `inherited`. PATH is always set."""
-    kept = {
-        name: value
-        for name, value in os.environ.items()
-        if any(fnmatchcase(name, pattern) for pattern in inherited)
-        and not any(fnmatchcase(name, pattern) for pattern in NEVER_INHERITED)
-    }
+    kept = {}
+    for name, value in os.environ.items():
+        if _matches_any(name, inherited) and not _matches_any(name, NEVER_INHERITED):
+            kept[name] = value
     kept.setdefault("PATH", PATH_DEFAULT)
     return kept
 
 
 def handler_environment() -> dict[str, str]:
     """The daemon's environment variables for handlers, which are the code of whoever runs the worker."""
-    return {
-        name: value
-        for name, value in os.environ.items()
-        if not any(fnmatchcase(name, pattern) for pattern in NOT_FOR_HANDLERS) and _is_unicode(name + value)
-    }
+    kept = {}
+    for name, value in os.environ.items():
+        if not _matches_any(name, NOT_FOR_HANDLERS) and _is_unicode(name + value):
+            kept[name] = value
+    return kept
+
+
+def _matches_any(name: str, patterns: Sequence[str]) -> bool:
+    return any(fnmatchcase(name, pattern) for pattern in patterns)
 
 
 def _is_unicode(text: str) -> bool:

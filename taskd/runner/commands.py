@@ -278,7 +278,9 @@ def _directory_of(key: AttemptKey, spec: TaskSpec) -> str:
         return spec.exec_of.fence
     if (plan := _plan_of(spec)) is not None and plan.directory:
         return plan.directory
-    return key.fence if spec.type == "command" and not os.path.isabs(spec.cwd) else ""
+    if spec.type == "command" and not os.path.isabs(spec.cwd):
+        return key.fence
+    return ""
 
 
 def _prints_result(spec: TaskSpec) -> bool:
@@ -313,8 +315,10 @@ def _advice_for_denied_access(spec: TaskSpec, line: CommandLine) -> str:
 
 def note(key: AttemptKey, spec: TaskSpec) -> Note:
     """The facts about this attempt that the worker needs after a restart."""
-    env = {name: value for name, value in spec.env.items() if name.startswith(WORKER_VARIABLES)} if spec.env else {}
-    env.pop(INPUTS_VARIABLE, None)  # The command has a copy of that file.
+    env = {}
+    for name, value in spec.env.items():
+        if name.startswith(WORKER_VARIABLES) and name != INPUTS_VARIABLE:  # The command has a copy of the inputs.
+            env[name] = value
     entry = None
     if spec.entry is not None and spec.entry.parameters:
         entry = structs.replace(spec.entry, parameters=dict.fromkeys(spec.entry.parameters, ""))

@@ -339,7 +339,8 @@ async def _success(response: aiohttp.ClientResponse) -> CallResult:
 def _decompressed(body: bytes, response: aiohttp.ClientResponse) -> bytes:
     """Some servers compress although they were asked not to. At most one byte more than a result. Raises zlib.error."""
     encoding = response.headers.get("Content-Encoding", "").lower()
-    if not body or not any(name in encoding for name in _COMPRESSIONS):
+    is_compressed = any(name in encoding for name in _COMPRESSIONS)
+    if not body or not is_compressed:
         return body
     stream = zlib.decompressobj(zlib.MAX_WBITS | 32)  # with the header of gzip or of zlib
     plain = stream.decompress(body, RESULT_BYTES_MAX + 1)

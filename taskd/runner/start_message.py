@@ -65,7 +65,7 @@ def limits(resources: dict[str, int]) -> ProcessLimits | None:
     if not (memory or cpus or pids):
         return None
     return ProcessLimits(
-        memory // THOUSANDTHS_PER_UNIT if memory else None,
-        cpus / THOUSANDTHS_PER_UNIT if cpus else None,
-        max(1, pids // THOUSANDTHS_PER_UNIT) if pids else None,
+        memory_bytes=memory // THOUSANDTHS_PER_UNIT if memory else None,
+        cpus=cpus / THOUSANDTHS_PER_UNIT if cpus else None,
+        processes=max(1, pids // THOUSANDTHS_PER_UNIT) if pids else None,
     )

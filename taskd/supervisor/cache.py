@@ -107,7 +107,11 @@ class WorkerCache:
         complete = [directory for directory in self._directories() if directory.is_data and directory.is_complete]
         digests = {digest for directory in complete for digest in directory.sizes}
         users = {(directory.uid, parts.owner, parts.origin) for directory in complete}
-        return [name for name in parts.names if any(_hash(name, *user) in digests for user in users)]
+
+        def is_unpacked(name: str) -> bool:
+            return any(_hash(name, *user) in digests for user in users)
+
+        return list(filter(is_unpacked, parts.names))
 
     def find_parts(self, wanted: Wanted, shim: ShimKey) -> dict[str, str]:
         """For the parts of wanted data that is not unpacked yet: this owner's newest complete directory with them.
@@ -116,7 +120,11 @@ class WorkerCache:
         """
         new = (sizes for key, sizes in wanted.items() if sizes and recorded_usage(self._path_of(key, shim)) is None)
         parts = {_digest(part, shim): part for sizes in new for part in sizes}
-        directories = sorted(directory for directory in self._directories() if directory.is_complete) if parts else []
+        if not parts:
+            return {}
+        directories = sorted(
+            directory for directory in self._directories() if directory.is_complete
+        )  # The newest comes last, and wins.
         return {
             parts[digest]: directory.path for directory in directories for digest in directory.sizes if digest in parts
         }
@@ -231,13 +239,15 @@ def _read_directory(dir_entry: os.DirEntry[str]) -> _CachedDirectory:
     status = dir_entry.stat(follow_symlinks=False)
     recorded = recorded_usage(dir_entry.path)
     is_data = dir_entry.name.startswith("data-")
+    sizes = _read_parts(dir_entry.path) if is_data else {}
+    if not sizes:  # The whole directory counts as one part.
+        sizes = {dir_entry.name: recorded.size_bytes if recorded else 0}
     return _CachedDirectory(
         # A task can set the first time to the future, but not the second.
         used_utc=min(status.st_mtime, status.st_ctime),
         path=dir_entry.path,
         uid=status.st_uid,
-        sizes=(_read_parts(dir_entry.path) if is_data else {})
-        or {dir_entry.name: recorded.size_bytes if recorded else 0},
+        sizes=sizes,
         is_data=is_data,
         is_complete=recorded is not None,
         name=dir_entry.name,

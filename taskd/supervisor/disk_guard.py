@@ -77,10 +77,11 @@ class DiskGuard:
 
 def _measure(directories: Mapping[str, Sequence[str]], files_max: int) -> dict[str, int]:
     """The bytes of each attempt, in the first `files_max` files of each of its directories."""
-    return {
-        name: sum(size for path in paths for size in islice(file_sizes(path), files_max))
-        for name, paths in directories.items()
-    }
+    sizes = dict.fromkeys(directories, 0)
+    for name, paths in directories.items():
+        for path in paths:
+            sizes[name] += sum(islice(file_sizes(path), files_max))
+    return sizes
 
 
 def file_sizes(name: str, parent: int | None = None, depth: int = 0) -> Iterator[int]:

@@ -57,7 +57,8 @@ def check_space(place: str | int, name: str, margin: int = 1, *, is_for_others: 
     With `is_for_others`, the blocks that are reserved for root do not count as free.
     """
     disk = os.statvfs(place)
-    free_blocks = disk.f_bfree if os.geteuid() == 0 and not is_for_others else disk.f_bavail
+    may_use_reserve = os.geteuid() == 0 and not is_for_others
+    free_blocks = disk.f_bfree if may_use_reserve else disk.f_bavail
     free_bytes = free_blocks * disk.f_frsize
     needed_bytes = margin * min(FREE_BYTES_MIN, disk.f_blocks * disk.f_frsize // PART_OF_DISK)
     path = shlex.quote(name)

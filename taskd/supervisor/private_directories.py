@@ -102,7 +102,9 @@ class PrivateDirectories:
 
     def last_use(self, name: str) -> LastUse | None:
         """See UseQuery."""
-        return self.holders.last_use(name) if name in self.holders and self.state(name) != "gone" else None
+        if name not in self.holders or self.state(name) == "gone":
+            return None
+        return self.holders.last_use(name)
 
     def is_in_use(self, name: str) -> bool:
         return name in self._in_use

@@ -199,9 +199,11 @@ def end_leftovers(worker: str) -> int:
     spared = set(_ancestors())
     killed: set[int] = set()
     deadline = time.monotonic() + LEFTOVERS_S_MAX
-    while alive := [pid for pid in _all_processes() if pid not in spared and _kill_if_marked(pid, mark)]:
+    while True:
+        candidates = [pid for pid in _all_processes() if pid not in spared]
+        alive = [pid for pid in candidates if _kill_if_marked(pid, mark)]
         killed.update(alive)
-        if time.monotonic() > deadline:
+        if not alive or time.monotonic() > deadline:
             break
         time.sleep(LEFTOVERS_POLL_S)
     return len(killed)

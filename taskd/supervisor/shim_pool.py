@@ -102,7 +102,10 @@ class ShimPool:
     def retire_idle(self, idle_s_max: float = IDLE_S_MAX) -> None:
         """Let shims exit that have been idle for more than `idle_s_max`, or that exceed IDLE_MAX."""
         oldest = time.monotonic() - idle_s_max
-        while self._idle and (self._idle[0].idle_since <= oldest or len(self._idle) > IDLE_MAX):
+        while self._idle:
+            has_expired = self._idle[0].idle_since <= oldest
+            if not has_expired and len(self._idle) <= IDLE_MAX:
+                break
             handle = self._idle.pop(0)
             handle.channel.close()
             # Remove the directory now, in case the supervisor exits before the shim.

@@ -123,7 +123,9 @@ class SupervisedProcess:
     def waits_for_directory(self) -> bool:
         """Whether this command cannot begin yet, because another process uses the directory of its task with `resume`.
         If so, the wait is reported."""
-        if self._is_ending or self.lacks_directory or not (self.start.is_command and self._is_resumable):
+        if self._is_ending or self.lacks_directory:
+            return False
+        if not (self.start.is_command and self._is_resumable):
             return False
         if not self._private.is_in_use(self._directory):
             return False
@@ -227,9 +229,10 @@ class SupervisedProcess:
 
     @property
     def _forfeits_directory(self) -> bool:
-        """If the task has filled the disk, other tasks would fail while a helper measures its directory. But one that
-        may hold earlier work stays."""
-        return self._has_filled_disk and self._usage is None and not (self.start.is_guest or self._is_resumable)
+        """Whether the directory is given up without being measured, because its task has filled the disk. Other tasks
+        would fail while a helper measures it."""
+        may_hold_earlier_work = self.start.is_guest or self._is_resumable
+        return self._has_filled_disk and self._usage is None and not may_hold_earlier_work
 
     def _start_timeout(self) -> None:
         if self.start.timeout_s:
@@ -251,7 +254,8 @@ class SupervisedProcess:
 
     def report_again(self) -> None:
         """Repeat what was last reported. A worker that misses the end of the setup would give the attempt up."""
-        if (self._progress is not None or self._copies is not None or self._memory_bytes) and not self._is_ending:
+        has_reported = self._progress is not None or self._copies is not None or self._memory_bytes
+        if has_reported and not self._is_ending:
             self._on_began(
                 msg.ProcessBegan(self.start.name, self.started_utc, self._progress, self._copies, self._memory_bytes)
             )

@@ -190,9 +190,10 @@ class HandlerPool:
     def _update_offer(self) -> None:
         """Offer only handlers that a process can run, so that the others' tasks wait for a correction of the code."""
         handlers = self._process_manager.handlers
-        if self._process_manager.lacks_code or self._concurrent.processes.lacks_code:
-            lacks_all = self._process_manager.lacks_code
-            handlers = () if lacks_all else tuple(info for info in handlers if info.concurrency == 1)
+        if self._process_manager.lacks_code:
+            handlers = ()
+        elif self._concurrent.processes.lacks_code:
+            handlers = tuple(info for info in handlers if info.concurrency == 1)
         if handlers != self._offered:
             self._offered = handlers
             self._on_handlers_changed()

@@ -219,9 +219,11 @@ class ProcessManager:
             self.broken_code = []  # No process with older code is left.
 
     def _on_loaded(self, child: Child, ready: Ready) -> None:
+        """Offer the handlers that a process has loaded. If a reload has broken the code, the old processes stay."""
+        has_lost_all_handlers = self.handlers and child.setup.modules and not ready.handlers
         if self._reloaded_at is None:
             self.problems += [problem for problem in ready.problems if problem not in self.problems]
-        elif self._is_worse(ready) or (self.handlers and child.setup.modules and not ready.handlers):
+        elif self._is_worse(ready) or has_lost_all_handlers:
             self.broken_code = _why_unusable(ready)
             child.is_proved = True
             child.leave()

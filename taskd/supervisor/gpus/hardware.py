@@ -36,8 +36,9 @@ class GpuHardware(Struct, frozen=True):
 def find_hardware(root: Path, *, are_gpus_named: bool) -> GpuHardware:
     """Read /proc, /sys and /dev below `root`. `are_gpus_named`: the settings say that this machine has GPUs."""
     # A Jetson comes first, because it loads the usual driver too, for its display only.
-    if found := _jetson(root) or _nvidia(root) or _amd(root) or _wsl(root):
-        return found
+    for detect in (_jetson, _nvidia, _amd, _wsl):
+        if found := detect(root):
+            return found
     if are_gpus_named:  # They may be Intel's, or a part of the processor.
         return GpuHardware("", optional_files=_existing(root, "dev/kfd", _RENDER_FILES))
     return GpuHardware("")
@@ -45,11 +46,9 @@ def find_hardware(root: Path, *, are_gpus_named: bool) -> GpuHardware:
 
 def nvidia_cards_on_bus(root: Path) -> tuple[str, ...]:
     """The numbers that NVIDIA's cards would have if their driver were loaded."""
-    cards = [
-        device
-        for device in _existing(root, "sys/bus/pci/devices/*")
-        if _read(device / "vendor") == _PCI_VENDOR_NVIDIA and _read(device / "class").startswith(_PCI_CLASS_DISPLAY)
-    ]
+    devices = _existing(root, "sys/bus/pci/devices/*")
+    of_nvidia = [device for device in devices if _read(device / "vendor") == _PCI_VENDOR_NVIDIA]
+    cards = [device for device in of_nvidia if _read(device / "class").startswith(_PCI_CLASS_DISPLAY)]
     return _numbers(len(cards))
 
 
@@ -75,7 +74,9 @@ def _amd(root: Path) -> GpuHardware | None:
     gpus = [node for node in nodes if _read(node / "gpu_id") not in ("", "0")]  # The other nodes are processors.
     files = {node: _amd_card_file(root, node) for node in gpus}
     # A container may have the files of only some GPUs, and ROCm counts only these.
-    gpus = [node for node, file in files.items() if file is None or file.exists()] or gpus
+    visible = [node for node, file in files.items() if file is None or file.exists()]
+    if visible:
+        gpus = visible
     numbers = []
     cards = []
     card_ids = {}

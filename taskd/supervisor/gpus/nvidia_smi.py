@@ -149,11 +149,10 @@ def _problem(phrase: str, remedy: str) -> Problem:
 
 def _gpu(row: list[str], in_mig_mode: set[str], process_rows: list[list[str]]) -> FoundGpu:
     index, uuid, memory_mib, memory_used_mib, load_percent, model = row
-    processes = [
-        GpuProcess(_number(pid), _program_name(command), _number(used_mib))
-        for gpu_uuid, pid, used_mib, command in process_rows
-        if gpu_uuid == uuid and pid != "[Not Supported]"
-    ]
+    processes = []
+    for gpu_uuid, pid, used_mib, command in process_rows:
+        if gpu_uuid == uuid and pid != "[Not Supported]":
+            processes.append(GpuProcess(_number(pid), _program_name(command), _number(used_mib)))
     if _number(memory_used_mib) is None:  # A Jetson measures nothing, and prints a row of [N/A] in place of a list.
         processes = [process for process in processes if process.pid is not None]
     return FoundGpu(

@@ -47,8 +47,8 @@ class OutsideUse:
         listed = report.listing.gpus
         gpus = tuple(replace(gpu, processes=tuple(filter(self._occupies_gpu, gpu.processes))) for gpu in listed)
         if sees_all_processes():
-            pids = {process.pid for gpu in listed for process in gpu.processes}
-            self._dead_pids = {pid for pid in pids if pid is not None and not _exists(pid)}
+            pids = {process.pid for gpu in listed for process in gpu.processes if process.pid is not None}
+            self._dead_pids = {pid for pid in pids if not _exists(pid)}
         return replace(report, listing=replace(report.listing, gpus=gpus))
 
     def _occupies_gpu(self, process: GpuProcess) -> bool:

@@ -27,7 +27,10 @@ _MARKER_BYTES_MAX = 40
 def recorded_usage(path: str) -> DiskUsage | None:
     """The size of a complete directory; None if it is not complete."""
     words = read_if_possible(f"{path}/{MARKER}", _MARKER_BYTES_MAX).split()[:2]
-    return DiskUsage(*map(int, words)) if words and all(word.isdigit() for word in words) else None
+    are_numbers = all(word.isdigit() for word in words)
+    if not words or not are_numbers:
+        return None
+    return DiskUsage(*map(int, words))
 
 
 @contextlib.contextmanager

@@ -141,9 +141,12 @@ def _open(cached_path: str, *, checks_any_size: bool) -> Copy | None:
         unless_intact.callback(os.close, lock)
         must_check = checks_any_size or record.description.names <= QUICK_NAMES_MAX or not os.listdir(path)
         # Another shim may have replaced the copy before we had its lock.
-        if _read_record(cached_path) == record and (not must_check or describe(path) == record.description):
-            unless_intact.pop_all()
-            return Copy(path, lock)
+        if _read_record(cached_path) != record:
+            return None
+        if must_check and describe(path) != record.description:
+            return None
+        unless_intact.pop_all()
+        return Copy(path, lock)
     return None
 
 

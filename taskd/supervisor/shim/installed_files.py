@@ -35,9 +35,10 @@ class _ListedFile(NamedTuple):
 
 
 def describe(environment: str, *, without_local: bool) -> Description:
-    """Also notices a new program, module or .pth file. Raises OSError, also if the environment's Python is gone.
+    """Checksums of the installed files, which change if a file is changed, or a program, module or .pth file is added.
 
-    `without_local` leaves out the packages that were installed from a directory.
+    `without_local` leaves out the packages that were installed from a directory. Raises OSError, also if the
+    environment's Python is gone.
     """
     os.stat(f"{environment}/bin/python")
     files = list(_listed_files(environment))
@@ -45,9 +46,8 @@ def describe(environment: str, *, without_local: bool) -> Description:
     checksums = [checksum_of(file.path, file.status) for file in files if file.status and file.info not in left_out]
     listed = {_top_of(file) for file in files}
     tops = [path for pattern in _TOPS for path in glob.glob(f"{glob.escape(environment)}/{pattern}")]
-    others = [
-        checksum_of(path, os.lstat(path)) for path in tops if path not in listed and not path.endswith("/__pycache__")
-    ]
+    unlisted = [path for path in tops if path not in listed]
+    others = [checksum_of(path, os.lstat(path)) for path in unlisted if not path.endswith("/__pycache__")]
     return Description(len(checksums), sum(checksums), sum(others))
 
 
@@ -142,10 +142,12 @@ def _files_of(info: str) -> Iterator[_ListedFile]:
     site_packages = os.path.dirname(info)
     with open(f"{info}/RECORD", encoding="utf-8", errors="surrogateescape", newline="") as file:
         try:
-            rows = [row for row in csv.reader(file) if len(row) == 3 and not row[0].endswith(".pyc")]
+            rows = [row for row in csv.reader(file) if len(row) == 3]
         except csv.Error:
             return
     for name, digest, size in rows:
+        if name.endswith(".pyc"):
+            continue
         path = f"{site_packages}/{name}"
         try:
             status = os.stat(path)

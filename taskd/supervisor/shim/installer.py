@@ -324,7 +324,10 @@ class Installer:
         problem = check_disk(self.environments, "Python environments", margin=1)
         # A build of the project can print anything. That must not take a worker with a good disk away from others.
         is_credible = not run.is_own_code or shutil.disk_usage(self.environments).free < BUILD_BYTES_MAX
-        if cause := (is_credible and _lack_of_space_in(output)) or (problem and problem.text):
+        cause = _lack_of_space_in(output) if is_credible else ""
+        if not cause and problem is not None:
+            cause = problem.text
+        if cause:
             return _machine_error(cause, lacks_room=cause == os.strerror(errno.ENOSPC))
         if run.is_own_code:
             what = "the project cannot be built" if run.is_uv else "the conda environment cannot be activated"

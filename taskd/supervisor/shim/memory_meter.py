@@ -120,8 +120,10 @@ class MemoryMeter:
         if has_ended_by_kill or self._large_pids:
             self._note_machine_kills(set())
         is_large = self.peak_bytes(resident_peak_bytes) >= LIKELY_VICTIM_BYTES
-        is_suspect = (has_ended_by_kill and is_large) or (has_failed and self.has_lost_large_process)
-        return is_suspect and time.monotonic() - self._killed_at < RECENT_KILL_S
+        may_be_victim = has_ended_by_kill and is_large
+        child_may_be_victim = has_failed and self.has_lost_large_process
+        is_kill_recent = time.monotonic() - self._killed_at < RECENT_KILL_S
+        return is_kill_recent and (may_be_victim or child_may_be_victim)
 
     def has_reached_own_limit(self) -> bool:
         """Whether the limit of the group was the cause of a kill, and not the memory of the machine."""

@@ -61,10 +61,10 @@ def _list(top: str, query: FileQuery) -> FoundFiles:
     found = survey(top, KnownFiles.load(top), query.data_links)
     names = heapq.nsmallest(LISTED_MAX, found.left, key=lambda name: (-found.left[name], name))
     largest = [(_as_pattern(name, query), min(found.left[name], BYTES_MAX)) for name in names]
-    newest = [
-        (_as_pattern(name, query), min(found.left[name], BYTES_MAX), min(max(0.0, modified_utc), MOMENT_MAX))
-        for name, modified_utc in heapq.nlargest(NEWEST_MAX, found.modified_utc.items(), key=lambda item: item[1])
-    ]
+    newest = []
+    for name in heapq.nlargest(NEWEST_MAX, found.modified_utc, key=lambda name: found.modified_utc[name]):
+        modified_utc = min(max(0.0, found.modified_utc[name]), MOMENT_MAX)
+        newest.append((_as_pattern(name, query), min(found.left[name], BYTES_MAX), modified_utc))
     return FoundFiles(len(found.left), found.left_bytes, largest, newest)
 
 
@@ -104,7 +104,8 @@ def _select(top: str, query: FileQuery) -> tuple[FoundFiles, list[Member]]:
 def _about_files_above(top: str, known: KnownFiles, query: FileQuery) -> list[str]:
     """A warning if `.` misses left files, because they are above the directory in which the command has started."""
     names = (_as_pattern(name, query) for name in survey(top, known, query.data_links).left)
-    missed = (split_parents(name) for name in names if name.startswith("../") and not matches(name, query.patterns))
+    above = (name for name in names if name.startswith("../"))
+    missed = (split_parents(name) for name in above if not matches(name, query.patterns))
     patterns = sorted({"../" * parents + rest.partition("/")[0] for parents, rest in missed})
     return [f"more files are above `.`: add {shlex.join(patterns[:WARNINGS_MAX])}"] if patterns else []
 

@@ -104,9 +104,12 @@ class Sessions:
         """Do all that is possible without waiting. Call this after each wait, and at least once a second."""
         for stream, deadline in list(self._opening.items()):
             frames = stream.receive()
-            if frames and frames[0][0] == FrameKind.OPEN and not stream.is_closed:
-                self._answer(stream, frames[0][1])
-            elif stream.is_closed or time.monotonic() > deadline:
+            if frames and not stream.is_closed:
+                kind, payload = frames[0]
+                if kind == FrameKind.OPEN:
+                    self._answer(stream, payload)
+                    continue
+            if stream.is_closed or time.monotonic() > deadline:
                 del self._opening[stream]
                 stream.close()
         for session in self._sessions:

@@ -134,13 +134,21 @@ def _progress(text: bytes) -> AttemptProgress:
     """Parse the last line, such as "0.4 epoch 3", "3/10" or "40%". Without such a number, the whole line is text."""
     line = " ".join(text.splitlines()[-1].decode(errors="replace").split())
     first, _, rest = line.partition(" ")
-    done, _, total = first.partition("/")
+    fraction = _fraction(first)
+    if fraction is not None and 0 <= fraction <= 1:
+        return AttemptProgress(fraction, rest).bounded()
+    return AttemptProgress(None, line).bounded()
+
+
+def _fraction(word: str) -> float | None:
+    """The value of "0.4", "4/10" or "40%". None for any other word."""
     try:
-        fraction = float(first[:-1]) / 100 if first.endswith("%") else float(done) / float(total or 1)
+        if word.endswith("%"):
+            return float(word.removesuffix("%")) / 100
+        done, _, total = word.partition("/")
+        return float(done) / float(total or 1)
     except (ValueError, ZeroDivisionError):
-        fraction = -1.0
-    progress = AttemptProgress(fraction, rest) if 0 <= fraction <= 1 else AttemptProgress(None, line)
-    return progress.bounded()
+        return None
 
 
 def read_if_possible(path: str, bytes_max: int, *, is_end: bool = False) -> bytes:

@@ -159,12 +159,12 @@ def _container_runtime(processes: Mapping[int, LivingProcess]) -> set[int]:
 
 def _first_processes_above(pids: set[int], runtime: set[int], processes: Mapping[int, LivingProcess]) -> dict[int, int]:
     """For each of these processes that is below the first process of a container: that first process."""
-    return {
-        pid: ancestor
-        for pid in pids
-        for ancestor in _ancestors(pid, processes)
-        if ancestor not in runtime and processes[ancestor].parent in runtime
-    }
+    first_of = {}
+    for pid in pids:
+        for ancestor in _ancestors(pid, processes):
+            if ancestor not in runtime and processes[ancestor].parent in runtime:
+                first_of[pid] = ancestor
+    return first_of
 
 
 def _parents_of_groups(pids: set[int], processes: Mapping[int, LivingProcess]) -> set[int]:
