@@ -121,7 +121,8 @@ def surplus(items: Sequence[StoredItem], bytes_max: int | None = None) -> list[S
 
 def unused(items: Iterable[StoredItem], rank_max: Rank) -> DiskUsage:
     """What the unused items up to this rank take together."""
-    return DiskUsage.total(item.usage for item in items if item.rank <= rank_max and not item.is_in_use)
+    up_to_rank = (item for item in items if item.rank <= rank_max)
+    return DiskUsage.total(item.usage for item in up_to_rank if not item.is_in_use)
 
 
 def _evict_for(

@@ -63,7 +63,9 @@ def expand_braces(patterns: Iterable[str]) -> list[str]:
     for pattern in patterns:
         expansions = _expansions(pattern, budget)
         words += expansions
-        if not expansions or (len(expansions) > 1 and len(words) > braces.WORDS_MAX):
+        is_over_budget = not expansions
+        adds_too_many = len(expansions) > 1 and len(words) > braces.WORDS_MAX
+        if is_over_budget or adds_too_many:
             text = f"with {pattern!r}, braces make more than {braces.WORDS_MAX:,} patterns, or too much text"
             raise InvalidRequest(f"{text}: use a wildcard such as *", field="fetch")
     return words
@@ -81,11 +83,17 @@ def with_plain_parents(patterns: Iterable[str]) -> list[str]:
             continue
         words = _expansions(pattern)
         has_empty_word = len(_expansions(f"./{pattern}")) > len(words)
-        if has_empty_word or any(split_parents(word)[0] != split_parents(pattern)[0] for word in words):
+        hides_parents = any(_count_parents(word) != _count_parents(pattern) for word in words)
+        if has_empty_word or hides_parents:
             found += [word.replace("{", "[{]") for word in words]
         else:
             found.append(pattern)
     return found
+
+
+def _count_parents(pattern: str) -> int:
+    parents, _ = split_parents(pattern)
+    return parents
 
 
 def for_any_entry(pattern: str) -> list[str]:

@@ -161,9 +161,13 @@ class ResultSearch:
         """The command's new or changed links to directories, and its directories that were sent as links."""
         for link, behind in self.links:
             sent = self._sent.links.get(link.name)
-            if behind and behind != [link.name] and (sent is None or sent.target != link.target):
+            leads_to_directory = behind and behind != [link.name]
+            is_new_or_changed = sent is None or sent.target != link.target
+            if leads_to_directory and is_new_or_changed:
                 yield Member(link.name, stat.S_IFDIR | 0o755)
-        yield from (it for it in self.directories if it.name in self._sent.links and it.name not in self.changed)
+        for directory in self.directories:
+            if directory.name in self._sent.links and directory.name not in self.changed:
+                yield directory
 
     def _stored_name(self, name: str) -> str:
         """The name from the start, as the fitting pattern with the fewest `..` spells it."""

@@ -68,7 +68,9 @@ class StoredFiles(Struct, frozen=True):
     def of(cls, transfer: FileTransfer, descriptors: Sequence[int]) -> StoredFiles:
         """Sort descriptors that are in the order of `FilesSpec.needed`. Then follow `after_files` and `copy`."""
         plan = transfer.resume
-        copy_start = len(descriptors) - (1 + len(plan.packs) if plan is not None and plan.index else 0)
+        copy_start = len(descriptors)
+        if plan is not None and plan.index:
+            copy_start -= 1 + len(plan.packs)  # A copy consists of its index and its packs.
         rest = list(descriptors[:copy_start])
         earlier = rest.pop() if transfer.after_files else None
         input_file = rest.pop() if transfer.has_input else None
@@ -167,7 +169,11 @@ class Staging:
         self._sent_links = {name: self._sent_links[name] for name in names if name in self._sent_links}
         states = {name: state_behind_link(f"{self._directory}/{name}") for name in names}
         unchanged = {state for name, state in states.items() if name not in self._sent_links}
-        self._sent = {name: state for name, state in states.items() if state in unchanged or not stat.S_ISREG(state[0])}
+        self._sent = {}
+        for name, state in states.items():
+            mode = state[0]
+            if state in unchanged or not stat.S_ISREG(mode):
+                self._sent[name] = state
 
     @contextlib.contextmanager
     def new_tree(self, directory: str, *, is_read_only: bool = False) -> Iterator[NewTree]:

@@ -199,11 +199,16 @@ def _billionths(text: bytes) -> int:
 
 def _pax_records(data: bytes) -> dict[bytes, bytes]:
     """The records `LENGTH KEY=VALUE` of a pax header. Raises ProtocolError."""
+    damaged = "the archive is damaged: a pax header in it cannot be read"
     records = {}
     while data:
         start = _PAX_RECORD.match(data)
-        if start is None or not start.end() < (length := int(start[1])) <= len(data):
-            raise ProtocolError("the archive is damaged: a pax header in it cannot be read")
-        records[start[2]] = data[start.end() : length - 1]
+        if start is None:
+            raise ProtocolError(damaged)
+        digits, key = start.groups()
+        length = int(digits)  # of the whole record, with its line break
+        if not start.end() < length <= len(data):
+            raise ProtocolError(damaged)
+        records[key] = data[start.end() : length - 1]
         data = data[length:]
     return records

@@ -190,6 +190,10 @@ def packs_to_merge(packs: dict[str, Pack]) -> set[str]:
     if len(others) <= PACKS_MERGED_ABOVE:
         return wasteful
     count = len(others) - PACKS_MERGED_ABOVE + 1
-    while count < len(others) and used[others[count]] <= sum(used[name] for name in others[:count]):
+    merged_bytes = sum(used[name] for name in others[:count])
+    for name in others[count:]:
+        if used[name] > merged_bytes:
+            break
+        merged_bytes += used[name]
         count += 1
     return wasteful | set(others[:count])

@@ -120,8 +120,10 @@ class _CopiedTree:
             node = self.nodes.get(_path_of(name))
             if stat.S_ISLNK(sent.mode):
                 links[text] = tar.Header(text, sent.mode, target=tar.name_text(sent.content))
-            elif node is not None and (node.is_sent or (stat.S_ISDIR(node.mode) and stat.S_ISDIR(sent.mode))):
-                states[text] = state_of(self.status(_path_of(name)))
+            elif node is not None:
+                is_still_directory = stat.S_ISDIR(sent.mode) and stat.S_ISDIR(node.mode)
+                if node.is_sent or is_still_directory:
+                    states[text] = state_of(self.status(_path_of(name)))
         return SentTree(states, links)
 
     def basenames(self, path: str) -> list[str]:

@@ -70,6 +70,12 @@ class FormerPaths:
 
 
 def _is_former(other: str, top: str) -> bool:
-    """The name of a top ends with the digest of its chain of retries."""
-    is_plain = "\0" not in other and os.path.isabs(other)
-    return is_plain and other != top and other.rpartition("-")[2] == top.rpartition("-")[2]
+    """Whether `other` is the top directory of another attempt in the same chain of retries."""
+    if "\0" in other or not os.path.isabs(other):
+        return False
+    return other != top and _chain_digest(other) == _chain_digest(top)
+
+
+def _chain_digest(top: str) -> str:
+    """The name of a top directory ends with the digest of its chain of retries."""
+    return top.rpartition("-")[2]

@@ -164,8 +164,10 @@ class SentFiles:
         """None if a name does not exist in the top, or leads through a link."""
         self._on_bytes(0)
         parent = os.path.dirname(self._path_of(name))
-        if name not in self._moved and not (is_plain_name(name) and os.path.realpath(parent) == parent):
-            return None
+        if name not in self._moved:
+            is_inside_top = is_plain_name(name) and os.path.realpath(parent) == parent
+            if not is_inside_top:
+                return None
         try:
             return os.lstat(self._path_of(name))
         except (FileNotFoundError, NotADirectoryError):
