@@ -147,7 +147,7 @@ class Addition:
     def _ask_about_trust(self) -> None:
         """Without the system's service, a worker that can read a scheduler key refuses tasks of origin `worker`."""
         here = self._here
-        machines = [it for it in self._fleet.machines if self._roles_of(it) == list(ROLES) and it.roles != list(ROLES)]
+        machines = [machine for machine in self._fleet.machines if self._gets_both_roles(machine)]
         is_first_time = len({node["name"] for node in self._nodes}) == 1
         if is_first_time and "worker" in here.roles and not self._settings["worker.task_user"]:
             machines.insert(0, here)
@@ -164,12 +164,20 @@ class Addition:
         if here in machines:
             here.install(here.program, ["worker"], "--task-user=self", "--now")
 
+    def _gets_both_roles(self, machine: ManagedMachine) -> bool:
+        """Whether a machine will be both a scheduler and a worker, and is not yet."""
+        both = list(ROLES)
+        return self._roles_of(machine) == both and machine.roles != both
+
     def _roles_of(self, machine: ManagedMachine) -> list[str]:
         return [role for role in ROLES if role in self._roles or role in machine.roles]
 
     def _key_role(self, machine: ManagedMachine) -> str:
         before = self._added_before.get(machine.label)
-        return "scheduler" if "scheduler" in self._roles or (before is not None and before.is_scheduler) else "worker"
+        was_scheduler = before is not None and before.is_scheduler
+        if was_scheduler or "scheduler" in self._roles:
+            return "scheduler"
+        return "worker"
 
     def _addresses_for(self, machine: ManagedMachine) -> list[str]:
         """Where that machine finds this machine's scheduler, if multicast does not pass."""
@@ -268,4 +276,8 @@ def _own_address(ssh_connection: str) -> str:
 
 
 def _count(amount: float, what: str) -> str:
-    return f"{amount:g} {what}{'' if amount == 1 else 's'}" if amount else ""
+    """An amount with its noun, in the singular or the plural. Empty for 0."""
+    if not amount:
+        return ""
+    noun = what if amount == 1 else f"{what}s"
+    return f"{amount:g} {noun}"

@@ -25,7 +25,10 @@ def is_connected(node: Node) -> bool:
 
 
 def connected_node(nodes: list[Node], name: str, role: str) -> Node | None:
-    return next((node for node in nodes if node["name"] == name and role in node["roles"] and is_connected(node)), None)
+    for node in nodes:
+        if node["name"] == name and role in node["roles"] and is_connected(node):
+            return node
+    return None
 
 
 def wait_for_nodes(here: ManagedMachine, is_done: Callable[[list[Node]], bool], timeout_s: float) -> list[Node]:

@@ -155,7 +155,8 @@ def in_parallel(items: list[Item], step: Callable[[Item], object]) -> dict[Item,
 
 
 def _checked(destination: str) -> str:
-    if not destination or destination.startswith("-") or not destination.isprintable() or " " in destination:
+    is_one_word = destination != "" and destination.isprintable() and " " not in destination
+    if not is_one_word or destination.startswith("-"):  # ssh would read that as an option.
         raise ConfigError(f"{destination!r} is not the name of a machine: write HOST or USER@HOST, as for ssh")
     return destination
 

@@ -21,7 +21,8 @@ def remove_machines(fleet: Fleet, wanted: Sequence[str]) -> None:
     here = fleet.here
     names = dict(map(_find, wanted))
     nodes = list_nodes(here)
-    if not any(node["name"] not in names.values() and node["replication"] in ("leading", "in_sync") for node in nodes):
+    staying = [node for node in nodes if node["name"] not in names.values()]
+    if not any(node["replication"] in ("leading", "in_sync") for node in staying):
         raise ConfigError("no other scheduler has a copy of all tasks yet: see `taskd status`, and try again")
     fleet.connect(names)
 
@@ -68,7 +69,10 @@ def _find(text: str) -> tuple[str, str]:
 
 def _forget(fleet: Fleet, destination: str, name: str, timeout_s: float) -> None:
     def has_left(nodes: list[Node]) -> bool:
-        return bool(nodes) and not any(node["name"] == name and is_connected(node) for node in nodes)
+        if not nodes:  # The cluster has not answered.
+            return False
+        of_machine = [node for node in nodes if node["name"] == name]
+        return not any(map(is_connected, of_machine))
 
     try:
         for node in wait_for_nodes(fleet.here, has_left, timeout_s):

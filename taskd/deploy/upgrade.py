@@ -32,7 +32,7 @@ def upgrade_machines(fleet: Fleet) -> None:
     if not here.roles:
         raise ConfigError("taskd is not a service on this machine: taskd service install --role scheduler,worker --now")
     program = Program()
-    nodes = wait_for_nodes(here, bool, 0)
+    nodes = wait_for_nodes(here, lambda _: True, timeout_s=0)
     inventory = {destination: added.name for destination, added in read_inventory().items()}
     fleet.connect(inventory)
     _check_complete(fleet, inventory, nodes)

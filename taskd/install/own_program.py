@@ -45,4 +45,6 @@ def executable_of(program: Sequence[str]) -> str | None:
     if len(program) == 1:
         return None if program[0] == PROGRAM else program[0]
     script = Path(sysconfig.get_path("scripts"), "taskd")
-    return str(script) if script.is_file() and not script.is_symlink() else None
+    if script.is_file() and not script.is_symlink():
+        return str(script)
+    return None

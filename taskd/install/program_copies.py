@@ -49,7 +49,8 @@ def remove_unused_copies(steps: Steps, programs: Path, executable: str) -> None:
     """Remove the copies that no process uses, except the one with the executable of the service."""
     in_use = _programs_of_processes()
     current = copy_with(executable, programs)
-    _remove(steps, programs, [copy for copy in _copies_in(programs) if copy != current and f"{copy}/" not in in_use])
+    others = [copy for copy in _copies_in(programs) if copy != current]
+    _remove(steps, programs, [copy for copy in others if f"{copy}/" not in in_use])
 
 
 def remove_copies(steps: Steps, programs: Path, command: Path) -> None:

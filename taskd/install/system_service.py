@@ -161,7 +161,6 @@ class SystemService:
                 f"with `taskd service remove --role {others[0]}`"
             )
         kept = [other for other in rest if (steps.root / STATE[0] / other).exists()]
-        own = files(["/usr/bin/taskd"], is_package=False)
         has_units = (steps.root / _TEMPLATE).exists()
         if has_units or self._is_package():
             self._disable(*(unit(role) for role in STOP_ORDER if role in roles))
@@ -173,9 +172,7 @@ class SystemService:
         if has_units or self._is_package():
             forwards = (steps.root / _UNITS).glob("*.wants/taskd-forward@*.service")
             self._disable(*_TASKS, "taskd_daemons.slice", *(path.name for path in forwards))
-        has_removed = [steps.remove(file.path) for file in own if file.path != NEEDRESTART or not self._is_package()]
-        if any(has_removed) and not steps.is_image:
-            steps.run("systemctl", "daemon-reload")
+        self._remove_unit_files()
         if is_purge and kept:
             for role in roles:
                 steps.remove(f"{STATE[0]}/{role}")
@@ -187,6 +184,17 @@ class SystemService:
         else:
             steps.report("keep", f"/{CONFIG} and /{STATE[0]}; --purge removes them")
         remove_copies(steps, SYSTEM_PROGRAMS, SYSTEM_COMMAND)
+
+    def _remove_unit_files(self) -> None:
+        """Remove the units and the files that were installed with them, except one that belongs to the package."""
+        has_removed = False
+        for file in files(["/usr/bin/taskd"], is_package=False):
+            if file.path == NEEDRESTART and self._is_package():
+                continue
+            if self._steps.remove(file.path):
+                has_removed = True
+        if has_removed and not self._steps.is_image:
+            self._steps.run("systemctl", "daemon-reload")
 
     def enabled_roles(self) -> list[str]:
         """The roles that start with the machine."""
@@ -250,7 +258,9 @@ class SystemService:
     def _key_of_root(self) -> Path | None:
         """The file that `sudo taskd key import` has written before the service had settings, if it lacks a key."""
         path = self._steps.root / _KEY_OF_ROOT
-        return path if os.access(path, os.R_OK) and not os.path.exists(self.key_path()) else None
+        if not os.access(path, os.R_OK) or os.path.exists(self.key_path()):
+            return None
+        return path
 
     def _take_over(self, by_hand: paths.Places, roles: Sequence[str]) -> None:
         steps = self._steps

@@ -33,8 +33,10 @@ def has_other_machines(places: paths.Places) -> bool:
     """Whether other machines use this home directory too, as those do that mount it from this one."""
     own_state = Path(places.state)
     units = Path(places.config).parent.glob("systemd/user/taskd-*@.service")
-    has_units = any(unit.name != user_unit(paths.host_name(), "") for unit in units)
-    return has_units or any(path.is_dir() and path != own_state for path in own_state.parent.glob("*"))
+    if any(unit.name != user_unit(paths.host_name(), "") for unit in units):
+        return True
+    states = [path for path in own_state.parent.glob("*") if path.is_dir()]
+    return any(state != own_state for state in states)
 
 
 def user_template(places: paths.Places) -> Path:
@@ -44,9 +46,11 @@ def user_template(places: paths.Places) -> Path:
 
 def state_with_tasks(places: paths.Places, uid: int) -> Path:
     """The state directory of a user: that of the user's service, also of a removed one that had a shared home."""
-    named = Path(state_in_user_unit(text) or places.state) if (text := _text_of(user_template(places))) else None
-    local = Path(f"/var/tmp/taskd-{uid}/state")  # noqa: S108  # Its owner is checked.
-    for state in filter(None, (named, local)):
+    candidates = []
+    if unit_text := _text_of(user_template(places)):
+        candidates.append(Path(state_in_user_unit(unit_text) or places.state))
+    candidates.append(Path(f"/var/tmp/taskd-{uid}/state"))  # noqa: S108  # Its owner is checked.
+    for state in candidates:
         if os.path.isdir(state) and state.lstat().st_uid == state.parent.lstat().st_uid == uid:
             return state
     return Path(places.state)

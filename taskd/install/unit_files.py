@@ -167,4 +167,5 @@ def _units(source: Traversable) -> list[tuple[str, str]]:
 def _quoted(word: str) -> str:
     """A word of ExecStart."""
     escaped = word.replace("\\", "\\\\").replace("%", "%%").replace("$", "$$").replace('"', '\\"')
-    return f'"{escaped}"' if escaped != word or not word or set(word) & set(" \t'") else word
+    is_plain = word != "" and escaped == word and set(word).isdisjoint(" \t'")
+    return word if is_plain else f'"{escaped}"'

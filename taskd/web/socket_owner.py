@@ -15,6 +15,9 @@ _REQUEST = 1
 _ESTABLISHED = 1
 _HEADER = struct.Struct("=IHHII")  # length, type, flags, sequence, sender
 _ALL = 0xFFFFFFFF
+# Where an answer has these fields of `inet_diag_msg`. The inode follows the user.
+_STATE_OFFSET = 17
+_USER_OFFSET = 80
 
 Address = tuple[str, int]
 
@@ -36,9 +39,11 @@ def user_of(remote: Address, local: Address) -> int | None:
         if -error == ENOENT:
             return None
         raise OSError(-error, os.strerror(-error))
-    user, inode = struct.unpack_from("=II", answer, 80)
+    user, inode = struct.unpack_from("=II", answer, _USER_OFFSET)
     # A socket that its program has closed has no inode, and the kernel then names root as its user.
-    return user if inode and answer[17] == _ESTABLISHED else None
+    if not inode or answer[_STATE_OFFSET] != _ESTABLISHED:
+        return None
+    return int(user)
 
 
 def user_name(user: int) -> str:
