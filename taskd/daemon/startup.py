@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import os
 import sys
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from hashlib import blake2b
@@ -40,9 +40,8 @@ from taskd.daemon.https import Https
 from taskd.daemon.join_log import report_search
 from taskd.daemon.logs import log
 from taskd.daemon.lost_state import LOST_STATE, StateLossCheck
-from taskd.daemon.relay import directories, executors
+from taskd.daemon.relay import directories, executors, outputs
 from taskd.daemon.relay.calls import CallMessage, Calls
-from taskd.daemon.relay.outputs import PREFIX, answer_output
 from taskd.daemon.removed_database import RemovalCheck
 from taskd.daemon.schedule_owner_check import ACCESS_PATH, AccessCheck
 from taskd.daemon.sd_notify import Startup
@@ -69,6 +68,9 @@ from taskd.system.paths import SOCKET_NAME
 from taskd.system.user_directory import UserDirectory
 
 RETRY_S = 0.5
+
+# What answers each path below /internal/. A path that ends with "/" stands for all paths that begin with it.
+_InternalRoutes = dict[str, Callable[[ApiRequest], Awaitable[ApiResponse]]]
 
 
 class Background:
@@ -385,25 +387,36 @@ def _open_service(resources: Resources, shell: Shell, calls: Calls, audit: Audit
     if isinstance(store, SQLiteStore):
         service.problems.watch(store.problems)
 
-    async def answer(request: ApiRequest) -> ApiResponse:
-        """Answer another node: a relayed request if this node leads, or a request of the leader."""
-        try:
-            if request.path == ACCESS_PATH:
-                return await access.answer(request)
-            if request.path.startswith(executors.PREFIX):
-                return executor_ends.answer(request)
-            if request.path == directories.PATH:
-                return await directories.answer(request, work.directories if work is not None else None)
-            if request.path == CURVES_PATH:
-                return await curves.answer(request)
-            if request.path.startswith(PREFIX):
-                return answer_output(request, work.read_output if work is not None else None, service.api.failures)
-        except TaskdError as error:
-            return error_response(error)
-        return await dispatch(request, service.api, is_relayed=True)
+    async def answer_executor_end(request: ApiRequest) -> ApiResponse:
+        return executor_ends.answer(request)
 
-    calls.serve(answer)
+    async def answer_directories(request: ApiRequest) -> ApiResponse:
+        return await directories.answer(request, work.directories if work is not None else None)
+
+    async def answer_output(request: ApiRequest) -> ApiResponse:
+        return outputs.answer_output(request, work.read_output if work is not None else None, service.api.failures)
+
+    internal_routes: _InternalRoutes = {
+        ACCESS_PATH: access.answer,
+        CURVES_PATH: curves.answer,
+        directories.PATH: answer_directories,
+        executors.PREFIX: answer_executor_end,
+        outputs.PREFIX: answer_output,
+    }
+    calls.serve(lambda request: _answer_node(request, internal_routes, service))
     return service
+
+
+async def _answer_node(request: ApiRequest, internal_routes: _InternalRoutes, service: DaemonService) -> ApiResponse:
+    """Answer another node: a request of the leader, or a relayed request if this node leads."""
+    for path, answer in internal_routes.items():
+        matches = request.path.startswith(path) if path.endswith("/") else request.path == path
+        if matches:
+            try:
+                return await answer(request)
+            except TaskdError as error:
+                return error_response(error)
+    return await dispatch(request, service.api, is_relayed=True)
 
 
 def _connect_scheduler(resources: Resources, shell: Shell, *, is_founder: bool) -> None:
