@@ -45,6 +45,16 @@ class LivingProcess(NamedTuple):
         return _SHELLS.fullmatch(self.program) is not None
 
 
+class _Round(NamedTuple):
+    """The process ids for one round of signals."""
+
+    programs: set[int]  # the topmost processes that catch TERM, are not shells, and have not had it yet
+    targets: set[int]  # These get TERM now.
+    awaited: set[int]  # The next round follows when these have ended.
+    held: set[int]  # These get TERM in a later round, because their end would remove a container.
+    runtime: set[int]  # These keep containers running.
+
+
 class Termination:
     """Sends TERM once to each descendant of this process, in rounds.
 
@@ -74,44 +84,12 @@ class Termination:
             self._send_round(_living_processes(), now)
 
     def _send_round(self, processes: Mapping[int, LivingProcess], now: float) -> None:
-        runtime = _container_runtime(processes)
-        waiting = self._without_signal(processes) - runtime
-        catchers = {pid for pid, process in processes.items() if process.catches_term} - runtime
-        programs = _topmost_programs(waiting, processes)
-        launchers = {pid for pid in waiting if processes[pid].name in _GROUP_LAUNCHERS}
-        if programs:
-            ancestors = _all_ancestors(programs, processes)
-            targets = (waiting - launchers) & (programs | ancestors)
-            self._awaited = programs
-        else:
-            # A shell runs its trap only after its present command has ended. So it can only keep its `| tee`.
-            targets = waiting - _readers_of(catchers, waiting - catchers)
-            self._awaited = catchers if targets != waiting else set()
-        # A container is removed when its first process ends. So that process waits while a program below it saves.
-        first_of = _first_processes_above(programs or catchers, runtime, processes)
-        held = set(first_of.values())
-        if held and not programs:
-            self._awaited = first_of.keys() - held  # A shell outside the container would wait for the held process.
-        held |= _parents_of_groups(held, processes) - runtime
-        targets -= held
-        targets -= launchers & _all_ancestors(runtime, processes)  # They would pass TERM on to the image's server.
-        self.due_at = now + POLL_S if self._awaited else math.inf
-        self._signalled |= targets
-
-        # A shell would go on to its next command. Any other parent may have to read the program's output, or answer it.
-        stopped = {pid for pid in held if processes[pid].is_shell}
-        _signal_each(stopped, signal.SIGSTOP)
-        if not programs and len(targets) == len(processes):
-            process_tree.signal_groups(processes, signal.SIGTERM)
-        else:
-            # Parents come first, so that no script goes on to its next command.
-            _signal_each([pid for pid in processes if pid in targets], signal.SIGTERM)
-        # A stopped process would not handle TERM.
-        if held:
-            _signal_each(processes.keys() - stopped - runtime, signal.SIGCONT)  # The runtime would pass CONT on.
-        else:
-            process_tree.signal_groups(processes, signal.SIGCONT)
-        if self._hangs_up and not programs:
+        plan = _plan_round(processes, self._without_signal(processes))
+        self._signalled |= plan.targets
+        self._awaited = plan.awaited
+        self.due_at = now + POLL_S if plan.awaited else math.inf
+        _send_term(plan, processes)
+        if self._hangs_up and not plan.programs:
             process_tree.signal_groups(processes, signal.SIGHUP)
 
     def _without_signal(self, processes: Mapping[int, LivingProcess]) -> set[int]:
@@ -137,6 +115,50 @@ def _living_processes() -> dict[int, LivingProcess]:
         for pid in process_tree.descendants()
         if process_tree.is_running(pid)
     }
+
+
+def _plan_round(processes: Mapping[int, LivingProcess], without_signal: set[int]) -> _Round:
+    """Choose the targets of TERM: the programs with their ancestors, or nearly all processes if no program is left."""
+    runtime = _container_runtime(processes)
+    waiting = without_signal - runtime
+    catchers = {pid for pid, process in processes.items() if process.catches_term} - runtime
+    programs = _topmost_programs(waiting, processes)
+    launchers = {pid for pid in waiting if processes[pid].name in _GROUP_LAUNCHERS}
+    if programs:
+        ancestors = _all_ancestors(programs, processes)
+        targets = (waiting - launchers) & (programs | ancestors)
+        awaited = programs
+    else:
+        # A shell runs its trap only after its present command has ended. So it can only keep its `| tee`.
+        targets = waiting - _readers_of(catchers, waiting - catchers)
+        awaited = catchers if targets != waiting else set()
+
+    # A container is removed when its first process ends. So that process waits while a program below it saves.
+    first_of = _first_processes_above(programs or catchers, runtime, processes)
+    held = set(first_of.values())
+    if held and not programs:
+        awaited = first_of.keys() - held  # A shell outside the container would wait for the held process.
+    held |= _parents_of_groups(held, processes) - runtime
+    targets -= held
+    targets -= launchers & _all_ancestors(runtime, processes)  # They would pass TERM on to the image's server.
+    return _Round(programs, targets, awaited, held, runtime)
+
+
+def _send_term(plan: _Round, processes: Mapping[int, LivingProcess]) -> None:
+    """Stop the held shells, send TERM to the targets, and let all other stopped processes continue."""
+    # A shell would go on to its next command. Any other parent may have to read the program's output, or answer it.
+    stopped = {pid for pid in plan.held if processes[pid].is_shell}
+    _signal_each(stopped, signal.SIGSTOP)
+    if not plan.programs and len(plan.targets) == len(processes):
+        process_tree.signal_groups(processes, signal.SIGTERM)
+    else:
+        # Parents come first, so that no script goes on to its next command.
+        _signal_each([pid for pid in processes if pid in plan.targets], signal.SIGTERM)
+    # A stopped process would not handle TERM.
+    if plan.held:
+        _signal_each(processes.keys() - stopped - plan.runtime, signal.SIGCONT)  # The runtime would pass CONT on.
+    else:
+        process_tree.signal_groups(processes, signal.SIGCONT)
 
 
 def _signal_each(pids: Collection[int], number: int) -> None:
