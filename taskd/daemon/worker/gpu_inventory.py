@@ -182,10 +182,8 @@ class GpuInventory:
         return name in self._expected and name not in self._present
 
     def _uuid_of(self, name: str) -> str:
-        """Empty if it is unknown."""
-        if name.isdecimal():
-            return self._uuids.get(name, "")
-        return next((uuid for uuid in self._uuids.values() if uuid.startswith(name)), "")
+        """The UUID of the GPU with this name. Empty if it is unknown."""
+        return next((uuid for number, uuid in self._uuids.items() if _is_name_of(name, number, uuid)), "")
 
     def _describe(self, gpus: tuple[FoundGpu, ...]) -> dict[str, FoundGpu]:
         found = {name: _find(name, gpus) for name in self.names}
@@ -208,10 +206,14 @@ def model_word(gpu: FoundGpu) -> str:
 
 
 def _find(name: str, gpus: tuple[FoundGpu, ...]) -> FoundGpu | None:
-    """The settings name a GPU as CUDA_VISIBLE_DEVICES does: by its index, or by the beginning of its UUID."""
+    return next((gpu for gpu in gpus if _is_name_of(name, gpu.index, gpu.uuid)), None)
+
+
+def _is_name_of(name: str, number: str, uuid: str) -> bool:
+    """The settings name a GPU as CUDA_VISIBLE_DEVICES does: by its number, or by the beginning of its UUID."""
     if name.isdecimal():
-        return next((gpu for gpu in gpus if gpu.index == name), None)
-    return next((gpu for gpu in gpus if gpu.uuid.startswith(name)), None)
+        return name == number
+    return uuid.startswith(name)
 
 
 def _model_label(gpus: list[FoundGpu | None]) -> str:
