@@ -42,10 +42,12 @@ class GpuInventory:
         self.setting = setting
         self.has_verdict = False  # whether the first check has ended, or is overdue
         self._platform: GpuPlatform = ""
-        self._present: tuple[str, ...] = ()
+        # Neither of the next two contains the other. A card has a number before any check has found its UUID, and a
+        # small AMD GPU for the display has an id, but its number is not offered.
+        self._numbers: tuple[str, ...] = ()
         self._uuids: dict[str, str] = {}  # by number
         # The same two, as of the last report from which no card was missing. A card that vanishes is a problem.
-        self._expected: tuple[str, ...] = ()
+        self._expected_numbers: tuple[str, ...] = ()
         self._expected_uuids: dict[str, str] = {}
         self._listing = GpuListing()
         self._described: tuple[FoundGpu, ...] = ()  # the last healthy listing, so that labels outlast a fault
@@ -68,10 +70,10 @@ class GpuInventory:
         if len(self._uuids) >= len(self._expected_uuids):
             self._expected_uuids = self._uuids
         if report.listing is not None or self._listing.fault is None:
-            self._present = report.numbers
+            self._numbers = report.numbers
         # Without a driver, the numbers are only those of the cards on the bus.
-        if self._listing.fault is None and len(report.numbers) >= len(self._expected):
-            self._expected = report.numbers
+        if self._listing.fault is None and len(report.numbers) >= len(self._expected_numbers):
+            self._expected_numbers = report.numbers
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -79,7 +81,7 @@ class GpuInventory:
         named = named_gpus(self.setting)
         if named is not None:
             return named
-        return tuple(sorted({*self._expected, *self._present}, key=natural_key))
+        return tuple(sorted({*self._expected_numbers, *self._numbers}, key=natural_key))
 
     @property
     def usable(self) -> list[str]:
@@ -165,7 +167,7 @@ class GpuInventory:
         """The remaining cards move up, so the number that is missing need not be that of the missing card."""
         listed = self._uuids.values()
         lost = [f"GPU {number} ({uuid})" for number, uuid in self._expected_uuids.items() if uuid not in listed]
-        if lost and name in self._expected:
+        if lost and name in self._expected_numbers:
             return f"the driver no longer lists what was {' and '.join(lost)}"
         return f"the driver does not list GPU {name}, so no task gets it"
 
@@ -179,7 +181,7 @@ class GpuInventory:
             return _find(name, self._listing.gpus) is None
         if name in self._expected_uuids and name not in self._uuids:
             return True
-        return name in self._expected and name not in self._present
+        return name in self._expected_numbers and name not in self._numbers
 
     def _uuid_of(self, name: str) -> str:
         """The UUID of the GPU with this name. Empty if it is unknown."""
