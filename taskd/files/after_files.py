@@ -26,7 +26,9 @@ def directory_of(task_id: str, name: str, number: int | None) -> str:
     return name.replace("/", "_").encode()[:NAME_BYTES_MAX].decode(errors="ignore")
 
 
-def append(file: BinaryIO, directory: str, archive: BinaryIO, on_bytes: Callable[[int], object] = bool) -> None:
+def append(
+    file: BinaryIO, directory: str, archive: BinaryIO, on_bytes: Callable[[int], object] = lambda _: None
+) -> None:
     """Add an archive, which can seek. `on_bytes` is called with the size of each part. Raises OSError."""
     size = archive.seek(0, os.SEEK_END)
     archive.seek(0)

@@ -108,7 +108,7 @@ def survey(
     top: str,
     known: KnownFiles,
     data_links: Collection[str] = (),
-    on_many: Callable[[], object] = bool,
+    on_many: Callable[[], object] = lambda: None,
     *,
     has_ended: bool = False,
 ) -> DirectorySurvey:

@@ -30,7 +30,7 @@ class NewTree:
         is_read_only: Nothing gets write bits. Otherwise the owner may write into each directory.
     """
 
-    def __init__(self, directory: int, on_bytes: OnBytes = bool, *, is_read_only: bool = False) -> None:
+    def __init__(self, directory: int, on_bytes: OnBytes = lambda _: None, *, is_read_only: bool = False) -> None:
         self.directories: dict[str, int | None] = {}  # with their permissions; None if no archive has named them
         self.links: dict[str, Header] = {}
         self._top = directory

@@ -67,7 +67,7 @@ class StoreConnection:
             with contextlib.suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)
 
-    def request(self, method: str, name: str, size_bytes: int = 0, write: WriteArchive = bool) -> None:
+    def request(self, method: str, name: str, size_bytes: int = 0, write: WriteArchive = lambda _: None) -> None:
         """The body follows only when the leader has accepted its size, so a refusal never looks like progress."""
         status = 503
         text = b""
@@ -135,7 +135,7 @@ class ResultUpload:
         """
         size_bytes = self._progress.size_bytes
         if size_bytes > UNCHECKED_BYTES_MAX:
-            self._store(SIZE_CHECK_NAME, size_bytes, bool)
+            self._store(SIZE_CHECK_NAME, size_bytes, lambda _: None)
         pack = partial(pack_results, self._found, warn=cache(warn))
         start = _FirstBytes()
         archive = HashingWriter(_ProgressSink(start, size_bytes, partial(self._report, "packs")))
@@ -234,7 +234,7 @@ class CopyUpload:
     def release(self, name: str) -> None:
         self._request("DELETE", name)
 
-    def _request(self, method: str, name: str, size_bytes: int = 0, write: WriteArchive = bool) -> None:
+    def _request(self, method: str, name: str, size_bytes: int = 0, write: WriteArchive = lambda _: None) -> None:
         while True:
             self._raise_if_aborted()
             try:

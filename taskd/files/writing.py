@@ -29,7 +29,7 @@ def write_content(descriptor: int, content: Iterable[bytes], on_bytes: OnBytes) 
         on_bytes(0)  # A million empty files take time too.
 
 
-def replace_file(path: str, header: Header, content: Iterable[bytes], on_bytes: OnBytes = bool) -> None:
+def replace_file(path: str, header: Header, content: Iterable[bytes], on_bytes: OnBytes = lambda _: None) -> None:
     """Write a regular file completely or not at all, in place of any older one.
 
     The permissions are limited by those of the older file. The umask applies too, unless that was a regular file with

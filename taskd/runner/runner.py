@@ -41,7 +41,7 @@ class Runner:
         *,
         on_progress: OnProgress,
         steps: Sequence[Step] = (),
-        download_ahead: Callable[[Sequence[str]], object] = bool,
+        download_ahead: Callable[[Sequence[str]], object] = lambda _: None,
     ) -> None:
         """`steps` prepare each attempt, in this order."""
         self._refused = EndBuffer(on_progress)

@@ -109,7 +109,7 @@ class DirectoryCapture:
             if status.st_rdev:
                 raise TaskdError(f"{os.fsdecode(name)!r} is a device")
             if not stat.S_ISREG(status.st_mode):
-                nodes[name] = TreeNode.of(status, content_of(self._path_of(name), status, bool))
+                nodes[name] = TreeNode.of(status, content_of(self._path_of(name), status, on_bytes=lambda _: None))
             elif known is not None and status.st_ino not in written and self._is_current(known, status):
                 nodes[name] = known
             else:

@@ -83,7 +83,7 @@ class ChunkSet:
         if self._spool is None:
             self._spool = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600)
         os.lseek(self._spool, self._spool_bytes, os.SEEK_SET)  # A write that has failed may have left bytes.
-        write_content(self._spool, [data], bool)
+        write_content(self._spool, [data], on_bytes=lambda _: None)
         group = name if file_bytes >= OWN_PACK_BYTES_MIN else NEW_FILES
         self._spooled[OLD_FILES if digest in self._moving else group][digest] = ChunkPlace(self._spool_bytes, len(data))
         self._spool_bytes += len(data)

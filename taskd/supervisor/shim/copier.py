@@ -180,7 +180,7 @@ class Copier:
         return self.pauses.total_s + time.thread_time() - self.pauses.cpu_s - self._looks_s
 
     def _try_copy(self) -> bool:
-        store = self._upload = CopyUpload(StoreConnection(self._transfer, self._next_id), bool, _never_wait)
+        store = self._upload = CopyUpload(StoreConnection(self._transfer, self._next_id), lambda _: None, _never_wait)
         try:
             self._copy(store)
         except Exception as error:  # No error here may end the command, or go unnoticed.

@@ -41,7 +41,7 @@ class OutputCopier:
         file: int,
         bytes_max: int | None,
         wait_for_space: Callable[[], bool],
-        on_output: Callable[[bytes], object] = bool,
+        on_output: Callable[[bytes], object] = lambda _: None,
         tail_bytes: int = 0,
     ) -> None:
         # The write end stays open here too. The shim waits for the end of processes, not for the end of the pipe.
