@@ -446,14 +446,15 @@ class TaskView(Answer, frozen=True):
 class StoredFiles(Answer, frozen=True):
     """What has become of one `kind` of a task's files: `sent`, `returned`, or the last `state` of a task with `resume`.
 
-    `status` is `stored`, `cleaned` by `taskd clean`, `evicted` for their room, or `missing` without a recorded reason,
-    as sent files are after `finished_age_max`. In a sweep, `count` tasks have such files.
+    `status` is `stored`, `cleaned` by `taskd clean`, `evicted` for their room, `purged` because no listed task kept
+    them any more, or `missing` without a recorded reason, as sent files are after `finished_age_max`. In a sweep,
+    `count` tasks have such files.
     """
 
     kind: str
     status: str
     count: int
-    deleted: float | None  # when they were cleaned or evicted
+    deleted: float | None  # when they were cleaned, evicted or purged
 
 
 class TaskDetail(TaskView, frozen=True):
