@@ -21,6 +21,7 @@ from taskd.daemon.logs import log
 from taskd.errors import ConfigError
 from taskd.protocol.messages import Role
 from taskd.system import paths
+from taskd.system.small_files import read_or_empty
 
 MACHINE_ID_FILE = Path("/etc/machine-id")
 LOCK_NAME = "lock"
@@ -50,20 +51,20 @@ def check_for_earlier_state(path: Path, roles: Sequence[Role]) -> None:
 def mark_as_own(path: Path) -> None:
     """Note in a state directory which machine uses it."""
     machine = _machine()
-    if machine != _read(path / _MACHINE_NAME):
+    if machine != read_or_empty(path / _MACHINE_NAME):
         with contextlib.suppress(OSError):  # The disk is full. Without the note, other machines ask their user.
             (path / _MACHINE_NAME).write_text(machine)
 
 
 def _has_state(directory: Path, roles: Sequence[Role]) -> bool:
     """Whether a daemon with one of these roles has run in this directory."""
-    has_identity = any(_read(directory / role / paths.IDENTITY_NAME) for role in _ROLES)
+    has_identity = any(read_or_empty(directory / role / paths.IDENTITY_NAME) for role in _ROLES)
     return has_identity and any((directory / role / LOCK_NAME).is_file() for role in roles)
 
 
 def _is_of_another_machine(directory: Path) -> bool:
     """Whether another machine uses this directory. False if unknown."""
-    theirs = _read(directory / _MACHINE_NAME)
+    theirs = read_or_empty(directory / _MACHINE_NAME)
     ours = _machine()
     return bool(theirs and ours) and theirs != ours
 
@@ -95,13 +96,5 @@ def _refusal(earlier: Path, path: Path, missing: Sequence[Role]) -> ConfigError:
 
 def _machine() -> str:
     """Identifies this machine under any name; empty if it has no id. A digest, because the id is confidential."""
-    machine_id = _read(MACHINE_ID_FILE)
+    machine_id = read_or_empty(MACHINE_ID_FILE)
     return hashlib.sha256(f"taskd {machine_id}".encode()).hexdigest() if machine_id else ""
-
-
-def _read(path: Path) -> str:
-    """The text of a file. Empty if the file cannot be read."""
-    try:
-        return path.read_text(errors="replace").strip()
-    except OSError:
-        return ""

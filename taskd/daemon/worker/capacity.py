@@ -18,6 +18,7 @@ from taskd.config.settings import WorkerSection
 from taskd.core.tasks.spec import NOTIFY, THOUSANDTHS_PER_UNIT, to_thousandths
 from taskd.protocol.messages import HandlerInfo, Offer
 from taskd.system.memory import bytes_for_tasks
+from taskd.system.small_files import read_or_empty
 
 PIDS_DEFAULT = 32_768  # The kernel's process limit, used if no lower limit is found.
 
@@ -51,7 +52,7 @@ def usable_cpus(root: Path = Path("/")) -> float:
 def usable_memory_bytes(root: Path = Path("/")) -> int:
     """The memory of the machine less a reserve, or the limit of the control group if that is less."""
     sizes = [limit for limit in map(_number, _limits(root, "memory.max")) if limit is not None]
-    total = re.search(r"^MemTotal:\s+(\d+) kB$", _read(root / "proc/meminfo"), re.MULTILINE)
+    total = re.search(r"^MemTotal:\s+(\d+) kB$", read_or_empty(root / "proc/meminfo"), re.MULTILINE)
     if total is not None:
         sizes.append(bytes_for_tasks(int(total[1]) * 1024))
     return min(sizes, default=0)
@@ -60,13 +61,13 @@ def usable_memory_bytes(root: Path = Path("/")) -> int:
 def usable_pids(root: Path = Path("/")) -> int:
     """The maximum number of processes and threads: the limit of the machine, or of the control group if that is
     less."""
-    limits = map(_number, (_read(root / "proc/sys/kernel/pid_max"), *_limits(root, "pids.max")))
+    limits = map(_number, (read_or_empty(root / "proc/sys/kernel/pid_max"), *_limits(root, "pids.max")))
     return min((limit for limit in limits if limit is not None), default=PIDS_DEFAULT)
 
 
 def default_labels(root: Path = Path("/")) -> dict[str, str]:
     """Labels that every worker has."""
-    release = re.search(r'^ID="?([\w.-]+)"?$', _read(root / "etc/os-release"), re.MULTILINE)
+    release = re.search(r'^ID="?([\w.-]+)"?$', read_or_empty(root / "etc/os-release"), re.MULTILINE)
     libc, libc_version = platform.libc_ver()
     labels = {
         "host": socket.gethostname(),
@@ -82,21 +83,13 @@ def default_labels(root: Path = Path("/")) -> dict[str, str]:
 def _limits(root: Path, name: str) -> Iterator[str]:
     """A file of our control group and of its parents, because each may set a limit. A container may not see its own
     path below the mount point; then the files there are its own."""
-    own = re.search(r"^0::/(.*)$", _read(root / "proc/self/cgroup"), re.MULTILINE)
+    own = re.search(r"^0::/(.*)$", read_or_empty(root / "proc/self/cgroup"), re.MULTILINE)
     if own is not None:
         group = Path(own[1])
         for directory in (group, *group.parents):
-            yield _read(root / "sys/fs/cgroup" / directory / name)
+            yield read_or_empty(root / "sys/fs/cgroup" / directory / name)
 
 
 def _number(text: str) -> int | None:
     """A number; None for "max" or an empty text."""
     return int(text) if text.strip().isdecimal() else None
-
-
-def _read(path: Path) -> str:
-    """The text of a small file. Empty if it cannot be read, which counts as no limit."""
-    try:
-        return path.read_text(errors="replace")
-    except OSError:
-        return ""

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from taskd.protocol.messages import GpuUsage, Usage
+from taskd.system.small_files import read_or_empty
 
 FIRST_S = 0.5  # Delay before the first report, because measuring the load takes two readings.
 PERIOD_S = 5.0
@@ -49,7 +50,7 @@ class UsageMeter:
     async def measure(self) -> Usage:
         """The usage now, with the mean CPU load since the last call."""
         cpus, cpu_load = self._measure_cpus()
-        meminfo = self._read("proc/meminfo")
+        meminfo = read_or_empty(self._root / "proc/meminfo")
         return Usage(
             cpus=cpus,
             cpu_load=cpu_load,
@@ -61,7 +62,7 @@ class UsageMeter:
 
     def _measure_cpus(self) -> tuple[int, float]:
         """The number of CPUs, and the part of their time in which they were busy. See proc_stat(5)."""
-        lines = [line for line in self._read("proc/stat").splitlines() if line.startswith("cpu")]
+        lines = [line for line in read_or_empty(self._root / "proc/stat").splitlines() if line.startswith("cpu")]
         if not lines:
             return 0, 0.0
         ticks = [int(word) for word in lines[0].split()[1:9]]  # "user" and "nice" include the later guest fields.
@@ -77,12 +78,6 @@ class UsageMeter:
             return shutil.disk_usage(self._directory).free
         except OSError:
             return None
-
-    def _read(self, path: str) -> str:
-        try:
-            return (self._root / path).read_text()
-        except OSError:
-            return ""
 
 
 def is_large_change(old: Usage, new: Usage) -> bool:

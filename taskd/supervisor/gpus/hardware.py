@@ -9,6 +9,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from taskd.supervisor.messages import GpuPlatform
+from taskd.system.small_files import read_or_empty
 
 AMD_BYTES_MIN = 3 << 30  # A GPU with less memory of its own is taken to be the display GPU that AMD processors contain.
 _AMD_MEMORY = re.compile(r"^heap_type [12]\nsize_in_bytes (\d+)$", re.MULTILINE)
@@ -47,8 +48,8 @@ def find_hardware(root: Path, *, are_gpus_named: bool) -> GpuHardware:
 def nvidia_cards_on_bus(root: Path) -> tuple[str, ...]:
     """The numbers that NVIDIA's cards would have if their driver were loaded."""
     devices = _existing(root, "sys/bus/pci/devices/*")
-    of_nvidia = [device for device in devices if _read(device / "vendor") == _PCI_VENDOR_NVIDIA]
-    cards = [device for device in of_nvidia if _read(device / "class").startswith(_PCI_CLASS_DISPLAY)]
+    of_nvidia = [device for device in devices if read_or_empty(device / "vendor") == _PCI_VENDOR_NVIDIA]
+    cards = [device for device in of_nvidia if read_or_empty(device / "class").startswith(_PCI_CLASS_DISPLAY)]
     return _numbers(len(cards))
 
 
@@ -71,7 +72,9 @@ def _nvidia(root: Path) -> GpuHardware | None:
 
 def _amd(root: Path) -> GpuHardware | None:
     nodes = sorted(_existing(root, "sys/class/kfd/kfd/topology/nodes/[0-9]*"), key=lambda node: int(node.name))
-    gpus = [node for node in nodes if _read(node / "gpu_id") not in ("", "0")]  # The other nodes are processors.
+    gpus = [
+        node for node in nodes if read_or_empty(node / "gpu_id") not in ("", "0")
+    ]  # The other nodes are processors.
     files = {node: _amd_card_file(root, node) for node in gpus}
     # A container may have the files of only some GPUs, and ROCm counts only these.
     visible = [node for node, file in files.items() if file is None or file.exists()]
@@ -81,8 +84,10 @@ def _amd(root: Path) -> GpuHardware | None:
     cards = []
     card_ids = {}
     for number, node in enumerate(gpus):
-        card_ids[str(number)] = f"AMD-{_read(node / 'gpu_id')}"  # The driver derives this id from the card's slot.
-        memory = _AMD_MEMORY.search(_read(node / "mem_banks/0/properties"))
+        card_ids[str(number)] = (
+            f"AMD-{read_or_empty(node / 'gpu_id')}"  # The driver derives this id from the card's slot.
+        )
+        memory = _AMD_MEMORY.search(read_or_empty(node / "mem_banks/0/properties"))
         if memory is not None and int(memory[1]) >= AMD_BYTES_MIN:
             numbers.append(str(number))
         # The file of a display GPU is needed too. ROCm skips a GPU that it cannot open, which shifts the numbers.
@@ -94,7 +99,7 @@ def _amd(root: Path) -> GpuHardware | None:
 
 
 def _amd_card_file(root: Path, node: Path) -> Path | None:
-    minor = _AMD_RENDER_MINOR.search(_read(node / "properties"))
+    minor = _AMD_RENDER_MINOR.search(read_or_empty(node / "properties"))
     return root / f"dev/dri/renderD{minor[1]}" if minor is not None else None
 
 
@@ -113,10 +118,3 @@ def _existing(root: Path, *patterns: str) -> tuple[Path, ...]:
         with contextlib.suppress(OSError):  # A driver can be unloaded at any moment.
             found += sorted(root.glob(pattern))
     return tuple(found)
-
-
-def _read(path: Path) -> str:
-    try:
-        return path.read_text(errors="replace").strip()
-    except OSError:
-        return ""
