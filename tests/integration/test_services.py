@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
+import shutil
+import subprocess
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -15,6 +18,7 @@ from taskd.cli.exit_codes import text_of
 from taskd.client.answers import decode_result
 from taskd.runner.http import FINISHED_LATE
 from tests.support.cluster import HANDLERS, Cluster, Daemon, cluster, eventually, free_port
+from tests.support.markdown import fences
 
 
 class Service:
@@ -225,3 +229,20 @@ def test_a_reload_changes_the_types_and_names_one_that_a_handler_has_too(made: C
 def test_a_call_by_url_needs_no_type(made: Cluster, service: Service) -> None:
     (result,) = made.head.ok("POST", "/v1/tasks?wait=30", {"http": {"url": service.url}, "params": [1]})["results"]
     assert result["result"] == [1]
+
+
+@pytest.mark.skipif(shutil.which("php") is None, reason="apt install php-cli")
+def test_the_php_service_of_the_readme_greets(made: Cluster, tmp_path: Path) -> None:
+    readme = (Path(__file__).parents[2] / "README.md").read_text().replace("8765", str(free_port()))
+    blocks = {fence.language: fence.text for fence in fences(readme)}
+    (serve,) = re.findall(r"`(php\s-S[^`]+)`", readme)
+    (task,) = re.findall(r"""-d '({"type": "greet".*)'""", readme)
+    (tmp_path / "greet.php").write_text(blocks["php"])
+    Path(made.directory, "taskd.toml").write_text(blocks["toml"])
+
+    with subprocess.Popen(serve.split(), cwd=tmp_path) as php:
+        try:
+            made.daemons[1].ok("POST", "/v1/node/reload")
+            assert run(made, **json.loads(task))["result"] == "Hello, Anna"
+        finally:
+            php.terminate()
