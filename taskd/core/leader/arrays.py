@@ -61,7 +61,9 @@ class Arrays:
     def progress(self, array: bytes) -> Progress | None:
         """How far an open array is."""
         tally = self._array_counts.get(array)
-        return None if tally is None or tally.array is None else progress_of(tally.array.spec, tally.counts)
+        if tally is None or tally.array is None:
+            return None
+        return progress_of(tally.array.spec, tally.counts)
 
     def text(self, array: bytes) -> str:
         """How far an open array is, in words."""
@@ -85,8 +87,10 @@ class Arrays:
         assert spec.array is not None
         if tally.numbers is None:  # The rows are being counted.
             return entry_id(array, next(numbers_from(spec.array, 0)))
-        if not tally.open and self._room(spec.owner) and (coming := tally.next()) is not None:
-            return entry_id(array, coming)
+        if not tally.open and self._room(spec.owner):
+            coming = tally.next()
+            if coming is not None:
+                return entry_id(array, coming)
         for number in sorted(tally.open):
             task = self._lifecycle.task_cache.tasks.get(entry_id(array, number))
             if task is None or task.state not in (RUNNING, CANCELLING):
@@ -169,7 +173,10 @@ class Arrays:
         if free < BATCH and tally.open and not wanted.at_once:
             free = 0  # Wait until a whole batch can be written.
         count = 0
-        while count < min(free, left) and (number := tally.next()) is not None and not array.record.cancel_wanted:
+        while count < min(free, left):
+            number = tally.next()
+            if number is None or array.record.cancel_wanted:
+                break
             tally.take(number)
             self._write(tally, array, number, now)
             count += 1

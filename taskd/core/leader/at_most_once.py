@@ -32,10 +32,11 @@ class AtMostOnceGuard:
 
     def on_attempts_reported(self, keys: Iterable[AttemptKey], now: float) -> None:
         """Check the attempts that a worker reports. An attempt from an unknown commit shows that rows are missing."""
+        if now >= self._until:
+            return
         covers = self._context.outbox.version_vector.covers
-        if now < self._until and any(
-            self._context.common.signer.genuine(key for key in keys if not covers(key.commit_id))
-        ):
+        of_unknown_commits = (key for key in keys if not covers(key.commit_id))
+        if any(self._context.common.signer.genuine(of_unknown_commits)):
             self._keep_back()
 
     def _keep_back(self) -> None:

@@ -38,4 +38,6 @@ class Departures:
     def _availability_of(self, worker: KnownWorker) -> _Availability:
         types = worker.types if worker.may_take else frozenset()
         known = self._known.get(worker.node_id)
-        return known if known is not None and known.types == types else _Availability(types, self._now)
+        if known is not None and known.types == types:
+            return known
+        return _Availability(types, self._now)

@@ -209,10 +209,7 @@ class Dependencies:
                 if task is None or task.state is not WAITING or not self._open.discard(dependent + upstream):
                     continue  # The dependent task has ended meanwhile, or another leader has released it.
                 if not condition.holds(has_succeeded):
-                    # The names of other users' tasks may be hidden.
-                    is_own = spec is not None and spec.owner == task.spec.owner
-                    name = f" ({spec.name})" if spec is not None and is_own and spec.name else ""
-                    reason = f"{short(upstream)}{name} {_ENDINGS[state]}"
+                    reason = f"{_name_for(task.spec.owner, upstream, spec)} {_ENDINGS[state]}"
                     self._lifecycle.finish(task, CANCELLED, now_utc, reason, "dependency")
                 elif not self._open.starting_with(dependent, 1):
                     self._lifecycle.release(task, now_utc)
@@ -235,3 +232,10 @@ def _unpack(key: bytes) -> tuple[Condition, bytes]:
 def short(task_id: bytes) -> str:
     """The short name of a task for users; see `short` in cli/output.py."""
     return f"task {number_of(task_id)} of a sweep" if is_entry(task_id) else task_id.hex()[-8:]
+
+
+def _name_for(user: str, task_id: bytes, spec: TaskSpec | None) -> str:
+    """A task's short id, with its name if this user owns it. The names of other users' tasks may be hidden."""
+    if spec is not None and spec.owner == user and spec.name:
+        return f"{short(task_id)} ({spec.name})"
+    return short(task_id)

@@ -34,8 +34,11 @@ class DownloadsAhead:
         """A task has just started. Returns the archives that its worker should download now, if any."""
         assert started.scheduling_class is not None
         entry = started.spec.entry
-        # The successors of a short task are assigned already.
-        if entry is None or is_short(started.scheduling_class) or not (worker.may_take and _own_archives(started)):
+        if entry is None:
+            return ()
+        if is_short(started.scheduling_class):
+            return ()  # The successors of a short task are assigned already.
+        if not worker.may_take or not _own_archives(started):
             return ()
         sweep = self.sweeps.setdefault(entry.array, _SweepDownloads())
         sweep.last_number = max(sweep.last_number, entry.number)

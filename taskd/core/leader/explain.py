@@ -109,7 +109,10 @@ def _with_last_return(scheduler: Scheduler, task: Task, why: WaitReason) -> Wait
     """Name the worker's error, if the task waits for its next trial there or is in that trial."""
     attempts = task.record.attempts
     last = next((attempt for attempt in reversed(attempts) if attempt.outcome is not None), None)
-    if last is None or last.outcome is not Outcome.RETURNED or (error := decode_report(last.report).error) is None:
+    if last is None or last.outcome is not Outcome.RETURNED:
+        return why
+    error = decode_report(last.report).error
+    if error is None:
         return why
     text = f"{scheduler.registry.name_of(last.worker)} could not start it: {error.message}"
     if why.reason == PlacementRule.OBSTACLE.value:
@@ -169,7 +172,9 @@ def _explain_open(scheduler: Scheduler, task: Task) -> WaitReason:
 
 def _deadlock(scheduler: Scheduler, task: Task | None) -> str:
     """The deadlock that a task is in, in words; empty if it is in none."""
-    deadlock = deadlock_of(scheduler.leader, task) if scheduler.leader is not None and task is not None else None
+    if scheduler.leader is None or task is None:
+        return ""
+    deadlock = deadlock_of(scheduler.leader, task)
     if deadlock is None:
         return ""
     if deadlock.cap is not None:
@@ -279,7 +284,11 @@ def _with_holders(
 def _rough_time(seconds: float) -> str:
     """A time that seldom changes, because clients print each new text."""
     minutes = int(seconds // 60)
-    return f"over {minutes // 60} h" if minutes >= 60 else f"over {minutes // 10 * 10 or 1} min"
+    if minutes >= 60:
+        return f"over {minutes // 60} h"
+    if minutes >= 10:
+        return f"over {minutes // 10 * 10} min"
+    return "over 1 min"
 
 
 def _none_able(workers: list[KnownWorker], scheduling_class: SchedulingClass, no_files: str) -> str:
@@ -449,15 +458,14 @@ def _share(scheduler: Scheduler, scheduling_class: SchedulingClass, able: list[K
     scheduler.registry.count_totals()
     own = policy.share(scheduling_class.owner)
     priority = policy.priority(scheduling_class)
-    others = {
-        other.owner: policy.share(other.owner)
-        for other in scheduler.task_cache.queue.waiting()
-        if other.owner != scheduling_class.owner
-        and policy.priority(other) == priority
-        and policy.stopped_by(other) is None
-        and any(worker.could_run(other) for worker in able)
-    }
-    least = sorted((share, owner) for owner, share in others.items() if share <= own)[:NAMED_MAX]
+    rivals: dict[str, float] = {}  # the share of each owner who waits for the same workers
+    for other in scheduler.task_cache.queue.waiting():
+        if other.owner == scheduling_class.owner or policy.priority(other) != priority:
+            continue
+        may_start = policy.stopped_by(other) is None
+        if may_start and any(worker.could_run(other) for worker in able):
+            rivals[other.owner] = policy.share(other.owner)
+    least = sorted((share, owner) for owner, share in rivals.items() if share <= own)[:NAMED_MAX]
     if not least:
         return ""
     shares = ", ".join(f"{owner} {share:.0%}" for share, owner in least)
@@ -496,22 +504,29 @@ def _room(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str)
     elif worker.slots_taken >= offer.slots and not worker.could_start(scheduling_class):
         why = "its only slot is busy" if offer.slots == 1 else f"all {offer.slots} slots are busy"
     elif worker.load_with(scheduling_class) > 1:
-        taken = [
-            name
-            for name, amount in worker.needs_of(scheduling_class)
-            if worker.used.get(name, 0) + amount > offer.capacity[name]
-        ] or ["cpus"]  # A task that asks for no cpus takes one slot's share of them.
-        why = ", ".join(
-            f"has {_quantity(name, max(0, offer.capacity.get(name, 0) - worker.used.get(name, 0)))} free"
-            for name in taken
-        )
+        why = _scarce_resources(worker, scheduling_class)
     else:
         return WorkerFit(worker.node_id, worker.name, True, True, "has room")
     return WorkerFit(worker.node_id, worker.name, False, not lacks, why)
 
 
+def _scarce_resources(worker: KnownWorker, scheduling_class: SchedulingClass) -> str:
+    """A text with the free amount of each resource of which the worker has too little left for such a task."""
+
+    def free(name: str) -> int:
+        return worker.offer.capacity.get(name, 0) - worker.used.get(name, 0)
+
+    scarce = [name for name, amount in worker.needs_of(scheduling_class) if amount > free(name)]
+    if not scarce:
+        scarce = ["cpus"]  # A task that asks for no cpus takes one slot's share of them.
+    return ", ".join(f"has {_quantity(name, max(0, free(name)))} free" for name in scarce)
+
+
 def _lacks(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) -> str:
-    """Why the worker could not run such a task even when idle. Empty if it could."""
+    """Why the worker could not run such a task even when idle. Empty if it could.
+
+    These are the rules of `KnownWorker.could_run` in words, the most helpful first. Withheld GPUs count as present.
+    """
     offer = worker.offer
     if scheduling_class.type not in worker.types:
         return f"does not run type {scheduling_class.type!r}"
@@ -585,6 +600,7 @@ def _amount(name: str, thousandths: int) -> str:
 def _suggest_type(wanted: str, workers: list[KnownWorker]) -> str:
     """A hint with the offered types that differ only in their module, or else with the most similar type."""
     offered = sorted({type for worker in workers for type in worker.types})
-    function = wanted.rpartition(".")[2]
-    close = [type for type in offered if type.rpartition(".")[2] == function] or get_close_matches(wanted, offered, 1)
+    _, _, function = wanted.rpartition(".")
+    in_other_modules = [type for type in offered if type.split(".")[-1] == function]
+    close = in_other_modules or get_close_matches(wanted, offered, n=1)
     return f"; did you mean {' or '.join(map(repr, close[:NAMED_MAX]))}?" if close else ""

@@ -408,7 +408,8 @@ class Leader:
         for new in event.tasks:
             old = self.lifecycle.tasks.get(new.spec.retry_of) or rows.get(new.spec.retry_of)
             is_known = new.id in rows or new.id in self.lifecycle.tasks
-            if is_array(new.id) and not is_known and old is not None and old.retried_as not in (b"", new.id):
+            has_other_retry = old is not None and old.retried_as not in (b"", new.id)
+            if is_array(new.id) and not is_known and has_other_retry:
                 self.outbox.after_durable(Reply(event.call, Conflict("somebody else has just retried this sweep")))
                 return
         self._accept(event, now, rows)
@@ -426,10 +427,13 @@ class Leader:
     def _accept(self, event: ev.Submitted, now: float, rows: Container[bytes] = ()) -> None:
         """Accept the tasks, except the ids in `rows`. Those tasks were already submitted by an identical request, and
         have ended since."""
-        accept = self.lifecycle.accept
         now_utc = self.context.utc(now)
         tasks = [with_job_number(new, self.context.common, now_utc) for new in event.tasks]
-        known = [new.id for new in tasks if new.id in rows or not accept(new, now_utc)]
+        known = []
+        for new in tasks:
+            is_accepted = new.id not in rows and self.lifecycle.accept(new, now_utc)
+            if not is_accepted:
+                known.append(new.id)
         if event.run is not None:
             self.schedules.started(event.run, now)
         self.outbox.after_durable(Reply(event.call, known, promises=True))
@@ -670,11 +674,9 @@ class Leader:
                 self._grace.set(node_id, now + REVIEW_S)
                 continue
             spares_long_tasks = self._long_task_grace.get(node_id) is not None
-            lost = [
-                task
-                for task in worker.assigned.values()
-                if not (spares_long_tasks and self._is_worth_waiting(task, now))
-            ]
+            lost = list(worker.assigned.values())
+            if spares_long_tasks:
+                lost = [task for task in lost if not self._is_worth_waiting(task, now)]
             if lost or not spares_long_tasks:
                 self._log("warning", "worker declared lost", worker=worker.name, open=len(lost))
             self._lose(worker, lost, "its worker is gone", "worker_lost", now)

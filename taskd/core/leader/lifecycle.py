@@ -353,7 +353,8 @@ class TaskLifecycle:
         is_deciding = task.state >= SUCCEEDED and late is attempts[-1]
         if late.outcome is None or (late.outcome is _LOST and not is_deciding):
             _write_result(late, ended)
-            if not any(other.copies and other.number >= late.number for other in attempts if other is not late):
+            successors = [other for other in attempts if other is not late and other.number >= late.number]
+            if not any(successor.copies for successor in successors):
                 _add_late_copy(task, late)
             self._outbox.update(task)
 

@@ -77,7 +77,10 @@ class MemoryNeeds:
     def _after_kill(self, task: Task) -> int:
         """The room that a task gets because it was killed; 0 if it never was."""
         room = task.record.memory_bytes
-        if not room or task.needs_whole_machine or (sweep := self._sweep_of(task)) is None:
+        if not room or task.needs_whole_machine:
+            return room
+        sweep = self._sweep_of(task)
+        if sweep is None:
             return room
         peak = max((decode_report(attempt.report).memory_peak_bytes for attempt in task.record.attempts), default=0)
         return min(room, sweep.succeeded) if sweep.covers(peak) else room
@@ -113,12 +116,11 @@ class MemoryNeeds:
             return False
         if self.need(task, worker) or self.fits(holder, worker):
             return True
-        return not any(
-            other.measured_bytes
-            and other.scheduling_class is task.scheduling_class
-            and not _are_siblings(other, holder)
-            for other in worker.at_work
-        )
+        for other in worker.at_work:
+            is_same_class = other.scheduling_class is task.scheduling_class
+            if is_same_class and other.measured_bytes and not _are_siblings(other, holder):
+                return False
+        return True
 
     def too_small(self, task: Task, barred: Container[int]) -> list[int]:
         """The node ids of the workers that are too small for a task that was killed. The largest one never is."""
@@ -147,8 +149,12 @@ class MemoryNeeds:
             self._learn(task, size)
 
     def _learn(self, task: Task, size: int) -> None:
-        task.measured_bytes = size if size >= NOTABLE_MEMORY_BYTES and not task.spec.memory_bytes else 0
-        if task.measured_bytes and task.spec.entry is not None:
+        """Record the measured size of a task, unless the task is small or has reserved its memory."""
+        if size < NOTABLE_MEMORY_BYTES or task.spec.memory_bytes:
+            task.measured_bytes = 0
+            return
+        task.measured_bytes = size
+        if task.spec.entry is not None:
             sweep = self.sweeps.setdefault(task.spec.entry.array, SweepNeed())
             sweep.recent[-1] = max(sweep.recent[-1], size)
             sweep.measured[task.id] = task

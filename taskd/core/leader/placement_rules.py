@@ -123,10 +123,8 @@ class PlacementRules:
 
     def _has_other_worker(self, task: Task, node_ids: frozenset[int]) -> bool:
         assert task.scheduling_class is not None
-        return any(
-            worker.may_take and worker.node_id not in node_ids and worker.could_run(task.scheduling_class)
-            for worker in self._registry
-        )
+        others = (worker for worker in self._registry if worker.node_id not in node_ids)
+        return any(worker.may_take and worker.could_run(task.scheduling_class) for worker in others)
 
     # -- Side queues ---------------------------------------------------------------------------------------------------
 

@@ -141,7 +141,8 @@ class SchedulingPolicy:
         for scheduling_class, count in changes.items():
             if scheduling_class.owner == owner:
                 _add(used, scheduling_class, count)
-                whole_workers += count * scheduling_class.is_exclusive
+                if scheduling_class.is_exclusive:
+                    whole_workers += count
         return self._share_of(used, whole_workers)
 
     def _share_of(self, used: Counter[str], whole_workers: int) -> float:
@@ -199,8 +200,9 @@ class SchedulingPolicy:
 
     def is_too_large(self, scheduling_class: SchedulingClass, capacity: Mapping[str, int]) -> bool:
         """Whether an exclusive task would take more than `user_max` allows on a worker of this size."""
-        is_exempt = scheduling_class.may_give_way and self._has_preemption
-        return not is_exempt and any(capacity.get(name, 0) > self.user_max.get(name, inf) for name in ("cpus", "gpus"))
+        if scheduling_class.may_give_way and self._has_preemption:
+            return False  # A task that can be preempted is exempt from `user_max`.
+        return any(capacity.get(name, 0) > self.user_max.get(name, inf) for name in ("cpus", "gpus"))
 
     def check_user_max(self, spec: TaskSpec) -> None:
         """Raises InvalidRequest for a task that could never start."""

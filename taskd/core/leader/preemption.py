@@ -13,7 +13,7 @@ from taskd.core.context import LeaderContext
 from taskd.core.effects import Log
 from taskd.core.leader.placement_rules import PlacementRules
 from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
-from taskd.core.tasks.class_queue import ClassQueue, rank_of
+from taskd.core.tasks.class_queue import ClassQueue, Rank, rank_of
 from taskd.core.tasks.ready_queue import ReadyQueue
 from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.spec import RUNNING, THOUSANDTHS_PER_UNIT
@@ -41,12 +41,8 @@ class Preemption:
         self._last_search: dict[str | ClassQueue, int] = {}
 
     def tick(self, now_utc: float) -> None:
-        """Once a second, while the leader hands out tasks."""
-        resuming = {
-            worker: tasks
-            for worker in self._registry
-            if worker.is_connected and (tasks := [task for task in worker.at_work if _class_of(task).may_give_way])
-        }
+        """Stop the tasks that have to give way. Called once a second, while the leader hands out tasks."""
+        resuming = self._resuming_tasks()
         self._stopping = [task for tasks in resuming.values() for task in tasks if task.stopped_because]
         self._rules.reservations.unpin_idle()
         stoppable = {
@@ -58,6 +54,17 @@ class Preemption:
         if stoppable and self._context.settings.preemption and self._policy.is_fair:
             self._make_room(stoppable, now_utc)
         self._tell_workers()
+
+    def _resuming_tasks(self) -> dict[KnownWorker, list[Task]]:
+        """The tasks that hold a slot and could resume after a stop, for each connected worker that has any."""
+        resuming = {}
+        for worker in self._registry:
+            if not worker.is_connected:
+                continue
+            tasks = [task for task in worker.at_work if _class_of(task).may_give_way]
+            if tasks:
+                resuming[worker] = tasks
+        return resuming
 
     def on_registered(self, worker: KnownWorker) -> None:
         """A request may have been lost with the worker's last connection."""
@@ -128,27 +135,38 @@ class Preemption:
             self._stop(choices[best], f"it gave way to a task of {task.spec.owner}")
 
     def _next_to_search(self, now_utc: float) -> ClassQueue | None:
-        """The class queue whose turn it is, of those whose first task has long lacked nothing but room."""
-        greatest_share = max(map(self._policy.share, self._policy.by_owner), default=0.0)
-        waiting = {
-            class_queue: task
-            for class_queue in self._queue.stuck
-            if (task := class_queue.first()) is not None
-            and now_utc - task.changed_s >= self._context.settings.preemption_wait_s
-            and not task.needs_whole_machine
-            and self._policy.share(task.spec.owner) < greatest_share
-            and self._rules.reservations.lacks_only_room(class_queue)
-        }
-        last = {key: self._last_search.get(key, 0) for it in waiting for key in (it, it.scheduling_class.owner)}
-        chosen = min(
-            waiting, key=lambda it: (last[it.scheduling_class.owner], last[it], rank_of(waiting[it])), default=None
-        )
+        """The starved class queue for which to make room next: round robin over owners, then over their queues."""
+        starved = self._starved(now_utc)
+        last: dict[ClassQueue | str, int] = {}  # the number of the last search for each class queue and each owner
+        for class_queue in starved:
+            for key in (class_queue, class_queue.scheduling_class.owner):
+                last[key] = self._last_search.get(key, 0)
+
+        def turn_of(class_queue: ClassQueue) -> tuple[int, int, Rank]:
+            return last[class_queue.scheduling_class.owner], last[class_queue], rank_of(starved[class_queue])
+
+        chosen = min(starved, key=turn_of, default=None)
         if chosen is not None:
             self._searches += 1
             last[chosen] = self._searches
             last[chosen.scheduling_class.owner] = self._searches
         self._last_search = last
         return chosen
+
+    def _starved(self, now_utc: float) -> dict[ClassQueue, Task]:
+        """The class queues whose first task has long lacked nothing but room, each with that task."""
+        greatest_share = max(map(self._policy.share, self._policy.by_owner), default=0.0)
+        starved = {}
+        for class_queue in self._queue.stuck:
+            task = class_queue.first()
+            if task is None or task.needs_whole_machine:
+                continue
+            if now_utc - task.changed_s < self._context.settings.preemption_wait_s:
+                continue
+            another_owner_has_more = self._policy.share(task.spec.owner) < greatest_share
+            if another_owner_has_more and self._rules.reservations.lacks_only_room(class_queue):
+                starved[class_queue] = task
+        return starved
 
     def _victims(self, task: Task, worker: KnownWorker, stoppable: list[Task]) -> list[Task] | None:
         """The attempts to stop on this worker, so that the task fits. None if there is no such choice.

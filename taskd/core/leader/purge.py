@@ -8,7 +8,7 @@ day it reads all ids, and the history is reviewed. A day is `SchedulerSettings.r
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import partial
 from math import inf
 
@@ -110,7 +110,7 @@ class Purger:
             if self._is_merging():
                 return
             kept = self._kept_prefixes(arrays, before_utc)
-            ids = [id for id in ids if not (self._is_in_use(id) or (_is_in_sweep(id) and array_prefix_of(id) in kept))]
+            ids = [id for id in ids if not self._must_stay(id, kept)]
             if ids:
                 self._context.outbox.purge(ids)
             if after and is_entry(after) and array_prefix_of(after) in kept:
@@ -121,6 +121,12 @@ class Purger:
 
         start = self._purged_up_to
         self._context.read(lambda call: ReadOld(call, before_utc, old_commits, start), found)
+
+    def _must_stay(self, task_id: bytes, kept_prefixes: Container[bytes]) -> bool:
+        """Whether an old task is still in use, or belongs to an array that is kept."""
+        if self._is_in_use(task_id):
+            return True
+        return _is_in_sweep(task_id) and array_prefix_of(task_id) in kept_prefixes
 
     def _kept_prefixes(self, arrays: dict[bytes, TaskRow], before_utc: float) -> set[bytes]:
         """The prefixes of the entries of all sweeps that must stay."""

@@ -97,7 +97,9 @@ class Reservations:
         if reservation is None:
             return False
         holder = reservation.holder
-        if holder is None or task is holder or (not reservation.is_pinned and self._outranks(task, holder)):
+        if holder is None or task is holder:
+            return False
+        if not reservation.is_pinned and self._outranks(task, holder):
             return False
         assert task.scheduling_class is not None
         assert holder.scheduling_class is not None

@@ -168,8 +168,11 @@ class Returns:
         """A sentence that names the workers that are drained or away, if all others lack something that this task
         names. Otherwise empty."""
         search = self._search_of(task)
-        workers = list(self._yet_to_try(task, search)) if search is not None and search.misses else []
-        if not workers or any(worker.is_connected and worker.drain_reason is None for worker in workers):
+        if search is None or not search.misses:
+            return ""
+        workers = list(self._yet_to_try(task, search))
+        is_any_available = any(worker.is_connected and worker.drain_reason is None for worker in workers)
+        if is_any_available or not workers:
             return ""
         names = [f"{worker.name} ({'drained' if worker.is_connected else 'away'})" for worker in workers]
         return f"Only {short_list(names, NAMED_MAX)} may have what it needs"
@@ -235,10 +238,13 @@ class Returns:
             return False
         returned = self._task_cache.tasks.get(streak.task)
         is_waiting = streak.is_proven and returned is not None and returned.state is QUEUED
-        return self._now < streak.last_at + STREAK_GAP_S + (AVOID_S if is_waiting else 0.0) or any(
-            task.spec.owner == owner and task.progress is not None and task.progress.idle_s
-            for task in worker.assigned.values()
-        )
+        ends_at = streak.last_at + STREAK_GAP_S
+        if is_waiting:
+            ends_at += AVOID_S
+        if self._now < ends_at:
+            return True
+        reports = (task.progress for task in worker.assigned.values() if task.spec.owner == owner)
+        return any(progress.idle_s for progress in reports if progress is not None)
 
     # -- Placement -----------------------------------------------------------------------------------------------------
 

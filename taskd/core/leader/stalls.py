@@ -133,8 +133,9 @@ def _holding_the_limit(leader: Leader, scheduling_class: SchedulingClass, parent
     cap = leader.policy.stopped_by(scheduling_class)
     if cap is None:
         return []
-    if cap[0] == "user":
-        own = (task for worker in leader.registry for task in worker.at_work if task.spec.owner == cap[1])
+    kind, name = cap
+    if kind == "user":
+        own = (task for worker in leader.registry for task in worker.at_work if task.spec.owner == name)
         counted = [
             task for task in own if task.scheduling_class and leader.policy.counts_for_user(task.scheduling_class)
         ]
@@ -247,11 +248,8 @@ def idle_reservations(leader: Leader, now_utc: float) -> Iterator[IdleReservatio
     for worker, reservation in leader.rules.reservations.by_worker.items():
         holder = reservation.holder
         since_utc = reservation.idle_since_utc
+        if holder is None or since_utc is None:
+            continue
         idle_slots = worker.offer.slots - worker.slots_taken
-        if (
-            holder is not None
-            and since_utc is not None
-            and idle_slots > 0
-            and now_utc - since_utc >= IDLE_RESERVATION_S
-        ):
+        if idle_slots > 0 and now_utc - since_utc >= IDLE_RESERVATION_S:
             yield IdleReservation(holder.id, holder.spec.owner, since_utc, worker.node_id, idle_slots)

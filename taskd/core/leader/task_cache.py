@@ -235,7 +235,7 @@ class TaskCache:
         self._pages_coming -= 1
         tasks = {row.id: Task.from_row(row) for row in event.rows}
         for class_queue, page in pages:
-            found = [tasks[task_id] for timed_id in page if (task_id := due_of(timed_id)[1]) in tasks]
+            found = [tasks[task_id] for _, task_id in map(due_of, page) if task_id in tasks]
             for task in self.queue.arrived(class_queue, page, found):
                 self.tasks[task.id] = task
                 self._set_deadline(task)

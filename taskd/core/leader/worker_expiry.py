@@ -85,7 +85,9 @@ class WorkerExpiry:
         """Stop waiting for the workers of nodes that have come back as schedulers only."""
         for node in present:
             worker = self._registry.get(node.node_id)
-            if worker is not None and "worker" not in node.roles and not (worker.assigned or worker.foreign):
+            if worker is None or "worker" in node.roles:
+                continue
+            if not worker.assigned and not worker.foreign:
                 self._registry.remove(node.node_id)
 
     def prune(self, now: float) -> None:
@@ -103,12 +105,11 @@ class WorkerExpiry:
         away = [worker for worker in away if not self._nodes.is_scheduler(worker.node_id)]
         # Drained workers are kept longest.
         away.sort(key=lambda worker: (worker.drain_reason is not None, worker.seen_utc))
-        surplus = len(away) - AWAY_KEPT_MAX
-        expired = [
-            worker.node_id
-            for index, worker in enumerate(away)
-            if index < surplus or (worker.drain_reason is None and worker.seen_utc < now_utc - AWAY_MAX_S)
-        ]
+        surplus = max(0, len(away) - AWAY_KEPT_MAX)
+        expired = [worker.node_id for worker in away[:surplus]]
+        for worker in away[surplus:]:
+            if worker.drain_reason is None and worker.seen_utc < now_utc - AWAY_MAX_S:
+                expired.append(worker.node_id)
         self._forget(expired, now)
 
     def follow(self, node_id: int) -> None:

@@ -122,35 +122,39 @@ class KnownWorker:
     def could_run(self, scheduling_class: SchedulingClass) -> bool:
         """Whether the worker could run tasks of this class when it is idle and open."""
         offer = self.offer
-        if (
-            scheduling_class.type not in self.types
-            or not (offer.slots or offer.closed)
-            or scheduling_class.kinds & self.refuses
-            or (scheduling_class.is_exclusive and self.is_too_large_for(scheduling_class))
-            or (offer.withheld_because and self._lacks_withheld_gpus(scheduling_class))
-        ):
+        if not self._accepts(scheduling_class):
+            return False
+        if not offer.slots and not offer.closed:
+            return False
+        if offer.withheld_because and self._lacks_withheld_gpus(scheduling_class):
             return False
         for name, amount in scheduling_class.needs:
             if offer.capacity.get(name, 0) < amount:
                 return False
-        return not scheduling_class.constraints or all(
-            matches(constraint, offer.labels) for constraint in scheduling_class.constraints
-        )
+        if not scheduling_class.constraints:
+            return True
+        return all(matches(constraint, offer.labels) for constraint in scheduling_class.constraints)
 
     def could_run_later(self, scheduling_class: SchedulingClass) -> bool:
         """Like `could_run`, once the withheld GPUs have returned. Rules that would give up work ask this instead."""
         offer = self.offer
         if not offer.withheld_because:
             return self.could_run(scheduling_class)
+        if not self._accepts(scheduling_class):
+            return False
         # After a boot without a driver, the labels of the GPUs are still unknown.
         unknown = {GPU_MODEL_LABEL, GPU_MEMORY_LABEL} - offer.labels.keys()
         constraints = [constraint for constraint in scheduling_class.constraints if constraint.key not in unknown]
-        is_refused = bool(scheduling_class.kinds & self.refuses)
-        is_too_large = scheduling_class.is_exclusive and self.is_too_large_for(scheduling_class)
-        if scheduling_class.type not in self.types or is_refused or is_too_large:
-            return False
         has_enough = all(offer.full_capacity.get(name, 0) >= amount for name, amount in scheduling_class.needs)
         return has_enough and all(matches(constraint, offer.labels) for constraint in constraints)
+
+    def _accepts(self, scheduling_class: SchedulingClass) -> bool:
+        """Whether the worker runs this type, and neither its own settings nor `user_max` forbid these tasks."""
+        if scheduling_class.type not in self.types:
+            return False
+        if scheduling_class.kinds & self.refuses:
+            return False
+        return not (scheduling_class.is_exclusive and self.is_too_large_for(scheduling_class))
 
     def _lacks_withheld_gpus(self, scheduling_class: SchedulingClass) -> bool:
         if scheduling_class.is_exclusive and self.offer.usable_gpus <= 0:
@@ -290,7 +294,8 @@ class KnownWorker:
         for task in tasks:
             assert task.scheduling_class is not None
             parts = self.parts_of(task.scheduling_class)
-            if task.spec.type != NOTIFY and (not parts or slots_for(shared + parts) > slots_for(shared)):
+            shares_earlier_slot = parts > 0 and slots_for(shared + parts) == slots_for(shared)
+            if task.spec.type != NOTIFY and not shares_earlier_slot:
                 holders.append(task)
             shared += parts
         return holders
