@@ -7,6 +7,8 @@ from heapq import heapify, heappop, heappush
 from math import inf
 from typing import Generic, TypeVar
 
+from msgspec import Struct
+
 Key = TypeVar("Key", bound=Hashable)
 
 
@@ -24,13 +26,19 @@ def earliest(*times: float | None) -> float | None:
 GARBAGE_MIN = 64
 
 
+class _Deadline(Struct, Generic[Key], order=True):
+    due: float
+    number: int  # Unique and rising, so that equal deadlines keep their order and keys are never compared.
+    key: Key
+
+
 class Deadlines(Generic[Key]):
     """At most one deadline for each key. All times use the same clock, which the caller chooses."""
 
     def __init__(self) -> None:
-        self._items: dict[Key, tuple[float, int, Key]] = {}
-        self._heap: list[tuple[float, int, Key]] = []
-        self._count = 0  # Numbers the items, so that equal deadlines keep their order and keys are never compared.
+        self._items: dict[Key, _Deadline[Key]] = {}
+        self._heap: list[_Deadline[Key]] = []
+        self._count = 0
 
     def __len__(self) -> int:
         return len(self._items)
@@ -38,10 +46,10 @@ class Deadlines(Generic[Key]):
     def set(self, key: Key, due: float) -> None:
         """Set or move the deadline of `key`."""
         item = self._items.get(key)
-        if item is not None and item[0] == due:
+        if item is not None and item.due == due:
             return
         self._count += 1
-        item = self._items[key] = (due, self._count, key)
+        item = self._items[key] = _Deadline(due, self._count, key)
         heappush(self._heap, item)
         self._drop_garbage()
 
@@ -53,25 +61,31 @@ class Deadlines(Generic[Key]):
     def get(self, key: Key) -> float | None:
         """When `key` is due, or None."""
         item = self._items.get(key)
-        return None if item is None else item[0]
+        return None if item is None else item.due
 
     def next(self) -> float | None:
         """When the earliest deadline is due, or None."""
         heap = self._heap
-        while heap and self._items.get(heap[0][2]) is not heap[0]:
-            heappop(heap)
-        return heap[0][0] if heap else None
+        while heap:
+            first = heap[0]
+            if self._items.get(first.key) is first:
+                return first.due
+            heappop(heap)  # This deadline was moved or cleared.
+        return None
 
     def latest(self, count: int) -> list[tuple[Key, float]]:
         """The `count` keys that are due last, with their deadlines."""
-        items = sorted(self._items.values(), key=lambda item: item[:2])
-        return [(key, due) for due, _, key in items[max(0, len(items) - count) :]]
+        items = sorted(self._items.values())
+        return [(item.key, item.due) for item in items[max(0, len(items) - count) :]]
 
     def pop_due(self, now: float, count_max: float = inf) -> list[Key]:
         """Remove and return up to `count_max` keys that are due, earliest first."""
         keys: list[Key] = []
-        while len(keys) < count_max and (due := self.next()) is not None and due <= now:
-            key = heappop(self._heap)[2]
+        while len(keys) < count_max:
+            due = self.next()
+            if due is None or due > now:
+                break
+            key = heappop(self._heap).key
             del self._items[key]
             keys.append(key)
         return keys

@@ -145,8 +145,10 @@ class MetadataTable:
             winner = _join(mine, other, ours, theirs.covers)
             if winner is not None:
                 joined[key] = winner
-            for row, is_known in ((mine, theirs.covers), (other, ours)):
-                if row is not None and row != winner and row.kind in _SETTINGS and not is_known(row.commit_id):
+            for row, other_side_knows in ((mine, theirs.covers), (other, ours)):
+                if row is None or row == winner:
+                    continue
+                if row.kind in _SETTINGS and not other_side_knows(row.commit_id):
                     lost.append(row)
         self.replace_all(joined)
         self._remove_unused_watermarks()

@@ -94,4 +94,8 @@ class KnownNodes(Mapping[int, NodeRow]):
     def recently_seen(self, now_utc: float, but: Container[int]) -> list[NodeRow]:
         """The schedulers that were in sync within the last AWAY_MAX_S, by the clock or by the count of ages.py."""
         rows = [self._rows[node_id] for node_id in self._metadata.schedulers if node_id not in but]
-        return [row for row in rows if row.seen_utc > now_utc - AWAY_MAX_S or self._ages.unseen_s(row) < AWAY_MAX_S]
+        return [row for row in rows if self._is_recent(row, now_utc)]
+
+    def _is_recent(self, row: NodeRow, now_utc: float) -> bool:
+        is_recent_by_clock = row.seen_utc > now_utc - AWAY_MAX_S
+        return is_recent_by_clock or self._ages.unseen_s(row) < AWAY_MAX_S

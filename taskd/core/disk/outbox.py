@@ -290,9 +290,12 @@ class Outbox:
     def _take_released(self) -> list[Effect]:
         released: list[Effect] = []
         waiting = self._waiting
-        while waiting and (not self.needs_copy or waiting[0].lsn <= self._copied_lsn):
+        while waiting:
+            is_copied = waiting[0].lsn <= self._copied_lsn
+            if self.needs_copy and not is_copied:
+                break
             batch = waiting.popleft()
-            released += self._answered(batch.effects, is_copied=batch.lsn <= self._copied_lsn)
+            released += self._answered(batch.effects, is_copied=is_copied)
         return released
 
     def _answered(self, effects: list[Effect], is_copied: bool) -> list[Effect]:
@@ -425,18 +428,14 @@ class _Batch:
 
     @property
     def has_rows(self) -> bool:
-        return bool(
-            self.inserted
-            or self.updated
-            or self.taken
-            or self.purged
-            or self.purged_again
-            or self.purges
-            or self.version_vector
-            or self.greatest is not None
-            or self.has_unreplicated is not None
-            or self.metadata
-        )
+        """Whether the batch has anything to write: tasks, purges, or facts about the cluster and the database."""
+        if self.inserted or self.updated or self.taken:
+            return True
+        if self.purged or self.purged_again or self.purges:
+            return True
+        if self.metadata or self.version_vector:
+            return True
+        return self.greatest is not None or self.has_unreplicated is not None
 
     def commit_ids(self) -> list[CommitId]:
         return [CommitId(term, lsn) for term, lsn in self.version_vector.items()]

@@ -6,10 +6,17 @@ from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
+from msgspec import Struct
+
 from taskd.core.disk.version_vector import VersionVector
 from taskd.protocol.messages import CommitId, TaskRow, Term
 
 IDS_MAX = 50_000
+
+
+class _LastChange(Struct):
+    commit_id: CommitId
+    reads_before: int  # how many reads had started before this change
 
 
 class RecentChanges:
@@ -22,9 +29,9 @@ class RecentChanges:
     def __init__(self, version_vector: VersionVector, ids_max: int = IDS_MAX) -> None:
         self.ids_max = ids_max
         self._floor = VersionVector(version_vector.commit_ids())  # changes up to these commits are unknown
-        # Each task's last commit, and the number of reads that had started before it; oldest change first. An
-        # OrderedDict, because a plain dict scans all deleted slots to find its oldest key.
-        self._last: OrderedDict[bytes, tuple[CommitId, int]] = OrderedDict()
+        # By task id, oldest change first. An OrderedDict, because a plain dict scans all deleted slots to find its
+        # oldest item.
+        self._last: OrderedDict[bytes, _LastChange] = OrderedDict()
         self._reads = 0
         self._reading: dict[int, None] = {}  # the numbers of the reads in progress, oldest first
 
@@ -49,18 +56,18 @@ class RecentChanges:
     def note(self, commit_id: CommitId, ids: Iterable[bytes]) -> None:
         """Record that the commit `commit_id`, ours or another scheduler's, has changed these tasks."""
         last = self._last
-        change = (commit_id, self._reads)
+        change = _LastChange(commit_id, self._reads)
         for task_id in ids:
             last[task_id] = change
             last.move_to_end(task_id)
         oldest_read = next(iter(self._reading), self._reads + 1)
         while len(last) > self.ids_max:
             task_id, change = last.popitem(last=False)
-            if change[1] >= oldest_read:
+            if change.reads_before >= oldest_read:
                 last[task_id] = change
                 last.move_to_end(task_id, last=False)
                 break
-            self._floor.advance(change[0])
+            self._floor.advance(change.commit_id)
 
     def forget(self, ids: Iterable[bytes]) -> None:
         """These tasks were purged."""
@@ -69,7 +76,7 @@ class RecentChanges:
 
     def forget_all(self) -> None:
         """Forget all changes, for example after a purge of tasks whose ids are unknown."""
-        self.forget_before(commit_id for commit_id, _ in self._last.values())
+        self.forget_before(change.commit_id for change in self._last.values())
         self._last.clear()
 
     def forget_before(self, commit_ids: Iterable[CommitId]) -> None:
@@ -80,7 +87,9 @@ class RecentChanges:
     def is_outdated(self, task_id: bytes, row: TaskRow | None) -> bool:
         """Whether a task has changed since this row, or its absence, was read."""
         last = self._last.get(task_id)
-        return last is not None and (row is None or row.commit_id.rank() < last[0].rank())
+        if last is None:
+            return False
+        return row is None or row.commit_id.rank() < last.commit_id.rank()
 
     def beyond(self, theirs: VersionVector, ours: VersionVector) -> list[bytes] | None:
         """The tasks whose last change is covered by `ours` but not by `theirs`.
@@ -96,8 +105,8 @@ class RecentChanges:
                 lacking.add(commit_id.term)
         if not lacking:
             return []
-        return [
-            task_id
-            for task_id, (commit_id, _) in self._last.items()
-            if commit_id.term in lacking and not theirs.covers(commit_id)
-        ]
+        task_ids = []
+        for task_id, change in self._last.items():
+            if change.commit_id.term in lacking and not theirs.covers(change.commit_id):
+                task_ids.append(task_id)
+        return task_ids

@@ -65,12 +65,12 @@ class Election:
 
     def next_deadline(self, now: float) -> float | None:
         """The next time when may_claim can change without an event, or None."""
-        times = (self._joined_at, self._wait_until, self.other_versions.next_deadline(now))
-        due = [time for time in times if time is not None and time > now]
-        if self.granted is not None and self._granted_until > now:
-            due.append(self._granted_until)
-        due += [peer.report_due for peer in self._peers.values() if not peer.has_reported and peer.report_due > now]
-        return min(due, default=None)
+        times = [self._joined_at, self._wait_until, self.other_versions.next_deadline(now)]
+        if self.granted is not None:
+            times.append(self._granted_until)
+        times += [peer.report_due for peer in self._peers.values() if not peer.has_reported]
+        upcoming = [time for time in times if time is not None and time > now]
+        return min(upcoming, default=None)
 
     # -- Others --------------------------------------------------------------------------------------------------------
 

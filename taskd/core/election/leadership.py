@@ -375,8 +375,10 @@ class Leadership:
                     self._hand_over(standbys.in_sync[0], now)
                 elif not any(self.election.schedulers()):
                     self._outbox.at_once(Continue(self.quiesce.end))  # The quiesce ends in the next round of this turn.
-            if self.quiesce.why is QuiesceReason.FINISHING and not any(type(it) is Continue for it in effects):
-                self._notify_successor(self.leader, now)
+            if self.quiesce.why is QuiesceReason.FINISHING:
+                may_still_write = any(type(effect) is Continue for effect in effects)
+                if not may_still_write:
+                    self._notify_successor(self.leader, now)
         self._broadcast_change(now)
 
     def _notify_successor(self, leader: Leader, now: float) -> None:

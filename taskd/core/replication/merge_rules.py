@@ -144,10 +144,11 @@ def _closed_but(attempts: list[Attempt], current: Attempt | None) -> list[Attemp
 
     The new values depend only on what every version of an attempt has, so the order of merges does not matter.
     """
-    return [
-        attempt
-        if attempt.outcome is not None or attempt is current
-        else replace(
+
+    def closed(attempt: Attempt) -> Attempt:
+        if attempt.outcome is not None or attempt is current:
+            return attempt
+        return replace(
             attempt,
             ended_utc=attempt.dispatched_utc,
             outcome=Outcome.LOST,
@@ -155,5 +156,5 @@ def _closed_but(attempts: list[Attempt], current: Attempt | None) -> list[Attemp
             reason=RAN_TWICE,
             is_surplus=True,
         )
-        for attempt in attempts
-    ]
+
+    return [closed(attempt) for attempt in attempts]

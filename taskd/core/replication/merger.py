@@ -233,11 +233,12 @@ def _was_purged(row: TaskRow, theirs: VersionVector) -> bool:
     """
     if theirs.covers(row.commit_id):
         return True
+    if row.state >= TaskState.SUCCEEDED:
+        return False
     record = decode_record(row.record)
-    commit_ids = [record.accepted, *(CommitId(attempt.term, attempt.lsn) for attempt in record.attempts)]
-    return row.state < TaskState.SUCCEEDED and all(
-        commit_id is not None and theirs.covers(commit_id) for commit_id in commit_ids
-    )
+    if record.accepted is None or not theirs.covers(record.accepted):
+        return False
+    return all(theirs.covers(CommitId(attempt.term, attempt.lsn)) for attempt in record.attempts)
 
 
 def _decided(row: TaskRow) -> CommitId | None:

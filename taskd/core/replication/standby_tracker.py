@@ -49,6 +49,13 @@ class StandbyView(Struct, frozen=True):
     given: int = 0  # tasks sent so far, while the standby catches up
 
 
+class _UnconfirmedCommits(Struct):
+    """Commits of other terms. A standby has them once it acknowledges `lsn`."""
+
+    lsn: int
+    commit_ids: Sequence[msg.CommitId]
+
+
 class _Attached(Struct, eq=False):
     """One attached standby."""
 
@@ -60,8 +67,7 @@ class _Attached(Struct, eq=False):
     behind_since: float | None = None
     may_lead_at: float = 0.0  # no hand-over before this time, even if the standby has been in sync long enough
     confirmed: VersionVector = field(default_factory=VersionVector)  # the commits that it has acknowledged
-    # Commits of other terms, each list with the lsn whose acknowledgement confirms it.
-    unconfirmed: deque[tuple[int, Sequence[msg.CommitId]]] = field(default_factory=deque)
+    unconfirmed: deque[_UnconfirmedCommits] = field(default_factory=deque)
 
 
 class StandbyTracker:
@@ -130,10 +136,10 @@ class StandbyTracker:
         standby = self._standbys[node_id]
         standby.stage = StandbyStage.CATCHING_UP
         standby.since = now
-        standby.unconfirmed.append((0, self._outbox.version_vector.commit_ids()))
+        standby.unconfirmed.append(_UnconfirmedCommits(0, self._outbox.version_vector.commit_ids()))
         # Pages do not contain the commit in flight, and that commit was streamed before this standby attached.
         if self._in_flight is not None:
-            standby.unconfirmed.append((self.last_lsn, self._in_flight.version_vector))
+            standby.unconfirmed.append(_UnconfirmedCommits(self.last_lsn, self._in_flight.version_vector))
             for part in _parts(self._term, self._in_flight, self.last_lsn):
                 self._outbox.send(node_id, part)
         self._sender.start(node_id, self._term, standby.version_vector)
@@ -192,16 +198,13 @@ class StandbyTracker:
         return standby is not None and standby.stage is StandbyStage.IN_SYNC and standby.acknowledged >= self.last_lsn
 
     def views(self, now: float) -> list[StandbyView]:
-        return [
-            StandbyView(
-                node_id,
-                standby.stage.value,
-                max(0, self.last_lsn - standby.acknowledged) if standby.stage is not StandbyStage.CATCHING_UP else 0,
-                now - standby.behind_since if standby.behind_since is not None else 0.0,
-                self._sender.given(node_id),
-            )
-            for node_id, standby in sorted(self._standbys.items())
-        ]
+        views = []
+        for node_id, standby in sorted(self._standbys.items()):
+            is_catching_up = standby.stage is StandbyStage.CATCHING_UP
+            lag_commits = 0 if is_catching_up else max(0, self.last_lsn - standby.acknowledged)
+            lag_s = 0.0 if standby.behind_since is None else now - standby.behind_since
+            views.append(StandbyView(node_id, standby.stage.value, lag_commits, lag_s, self._sender.given(node_id)))
+        return views
 
     # -- The stream ----------------------------------------------------------------------------------------------------
 
@@ -223,7 +226,7 @@ class StandbyTracker:
             for part in parts:
                 self._outbox.send(node_id, part)
             if len(commit.version_vector) > 1:
-                standby.unconfirmed.append((lsn, commit.version_vector))
+                standby.unconfirmed.append(_UnconfirmedCommits(lsn, commit.version_vector))
             if standby.behind_since is None:
                 standby.behind_since = now
 
@@ -238,8 +241,8 @@ class StandbyTracker:
             return
         standby.acknowledged = max(standby.acknowledged, message.lsn)
         standby.confirmed.advance(msg.CommitId(self._term, message.lsn))
-        while standby.unconfirmed and standby.unconfirmed[0][0] <= message.lsn:
-            for commit_id in standby.unconfirmed.popleft()[1]:
+        while standby.unconfirmed and standby.unconfirmed[0].lsn <= message.lsn:
+            for commit_id in standby.unconfirmed.popleft().commit_ids:
                 standby.confirmed.advance(commit_id)
         is_level = standby.acknowledged >= self.last_lsn
         standby.behind_since = None if is_level else now
@@ -268,8 +271,12 @@ class StandbyTracker:
         self._awaiting.append((call, self.last_lsn))
 
     def answer_waiting_calls(self, *, is_closing: bool = False) -> None:
-        while self._awaiting and (is_closing or self._awaiting[0][1] <= self.lsn_everywhere):
-            self._outbox.at_once(Reply(self._awaiting.popleft()[0], None))
+        while self._awaiting:
+            call, lsn = self._awaiting[0]
+            if not is_closing and lsn > self.lsn_everywhere:
+                break
+            self._awaiting.popleft()
+            self._outbox.at_once(Reply(call, None))
 
     # -- Durability ----------------------------------------------------------------------------------------------------
 

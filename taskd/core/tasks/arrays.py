@@ -98,7 +98,10 @@ def numbers_from(array: ArraySpec, start: int) -> Iterator[int]:
 def has_number(array: ArraySpec, number: int) -> bool:
     """Whether an array has this entry."""
     place = bisect_right(array.numbers, (number, NUMBER_MAX + 1))
-    return place > 0 and number <= array.numbers[place - 1][1]
+    if place == 0:
+        return False
+    _, last = array.numbers[place - 1]
+    return number <= last
 
 
 # -- Entries -----------------------------------------------------------------------------------------------------------
@@ -215,7 +218,8 @@ class Entries:
 
     def _entries_before(self, number: int) -> int:
         index = bisect_right(self._ranges, (number, NUMBER_MAX + 1)) - 1
-        return self._entries_before_range[index] + number - self._ranges[index][0]
+        first, _ = self._ranges[index]
+        return self._entries_before_range[index] + number - first
 
     @cached_property
     def _entries_before_range(self) -> list[int]:

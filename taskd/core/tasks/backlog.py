@@ -117,7 +117,9 @@ class _ClassOfSpec(Struct):
 
     @property
     def may_give_way(self) -> bool:
-        return self.files is not None and self.files.resume and not (self.terminal or self.port or self.job_number)
+        resumes = self.files is not None and self.files.resume
+        may_start_again = not (self.terminal or self.port or self.job_number)
+        return resumes and may_start_again
 
 
 _decode_class = msgspec.msgpack.Decoder(_ClassOfSpec).decode
@@ -163,6 +165,8 @@ class BacklogLoader:
             self._dependents.append(Dependent(task_id, state, scheduling_class.after))
         kinds = kinds_of(type, owner, scheduling_class.origin)
         amounts = (tuple(scheduling_class.resources.items()), tuple(sorted(scheduling_class.limits.items())))
+        has_process_options = bool(scheduling_class.env or scheduling_class.cwd or scheduling_class.many)
+        # The tasks of one group have the same scheduling class, so one spec can stand for all of them.
         group = (
             type,
             queue,
@@ -177,16 +181,16 @@ class BacklogLoader:
             scheduling_class.may_give_way,
             scheduling_class.returns_files,
             bool(scheduling_class.deadline_utc),
-            type != "command" and bool(scheduling_class.env or scheduling_class.cwd or scheduling_class.many),
+            type != "command" and has_process_options,
         )
         if state == _WAITING:
             self._waiting.setdefault(group, WaitingCount(spec, 0)).count += 1
         elif state in _DELAYED:
-            delayed = self._delayed.setdefault((state, group), (state, spec, bytearray()))
-            delayed[2].extend(timed_id_of(known.due_utc, task_id))
+            _, _, delayed = self._delayed.setdefault((state, group), (state, spec, bytearray()))
+            delayed.extend(timed_id_of(known.due_utc, task_id))
         else:
-            ready = self._ready.setdefault((priority, group), (spec, bytearray()))
-            ready[1].extend(timed_id_of(submitted_s, task_id))
+            _, ready = self._ready.setdefault((priority, group), (spec, bytearray()))
+            ready.extend(timed_id_of(submitted_s, task_id))
         return True
 
     def backlog(self, whole: list[TaskRow]) -> Backlog:

@@ -51,7 +51,10 @@ class CopyId(NamedTuple):
     def parse(cls, text: str) -> CopyId | None:
         """The reverse of `text`; None for any other text."""
         found = _COPY_ID.fullmatch(text)
-        return cls(found[1], found[2], int(found[3])) if found else None
+        if found is None:
+            return None
+        chain, fence, number = found.groups()
+        return cls(chain, fence, int(number))
 
     @property
     def text(self) -> str:
@@ -156,7 +159,9 @@ def _with_older_copies(
     recent = tuple(kept for kept in state.while_running if state.work_s - kept.work_s <= FALLBACK_S_MAX)
     untried = [kept for kept in recent if kept.copy.index != attempt.origin.index]
     has_failed_by_itself = attempt.outcome in _OWN_FAILURES and not was_cancelled
-    fallback = untried[0] if untried and has_failed_by_itself and not state.has_fallen_back else None
+    fallback = None
+    if untried and has_failed_by_itself and not state.has_fallen_back:
+        fallback = untried[0]
     return replace(state, while_running=recent or own_while_running, fallback=fallback)
 
 
@@ -228,8 +233,11 @@ def earlier_run_s(spec: TaskSpec, attempts: Sequence[Attempt]) -> float:
     """The total run time of the earlier attempts of a task that resumes; 0 for any other task."""
     if len(attempts) <= 1 or not spec.resumes:
         return 0.0
-    continued = (it for it in attempts[:-1] if it.started_utc and not it.is_surplus)
-    return sum((max(0.0, it.ended_utc - it.started_utc) for it in continued), 0.0)
+    total_s = 0.0
+    for attempt in attempts[:-1]:
+        if attempt.started_utc and not attempt.is_surplus:
+            total_s += max(0.0, attempt.ended_utc - attempt.started_utc)
+    return total_s
 
 
 def is_settled(copy: CopyId, attempts: Sequence[Attempt]) -> bool:

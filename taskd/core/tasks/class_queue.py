@@ -107,15 +107,19 @@ class ClassQueue:
     def head(self) -> Rank | None:
         """The rank of the task that goes first, or None where none is ready."""
         heap = self._heap
-        while heap and heap[0][1] not in self._waiting:
+        while heap:
+            _, timed_id = heap[0]
+            if timed_id in self._waiting:
+                return heap[0]
             heappop(heap)  # The task was removed in the meantime.
-        return heap[0] if heap else None
+        return None
 
     def first(self) -> Task | None:
         """The task that goes first, or None where none is ready."""
         heap = self._heap
         while heap:  # As in `head`, without the call: every task passes here.
-            task = self._waiting.get(heap[0][1])
+            _, timed_id = heap[0]
+            task = self._waiting.get(timed_id)
             if task is not None:
                 return task
             heappop(heap)
@@ -251,23 +255,28 @@ class ClassQueue:
 
     def count_before(self, rank: Rank) -> int:
         """How many waiting tasks go before this rank. Takes time in proportion to the tasks in memory."""
-        waiting = self._waiting
-        count = sum(1 for other in {other for other in self._heap if other < rank} if other[1] in waiting)
+        # The heap still has the ranks of removed tasks, and may have a rank twice.
+        earlier = {other for other in self._heap if other < rank}
+        count = sum(1 for _, timed_id in earlier if timed_id in self._waiting)
         count += sum(1 for task in self._spilled.values() if rank_of(task) < rank)
-        count += sum(1 for timed_id, first in self._coming.items() if (first, timed_id) < rank)
-        for first, packed in self._on_disk.items():
-            if first < rank[0]:
+        count += sum(1 for timed_id, minus_priority in self._coming.items() if (minus_priority, timed_id) < rank)
+        own_minus_priority, own_timed_id = rank
+        for minus_priority, packed in self._on_disk.items():
+            if minus_priority < own_minus_priority:
                 count += len(packed)
-            elif first == rank[0]:
-                count += packed.count_below(rank[1])
+            elif minus_priority == own_minus_priority:
+                count += packed.count_below(own_timed_id)
         return count
 
     def ready_since_utc(self) -> float | None:
         """Since when the task that has waited longest is ready, UTC. For tasks that are only on disk, this is the time
         of their submission."""
-        in_memory = (task.changed_s for task in chain(self._waiting.values(), self._spilled.values()))
-        on_disk = (due_of(timed_id)[0] for packed in self._on_disk.values() if (timed_id := packed.first()))
-        return min(chain(in_memory, on_disk), default=None)
+        times = [task.changed_s for task in chain(self._waiting.values(), self._spilled.values())]
+        for packed in self._on_disk.values():
+            if oldest := packed.first():
+                submitted_utc, _ = due_of(oldest)
+                times.append(submitted_utc)
+        return min(times, default=None)
 
 
 def rank_of(task: Task) -> Rank:

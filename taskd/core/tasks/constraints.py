@@ -74,7 +74,7 @@ def parse(text: str) -> Constraint:
             raise ValueError(f"{text!r} is not a constraint: {_FORMS}")
         return Constraint(key, ">=", (least,))
     found = _CONSTRAINT.fullmatch(stripped)
-    if found is None or (found["lacks"] and (found["sign"] or found["word"])):
+    if found is None or _negates_comparison(found):
         raise ValueError(f"{text!r} is not a constraint: {_FORMS}")
     key = found["key"]
     if found["sign"]:
@@ -85,6 +85,12 @@ def parse(text: str) -> Constraint:
     if found["word"]:
         return Constraint(key, "in" if found["word"] == "in" else "not in", _values(text, found["list"] or ""))
     return Constraint(key, "lacks" if found["lacks"] else "has")
+
+
+def _negates_comparison(found: re.Match[str]) -> bool:
+    """Whether a constraint is like "!os=linux". Only a bare key may follow "!"."""
+    has_operator = found["sign"] or found["word"]
+    return bool(found["lacks"] and has_operator)
 
 
 def parse_new(text: str) -> Constraint:

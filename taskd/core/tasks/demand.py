@@ -52,5 +52,6 @@ def demand_of(owner: str, specs: Sequence[TaskSpec]) -> Demand:
     arrays = [spec for spec in specs if spec.array is not None]
     if not arrays:
         return Demand(owner, len(specs), scheduling_classes)
-    job_entries = sum(count_of(spec.array) for spec in arrays if spec.array is not None and spec.software == SLURM_JOB)
+    job_arrays = [spec.array for spec in arrays if spec.software == SLURM_JOB]
+    job_entries = sum(count_of(array) for array in job_arrays if array is not None)
     return Demand(owner, len(specs), scheduling_classes, len(arrays), sum(map(items_bytes_of, arrays)), job_entries)

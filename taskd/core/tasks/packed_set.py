@@ -64,7 +64,7 @@ class PackedSet:
         width = self._width
         chunks = self._chunks
         each = [elements[start : start + width] for start in range(0, len(elements), width)]
-        if not all(map(lt, each, islice(each, 1, None))) or (each and chunks and each[0] <= chunks[-1][-width:]):
+        if not self._can_append(each):
             for element in each:
                 self.add(element)
             return
@@ -77,6 +77,15 @@ class PackedSet:
             chunks[-1] += elements[start:end]
             start = end
         self._count += len(each)
+
+    def _can_append(self, elements: list[bytes]) -> bool:
+        """Whether these elements ascend, and come after all existing elements."""
+        if elements and self._chunks:
+            greatest = self._chunks[-1][-self._width :]
+            if elements[0] <= greatest:
+                return False
+        successors = islice(elements, 1, None)
+        return all(map(lt, elements, successors))
 
     def discard(self, element: bytes) -> bool:
         """Remove an element. Returns whether it was there."""

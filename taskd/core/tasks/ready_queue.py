@@ -220,7 +220,8 @@ class ReadyQueue:
         need to be asked."""
         if 0 < limit < self.prefetch_load_max:
             self.prefetch_load_max = limit
-        if self.fresh.pop(class_queue, self) is None:
+        if class_queue in self.fresh:
+            del self.fresh[class_queue]
             self.stuck[class_queue] = None
 
     def park(self, class_queue: ClassQueue, cap: Cap) -> None:

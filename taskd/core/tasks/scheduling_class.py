@@ -29,7 +29,8 @@ def class_key(spec: TaskSpec) -> SchedulingClassKey:
     is_alone = spec.type != "command" and needs_own_process(spec)  # Commands never share a process.
     has_rules = spec.resources or spec.constraints or spec.limits or spec.parent or spec.deadline_utc
     has_files = spec.files is not None and (spec.resumes or spec.returns_files)
-    if not (has_rules or runs_once or is_alone or has_files or spec.origin != "scheduler"):
+    is_special = has_rules or runs_once or is_alone or has_files
+    if not is_special and spec.origin == "scheduler":
         return (spec.owner, (), spec.type, spec.queue, (), (), ())  # Most tasks ask for nothing special.
     limits = tuple(sorted(spec.limits.items())) if spec.limits else ()
     needs = tuple(spec.resources.items())

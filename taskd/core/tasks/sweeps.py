@@ -56,7 +56,8 @@ class SweepPart:
     @property
     def first_entry(self) -> bytes:
         """The entry that is written first, and purged first."""
-        return entry_id(self.id, self.array.numbers[0][0])
+        first, _ = self.array.numbers[0]
+        return entry_id(self.id, first)
 
 
 class Sweep:

@@ -51,9 +51,10 @@ class TaskTimers:
         near = self._near
         due_utc = earliest(near[READY].next(), near[TOO_LATE].next())
         if self.has_far and not self._coming:
-            due_utc = earliest(
-                due_utc, *(due_of(timed_id)[0] for far in self._far.values() if (timed_id := far.first()))
-            )
+            for far in self._far.values():
+                if first := far.first():
+                    far_due_utc, _ = due_of(first)
+                    due_utc = earliest(due_utc, far_due_utc)
         return due_utc
 
     def pop_due(self, now_utc: float) -> list[tuple[Due, bytes]]:
@@ -112,9 +113,13 @@ class TaskTimers:
         later = timed_id_of(now_utc, b"\xff" * ID_BYTES)  # `later` sorts after all timed ids with the time `now_utc`.
         for kind, far in self._far.items():
             count = min(far.count_below(later), max(1, self._window // 2), PAGE_TASKS)
-            self._coming.update(((kind, due_of(timed_id)[1]), None) for timed_id in far.take(count))
+            for _, task_id in map(due_of, far.take(count)):
+                self._coming[kind, task_id] = None
         return list(self._coming)
 
     def came(self, kind: Due, task_id: bytes) -> bool:
         """Note that the read for a timer's task has finished. Returns whether the task was being read."""
-        return self._coming.pop((kind, task_id), self) is None
+        if (kind, task_id) not in self._coming:
+            return False
+        del self._coming[kind, task_id]
+        return True

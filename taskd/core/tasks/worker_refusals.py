@@ -48,11 +48,13 @@ def kinds_of(type: str, owner: str, origin: str) -> int:
 def refused_by(labels: Mapping[str, str], *, trusts_workers: bool = False) -> int:
     """The bit mask of the kinds that a worker with these labels refuses. `trusts_workers`: workers are believed about
     who submitted a task."""
-    return sum(
-        kind
-        for kind, (label, value) in _GUARDS.items()
-        if labels.get(label) == value and not (trusts_workers and kind == UNPROVEN)
-    )
+    refused = 0
+    for kind, (label, value) in _GUARDS.items():
+        if labels.get(label) == value:
+            refused |= kind
+    if trusts_workers:
+        refused &= ~UNPROVEN
+    return refused
 
 
 def guards(*, holds_scheduler_key: bool, is_root: bool) -> dict[str, str]:

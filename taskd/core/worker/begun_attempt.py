@@ -103,8 +103,8 @@ class BegunAttempt(Struct, eq=False):
         if self.stalled_in is None or ended.outcome == Outcome.LOST:
             return ended
         # The task's code may have started just before our signal. A runner reports that no later than the end.
-        has_started = not self.is_in_setup or (ended.started_utc > 0 and not self.started_utc)
-        if has_started:
+        has_just_started = ended.started_utc > 0 and not self.started_utc
+        if has_just_started or not self.is_in_setup:
             return replace(ended, outcome=Outcome.PREEMPTED)
         text = f"no progress for {self.stalled_in.idle_s} s while the worker {self.stalled_in.text}"
         report = encode(Report(error=ErrorInfo("NoProgress", text)))

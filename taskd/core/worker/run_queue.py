@@ -198,11 +198,9 @@ class RunQueue:
         """Whether the task could run if this worker were idle. The offer may have changed since the task was sent."""
         offer = self.offer
         is_known = spec.type in offer.types or spec.type in self._handler_types
-        return (
-            is_known
-            and offer.slots > 0
-            and all(offer.capacity.get(name, 0) >= amount for name, amount in spec.resources.items())
-        )
+        if not is_known or offer.slots <= 0:
+            return False
+        return all(offer.capacity.get(name, 0) >= amount for name, amount in spec.resources.items())
 
     def _amounts(self, spec: TaskSpec, *, is_short: bool) -> dict[str, int]:
         """The resources that an attempt takes. Short calls queue inside their processes, and take none by default."""

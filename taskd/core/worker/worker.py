@@ -484,11 +484,11 @@ class Worker:
 
     def awaited_deliveries(self) -> dict[msg.AttemptKey, msg.AttemptProgress]:
         """The attempts whose files a stop waits for, each with its progress."""
-        return {
-            key: running.progress
-            for key, running in self._running.items()
-            if running.progress is not None and running.is_delivering and not self._survives(running)
-        }
+        awaited = {}
+        for key, running in self._running.items():
+            if running.progress is not None and running.is_delivering and not self._survives(running):
+                awaited[key] = running.progress
+        return awaited
 
     @property
     def has_stopped(self) -> bool:
