@@ -136,10 +136,12 @@ def file_path() -> Rule:
             raise ValueError
         if KEY_MARK in value:
             raise ValueError("this is the key itself, not a path: put it in a file with mode 0600 and name that file")
+        if not value:
+            return ""
         path = os.path.expanduser(value)
-        if value and (not os.path.isabs(path) or "\0" in path or len(os.fsencode(path)) > PATH_BYTES_MAX):
+        if not os.path.isabs(path) or "\0" in path or len(os.fsencode(path)) > PATH_BYTES_MAX:
             raise ValueError
-        return value and os.path.normpath(path)
+        return os.path.normpath(path)
 
     def from_text(text: str) -> str:
         is_relative = text and not text.startswith(("/", "~/")) and KEY_MARK not in text
@@ -182,7 +184,10 @@ def address(port_default: int, *, is_listen: bool = False) -> Rule:
             raise ValueError
         host = f"[{found['ip6']}]" if found["ip6"] else found["host"]
         port = port_default if found["port"] is None else int(found["port"])
-        if not (0 if is_listen else 1) <= port <= 65535 or not (host or is_listen) or len(host) > 255:
+        if port > 65535 or len(host) > 255:
+            raise ValueError
+        has_wildcard = not host or port == 0
+        if has_wildcard and not is_listen:
             raise ValueError
         return f"{host}:{port}"
 

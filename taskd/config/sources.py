@@ -123,7 +123,8 @@ class Sources:
         lines = [text for _, text in self._problems[:PROBLEMS_MAX]]
         if len(self._problems) > PROBLEMS_MAX:
             lines.append(f"and {len(self._problems) - PROBLEMS_MAX} more")
-        raise ConfigError("\n".join(lines), field=self._problems[0][0] or None)
+        first_field, _ = self._problems[0]
+        raise ConfigError("\n".join(lines), field=first_field or None)
 
     def _take(self, key: str, value: object, origin: str, written: str, is_text: bool) -> None:
         """Read one value. `written` is the key as it is written in its source."""

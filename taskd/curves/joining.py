@@ -56,7 +56,8 @@ def _joined(earlier: Series, later: Series, *, has_gap: bool) -> Series:
         kept.append(replace(last, number=last.number + 1, value=math.nan))
     before = kept[-1].number
     kept += [replace(point, number=before + point.number) for point in later.points]
-    unordered = {axis for axis in AXES if axis not in axes or _place(first, [axis]) < _place(last, [axis])}
+    still_ordered = {axis for axis in axes if _place(last, [axis]) <= _place(first, [axis])}
+    unordered = set(AXES) - still_ordered
     return Series(kept, unordered, earlier.has_varied or later.has_varied)
 
 
@@ -71,8 +72,13 @@ def _place(point: Point, axes: Sequence[Axis]) -> list[float]:
 def _curve(series: Series, points_max: int) -> Curve:
     """The best axis is the one that tells the most points apart."""
     points = thinned(series.points, points_max)
-    named: dict[str, list[float]] = {it: list(map(attrgetter(it), points)) for it in AXES if _has_axis(series, it)}
-    named = {axis: values for axis, values in named.items() if None not in values and all(map(math.isfinite, values))}
+    named: dict[str, list[float]] = {}
+    for axis in AXES:
+        if not _has_axis(series, axis):
+            continue
+        positions = list(map(attrgetter(axis), points))
+        if None not in positions and all(map(math.isfinite, positions)):
+            named[axis] = positions
     distinct = {axis: len(set(values)) for axis, values in named.items()}
     best = max((axis for axis in named if distinct[axis] > 1), key=distinct.__getitem__, default="count")
     named["count"] = [point.number for point in points]

@@ -54,7 +54,8 @@ class Series(Struct):
         last = self.points[-1]
         is_repeat = value == last.value or (math.isnan(value) and math.isnan(last.value))
         number = last.number + 1
-        if is_redrawn and (step == last.step if epoch is None else epoch == last.epoch):
+        is_same_position = step == last.step if epoch is None else epoch == last.epoch
+        if is_redrawn and is_same_position:
             if is_repeat:
                 return
             if self.ends_with_repeat:
@@ -179,7 +180,11 @@ def most_telling(series: dict[str, Series], count_max: int = METRICS_MAX) -> dic
 
 def of_both_streams(stdout: dict[str, Series], stderr: dict[str, Series]) -> dict[str, Series]:
     """The order between the streams is not stored. So for a name in both, stdout counts once it has enough points."""
-    return stdout | {name: it for name, it in stderr.items() if name not in stdout or stdout[name].size < POINTS_MIN}
+    chosen = dict(stdout)
+    for name, series in stderr.items():
+        if name not in stdout or stdout[name].size < POINTS_MIN:
+            chosen[name] = series
+    return chosen
 
 
 def shown(series: dict[str, Series]) -> dict[str, Series]:

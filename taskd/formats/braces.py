@@ -57,9 +57,12 @@ def expand(text: str, budget: ExpansionBudget | None = None) -> list[str]:
             open_lists.append([place])
         elif token[0] == "," and open_lists:
             open_lists[-1].append(place)
-        elif token[0] == "}" and open_lists and len(marks := open_lists.pop()) > 1:
-            items = (_words(parts[start + 1 : end], budget) for start, end in pairwise([*marks, place]))
-            parts[marks[0] :] = [list(chain.from_iterable(items))]
+        elif token[0] == "}" and open_lists:
+            opening, *commas = open_lists.pop()
+            if commas:  # As in bash, braces without a comma are text.
+                bounds = pairwise([opening, *commas, place])
+                items = (_words(parts[start + 1 : end], budget) for start, end in bounds)
+                parts[opening:] = [list(chain.from_iterable(items))]
     return _words(parts, budget)
 
 

@@ -180,7 +180,9 @@ class _Builder:
         if self._objects > OBJECTS_MAX:
             return dict[str, Any]
         required = schema.get("required")
-        needed = {name for name in required if isinstance(name, str)} if isinstance(required, list) else set()
+        if not isinstance(required, list):
+            required = []
+        needed = {name for name in required if isinstance(name, str)}
         fields: list[Any] = []
         renamed: dict[str, str] = {}
         for number, (name, part) in enumerate(properties.items()):
@@ -235,22 +237,36 @@ class _Builder:
         kinds: list[Any] = []
         for part in parts:
             found, name = self._resolved(part) if isinstance(part, dict) else ({}, "")
-            properties = found.get("properties")
-            mark = properties.get(field) if isinstance(properties, dict) else None
-            values = mark.get("enum") if isinstance(mark, dict) else None
-            if self._open[name] or not (isinstance(values, list) and len(values) == 1 and isinstance(values[0], str)):
+            tag = _tag_of(found, field)
+            if tag is None or self._open[name]:
                 return None
-            kinds.append(self._object(found, depth + 1, tag=(field, values[0])))
+            kinds.append(self._object(found, depth + 1, tag=(field, tag)))
         return kinds
+
+
+def _tag_of(schema: dict[str, Any], field: str) -> str | None:
+    """The only text that an object's schema allows in this field. None if it allows anything else."""
+    properties = schema.get("properties")
+    if not isinstance(properties, dict):
+        return None
+    match properties.get(field):
+        case {"enum": [str(tag)]}:
+            return tag
+        case _:
+            return None
 
 
 def _literal(values: Any) -> Any:
     """A Literal of these values. Any unless all of them are text, integers or null."""
     if not isinstance(values, list) or not 0 < len(values) <= VALUES_MAX:
         return Any
-    if not all(value is None or type(value) is str or _is_int(value) for value in values):
+    if not all(map(_fits_literal, values)):
         return Any
     return Literal[tuple(values)]
+
+
+def _fits_literal(value: Any) -> bool:
+    return value is None or type(value) is str or _is_int(value)
 
 
 def _widened(kind: Any) -> Any:

@@ -29,8 +29,13 @@ class Placeholders:
 
     def names_in(self, text: str) -> list[str]:
         """The name in each placeholder of a text, without NUMBER."""
-        keys = (found["key"] for found in self._pattern.finditer(text))
-        return [self._name_and_part(key)[0] for key in keys if key and key != NUMBER]
+        names = []
+        for found in self._pattern.finditer(text):
+            key = found["key"]
+            if key and key != NUMBER:
+                name, _ = self._name_and_part(key)
+                names.append(name)
+        return names
 
     def count_in(self, text: str) -> int:
         """How many places of a text `fill` replaces."""
@@ -69,7 +74,10 @@ def part_of(path: str, part: str) -> str:
     directory, _, name = path.rstrip("/").rpartition("/")
     if part == "dir":
         return directory.rstrip("/") or ("/" if path.startswith("/") else ".")  # as dirname(1) does
-    return name if part == "name" else name.rpartition(".")[0] or name
+    if part == "name":
+        return name
+    stem, _, _ = name.rpartition(".")
+    return stem or name  # "Makefile" and ".bashrc" have no extension.
 
 
 def _part_at(position: int, path: str, part: str) -> str:
@@ -103,7 +111,8 @@ def fill_item(text: str, number: int, item: str | None) -> str:
 
 def item_placeholders(text: str) -> list[str]:
     """Each placeholder in a text that `fill_item` replaces with the item, or with a part of it."""
-    return [found for found in ITEM_BRACES.findall(text) if found != "{#}" and not found.startswith("{{")]
+    unescaped = [braces for braces in ITEM_BRACES.findall(text) if not braces.startswith("{{")]
+    return [placeholder for placeholder in unescaped if placeholder != "{#}"]
 
 
 def as_pattern(value: str) -> str:

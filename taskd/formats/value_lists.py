@@ -37,7 +37,10 @@ class ListedValue(NamedTuple):
 
     def matches(self, value: str) -> bool:
         """Whether a task's value is this text, or a number of this range."""
-        return value == self.text or (value.isdecimal() and len(value) <= 18 and int(value) in self.numbers)
+        if value == self.text:
+            return True
+        is_number = value.isdecimal() and len(value) <= 18  # No range has longer numbers.
+        return is_number and int(value) in self.numbers
 
 
 def read_values(text: str) -> list[ListedValue]:
@@ -74,12 +77,20 @@ def _values_from(text: str, start: int, ends: re.Pattern[str]) -> Iterator[tuple
             end = start
             while not ends.match(text, end):
                 end = _closing_position(text, end) + 1
-            found = _RANGE.fullmatch(text, start, end)
-            numbers = range(int(found[1]), int(found[2]) + 1, int(found[3] or 1)) if found else range(0)
-            yield ListedValue(text[start:end], is_quoted=False, numbers=numbers), end
+            item = text[start:end]
+            yield ListedValue(item, is_quoted=False, numbers=_numbers_of(item)), end
         if not text.startswith(",", end):
             return
         start = end + 1
+
+
+def _numbers_of(item: str) -> range:
+    """The numbers of FIRST-LAST or FIRST-LAST:STEP. Empty for any other text."""
+    found = _RANGE.fullmatch(item)
+    if found is None:
+        return range(0)
+    first, last, step = found.groups()
+    return range(int(first), int(last) + 1, int(step or 1))
 
 
 def _closing_position(text: str, start: int) -> int:

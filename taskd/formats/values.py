@@ -180,7 +180,10 @@ _RATE_PERIODS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 def rate_per_s(text: str) -> float:
     """Events per second from a rate such as "10/s", "30/m", "100/h" or "500/d"."""
     found = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]+)?) ?/ ?(s|sec|second|m|min|minute|h|hour|d|day)", text.strip())
-    rate = float(found[1]) / _RATE_PERIODS_S[found[2][0]] if found else 0.0
+    rate = 0.0
+    if found:
+        count, unit = found.groups()
+        rate = float(count) / _RATE_PERIODS_S[unit[0]]
     if not 1 / 86400 <= rate <= 1000:
         raise ValueError(f"{text!r} is not a rate from 1/d to 1000/s: write 10/s, 30/m or 100/h")
     return rate

@@ -136,18 +136,28 @@ class Forwarder:
         except (msgspec.DecodeError, RecursionError):
             return await self._why_invalid(row)
         name = task.type
-        # A pattern such as * never matches the built-in types, because they let the sender run any program or reach any
-        # server.
-        if name not in self._types and (name in BUILT_IN or not any(fnmatchcase(name, glob) for glob in self._types)):
+        if not self._forwards(name):
             return f"tasks of the type {name} are not forwarded: start `taskd forward` with --type {name}"
         # A task that sets PATH could make a handler run other programs.
-        if (task.env or task.cwd or task.secrets) and name not in BUILT_IN:
+        sets_environment = task.env or task.cwd or task.secrets
+        if sets_environment and name not in BUILT_IN:
             return "env, cwd and secrets are only for commands: use params"
         if task.notify:  # An address would let the sender reach any server.
             return "notify is not forwarded: submit a task that sends the message, with `after`"
-        if (row["id"].int >> 80) / 1000 < time.time() - self._max_age_s:
+        created_ms = row["id"].int >> 80  # The first 48 bits of a UUIDv7 are its time.
+        if created_ms / 1000 < time.time() - self._max_age_s:
             return "older than --max-age, so taskd may have run it and forgotten it"
         return ""
+
+    def _forwards(self, task_type: str) -> bool:
+        """Whether `--type` names this type, or has a pattern for it."""
+        if task_type in self._types:
+            return True
+        # A pattern such as * never matches the built-in types, because they let the sender run any program or reach any
+        # server.
+        if task_type in BUILT_IN:
+            return False
+        return any(fnmatchcase(task_type, pattern) for pattern in self._types)
 
     async def _why_invalid(self, row: Record) -> str:
         """What the API says about a task that cannot be decoded here. The task is not submitted."""

@@ -68,13 +68,8 @@ class FrameStream:
         unsent = self._unsent
         while unsent:
             data, descriptors = unsent.popleft()
-            if not descriptors and len(data) < _SEND_BYTES:
-                parts = [data]
-                size = len(data)
-                while unsent and not unsent[0][1] and size < _SEND_BYTES:
-                    parts.append(unsent.popleft()[0])
-                    size += len(parts[-1])
-                data = b"".join(parts) if len(parts) > 1 else data
+            if unsent and not descriptors:
+                data = self._joined_with_next(data)
             try:
                 if descriptors:
                     sent = socket.send_fds(self._socket, [data], list(descriptors))
@@ -89,6 +84,19 @@ class FrameStream:
             close_all(descriptors)
             if sent < len(data):
                 unsent.appendleft((memoryview(data)[sent:], ()))
+
+    def _joined_with_next(self, first: bytes | memoryview) -> bytes | memoryview:
+        """Take the next frames from the queue and append them to `first`, so that one system call sends them all."""
+        parts = [first]
+        size = len(first)
+        while self._unsent and size < _SEND_BYTES:
+            data, descriptors = self._unsent[0]
+            if descriptors:
+                break  # Open files must go with the first byte of their frame.
+            self._unsent.popleft()
+            parts.append(data)
+            size += len(data)
+        return b"".join(parts) if len(parts) > 1 else first
 
     def receive(self, bytes_max: int = FRAME_BYTES_MAX) -> list[bytes] | None:
         """The frames that are complete now, or None if nothing has arrived.

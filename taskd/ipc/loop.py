@@ -30,13 +30,19 @@ class Timer:
         self.call = None
 
 
+class _QueuedTimer(msgspec.Struct, order=True):
+    due: float
+    number: int  # Unique and rising, so that timers with equal times keep their order.
+    timer: Timer
+
+
 class Loop:
     """Calls functions when descriptors are ready and when timers expire, in one thread."""
 
     def __init__(self) -> None:
         self._epoll = select.epoll()
         self._watched: dict[int, Callable[[int], None]] = {}
-        self._timers: list[tuple[float, int, Timer]] = []
+        self._timers: list[_QueuedTimer] = []
         self._timers_made = 0
         self._soon: list[Callable[[], None]] = []
         self._is_running = False
@@ -59,7 +65,7 @@ class Loop:
         """Make a call after this time."""
         timer = Timer(call)
         self._timers_made += 1
-        heappush(self._timers, (time.monotonic() + delay_s, self._timers_made, timer))
+        heappush(self._timers, _QueuedTimer(time.monotonic() + delay_s, self._timers_made, timer))
         return timer
 
     def call_soon(self, call: Callable[[], None]) -> None:
@@ -86,12 +92,12 @@ class Loop:
         self._is_running = False
 
     def _turn(self) -> None:
-        while self._timers and self._timers[0][2].call is None:
+        while self._timers and self._timers[0].timer.call is None:
             heappop(self._timers)
         if self._soon:
             timeout_s = 0.0
         elif self._timers:
-            timeout_s = max(0.0, self._timers[0][0] - time.monotonic())
+            timeout_s = max(0.0, self._timers[0].due - time.monotonic())
         else:
             timeout_s = -1.0
         for descriptor, events in self._epoll.poll(timeout_s):
@@ -100,8 +106,8 @@ class Loop:
                 _make(on_ready, events)
         if self._timers:
             now = time.monotonic()
-            while self._timers and self._timers[0][0] <= now:
-                _, _, timer = heappop(self._timers)
+            while self._timers and self._timers[0].due <= now:
+                timer = heappop(self._timers).timer
                 if timer.call is not None:
                     _make(timer.call)
         soon = self._soon

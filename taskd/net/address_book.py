@@ -20,14 +20,22 @@ MET_KEPT_S = 86_400.0  # How long after a node's last connection its address is 
 MET_S = 600.0  # How long a node is dialled after its last connection, even without an announcement.
 
 
+class _AnnouncedAddresses(Struct):
+    addresses: tuple[str, ...]
+    until: float  # when they expire
+
+
 class _Hint(Struct):
     """What is known about one node id."""
 
-    # By the name of each announcement, oldest first: its addresses, and when they expire.
-    named: dict[str, tuple[tuple[str, ...], float]] = {}
+    named: dict[str, _AnnouncedAddresses] = {}  # by the name of each announcement, oldest first
     met_at: float | None = None
     met_name: str = ""  # the name under which this node announces itself
     met_where: str = ""
+
+    def since_met_s(self, now: float) -> float:
+        """How long ago the node was last connected; infinite if it never was."""
+        return inf if self.met_at is None else now - self.met_at
 
 
 class AddressBook:
@@ -47,7 +55,7 @@ class AddressBook:
             if len(self._unmet) > UNMET_MAX:
                 dropped, _ = self._unmet.popitem(last=False)
         hint.named.pop(name, None)
-        hint.named[name] = (tuple(addresses[:ADDRESSES_MAX]), until)
+        hint.named[name] = _AnnouncedAddresses(tuple(addresses[:ADDRESSES_MAX]), until)
         if len(hint.named) > NAMES_MAX:
             del hint.named[next(other for other in hint.named if other != hint.met_name)]
         return dropped
@@ -83,11 +91,7 @@ class AddressBook:
 
     def where_met(self, now: float) -> dict[int, str]:
         """The address of each node that was connected within a day."""
-        return {
-            node_id: hint.met_where
-            for node_id, hint in self._met.items()
-            if hint.met_at is not None and now - hint.met_at < MET_KEPT_S
-        }
+        return {node_id: hint.met_where for node_id, hint in self._met.items() if hint.since_met_s(now) < MET_KEPT_S}
 
     def is_met(self, node_id: int) -> bool:
         """Whether this node was ever reached."""
@@ -97,13 +101,14 @@ class AddressBook:
         """The addresses to dial for a node: first where it was reached, then those of its own announcement, then those
         of other announcements. An empty result means that dialling should stop."""
         hint = self._met.get(node_id) or self._unmet.get(node_id)
-        if hint is not None:
-            for name in [name for name, (_, until) in hint.named.items() if until < now]:
-                del hint.named[name]
-        if hint is None or (not hint.named and (hint.met_at is None or now - hint.met_at > MET_S)):
+        if hint is None:
             return ()
-        found = dict.fromkeys([hint.met_where] if hint.met_where else [])
-        found.update(dict.fromkeys(hint.named.get(hint.met_name, ((), inf))[0]))
-        for addresses, _ in reversed(hint.named.values()):
-            found.update(dict.fromkeys(addresses))
-        return tuple(found)
+        hint.named = {name: announced for name, announced in hint.named.items() if announced.until >= now}
+        if not hint.named and hint.since_met_s(now) > MET_S:
+            return ()
+        found = [hint.met_where] if hint.met_where else []
+        if hint.met_name in hint.named:
+            found += hint.named[hint.met_name].addresses
+        for announced in reversed(hint.named.values()):
+            found += announced.addresses
+        return tuple(dict.fromkeys(found))

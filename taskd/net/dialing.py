@@ -99,9 +99,7 @@ class Dialer:
             if not addresses:
                 return
             connection = self._mesh.open_to(target)
-            if connection is None and (
-                isinstance(target, str) or self._address_book.is_met(target) or self._unmet.take(now)
-            ):
+            if connection is None and self._take_turn(target, now):
                 connection = await self.dial_any(addresses, target if isinstance(target, int) else None)
             tried.set()
             if connection is not None:
@@ -117,6 +115,12 @@ class Dialer:
                 if self._has_met_other_version(addresses):
                     missed_since = monotonic()
                 wait_s = min(max(wait_s * 2, REDIAL_MIN_S), self._wait_max_s(target, monotonic() - missed_since))
+
+    def _take_turn(self, target: int | str, now: float) -> bool:
+        """Whether to dial now. Nodes that were only announced share a rate limit, because anybody can announce."""
+        if isinstance(target, str) or self._address_book.is_met(target):
+            return True
+        return self._unmet.take(now)
 
     def _has_met_other_version(self, addresses: Sequence[str]) -> bool:
         """Whether the last attempt led to a scheduler of another version, which a scheduler then has to redial often.

@@ -96,8 +96,10 @@ def lan_addresses(wanted: Sequence[str] = (), adapters: Adapters | None = None) 
                 found.append(text)
         elif address.is_loopback:
             loopback.append(text)
-        elif not _VIRTUAL.match(interface) and not (address.version == 6 and address.is_link_local):
-            found.append(text)  # IPv6 link-local addresses are left out, because they need an interface name.
+        elif address.version == 6 and address.is_link_local:
+            continue  # Such an address works only together with the name of an interface.
+        elif not _VIRTUAL.match(interface):
+            found.append(text)
     return sorted(set(found or loopback))
 
 
@@ -130,7 +132,9 @@ def may_dial(address: str, ours: Iterable[Network]) -> bool:
     ip = ipaddress.ip_address(address.partition("%")[0])
     if ip.is_unspecified or ip.is_multicast or ip.is_reserved:
         return False
-    return not (ip.is_loopback or ip.is_global) or any(ip in network for network in ours)
+    if ip.is_loopback or ip.is_global:
+        return any(ip in network for network in ours)
+    return True
 
 
 def hears_schedulers(addresses: Sequence[str], listen_s: float) -> bool:
@@ -300,12 +304,7 @@ class Discovery:
         if not has_our_key or (_CLUSTER_NAME.fullmatch(cluster) and cluster != self._mesh.cluster):
             address = next(iter(info.parsed_addresses(IPVersion.All)), "?")
             self._mesh.add_stranger(address, cluster if has_our_key else "")
-            # For a user who starts a second cluster by mistake. Logged once, and not on a worker that has a leader.
-            if not self._has_other and ("scheduler" in self._node.roles or not self._has_leader()):
-                self._has_other = True
-                is_here = address in lan_addresses(self._interfaces)
-                where = "on this machine" if is_here else "on this network"
-                self._log("info", f"another cluster runs {where}", address=address)
+            self._log_other_cluster(address)
             return
         try:
             node_id = int(info.properties.get(b"id") or b"")
@@ -329,6 +328,17 @@ class Discovery:
             self._mesh.remove_hint(before, _label(name))
         self._ids_by_name[name] = node_id
         self._mesh.add_hint(node_id, texts, _label(name))
+
+    def _log_other_cluster(self, address: str) -> None:
+        """For a user who starts a second cluster by mistake. Logged once, and not on a worker that has a leader."""
+        if self._has_other:
+            return
+        if "scheduler" not in self._node.roles and self._has_leader():
+            return
+        self._has_other = True
+        is_here = address in lan_addresses(self._interfaces)
+        where = "on this machine" if is_here else "on this network"
+        self._log("info", f"another cluster runs {where}", address=address)
 
     def _log_ignored(self, address: str, *, has_other_address: bool) -> None:
         if address in self._logged_as_ignored or len(self._logged_as_ignored) >= IGNORED_LOGGED_MAX:

@@ -139,8 +139,9 @@ def parse_keys(text: str) -> Keys:
     replaced = _parse_replaced(rest.pop()) if rest and rest[-1].startswith(_REPLACES) else ()
     if not rest:
         return Keys(current, replaced=replaced)
-    until, _, previous = rest[0].removeprefix(_PREVIOUS).partition(" ")
-    if len(rest) > 1 or not rest[0].startswith(_PREVIOUS) or not previous:
+    line, *extra_lines = rest
+    until, _, previous = line.removeprefix(_PREVIOUS).partition(" ")
+    if extra_lines or not line.startswith(_PREVIOUS) or not previous:
         raise ConfigError(
             f'after the cluster key there may be a line "{_PREVIOUS}TIME KEY", then one "{_REPLACES}FINGERPRINT …", '
             "and nothing else"
@@ -156,11 +157,15 @@ def parse_keys(text: str) -> Keys:
 
 
 def _parse_replaced(line: str) -> tuple[Replaced, ...]:
-    found = [_REPLACED.fullmatch(word) for word in line.removeprefix(_REPLACES).split()]
-    replaced = tuple(Replaced(match[1], parse_base64(match[2] or "")) for match in found if match is not None)
-    if len(found) > REPLACED_MAX or len(replaced) < len(found):
+    words = line.removeprefix(_REPLACES).split()
+    replaced = []
+    for word in words:
+        if found := _REPLACED.fullmatch(word):
+            fingerprint, signing_secret = found.groups(default="")
+            replaced.append(Replaced(fingerprint, parse_base64(signing_secret)))
+    if len(words) > REPLACED_MAX or len(replaced) < len(words):
         raise ConfigError(f"after {_REPLACES.strip()!r} there are at most {REPLACED_MAX} fingerprints of earlier keys")
-    return replaced
+    return tuple(replaced)
 
 
 def load_keys(path: Path) -> Keys | None:

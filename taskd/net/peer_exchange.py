@@ -78,13 +78,14 @@ class PeerExchange:
         return found
 
     def _update_unreached(self) -> None:
+        """Record since when each node that a peer has named is without a connection to us."""
         now = monotonic()
-        self._unreached = {
-            place: self._unreached.get(place, now)
-            for places in self._named_by.values()
-            for place in places
-            if place.node_id not in self._connections and place.node_id != self._mesh.node.node_id
-        }
+        unreached = {}
+        for places in self._named_by.values():
+            for place in places:
+                if place.node_id not in self._connections and place.node_id != self._mesh.node.node_id:
+                    unreached[place] = self._unreached.get(place, now)
+        self._unreached = unreached
 
     def _send(self, connections: Iterable[Connection]) -> None:
         if "scheduler" not in self._mesh.node.roles:

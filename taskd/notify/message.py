@@ -43,7 +43,10 @@ def message_of(subject: MessageSubject, results: Iterable[Result], *, only_failu
     units = [unit for task in tasks for unit in entries.get(task.id, [task])]
     is_success = all(result.state == "succeeded" for result in (*tasks, *units))
     # A sweep stays cancelled after a retry of only some of its tasks, but the end of that retry is news.
-    news = [end for task in tasks for end in _uncancelled_retry(task, entries.get(task.id, ())) or [task]]
+    news: list[Result] = []
+    for task in tasks:
+        retried = _uncancelled_retry(task, entries.get(task.id, ()))
+        news += retried or [task]
     if _is_cancelled_by_owner(news) or (only_failures and not any(map(_has_failed, news))):
         return None
     counts = _counts(units) if len(units) > 1 else _state(units[0])
@@ -55,8 +58,9 @@ def message_of(subject: MessageSubject, results: Iterable[Result], *, only_failu
 def _uncancelled_retry(array: Result, entries: Sequence[Result]) -> list[Result]:
     """The entries of the newest retry of a sweep, if `array` is that retry and none of them was cancelled."""
     own = [entry for entry in entries if entry.array == array.id]
-    is_whole = array.retried_as or len(own) == len(entries) or any(entry.state == "cancelled" for entry in own)
-    return [] if is_whole else own
+    is_newest_retry = not array.retried_as and len(own) < len(entries)
+    was_cancelled = any(entry.state == "cancelled" for entry in own)
+    return own if is_newest_retry and not was_cancelled else []
 
 
 def _is_cancelled_by_owner(tasks: Sequence[Result]) -> bool:

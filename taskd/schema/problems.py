@@ -33,4 +33,8 @@ class ProblemView(Answer, frozen=True):
 
 def visible_problems(problems: Iterable[ProblemView], user: str, *, is_admin: bool) -> tuple[ProblemView, ...]:
     """The problems without the details that this user may not read."""
-    return tuple(problem if is_admin or problem.owner == user else replace(problem, detail="") for problem in problems)
+    visible = []
+    for problem in problems:
+        may_read_detail = is_admin or problem.owner == user
+        visible.append(problem if may_read_detail else replace(problem, detail=""))
+    return tuple(visible)

@@ -85,13 +85,19 @@ async def newest_of(
         page = await store.list(Query(owners=(owner,), limit=limit, only_arrays=only_arrays, before=before))
         if not page:
             return None
-        own = [row for row in page if row.type != NOTIFY and not row.id.startswith(DOCTOR_ID_START)]
+        own = [row for row in page if not _is_made_by_taskd(row.id, row.type)]
         found = [row.id for row in own if row.submitted_s <= latest_utc]
         before = page[-1].id
         limit = FUTURE_ROWS
     window = int.from_bytes(found[0][:6]) // window_ms
     for begin_ms in (window * window_ms, max(window - 1, 0) * window_ms):
         found += await submitted_last(owner, begin_ms.to_bytes(6), (begin_ms + 1).to_bytes(6))
-    rows = [row for row in await store.rows(found) if is_array(row.id) or not only_arrays]
-    rows = [row for row in rows if row.submitted_s <= latest_utc]
+    rows = [row for row in await store.rows(found) if row.submitted_s <= latest_utc]
+    if only_arrays:
+        rows = [row for row in rows if is_array(row.id)]
     return max(rows, key=lambda row: (row.submitted_s, not is_array(row.id), row.id)).id
+
+
+def _is_made_by_taskd(task_id: bytes, task_type: str) -> bool:
+    """Whether a task is a notification or a check of `taskd doctor`, which no user means by "my last task"."""
+    return task_type == NOTIFY or task_id.startswith(DOCTOR_ID_START)

@@ -40,8 +40,12 @@ def missing_mount(path: str) -> str:
 def missing_mounts() -> set[str]:
     """The mount points that /etc/fstab wants mounted, at boot or on their first use, and that are not mounted now."""
     wanted = {point for point, options in _configured() if "noauto" not in options or "x-systemd.automount" in options}
-    mounted = {point for _, point, kind in _mounted() if kind != _AUTOMOUNTER} if wanted else set()
-    return wanted - mounted if mounted else set()
+    if not wanted:
+        return set()
+    mounted = {point for _, point, kind in _mounted() if kind != _AUTOMOUNTER}
+    if not mounted:
+        return set()  # The table of mounts cannot be read.
+    return wanted - mounted
 
 
 def _mounted() -> Iterator[tuple[str, str, str]]:
@@ -53,8 +57,12 @@ def _mounted() -> Iterator[tuple[str, str, str]]:
 def _configured() -> Iterator[tuple[str, list[str]]]:
     """The mount point and the options of each line of /etc/fstab."""
     for fields in _table(CONFIGURED):
-        if len(fields) > 1 and not fields[0].startswith("#") and fields[1].startswith("/"):
-            yield os.path.normpath(_unescaped(fields[1])), "".join(fields[3:4]).split(",")
+        if len(fields) < 2:
+            continue
+        device, point = fields[:2]
+        options = fields[3] if len(fields) > 3 else ""
+        if not device.startswith("#") and point.startswith("/"):
+            yield os.path.normpath(_unescaped(point)), options.split(",")
 
 
 def _table(path: str) -> list[list[str]]:

@@ -50,7 +50,8 @@ class NamedPath:
         except TimeoutError:
             if future.done() and not future.cancelled():  # This process may have been suspended.
                 return future.result()
-            if self._hanging is None and (running := self._running) is not None and not running.done():
+            running = self._running  # Read once, because the thread changes it.
+            if self._hanging is None and running is not None and not running.done():
                 self._hanging = asyncio.wrap_future(running)
                 self._hanging.add_done_callback(self._on_answer)
             raise DiskHangs(self._text) from None

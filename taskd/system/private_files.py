@@ -53,16 +53,22 @@ def read_private(path: Path, *, may_be_mounted: bool = False) -> str | None:
 def _is_mounted_secret(path: Path, status: os.stat_result) -> bool:
     """Whether a file is read-only, as containers and systemd provide secrets, and is still safe from tasks."""
     is_trusted = status.st_uid in _owners(path.parent)
-    if (status.st_mode & 0o222 or not is_trusted) and not os.statvfs(path).f_flag & os.ST_RDONLY:
+    is_read_only_by_mode = is_trusted and not status.st_mode & 0o222
+    is_read_only = is_read_only_by_mode or os.statvfs(path).f_flag & os.ST_RDONLY
+    if not is_read_only:
         return False
     if os.geteuid() != 0 and _is_in_container():
         return True  # There the daemon cannot start tasks as another user.
-    is_behind_private_directory = any(
-        not parent.stat().st_mode & 0o011 and parent.stat().st_uid in (0, os.geteuid())
-        for parent in path.resolve().parents
-    )
+    is_behind_private_directory = any(_keeps_others_out(parent) for parent in path.resolve().parents)
     is_for_root_only = not status.st_mode & 0o004 and status.st_gid == 0
     return is_trusted and (is_behind_private_directory or is_for_root_only)
+
+
+def _keeps_others_out(directory: Path) -> bool:
+    """Whether nobody but root and this user can enter a directory."""
+    status = directory.stat()
+    others_may_enter = status.st_mode & (stat.S_IXGRP | stat.S_IXOTH)
+    return not others_may_enter and status.st_uid in (0, os.geteuid())
 
 
 def _is_in_container() -> bool:

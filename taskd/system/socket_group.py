@@ -15,9 +15,14 @@ RESTART = "sudo systemctl restart taskd-tasks taskd@worker"
 def members() -> list[str]:
     """The people in the group, without taskd's own accounts. Empty if there is no such group."""
     try:
-        return [user for user in grp.getgrnam(GROUP).gr_mem if user != GROUP and not user.startswith(f"{GROUP}-")]
+        users = grp.getgrnam(GROUP).gr_mem
     except KeyError:
         return []
+    return [user for user in users if not _is_own_account(user)]
+
+
+def _is_own_account(user: str) -> bool:
+    return user == GROUP or user.startswith(f"{GROUP}-")
 
 
 def command_to_add(users: Iterable[str], group: str = GROUP) -> str:

@@ -22,7 +22,7 @@ _PARAMETERS = rf"[0-9;:]{{0,{_PARAMETERS_CHARS_MAX}}}"
 
 # Harmless: colours (SGR), erasing a line, tab, line feed, carriage return and backspace. C1 controls are escaped too,
 # because they are short forms of control sequences. Bytes that are not UTF-8 have been escaped before.
-_CONTROL = re.compile(rf"(\x1b\[{_PARAMETERS}[mK])|[\x00-\x07\x0b\x0c\x0e-\x1f\x7f-\x9f]")
+_CONTROL = re.compile(rf"(?P<harmless>\x1b\[{_PARAMETERS}[mK])|[\x00-\x07\x0b\x0c\x0e-\x1f\x7f-\x9f]")
 _BEGUN = re.compile(rf"\x1b(?:\[{_PARAMETERS})?")
 _VIRTUAL_TERMINAL_PROCESSING = 4  # The mode in which a console of Windows understands colour sequences.
 
@@ -74,7 +74,12 @@ class TerminalFilter:
 
 
 def _escaped(text: str) -> str:
-    return _CONTROL.sub(lambda found: found[1] or f"\\x{ord(found[0]):02x}", text)
+    def escape(found: re.Match[str]) -> str:
+        if found["harmless"]:
+            return found[0]
+        return f"\\x{ord(found[0]):02x}"
+
+    return _CONTROL.sub(escape, text)
 
 
 def _open_null_device(number: int, flags: int) -> None:

@@ -78,7 +78,8 @@ class UserDirectory:
                 self._start(question, lambda: find(*arguments))
             if (look_up := self._running.get(question)) is not None:
                 # Once one look-up is overdue, a caller with an earlier answer does not wait for another.
-                wait_s = 0.0 if known is not None and self.problems() else look_up.overdue_at - monotonic()
+                uses_earlier_answer = known is not None and self.problems()
+                wait_s = 0.0 if uses_earlier_answer else look_up.overdue_at - monotonic()
                 await asyncio.wait([look_up.future], timeout=max(0.0, wait_s))
                 if look_up.future.done() and (known is None or look_up.future.exception() is None):
                     known = _Answer(look_up.future.result(), monotonic())

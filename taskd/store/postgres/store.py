@@ -236,7 +236,10 @@ class PostgresStore:
         now = time.monotonic()
         self._kept.append(_KeptCommit(commit, commit_id, now, size_bytes))
         self._kept_bytes += size_bytes
-        while len(self._kept) > 1 and (self._kept[0].at < now - KEPT_S or self._kept_bytes > KEPT_BYTES):
+        while len(self._kept) > 1:  # The newest commit always stays.
+            oldest = self._kept[0]
+            if oldest.at >= now - KEPT_S and self._kept_bytes <= KEPT_BYTES:
+                break
             self._kept_bytes -= self._kept.popleft().size_bytes
 
     def _forget(self) -> None:

@@ -110,7 +110,9 @@ def load(connection: apsw.Connection) -> Loaded:
     term = _decode_term(meta["term"]) if "term" in meta else None
     purged = _decode_commit_id(meta["purged"]) if "purged" in meta else None
     has_unreplicated = meta.get("unreplicated") == b"\x01"
-    is_empty = (not version_vector and (has_unreplicated or newest_id is None)) or "restored" in meta
+    has_replicated_tasks = newest_id is not None and not has_unreplicated
+    was_in_sync = bool(version_vector) or has_replicated_tasks
+    is_empty = not was_in_sync or "restored" in meta
     assert newest_id is None or isinstance(newest_id, bytes)
     return Loaded(
         term,
@@ -341,8 +343,9 @@ def ended(
     if len(found) == limit:
         end = found[-1]
     can_purge = cache(partial(_can_purge, connection, old))  # Entries of one array begin with the same bytes.
-    next = entry_id(end, NUMBER_MAX) if end and is_entry(end) and not can_purge(end[:ARRAY_PREFIX_BYTES]) else end
-    return [id for id in found if can_purge(id[:ARRAY_PREFIX_BYTES])], next
+    if end and is_entry(end) and not can_purge(end[:ARRAY_PREFIX_BYTES]):
+        end = entry_id(end, NUMBER_MAX)
+    return [id for id in found if can_purge(id[:ARRAY_PREFIX_BYTES])], end
 
 
 def _can_purge(connection: apsw.Connection, old: dict[str, apsw.SQLiteValue], id: bytes) -> bool:
