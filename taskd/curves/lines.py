@@ -1,7 +1,11 @@
 """The rule by which named numbers are read from one line of output. docs/reference/metrics.md describes it for users.
 
-A line is split at its numbers. The text before and after a number decides whether it has a name. Those texts repeat
-from line to line, so their meaning is cached.
+For example, "Epoch 3 | val | loss: 0.31" has the position {"epoch": 3} and the metric {"val loss": 0.31}. An *axis* is
+a counter of the training: epoch or step. A *split* is a part of the data, such as "train" or "val".
+
+A JSON object or a Python dict is read by its keys. Any other line is cut at its numbers. The text before a number gives
+its name (`_label`), and is cached because it repeats from line to line. The text after a number can show that the
+number is not a value (`_is_value`), or only a part of a value (`_AMBIGUOUS`).
 """
 
 from __future__ import annotations
@@ -10,6 +14,7 @@ import math
 import re
 from collections.abc import Iterator
 from functools import lru_cache
+from itertools import pairwise
 from typing import Literal, NamedTuple
 
 from taskd.formats.limits import METRIC_NAME_CHARS_MAX
@@ -18,8 +23,11 @@ Axis = Literal["epoch", "step"]
 
 _CONTEXT_CHARS = 80  # A name is looked for in this many characters before a number.
 _CACHED_MAX = 4096
-_NESTED_MAX = 8
+_NESTED_MAX = 8  # keys of nested objects in one name
 _NAME_WORDS = 3
+_REPEATED = " (2)"  # ends the name of the second number with that name in a line
+
+# -- Words -------------------------------------------------------------------------------------------------------------
 
 _AXES: dict[str, Axis] = {
     **dict.fromkeys(("epoch", "ep", "episode", "round", "generation"), "epoch"),
@@ -37,48 +45,87 @@ _PREPOSITIONS = frozenset({"of", "on", "for", "in", "at", "over", "after", "with
 _LOG_LEVELS = frozenset({"DEBUG", "INFO", "WARNING"})
 _LIGHTNING_VERSION = "v_num"  # the number of Lightning's log directory, in each of its progress bars
 
-_NUMBER = (
-    r"[-+]?(?:[1-9][0-9]{0,2}(?:,[0-9]{3}){1,5}(?![0-9])(?:\.[0-9]+)?"
-    r"|(?:[0-9]+(?:\.[0-9]+|\.(?=e[-+][0-9]))?|\.[0-9]+)(?:[eE][-+]?[0-9]+)?"
-    r"|(?:nan|NaN|inf|Inf|Infinity)\b)"
+# -- Numbers -----------------------------------------------------------------------------------------------------------
+
+_WITH_THOUSANDS = r"[1-9][0-9]{0,2}(?:,[0-9]{3}){1,5}(?![0-9])(?:\.[0-9]+)?"  # 12,345.6
+_MANTISSA = r"(?:[0-9]+(?:\.[0-9]+|\.(?=e[-+][0-9]))?|\.[0-9]+)"  # 12, 1.5, .5, and the start of NumPy's 1.e-05
+_EXPONENT = r"(?:[eE][-+]?[0-9]+)"
+_NOT_FINITE = r"(?:nan|NaN|inf|Inf|Infinity)\b"
+_NUMBER = rf"[-+]?(?:{_WITH_THOUSANDS}|{_MANTISSA}{_EXPONENT}?|{_NOT_FINITE})"
+# What PyTorch, JAX and NumPy print before a single number: "tensor([", "np.float32(".
+_WRAPPER = r"(?:\w+\.)?(?:tensor|Tensor|array|Array|float[0-9]*|int[0-9]*)\(\[?"
+_NUMBER_IN_TEXT = re.compile(
+    r"(?=[-+.0-9nNiI])"  # Only for speed: most characters cannot begin a number.
+    r"(?<![\w.@/^-])"  # Digits in a name, as in "top-1" and "acc@5", are not a number. Nor is the total in "3/10".
+    rf"({_NUMBER})"
 )
-_WRAPPER = r"(?:tensor|Tensor|array|Array|float[0-9]*|int[0-9]*)\(\[?"  # as PyTorch, JAX and NumPy print one number
-# Digits in a name, as in "top-1" and "acc@5", are not a number. Neither is the total in "3/10".
-_split_at_numbers = re.compile(rf"(?=[-+.0-9nNiI])(?<![\w.@/^-])({_NUMBER})").split
-# What follows the first number of a time, a date, a version, a hash or a place in a file, and a bar's percentage.
-_is_continued = re.compile(r"[-:.][0-9]|/[0-9]+/|%\||(?!(?:[mu]?s|[kKMG]i?B|x)\b)\w").match
-# What follows a number that is only a part of the value: a decimal comma, a fraction, a power or a product, a further
-# number of a list or a range, a multiplier, or the rest of a duration.
-_is_ambiguous = re.compile(
-    rf",[0-9]|%? ?/ ?[-.0-9]| ?(?:\^|\*\*?|[x\u00d7]) ?[0-9]"
-    rf"|(?:\.|(?P<percent>%))?(?:,?\s+| (?:-|--?>|→|to|out of) )"
-    rf"(?>{_NUMBER})\.?(?(percent)%?)(?:\s*\Z|\s*[,;)\]]|\s+[-|0-9]|\s+\w+ ?[:=])"
-    rf"|%? (?:=|is) {_NUMBER}|% CI\b"  # The number is a part of the name: "AP at IoU 0.5 = 0.71".
-    r"|[ -]fold\b| (?:[kKM]|million)(?:\Z|[ ,])| (?:days?|h|hours?|m|mins?|minutes?),? [0-9]"
-).match
-_total_and_percentage = re.compile(r" ?/ ?([1-9][0-9]{0,14}) *\( *([0-9]+(?:\.[0-9]+)?) ?%\)").match
-_ends_in_range = re.compile(r"\.[0-9]+:\Z").search  # "mAP@0.5:", before "0.95"
+
+# -- The text after a number -------------------------------------------------------------------------------------------
+
+# The number is only the start of a longer token.
+_CONTINUED = re.compile(
+    r"[-:.][0-9]"  # a date, a time, a version or a place in a file
+    r"|/[0-9]+/"  # a date with slashes
+    r"|%\|"  # the percentage of a progress bar
+    r"|(?!(?:[mu]?s|[kKMG]i?B|x)\b)\w"  # letters that are not a unit, as in a hash
+)
+_TO_NEXT_NUMBER = r"(?:,?\s+| (?:-|--?>|→|to|out of) )"
+_END_OF_VALUE = r"(?:\s*\Z|\s*[,;)\]]|\s+[-|0-9]|\s+\w+ ?[:=])"
+# The number is not the whole value of its name.
+_AMBIGUOUS = re.compile(
+    r",[0-9]"  # a decimal comma
+    r"|%? ?/ ?[-.0-9]"  # a fraction
+    r"| ?(?:\^|\*\*?|[x\u00d7]) ?[0-9]"  # a power or a product
+    # A list or a range. The second number may be a percentage only if the first number is.
+    rf"|(?:\.|(?P<percent>%))?{_TO_NEXT_NUMBER}(?>{_NUMBER})\.?(?(percent)%?){_END_OF_VALUE}"
+    rf"|%? (?:=|is) {_NUMBER}"  # a part of the name: "AP at IoU 0.5 = 0.71"
+    r"|% CI\b|[ -]fold\b"  # "95% CI", "5-fold"
+    r"| (?:[kKM]|million)(?:\Z|[ ,])"  # a multiplier
+    r"| (?:days?|h|hours?|m|mins?|minutes?),? [0-9]"  # a duration: "1 h 20 min"
+)
+_TOTAL_AND_PERCENTAGE = re.compile(r" ?/ ?(?P<total>[1-9][0-9]{0,14}) *\( *(?P<percent>[0-9]+(?:\.[0-9]+)?) ?%\)")
+_SPLIT_BEHIND = re.compile(rf"%? ?\((?P<split>{'|'.join(sorted(_SPLITS))})\)", re.IGNORECASE)  # "0.9 (train)"
+
+# -- The text before a number ------------------------------------------------------------------------------------------
+
+# What stands between a name and its number.
 _SEPARATOR = re.compile(
-    rf"""(?P<remark> ?\([\w% -]{{1,20}}\)(?=\s*[=:]))?(?: is| was)?['"]?(?:(?P<sign>\s*[=:])\s*|\s+|(?=\[))"""
-    rf"""(?:(?P<opening>['"\[#]|(?:\w+\.)?{_WRAPPER}) *)?\Z"""
+    r"(?P<remark> ?\([\w% -]{1,20}\)(?=\s*[=:]))?"  # as in "time (s): 3"
+    r"(?: is| was)?"
+    r"""['"]?"""  # the end of a quoted name
+    r"(?:(?P<sign>\s*[=:])\s*|\s+|(?=\[))"  # a sign, or spaces, or nothing before a bracket
+    rf"""(?:(?P<opening>['"\[#]|{_WRAPPER}) *)?\Z"""
 )
+_START_OF_RANGE = re.compile(r"\.[0-9]+:\Z")  # "mAP@0.5:", before "0.95"
 _WORD = r"[^\W\d][\w./@^-]*(?:'s)?"
 _LAST_WORDS = re.compile(rf"(?<![\w./@-]){_WORD}(?: {_WORD}){{0,9}}\Z")
-_whole_words = re.compile(r"[\w./-]+(?:'s)?").findall
+_WORD_OR_PATH = re.compile(r"[\w./-]+(?:'s)?")
 _END_OF_TRAINING = re.compile(r"(?:finished|done|after) training|training (?:finished|done|completed?)", re.IGNORECASE)
-_COUNT_IN_NAME = re.compile(r" (the|after|over) [0-9]+(?= [a-z ]{1,30}:)")  # "Accuracy on the 10000 test images:"
-_split_behind = re.compile(rf"%? ?\(({'|'.join(sorted(_SPLITS))})\)", re.IGNORECASE).match
-_two_cells = re.compile(r"\s*[|│] *([^\s|│]+(?: [^\s|│]+)*) *[|│] *([^\s|│]+) *[|│]\s*").fullmatch
-_split_name = re.compile("[ _./-]").split
+_NAME_DELIMITER = re.compile("[ _./-]")
 _SPACES = re.compile(r"\s{3,}")
-_letter_runs = re.compile("[a-z]+").findall
-_has_option = re.compile(" --[a-z]").search
-# As compilers quote it: behind its line number and a bar, or indented and with the punctuation of C.
-_is_source_code = re.compile(r" *[0-9]+ \| .*(?: = |;)|\s(?:.*[;{]\Z|\s*for \()").match
-_find_counter = re.compile(r"^\[([0-9]{1,15})\]\s|(?:^|[|\[]) *([0-9]{1,15})(?:/ *[0-9]+[ \]]|it \[)").search
-_is_object = re.compile(r"""\s*\{\s*["'].*\}\s*\Z""").match
-_object_tokens = re.compile(r""""(?:[^"\\]|\\.)*"?|'(?:[^'\\]|\\.)*'?|[{}\[\],:]|[^\s"'{}\[\],:]+""").findall
-_object_number = re.compile(rf"""(?:['"]|(?:\w+\.)?{_WRAPPER})?({_NUMBER})\.?['")]?""").fullmatch
+_LETTERS = re.compile("[a-z]+")
+
+# -- Whole lines -------------------------------------------------------------------------------------------------------
+
+_COUNT_IN_NAME = re.compile(r" (the|after|over) [0-9]+(?= [a-z ]{1,30}:)")  # "Accuracy on the 10000 test images:"
+_TABLE_ROW = re.compile(r"\s*[|│] *(?P<name>[^\s|│]+(?: [^\s|│]+)*) *[|│] *(?P<value>[^\s|│]+) *[|│]\s*")
+_OPTION = re.compile(" --[a-z]")
+_SOURCE_CODE = re.compile(
+    r" *[0-9]+ \| .*(?: = |;)"  # as compilers quote it, behind its line number and a bar
+    r"|\s(?:.*[;{]\Z|\s*for \()"  # indented, and with the punctuation of C
+)
+_COUNTER = re.compile(
+    r"^\[(?P<at_start>[0-9]{1,15})\]\s"  # "[12] "
+    r"|(?:^|[|\[]) *(?P<in_bar>[0-9]{1,15})(?:/ *[0-9]+[ \]]|it \[)"  # "| 12/400 ", "12it ["
+)
+_OBJECT = re.compile(r"""\s*\{\s*["'].*\}\s*\Z""")
+_OBJECT_TOKEN = re.compile(
+    r'"(?:[^"\\]|\\.)*"?'  # a string in double quotes
+    r"|'(?:[^'\\]|\\.)*'?"  # a string in single quotes
+    r"|[{}\[\],:]"  # punctuation
+    r"""|[^\s"'{}\[\],:]+"""  # a number, or any other word
+)
+_NUMBER_IN_OBJECT = re.compile(rf"""(?:['"]|{_WRAPPER})?(?P<number>{_NUMBER})\.?['")]?""")
 
 
 class LineNumbers(NamedTuple):
@@ -96,7 +143,7 @@ class _Label(NamedTuple):
     name: str = ""  # empty if the number has none
     axis: Axis | None = None
     split: str = ""  # a word such as "val", which holds for the rest of the line
-    takes_split: bool = False
+    takes_split: bool = False  # whether the split of the line is put before this name
     needs_fraction: bool = False  # "rmse:0.31" is a metric, but "main.c:12" and "localhost:80" are not.
 
 
@@ -105,86 +152,138 @@ def read_line(line: str) -> LineNumbers:
     metrics: dict[str, float] = {}
     position: dict[Axis, float] = {}
     skipped = []
-    for name, axis, text in _members(line) if _is_object(line) else _pairs(line):
+    numbers = _numbers_in_object(line) if _OBJECT.match(line) else _numbers_in_text(line)
+    for name, axis, text in numbers:
         if not text:
             skipped.append(name)
             continue
         value = float(text.replace(",", ""))
-        if axis is None:
-            metrics.setdefault(f"{name[: METRIC_NAME_CHARS_MAX - 4]} (2)" if name in metrics else name, value)
-        elif math.isfinite(value):
-            position.setdefault(axis, value)
-    counter = _find_counter(line) if metrics and "step" not in position else None
-    return LineNumbers(metrics, position, float(counter[1] or counter[2]) if counter else None, tuple(skipped))
+        if axis is not None:
+            if math.isfinite(value):
+                position.setdefault(axis, value)
+        elif name in metrics:
+            second_name = name[: METRIC_NAME_CHARS_MAX - len(_REPEATED)] + _REPEATED
+            metrics.setdefault(second_name, value)
+        else:
+            metrics[name] = value
+    counter = None
+    if metrics and "step" not in position:
+        counter = _counter(line)
+    return LineNumbers(metrics, position, counter, tuple(skipped))
 
 
-def _pairs(line: str) -> Iterator[tuple[str, Axis | None, str]]:
+def _counter(line: str) -> float | None:
+    found = _COUNTER.search(line)
+    if found is None:
+        return None
+    return float(found["at_start"] or found["in_bar"])
+
+
+def _numbers_in_text(line: str) -> Iterator[tuple[str, Axis | None, str]]:
     """The name, axis and text of each named number. A command line and source code have none.
 
     The text is empty if the value is ambiguous.
     """
-    if _has_option(line) or _is_source_code(line):
+    if _OPTION.search(line) or _SOURCE_CODE.match(line):
         return
-    if cells := _two_cells(line):
-        line = f"{cells[1]}: {cells[2]}"
+    if row := _TABLE_ROW.fullmatch(line):
+        line = f"{row['name']}: {row['value']}"
     line = _COUNT_IN_NAME.sub(lambda found: f" {found[1]}", f" {line}")
-    parts = _split_at_numbers(line)
+    parts = _NUMBER_IN_TEXT.split(line)  # Gaps and numbers alternate, with a gap at each end.
+    gaps = parts[::2]
+    numbers = parts[1::2]
+    has_splits_behind = _SPLIT_BEHIND.match(gaps[-1]) is not None  # "acc: 0.9 (train) acc: 0.8 (test)"
     split = ""
-    has_splits_behind = _split_behind(parts[-1]) is not None  # "acc: 0.9 (train) acc: 0.8 (test)"
-    end = 0
-    for before, text, after in zip(parts[::2], parts[1::2], parts[2::2], strict=False):
-        end += len(before) + len(text)
+    end = 0  # of the current number in the line
+    for number, (before, after) in zip(numbers, pairwise(gaps), strict=True):
+        end += len(before) + len(number)
         label = _label(before[-_CONTEXT_CHARS:])
-        split = label.split or split
         if has_splits_behind:
-            behind = _split_behind(after)
-            split = behind[1] if behind else ""
-        if not label.name or after == ":" or _is_continued(after) or (label.needs_fraction and text.isdigit()):
-            continue
-        if label.axis and after[:1].isalpha():  # "Step: 33ms" is a duration.
+            behind = _SPLIT_BEHIND.match(after)
+            split = behind["split"] if behind else ""
+        elif label.split:
+            split = label.split
+        if not label.name or not _is_value(label, number, after):
             continue
         name = f"{split} {label.name}" if split and label.takes_split else label.name
-        if label.axis or not _is_ambiguous(line, end):
-            yield name[-METRIC_NAME_CHARS_MAX:], label.axis, text
+        name = name[-METRIC_NAME_CHARS_MAX:]
+        if label.axis is None and _AMBIGUOUS.match(line, end):
+            yield name, None, _percentage(number, line[end:])
         else:
-            yield name[-METRIC_NAME_CHARS_MAX:], None, _percentage(text, line[end:])
+            yield name, label.axis, number
+
+
+def _is_value(label: _Label, number: str, after: str) -> bool:
+    """Whether a number can be the value of its label. `after` is the text up to the next number."""
+    if after == ":" or _CONTINUED.match(after):  # as in "12:30" and "1.2.3"
+        return False
+    if label.needs_fraction and number.isdigit():
+        return False
+    is_duration = label.axis is not None and after[:1].isalpha()  # "Step: 33ms"
+    return not is_duration
 
 
 def _percentage(count: str, rest: str) -> str:
     """For "9812/10000 (98%)", the text "98.12". Empty unless the line itself confirms that this is meant."""
-    found = _total_and_percentage(rest)
+    found = _TOTAL_AND_PERCENTAGE.match(rest)
     if found is None or not count.isdigit():
         return ""
-    exact = 100 * float(count) / float(found[1])
-    return str(exact) if abs(exact - float(found[2])) < 1 else ""
+    exact = 100 * float(count) / float(found["total"])
+    is_confirmed = abs(exact - float(found["percent"])) < 1
+    return str(exact) if is_confirmed else ""
 
 
 @lru_cache(_CACHED_MAX)
 def _label(before: str) -> _Label:
+    """Read the text between a number and the number before it."""
     before = _SPACES.sub("  ", before)
-    context = _whole_words(_END_OF_TRAINING.sub("", before))
-    split = next((word for word in reversed(context) if word.lower() in _SPLITS), "")
+    split = _last_split(before)
+    nameless = _Label(split=split)
     separator = _SEPARATOR.search(before)
-    found = _LAST_WORDS.search(before, 0, separator.start()) if separator is not None else None
-    if separator is None or found is None or _ends_in_range(before):
-        return _Label(split=split)
+    if separator is None or _START_OF_RANGE.search(before):
+        return nameless
     sign = separator["sign"]
-    words = [word for word in found[0].split(" ") if word not in _LOG_LEVELS]
-    if not found.start() and len(words) > 1:
-        del words[0]  # the unit of the number before
-    words = _words_of_name(words, 1 if sign == "=" else _NAME_WORDS)
+    word_count = 1 if sign == "=" else _NAME_WORDS
+    words = _words_of_name(_last_words(before[: separator.start()]), word_count)
     if not words:
-        return _Label(split=split)
+        return nameless
     name = " ".join(words) + (separator["remark"] or "")
+    if name == _LIGHTNING_VERSION:
+        return nameless
+
     axis = _axis_of(name)
-    is_usual = not _USUAL.isdisjoint(_letter_runs(words[-1].lower()))
-    is_named = bool(axis or sign or is_usual)
-    is_list = separator["opening"] == "["  # Only an axis may follow a bracket: "Epoch [3/10]".
-    if not (is_named or _is_score(words[-1])) or (is_list and not axis) or name == _LIGHTNING_VERSION:
-        return _Label(split=split)
-    takes_split = _WITHOUT_SPLIT.isdisjoint(_letter_runs(name.lower()))
-    needs_fraction = not is_named or (separator[0] == ":" and axis is None)
+    if axis is not None:
+        needs_fraction = False
+    elif separator["opening"] == "[":
+        return nameless  # A bracket begins a list, except after an axis: "Epoch [3/10]".
+    elif sign or _has_word(words[-1], _USUAL):
+        needs_fraction = separator[0] == ":"  # without a space, as in "localhost:80"
+    elif _is_score(words[-1]):
+        needs_fraction = True
+    else:
+        return nameless
+    takes_split = not _has_word(name, _WITHOUT_SPLIT)
     return _Label(name, axis, split, takes_split, needs_fraction)
+
+
+def _last_split(text: str) -> str:
+    """The last word that names a split, or an empty text. "Finished training" and "data/test" name none."""
+    words: list[str] = _WORD_OR_PATH.findall(_END_OF_TRAINING.sub("", text))
+    for word in reversed(words):
+        if word.lower() in _SPLITS:
+            return word
+    return ""
+
+
+def _last_words(text: str) -> list[str]:
+    """The words at the end of a text that may belong to a name."""
+    found = _LAST_WORDS.search(text)
+    if found is None:
+        return []
+    words = [word for word in found[0].split(" ") if word not in _LOG_LEVELS]
+    if found.start() == 0 and len(words) > 1:
+        del words[0]  # the unit of the number before
+    return words
 
 
 def _words_of_name(words: list[str], count: int) -> list[str]:
@@ -199,25 +298,36 @@ def _words_of_name(words: list[str], count: int) -> list[str]:
     return words[start:]
 
 
+def _has_word(name: str, words: frozenset[str]) -> bool:
+    return not words.isdisjoint(_LETTERS.findall(name.lower()))
+
+
 def _is_score(word: str) -> bool:
-    return not _SCORES.isdisjoint(_split_name(word.lower()))
+    return not _SCORES.isdisjoint(_NAME_DELIMITER.split(word.lower()))
 
 
 @lru_cache(_CACHED_MAX)
 def _axis_of(name: str) -> Axis | None:
     """The axis for names such as "Epoch" and "global_step", but not "best_epoch" or "loss_step"."""
-    *others, last = _split_name(name.lower())
-    return _AXES.get(last) if _NOT_AN_AXIS.isdisjoint(others) and _USUAL.isdisjoint(others) else None
+    *others, last = _NAME_DELIMITER.split(name.lower())
+    if any(word in _NOT_AN_AXIS or word in _USUAL for word in others):
+        return None
+    return _AXES.get(last)
 
 
-def _members(line: str) -> Iterator[tuple[str, Axis | None, str]]:
-    """Like `_pairs`, for a JSON object or a Python dict. Nested names are joined with dots, and lists are skipped."""
-    keys: list[str] = []  # one for each open object
+def _numbers_in_object(line: str) -> Iterator[tuple[str, Axis | None, str]]:
+    """Like `_numbers_in_text`, for a JSON object or a Python dict.
+
+    Nested names are joined with dots, and lists are skipped.
+    """
+    keys: list[str] = []  # the current key of each open object. Changed by slices, because braces may not match.
     open_lists = 0
     previous = ""
-    for part in _object_tokens(line):
-        if part in "[]":
-            open_lists += 1 if part == "[" else -1
+    for part in _OBJECT_TOKEN.findall(line):
+        if part == "[":
+            open_lists += 1
+        elif part == "]":
+            open_lists -= 1
         elif open_lists:
             pass
         elif part == "{":
@@ -225,9 +335,10 @@ def _members(line: str) -> Iterator[tuple[str, Axis | None, str]]:
         elif part == "}":
             del keys[-1:]
         elif part == ":":
-            keys[-1:] = [previous.strip("\"'")[-METRIC_NAME_CHARS_MAX:]]
-        elif previous == ":" and (number := _object_number(part)):
+            key = previous.strip("\"'")
+            keys[-1:] = [key[-METRIC_NAME_CHARS_MAX:]]
+        elif previous == ":" and (found := _NUMBER_IN_OBJECT.fullmatch(part)):
             name = ".".join(keys[-_NESTED_MAX:])[-METRIC_NAME_CHARS_MAX:]
             if name.strip() and name.isprintable():
-                yield name, _axis_of(name), number[1]
+                yield name, _axis_of(name), found["number"]
         previous = part
