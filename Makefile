@@ -1,13 +1,14 @@
-# Everything that a developer does with taskd. `make help` lists it.
+# Development tasks for taskd. `make help` lists them.
 #
-# Works on a fresh Debian or Ubuntu with Python 3.11+, python3-venv and make; all else goes into the virtual environment.
+# A fresh Debian or Ubuntu needs only Python 3.11+, python3-venv and make.
+# Everything else is installed in the virtual environment.
 
 PYTHON ?= python3
 VENV ?= .venv
 JOBS ?= 2
-# They wait for daemons and disks a third of their time.
+# More tests than CPUs, because tests spend a third of their time waiting for daemons and disks.
 TESTS_AT_ONCE ?= $(shell expr $(JOBS) \* 3 / 2)
-# The cells of `make test-faults` wait most of their time.
+# The tests of `make test-faults` spend most of their time waiting.
 FAULTS_AT_ONCE ?= $(shell expr $(JOBS) \* 4)
 SEED ?= 0
 SEEDS ?= 100
@@ -19,9 +20,9 @@ PIP_INSTALL := -m pip install --disable-pip-version-check --quiet --constraint c
 # Copies, not hard links: a test that changes an installed file or its owner must not change uv's cache.
 INSTALL := $(BIN)/uv pip install --quiet --system-certs --python $(BIN)/python --link-mode copy --compile-bytecode \
 	--constraints constraints.txt --build-constraints constraints.txt
-# Set in some containers. It would have each of a thousand processes compile taskd anew.
+# Some containers set this variable, which would make each of a thousand processes recompile taskd.
 export PYTHONDONTWRITEBYTECODE :=
-# So is this. It would hide the faults that buffered output has on the machines of users.
+# Some also set this one, which would hide bugs that users see with buffered output.
 export PYTHONUNBUFFERED :=
 PYTEST_IN_PARALLEL = $(BIN)/pytest -n $(TESTS_AT_ONCE) --dist loadfile --no-loadscope-reorder -r sEf
 
@@ -29,7 +30,7 @@ PYTEST_IN_PARALLEL = $(BIN)/pytest -n $(TESTS_AT_ONCE) --dist loadfile --no-load
 .DELETE_ON_ERROR:
 .PHONY: help executables check test format docs demo sim venv clean test-all coverage test-sample test-slow test-postgres test-faults test-applications test-web test-guest test-deploy test-pythons test-container test-windows test-others test-workflows test-trainings fuzz bench soak binary deb release picture web-pictures web-libs
 
-# What a benchmark or a soak test needs beyond the tools for developing.
+# Extra prerequisites of individual benchmarks and soak tests.
 NEEDS_celery := $(VENV)/.applications
 NEEDS_curves := $(VENV)/.browses
 NEEDS_dashboard := $(VENV)/.browses
@@ -58,13 +59,18 @@ SAMPLE = \
 help:
 	@awk -F ':.*## ' '/^##@ / { printf "\n%s\n", substr($$0, 5) } /^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo
-	@echo "PYTHON=$(PYTHON)  which Python makes the virtual environment $(VENV)"
-	@echo "JOBS=$(JOBS)  how many processors tests may use    ARGS=…  more arguments for pytest, the demo or the benchmarks"
-	@echo "SEED=$(SEED), SEEDS=$(SEEDS)  which simulated clusters    N=$(N)  how many hostile frames"
+	@echo "Variables"
+	@printf '  %-23s %s\n' \
+		"PYTHON=$(PYTHON)" "The Python that creates $(VENV)" \
+		"JOBS=$(JOBS)" "How many CPUs the tests may use" \
+		"ARGS=" "Extra arguments for pytest, the demo or a benchmark" \
+		"SEED=$(SEED) SEEDS=$(SEEDS)" "The first seed, and how many clusters to simulate" \
+		"N=$(N)" "How many frames the fuzzer sends"
 
 ##@ Every day
 
-check: $(VENV)/.develops ## Lint, format, types, import directions, names and stale generated files, in seconds
+# Also checks the direction of imports, and that names are unique. Takes seconds.
+check: $(VENV)/.develops ## Lint, and check formatting, types and generated files
 	$(BIN)/ruff check .
 	@$(BIN)/ruff format --check --quiet . || { echo "run: make format"; exit 1; }
 	$(BIN)/mypy
@@ -75,148 +81,169 @@ check: $(VENV)/.develops ## Lint, format, types, import directions, names and st
 	@PATH="$$PATH:$(CURDIR)/build/tools/bin"; \
 		if command -v actionlint >/dev/null; then actionlint .github/workflows/*.yml; else echo "actionlint is not installed: skipped"; fi
 
-test: $(VENV)/.develops ## The tests that need no daemon, the simulator, and the main path on a real cluster; three minutes
+# The tests that need no daemon, the simulator, and the main path on a real cluster.
+test: $(VENV)/.develops ## Run the main test suite (3 min)
 	$(PYTEST_IN_PARALLEL) -m 'not slow' $(ARGS)
 
-format: $(VENV)/.develops ## Bring the code into form
+format: $(VENV)/.develops ## Format the code
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
-docs: $(VENV)/.documents ## Generate the reference, and build the manual as a site in build/docs; a warning or a broken link is an error
+# A warning or a broken link fails the build.
+docs: $(VENV)/.documents ## Generate the reference, and build the manual in build/docs
 	$(BIN)/python docs/generate.py
 	$(BIN)/sphinx-build --quiet --fail-on-warning --keep-going --fresh-env --doctree-dir build/doctrees docs build/docs
 	@echo "open build/docs/index.html"
 
-demo: $(VENV)/.runs ## Two schedulers and three workers find each other and do real work; a worker and the leader are killed
+demo: $(VENV)/.runs ## Run five nodes, then kill a worker and the leader
 	$(BIN)/python examples/demo.py $(ARGS)
 
-sim: $(VENV)/.develops ## Whole clusters in simulated time, with every kind of fault: SEEDS of them, from SEED on
+sim: $(VENV)/.develops ## Simulate SEEDS clusters with faults, starting at SEED
 	$(BIN)/python -m tests.sim --seed $(SEED) --seeds $(SEEDS) --jobs $(JOBS) $(ARGS)
 
-venv: $(VENV)/.develops ## The virtual environment, anew where pyproject.toml or constraints.txt has changed
+venv: $(VENV)/.develops ## Create or update the virtual environment
 
 .PHONY: pins
-pins: | $(BIN)/uv ## Renew constraints.txt after a change to pyproject.toml. ARGS=--upgrade: the newest versions of all packages
+# Run this after a change to pyproject.toml.
+pins: | $(BIN)/uv ## Update constraints.txt (ARGS=--upgrade: newest versions)
 	$(BIN)/python packaging/pins.py $(ARGS)
 
-clean: ## Remove what was made here, the virtual environment too
+clean: ## Remove build output, caches and the virtual environment
 	rm -rf $(VENV) .demo build dist *.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-##@ Slower tests; some need root or other programs
+##@ Slower tests (duration; requirements)
 
-test-sample: executables | $(VENV)/.browses $(WEB)/node_modules ## A fixed sample of the slow suites, with the executable, the installed service and the browser; three minutes
+# Includes the executable, the installed service and the browser.
+test-sample: executables | $(VENV)/.browses $(WEB)/node_modules ## A fixed sample of the slow suites (3 min)
 	$(PYTEST_IN_PARALLEL) -m slow $(SAMPLE) $(ARGS)
 
-test-all: ## Every suite in turn, also after a failure, and a table at the end; several hours. SUITES="…" chooses some
+# Continues after a failure, and prints a summary at the end.
+test-all: ## Every suite, or those in SUITES="…" (several hours)
 	@$(PYTHON) tests/suites.py $(SUITES)
 
-coverage: $(VENV)/.develops ## Run test-all, and list the lines that no process has run (needs Python 3.13)
+coverage: $(VENV)/.develops ## Run test-all, and list untested lines (Python 3.13)
 	$(BIN)/python -m tests.line_coverage $(PYTHON) tests/suites.py $(SUITES)
 
-test-slow: $(VENV)/.develops ## All other tests: real daemons and tasks, attacks, projects, the installed service, all mutants; half an hour
+# Includes projects and the installed service.
+test-slow: $(VENV)/.develops ## Real daemons, attacks and all mutants (over an hour)
 	$(PYTEST_IN_PARALLEL) -m 'slow and not browser' tests $(ARGS)
 
-test-postgres: $(VENV)/.develops ## `taskd forward` and `[store] url` with a real PostgreSQL server, in two minutes; skipped where there is none
+# Skipped without PostgreSQL.
+test-postgres: $(VENV)/.develops ## The PostgreSQL store and forwarder (2 min; PostgreSQL)
 	$(BIN)/pytest -r sEf tests/postgres $(ARGS)
 
-test-faults: $(VENV)/.develops ## Each process, disk, port and service is gone, hangs, is full, is damaged or flaps; needs root and bindfs
+# Each process, disk, port and service in turn disappears, hangs, fills up, is damaged or flaps.
+test-faults: $(VENV)/.develops ## Faults in processes, disks and ports (root, bindfs)
 	$(BIN)/pytest -n $(FAULTS_AT_ONCE) --maxschedchunk 1 -r sEf tests/faults $(ARGS)
 
-test-applications: $(VENV)/.applications ## Django, FastAPI, Sentry, OpenTelemetry, watchfiles and Optuna with real daemons and PostgreSQL; a minute
+# The others are Sentry, OpenTelemetry and watchfiles.
+test-applications: $(VENV)/.applications ## Django, FastAPI, Optuna and others (1 min; PostgreSQL)
 	$(BIN)/pytest -r sEf tests/applications $(ARGS)
 
-test-web: $(VENV)/.browses $(WEB)/node_modules ## The dashboard in a real browser: chromium; a minute or two; skipped where there is none
+# Skipped without chromium.
+test-web: $(VENV)/.browses $(WEB)/node_modules ## The dashboard in a browser (2 min; chromium)
 	$(BIN)/pytest -r sEf -m browser tests/web $(ARGS)
 
-test-guest: $(VENV)/.develops ## Limits of tasks in a real cgroup v2, and the installed service with full memory: guests of QEMU, in twenty minutes; skipped where there is none
+# Skipped without QEMU (exit code 77).
+test-guest: $(VENV)/.develops ## Cgroup limits and full memory in a VM (20 min; QEMU)
 	@$(BIN)/python -m tests.guest $(ARGS); code=$$?; [ $$code = 77 ] || exit $$code
 
-test-deploy: executables | $(VENV)/.develops ## The how-to guides, installations, and node add, upgrade, remove and key rotate, on booted machines with sshd; needs root and micromamba; an hour
+# Also adds, upgrades and removes nodes, and rotates the key, on booted machines with sshd.
+test-deploy: executables | $(VENV)/.develops ## The guides and installations (1 hour; root, micromamba)
 	$(BIN)/pytest -r sEf -x tests/deploy $(ARGS)
 
-test-pythons: $(VENV)/.develops ## The tests of the worker on Python 3.11 to 3.14 from conda-forge, and on Debian's; needs root and micromamba; half an hour
+# Uses the Pythons of conda-forge, and Debian's own.
+test-pythons: $(VENV)/.develops ## Workers on Python 3.11 to 3.14 (30 min; root, micromamba)
 	$(BIN)/python -m tests.pythons --jobs $(TESTS_AT_ONCE) $(ARGS)
 
-test-container: $(VENV)/.develops ## Builds packaging/Containerfile on a base from debootstrap, and runs it; needs root and buildah; five minutes
+# Builds packaging/Containerfile on a base image from debootstrap.
+test-container: $(VENV)/.develops ## Build and run the container image (5 min; root, buildah)
 	$(BIN)/pytest -r sEf tests/others/container.py $(ARGS)
 
-test-windows: $(VENV)/.develops ## The client in Windows Python under Wine, with a real daemon; needs wine and micromamba, else skipped; two minutes
+# Skipped without wine or micromamba.
+test-windows: $(VENV)/.develops ## The Windows client (2 min; wine, micromamba)
 	$(BIN)/pytest -r sEf tests/windows $(ARGS)
 
-test-others: $(VENV)/.others ## The tests of CPython, joblib and Dask for pools of processes, with our Executor; some five minutes
+test-others: $(VENV)/.others ## CPython's, joblib's and Dask's tests on Executor (5 min)
 	$(BIN)/python -m tests.others $(ARGS)
 
-test-workflows: $(VENV)/.others $(VENV)/.browses ## Job scripts, MPI, and Snakemake, Parsl, JupyterHub and other clients, with our sbatch; twenty minutes
+# The programs include Snakemake, Parsl and JupyterHub.
+test-workflows: $(VENV)/.others $(VENV)/.browses ## Job scripts, MPI and programs that call sbatch (20 min)
 	$(BIN)/pytest -r sEf tests/others/job_scripts.py tests/others/slurm_clients.py tests/others/jupyter.py tests/others/workflows.py $(ARGS)
 
-test-trainings: $(VENV)/.develops executables | build/trainings/.complete build/gromacs/bin/gmx ## Twelve real programs with --resume, through a timeout, a retry and a lost machine; needs root and micromamba; ten minutes
+# Each program goes through a timeout, a retry and the loss of a machine.
+test-trainings: $(VENV)/.develops executables | build/trainings/.complete build/gromacs/bin/gmx ## Twelve programs with --resume (10 min; root, micromamba)
 	$(BIN)/pytest -n 5 --maxschedchunk 1 -r sEf tests/others/long_runs.py $(ARGS)
 
-fuzz: $(VENV)/.develops ## Hostile frames and messages into sessions and whole clusters: N of them, from SEED on
+fuzz: $(VENV)/.develops ## Send N hostile frames and messages, starting at SEED
 	$(BIN)/python -m tests.fuzz --seed $(SEED) --count $(N) --jobs $(JOBS) $(ARGS)
 
-bench: $(VENV)/.develops $(NEEDS_$(NAME)) ## One benchmark: NAME=compare, NAME=run, …; without a name, the list
+bench: $(VENV)/.develops $(NEEDS_$(NAME)) ## Run the benchmark NAME, or list the benchmarks
 	@$(BIN)/python -m bench bench "$(NAME)" $(ARGS)
 
-soak: $(VENV)/.develops $(NEEDS_$(NAME)) ## Half an hour or more under load: NAME=real, NAME=kills, …; without a name, the list
+soak: $(VENV)/.develops $(NEEDS_$(NAME)) ## Run the soak test NAME (30 min or more), or list them
 	@$(BIN)/python -m bench soak "$(NAME)" $(ARGS)
 
 ##@ For a release
 
-binary: executables ## dist/taskd, one file that needs no Python, and dist/taskd-folder, the same as a folder that starts quicker
+# Neither needs Python. The first is a single file, and the second starts faster.
+binary: executables ## Build the executables dist/taskd and dist/taskd-folder
 	@$(BIN)/python packaging/binary/measure.py dist/taskd dist/taskd-folder
 
-deb: executables | $(VENV)/.runs ## The Debian package in dist/: the program, units, users, settings, man pages, completions
+deb: executables | $(VENV)/.runs ## Build the Debian package in dist/
 	@$(BIN)/python packaging/deb.py --program dist/taskd-folder --output dist
 
-release: executables | $(VENV)/.develops ## dist/release: wheel, source archive, Debian package, executables and checksums, each tried in a clean Debian; needs root
+# Builds the wheel, source archive, Debian package, executables and checksums, and tries them on a clean Debian.
+release: executables | $(VENV)/.develops ## Build and test all packages in dist/release (needs root)
 	@rm -rf build/release dist/release
 	$(BIN)/python packaging/release.py --executable dist/taskd --folder dist/taskd-folder --output build/release
 	$(BIN)/pytest --verbose --durations=5 tests/packaging/release.py
 	@mv build/release dist/release
 	@cat dist/release/SHA256SUMS
 
-picture: $(VENV)/.runs ## Draw the terminal picture docs/run.svg again
+picture: $(VENV)/.runs ## Redraw the terminal picture docs/run.svg
 	$(BIN)/python examples/picture.py
 
-web-pictures: $(VENV)/.browses ## Take the pictures of the dashboard in docs/ again, of real daemons; needs chromium. ARGS="--all DIRECTORY": each page
+# ARGS="--all DIRECTORY" takes a screenshot of every page.
+web-pictures: $(VENV)/.browses ## Retake the dashboard's screenshots (needs chromium)
 	$(BIN)/python -m tests.web.pictures $(ARGS)
 
-web-libs: ## taskd/web/ui/lib from the packages in packaging/web/package-lock.json; needs npm
+# The versions come from packaging/web/package-lock.json.
+web-libs: ## Rebuild the libraries in taskd/web/ui/lib (needs npm)
 	@$(WEB)/libraries.sh
 
-# What goes into the executable. When none of it is newer, the executable is as it should be.
+# The sources of the executable, which is rebuilt when any of them changes.
 PACKAGED := $(shell find taskd systemd config packaging -name node_modules -prune -o -type f ! -name '*.pyc' -print 2>/dev/null)
 
-# Built with the best Python that is found. That may be another one than that of $(VENV).
+# Uses the most suitable Python on this machine, which may differ from the one in $(VENV).
 executables: | $(VENV)/bin/pip
 	@$(MAKE) --silent dist/taskd $$($(BIN)/python packaging/binary/python.py)
 
 dist/taskd: $(PACKAGED) pyproject.toml constraints.txt | $(VENV)/.builds
-	@echo "building dist/taskd and dist/taskd-folder; a minute"
+	@echo "building dist/taskd and dist/taskd-folder, which takes a minute"
 	@rm -rf dist/taskd-folder
 	$(BIN)/pyinstaller --noconfirm --log-level ERROR --distpath dist --workpath build/binary packaging/binary/taskd.spec
 	@touch $@
 
-# The stamps say what is installed: what the program needs to run, and on top of that what developing needs.
+# Each stamp file records that one group of dependencies is installed.
 $(VENV)/.runs: $(VENV)/.pinned | $(BIN)/uv
-	@echo "installing taskd and what it needs into $(VENV)"
+	@echo "installing taskd and its dependencies into $(VENV)"
 	@$(INSTALL) --editable .
 	@touch $@
 
 $(VENV)/.develops: $(VENV)/.pinned | $(BIN)/uv
-	@echo "installing taskd and what developing it needs into $(VENV)"
+	@echo "installing taskd and the development tools into $(VENV)"
 	@$(INSTALL) --editable '.[dev]'
 	@touch $(VENV)/.runs $@
 
 $(VENV)/.browses: $(VENV)/.pinned | $(VENV)/.develops
-	@echo "installing what drives a browser into $(VENV)"
+	@echo "installing the browser driver into $(VENV)"
 	@$(INSTALL) --editable '.[web]'
 	@touch $(VENV)/.runs $(VENV)/.develops $@
 
 $(VENV)/.documents: $(VENV)/.pinned | $(VENV)/.develops
-	@echo "installing what builds the manual into $(VENV)"
+	@echo "installing the documentation tools into $(VENV)"
 	@$(INSTALL) --editable '.[docs]'
 	@touch $(VENV)/.runs $(VENV)/.develops $@
 
@@ -225,7 +252,7 @@ $(VENV)/.applications: $(VENV)/.pinned | $(VENV)/.develops
 	@$(INSTALL) --editable '.[applications]'
 	@touch $(VENV)/.runs $(VENV)/.develops $@
 
-# With pip, whose settings may name a smaller build of PyTorch than that on PyPI.
+# Uses pip, because its configuration may point to a smaller build of PyTorch than PyPI's.
 build/trainings/.complete: constraints.txt | $(VENV)/.develops
 	$(BIN)/python -m venv $(@D)
 	$(@D)/bin/python $(PIP_INSTALL) $(shell $(PYTHON) -c 'import shlex, tomllib; \
@@ -236,25 +263,25 @@ build/gromacs/bin/gmx:
 	micromamba create --quiet --yes --prefix $(CURDIR)/build/gromacs --override-channels --channel conda-forge 'gromacs=2026.3=nompi_h*'
 
 $(VENV)/.others: $(VENV)/.pinned | $(VENV)/.develops
-	@echo "installing the projects whose tests are run into $(VENV)"
+	@echo "installing the third-party projects for the tests into $(VENV)"
 	@$(INSTALL) --editable '.[others]'
 	@touch $(VENV)/.runs $(VENV)/.develops $@
 
-# Without npm there is no axe-core, which the tests then name as the reason why they are skipped.
+# Without npm, axe-core is not installed, and the tests that need it are skipped.
 $(WEB)/node_modules: $(WEB)/package-lock.json
 	@if command -v npm >/dev/null; then cd $(WEB) && npm ci --no-audit --no-fund --silent && touch node_modules; fi
 
 $(VENV)/.benches: $(VENV)/.pinned | $(VENV)/.develops
-	@echo "installing what plots are drawn with into $(VENV)"
+	@echo "installing the plotting libraries into $(VENV)"
 	@$(INSTALL) --editable '.[bench]'
 	@touch $(VENV)/.runs $(VENV)/.develops $@
 
 $(VENV)/.builds: $(VENV)/.pinned | $(BIN)/uv
-	@echo "installing PyInstaller and what taskd needs into $(VENV)"
+	@echo "installing PyInstaller and taskd's dependencies into $(VENV)"
 	@$(INSTALL) --editable '.[binary]'
 	@touch $(VENV)/.runs $@
 
-# Nothing is installed from stale pins.
+# Refuses to install anything while constraints.txt is out of date.
 $(VENV)/.pinned: pyproject.toml constraints.txt | $(VENV)/bin/pip
 	@$(BIN)/python packaging/pins.py --check
 	@touch $@
@@ -264,7 +291,7 @@ $(BIN)/uv: | $(VENV)/bin/pip
 
 $(VENV)/bin/pip:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-		{ echo "taskd needs Python 3.11 or newer, as $(PYTHON); name another one: make PYTHON=python3.12 …"; exit 1; }
+		{ echo "taskd needs Python 3.11 or newer, but $(PYTHON) is older or missing; try: make PYTHON=python3.12 …"; exit 1; }
 	@$(PYTHON) -c 'import ensurepip' 2>/dev/null || \
-		{ echo "$(PYTHON) cannot make virtual environments; on Debian and Ubuntu: apt install python3-venv"; exit 1; }
+		{ echo "$(PYTHON) cannot create virtual environments; on Debian and Ubuntu: apt install python3-venv"; exit 1; }
 	$(PYTHON) -m venv $(VENV)
