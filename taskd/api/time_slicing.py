@@ -76,10 +76,10 @@ class TimeSlicer:
 
 def _work_for(duration_s: float, do: Callable[[Item], Result], items: Iterator[Item], results: list[Result]) -> None:
     """Append the results of the next items, at least one, until the time is over."""
-    end = perf_counter() + duration_s
+    deadline = perf_counter() + duration_s
     for item in items:
         results.append(do(item))
-        if perf_counter() > end:
+        if perf_counter() > deadline:
             break
 
 

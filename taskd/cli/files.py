@@ -45,7 +45,7 @@ class TransferBar:
     """The progress bar of one upload or download after another."""
 
     def __init__(self) -> None:
-        self._started_utc: float | None = None  # None between two transfers
+        self._started_at: float | None = None  # None between two transfers
         self._draw_at = 0.0
         self._is_drawn = False
 
@@ -53,17 +53,17 @@ class TransferBar:
         """The text that replaces the terminal's line; None if the line stays. A `size` of 0 ends the transfer."""
         if not size:
             text = "" if self._is_drawn else None
-            self._started_utc = None
+            self._started_at = None
             self._is_drawn = False
             return text
-        if self._started_utc is None:
-            self._started_utc = now
+        if self._started_at is None:
+            self._started_at = now
             self._draw_at = now + BAR_DELAY_S
         if now < self._draw_at:
             return None
         self._draw_at = now + REDRAW_S
         self._is_drawn = True
-        rate = moved / (now - self._started_utc)
+        rate = moved / (now - self._started_at)
         fraction = min(moved / size, 1.0)  # A file may grow while it is sent.
         return f"files {bar_text(fraction)} {size_text(moved)} of {size_text(size)}  {size_text(rate)}/s"
 

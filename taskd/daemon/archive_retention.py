@@ -23,7 +23,7 @@ from taskd.daemon.logs import log
 from taskd.daemon.old_copies import OldCopies
 from taskd.daemon.shell import monotonic
 from taskd.errors import Overloaded, StoreError, Unavailable
-from taskd.fileserver.blob_store import EXPIRED_S, RELEASED_UTC, SPARE_S, UNNAMED_S, ArchiveStore, OldKind
+from taskd.fileserver.blob_store import EXPIRED_UTC, RELEASED_UTC, SPARE_UTC, UNNAMED_S, ArchiveStore, OldKind
 from taskd.protocol.messages import TaskRow
 from taskd.store.base import UNFINISHED, Query, Store
 
@@ -133,7 +133,7 @@ class ArchiveRetention:
             for name in names:
                 async with self._files.deletion.lock:
                     if name in claims.safe or name in pinned:
-                        if expired.get(name) not in (EXPIRED_S, SPARE_S):  # These marks belong to OldCopies.
+                        if expired.get(name) not in (EXPIRED_UTC, SPARE_UTC):  # These marks belong to OldCopies.
                             await asyncio.to_thread(archives.extend, name)
                     elif name in claims.old:
                         if name in expired:
@@ -160,7 +160,7 @@ class ArchiveRetention:
 
     async def _purge_released(self, names: set[str], archives: ArchiveStore) -> None:
         """A released archive stays only for an unfinished task, or for one that has ended since it was cleaned."""
-        cleaned = await asyncio.to_thread(lambda: {name: archives.tombstones.cleaned_at_utc(name) for name in names})
+        cleaned = await asyncio.to_thread(lambda: {name: archives.tombstones.cleaned_utc(name) for name in names})
         first_utc = min(filter(None, cleaned.values()), default=None)
         unneeded = set(names)
         query = UNFINISHED if first_utc is None else Query(ended_after_utc=first_utc)

@@ -18,7 +18,7 @@ from taskd.core.tasks.checkpoints import CopyId, is_settled
 from taskd.core.tasks.spec import SUCCEEDED, decode_record
 from taskd.daemon.archive_names import names_of_schedules, tasks_that_name
 from taskd.daemon.shell import monotonic
-from taskd.fileserver.blob_store import EXPIRED_S, RELEASED_UTC, SPARE_S, ArchiveStore
+from taskd.fileserver.blob_store import EXPIRED_UTC, RELEASED_UTC, SPARE_UTC, ArchiveStore
 from taskd.protocol.messages import TaskRow
 from taskd.store.base import Query, Store
 
@@ -57,7 +57,7 @@ class _Verdicts:
         """The mark that an archive should have, if any."""
         if self.is_needed(name) or name not in self.settled:
             return None
-        return SPARE_S if name in self.spare else EXPIRED_S
+        return SPARE_UTC if name in self.spare else EXPIRED_UTC
 
 
 class OldCopies:
@@ -75,22 +75,22 @@ class OldCopies:
         if not used_utc:
             return
         verdicts = await self._ask_own_tasks(store)
-        verdicts.settled.update(name for name in used_utc if used_utc[name] in (RELEASED_UTC, EXPIRED_S))
+        verdicts.settled.update(name for name in used_utc if used_utc[name] in (RELEASED_UTC, EXPIRED_UTC))
         verdicts.needed |= await names_of_schedules(metadata)
         now = monotonic()
-        expired = (name for name in used_utc if used_utc[name] == verdicts.mark_for(name) == EXPIRED_S)
+        expired = (name for name in used_utc if used_utc[name] == verdicts.mark_for(name) == EXPIRED_UTC)
         self._expired_at = {name: self._expired_at.get(name, now) for name in expired}
         due = {name for name, at in self._expired_at.items() if now - at >= UNUSED_S}
         to_mark = {name for name in used_utc if verdicts.mark_for(name) not in (None, used_utc[name])}
         await self._ask_all_tasks(to_mark | due, verdicts, store)
         for name in used_utc:
             mark = verdicts.mark_for(name)
-            if mark is None and verdicts.is_needed(name) and used_utc[name] in (EXPIRED_S, SPARE_S):
+            if mark is None and verdicts.is_needed(name) and used_utc[name] in (EXPIRED_UTC, SPARE_UTC):
                 await asyncio.to_thread(archives.renew, name)
             elif mark is not None and mark != used_utc[name]:
                 await asyncio.to_thread(archives.renew, name, mark)
                 self._expired_at[name] = monotonic()
-            elif mark == EXPIRED_S and name in due:
+            elif mark == EXPIRED_UTC and name in due:
                 async with self._deleting:
                     await asyncio.to_thread(archives.purge, name)
 

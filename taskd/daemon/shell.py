@@ -262,17 +262,17 @@ class Shell:
         self._exit(1, f"a bug: {error!r}")
 
     def _set_timer(self, now: float) -> None:
-        due = self.node.next_deadline(now)
-        if due is None:
-            due = float("inf")
-        if due == self._timer_at:
+        due_at = self.node.next_deadline(now)
+        if due_at is None:
+            due_at = float("inf")
+        if due_at == self._timer_at:
             return
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self._timer_at = due
-        if due != float("inf"):
-            self._timer = self._loop.call_later(max(0.0, due - now), self._on_timer)
+        self._timer_at = due_at
+        if due_at != float("inf"):
+            self._timer = self._loop.call_later(max(0.0, due_at - now), self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
@@ -413,9 +413,9 @@ class Shell:
 
     async def _watch_clock(self) -> None:
         while True:
-            due = self._loop.time() + CLOCK_CHECK_S
+            due_at = self._loop.time() + CLOCK_CHECK_S
             await asyncio.sleep(CLOCK_CHECK_S)
-            self.loop_lag.observe(max(0.0, self._loop.time() - due))
+            self.loop_lag.observe(max(0.0, self._loop.time() - due_at))
             if monotonic() - self._alive_at > self._stall_s:
                 self.post_event(ev.Ticked())  # This makes the node notice the pause.
             self._alive_at = monotonic()

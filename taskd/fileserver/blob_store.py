@@ -46,8 +46,8 @@ NAME = re.compile(ARCHIVE_NAME_PATTERN)
 UNNAMED_S = 3600.0
 FOR_EVER_S = 3660 * 86_400.0  # If finished tasks are kept for ever, their archives are kept this long.
 RELEASED_UTC = 0.0  # A released archive gets this time of last use, so that it counts as expired.
-EXPIRED_S = 1.0  # Like RELEASED_UTC, but finished tasks keep the archive too.
-SPARE_S = 2.0  # Like EXPIRED_S, for an archive that only an older copy of a task's directory names.
+EXPIRED_UTC = 1.0  # Like RELEASED_UTC, but finished tasks keep the archive too.
+SPARE_UTC = 2.0  # Like EXPIRED_UTC, for an archive that only an older copy of a task's directory names.
 DISK_SHARE = 0.25  # The part of its disk that a store may fill, unless files_max is set.
 USER_SHARE = 0.75  # One user's share of the space that the others leave, so the next user always finds space.
 USERS_SENT_SHARE = 0.85  # The part of the store that users' uploads may fill. Administrators can send more.
@@ -379,7 +379,7 @@ class ArchiveStore:
 
     def is_cleaned_copy(self, name: str, used_utc: float) -> bool:
         """Whether another scheduler's copy, with this time of last use, is one that we have cleaned."""
-        cleaned_utc = self.tombstones.cleaned_at_utc(name)
+        cleaned_utc = self.tombstones.cleaned_utc(name)
         return cleaned_utc is not None and not self._has_come_again(used_utc, cleaned_utc)
 
     def _has_come_again(self, used_utc: float, cleaned_utc: float) -> bool:
@@ -396,7 +396,7 @@ class ArchiveStore:
     def _is_absent(self, name: str) -> bool:
         if self.was_used_since(name, RELEASED_UTC):
             return False
-        return not self.path(name).exists() or self.tombstones.cleaned_at_utc(name) is not None
+        return not self.path(name).exists() or self.tombstones.cleaned_utc(name) is not None
 
     def keep_for_task(self, names: Iterable[str]) -> None:
         """Make archives safe until the daemon's purge can see the new task that needs them."""
@@ -450,7 +450,7 @@ class ArchiveStore:
             return
         marked, _ = self._replaceable_copies(sender)
         for name in marked:
-            if not self.has_free_room(size) and not self.was_used_since(name, EXPIRED_S):
+            if not self.has_free_room(size) and not self.was_used_since(name, EXPIRED_UTC):
                 self._drop_copy(name)
 
     def _drop_copy(self, name: str) -> None:
@@ -490,10 +490,10 @@ class ArchiveStore:
             copy = CopyId.parse(its_sender.copy) if its_sender.copy else None
             if copy is None or copy.is_result or not NAME.fullmatch(name):
                 continue
-            used_utc = EXPIRED_S
+            used_utc = EXPIRED_UTC
             with contextlib.suppress(FileNotFoundError):
                 used_utc = self.path(name).stat().st_mtime
-            if used_utc in (EXPIRED_S, SPARE_S):
+            if used_utc in (EXPIRED_UTC, SPARE_UTC):
                 is_of_other_task = arriving is None or copy.chain != arriving.chain
                 marked[name] = used_utc, its_sender.user != sender.user, is_of_other_task
             elif copy.chain == own_chain and its_sender.user == sender.user:

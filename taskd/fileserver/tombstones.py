@@ -29,7 +29,7 @@ class Tombstones:
                 return Deletion(reason, (self._directory / reason / name).stat().st_mtime)
         return None
 
-    def cleaned_at_utc(self, name: str) -> float | None:
+    def cleaned_utc(self, name: str) -> float | None:
         """When `taskd clean` has deleted an archive, if it has."""
         deletion = self.get(name)
         return deletion.at_utc if deletion is not None and deletion.reason == "cleaned" else None

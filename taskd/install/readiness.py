@@ -68,10 +68,10 @@ class Readiness:
             return missing
         if not self.request.is_now:
             return Missing("this command has not started or restarted it", self._install_command(self.request.roles))
-        began = time.monotonic()
+        began_at = time.monotonic()
         is_announced = False
         while (missing := self._check_daemons()) is not None:
-            waited_s = time.monotonic() - began
+            waited_s = time.monotonic() - began_at
             if not missing.may_pass or waited_s > WAIT_S:
                 break
             if waited_s > QUIET_S and not is_announced:

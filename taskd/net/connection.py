@@ -290,15 +290,15 @@ class Connection(asyncio.Protocol):
         assert self.session is not None
         if self._reason is not None:
             return
-        due = self.session.next_deadline()
+        due_at = self.session.next_deadline()
         if self._timer is not None:
-            if due >= self._timer_at:
+            if due_at >= self._timer_at:
                 # Keep the timer: it checks the deadline when it fires, which is cheaper than moving it for every
                 # message.
                 return
             self._timer.cancel()
-        self._timer_at = due
-        self._timer = self._loop.call_later(max(0.0, due - monotonic()), self._on_timer)
+        self._timer_at = due_at
+        self._timer = self._loop.call_later(max(0.0, due_at - monotonic()), self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None

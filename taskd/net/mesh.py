@@ -313,9 +313,9 @@ class Mesh:
         """Connect again for as long as the twin answers, so that it stays in the list of problems on both sides."""
         try:
             while True:
-                begun = monotonic()
+                began_at = monotonic()
                 await self._dialer.dial_any(addresses, None)
-                if not self._refused_nodes.has_same_id_since(begun):
+                if not self._refused_nodes.has_same_id_since(began_at):
                     return
                 await asyncio.sleep(TWIN_REDIAL_S)
         finally:

@@ -22,7 +22,7 @@ class RefusalLog:
         self._log = log
         # For each source: when it was last logged, and the number of refusals since then.
         self._sources: OrderedDict[str, tuple[float, int]] = OrderedDict()
-        self._minute_begun = 0.0
+        self._minute_began_at = 0.0
         self._lines = 0
         self._unlogged = 0  # refusals that were not logged because of LINES_MAX
 
@@ -38,8 +38,8 @@ class RefusalLog:
         if now - logged_at < LOGGED_S:
             self._sources[source] = (logged_at, count + 1)
             return
-        if now - self._minute_begun >= LOGGED_S:
-            self._minute_begun = now
+        if now - self._minute_began_at >= LOGGED_S:
+            self._minute_began_at = now
             self._lines = 0
         if len(self._sources) >= SOURCES_MAX:
             self._sources.popitem(last=False)

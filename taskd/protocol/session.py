@@ -59,21 +59,21 @@ class Budget:
     slows down other nodes. A node that sends too many bytes is only delayed.
     """
 
-    __slots__ = ("_bytes", "_counts", "_window_start")
+    __slots__ = ("_bytes", "_counts", "_window_began_at")
 
     def __init__(self, now: float) -> None:
-        self._window_start = now
+        self._window_began_at = now
         self._bytes = 0
         self._counts: dict[type[msg.Message], int] = {}
 
     def take(self, size_bytes: int, now: float) -> float:
         """Count received bytes. Returns for how many seconds to stop reading."""
-        if now - self._window_start >= WINDOW_S:
-            self._window_start = now
+        if now - self._window_began_at >= WINDOW_S:
+            self._window_began_at = now
             self._bytes = 0
             self._counts.clear()
         self._bytes += size_bytes
-        return self._window_start + WINDOW_S - now if self._bytes > BYTES_PER_S_MAX else 0.0
+        return self._window_began_at + WINDOW_S - now if self._bytes > BYTES_PER_S_MAX else 0.0
 
     def spend(self, kind: type[msg.Message]) -> None:
         """Count a message. Raises ProtocolError if it exceeds the limit."""
@@ -129,10 +129,10 @@ class PeerSession:
         self._budget = Budget(now)
         self.rest_s = 0.0  # stop reading for this long: the peer has sent too much in this second
         self._received_at = now
-        self._hello_due = now + HELLO_TIMEOUT_S
-        self._ping_due = now + heartbeat_s
+        self._hello_due_at = now + HELLO_TIMEOUT_S
+        self._ping_due_at = now + heartbeat_s
         self._ping_number = 0
-        self._pinged = now
+        self._pinged_at = now
         # Our last ping: its number, monotonic time and UTC time.
         self._ping_sent: tuple[int, float, float] | None = None
         self._round_trips: list[tuple[float, float]] = []  # each round trip in seconds, with the peer's clock offset
@@ -257,17 +257,17 @@ class PeerSession:
         still sends a ping when it receives none, and occasionally to measure the round trip.
         """
         assert self.peer is not None
-        if self._node.node_id > self.peer.node_id and now < self._pinged + MEASURE_HEARTBEATS * self._heartbeat_s:
-            self._ping_due = max(self._ping_due, now + LATE_HEARTBEATS * self._heartbeat_s)
+        if self._node.node_id > self.peer.node_id and now < self._pinged_at + MEASURE_HEARTBEATS * self._heartbeat_s:
+            self._ping_due_at = max(self._ping_due_at, now + LATE_HEARTBEATS * self._heartbeat_s)
 
     def _on_pong(self, message: msg.Pong, now: float) -> None:
         if message.number <= self._ping_number:
             self.answered = max(self.answered, message.number)
         if self._ping_sent is None or message.number != self._ping_sent[0]:
             return
-        _, sent, sent_utc = self._ping_sent
+        _, sent_at, sent_utc = self._ping_sent
         self._ping_sent = None
-        round_trip_s = now - sent
+        round_trip_s = now - sent_at
         # The peer read its clock at some time during the round trip. Half-way is the best guess (RFC 5905, without its
         # filters).
         self._round_trips.append((round_trip_s, message.sent_utc - (sent_utc + round_trip_s / 2)))
@@ -276,7 +276,7 @@ class PeerSession:
 
     def _ping(self, now: float) -> None:
         self._ping_number += 1
-        self._pinged = now
+        self._pinged_at = now
         sent_utc = self._utc()
         if self._ping_sent is None or now - self._ping_sent[1] > self._timeout_s:
             self._ping_sent = (self._ping_number, now, sent_utc)
@@ -284,7 +284,7 @@ class PeerSession:
         # The pings of all connections are due at the same few moments. A hundred pings in one turn of the event loop
         # take far less CPU time than a hundred separate wake-ups.
         step_s = self._heartbeat_s / PING_MOMENTS
-        self._ping_due = floor((now + self._heartbeat_s) / step_s) * step_s
+        self._ping_due_at = floor((now + self._heartbeat_s) / step_s) * step_s
 
     def probe(self, now: float) -> int:
         """Send a ping at once, and return its number. `answered` reaches this number when the peer replies."""
@@ -294,15 +294,15 @@ class PeerSession:
     def next_deadline(self) -> float:
         """When to call on_deadline."""
         if self.state is State.GREETING:
-            return self._hello_due
-        return min(self._ping_due, self._received_at + self._timeout_s)
+            return self._hello_due_at
+        return min(self._ping_due_at, self._received_at + self._timeout_s)
 
     def on_deadline(self, now: float) -> None:
         """Send a heartbeat, or give up on the peer. Raises ProtocolError if it was silent for too long."""
-        if self.state is State.GREETING and now >= self._hello_due:
+        if self.state is State.GREETING and now >= self._hello_due_at:
             raise ProtocolError(f"no hello within {HELLO_TIMEOUT_S:g} s")
         if self.state is State.OPEN:
             if now >= self._received_at + self._timeout_s:
                 raise ProtocolError(f"silent for {now - self._received_at:.1f} s")
-            if now >= self._ping_due:
+            if now >= self._ping_due_at:
                 self._ping(now)

@@ -80,9 +80,9 @@ class Process:
             if work.get("has_joblib_backend"):
                 _register_joblib_backend()
             self._update_variables(work, files)
-            began = time.perf_counter()
+            began_at = time.perf_counter()
             outcomes = [self._call(work["function"], arguments, files) for arguments in work["calls"]]
-            answer["took"] = time.perf_counter() - began
+            answer["took"] = time.perf_counter() - began_at
             outcomes[-1][1].extend(self._warn_of_lost_files())
             answer["calls"] = _as_text_or_file(pickle.dumps(outcomes, 5), *task["store"])
             failure = next((ending for ending, _ in outcomes if not isinstance(ending, bytes)), None)

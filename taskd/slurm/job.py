@@ -68,7 +68,7 @@ def _private_tmpdir() -> Iterator[str]:
 
 def _run(tmpdir: str) -> int:
     """Returns the exit code of the script, or its negative signal number."""
-    started = time.monotonic()
+    started_at = time.monotonic()
     job = JobInput.decode(sys.stdin.buffer.read())
     task_directory = os.environ["TASKD_TASK_DIR"]
     state_directory = job_processes.state_directory(task_directory)
@@ -98,7 +98,7 @@ def _run(tmpdir: str) -> int:
         _fail(why_not_started(error, script), status_of(error), error_file)
 
     job_processes.write_pid_file(task_directory, "script", [pid])
-    status = _wait_for_script(pid, job, started, error_file)
+    status = _wait_for_script(pid, job, started_at, error_file)
     _copy_to_log({stream: path for stream, path in paths.items() if stream in files}, has_failed=status != 0)
     return status
 
@@ -202,9 +202,9 @@ def _fail(text: str, status: int, error_file: int) -> NoReturn:
     sys.exit(status)
 
 
-def _wait_for_script(pid: int, job: JobInput, started: float, error_file: int) -> int:
+def _wait_for_script(pid: int, job: JobInput, started_at: float, error_file: int) -> int:
     """Return the exit code of the script, or its negative signal number. `spawn` has blocked all signals."""
-    limit_at = started + job.time_limit_s if job.time_limit_s else math.inf
+    limit_at = started_at + job.time_limit_s if job.time_limit_s else math.inf
     warn_at = limit_at - job.signal_before_s if job.signal else math.inf
     awaited = {signal.SIGCHLD, signal.SIGTERM}
     while True:

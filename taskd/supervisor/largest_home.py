@@ -59,11 +59,11 @@ class LargestHome:
 def _measure(leases: Leases) -> list[Problem]:
     """The problem, if a home has more than is free. Raises OSError."""
     lent = leases.all()
-    end = time.monotonic() + MEASURE_S_MAX
+    deadline = time.monotonic() + MEASURE_S_MAX
     sizes = {}
     is_complete = True
     for index, user in enumerate(lent):
-        until = time.monotonic() + (end - time.monotonic()) / (len(lent) - index)
+        until = time.monotonic() + (deadline - time.monotonic()) / (len(lent) - index)
         sizes[user] = 0
         for size_bytes in file_sizes(leases.home_of(user)):
             sizes[user] += size_bytes

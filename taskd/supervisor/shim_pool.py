@@ -101,9 +101,9 @@ class ShimPool:
 
     def retire_idle(self, idle_s_max: float = IDLE_S_MAX) -> None:
         """Let shims exit that have been idle for more than `idle_s_max`, or that exceed IDLE_MAX."""
-        oldest = time.monotonic() - idle_s_max
+        oldest_idle_since = time.monotonic() - idle_s_max
         while self._idle:
-            has_expired = self._idle[0].idle_since <= oldest
+            has_expired = self._idle[0].idle_since <= oldest_idle_since
             if not has_expired and len(self._idle) <= IDLE_MAX:
                 break
             handle = self._idle.pop(0)

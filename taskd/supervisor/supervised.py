@@ -64,7 +64,7 @@ class SupervisedProcess:
         on_end: Callable[[SupervisedProcess, msg.ProcessEnded], None],
     ) -> None:
         self.start = start
-        self.started_utc = 0.0  # UTC. 0 until the process is assigned to a shim
+        self.started_utc = 0.0  # 0 until the process is assigned to a shim
         self.shim: ShimHandle | None = None
         self._files = files
         self._shims = shims

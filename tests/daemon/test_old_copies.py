@@ -26,7 +26,7 @@ from taskd.core.tasks.spec import (
 )
 from taskd.daemon import old_copies
 from taskd.files.upload import COPY_HEADER
-from taskd.fileserver.blob_store import NAME, SPARE_S, ArchiveStore
+from taskd.fileserver.blob_store import NAME, SPARE_UTC, ArchiveStore
 from taskd.protocol.messages import AttemptOrigin, CheckpointCopy, CopyStatus, TaskRow, Term
 from taskd.store.sqlite.store import SQLiteStore
 from tests.support.file_nodes import TASK, Node, named
@@ -54,7 +54,7 @@ class StoringScheduler:
         return b"".join(sorted(path.read_bytes() for path in self.node.files.iterdir() if NAME.fullmatch(path.name)))
 
     def is_spare(self, content: bytes) -> bool:
-        return (self.node.files / named(content)).stat().st_mtime == SPARE_S
+        return (self.node.files / named(content)).stat().st_mtime == SPARE_UTC
 
 
 class Training:

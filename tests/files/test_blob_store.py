@@ -17,7 +17,7 @@ from taskd.errors import Conflict, DiskFull, TooLarge
 from taskd.fileserver.blob_store import (
     FILE_BYTES,
     SENDER_SUFFIX,
-    SPARE_S,
+    SPARE_UTC,
     UNNAMED_S,
     ArchiveStore,
     Sender,
@@ -218,7 +218,7 @@ def test_a_copy_takes_the_room_of_older_copies_and_first_of_its_own(tmp_path: Pa
         add_for_copy(store, chain, number, 4) for chain, number in (("b", 1), ("a", 1), ("a", 2))
     )
     for name in (of_other, older):
-        store.renew(name, SPARE_S)
+        store.renew(name, SPARE_UTC)
     with pytest.raises(DiskFull):
         add_for_copy(store, "a", 3, 11)
     new = add_for_copy(store, "a", 3, 4)

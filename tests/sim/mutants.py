@@ -744,7 +744,7 @@ def claims_over_a_lower_id(patch: Patch) -> None:
     """Whoever is first leads."""
     patch.set(
         Election, "_is_in_the_way",
-        lambda election, peer, now: (not peer.has_reported and now < peer.report_due)
+        lambda election, peer, now: (not peer.has_reported and now < peer.report_due_at)
         or (peer.follows is not None and peer.follows.node_id != election.node.node_id),
     )  # fmt: skip
 

@@ -21,7 +21,7 @@ from taskd.api.stored_files import submit_with_inputs
 from taskd.api.submit.arrays import RANGES_MAX, array_ids
 from taskd.api.submit.notifications import notifications_for
 from taskd.api.submit.replaced_files import by_task, has_sent_files, with_replaced_files
-from taskd.api.submit.validate import NO_TIME_S, with_retry_options
+from taskd.api.submit.validate import NO_TIME, with_retry_options
 from taskd.api.sweeps import Sweeps
 from taskd.api.time_slicing import USER_LISTS_BYTES_MAX
 from taskd.api.unwritten_entries import rows_of
@@ -284,8 +284,8 @@ class _Repeats:
             submitted_s=self._now_utc,
             parent=b"",
             is_from_schedule=False,
-            not_before_utc=NO_TIME_S,
-            deadline_utc=self._now_utc + (spec.deadline_utc - spec.submitted_s) if spec.deadline_utc else NO_TIME_S,
+            not_before_utc=NO_TIME,
+            deadline_utc=self._now_utc + (spec.deadline_utc - spec.submitted_s) if spec.deadline_utc else NO_TIME,
             retry_of=old,
             # A retry never gets a more trusted origin than the old task had.
             origin=spec.origin if self._origin == "scheduler" else self._origin,

@@ -247,13 +247,13 @@ async def _ended(
     if first is not None:
         yield first
     clock = asyncio.get_running_loop().time
-    end = clock() + (WAIT_S_MAX if wait_s is None else wait_s)
+    deadline = clock() + (WAIT_S_MAX if wait_s is None else wait_s)
     while True:
         # Read `open` before the next batch, so that a task that ends in between is not missed.
         is_last = not watch.open
-        left_s = end - clock()
+        left_s = deadline - clock()
         if wait_s is None and left_s <= 0:
-            end = clock() + WAIT_S_MAX
+            deadline = clock() + WAIT_S_MAX
             left_s = WAIT_S_MAX
         changes = await watch.next(0 if is_last else max(0.0, min(left_s, pause_s)))
         is_last = is_last and not watch.open  # A retry may have prolonged a sweep.

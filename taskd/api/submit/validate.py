@@ -81,7 +81,7 @@ GRACE_S_MAX = 3600.0
 _PLAIN_BACKOFF = _PLAIN.backoff
 # Reuse the default objects of TaskSpec, because the encoder omits a field only if it is the very same object.
 _DEFAULT = TaskSpec(type="")
-NO_TIME_S = _DEFAULT.timeout_s
+NO_TIME = _DEFAULT.timeout_s
 _GRACE_S = _DEFAULT.grace_s
 _BACKOFF = _DEFAULT.backoff
 
@@ -225,7 +225,7 @@ def _spec(task: Submission, owner: str, origin: Role, now_utc: float, defaults: 
     queue = defaults.queue if task.queue is _UNSET else task.queue
     if queue not in checked:
         check_name(queue, "queue")
-    not_before_utc = _not_before_utc(task, now_utc) if task.delay or task.at else NO_TIME_S
+    not_before_utc = _not_before_utc(task, now_utc) if task.delay or task.at else NO_TIME
     gets_files = task.send or task.input_file or task.data or task.project or task.after_files
     entries_get_files = task.send_each or task.entry_archives
     returns_files = task.fetch or task.resume
@@ -276,8 +276,8 @@ def _spec(task: Submission, owner: str, origin: Role, now_utc: float, defaults: 
         constraints=_constraints(constraints) if constraints else (),
         limits=limits_of(task.limits, owner) if task.limits else {},
         not_before_utc=not_before_utc,
-        deadline_utc=_deadline_utc(task, now_utc, not_before_utc) if task.deadline else NO_TIME_S,
-        timeout_s=_timeout_s(task.timeout, defaults) if has_timeout else NO_TIME_S,
+        deadline_utc=_deadline_utc(task, now_utc, not_before_utc) if task.deadline else NO_TIME,
+        timeout_s=_timeout_s(task.timeout, defaults) if has_timeout else NO_TIME,
         grace_s=_GRACE_S if has_default_grace else _grace_s(task),
         retries=defaults.retries if task.retries is _UNSET else task.retries,
         backoff=default_backoff if task.backoff is _PLAIN_BACKOFF else _backoff(task.backoff),
@@ -455,7 +455,7 @@ def _constraints(texts: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _seconds(value: float | str, field: str) -> float:
-    return (parsed(duration_s, value, field) or NO_TIME_S) if isinstance(value, str) else value
+    return (parsed(duration_s, value, field) or NO_TIME) if isinstance(value, str) else value
 
 
 def _grace_s(task: Submission) -> float:
@@ -470,7 +470,7 @@ def _grace_s(task: Submission) -> float:
 def _not_before_utc(task: Submission, now_utc: float) -> float:
     if not task.at:
         delay_s = _seconds(task.delay, "delay")
-        return now_utc + delay_s if delay_s else NO_TIME_S
+        return now_utc + delay_s if delay_s else NO_TIME
     if task.delay:
         raise InvalidRequest("give either `delay` or `at`, not both", field="at")
     if not isinstance(task.at, str):
@@ -485,7 +485,7 @@ def _not_before_utc(task: Submission, now_utc: float) -> float:
 def _deadline_utc(task: Submission, now_utc: float, not_before_utc: float) -> float:
     deadline_utc = _seconds(task.deadline, "deadline")
     if not deadline_utc:
-        return NO_TIME_S
+        return NO_TIME
     if now_utc + deadline_utc <= not_before_utc:
         raise InvalidRequest("the deadline passes before the task may begin", field="deadline")
     return now_utc + deadline_utc
@@ -493,8 +493,8 @@ def _deadline_utc(task: Submission, now_utc: float, not_before_utc: float) -> fl
 
 def _timeout_s(timeout: float | str | msgspec.UnsetType, defaults: HandlerDefaults) -> float:
     if timeout is _UNSET:
-        return defaults.timeout_s or NO_TIME_S
-    return _seconds(timeout, "timeout") if timeout else NO_TIME_S
+        return defaults.timeout_s or NO_TIME
+    return _seconds(timeout, "timeout") if timeout else NO_TIME
 
 
 def _backoff(backoff: BackoffRequest) -> Backoff:

@@ -26,7 +26,7 @@ class _Peer(Struct, eq=False):
     """A connected node, and the content of its last Leading message."""
 
     info: NodeInfo
-    report_due: float
+    report_due_at: float
     has_reported: bool = False
     follows: Term | None = None  # the term of the leader that the peer follows
     may_lead: bool = False
@@ -68,7 +68,7 @@ class Election:
         times = [self._joined_at, self._wait_until, self.other_versions.next_deadline(now)]
         if self.granted is not None:
             times.append(self._granted_until)
-        times += [peer.report_due for peer in self._peers.values() if not peer.has_reported]
+        times += [peer.report_due_at for peer in self._peers.values() if not peer.has_reported]
         upcoming = [time for time in times if time is not None and time > now]
         return min(upcoming, default=None)
 
@@ -178,7 +178,7 @@ class Election:
 
     def _is_in_the_way(self, peer: _Peer, now: float) -> bool:
         if not peer.has_reported:
-            return now < peer.report_due  # The peer is about to report its leader.
+            return now < peer.report_due_at  # The peer is about to report its leader.
         if peer.follows is not None and peer.follows.node_id != self.node.node_id:
             return True
         return peer.is_scheduler and peer.may_lead and peer.info.node_id < self.node.node_id

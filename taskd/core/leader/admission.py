@@ -35,7 +35,7 @@ class Admission:
         # Entries of Slurm job arrays that each owner has submitted since the day started.
         self._job_entries: Counter[str] = Counter()
         self._job_entries_total = 0
-        self._day_ends = 0.0  # monotonic
+        self._day_ends_at = 0.0
 
     def admit(self, event: Submitted, now: float) -> Overloaded | None:
         """Returns why a submission does not fit. If it fits, returns None and reserves capacity for the rest of its
@@ -157,8 +157,8 @@ class Admission:
     def _too_many_job_entries(self, demand: Demand, may_use_reserve: bool, now: float) -> str | None:
         if not demand.job_entries:
             return None
-        if now >= self._day_ends:
-            self._day_ends = now + DAY_S
+        if now >= self._day_ends_at:
+            self._day_ends_at = now + DAY_S
             self._job_entries.clear()
             self._job_entries_total = 0
         own = self._job_entries[demand.owner]
@@ -167,7 +167,7 @@ class Admission:
             return None
         return (
             f"{demand.owner} may submit {most:,} Slurm jobs in arrays in one day, and has submitted {own:,}, including "
-            f"cancelled ones; submit a smaller array, or try again in {(self._day_ends - now) / 3600:.1f} hours"
+            f"cancelled ones; submit a smaller array, or try again in {(self._day_ends_at - now) / 3600:.1f} hours"
         )
 
 

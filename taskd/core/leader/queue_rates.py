@@ -30,9 +30,9 @@ class RateLimits:
         is_new_leader = self._rates is None
         self._rates = rates
         for queue, rate in rates.items():
-            after_one_interval = now + 1 / rate
-            before = after_one_interval if is_new_leader else self._next_at.get(queue, now)
-            self._next_at[queue] = min(before, after_one_interval)
+            interval_ends_at = now + 1 / rate
+            before = interval_ends_at if is_new_leader else self._next_at.get(queue, now)
+            self._next_at[queue] = min(before, interval_ends_at)
         self._next_at = {queue: self._next_at[queue] for queue in rates}
         self._stopped = dict.fromkeys(rates)
 

@@ -109,7 +109,7 @@ class Schedules:
         row, schedule = self._known[key]
         now_utc = self._context.utc(now)
         if at_utc < now_utc - MISSED_S:
-            at_utc = self._last_until(now_utc, at_utc, schedule)
+            at_utc = self._last_run_utc(now_utc, at_utc, schedule)
         ran_utc = self._metadata.watermark(row.owner, watermark_name("ran", row)) or schedule.ran_utc
         run = ScheduledRun(*key, row.commit_id, at_utc, ran_utc)
         if schedule.missed == "none" and at_utc < now_utc - MISSED_S:
@@ -119,7 +119,7 @@ class Schedules:
             self._asked_utc.setdefault(key, now_utc)
             self._context.outbox.after_durable(StartRun(run))  # The tasks of the last run are on the disk by then.
 
-    def _last_until(self, now_utc: float, low_utc: float, schedule: Schedule) -> float:
+    def _last_run_utc(self, now_utc: float, low_utc: float, schedule: Schedule) -> float:
         """The time of the last run that is not after `now_utc`, by bisection. An earlier run was at `low_utc`."""
         high_utc = now_utc
         while (next_utc := schedule.next_after(low_utc, self._find)) is not None and next_utc <= now_utc:

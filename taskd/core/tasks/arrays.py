@@ -34,7 +34,7 @@ _ARRAY = 0x80
 _ENTRY = 0x88
 _VARIANT = 0b10 << 62
 
-_NO_TIME_UTC = TaskSpec("").not_before_utc  # The encoder omits a default only if it is the same object.
+_NO_TIME = TaskSpec("").not_before_utc  # The encoder omits a default only if it is the same object.
 _read_block = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _read_text = msgspec.json.Decoder(str).decode
 _read_values = msgspec.json.Decoder(list[str]).decode
@@ -121,7 +121,7 @@ class Entries:
         self._array = array
         self._blocks = spec.array.items
         self._ranges = spec.array.numbers
-        self._common = replace(spec, array=None, not_before_utc=_NO_TIME_UTC, retry_of=b"", notify=None)
+        self._common = replace(spec, array=None, not_before_utc=_NO_TIME, retry_of=b"", notify=None)
         fetch = spec.files.fetch if spec.files is not None else ()
         self._has_places = any("{" in text for text in (spec.name, spec.shell, *spec.argv, *fetch))
         self._names = spec.array.names

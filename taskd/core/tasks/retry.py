@@ -68,7 +68,7 @@ def delay_s(backoff: Backoff, failure_count: int, random: Random) -> float:
     """Seconds to wait after the n-th failure (from 1): exponential, bounded, spread by jitter so that tasks which
     failed together do not come back together."""
     try:
-        base = backoff.initial_s * backoff.factor ** (failure_count - 1)
+        base_s = backoff.initial_s * backoff.factor ** (failure_count - 1)
     except OverflowError:
-        base = backoff.max_s if backoff.initial_s else 0.0
-    return min(base, backoff.max_s) * (1 + backoff.jitter * (2 * random.random() - 1))
+        base_s = backoff.max_s if backoff.initial_s else 0.0
+    return min(base_s, backoff.max_s) * (1 + backoff.jitter * (2 * random.random() - 1))

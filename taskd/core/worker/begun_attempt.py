@@ -27,7 +27,7 @@ class BegunAttempt(Struct, eq=False):
 
     spec: TaskSpec
     allocation: Allocation
-    begun: float  # monotonic; when the attempt was passed to the runner
+    begun_at: float  # when the attempt was passed to the runner
     started_utc: float = 0.0
     terminated_at: float = math.inf  # monotonic; when TERM was first sent
     progress: AttemptProgress | None = None

@@ -33,11 +33,11 @@ def count_idle_time(attempts: Collection[BegunAttempt]) -> bool:
     for attempt in attempts:
         if attempt.has_advanced or not attempt.phase:
             line = _line_of(attempt)
-            first_active[line] = min(first_active.get(line, math.inf), attempt.begun)
+            first_active[line] = min(first_active.get(line, math.inf), attempt.begun_at)
     has_changed = False
     for attempt in attempts:
         if attempt.phase and not attempt.has_advanced:
-            waits_since = max(attempt.begun, attempt.advanced_at)
+            waits_since = max(attempt.begun_at, attempt.advanced_at)
             waits_for_other = first_active.get(_line_of(attempt), math.inf) <= waits_since
             idle_s = 0 if waits_for_other else attempt.idle_s + IDLE_CHECK_S
             progress = replace(attempt.progress or NO_PROCESS, idle_s=idle_s)

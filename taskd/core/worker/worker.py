@@ -344,7 +344,7 @@ class Worker:
             elif is_new:
                 # Runners report a start with a short delay. The delay counts as run time, but a step of the clock does
                 # not.
-                ran_s = min(max(0.0, self.utc(now) - started.started_utc), now - running.begun)
+                ran_s = min(max(0.0, self.utc(now) - started.started_utc), now - running.begun_at)
                 self._limits.set(("timeout", started.key), now + running.spec.timeout_s - ran_s)
         for ended in map(bounded_end, event.ended):
             self._on_ended(ended)

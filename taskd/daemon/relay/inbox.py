@@ -29,7 +29,7 @@ class Incoming:
     def __init__(self, node_id: int, request: msg.Request) -> None:
         self.node_id = node_id
         self.request = request
-        self.started_utc = asyncio.get_running_loop().time()
+        self.started_at = asyncio.get_running_loop().time()
         self.body: bytes | bytearray = request.body  # One buffer, because many tiny parts would need far more memory.
         self.size_bytes = 0
         self.timer: asyncio.TimerHandle | None = None  # while the body is incomplete
@@ -100,7 +100,7 @@ class Inbox:
             return Overloaded("this node's pending requests are too large together", advice="try again later")
         while self._size_bytes > BODIES_BYTES_MAX:
             oldest = next(iter(self._unfinished), incoming)
-            age_s = asyncio.get_running_loop().time() - oldest.started_utc
+            age_s = asyncio.get_running_loop().time() - oldest.started_at
             full = Overloaded("the pending requests are too large together", advice="try again later")
             if oldest is incoming or age_s < BODY_STALE_S:
                 return full

@@ -148,8 +148,8 @@ class NodeCollector(Collector):
         yield _each(tasks, scheduler.counts().items())
         age = GaugeMetricFamily("taskd_queue_oldest_age_seconds", "Longest wait of a ready task.", labels=["queue"])
         now_utc = self._shell.utc()
-        oldest = scheduler.task_cache.queue.oldest_utc()
-        yield _each(age, (((queue,), max(0.0, now_utc - since_utc)) for queue, since_utc in oldest.items()))
+        oldest_utc = scheduler.task_cache.queue.oldest_utc()
+        yield _each(age, (((queue,), max(0.0, now_utc - since_utc)) for queue, since_utc in oldest_utc.items()))
         states = Counter(("worker", _worker_state(worker)) for worker in scheduler.registry)
         yield _each(GaugeMetricFamily("taskd_nodes", "Known workers.", labels=["role", "state"]), states.items())
         amounts = [

@@ -205,12 +205,12 @@ def _requeue(words: Sequence[str]) -> None:
         if not attempts:
             advice = "A pending job starts by itself. To repeat a job that has ended: taskd retry NUMBER"
             raise InvalidRequest(f"only a running job can be requeued. {advice}")
-        started = time.monotonic()
+        started_at = time.monotonic()
         while True:
             transport.request(endpoints.requeue_jobs(attempts))  # Repeated, because a change of leaders can lose it.
             if signal.sigtimedwait({signal.SIGTERM}, REQUEUE_CHECK_S) is not None:
                 return
-            if time.monotonic() > started + DELIVERY_S and _has_own_job_got_term(attempts):
+            if time.monotonic() > started_at + DELIVERY_S and _has_own_job_got_term(attempts):
                 return
             current = [job for job in _named_jobs(transport, words) if attempts.get(job.id) == job.attempt]
             if ended := [job for job in current if job.finished]:
@@ -220,7 +220,7 @@ def _requeue(words: Sequence[str]) -> None:
                 )
             if not any(job.worker_name for job in current):
                 return
-            if time.monotonic() > started + REQUEUE_S_MAX:
+            if time.monotonic() > started_at + REQUEUE_S_MAX:
                 raise InvalidRequest("the job still runs: see taskd explain NUMBER")
 
 
