@@ -1,4 +1,4 @@
-"""Checks names: one class for each name, no unused names, and no calls that an editor cannot follow."""
+"""Checks names: one class for each name, none unused, calls that an editor can follow, and the clock of each time."""
 
 from __future__ import annotations
 
@@ -135,3 +135,44 @@ def test_no_attribute_is_looked_up_by_a_computed_name(package: str):
 def test_a_computed_name_is_found():
     source = "getattr(a, 'b')\ngetattr(a, b)\ngetattr(a, 'on_' + b, None)\nattrgetter(b)\nattrgetter('b')"
     assert computed(ast.parse(source)) == [2, 3, 4]
+
+
+# -- The name of a time shows its clock --------------------------------------------------------------------------------
+
+
+UTC_WORDS = {"utc"}
+MONOTONIC_WORDS = {"now", "deadline", "at", "since", "until"}
+# For each way to read a clock, the words in which the name of the time may end.
+LAST_WORDS = {
+    "time.time()": UTC_WORDS,
+    "now_utc": UTC_WORDS,
+    "time.monotonic()": MONOTONIC_WORDS,
+    "monotonic()": MONOTONIC_WORDS,
+    "time.perf_counter()": MONOTONIC_WORDS,
+    "perf_counter()": MONOTONIC_WORDS,
+    "asyncio.get_running_loop().time()": MONOTONIC_WORDS,
+    "now": MONOTONIC_WORDS,
+}
+UTC_COLUMNS = {"submitted_s", "changed_s", "finished_s"}
+
+
+def misnamed_times(tree: ast.Module) -> Iterator[str]:
+    """The names in `name = CLOCK` and `name = CLOCK + duration` that do not fit their clock."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.Assign(targets=[ast.Name(id=name) | ast.Attribute(attr=name)], value=value):
+                if isinstance(value, ast.BinOp) and isinstance(value.op, ast.Add):
+                    value = value.left
+                allowed = LAST_WORDS.get(ast.unparse(value))
+                last_word = name.rpartition("_")[2]
+                if allowed and last_word not in allowed and name not in UTC_COLUMNS:
+                    yield name
+
+
+def test_the_name_of_a_time_shows_its_clock():
+    assert [f"{module}: {name}" for module, tree in parsed().items() for name in misnamed_times(tree)] == []
+
+
+def test_a_misnamed_time_is_found():
+    source = "sent_s = time.time()\nself.due_utc = now + 1\ndue_at = now + 1\ntook_s = now - began_at"
+    assert list(misnamed_times(ast.parse(source))) == ["sent_s", "due_utc"]
