@@ -120,13 +120,14 @@ def test_examples_of_settings_are_valid(path, tmp_path):
 
 @pytest.mark.parametrize("path", documents(r"^\[task\."), ids=name_of)
 def test_examples_of_task_files_are_valid(path, tmp_path):
-    from taskd.cli.task_file import read_tasks
+    from taskd.cli.task_file import read_pipeline
+    from taskd.client.draft import TaskDraft
 
     for fence in fences(path.read_text()):
         if fence.language == "toml" and "[task." in fence.text:
             file = tmp_path / "tasks.toml"
             file.write_text(fence.text)
-            assert read_tasks(str(file), {})
+            assert read_pipeline(str(file), TaskDraft()).steps
 
 
 def keys(text: str) -> Iterator[str]:

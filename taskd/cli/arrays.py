@@ -10,20 +10,20 @@ from typing import Any
 import click
 
 from taskd.cli.output import clean, note, warn
-from taskd.cli.work import json_of, objects_in
+from taskd.cli.work import WorkOptions, json_of, objects_in
 from taskd.client.arrays import packed
-from taskd.client.request import Json
+from taskd.client.draft import ArrayField, TaskDraft
 from taskd.formats.placeholders import item_placeholders
 
 FOR_NEW_FILES = 'For new files, let your crontab run `taskd submit`: see "A folder that grows" in how-to/cron-jobs.md'
 _NOTED = "taskd.noted_sweep"  # A key in click's `Context.meta`.
 
 
-def grid_array(task: Json, each: Sequence[str], directory: str = "", *, is_scheduled: bool = False) -> Json:
+def grid_array(task: TaskDraft, each: Sequence[str], directory: str = "", *, is_scheduled: bool = False) -> ArrayField:
     """The value of the field `array` for the texts of --each. `task` has all options. Raises UsageError, OSError."""
     from taskd.client.grid import Grid, check_use
 
-    if not (task.get("argv") or task.get("shell")):
+    if not (task.argv or task.shell):
         raise click.UsageError("--each is for one command. For a handler, give its params with --each-line")
     try:
         grid = Grid(each, directory)
@@ -38,61 +38,62 @@ def grid_array(task: Json, each: Sequence[str], directory: str = "", *, is_sched
         raise click.UsageError(f"--each: {error}") from None
 
 
-def array_of(
-    task: Json,
-    options: Json,
-    *,
-    each: Sequence[str],
-    numbers: str | None,
-    each_line: str | None,
-    null: bool,
-    is_scheduled: bool = False,
-    **limits: int | None,
-) -> Json:
-    """The field `array` for these options; empty without them. Raises UsageError."""
-    limits = {name: limit for name, limit in limits.items() if limit is not None}
-    if each and (numbers or each_line or null):
+def array_of(task: TaskDraft, work: WorkOptions, *, is_scheduled: bool = False) -> ArrayField | None:
+    """The field `array` for these options; None if they ask for no array. Raises UsageError."""
+    numbers = work.numbers
+    each_line = work.each_line
+    limits = _limits(work)
+    if work.each and (numbers or each_line or work.null):
         raise click.UsageError(
             "--each cannot be combined with --array or --each-line: for numbers, add --each seed=1-5"
         )
-    if each:
-        return {"array": grid_array({**task, **options}, each, is_scheduled=is_scheduled) | limits}
-    if null and (each_line is None or "type" in task):
+    if work.each:
+        return grid_array(task, work.each, is_scheduled=is_scheduled) | limits
+    if work.null and (each_line is None or task.type):
         raise click.UsageError("--null requires --each-line and a command")
     if numbers is None and each_line is None:
         if limits:
             raise click.UsageError("--at-once and --max-failures require --each, --array or --each-line")
-        return {}
-    if not task:
+        return None
+    if work.from_json or work.from_toml:
         raise click.UsageError("--array and --each-line are for one command; a task in a file has a field `array`")
     if numbers and each_line:
         raise click.UsageError("--array and --each-line cannot be combined: {#} is the number of a line")
     if numbers and "%" in numbers:
         raise click.UsageError(f"--array {numbers}: write --array {numbers.replace('%', ' --at-once ')}")
-    _note_once(_note_on_items(task, options, numbers))
+    _note_once(_note_on_items(task, numbers))
     if each_line is None:
-        return {"array": {"numbers": numbers, **limits}}
-    items: Iterator[Any] = objects_in(each_line, '{"seed": 1}') if "type" in task else _items(each_line, null)
+        return ArrayField(numbers=numbers or "") | limits
+    items: Iterator[Any] = objects_in(each_line, '{"seed": 1}') if task.type else _items(each_line, work.null)
     try:
-        return {"array": {"packed": packed(items, _block_json), **limits}}
+        return ArrayField(packed=packed(items, _block_json)) | limits
     except UnicodeDecodeError:
         raise click.UsageError(f"--each-line {each_line}: this is not UTF-8 text; iconv can convert it") from None
     except ValueError as error:
         raise click.UsageError(f"--each-line {each_line}: {error}") from None
 
 
-def _note_on_items(task: Json, options: Json, numbers: str | None) -> str:
+def _limits(work: WorkOptions) -> ArrayField:
+    limits = ArrayField()
+    if work.at_once is not None:
+        limits["at_once"] = work.at_once
+    if work.max_failures is not None:
+        limits["max_failures"] = work.max_failures
+    return limits
+
+
+def _note_on_items(task: TaskDraft, numbers: str | None) -> str:
     """What looks most like a mistake in a command with --array or --each-line. Empty if nothing does."""
-    command = task.get("argv", ["{}"])
-    uses = [*command, *options.get("send", ())]
+    command = task.argv or ["{}"]  # A shell line or a handler gets its item without a placeholder.
+    uses = [*command, *(task.send or ())]
     is_used = any(item_placeholders(word) or re.search(r"\{#\}|TASKD_(ITEM|INDEX)", word) for word in uses)
-    if any(
-        item_placeholders(text) or "{#}" in text for text in (*options.get("env", {}).values(), options.get("cwd", ""))
-    ):
+    variables = task.env or {}
+    never_filled = [*variables.values(), task.cwd or ""]
+    if any(item_placeholders(text) or "{#}" in text for text in never_filled):
         return "{} and {#} are not replaced in --env and --cwd. The task has $TASKD_ITEM and $TASKD_INDEX"
     if not (is_used or numbers):
         return "each task gets the same arguments. For its line, write {}, or let the program read $TASKD_ITEM"
-    if any(re.search(r'":\s*\{\}|-exec.* \{\}', word) for word in (*command, task.get("shell", ""))):
+    if any(re.search(r'":\s*\{\}|-exec.* \{\}', word) for word in (*command, task.shell or "")):
         return "taskd replaces each {}, even in JSON and for find. For literal braces, write {{}}"
     if numbers and numbers.isdecimal() and numbers not in ("0", "1"):
         return f"this is one task, number {numbers}; for {numbers} tasks: --array 1-{numbers}"

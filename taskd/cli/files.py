@@ -20,7 +20,7 @@ import click
 from taskd.cli.output import bar_text, clean, note, size_text, warn
 from taskd.client import endpoints
 from taskd.client.directory import current_directory
-from taskd.client.request import Json, words_of
+from taskd.client.draft import TaskDraft
 from taskd.client.windows import IS_WINDOWS
 
 if TYPE_CHECKING:
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from taskd.client.files.fetched_files import FetchedFiles
     from taskd.client.files.task_inputs import TaskInputs
 
-FILE_OPTIONS = ("project", "send", "data", "fetch")
 BAR_DELAY_S = 0.5  # A shorter transfer shows no bar.
 REDRAW_S = 0.1
 IN_MEMORY_BYTES = 1 << 20
@@ -39,6 +38,7 @@ SCRIPT_WORDS_MAX = 32  # and in the files that this many words of a command name
 SILENCE_S = 3.0  # After this time without input, print what the command is waiting for.
 # Matches interpreters. The word after an interpreter is a program file.
 INTERPRETER = re.compile(r"(.*/)?(python|bash$|sh$|perl$|Rscript$|julia$|node$)")
+_REPORTED = "taskd.reported_inputs"  # A key in click's `Context.meta`.
 
 
 class TransferBar:
@@ -177,20 +177,20 @@ class MissingFile(NamedTuple):
 
 
 def check_command(
-    session: Session, task: Json, inputs: TaskInputs | None = None, directory: str = ""
+    session: Session, task: TaskDraft, inputs: TaskInputs | None = None, directory: str = ""
 ) -> list[MissingFile]:
     """The files that a command may miss, for `hint_at_missing`. Raises UsageError if it cannot run its script."""
-    words = words_of_task(task)
+    words = task.words
     if not words:
         return []
     _check_line_ends(words[0], words[1:])
     _check_sbatch_lines(task, words, directory)
-    missing = [] if "cwd" in task else list(_missing_arguments(task, words, inputs, directory))
-    if "argv" in task and not directory:
+    missing = [] if task.cwd is not None else list(_missing_arguments(task, words, inputs, directory))
+    if task.argv is not None and not directory:
         _check_executable(words[0], task)
     if inputs is not None:
         missing += [_unsent(path, path, is_ignored=True)._replace(is_argument=False) for path in inputs.ignored]
-    elif missing and not task.get("after_files") and (here := current_directory()):
+    elif missing and not task.after_files and (here := current_directory()):
         if _is_only_worker(session):
             return []
         if _may_run_as_submitter(session):
@@ -217,10 +217,12 @@ def hint_at_missing(missing: Sequence[MissingFile], reason: str | None = None) -
         warn(_hint(likely))
 
 
-def words_of_task(task: Json) -> list[str]:
-    """The words of a task's command; empty if it has none."""
-    command = task.get("argv") or task.get("shell")
-    return words_of(command) if isinstance(command, str | list) else []
+def warn_once(text: str) -> None:
+    """Print a warning unless it was printed before. The tasks of a TOML file often have the same files."""
+    reported: set[str] = click.get_current_context().meta.setdefault(_REPORTED, set())
+    if text not in reported:
+        reported.add(text)
+        warn(text)
 
 
 def _bare(path: str) -> str:
@@ -235,22 +237,17 @@ def _hint(files: Sequence[MissingFile]) -> str:
 
 
 def _missing_arguments(
-    task: Json, words: list[str], inputs: TaskInputs | None, directory: str
+    task: TaskDraft, words: list[str], inputs: TaskInputs | None, directory: str
 ) -> Iterator[MissingFile]:
     """Look at each word of a command, or at its part after `=`. The first entry of an array stands for all."""
-    filled = words
-    fetch = [str(pattern) for pattern in task.get("fetch", ())]
-    if "array" in task and any("{" in word for word in words):
-        from taskd.client.files.entry_files import of_first_entry
-
-        filled = of_first_entry(words, task["array"])
-        fetch = of_first_entry(fetch, task["array"])
+    filled = _for_first_entry(task, words)
+    fetch = _for_first_entry(task, task.fetch_patterns) if _has_braces(words) else task.fetch_patterns
     for place, (word, value) in enumerate(zip(words, filled, strict=True)):
         is_whole = os.path.exists(os.path.join(directory, value))
         path = value if is_whole else value.partition("=")[2]
         here = os.path.join(directory, path)
         is_on_path = place == 0 and not os.path.dirname(path)
-        is_of_earlier_task = task.get("after_files") and os.path.normpath(path).split(os.sep)[0] == "inputs"
+        is_of_earlier_task = task.after_files and os.path.normpath(path).split(os.sep)[0] == "inputs"
         if not path.strip("./\\") or is_on_path or is_of_earlier_task or not os.path.exists(here):
             continue
         is_run = is_whole and (place == 0 or (place == 1 and INTERPRETER.match(words[0]) is not None))
@@ -259,6 +256,19 @@ def _missing_arguments(
             typed = word if is_whole else word.partition("=")[2] or path
             if file := _why_missing(path, typed, here, inputs):
                 yield file._replace(is_script=is_script, may_be_output=file.may_be_output or os.path.isdir(here))
+
+
+def _for_first_entry(task: TaskDraft, texts: list[str]) -> list[str]:
+    """The texts as the first entry of the task's array gets them. Unchanged if the task is not an array."""
+    if task.array is None or not _has_braces(texts):
+        return texts
+    from taskd.client.files.entry_files import of_first_entry
+
+    return of_first_entry(texts, task.array)
+
+
+def _has_braces(texts: list[str]) -> bool:
+    return any("{" in text for text in texts)
 
 
 def _why_missing(path: str, typed: str, here: str, inputs: TaskInputs | None) -> MissingFile | None:
@@ -285,23 +295,19 @@ def _unsent(path: str, typed: str, *, is_ignored: bool) -> MissingFile:
     return MissingFile(path, problem, f"--send {value}", for_output, may_be_output=is_ignored)
 
 
-def _check_executable(program: str, task: Json) -> None:
-    may_differ = "/" in program and ("cwd" in task or "project" in task or os.path.isabs(program))
+def _check_executable(program: str, task: TaskDraft) -> None:
+    may_differ = "/" in program and (task.cwd is not None or task.project is not None or os.path.isabs(program))
     if "." in program and os.path.isfile(program) and not _is_program(program) and not may_differ:
         name = shlex.quote(program.removeprefix("./"))
         raise click.UsageError(f"{program} is a file, not a program. To run it: chmod +x {name}; write ./{name}")
 
 
-def _check_sbatch_lines(task: Json, words: list[str], directory: str) -> None:
+def _check_sbatch_lines(task: TaskDraft, words: list[str], directory: str) -> None:
     """Warn if the command names a job script of Slurm. Any word counts, because a wrapper may run the script."""
     if any(os.path.basename(word) == "sbatch" for word in words):
         return
-    if "array" in task and any("{" in word for word in words):
-        from taskd.client.files.entry_files import of_first_entry
-
-        words = of_first_entry(words, task["array"])
-    start = os.path.join(directory, str(task.get("cwd", "")))
-    for word in words[:SCRIPT_WORDS_MAX]:
+    start = os.path.join(directory, str(task.cwd or ""))
+    for word in _for_first_entry(task, words)[:SCRIPT_WORDS_MAX]:
         script = word.rstrip(";&")
         if _has_sbatch_lines(os.path.join(start, script)):
             warn(clean(f"the #SBATCH lines of {script} have no effect: only sbatch reads them"))

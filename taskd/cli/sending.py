@@ -11,91 +11,90 @@ from typing import BinaryIO
 
 import click
 
-from taskd.cli.files import MissingFile, check_command, open_input, show_bytes, words_of_task
-from taskd.cli.output import clean, plural, size_text, warn
+from taskd.cli.files import check_command, open_input, show_bytes, warn_once
+from taskd.cli.output import clean, plural, size_text
+from taskd.cli.prepared_work import PreparedWork
 from taskd.cli.session import Session
+from taskd.client.draft import TaskDraft
 from taskd.client.files.destination import Destination
 from taskd.client.files.fetch_directory import check_template
 from taskd.client.files.file_sets import FileSet, size_of
 from taskd.client.files.task_files import TaskFiles
 from taskd.client.files.task_inputs import TaskInputs
-from taskd.client.project.notes import ProjectNotes
-from taskd.client.request import Json
 from taskd.errors import InvalidRequest, short_list
 
 COPIED_BYTES_MAX = 1 << 30  # If each task gets a copy of more than this, --data is suggested.
 NAMED_MAX = 4
-_REPORTED = "taskd.reported_inputs"  # A key in click's `Context.meta`.
 
 
 def with_files(
-    session: Session, tasks: Sequence[Json], to: str, directory: str, stdin: BinaryIO | None
-) -> tuple[list[Json], TaskFiles, Destination | None, list[MissingFile], list[ProjectNotes]]:
-    """The first fields of PreparedWork. `prepare` describes the arguments."""
+    session: Session, tasks: Sequence[TaskDraft], to: str, directory: str, stdin: BinaryIO | None
+) -> PreparedWork:
+    """Do the work of `prepare` for tasks with files or an input. That function describes the arguments."""
     if to:
         _check_to(to, tasks)
     files = TaskFiles(session.transport, show_bytes)
-    common = files.named({"input": stdin}, is_array=any("array" in task for task in tasks))
+    common_input = files.packer.name_input(stdin, is_array=any(task.array is not None for task in tasks))
     start = directory or "."
     now_ns = time.time_ns()
     place = Destination((), to or start, start, waits_since_ns=now_ns, submitted_ns=now_ns)
-    named = []
+    packed = []
     destinations = []
     missing = []
     notes = []
     for task in tasks:
-        own = open_input(str(task["input"]), directory) if "input" in task and stdin is None else None
-        words = words_of_task(task)
-        found: list[TaskInputs] = []
-        options = {**task, "input": own}
-        fields = files.named(options, directory, command=words, is_array="array" in task, on_inputs=found.append, to=to)
-        named.append(fields | common)
-        if not found:
+        input_field = common_input
+        if stdin is None and task.input is not None:
+            own_input = open_input(str(task.input), directory)
+            input_field = files.packer.name_input(own_input, is_array=task.array is not None)
+        if not task.has_files:
+            packed.append(task._replace(archives=input_field))
             missing += check_command(session, task)
             continue
-        (inputs,) = found
-        if inputs.root and list(words[:2]) in (["conda", "run"], ["mamba", "run"], ["micromamba", "run"]):
+        words = task.words
+        inputs = files.packer.gather(task, directory, words)
+        files.packer.add_pending(task, inputs, words, directory, to)
+        packed.append(task._replace(archives=inputs.fields | input_field))
+        if inputs.root and words[:2] in (["conda", "run"], ["mamba", "run"], ["micromamba", "run"]):
             raise click.UsageError(f"with --project, activate that environment here, and leave out `{words[0]} run`")
         if inputs.environment is not None:
             _check_program(words)
         missing += check_command(session, task, inputs, directory)
         _report(inputs, task)
         notes.append(inputs.notes)
-        if task.get("fetch"):
-            destinations.append(place._replace(patterns=list(map(str, fields["fetch"])), checkpoint=inputs.checkpoint))
-    return named, files, Destination.joined(destinations) if destinations else None, missing, notes
+        if task.fetch:
+            destinations.append(place._replace(patterns=task.fetch_patterns, checkpoint=inputs.checkpoint))
+    destination = Destination.joined(destinations) if destinations else None
+    return PreparedWork(packed, files, destination, missing, notes)
 
 
-def repeat_notes(notes: Sequence[ProjectNotes], reason: str) -> None:
-    """Print the notes of earlier submissions again, if they may explain a failure with this reason."""
-    for of_project in notes:
-        for note in of_project.explaining(reason):
-            _warn_once(clean(note))
-
-
-def _check_to(to: str, tasks: Sequence[Json]) -> None:
-    is_one_command = len(tasks) == 1 and words_of_task(tasks[0])
+def _check_to(to: str, tasks: Sequence[TaskDraft]) -> None:
+    """Refuse placeholders in --to that would not be filled. Only a single command has parameters for them."""
+    names = None
+    if len(tasks) == 1 and tasks[0].words:
+        array = tasks[0].array or {}
+        names = array.get("names", ())
     try:
-        check_template(to, tasks[0].get("array", {}).get("names", ()) if is_one_command else None)
+        check_template(to, names)
     except InvalidRequest as error:
         raise click.UsageError(error.message) from None
 
 
-def _report(inputs: TaskInputs, task: Json) -> None:
+def _report(inputs: TaskInputs, task: TaskDraft) -> None:
     """Print what goes with a task."""
     if inputs.sent.has_directory or inputs.data or inputs.entries.wanted.paths:
-        _warn_once(summary(inputs))
+        warn_once(summary(inputs))
     for note in inputs.notes.take_due():
-        _warn_once(clean(note))
+        warn_once(clean(note))
     if inputs.warning:
-        _warn_once(clean(inputs.warning))
-    if task.get("send") and str(task.get("cwd")).startswith("/"):
-        _warn_once(
+        warn_once(clean(inputs.warning))
+    if task.send and str(task.cwd).startswith("/"):
+        warn_once(
             "with an absolute --cwd, the files of --send are not in the working directory, but in $TASKD_TASK_DIR"
         )
     if size_of(inputs.sent.files) > COPIED_BYTES_MAX:
         path = shlex.quote(os.path.relpath(_largest_top(inputs.sent)))
-        _warn_once(f"each task gets its own copy of these files. If tasks only read {path}, give it as --data {path}")
+        warn_once(f"each task gets its own copy of these files. If tasks only read {path}, give it as --data {path}")
 
 
 def _largest_top(sent: FileSet) -> str:
@@ -146,11 +145,3 @@ def _check_program(words: Sequence[str]) -> None:
     raise click.UsageError(
         f"with --project, the command already runs in the project's environment: -- {shlex.join(rest)}"
     )
-
-
-def _warn_once(text: str) -> None:
-    """The tasks of a TOML file often have the same files."""
-    reported: set[str] = click.get_current_context().meta.setdefault(_REPORTED, set())
-    if text not in reported:
-        reported.add(text)
-        warn(text)

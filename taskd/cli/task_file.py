@@ -6,13 +6,15 @@ import datetime
 import os
 import time
 import tomllib
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from difflib import get_close_matches
 from graphlib import CycleError, TopologicalSorter
+from typing import Any, NamedTuple
 
 import click
 
 from taskd.cli.work import with_address
+from taskd.client.draft import TaskDraft
 from taskd.client.request import Json
 from taskd.client.submission import OPTION_NAMES
 from taskd.formats.values import in_local_zone
@@ -22,8 +24,22 @@ ARRAY_FIELDS = {"array.numbers", "array.items", "array.at_once", "array.max_fail
 FIELDS = OPTION_NAMES | {"argv", "shell", "type", "params", "http", "array", "each"} | ARRAY_FIELDS
 
 
-def read_tasks(source: str, options: Json) -> list[Json]:
-    """The tasks of a file, each after the tasks that it waits for, and with a new label `run`. Raises UsageError.
+class PipelineStep(NamedTuple):
+    """One table [task.NAME]."""
+
+    task: TaskDraft
+    each: Sequence[str] | None  # as for --each; not expanded yet
+
+
+class Pipeline(NamedTuple):
+    """The tasks of one file."""
+
+    steps: list[PipelineStep]  # each after the steps that it waits for
+    run: str  # a new value for the label `run`, which all these tasks have
+
+
+def read_pipeline(source: str, options: TaskDraft) -> Pipeline:
+    """Read the tasks of a file. Raises UsageError.
 
     `options` come from the command line and apply to all tasks.
     """
@@ -37,36 +53,52 @@ def read_tasks(source: str, options: Json) -> list[Json]:
     tables = document.get("task")
     if not isinstance(tables, dict) or not all(isinstance(table, dict) for table in (defaults, *tables.values())):
         raise click.UsageError(f"{source}: begin each task with a line such as [task.fetch]")
-    run = f"{options.pop('name', document.get('name', 'run'))}-{os.urandom(2).hex()}"
-    others = options.pop("after", [])
-    tasks = dict[str, Json]()
+    run_name = document.get("name", "run") if options.name is None else options.name
+    run = f"{run_name}-{os.urandom(2).hex()}"
+    # --name names the run, and --after adds conditions. All other options replace those in the file.
+    overrides = options._replace(name=None, after=None, labels={**(options.labels or {}), "run": run})
+    steps = dict[str, PipelineStep]()
     upstreams = dict[str, list[str]]()
     _check_names(defaults, FIELDS, "[defaults]")
     for name, table in tables.items():
-        array = table.get("array", {})
-        if not isinstance(array, dict):
-            table["array"] = array = {"numbers": str(array)}
-        _check_names([*table, *(f"array.{key}" for key in array)], FIELDS, f"[task.{name}]")
-        tasks[name] = _merged(
-            {"name": name, "after": []},
-            with_address(_merged(defaults, table)),
-            options,
-            {"labels": {"run": run}},
-        )
-        if isinstance(tasks[name].get("at"), str):
-            tasks[name]["at"] = in_local_zone(tasks[name]["at"], time.time())
-        if isinstance(tasks[name]["after"], str):
-            tasks[name]["after"] = [tasks[name]["after"]]
-        upstreams[name] = [text.rpartition(":")[2] for text in tasks[name]["after"]]
+        steps[name] = _read_step(name, table, defaults, overrides)
+        upstreams[name] = [condition.rpartition(":")[2] for condition in steps[name].task.after or ()]
         _check_names(upstreams[name], tables, f"[task.{name}] after")
     try:
         order = list(TopologicalSorter(upstreams).static_order())
     except CycleError as error:
         raise click.UsageError(f"{source}: these tasks wait for each other: {' → '.join(error.args[1])}") from None
-    for task in tasks.values():
-        after = (text.rpartition(":") for text in task["after"])
-        task["after"] = [f"{kind}{colon}@{tasks[name]['name']}" for kind, colon, name in after] + others
-    return [tasks[name] for name in order]
+    return Pipeline([_linked(steps[name], steps, options.after or ()) for name in order], run)
+
+
+def _read_step(name: str, table: Json, defaults: Json, overrides: TaskDraft) -> PipelineStep:
+    array = table.get("array", {})
+    if not isinstance(array, dict):
+        table["array"] = array = {"numbers": str(array)}
+    _check_names([*table, *(f"array.{key}" for key in array)], FIELDS, f"[task.{name}]")
+    fields = _merged({"name": name}, defaults, table)
+    _check_names(fields, FIELDS - ARRAY_FIELDS, f"[task.{name}]")  # In quotes, a dotted name is not part of `array`.
+    each = _as_texts(fields.pop("each")) if "each" in fields else None
+    after = _as_texts(fields.pop("after", []))
+    task = with_address(TaskDraft(**fields, after=after))
+    task = TaskDraft._make(map(_overridden, task, overrides))  # field by field
+    if isinstance(task.at, str):
+        task = task._replace(at=in_local_zone(task.at, time.time()))
+    return PipelineStep(task, each)
+
+
+def _as_texts(value: str | Iterable[object]) -> list[str]:
+    """A list of texts, for which the file may also have a single text."""
+    return [value] if isinstance(value, str) else [str(item) for item in value]
+
+
+def _linked(step: PipelineStep, steps: dict[str, PipelineStep], more_conditions: Sequence[str]) -> PipelineStep:
+    """The step with `after` as the API takes it, where @NAME is an earlier task of the same request."""
+    conditions = []
+    for condition in step.task.after or ():
+        kind, colon, table_name = condition.rpartition(":")
+        conditions.append(f"{kind}{colon}@{steps[table_name].task.name}")
+    return step._replace(task=step.task._replace(after=[*conditions, *more_conditions]))
 
 
 def _check_names(found: Iterable[str], known: Collection[str], where: str) -> None:
@@ -77,13 +109,22 @@ def _check_names(found: Iterable[str], known: Collection[str], where: str) -> No
             raise click.UsageError(f"{where}: there is no {name!r} here; {hint}")
 
 
-def _merged(*layers: Json) -> Json:
-    """Later layers win. Objects, such as `env`, are merged. Times become text."""
+def _merged(*tables: Json) -> Json:
+    """One table in which later tables override earlier ones. Times become text."""
     found: Json = {}
-    for layer in layers:
-        for name, value in layer.items():
-            if isinstance(value, dict):
-                found[name] = {**found.get(name, {}), **value}
+    for table in tables:
+        for name, value in table.items():
+            if isinstance(value, datetime.date | datetime.time):
+                found[name] = value.isoformat()
             else:
-                found[name] = value.isoformat() if isinstance(value, datetime.date | datetime.time) else value
+                found[name] = _overridden(found.get(name), value)
     return found
+
+
+def _overridden(earlier: Any, later: Any) -> Any:
+    """The later value of a field, if it is given. Objects, such as `env`, are merged."""
+    if later is None:
+        return earlier
+    if earlier is not None and isinstance(later, dict):
+        return {**earlier, **later}
+    return later

@@ -7,13 +7,13 @@ import json
 import os
 import re
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import click
 
-from taskd.cli.files import FILE_OPTIONS, MissingFile, check_command, hint_at_missing, open_input
+from taskd.cli.files import check_command, open_input
 from taskd.cli.grouped_help import TaskOption
 from taskd.cli.output import clean, note, warn
 from taskd.cli.parameters import (
@@ -29,65 +29,47 @@ from taskd.cli.parameters import (
     count,
     without_conflicts,
 )
+from taskd.cli.prepared_work import PreparedWork
 from taskd.cli.selection import listed_references, references
 from taskd.cli.session import Session
 from taskd.client import endpoints
 from taskd.client.directory import current_directory, current_umask
+from taskd.client.draft import TaskDraft
 from taskd.client.errors import ApiError
 from taskd.client.ids import new_id
-from taskd.client.request import HttpRequest, Json
+from taskd.client.request import Json
 from taskd.client.windows import IS_WINDOWS, worker_path
 from taskd.errors import ConfigError
 from taskd.formats.limits import RETRIES_MAX
 from taskd.formats.urls import without_password
 from taskd.system.running_task import parent_field
 
-if TYPE_CHECKING:
-    from taskd.client.files.destination import Destination
-    from taskd.client.files.fetched_files import FetchedFiles
-    from taskd.client.files.task_files import TaskFiles
-    from taskd.client.project.notes import ProjectNotes
-
 Function = Callable[..., Any]
 
 
-class PreparedWork(NamedTuple):
-    """One submission, ready to be sent."""
+class WorkOptions(NamedTuple):
+    """The options that say what to run and how many times, as they were typed. `work_options` declares them."""
 
-    tasks: Iterable[Json]  # as the API takes them. Those of --from-json can be read only once.
-    files: TaskFiles | None = None  # uploads the archives that the tasks name
-    destination: Destination | None = None  # for the files of --fetch
-    missing: Sequence[MissingFile] = ()
-    notes: Sequence[ProjectNotes] = ()
-    is_list: bool = False  # The tasks come from a file.
-    names: Sequence[str] = ()  # of the tasks of a TOML file
-    run: str = ""  # the label of the tasks of a TOML file
+    command: tuple[str, ...] = ()
+    shell: str | None = None
+    task_type: str | None = None
+    params: object = None
+    url: str | None = None
+    http_method: str | None = None
+    http_header: tuple[tuple[str, str], ...] = ()
+    from_json: str | None = None
+    from_toml: str | None = None
+    each: tuple[str, ...] = ()
+    numbers: str | None = None
+    each_line: str | None = None
+    null: bool = False
+    at_once: int | None = None
+    max_failures: int | None = None
 
     @property
-    def task(self) -> Json:
-        """The task of the command line."""
-        (task,) = self.tasks
-        return task
-
-    def submit(self, session: Session, call: HttpRequest) -> Any:
-        """Like `Session.ask`, for a request with these tasks. Sends the files that the leader lacks."""
-        return session.ask(call) if self.files is None else json.loads(self.files.submit(call))
-
-    def explain_failure(self, reason: str) -> None:
-        """Print what the tasks lack on their workers, as far as that may be the cause of this failure."""
-        hint_at_missing(self.missing, reason)
-        if self.notes:
-            from taskd.cli.sending import repeat_notes
-
-            repeat_notes(self.notes, reason)
-
-    def start_fetching(self, *, is_single: bool) -> FetchedFiles | None:
-        """A writer for the files of --fetch; None without that option."""
-        if self.files is None or self.destination is None:
-            return None
-        from taskd.client.files.fetched_files import FetchedFiles
-
-        return FetchedFiles(self.files, self.destination, is_single=is_single)
+    def reads_stdin(self) -> bool:
+        """Whether the tasks, or the items of their sweep, come from standard input."""
+        return "-" in (self.from_json, self.each_line)
 
 
 def _option(*names: str, **settings: Any) -> Callable[[str], Callable[[Function], Function]]:
@@ -95,7 +77,7 @@ def _option(*names: str, **settings: Any) -> Callable[[str], Callable[[Function]
     return lambda group: click.option(*names, cls=TaskOption, group=group, **settings)
 
 
-# The options of a task, by their groups in the help. Each sets the field of the API that has its name. None has a
+# The options of a task, by their groups in the help. Each sets the field of TaskDraft that has its name. None has a
 # default, because the daemon knows the defaults.
 _OPTIONS = {
     "Files and variables": (
@@ -207,6 +189,7 @@ _OPTIONS = {
         ),
     ),
 }
+_PAIR_OPTIONS = ("env", "resources", "secrets", "labels")  # Each takes KEY=VALUE several times.
 PAST_S_MIN = 60.0
 SECRET_NAME_ENDS = ("PASSWORD", "PASSWD", "SECRET", "TOKEN", "API_KEY", "ACCESS_KEY", "SECRET_KEY")
 # Fields whose option has another name. Only some commands have these options.
@@ -228,11 +211,16 @@ _FLAGS = {
 
 
 def task_options(function: Function) -> Function:
-    """Add all options of a task. The command gets them as `options`, with the names of the API."""
+    """Add all options of a task. The command gets them as `options`, which is a TaskDraft."""
 
     @functools.wraps(function)
     def command(*args: Any, **given: Any) -> Any:
-        return function(*args, options=_fields(given), **given)
+        task = _take_options(given)
+        task = with_address(_with_worker_paths(task))
+        _suggest_secrets(task.env or {})
+        _warn_of_no_effect(task, is_command=not given.get("task_type"))
+        task = task._replace(submit_dir=current_directory(), umask=current_umask(), parent=parent_field().get("parent"))
+        return function(*args, options=task, **given)
 
     wrapped: Function = command
     for group, options in reversed(_OPTIONS.items()):
@@ -241,61 +229,64 @@ def task_options(function: Function) -> Function:
     return wrapped
 
 
-def _fields(given: Json) -> Json:
-    """Remove the options of a task from `given`, and return them as fields of the API."""
-    options = [param for param in click.get_current_context().command.params if isinstance(param, TaskOption)]
-    fields = {option.name: given.pop(option.name) for option in options if option.name}
-    fields["fetch"] = tuple(worker_path(pattern, "--fetch") for pattern in fields["fetch"])
-    if any("*" in path and not os.path.exists(path) for path in fields["send"]):
+def _take_options(given: dict[str, Any]) -> TaskDraft:
+    """Remove the options of a task from the arguments that click passes to a command, and return them."""
+    fields: dict[str, Any] = {}
+    for option in click.get_current_context().command.params:
+        if isinstance(option, TaskOption) and option.name:
+            value = given.pop(option.name)
+            if value not in (None, ()):
+                fields[option.name] = dict(value) if option.name in _PAIR_OPTIONS else value
+    return TaskDraft(**fields)
+
+
+def _with_worker_paths(task: TaskDraft) -> TaskDraft:
+    """The task with `fetch` and `cwd` as a worker reads them. Raises UsageError for a pattern in `send`."""
+    if task.fetch:
+        task = task._replace(fetch=[worker_path(pattern, "--fetch") for pattern in task.fetch])
+    if any("*" in path and not os.path.exists(path) for path in task.send or ()):
         raise click.UsageError("--send takes one file or directory, not a pattern: repeat it, or send the directory")
-    if fields["cwd"] and IS_WINDOWS:
-        fields["cwd"] = worker_path(fields["cwd"], "--cwd")
-    elif fields["cwd"] and not any(fields[name] for name in FILE_OPTIONS):  # With files, it is relative to them.
-        fields["cwd"] = os.path.abspath(fields["cwd"])
-    fields = with_address(fields)
-    _suggest_secrets(dict(fields["env"]))
-    _warn_of_no_effect(fields, is_command=not given.get("task_type"))
-    fields["submit_dir"] = current_directory()
-    fields["umask"] = current_umask()
-    fields.update(parent_field())
-    pairs = ("env", "resources", "secrets", "labels")
-    return {name: dict(value) if name in pairs else value for name, value in fields.items() if value not in (None, ())}
+    if task.cwd and IS_WINDOWS:
+        return task._replace(cwd=worker_path(task.cwd, "--cwd"))
+    if task.cwd and not task.has_files:  # With files, it is relative to them.
+        return task._replace(cwd=os.path.abspath(task.cwd))
+    return task
 
 
-def _warn_of_no_effect(fields: Json, *, is_command: bool) -> None:
-    if fields["backoff"] is not None and is_command and not fields["retries"]:
+def _warn_of_no_effect(task: TaskDraft, *, is_command: bool) -> None:
+    if task.backoff is not None and is_command and not task.retries:
         warn("--backoff has no effect without --retries")
-    if fields["name"] == "last":
+    if task.name == "last":
         warn("other commands interpret `last` as your newest task, so they will find this task only by its id")
-    if fields["at"] and fields["at"] < time.time() - PAST_S_MIN:
+    if task.at and float(task.at) < time.time() - PAST_S_MIN:
         warn("the time of --at has passed, so the task may start at once")
 
 
-def _suggest_secrets(variables: dict[str, str]) -> None:
+def _suggest_secrets(variables: Mapping[str, str]) -> None:
     for name, value in variables.items():
         if name.upper().endswith(SECRET_NAME_ENDS) or without_password(value) != value:
             note(clean(f"--env {name} is stored with the task, and administrators see it. For passwords use --secret"))
 
 
-def with_address(task: Json) -> Json:
+def with_address(task: TaskDraft) -> TaskDraft:
     """The task with the user's address in place of `notify = true`. Raises UsageError."""
-    if task.get("notify") is None:
+    if task.notify is None:
         return task
     from taskd.client.user_settings import notify_address
 
     try:
-        return {**task, "notify": notify_address(task["notify"])}
+        return task._replace(notify=notify_address(task.notify))
     except ConfigError as error:
         raise click.UsageError(f"--notify: {error.message}") from None
 
 
-def conditions(session: Session, options: Json) -> Json:
-    """The options, with whole ids in `after`.
+def with_whole_ids(session: Session, draft: TaskDraft) -> TaskDraft:
+    """The draft, with whole ids in `after`.
 
     Whole ids are needed because `last` would mean another task when a request is sent again.
     """
     found = []
-    for given in options.get("after", ()):
+    for given in draft.after or ():
         for text in listed_references(given):
             task = re.sub(r"^\w+:", "", text)
             kind = text.removesuffix(task)
@@ -303,11 +294,11 @@ def conditions(session: Session, options: Json) -> Json:
                 ways = f"--after {task}, --after any:{task} or --after failed:{task}"
                 raise click.UsageError(f"--after {text}: write {ways}")
             found += [kind + task_id for task_id in session.whole_ids(references([task]))]
-    return {**options, "after": found} if found else options
+    return draft._replace(after=found) if found else draft
 
 
 def prepare(
-    session: Session, tasks: Sequence[Json], *, to: str = "", directory: str = "", input_path: str | None = None
+    session: Session, tasks: Sequence[TaskDraft], *, to: str = "", directory: str = "", input_path: str | None = None
 ) -> PreparedWork:
     """Check the commands of tasks, and replace their paths by archives. Raises UsageError, TaskdError, OSError.
 
@@ -318,14 +309,15 @@ def prepare(
         directory: Where the paths of the tasks start.
         input_path: The file for the standard input of all tasks, instead of their own.
     """
-    if to and not any(task.get("fetch") for task in tasks):
+    if to and not any(task.fetch for task in tasks):
         raise click.UsageError("--to is for the files of --fetch: name them, as in --fetch '*.csv'")
     stdin = open_input(input_path) if input_path else None
-    if stdin is None and all(task.keys().isdisjoint((*FILE_OPTIONS, "input")) for task in tasks):
+    needs_packing = any(task.has_files or task.input is not None for task in tasks)
+    if stdin is None and not needs_packing:
         return PreparedWork(tasks, missing=[file for task in tasks for file in check_command(session, task)])
     from taskd.cli.sending import with_files
 
-    return PreparedWork(*with_files(session, tasks, to, directory, stdin))
+    return with_files(session, tasks, to, directory, stdin)
 
 
 def to_option(function: Function) -> Function:

@@ -19,8 +19,8 @@ from taskd.client.client import AnyClient, Client, Handle
 from taskd.client.curves import PAUSE_S, is_being_read
 from taskd.client.endpoints import Filters
 from taskd.client.errors import TaskdError, TaskError
+from taskd.client.files.packer import names_files
 from taskd.client.files.retry import retry_task
-from taskd.client.files.task_files import names_files
 from taskd.client.ids import whole_id
 from taskd.client.request import ANSWER_S, Deadline, HttpRequest
 from taskd.client.result_table import row_of
@@ -307,7 +307,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
         yield batch
         body = batch._batch.close()
         if batch._batch.tasks:
-            batch._batch.on_accepted(await self._accept(body, self.files.has_named_files))
+            batch._batch.on_accepted(await self._accept(body, self.files.packer.has_named_files))
 
     async def submit_many(self, task: object, params: Iterable[Mapping[str, Any]], /) -> list[AsyncHandle]:
         """See `Client.submit_many`."""

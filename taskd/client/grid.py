@@ -9,10 +9,11 @@ import os
 import re
 import shlex
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, product
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from taskd.client.draft import TaskDraft
 from taskd.formats.limits import ENTRIES_MAX
 from taskd.formats.placeholders import NAME_PATTERN, NAMES_MAX, PARTS, Placeholders, variable_of
 from taskd.formats.value_lists import ListedValue, as_listed, read_values
@@ -22,7 +23,6 @@ _OTHER_RANGE = re.compile(rf"{_NUMBER}(?:-|[.][.]){_NUMBER}(?:[:%]{_NUMBER})?")
 _MONTH = re.compile(r"[0-9]{4}-[0-9]{2}")
 _SHELL = re.compile(r"(.*/)?[a-z]{0,3}sh")
 _OPTION_C = re.compile(r"-[A-Zabd-z]*c[A-Za-z]*|--command")
-_WITHOUT_PLACEHOLDERS = ("cwd", "data", "input", "labels", "constraints", "secrets", "queue", "limits", "software")
 _WITH_PART = re.compile(rf"(?<![${{])\{{({NAME_PATTERN})([.:][\w.]+)\}}")
 
 
@@ -64,24 +64,21 @@ class Grid:
         return (list(chain.from_iterable(parts)) for parts in product(*(axis.rows for axis in self._axes)))
 
 
-def check_use(names: Sequence[str], task: Mapping[str, Any]) -> str:
+def check_use(names: Sequence[str], task: TaskDraft) -> str:
     """A note if a task with these options seems to misspell a placeholder; otherwise empty.
 
     Raises ValueError for a placeholder in an option that is the same for all tasks.
     """
-    argv = [str(word) for word in task.get("argv", ())]
-    templates = [task.get("name", ""), *task.get("env", {}).values(), *task.get("send", ()), *task.get("fetch", ())]
+    _check_fixed_options(names, task)
+    argv = [str(word) for word in task.argv or ()]
+    variables = task.env or {}
+    templates = [task.name or "", *variables.values(), *(task.send or ()), *task.fetch_patterns]
     text = "\n".join(map(str, (*argv, *templates)))
-    for option in _WITHOUT_PLACEHOLDERS:
-        for name in Placeholders(names).names_in(str(task.get(option, ""))):
-            raise ValueError(
-                f"{{{name}}} is not replaced in --{option.removesuffix('s')}, which is the same for all tasks"
-            )
     for word, part in _WITH_PART.findall(text):
         if word in names and word + part not in names and part.removeprefix(".") not in PARTS:
             known = ", ".join(f"{{{word}.{other}}}" for other in PARTS)
             return f"the command receives {{{word}{part}}} unchanged. taskd replaces {{{word}}}, {known}"
-    shell_code = task.get("shell") or _shell_code_in(argv)
+    shell_code = task.shell or _shell_code_in(argv)
     used = {*Placeholders(names).names_in(text), *re.findall(r"(?<![\w-])\w+", shell_code)}
     unused = next((name for name in names if used.isdisjoint((name, variable_of(name)))), "")
     if not unused:
@@ -96,6 +93,24 @@ def _shell_code_in(argv: Sequence[str]) -> str:
     has_shell = any(_SHELL.fullmatch(word) for word in argv)
     has_option_c = any(_OPTION_C.fullmatch(word) for word in argv)
     return " ".join(argv) if has_shell and has_option_c else ""
+
+
+def _check_fixed_options(names: Sequence[str], task: TaskDraft) -> None:
+    """Raise ValueError for a placeholder in an option in which none is replaced."""
+    fixed_options = {
+        "--cwd": task.cwd,
+        "--data": task.data,
+        "--input": task.input,
+        "--label": task.labels,
+        "--constraint": task.constraints,
+        "--secret": task.secrets,
+        "--queue": task.queue,
+        "--limit": task.limits,
+        "--software": task.software,
+    }
+    for option, value in fixed_options.items():
+        for name in Placeholders(names).names_in(str(value or "")):
+            raise ValueError(f"{{{name}}} is not replaced in {option}, which is the same for all tasks")
 
 
 def _read_axis(text: str, directory: str) -> Axis:

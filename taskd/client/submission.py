@@ -13,6 +13,7 @@ from typing import Any, Literal, TypedDict
 from taskd.client.answers import decode_acted
 from taskd.client.arrays import packed
 from taskd.client.directory import current_directory, current_umask
+from taskd.client.draft import TaskDraft
 from taskd.client.endpoints import Chunk, OnNews, lists_of
 from taskd.client.grid import check_use
 from taskd.client.ids import new_id
@@ -224,7 +225,7 @@ def _command_items(
     for number, item in enumerate(each, 1):
         if number == 1 and isinstance(item, Mapping):
             array["names"] = list(item)
-            if note := check_use(list(item), {**fields, "argv": argv}):
+            if note := check_use(list(item), TaskDraft.from_options({**fields, "argv": argv})):
                 logging.getLogger("taskd").warning("%s", note)
         if "names" not in array:
             yield str(item)

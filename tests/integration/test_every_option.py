@@ -24,6 +24,7 @@ import pytest
 
 from taskd import Client, Executor
 from taskd.cli import main
+from taskd.client.draft import TaskDraft
 from taskd.client.submission import OPTION_NAMES
 from taskd.errors import TaskdError
 from taskd.schema.tasks import Submission
@@ -223,6 +224,7 @@ def carried(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Carried]:
 
 def test_each_row_and_each_option_of_python_is_a_field():
     assert rows(Path(), "", "", "").keys() | OPTION_NAMES <= set(FIELDS)
+    assert OPTION_NAMES.issubset(TaskDraft._fields)
 
 
 @pytest.mark.parametrize("name", FIELDS)

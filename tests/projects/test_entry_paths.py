@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from taskd.client.draft import TaskDraft
 from taskd.client.files.archives import KNOWN_MAX, Archives
 from taskd.client.files.task_inputs import TaskInputs, gather
 from taskd.client.project.choice import WorkerSystems
@@ -16,7 +17,8 @@ from taskd.files.archive import read_members
 
 
 def gathered(directory: Path, lines: list[str], archives: Archives, **options: Any) -> TaskInputs:
-    return gather({"send": ["{}"], "array": {"items": lines}, **options}, str(directory), (), archives, WorkerSystems)
+    task = TaskDraft.from_options({"send": ["{}"], "array": {"items": lines}, **options})
+    return gather(task, str(directory), (), archives, WorkerSystems)
 
 
 @pytest.mark.parametrize("path", ["/etc/hostname", "../x", "in/../x"])

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from taskd.cli.sending import summary
+from taskd.client.draft import TaskDraft
 from taskd.client.files import archives
 from taskd.client.files.archives import Archives
 from taskd.client.files.parts import LARGE_BYTES
@@ -50,7 +51,7 @@ RULES = [
 
 
 def inputs(**options: Any) -> TaskInputs:
-    return gather(options, "", (), Archives(), WorkerSystems)
+    return gather(TaskDraft.from_options(options), "", (), Archives(), WorkerSystems)
 
 
 def sent(**options: Any) -> list[str]:

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from taskd.client.draft import TaskDraft
 from taskd.client.files.archives import Archives
 from taskd.client.files.task_inputs import TaskInputs, gather
 from taskd.client.project import repository
@@ -27,7 +28,8 @@ def in_code(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def inputs(**options: Any) -> TaskInputs:
-    return gather({"project": True, **options}, "", (), Archives(), lambda: WorkerSystems(["3.11", "3.12"]))
+    task = TaskDraft.from_options({"project": True, **options})
+    return gather(task, "", (), Archives(), lambda: WorkerSystems(["3.11", "3.12"]))
 
 
 def assert_sent_alone(reason: str) -> None:

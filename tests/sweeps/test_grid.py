@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from taskd.client.draft import TaskDraft
 from taskd.client.grid import Grid, check_use
 from taskd.core.tasks.arrays import Entries
 from taskd.core.tasks.spec import ArraySpec, FilesSpec, TaskSpec
@@ -143,7 +144,7 @@ def test_what_only_looks_like_a_mistake_runs(tmp_path: Path, listed: str, values
 
 def test_a_placeholder_that_would_be_ignored_is_refused() -> None:
     with pytest.raises(ValueError, match="is not replaced in --cwd"):
-        check_use(["seed"], {"argv": ["run", "{seed}"], "cwd": "/runs/{seed}"})
+        check_use(["seed"], TaskDraft(argv=["run", "{seed}"], cwd="/runs/{seed}"))
 
 
 @pytest.mark.parametrize(
@@ -159,7 +160,7 @@ def test_a_placeholder_that_would_be_ignored_is_refused() -> None:
     ],
 )
 def test_a_value_that_does_not_reach_the_program_gets_a_note(task: dict[str, Any], message: str) -> None:
-    problem = check_use(["seed"], task)
+    problem = check_use(["seed"], TaskDraft(**task))
     assert (problem[: len(message)], bool(problem)) == (message, bool(message))
 
 

@@ -100,6 +100,7 @@ def _after_end(session: Session, old: Json, command: tuple[str, ...], port: int 
     from taskd.cli.files import is_input
     from taskd.cli.ports import forward_port
     from taskd.cli.work import encode, prepare
+    from taskd.client.draft import TaskDraft
     from taskd.client.ids import new_id
 
     if port is not None and not command:
@@ -116,10 +117,10 @@ def _after_end(session: Session, old: Json, command: tuple[str, ...], port: int 
             note(clean(f"the task ran on {answer['worker_name']}: {old['shell'] or shlex.join(old['argv'])}"))
 
     # The command is added afterwards, because its words name files on the worker, and not here.
-    fields = {"id": new_id(), "terminal": _uses_terminal(command)}
-    work = prepare(session, [fields], input_path="-" if is_input(sys.stdin) else None)
+    task = TaskDraft(id=new_id(), terminal=_uses_terminal(command))
+    work = prepare(session, [task], input_path="-" if is_input(sys.stdin) else None)
     session.retry_for()
-    call = endpoints.exec_after_end(old["id"], encode({**work.task, "argv": command}))
+    call = endpoints.exec_after_end(old["id"], encode(work.task._replace(argv=command).to_json()))
     return Run(session, work, Printer()).run(call, on_accepted)
 
 

@@ -141,7 +141,7 @@ def _wait(session: Session, ids: list[str], begun_ns: int, *, is_partial: bool, 
     """Wait for the retries, and write their files. Files that the user has changed since `begun_ns` are kept."""
     from taskd.cli.commands.submit import wait_and_print
     from taskd.cli.files import report_fetched, show_bytes
-    from taskd.cli.work import PreparedWork
+    from taskd.cli.prepared_work import PreparedWork
     from taskd.client.files.task_files import TaskFiles
 
     sweeps = [session.read(endpoints.task(new), TaskDetail) for new in filter(is_array, ids)]

@@ -12,15 +12,17 @@ from types import FrameType
 
 import click
 
-from taskd.cli.commands.submit import what_to_do
+from taskd.cli.commands.submit import with_work
 from taskd.cli.exit_codes import OUTPUT_MISSING, exit_code_of, print_warnings, text_of
 from taskd.cli.files import is_input, report_fetched, report_left
 from taskd.cli.following import Printer, follow, raw_option
 from taskd.cli.grouped_help import GroupedCommand
 from taskd.cli.output import clean, short, warn
+from taskd.cli.prepared_work import PreparedWork
 from taskd.cli.session import Session, as_answer, check_local, pass_session
-from taskd.cli.work import PreparedWork, conditions, encode, prepare, refusal, task_options, to_option
+from taskd.cli.work import WorkOptions, encode, prepare, refusal, task_options, to_option, with_whole_ids
 from taskd.client import endpoints
+from taskd.client.draft import TaskDraft
 from taskd.client.errors import ApiError
 from taskd.client.ids import new_id
 from taskd.client.request import HttpRequest, Json
@@ -73,22 +75,27 @@ def run(
     has_terminal: bool,
     has_port: bool,
     to: str,
-    options: Json,
+    options: TaskDraft,
 ) -> int:
     """Run a command on the cluster, print its output, and return its exit code."""
-    task = what_to_do(command, shell=shell, verb="run", ways="--shell")
+    task = with_work(options, WorkOptions(command=command, shell=shell), verb="run", ways="--shell")
     if has_terminal or has_port:
-        task |= _interactive_fields(session, options, has_terminal=has_terminal, has_port=has_port)
-    if not has_terminal and _wants_terminal(command) and not has_no_input and "input" not in options:
+        _check_interactive(session, task, has_terminal=has_terminal)
+        task = task._replace(terminal=has_terminal, port=has_port)
+    has_chosen_input = has_no_input or task.input is not None
+    if not (has_terminal or has_chosen_input) and _wants_terminal(command):
         warn(f"{command[0]} ends at once without a terminal. Add -t after `taskd run`")
-    task |= {**conditions(session, options), "id": new_id()}
-    input_path = task.pop("input", "-" if not has_no_input and is_input(sys.stdin) else None)
+    task = with_whole_ids(session, task)._replace(id=new_id(), input=None)
+    input_path = options.input
+    if not has_chosen_input and is_input(sys.stdin):
+        input_path = "-"
     work = prepare(session, [task], to=to, input_path=input_path)
     session.retry_for()
-    return Run(session, work, Printer(is_raw=is_raw)).run(endpoints.submit(encode(work.task)))
+    return Run(session, work, Printer(is_raw=is_raw)).run(endpoints.submit(encode(work.task.to_json())))
 
 
-def _interactive_fields(session: Session, options: Json, *, has_terminal: bool, has_port: bool) -> Json:
+def _check_interactive(session: Session, task: TaskDraft, *, has_terminal: bool) -> None:
+    """Refuse -t or --port where it cannot work."""
     check_local(session, "-t" if has_terminal else "--port")
     from taskd.client.interactive import terminal
 
@@ -97,9 +104,8 @@ def _interactive_fields(session: Session, options: Json, *, has_terminal: bool, 
             "-t needs a terminal as the input and the output, and must run in the foreground. "
             "Use ssh -t instead of ssh, and timeout --foreground instead of timeout"
         )
-    if has_terminal and "input" in options:
+    if has_terminal and task.input is not None:
         raise click.UsageError("with -t the input is your terminal: leave out --input")
-    return {"terminal": has_terminal, "port": has_port}
 
 
 def _wants_terminal(command: tuple[str, ...]) -> bool:
@@ -117,7 +123,8 @@ class Run:
         self._printer = printer
         self._work = work
         self._task = work.task
-        self._id: str = work.task["id"]
+        assert work.task.id is not None
+        self._id = work.task.id
         self._is_submitted = False
         self._signal = 0  # the first signal that this command received
 
@@ -145,11 +152,11 @@ class Run:
         if self._signal:
             self._cancel()
         forwarder = None
-        if self._task.get("port"):
+        if self._task.port:
             from taskd.cli.ports import forward_port
 
-            forwarder = forward_port(self._session, self._id, has_terminal=self._task["terminal"])
-        if self._task.get("terminal"):
+            forwarder = forward_port(self._session, self._id, has_terminal=bool(self._task.terminal))
+        if self._task.terminal:
             from taskd.client.interactive.task_terminal import use_task_terminal
 
             use_task_terminal(self._session.transport, self._id, lambda text: warn(clean(text)))

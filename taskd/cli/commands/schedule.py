@@ -34,9 +34,11 @@ from taskd.cli.output import (
     warn,
 )
 from taskd.cli.parameters import DURATION
+from taskd.cli.prepared_work import PreparedWork
 from taskd.cli.session import Session, as_answer, pass_session
-from taskd.cli.work import PreparedWork, json_of, refusal
+from taskd.cli.work import WorkOptions, json_of, refusal
 from taskd.client import endpoints
+from taskd.client.draft import TaskDraft
 from taskd.client.errors import ApiError
 from taskd.client.request import Json
 from taskd.client.zone import default_zone, local_zone
@@ -120,7 +122,8 @@ def add(
     zone: str | None,
     missed: str | None,
     overlap: str | None,
-    **work: Any,
+    work: WorkOptions,
+    options: TaskDraft,
 ) -> None:
     """Add a schedule, or replace it."""
     if not called:
@@ -132,8 +135,9 @@ def add(
     if every is not None and zone is not None:
         raise click.UsageError("--zone is only for --cron, because --every counts elapsed time")
     before = session.find(endpoints.schedule("GET", called, owner), ScheduleView)
-    work["options"].pop("parent", None)  # The leader starts the runs, not the task that adds the schedule.
-    has_work = any({**work, "options": work["options"].keys() - {"submit_dir", "umask"}}.values())
+    options = options._replace(parent=None)  # The leader starts the runs, not the task that adds the schedule.
+    inherited = TaskDraft(submit_dir=options.submit_dir, umask=options.umask)
+    has_work = any(work) or options != inherited
     found = PreparedWork(())
     has_files = False
     if before is not None and not has_work:
@@ -141,12 +145,13 @@ def add(
     else:
         when = ["--cron", cron] if cron is not None else ["--every", f"{every:.15g}s"]
         when += ["--zone", zone] if zone else []
-        found = read_work(session, verb=shlex.join(["schedule", "add", called, *when]), is_scheduled=True, **work)
+        verb = shlex.join(["schedule", "add", called, *when])
+        found = read_work(session, work, options, verb=verb, is_scheduled=True)
         hint_at_missing(found.missing)
-        tasks = list(found.tasks) if found.is_list else {"name": called, **found.task}
+        tasks = list(found.documents())
         zone = zone or default_zone(has_cron=cron is not None)
-        body = {"tasks": tasks}
-        has_files = any(task.keys() & FILE_FIELDS for task in (tasks if isinstance(tasks, list) else [tasks]))
+        body = {"tasks": tasks if found.is_list else {"name": called, **tasks[0]}}
+        has_files = any(task.keys() & FILE_FIELDS for task in tasks)
     given = {"cron": cron or "", "every": every or 0.0, "zone": zone, "missed": missed, "overlap": overlap}
     body.update((field, value) for field, value in given.items() if value is not None)
     try:
@@ -158,9 +163,9 @@ def add(
     which = shlex.join([called, "--owner", owner]) if owner else called
     then = f"still paused: taskd schedule resume {which}" if view.paused else f"next run {_next(view)}"
     click.echo(f"{called}: {_when(view)}{replaced}; {then}")
-    if has_files or work["each_line"]:
+    if has_files or work.each_line:
         warn(f"every run uses your {'files' if has_files else 'lines'} as they are now. {FOR_NEW_FILES}")
-    elif pattern := _pattern_behind(work["command"]):
+    elif pattern := _pattern_behind(work.command):
         warn(clean(f"every run uses only these file names. If you typed {pattern}, put the command into --shell '...'"))
     _warn_of_origin(before, view)
 

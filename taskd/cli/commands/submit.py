@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import shlex
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -16,10 +17,10 @@ from taskd.cli.files import has_unread_input, hint_at_missing
 from taskd.cli.grouped_help import GroupedCommand
 from taskd.cli.output import clean, note, plural, print_json, short, warn
 from taskd.cli.parameters import DOCUMENT, PAIR, count, without_conflicts
+from taskd.cli.prepared_work import PreparedWork
 from taskd.cli.session import Session, pass_session
 from taskd.cli.work import (
-    PreparedWork,
-    conditions,
+    WorkOptions,
     encode,
     json_of,
     lists_of,
@@ -28,9 +29,11 @@ from taskd.cli.work import (
     refusal,
     task_options,
     to_option,
+    with_whole_ids,
 )
 from taskd.client import endpoints
 from taskd.client.arrays import is_array
+from taskd.client.draft import HttpField, TaskDraft
 from taskd.client.errors import ApiError
 from taskd.client.request import Json
 from taskd.errors import TaskdError
@@ -53,10 +56,8 @@ _WORK = (
     click.option("--http", "url", metavar="URL", help="Call an HTTP service."),
     click.option("--http-method", metavar="METHOD", help="The HTTP method. Default: POST."),
     click.option("--http-header", multiple=True, type=PAIR, callback=without_conflicts, help="Add an HTTP header."),
-    click.option(
-        "--from-json", "source", metavar="FILE", help="Submit many tasks: a JSON list, or one JSON object per line."
-    ),
-    click.option("--from-toml", "toml", metavar="FILE", help="Submit a pipeline from a TOML file."),
+    click.option("--from-json", metavar="FILE", help="Submit many tasks: a JSON list, or one JSON object per line."),
+    click.option("--from-toml", metavar="FILE", help="Submit a pipeline from a TOML file."),
     click.option(
         "--each",
         multiple=True,
@@ -81,58 +82,68 @@ _WORK = (
 
 
 def work_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add everything that says what to submit, for `read_work`."""
+    """Add everything that says what to submit. The command gets `work` and `options`, for `read_work`."""
+
+    @functools.wraps(function)
+    def command(*args: Any, **given: Any) -> Any:
+        work = WorkOptions._make(given.pop(name) for name in WorkOptions._fields)
+        return function(*args, work=work, **given)
+
+    wrapped: Callable[..., Any] = command
     for option in reversed(_WORK):
-        function = option(function)
-    return function
+        wrapped = option(wrapped)
+    return wrapped
 
 
 def read_work(
     session: Session,
+    work: WorkOptions,
+    options: TaskDraft,
     *,
-    command: tuple[str, ...],
-    options: Json,
-    source: str | None,
-    toml: str | None,
     to: str = "",
     verb: str = "submit",
     is_scheduled: bool = False,
-    **work: Any,
 ) -> PreparedWork:
-    """What the command line asks for. Raises UsageError."""
-    array = {name: work.pop(name) for name in ("each", "numbers", "each_line", "null", "at_once", "max_failures")}
-    task = what_to_do(command, from_json=source, from_toml=toml, verb=verb, **work)
-    fields = {**options, **array_of(task, options, is_scheduled=is_scheduled, **array)}
-    input_path = fields.pop("input", None)
-    if input_path == "-" and "-" in (source, array["each_line"]):
+    """The submission that the command line asks for. Raises UsageError."""
+    task = with_work(options, work, verb=verb)
+    array = array_of(task, work, is_scheduled=is_scheduled)
+    task = task._replace(array=array, input=None)  # `prepare` reads --input once for all tasks.
+    if options.input == "-" and work.reads_stdin:
         raise click.UsageError("standard input can only be read once: name a file for --input")
-    fields = conditions(session, fields)
-    if toml is not None:
-        tasks = _tasks_of_toml(toml, fields, is_scheduled=is_scheduled)
-        steps = prepare(session, tasks, to=to, directory=os.path.dirname(toml), input_path=input_path)
-        return steps._replace(is_list=True, names=[task["name"] for task in tasks], run=tasks[0]["labels"]["run"])
-    prepared = prepare(session, [task | fields], to=to, input_path=input_path)
-    if source is None:
+    task = with_whole_ids(session, task)
+    if work.from_toml is not None:
+        tasks, run = _tasks_of_toml(work.from_toml, task, is_scheduled=is_scheduled)
+        steps = prepare(session, tasks, to=to, directory=os.path.dirname(work.from_toml), input_path=options.input)
+        return steps._replace(is_list=True, names=[str(step.name) for step in tasks], run=run)
+    prepared = prepare(session, [task], to=to, input_path=options.input)
+    if work.from_json is None:
         return prepared
-    lines = objects_in(source, '{"argv": ["true"]}')
-    return prepared._replace(tasks=(prepared.task | line for line in lines), is_list=True)
+    return prepared._replace(is_list=True, json_tasks=objects_in(work.from_json, '{"argv": ["true"]}'))
 
 
-def _tasks_of_toml(toml: str, options: Json, *, is_scheduled: bool) -> list[Json]:
-    """The tasks of a file. Paths in --send and --data are added to those of each task."""
-    from taskd.cli.task_file import read_tasks
+def _tasks_of_toml(toml: str, options: TaskDraft, *, is_scheduled: bool) -> tuple[list[TaskDraft], str]:
+    """The tasks of a file, and their label `run`. Paths in --send and --data are added to those of each task."""
+    from taskd.cli.task_file import read_pipeline
 
     directory = os.path.dirname(toml)
     # The file's own paths start at its directory. After `/./`, those of the command line arrive as they were typed.
     here = os.path.join(os.getcwd(), ".") if directory else ""
-    paths = {name: [os.path.join(here, path) for path in options[name]] for name in ("send", "data") if name in options}
-    tasks = read_tasks(toml, {name: value for name, value in options.items() if name not in paths})
-    for task in tasks:
-        task.update({name: [*task.get(name, ()), *more] for name, more in paths.items()})
-        if (each := task.pop("each", None)) is not None:
-            texts = [each] if isinstance(each, str) else [str(text) for text in each]
-            task["array"] = task.get("array", {}) | grid_array(task, texts, directory, is_scheduled=is_scheduled)
-    return tasks
+
+    def joined(own: Sequence[str] | None, typed: Sequence[str] | None) -> Sequence[str] | None:
+        if typed is None:
+            return own
+        added = [os.path.join(here, path) for path in typed]
+        return added if own is None else [*own, *added]
+
+    pipeline = read_pipeline(toml, options._replace(send=None, data=None))
+    tasks = []
+    for step in pipeline.steps:
+        task = step.task._replace(send=joined(step.task.send, options.send), data=joined(step.task.data, options.data))
+        if step.each is not None:
+            grid = grid_array(task, step.each, directory, is_scheduled=is_scheduled)
+            task = task._replace(array=grid if task.array is None else task.array | grid)
+        tasks.append(task)
+    return tasks, pipeline.run
 
 
 @click.command(
@@ -184,18 +195,19 @@ def submit(
     dry_run: bool,
     as_json: bool,
     quiet: bool,
-    **work: Any,
+    work: WorkOptions,
+    options: TaskDraft,
 ) -> int:
     """Submit tasks to run in the background, and print their ids."""
     if to and not wait:
         raise click.UsageError(f"--to needs --wait. Or get the files later: taskd fetch ID --to {shlex.quote(to)}")
-    found = read_work(session, to=to, **work)
+    found = read_work(session, work, options, to=to)
     if dry_run or not (wait or quiet):
         hint_at_missing(found.missing)
-    _warn_of_unread_input(work)
+    _warn_of_unread_input(work, options)
     session.transport.retry_timeout_s = RETRY_TIMEOUT_S
     if dry_run:
-        return _show_plan(session, list(found.tasks), as_json=as_json)
+        return _show_plan(session, list(found.documents()), as_json=as_json)
     if key is not None and found.is_list:
         raise click.UsageError("--idempotency-key is for one task; in a file give each task an `id` of its own")
     accepted = _submit(session, found, key)
@@ -205,7 +217,7 @@ def submit(
     if wait:
         if not as_json:
             click.echo("\n".join(accepted["ids"]))
-        has_result = not found.is_list and "type" in found.task
+        has_result = not found.is_list and found.task.type is not None
         return wait_and_print(session, accepted["ids"], found, as_json=as_json, quiet=quiet, has_result=has_result)
     if as_json:
         print_json(accepted)
@@ -216,38 +228,53 @@ def submit(
     return 0
 
 
-def what_to_do(
-    command: tuple[str, ...],
-    *,
-    from_json: str | None = None,
-    from_toml: str | None = None,
-    verb: str = "submit",
-    ways: str = "--shell, --type, --http, --from-json",
-    shell: str | None = None,
-    task_type: str | None = None,
-    params: Any = None,
-    url: str | None = None,
-    http_method: str | None = None,
-    http_header: tuple[tuple[str, str], ...] = (),
-) -> Json:
-    """The fields of a task that say what it runs. Raises UsageError unless exactly one way is used. `ways` names the
-    options of the calling command."""
-    said = [
-        name
-        for name, value in (
-            ("a command", command),
-            ("--shell", shell),
-            ("--type", task_type),
-            ("--http", url),
-            ("--from-json", from_json),
-            ("--from-toml", from_toml),
-        )
-        if value
-    ]
-    if len(said) != 1:
-        if not said:
-            raise click.UsageError(f"No command given. Example: taskd {verb} -- hostname. Other ways: {ways}")
+def with_work(
+    task: TaskDraft, work: WorkOptions, *, verb: str, ways: str = "--shell, --type, --http, --from-json"
+) -> TaskDraft:
+    """The task with the fields that say what it runs. Raises UsageError unless exactly one way is used.
+
+    `verb` is the calling command, and `ways` names its options, for messages.
+    """
+    _check_one_way(work, verb, ways)
+    _check_words(work.command, verb)
+    if work.params is not None and not (work.task_type or work.url):
+        raise click.UsageError("--params requires --type or --http")
+    if (work.http_method or work.http_header) and not work.url:
+        raise click.UsageError("--http-method and --http-header require --http")
+    if work.command:
+        return task._replace(argv=work.command)
+    if work.shell:
+        return task._replace(shell=work.shell)
+    if work.task_type:
+        return task._replace(type=work.task_type, params=work.params)
+    if work.url:
+        target = HttpField(url=work.url)
+        if work.http_method:
+            target["method"] = work.http_method.upper()
+        if work.http_header:
+            target["headers"] = dict(work.http_header)
+        return task._replace(type="http", http=target, params=work.params)
+    return task  # A file says what its tasks run.
+
+
+def _check_one_way(work: WorkOptions, verb: str, ways: str) -> None:
+    values = {
+        "a command": work.command,
+        "--shell": work.shell,
+        "--type": work.task_type,
+        "--http": work.url,
+        "--from-json": work.from_json,
+        "--from-toml": work.from_toml,
+    }
+    said = [name for name, value in values.items() if value]
+    if not said:
+        raise click.UsageError(f"No command given. Example: taskd {verb} -- hostname. Other ways: {ways}")
+    if len(said) > 1:
         raise click.UsageError(f"{' and '.join(said)} cannot be combined: give one of them")
+
+
+def _check_words(command: Sequence[str], verb: str) -> None:
+    """Refuse a shell line or a TOML file in place of a program. Note options of taskd behind the program."""
     is_quoted_line = len(command) == 1 and "/" not in command[0] and len(command[0].split()) > 1
     if is_quoted_line and not os.path.isfile(command[0]):
         raise click.UsageError(
@@ -261,31 +288,14 @@ def what_to_do(
         )
     if late := [word for word in command if word in ("--cwd", "--wait", "--send", "--fetch")]:
         note(f"{late[0]} was passed to {command[0]}: write options of taskd before the command")
-    if params is not None and not (task_type or url):
-        raise click.UsageError("--params requires --type or --http")
-    if (http_method or http_header) and not url:
-        raise click.UsageError("--http-method and --http-header require --http")
-    task: Json = {} if params is None else {"params": params}
-    if command:
-        task["argv"] = list(command)
-    elif shell:
-        task["shell"] = shell
-    elif task_type:
-        task["type"] = task_type
-    elif url:
-        target: Json = {"url": url}
-        if http_method:
-            target["method"] = http_method.upper()
-        if http_header:
-            target["headers"] = dict(http_header)
-        task.update(type="http", http=target)
-    return task
 
 
-def _warn_of_unread_input(work: Json) -> None:
+def _warn_of_unread_input(work: WorkOptions, options: TaskDraft) -> None:
     """A task gets no input unless --input names it, because `submit` is often a line in `while read` of a shell."""
-    is_read = "input" in work["options"] or "-" in (work["source"], work["each_line"])
-    if (work["command"] or work["shell"]) and not is_read and has_unread_input(sys.stdin):
+    if options.input is not None or work.reads_stdin:
+        return
+    is_command = bool(work.command or work.shell)
+    if is_command and has_unread_input(sys.stdin):
         warn("the task does not get the standard input of this command. To pass it on, add --input -")
 
 
@@ -293,7 +303,7 @@ def _submit(session: Session, work: PreparedWork, key: str | None) -> Json:
     """Submit all tasks in as few requests as possible. If one is refused, say how many were submitted before it."""
     accepted: Json = {"ids": [], "durability": "replicated", "existing": 0}
     encode_one = encode if key is None else json_of  # The daemon makes the id for a key.
-    bodies = lists_of(work.tasks) if work.is_list else [encode_one(work.task)]
+    bodies = lists_of(work.documents()) if work.is_list else [encode_one(work.task.to_json())]
     try:
         for body in bodies:
             try:

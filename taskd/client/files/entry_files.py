@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import PurePosixPath
 from typing import Any, NamedTuple
 
+from taskd.client.draft import ArrayField
 from taskd.client.files.archives import Archives
 from taskd.client.files.file_sets import FileSet, Source, size_of
 from taskd.client.files.parts import LARGE_BYTES
@@ -39,8 +40,8 @@ class EntryPaths(NamedTuple):
     paths: Sequence[str] = ()  # what the templates become, without duplicates
 
 
-def find_paths(send: Sequence[str], array: Mapping[str, Any]) -> EntryPaths:
-    """Fill those paths of `send` that have placeholders. `array` is the field of the API. Raises InvalidRequest."""
+def find_paths(send: Sequence[str], array: ArrayField) -> EntryPaths:
+    """Fill those paths of `send` that have placeholders. Raises InvalidRequest."""
     names = array.get("names", ())
     fill = _filler(names)
     any_item = [""] * len(names) if names else ""
@@ -57,7 +58,7 @@ def find_paths(send: Sequence[str], array: Mapping[str, Any]) -> EntryPaths:
     return EntryPaths(templates, list(paths))
 
 
-def of_first_entry(words: Sequence[str], array: Mapping[str, Any]) -> list[str]:
+def of_first_entry(words: Sequence[str], array: ArrayField) -> list[str]:
     """`words` with the values of the first entry in their placeholders. Raises InvalidRequest."""
     fill = _filler(array.get("names", ()))
     first = next(_items(array), None)
@@ -76,7 +77,7 @@ def _filler(names: Sequence[str]) -> Callable[[str, int, Any], str]:
     return fill
 
 
-def _items(array: Mapping[str, Any]) -> Iterator[tuple[int, Any]]:
+def _items(array: ArrayField) -> Iterator[tuple[int, Any]]:
     """The number and the item of each entry."""
     if "numbers" in array:
         return ((number, number) for number in _numbers(str(array["numbers"])))

@@ -18,6 +18,7 @@ from typing import Any
 
 import msgspec
 
+from taskd.client.draft import TaskDraft
 from taskd.client.files.task_inputs import FIELDS, TaskInputs
 from taskd.client.project.choice import NO_CHOICE, EnvironmentChoice
 from taskd.client.user_cache import Records
@@ -55,14 +56,14 @@ class SubmissionRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         to = os.path.abspath(to or directory)
         return cls(directory, to, frozenset(owner for _, owner in _owners(directory, to)), time.time_ns())
 
-    def sending(self, options: Mapping[str, Any], words: Sequence[str], inputs: TaskInputs) -> SubmissionRecord:
-        """This record, with the options from which `inputs` were gathered."""
+    def sending(self, task: TaskDraft, words: Sequence[str], inputs: TaskInputs) -> SubmissionRecord:
+        """This record, with the paths of the task from which `inputs` were gathered."""
         entries = inputs.entries.wanted
         return msgspec.structs.replace(
             self,
-            send=tuple(path for path in map(str, options.get("send", ())) if path not in entries.templates),
+            send=tuple(path for path in map(str, task.send or ()) if path not in entries.templates),
             entry_paths=tuple(entries.paths),
-            data=tuple(map(str, options.get("data", ()))),
+            data=tuple(map(str, task.data or ())),
             project=bool(inputs.root),
             words=tuple(words) if inputs.root else (),
             choice=inputs.environment.choice if inputs.environment is not None else NO_CHOICE,

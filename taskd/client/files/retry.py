@@ -19,10 +19,12 @@ from msgspec.structs import replace
 
 from taskd.client import endpoints
 from taskd.client.arrays import entry_id, is_entry, short_id
+from taskd.client.draft import TaskDraft
 from taskd.client.files import records
 from taskd.client.files.entry_files import EntryPaths
 from taskd.client.files.records import SubmissionRecord, archives_key
 from taskd.client.files.task_files import TaskFiles
+from taskd.client.files.task_inputs import RetryInputs
 from taskd.errors import InvalidRequest, short_list
 
 NAMED_MAX = 8
@@ -149,15 +151,11 @@ class Retry:
         try:
             if record.project:
                 os.stat(record.directory)  # Otherwise a project further up could be found.
-            options = {
-                "send": record.send,
-                "data": record.data,
-                "project": record.project,
-                "fetch": record.fetch,
-                "entry_paths": self._present_entry_paths(record),
-                "fetched_among": partial(records.fetched_among, record.submitted_ns) if resumes else None,
-            }
-            self._fields[record] = self._files.gather(options, record.directory, record.words, record.choice).fields
+            task = TaskDraft(send=record.send, data=record.data, project=record.project, fetch=record.fetch)
+            fetched_among = partial(records.fetched_among, record.submitted_ns) if resumes else None
+            retry = RetryInputs(self._present_entry_paths(record), fetched_among)
+            inputs = self._files.packer.gather(task, record.directory, record.words, record.choice, retry)
+            self._fields[record] = inputs.fields
         except (OSError, InvalidRequest) as error:
             problem = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else error.message
             raise InvalidRequest(

@@ -6,35 +6,30 @@ This module blocks, so AsyncClient calls it in threads.
 from __future__ import annotations
 
 import hashlib
-import io
 import json
 import os
-import re
 import shlex
-import shutil
 import time
-from binascii import b2a_base64
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, BinaryIO
 
-from msgspec.structs import replace
-
 from taskd.client import endpoints
-from taskd.client.answers import Result, decode_detail, decode_nodes, decode_result
+from taskd.client.answers import Result, decode_detail, decode_result
 from taskd.client.arrays import is_array, short_id
+from taskd.client.draft import TaskDraft
 from taskd.client.errors import ApiError, ConnectionLost, NoDaemon
 from taskd.client.files import records, task_inputs
 from taskd.client.files.archives import Archives
 from taskd.client.files.destination import Destination
 from taskd.client.files.fetched_files import NOT_OWN, FetchedFiles
-from taskd.client.files.records import SubmissionRecord, archives_key
+from taskd.client.files.packer import Packer, names_files
+from taskd.client.files.records import SubmissionRecord
 from taskd.client.files.retried_files import RetriedFiles
 from taskd.client.files.transfer import FilesChanged, OnBytes, TransferProgress, UploadBody, two_at_a_time
 from taskd.client.http1 import quote
-from taskd.client.project.choice import NO_CHOICE, EnvironmentChoice, WorkerSystems
+from taskd.client.project.choice import NO_CHOICE, EnvironmentChoice
 from taskd.client.request import HttpRequest, words_of
 from taskd.client.transport import Transport
 from taskd.client.windows import worker_path
@@ -48,14 +43,11 @@ from taskd.errors import (
     TooLarge,
     Unavailable,
 )
-from taskd.files.archive import SIZE_CHECK_NAME, HashingWriter, Sink
+from taskd.files.archive import SIZE_CHECK_NAME, HashingWriter
 from taskd.files.patterns import expand_braces
-from taskd.formats.limits import INPUT_BYTES_MAX, PROCESSOR_PATTERN
 from taskd.schema.tasks import TaskDetail
 from taskd.system.paths import files_socket
 
-ENTRY_INPUT_BYTES_MAX = 32 << 10  # The limit is lower for arrays, because each entry has a copy.
-PENDING_MAX = 10_000  # The most records that wait for the ids of their tasks.
 # The most rounds of uploads for one submission. Several are needed if the leader changes meanwhile.
 UPLOAD_ROUNDS_MAX = 6
 # The pause before files are uploaded again, multiplied by the number of earlier rounds. After a change of leaders,
@@ -65,8 +57,6 @@ RESEND_PAUSE_S = 0.5
 # copies of this machine and of the schedulers may each cost one try.
 DOWNLOADS_MAX = 3
 
-_PYTHON_LABEL = re.compile(r"python\.(3\.(?:9|1[0-9]))")
-PROCESSORS_MAX = 8
 _NO_ROOM = (TooLarge.code, DiskFull.code)
 
 
@@ -84,8 +74,7 @@ class TaskFiles:
         self.is_sending = False  # whether files of a task that is not accepted yet are being uploaded
         self._on_bytes = on_bytes
         self._archives = Archives(self._check_size)
-        self.has_named_files = False  # False: no submission so far can have files to upload or to return.
-        self._pending: dict[tuple[str, ...], SubmissionRecord] = {}  # by `archives_key` and the command's words
+        self.packer = Packer(api, self._archives)
 
     def named(
         self,
@@ -120,23 +109,16 @@ class TaskFiles:
             NoDaemon: No daemon answers.
         """
         named = {name: value for name, value in options.items() if name not in task_inputs.OPTIONS}
-        if given := named.pop("input", None):
-            named |= self._input(given, ENTRY_INPUT_BYTES_MAX if is_array else INPUT_BYTES_MAX)
-        if any(options.get(name) for name in task_inputs.OPTIONS) or isinstance(options.get("fetch"), list | tuple):
+        named |= self.packer.name_input(named.pop("input", None), is_array=is_array)
+        task = TaskDraft.from_options(options)
+        if task.has_files:
             words = words_of(command)
             inputs = self.gather(options, directory, words)
             on_inputs(inputs)
-            self._add_pending(SubmissionRecord.at(directory, to).sending(options, words, inputs), words)
+            self.packer.add_pending(task, inputs, words, directory, to)
             named |= inputs.fields
-        self.has_named_files |= names_files(named)
+        self.packer.has_named_files |= names_files(named)
         return named
-
-    def _add_pending(self, record: SubmissionRecord, words: Sequence[str]) -> None:
-        key = record.archives, *words
-        self._pending.pop(key, None)
-        self._pending[key] = record
-        if len(self._pending) > PENDING_MAX:
-            del self._pending[next(iter(self._pending))]
 
     def gather(
         self, options: Mapping[str, Any], directory: str, words: Sequence[str], choice: EnvironmentChoice | None = None
@@ -155,28 +137,7 @@ class TaskFiles:
         Raises:
             OSError: A file cannot be read. The other errors of `named` are raised too.
         """
-        return task_inputs.gather(options, directory, words, self._archives, self._workers, choice or self.choice)
-
-    def _workers(self) -> WorkerSystems:
-        nodes = decode_nodes(self.api.request(endpoints.nodes())).nodes
-        labels = {label for node in nodes for label in node.labels}
-        pythons = {found[1] for label in labels if (found := _PYTHON_LABEL.fullmatch(label))}
-        processors = dict(Counter(node.labels.get("arch", "") for node in nodes).most_common(PROCESSORS_MAX))
-        return WorkerSystems(pythons, {name for name in processors if re.fullmatch(PROCESSOR_PATTERN, name)})
-
-    def _input(self, given: bytes | BinaryIO, bytes_max: int) -> dict[str, Any]:
-        file = io.BytesIO(given) if isinstance(given, bytes) else given
-        start = file.tell()
-        head = file.read(bytes_max + 1)
-        if len(head) <= bytes_max:
-            return {"input": b2a_base64(head, newline=False).decode()} if head else {}
-
-        def write_input(to: Sink) -> None:
-            file.seek(start)
-            shutil.copyfileobj(file, to)
-
-        self._archives.check_total(file.seek(0, os.SEEK_END) - start)
-        return {"input_file": self._archives.name("the input", write_input)}
+        return self.packer.gather(TaskDraft.from_options(options), directory, words, choice or self.choice)
 
     def _check_size(self, size: int, codes: Sequence[str] = (TooLarge.code,)) -> None:
         """Raise ApiError if the store refuses so many bytes with one of these codes. Nothing is sent.
@@ -209,23 +170,9 @@ class TaskFiles:
             ApiError: The daemon rejected the request. The other errors of `request` are raised too.
         """
         answer = self.request(call)
-        if call.method == "POST" and self.has_named_files:
-            self._remember(call.body, answer)
+        if call.method == "POST" and self.packer.has_named_files:
+            self.packer.on_accepted(call.body, answer)
         return answer
-
-    def _remember(self, body: bytes, answer: bytes) -> None:
-        submitted = json.loads(body)
-        ids = json.loads(answer)["ids"]
-        accepted = {}
-        for task_id, task in zip(ids, submitted if isinstance(submitted, list) else [submitted], strict=True):
-            self._archives.known.pop(task.get("input_file", ""), None)  # An input may be large.
-            if any(task.get(name) for name in ("fetch", *task_inputs.FIELDS)):
-                archives = archives_key(task)
-                words = words_of(task.get("argv") or task.get("shell") or ())
-                # With --from-json, the files are named once for all commands.
-                record = self._pending.get((archives, *words)) or self._pending.get((archives,))
-                accepted[task_id] = replace(record or SubmissionRecord.at(), fetch=tuple(task.get("fetch", ())))
-        records.remember(accepted)
 
     def request(self, call: HttpRequest, tries_left: int = UPLOAD_ROUNDS_MAX) -> bytes:
         """Send a request that names archives, and upload those that the leader lacks.
@@ -539,11 +486,6 @@ class TaskFiles:
         if received.name != name:
             raise ProtocolError("the files of the task arrived damaged: try again")
         file.seek(0)
-
-
-def names_files(fields: Mapping[str, Any]) -> bool:
-    """Whether a task with these fields of the API has files to upload or to return."""
-    return any(fields.get(name) for name in ("fetch", "input_file", *task_inputs.FIELDS))
 
 
 def _records_of(details: Iterable[TaskDetail]) -> dict[str, SubmissionRecord]:

@@ -12,6 +12,7 @@ from itertools import accumulate
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from taskd.client.draft import TaskDraft
 from taskd.client.files.archives import Archives
 from taskd.client.files.entry_files import EntryFiles, EntryPaths, find_paths
 from taskd.client.files.file_sets import FileSet, Source, collect, size_of
@@ -80,24 +81,33 @@ class TaskInputs(NamedTuple):
         return [self.as_typed(name) for name in (*self.sent.left_out, *([".git"] if has_git else []))]
 
 
+class RetryInputs(NamedTuple):
+    """What a retry knows about its files from the record of the first submission."""
+
+    entry_paths: EntryPaths  # A retry has no `array` from which these could be found.
+    fetched_among: Callable[[Collection[Member]], dict[str, bool]] | None  # only with `resume`; see records.py
+
+
 def gather(
-    options: Mapping[str, Any],
+    task: TaskDraft,
     directory: str,
     words: Sequence[str],
     archives: Archives,
     workers: Callable[[], WorkerSystems],
+    *,
     choice: EnvironmentChoice = NO_CHOICE,
+    retry: RetryInputs | None = None,
 ) -> TaskInputs:
     """Find the files of a task, and name their archives. Nothing is uploaded.
 
     Args:
-        options: The options of the task. Those in OPTIONS are read, `fetch`, `resume`, `array`, `env` and `secrets`. A
-            retry has `entry_paths` instead of `array`, and may have `fetched_among` (see records.py).
+        task: The task, with its paths in `send` and `data`.
         directory: Where relative paths start. For a project, the task starts at the same place.
         words: The words of the task's command, among which a script with its own dependencies may be.
         archives: Gets the archives.
         workers: Returns what the workers have. Called only for a project.
         choice: What is already decided about the project's environment.
+        retry: Given if the task is a retry.
 
     Raises:
         InvalidRequest: The files cannot be packed, or the project's packages cannot be resolved.
@@ -105,10 +115,10 @@ def gather(
     """
     layout = _Layout(os.path.abspath(directory))
     sources: list[Source] = []
-    data = _paths(options, "data")
+    data = _paths(task.data, "data")
     environment = None
     notes = ProjectNotes()
-    if _wants_project(options):
+    if _wants_project(task.project):
         # Imported here, because other tasks do not have to wait for the libraries that read projects.
         from taskd.client.project.sent_project import sent_project  # noqa: PLC0415
 
@@ -117,9 +127,9 @@ def gather(
             words,
             workers(),
             choice=choice,
-            paths=[*_paths(options, "send"), *data],
-            fetch=[str(pattern) for pattern in options.get("fetch", ())],
-            variables=[*(options.get("env") or ()), *(options.get("secrets") or ())],
+            paths=[*_paths(task.send, "send"), *data],
+            fetch=task.fetch_patterns,
+            variables=[*(task.env or ()), *(task.secrets or ())],
         )
         layout = _Layout(layout.directory, project.root)
         environment = project.environment
@@ -127,16 +137,16 @@ def gather(
         sources += [Source(project.root, ""), *map(layout.source, project.packages)]
         data += project.data
 
-    send = _paths(options, "send")
-    entry_paths = find_paths(send, options["array"]) if options.get("array") else EntryPaths()
-    entries = EntryFiles(options.get("entry_paths", entry_paths), layout.directory, layout.start)
+    send = _paths(task.send, "send")
+    entry_paths = find_paths(send, task.array) if task.array else EntryPaths()
+    entries = EntryFiles(entry_paths if retry is None else retry.entry_paths, layout.directory, layout.start)
     sources += [layout.source(path) for path in send if path not in entry_paths.templates]
     shared = _shared_data(map(layout.source, data), sources)
     sent = collect(
         dict.fromkeys(sources), without={*shared, *entries.reserved_names}, root=layout.root or layout.directory
     )
     entries.leave_out(sent, shared)
-    _add_result_directories(sent, layout, options.get("fetch", ()), shared)
+    _add_result_directories(sent, layout, task.fetch_patterns, shared)
     every_set = (sent, *shared.values())
     archives.check_total(size_of(entries.files) + sum(_packed_bytes(files) for files in every_set))
 
@@ -149,7 +159,7 @@ def gather(
     if sent_parts:
         what = " ".join(source.path for source in sources)
         fields["send"] = [archives.name_files(what, part) for part in sent_parts]
-    fetched_among = options.get("fetched_among")
+    fetched_among = None if retry is None else retry.fetched_among
     if fetched_among is not None and (fetched := fetched_among([*sent.files, *entries.files])):
         contents = {FETCHED_LIST: json.dumps(fetched, sort_keys=True).encode()}
         fields["send"] = [
@@ -165,7 +175,7 @@ def gather(
         name = archives.name("the list of packages", partial(write_contents, environment.contents))
         fields["project"] |= environment.fields(name, shared)
     inputs = TaskInputs(fields, sent, shared, layout.root, layout.start, environment, entries, notes)
-    return _with_checkpoint(inputs, options) if options.get("resume") else inputs
+    return _with_checkpoint(inputs, task) if task.resume else inputs
 
 
 def is_within(name: str, tops: Collection[str]) -> bool:
@@ -189,12 +199,12 @@ def _packed_bytes(files: FileSet) -> int:
     return size_of(files.members.values()) + BLOCK_BYTES * len(files.members)
 
 
-def _add_result_directories(sent: FileSet, layout: _Layout, fetch: Sequence[object], data: Collection[str]) -> None:
+def _add_result_directories(sent: FileSet, layout: _Layout, fetch: Sequence[str], data: Collection[str]) -> None:
     """Add the directories that the patterns of `fetch` begin with, if they exist here. A program may expect them."""
-    for pattern in expand_braces(map(str, fetch)):
-        parents, rest = split_parents(str(pattern).replace(os.sep, "/"))
+    for pattern in expand_braces(fetch):
+        parents, rest = split_parents(pattern.replace(os.sep, "/"))
         base = layout.start.split("/") if layout.start else []
-        if parents > len(base) or str(pattern).startswith("/"):
+        if parents > len(base) or pattern.startswith("/"):
             continue  # The daemon refuses this pattern.
         name = "/".join(base[: len(base) - parents])
         path = os.path.join(layout.directory, *[".."] * parents)
@@ -209,18 +219,18 @@ def _add_result_directories(sent: FileSet, layout: _Layout, fetch: Sequence[obje
                 break
 
 
-def _with_checkpoint(inputs: TaskInputs, options: Mapping[str, Any]) -> TaskInputs:
+def _with_checkpoint(inputs: TaskInputs, task: TaskDraft) -> TaskInputs:
     """The inputs of a task that resumes."""
 
     def matching(files: Iterable[Member], patterns: Iterable[str]) -> list[str]:
         whole = [from_root(inputs.start, pattern) for pattern in with_plain_parents(patterns)]
         return [inputs.as_typed(file.name) for file in files if matches(file.name, whole)]
 
-    fetch = [str(pattern) for pattern in options.get("fetch", ())]
+    fetch = task.fetch_patterns
     # A pattern for the whole directory also matches the code, so it does not show what the checkpoint is.
     specific = [pattern for pattern in fetch if pattern.strip("./*")]
     warning = ""
-    if options.get("array") and (common := matching(inputs.sent.files, specific)):
+    if task.array and (common := matching(inputs.sent.files, specific)):
         warning = (
             f"all tasks of this sweep resume from one checkpoint, which is sent: {short_list(common, NAMED_MAX)}. "
             "To start them from the beginning, move it away or list it in .taskdignore"
@@ -229,15 +239,17 @@ def _with_checkpoint(inputs: TaskInputs, options: Mapping[str, Any]) -> TaskInpu
     return inputs._replace(checkpoint=tuple(checkpoint), warning=warning)
 
 
-def _wants_project(options: Mapping[str, Any]) -> bool:
-    wanted = options.get("project", False)
+def _wants_project(wanted: object) -> bool:
+    if wanted is None:
+        return False
     if not isinstance(wanted, bool):
         raise InvalidRequest(f"give true or false, not {wanted!r}: the project is found automatically", field="project")
     return wanted
 
 
-def _paths(options: Mapping[str, Any], name: str) -> list[str]:
-    given = options.get(name, ())
+def _paths(given: object, name: str) -> list[str]:
+    if given is None:
+        return []
     if isinstance(given, str | os.PathLike | Mapping) or not isinstance(given, Iterable):
         raise InvalidRequest(f"give a list of paths, not {given!r}", field=name)
     return [str(path) for path in given]

@@ -1,0 +1,111 @@
+"""Names the archives for the files and the input of new tasks, and records the paths that they came from."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import re
+import shutil
+from binascii import b2a_base64
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any, BinaryIO
+
+from msgspec.structs import replace
+
+from taskd.client import endpoints
+from taskd.client.answers import decode_nodes
+from taskd.client.draft import TaskDraft
+from taskd.client.files import records, task_inputs
+from taskd.client.files.archives import Archives
+from taskd.client.files.records import SubmissionRecord, archives_key
+from taskd.client.files.task_inputs import RetryInputs, TaskInputs
+from taskd.client.project.choice import NO_CHOICE, EnvironmentChoice, WorkerSystems
+from taskd.client.request import words_of
+from taskd.client.transport import Transport
+from taskd.files.archive import Sink
+from taskd.formats.limits import INPUT_BYTES_MAX, PROCESSOR_PATTERN
+
+ENTRY_INPUT_BYTES_MAX = 32 << 10  # The limit is lower for arrays, because each entry has a copy.
+PENDING_MAX = 10_000  # The most records that wait for the ids of their tasks.
+_PYTHON_LABEL = re.compile(r"python\.(3\.(?:9|1[0-9]))")
+PROCESSORS_MAX = 8
+
+
+class Packer:
+    """Adds the files of tasks to `archives`. It uploads nothing: `TaskFiles` does that when the leader asks."""
+
+    def __init__(self, api: Transport, archives: Archives) -> None:
+        self.has_named_files = False  # False: no submission so far can have files to upload or to return.
+        self._api = api
+        self._archives = archives
+        self._pending: dict[tuple[str, ...], SubmissionRecord] = {}  # by `archives_key` and the command's words
+
+    def name_input(self, given: bytes | BinaryIO | None, *, is_array: bool) -> dict[str, str]:
+        """The field of the API for a standard input: `input` if it is small, `input_file` if large, none if empty."""
+        if not given:
+            return {}
+        bytes_max = ENTRY_INPUT_BYTES_MAX if is_array else INPUT_BYTES_MAX
+        file = io.BytesIO(given) if isinstance(given, bytes) else given
+        start = file.tell()
+        head = file.read(bytes_max + 1)
+        if len(head) <= bytes_max:
+            return {"input": b2a_base64(head, newline=False).decode()} if head else {}
+
+        def write_input(to: Sink) -> None:
+            file.seek(start)
+            shutil.copyfileobj(file, to)
+
+        self._archives.check_total(file.seek(0, os.SEEK_END) - start)
+        self.has_named_files = True
+        return {"input_file": self._archives.name("the input", write_input)}
+
+    def gather(
+        self,
+        task: TaskDraft,
+        directory: str,
+        words: Sequence[str],
+        choice: EnvironmentChoice = NO_CHOICE,
+        retry: RetryInputs | None = None,
+    ) -> TaskInputs:
+        """Find the files of a task, and name their archives. See `task_inputs.gather` for arguments and errors."""
+        return task_inputs.gather(task, directory, words, self._archives, self._workers, choice=choice, retry=retry)
+
+    def _workers(self) -> WorkerSystems:
+        nodes = decode_nodes(self._api.request(endpoints.nodes())).nodes
+        labels = {label for node in nodes for label in node.labels}
+        pythons = {found[1] for label in labels if (found := _PYTHON_LABEL.fullmatch(label))}
+        processors = dict(Counter(node.labels.get("arch", "") for node in nodes).most_common(PROCESSORS_MAX))
+        return WorkerSystems(pythons, {name for name in processors if re.fullmatch(PROCESSOR_PATTERN, name)})
+
+    def add_pending(self, task: TaskDraft, inputs: TaskInputs, words: Sequence[str], directory: str, to: str) -> None:
+        """Keep the record of a task's paths until `on_accepted` knows the id of the task."""
+        if task.fetch or names_files(inputs.fields):
+            self.has_named_files = True
+        record = SubmissionRecord.at(directory, to).sending(task, words, inputs)
+        key = record.archives, *words
+        self._pending.pop(key, None)
+        self._pending[key] = record
+        if len(self._pending) > PENDING_MAX:
+            del self._pending[next(iter(self._pending))]
+
+    def on_accepted(self, body: bytes, answer: bytes) -> None:
+        """Store the records of the tasks in a request, under their ids in the daemon's answer."""
+        submitted = json.loads(body)
+        ids = json.loads(answer)["ids"]
+        accepted = {}
+        for task_id, task in zip(ids, submitted if isinstance(submitted, list) else [submitted], strict=True):
+            self._archives.known.pop(task.get("input_file", ""), None)  # An input may be large.
+            if any(task.get(name) for name in ("fetch", *task_inputs.FIELDS)):
+                archives = archives_key(task)
+                words = words_of(task.get("argv") or task.get("shell") or ())
+                # With --from-json, the files are named once for all commands.
+                record = self._pending.get((archives, *words)) or self._pending.get((archives,))
+                accepted[task_id] = replace(record or SubmissionRecord.at(), fetch=tuple(task.get("fetch", ())))
+        records.remember(accepted)
+
+
+def names_files(fields: Mapping[str, Any]) -> bool:
+    """Whether a task with these fields of the API has files to upload or to return."""
+    return any(fields.get(name) for name in ("fetch", "input_file", *task_inputs.FIELDS))
