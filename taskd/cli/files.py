@@ -190,18 +190,11 @@ def check_command(
         _check_executable(words[0], task)
     if inputs is not None:
         missing += [_unsent(path, path, is_ignored=True)._replace(is_argument=False) for path in inputs.ignored]
-    elif missing and not task.after_files and (here := current_directory()):
-        if _is_only_worker(session):
-            return []
-        if _may_run_as_submitter(session):
-            if not here["required"] and (files := [file for file in missing if not file.may_be_output]):
-                problem = "is not sent, so workers have it only if they share this directory"
-                note(_hint([file._replace(problem=problem) for file in files]))
-            return []
-        cwd = "; or --cwd . if the workers see this directory"
-        missing = [file._replace(other_ways=file.other_ways + cwd) for file in missing]
+    elif missing and not task.after_files:
+        missing = _missing_without_sent_files(session, missing)
     if any(file.is_script for file in missing):
-        raise click.UsageError(_hint([file for file in missing if file.is_script or not file.may_be_output]))
+        needed = [file for file in missing if file.is_script or not file.may_be_output]
+        raise click.UsageError(_hint(needed))
     if misnamed := [file for file in missing if not file.option]:  # These are wrong even if the command succeeds.
         warn(_hint(misnamed))
     return [file for file in missing if file.option]
@@ -211,8 +204,11 @@ def hint_at_missing(missing: Sequence[MissingFile], reason: str | None = None) -
     """Print one hint: after a failure with this `reason`, or without a reason if nobody waits for the task."""
     likely = [file for file in missing if not file.may_be_output]
     if reason is not None:
-        named = [file for file in missing if re.search(rf"(?<![\w.-]){re.escape(_bare(file.path))}(?![\w.-])", reason)]
-        likely = [*named[:1], *likely] or [file for file in missing if file.is_argument]
+        named = [file for file in missing if _is_named_in(reason, file.path)]
+        if named:
+            likely.insert(0, named[0])
+        if not likely:
+            likely = [file for file in missing if file.is_argument]
     if likely:
         warn(_hint(likely))
 
@@ -225,8 +221,27 @@ def warn_once(text: str) -> None:
         warn(text)
 
 
-def _bare(path: str) -> str:
-    return path.rpartition("../")[2]  # The error of git names .git, also in a subdirectory.
+def _missing_without_sent_files(session: Session, missing: list[MissingFile]) -> list[MissingFile]:
+    """The files that a task lacks if it sends none. It lacks nothing if it may start in the current directory."""
+    here = current_directory()
+    if here is None:
+        return missing
+    if _is_only_worker(session):
+        return []
+    if not _may_run_as_submitter(session):
+        cwd = "; or --cwd . if the workers see this directory"
+        return [file._replace(other_ways=file.other_ways + cwd) for file in missing]
+    likely_inputs = [file for file in missing if not file.may_be_output]
+    is_on_network = here["required"]
+    if likely_inputs and not is_on_network:
+        problem = "is not sent, so workers have it only if they share this directory"
+        note(_hint([file._replace(problem=problem) for file in likely_inputs]))
+    return []
+
+
+def _is_named_in(reason: str, path: str) -> bool:
+    name = path.rpartition("../")[2]  # The error of git names .git, also in a subdirectory.
+    return re.search(rf"(?<![\w.-]){re.escape(name)}(?![\w.-])", reason) is not None
 
 
 def _hint(files: Sequence[MissingFile]) -> str:
@@ -241,21 +256,37 @@ def _missing_arguments(
 ) -> Iterator[MissingFile]:
     """Look at each word of a command, or at its part after `=`. The first entry of an array stands for all."""
     filled = _for_first_entry(task, words)
-    fetch = _for_first_entry(task, task.fetch_patterns) if _has_braces(words) else task.fetch_patterns
+    fetch = task.fetch_patterns
+    if _has_braces(words):  # Otherwise no word can name the result of a single entry.
+        fetch = _for_first_entry(task, fetch)
+    script_places = (0, 1) if INTERPRETER.match(words[0]) else (0,)
     for place, (word, value) in enumerate(zip(words, filled, strict=True)):
-        is_whole = os.path.exists(os.path.join(directory, value))
-        path = value if is_whole else value.partition("=")[2]
+        if os.path.exists(os.path.join(directory, value)):
+            path = value
+            typed = word
+            is_run = place in script_places
+        else:
+            path = value.partition("=")[2]
+            typed = word.partition("=")[2] or path
+            is_run = False
         here = os.path.join(directory, path)
-        is_on_path = place == 0 and not os.path.dirname(path)
-        is_of_earlier_task = task.after_files and os.path.normpath(path).split(os.sep)[0] == "inputs"
-        if not path.strip("./\\") or is_on_path or is_of_earlier_task or not os.path.exists(here):
+        if _needs_no_sending(task, path, is_program=place == 0) or not os.path.exists(here):
             continue
-        is_run = is_whole and (place == 0 or (place == 1 and INTERPRETER.match(words[0]) is not None))
         is_script = is_run and os.path.isfile(here) and not path.startswith("/")  # Workers may have an absolute path.
-        if is_script or not (inputs is not None and inputs.returns(path, fetch)):
-            typed = word if is_whole else word.partition("=")[2] or path
-            if file := _why_missing(path, typed, here, inputs):
-                yield file._replace(is_script=is_script, may_be_output=file.may_be_output or os.path.isdir(here))
+        if not is_script and inputs is not None and inputs.returns(path, fetch):
+            continue  # The command writes this file.
+        if file := _why_missing(path, typed, here, inputs):
+            yield file._replace(is_script=is_script, may_be_output=file.may_be_output or os.path.isdir(here))
+
+
+def _needs_no_sending(task: TaskDraft, path: str, *, is_program: bool) -> bool:
+    """Whether a path is only dots and slashes, a program in the worker's PATH, or a file of an earlier task."""
+    if not path.strip("./\\"):
+        return True
+    if is_program and not os.path.dirname(path):
+        return True
+    top = os.path.normpath(path).split(os.sep)[0]
+    return bool(task.after_files) and top == "inputs"
 
 
 def _for_first_entry(task: TaskDraft, texts: list[str]) -> list[str]:
@@ -296,8 +327,12 @@ def _unsent(path: str, typed: str, *, is_ignored: bool) -> MissingFile:
 
 
 def _check_executable(program: str, task: TaskDraft) -> None:
-    may_differ = "/" in program and (task.cwd is not None or task.project is not None or os.path.isabs(program))
-    if "." in program and os.path.isfile(program) and not _is_program(program) and not may_differ:
+    """Refuse a program that is a file here, but cannot be run by this name."""
+    starts_elsewhere = task.cwd is not None or task.project is not None
+    if "/" in program and (starts_elsewhere or os.path.isabs(program)):
+        return  # The worker may have another file at this path.
+    is_local_file = "." in program and os.path.isfile(program)
+    if is_local_file and not _is_program(program):
         name = shlex.quote(program.removeprefix("./"))
         raise click.UsageError(f"{program} is a file, not a program. To run it: chmod +x {name}; write ./{name}")
 
@@ -327,7 +362,9 @@ def _has_sbatch_lines(path: str) -> bool:
 def _check_line_ends(program: str, arguments: list[str]) -> None:
     """Warn about a script whose lines end with CR LF."""
     is_shell = os.path.basename(program) in ("sh", "bash")
-    script = arguments[0] if is_shell and arguments else program
+    script = program
+    if is_shell and arguments:
+        script = arguments[0]
     if (is_shell or "/" in program) and _has_crlf(script):
         warn(
             f"the lines of {script} end with CR LF, which Linux takes as part of each line: "

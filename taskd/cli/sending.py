@@ -133,8 +133,11 @@ def _check_program(words: Sequence[str]) -> None:
     """Refuse commands that would use an environment that only this machine has."""
     environment = os.path.join(os.path.dirname(words[0]), "..") if words and "/" in words[0] else None
     if list(words[:2]) in (["uv", "run"], ["poetry", "run"], ["pipenv", "run"]):
-        rest = ["python", *words[2:]] if "".join(words[2:3]).endswith(".py") else words[2:]
-        if "".join(rest[:1]).startswith("-"):
+        rest = words[2:]
+        program = rest[0] if rest else ""
+        if program.endswith(".py"):
+            rest = ["python", *rest]
+        elif program.startswith("-"):
             raise click.UsageError(
                 f"with --project, leave out `{words[0]} run`: the task gets the extras that .venv has"
             )

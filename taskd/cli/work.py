@@ -351,15 +351,20 @@ def objects_in(source: str, example: str) -> Iterator[Json]:
     try:
         with click.open_file(source, encoding="utf-8-sig") as file:
             first = next((line for line in file if line.strip()), "")
-            if is_list := first.lstrip().startswith("["):
-                items = json.loads(first + file.read())
-            for number, item in enumerate(items if is_list else chain([first], file), 1):
-                place = f"{'task' if is_list else 'line'} {number}"
-                found = item if is_list or not item.strip() else json.loads(item)
-                if isinstance(found, dict):
-                    yield found
-                elif is_list or item.strip():
+            is_list = first.lstrip().startswith("[")
+            items = json.loads(first + file.read()) if is_list else chain([first], file)
+            for number, item in enumerate(items, 1):
+                if is_list:
+                    place = f"task {number}"
+                    found = item
+                elif item.strip():
+                    place = f"line {number}"
+                    found = json.loads(item)
+                else:
+                    continue
+                if not isinstance(found, dict):
                     raise click.UsageError(f"{source}: {place} is not an object such as {example}")
+                yield found
     except UnicodeDecodeError as error:
         raise click.UsageError(f"{source} is not UTF-8 text: {error}") from None
     except ValueError as error:

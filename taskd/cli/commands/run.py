@@ -110,9 +110,9 @@ def _check_interactive(session: Session, task: TaskDraft, *, has_terminal: bool)
 
 def _wants_terminal(command: tuple[str, ...]) -> bool:
     """Whether this is a program that only reads commands, typed at a terminal."""
-    return (
-        len(command) == 1 and os.path.basename(command[0]) in PROMPTS and sys.stdin is not None and sys.stdin.isatty()
-    )
+    if len(command) != 1 or os.path.basename(command[0]) not in PROMPTS:
+        return False
+    return sys.stdin is not None and sys.stdin.isatty()
 
 
 class Run:
@@ -128,7 +128,7 @@ class Run:
         self._is_submitted = False
         self._signal = 0  # the first signal that this command received
 
-    def run(self, call: HttpRequest, on_accepted: Callable[[Json], object] = bool) -> int:
+    def run(self, call: HttpRequest, on_accepted: Callable[[Json], object] = lambda answer: None) -> int:
         """Submit the task with this request, print its output, and return its exit code. Raises ApiError, NoDaemon.
 
         `on_accepted` gets the answer to the request.

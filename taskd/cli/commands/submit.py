@@ -275,8 +275,7 @@ def _check_one_way(work: WorkOptions, verb: str, ways: str) -> None:
 
 def _check_words(command: Sequence[str], verb: str) -> None:
     """Refuse a shell line or a TOML file in place of a program. Note options of taskd behind the program."""
-    is_quoted_line = len(command) == 1 and "/" not in command[0] and len(command[0].split()) > 1
-    if is_quoted_line and not os.path.isfile(command[0]):
+    if len(command) == 1 and _is_shell_line(command[0]):
         raise click.UsageError(
             f"{command[0]!r} would be treated as a program name. "
             f"For a shell line, write: --shell {shlex.quote(command[0])}"
@@ -288,6 +287,13 @@ def _check_words(command: Sequence[str], verb: str) -> None:
         )
     if late := [word for word in command if word in ("--cwd", "--wait", "--send", "--fetch")]:
         note(f"{late[0]} was passed to {command[0]}: write options of taskd before the command")
+
+
+def _is_shell_line(word: str) -> bool:
+    """Whether one argument is a whole line in quotes, and not the path of a program with spaces in its name."""
+    if len(word.split()) <= 1:
+        return False
+    return "/" not in word and not os.path.isfile(word)
 
 
 def _warn_of_unread_input(work: WorkOptions, options: TaskDraft) -> None:
@@ -402,8 +408,10 @@ def wait_and_print(
         stop = f"; or: taskd cancel {which}" if selects_only_these_tasks else ""
         warn(f"{'it continues' if len(ids) == 1 else 'they continue'}; {later}{stop}")
         raise
-    if not quiet and (failed := [result for result in waiting.results.values() if result.state == "failed"]):
-        work.explain_failure(failed[0].reason)
+    if not quiet:
+        failed = [result for result in waiting.results.values() if result.state == "failed"]
+        if failed:
+            work.explain_failure(failed[0].reason)
     if as_json:
         waiting.print_json()
     elif quiet or len(ids) > 1 or is_array(ids[0]):

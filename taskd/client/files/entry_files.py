@@ -62,7 +62,10 @@ def of_first_entry(words: Sequence[str], array: ArrayField) -> list[str]:
     """`words` with the values of the first entry in their placeholders. Raises InvalidRequest."""
     fill = _filler(array.get("names", ()))
     first = next(_items(array), None)
-    return [word if first is None else fill(word, *first) for word in words]
+    if first is None:
+        return list(words)
+    number, item = first
+    return [fill(word, number, item) for word in words]
 
 
 def _filler(names: Sequence[str]) -> Callable[[str, int, Any], str]:
@@ -87,11 +90,20 @@ def _items(array: ArrayField) -> Iterator[tuple[int, Any]]:
 
 def _numbers(text: str) -> Iterator[int]:
     for part in text.split(","):
-        found = _RANGE.fullmatch(part)
-        numbers = range(int(found[1]), int(found[2] or found[1]) + 1, int(found[3] or 1)) if found else ()
+        numbers = _range_of(part)
         if not 0 < len(numbers) <= ENTRIES_MAX:
             raise InvalidRequest(f"{part[:40]!r} is not a range of at most {ENTRIES_MAX:,} numbers, such as 1-400")
         yield from numbers
+
+
+def _range_of(text: str) -> range:
+    """The numbers of "7", "1-400" or "0-100:10". Empty for any other text."""
+    found = _RANGE.fullmatch(text)
+    if found is None:
+        return range(0)
+    first, last, step = found.groups()
+    stop = int(last or first) + 1
+    return range(int(first), stop, int(step or 1))
 
 
 def _check_path(path: str) -> None:

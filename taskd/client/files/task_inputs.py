@@ -77,8 +77,11 @@ class TaskInputs(NamedTuple):
     @property
     def ignored(self) -> list[str]:
         """The paths that the sent directories have only on this machine, as the command would write them."""
-        has_git = self.root and ".git" not in self.sent.members and os.path.isdir(os.path.join(self.root, ".git"))
-        return [self.as_typed(name) for name in (*self.sent.left_out, *([".git"] if has_git else []))]
+        names = list(self.sent.left_out)
+        is_repository = bool(self.root) and os.path.isdir(os.path.join(self.root, ".git"))
+        if is_repository and ".git" not in self.sent.members:
+            names.append(".git")
+        return [self.as_typed(name) for name in names]
 
 
 class RetryInputs(NamedTuple):
