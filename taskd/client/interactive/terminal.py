@@ -61,7 +61,7 @@ def use_terminal(
                 exit_code = copy_process(stream, 0, _write, on_ready, SILENCE_S)
                 has_ended_in_order = exit_code <= 128
                 return exit_code
-            warn("the connection was lost, and the terminal is waiting; reconnecting. Ctrl-C gives up")
+            warn("the connection was lost, and the terminal is waiting; connecting again. Ctrl-C gives up")
     finally:
         if kind == "attach" and not has_ended_in_order:
             with contextlib.suppress(OSError):
