@@ -28,7 +28,7 @@ Examples:
 \b
 A sweep stands for its finished tasks, with all retries. The tasks stay in the
 list, with their results, their output, and returned files of a few KiB.
-Inputs that several tasks share are deleted when you clean those together. A retry then
+To delete shared inputs, clean all their tasks together. A retry then
 needs your originals. Files in your own directories are never deleted.
 Workers keep their caches of sent files until those expire or space runs out.
 The exit code is 1 if a worker does not answer.""",

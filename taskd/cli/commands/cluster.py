@@ -52,8 +52,8 @@ def status(session: Session, as_json: bool) -> int:
     "files",
     epilog="""\b
 LIMIT is how much an owner may use after sending more files.
-OLD are results and states beyond finished_age_max. They count toward no limit,
-and are deleted when their room is needed. To make more room, use taskd clean.
+OLD are results and states beyond finished_age_max. They count toward no
+limit, and are deleted when space is needed. To free more, use taskd clean.
 
 \b
 Examples:
