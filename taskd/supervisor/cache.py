@@ -122,12 +122,13 @@ class WorkerCache:
         parts = {_digest(part, shim): part for sizes in new for part in sizes}
         if not parts:
             return {}
-        directories = sorted(
-            directory for directory in self._directories() if directory.is_complete
-        )  # The newest comes last, and wins.
-        return {
-            parts[digest]: directory.path for directory in directories for digest in directory.sizes if digest in parts
-        }
+        complete = [directory for directory in self._directories() if directory.is_complete]
+        paths = {}
+        for directory in sorted(complete):  # The newest comes last, and wins.
+            for digest in directory.sizes:
+                if digest in parts:
+                    paths[parts[digest]] = directory.path
+        return paths
 
     def release(self, process: str) -> None:
         """Record that a process has ended, and that its directories were in use until now."""
