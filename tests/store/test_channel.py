@@ -71,8 +71,7 @@ async def test_a_closed_channel_is_noticed_while_sending(ends):
 async def test_the_channel_closes_in_the_middle_of_a_long_request(ends):
     channel, theirs = ends
     waiting = asyncio.ensure_future(channel.ask(wire.Write(None, [bytes(10 << 20)], [])))
-    await asyncio.sleep(0)
-    theirs.recv(1000)
+    await asyncio.to_thread(theirs.recv, 1000)
     theirs.close()
     with pytest.raises(StoreError, match="it is gone"):
         await waiting
@@ -96,13 +95,21 @@ async def test_a_failure_is_raised_in_the_caller(ends):
         await waiting
 
 
-async def test_a_daemon_that_was_killed_is_the_end_of_the_stream(ends):
+def test_a_daemon_that_was_killed_is_the_end_of_the_stream():
     """An answer that it has not read turns its end into a reset; the process must not report that as an error of its
     own."""
+    ours, theirs = socket.socketpair()
+    with theirs, theirs.makefile("rb") as requests:
+        theirs.send(b"an answer that nobody reads")
+        ours.close()
+        assert wire.receive(requests) is None
+
+
+async def test_the_process_sees_a_close_while_the_event_loop_is_blocked(ends):
     channel, theirs = ends
     (waiting,) = await asked(channel)
     with theirs.makefile("rb") as requests:
-        assert wire.receive(requests) is not None
+        assert await asyncio.to_thread(wire.receive, requests) is not None
         theirs.send(b"an answer that nobody reads")
         channel.close()
         assert wire.receive(requests) is None

@@ -15,27 +15,30 @@ from taskd.store.sqlite import wire
 from taskd.system.hangs import HangDetector
 
 PING_S = 2.0
-RECEIVE_BYTES = 1 << 18
 WAITING_MAX = 1000  # Callers that wait. This is far above normal use, so further requests are rejected.
 # Requests that are sent and not answered. The others are not sent yet, so they cost nothing once their caller has left.
 SENT_MAX = 8
 
 
-class Channel:
-    """Sends requests on a connected, non-blocking socket. Belongs to the event loop on which it is first used."""
+class Channel(asyncio.Protocol):
+    """Sends requests on a connected, non-blocking socket. Belongs to the event loop on which it is first used.
+
+    A protocol and not a stream, because a stream would delay the answer to each commit by one more turn of the loop.
+    """
 
     def __init__(self, stream: socket.socket, why_ended: Callable[[], str]) -> None:
         """`why_ended` returns in words why the other end closed the socket."""
         self.damage = ""  # the first answer that has called the database damaged
         self._socket = stream
         self._why_ended = why_ended
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._connection: asyncio.Task[None] | None = None  # started by the first request
+        self._transport: asyncio.Transport | None = None
+        self._early_requests: list[bytearray] = []  # made before the transport was ready
         self._callers = 0
         self._turns = asyncio.Semaphore(SENT_MAX)  # A turn ends with the answer, even if the caller has left.
         self._waiting: deque[asyncio.Future[wire.Answer]] = deque()  # for the requests that are sent
         self._answers = 0  # how many have arrived
         self._hang_detector: HangDetector | None = None
-        self._outgoing: deque[memoryview] = deque()
         self._incoming = bytearray()
         self._ended = ""  # why the channel has ended; empty while it is open
 
@@ -47,7 +50,7 @@ class Channel:
         if self._callers >= WAITING_MAX:
             raise Overloaded()
         try:
-            data = memoryview(wire.frame(request))
+            data = wire.frame(request)
         except (TypeError, ValueError, OverflowError) as error:  # A value that msgpack cannot encode.
             raise StoreError(f"a request to the database cannot be made: {error}") from error
         self._callers += 1
@@ -80,65 +83,47 @@ class Channel:
     def _awaited_answer(self) -> int | None:
         return self._answers if self._waiting else None
 
-    async def _exchange(self, data: memoryview) -> wire.Answer:
+    async def _exchange(self, data: bytearray) -> wire.Answer:
         await self._turns.acquire()
         if self._ended:
             self._turns.release()
             raise StoreError(self._ended)
-        if self._loop is None:
-            self._loop = asyncio.get_running_loop()
-            self._loop.add_reader(self._socket, self._on_readable)
-        future: asyncio.Future[wire.Answer] = self._loop.create_future()
+        if self._connection is None:
+            self._connection = asyncio.create_task(self._stay_connected())
+        future: asyncio.Future[wire.Answer] = asyncio.get_running_loop().create_future()
         self._waiting.append(future)
-        self._send(data)
+        if self._transport is None:
+            self._early_requests.append(data)
+        elif not self._transport.is_closing():  # Otherwise `connection_lost` is about to fail the future.
+            self._transport.write(data)
         return await future
 
-    def _send(self, data: memoryview) -> None:
-        assert self._loop is not None
-        if not self._outgoing:
-            try:
-                data = data[self._socket.send(data) :]
-            except BlockingIOError:
-                pass
-            except OSError:
-                self._end(self._why_ended())
-                return
-            if not data:
-                return
-            self._loop.add_writer(self._socket, self._on_writable)
-        self._outgoing.append(data)
-
-    def _on_writable(self) -> None:
-        assert self._loop is not None
+    async def _stay_connected(self) -> None:
+        """Own the transport until this task is cancelled: by `_end`, or because the event loop ends first."""
+        loop = asyncio.get_running_loop()
         try:
-            while self._outgoing:
-                data = self._outgoing[0]
-                sent = self._socket.send(data)
-                if sent < len(data):
-                    self._outgoing[0] = data[sent:]
-                else:
-                    self._outgoing.popleft()
-        except BlockingIOError:
+            transport, _ = await loop.create_unix_connection(lambda: self, sock=self._socket.dup())
+        except OSError as error:
+            self.connection_lost(error)
             return
-        except OSError:
-            self._end(self._why_ended())
-            return
-        self._loop.remove_writer(self._socket)
-
-    def _on_readable(self) -> None:
         try:
-            data = self._socket.recv(RECEIVE_BYTES)
-        except BlockingIOError:
-            return
-        except OSError:
-            data = b""
-        if data:
-            self._incoming += data
-            self._take_answers()
-        else:
+            self._transport = transport
+            transport.write(b"".join(self._early_requests))
+            self._early_requests.clear()
+            await loop.create_future()
+        finally:
+            self.close()
+            transport.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if not self._ended:
             self._end(self._why_ended())
 
-    def _take_answers(self) -> None:
+    def data_received(self, data: bytes) -> None:
+        """Give each complete answer to the oldest request."""
+        if self._ended:
+            return
+        self._incoming += data
         incoming = self._incoming
         start = 0
         while len(incoming) - start >= wire.LENGTH.size:
@@ -161,16 +146,18 @@ class Channel:
         if self._ended:
             return
         self._ended = reason
-        if self._loop is not None and not self._loop.is_closed():
-            self._loop.remove_reader(self._socket)
-            self._loop.remove_writer(self._socket)
+        if self._connection is not None:
+            self._connection.cancel()
+        # The transport closes its copy of the socket in a later turn of the loop. That is too late for
+        # `SQLiteStore.close`, which blocks until the process has seen the end of the stream.
+        self._socket.shutdown(socket.SHUT_RDWR)
         self._socket.close()
         for future in self._waiting:
             self._turns.release()
             if not future.done():
                 future.set_exception(StoreError(reason))
         self._waiting.clear()
-        self._outgoing.clear()
+        self._early_requests.clear()
 
     def close(self) -> None:
         """Close. Callers that are still waiting get a StoreError."""
