@@ -260,9 +260,10 @@ def _with_holders(
         for task in worker.at_work:
             owner = task.spec.owner
             assert task.scheduling_class is not None
-            if owner != wanted.owner and (
-                amount := {**worker.amounts(task.scheduling_class), "slots": THOUSANDTHS_PER_UNIT}.get(name)
-            ):
+            if owner == wanted.owner:
+                continue
+            amounts = {**worker.amounts(task.scheduling_class), "slots": THOUSANDTHS_PER_UNIT}
+            if amount := amounts.get(name):
                 held[owner] += amount
                 holding.append(task)
                 held_s[owner] = max(held_s.get(owner, 0.0), now_utc - task.record.attempts[-1].dispatched_utc)
@@ -590,11 +591,8 @@ def _quantity(name: str, thousandths: int) -> str:
 
 
 def _amount(name: str, thousandths: int) -> str:
-    return (
-        f"{round(thousandths / THOUSANDTHS_PER_UNIT / (1 << 30), 2):,} GiB"
-        if name == "memory"
-        else f"{thousandths / THOUSANDTHS_PER_UNIT:g}"
-    )
+    units = thousandths / THOUSANDTHS_PER_UNIT
+    return f"{round(units / (1 << 30), 2):,} GiB" if name == "memory" else f"{units:g}"
 
 
 def _suggest_type(wanted: str, workers: list[KnownWorker]) -> str:

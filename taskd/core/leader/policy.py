@@ -219,9 +219,8 @@ class SchedulingPolicy:
         """How much of a resource counts towards `user_max` for such a task."""
         if scheduling_class.is_notify or (scheduling_class.may_give_way and self._has_preemption):
             return 0
-        amount = {"slots": THOUSANDTHS_PER_UNIT, "cpus": THOUSANDTHS_PER_UNIT, **dict(scheduling_class.needs)}.get(
-            name, 0
-        )
+        amounts = {"slots": THOUSANDTHS_PER_UNIT, "cpus": THOUSANDTHS_PER_UNIT, **dict(scheduling_class.needs)}
+        amount = amounts.get(name, 0)
         if scheduling_class.is_exclusive and name in ("cpus", "gpus"):  # Its worker is not chosen yet.
             return max(amount, min(self.user_max[name], self.totals.get(name, 0)))
         return amount

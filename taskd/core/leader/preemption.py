@@ -218,9 +218,8 @@ class Preemption:
             return False
         giver = victim.spec.owner
         taker = task.spec.owner
-        of_memory = (
-            THOUSANDTHS_PER_UNIT * self._rules.memory.estimate(task) / (self._policy.totals.get("memory") or inf)
-        )
+        total_memory = self._policy.totals.get("memory") or inf
+        of_memory = THOUSANDTHS_PER_UNIT * self._rules.memory.estimate(task) / total_memory
         taken = max(self._share(taker, plus=[task]), of_memory)
         # Without the first condition, owners with equal shares could take a lesser resource from each other in turns.
         return self._share(giver) > self._share(taker) and taken < 1 and taken <= self._share(giver, without=victims)
