@@ -45,7 +45,7 @@ class LivingProcess(NamedTuple):
         return _SHELLS.fullmatch(self.program) is not None
 
 
-class _Round(NamedTuple):
+class _TermRound(NamedTuple):
     """The process ids for one round of signals."""
 
     programs: set[int]  # the topmost processes that catch TERM, are not shells, and have not had it yet
@@ -117,7 +117,7 @@ def _living_processes() -> dict[int, LivingProcess]:
     }
 
 
-def _plan_round(processes: Mapping[int, LivingProcess], without_signal: set[int]) -> _Round:
+def _plan_round(processes: Mapping[int, LivingProcess], without_signal: set[int]) -> _TermRound:
     """Choose the targets of TERM: the programs with their ancestors, or nearly all processes if no program is left."""
     runtime = _container_runtime(processes)
     waiting = without_signal - runtime
@@ -141,10 +141,10 @@ def _plan_round(processes: Mapping[int, LivingProcess], without_signal: set[int]
     held |= _parents_of_groups(held, processes) - runtime
     targets -= held
     targets -= launchers & _all_ancestors(runtime, processes)  # They would pass TERM on to the image's server.
-    return _Round(programs, targets, awaited, held, runtime)
+    return _TermRound(programs, targets, awaited, held, runtime)
 
 
-def _send_term(plan: _Round, processes: Mapping[int, LivingProcess]) -> None:
+def _send_term(plan: _TermRound, processes: Mapping[int, LivingProcess]) -> None:
     """Stop the held shells, send TERM to the targets, and let all other stopped processes continue."""
     # A shell would go on to its next command. Any other parent may have to read the program's output, or answer it.
     stopped = {pid for pid in plan.held if processes[pid].is_shell}
