@@ -41,7 +41,6 @@ from taskd.client.request import Json
 from taskd.client.windows import IS_WINDOWS, worker_path
 from taskd.errors import ConfigError
 from taskd.formats.limits import RETRIES_MAX
-from taskd.formats.urls import without_password
 from taskd.system.running_task import parent_field
 
 Function = Callable[..., Any]
@@ -263,6 +262,10 @@ def _warn_of_no_effect(task: TaskDraft, *, is_command: bool) -> None:
 
 
 def _suggest_secrets(variables: Mapping[str, str]) -> None:
+    if not variables:
+        return
+    from taskd.formats.urls import without_password  # Its patterns take time to compile.
+
     for name, value in variables.items():
         if name.upper().endswith(SECRET_NAME_ENDS) or without_password(value) != value:
             note(clean(f"--env {name} is stored with the task, and administrators see it. For passwords use --secret"))
