@@ -262,12 +262,14 @@ class Handler:
         self.type = type
         self.function = function
         self.is_async = inspect.iscoroutinefunction(function)
-        self.retry_on = _exception_types(type, options["retry_on"]) if "retry_on" in options else None
-        self.retries = _retries(type, options.get("retries", 0 if self.retry_on is None else RETRIES_WITH_RETRY_ON))
-        self.backoff = _backoff(type, options["backoff"]) if "backoff" in options else None
-        self.timeout_s = _timeout_s(type, options.get("timeout", 0))
-        self.queue = _queue(type, options["queue"]) if "queue" in options else ""
-        self.concurrency = _concurrency(type, options.get("concurrency", 1), is_async=self.is_async)
+        self.retry_on = _checked_retry_on(type, options["retry_on"]) if "retry_on" in options else None
+        self.retries = _checked_retries(
+            type, options.get("retries", 0 if self.retry_on is None else RETRIES_WITH_RETRY_ON)
+        )
+        self.backoff = _checked_backoff(type, options["backoff"]) if "backoff" in options else None
+        self.timeout_s = _checked_timeout_s(type, options.get("timeout", 0))
+        self.queue = _checked_queue(type, options["queue"]) if "queue" in options else ""
+        self.concurrency = _checked_concurrency(type, options.get("concurrency", 1), is_async=self.is_async)
         self.summary = _summary(function)
         self.version = _version_of(function)
         # Whether a function has made several handlers of this type. Tests do that, so only a worker refuses it.
@@ -297,14 +299,14 @@ def _refuse_positional(type: str, function: Callable[..., Any]) -> None:
             raise HandlerError(f"{type}: params are passed by name, so {name!r} cannot be positional only")
 
 
-def _retries(type: str, retries: int) -> int:
+def _checked_retries(type: str, retries: int) -> int:
     if not isinstance(retries, int) or not 0 <= retries <= RETRIES_MAX:
         raise HandlerError(f"{type}: retries must be a number from 0 to {RETRIES_MAX}, not {retries!r}")
     return retries
 
 
 def _seconds(duration: Duration) -> float:
-    """Raises ValueError, TypeError."""
+    """Convert a number, a timedelta or text such as "10m" to seconds. Raises ValueError, TypeError."""
     if isinstance(duration, timedelta):
         duration = duration.total_seconds()
     seconds = duration_s(duration) if isinstance(duration, str) else float(duration)
@@ -313,14 +315,18 @@ def _seconds(duration: Duration) -> float:
     return seconds
 
 
-def _timeout_s(type: str, timeout: Duration) -> float:
+def _checked_timeout_s(type: str, timeout: Duration) -> float:
     try:
         return _seconds(timeout)
     except (TypeError, ValueError):
         raise HandlerError(f'{type}: a timeout must be seconds or text such as "10m", not {timeout!r}') from None
 
 
-def _backoff(type: str, backoff: Duration | Mapping[str, Duration]) -> dict[str, float]:
+def _checked_backoff(type: str, backoff: Duration | Mapping[str, Duration]) -> dict[str, float]:
+    """Validate the option `backoff` of the handler `type`, and fill in the defaults. Raises HandlerError.
+
+    A single duration stands for `initial`. The default of `max` is raised to `initial` if necessary.
+    """
     given = backoff if isinstance(backoff, Mapping) else {"initial": backoff}
     problem = HandlerError(f'{type}: a backoff must be a duration such as "10s", or a dict like {BACKOFF_DEFAULTS}')
     try:
@@ -334,21 +340,21 @@ def _backoff(type: str, backoff: Duration | Mapping[str, Duration]) -> dict[str,
     return values | {"max": max(values["max"], values["initial"])}
 
 
-def _exception_types(name: str, retry_on: object) -> tuple[type[BaseException], ...]:
+def _checked_retry_on(name: str, retry_on: object) -> tuple[type[BaseException], ...]:
     types = tuple(retry_on) if isinstance(retry_on, tuple | list) else (retry_on,)
     if not all(isinstance(each, type) and issubclass(each, BaseException) for each in types):
         raise HandlerError(f"{name}: retry_on must be a tuple of exception classes, not {retry_on!r}")
     return types
 
 
-def _queue(type: str, queue: str) -> str:
+def _checked_queue(type: str, queue: str) -> str:
     is_valid = isinstance(queue, str) and 0 < len(queue) <= 255 and queue.isprintable()
     if not is_valid:
         raise HandlerError(f"{type}: {queue!r} cannot be the name of a queue")
     return queue
 
 
-def _concurrency(type: str, concurrency: int, *, is_async: bool) -> int:
+def _checked_concurrency(type: str, concurrency: int, *, is_async: bool) -> int:
     if not isinstance(concurrency, int) or not 1 <= concurrency <= CONCURRENCY_MAX:
         raise HandlerError(f"{type}: concurrency must be a number from 1 to {CONCURRENCY_MAX}, not {concurrency!r}")
     if concurrency > 1 and not is_async:
@@ -382,7 +388,11 @@ _registry: dict[str, Handler] = {}
 
 
 def register(handler: Handler) -> None:
-    """Register a handler. Raises HandlerError if its type is already used."""
+    """Register a handler. Raises HandlerError if its type is not a valid name, or belongs to another function.
+
+    The same definition may register again, because a module can be imported twice. If it is nested in a function, the
+    two handlers may differ, so the handler is marked as ambiguous.
+    """
     other = _registry.get(handler.type)
     if other is not None and _origin(other.function) != _origin(handler.function):
         modules = f"{other.function.__module__} and {handler.function.__module__}"
@@ -522,15 +532,17 @@ def load(
     handlers: dict[str, Handler] = {}
     for handler in list(_registry.values()):
         if _is_imported(handler.function):
-            _run_step(f"handler {handler.type}", partial(_offer, handler, handlers), skipped, entering, problems)
+            _run_step(
+                f"handler {handler.type}", partial(_add_if_usable, handler, handlers), skipped, entering, problems
+            )
     return handlers, problems
 
 
-def _offer(handler: Handler, handlers: dict[str, Handler]) -> None:
+def _add_if_usable(handler: Handler, handlers: dict[str, Handler]) -> None:
     """Add a handler if it can be used. Raises UnusableHint, HandlerError."""
     if handler.is_ambiguous:
         raise HandlerError('a function creates several handlers with this name: name each with @task("NAME")')
-    _ = handler.parameters
+    _ = handler.parameters  # Reads the type hints, and raises if one cannot be used.
     handlers[handler.type] = handler
 
 
@@ -541,6 +553,10 @@ def _run_step(
     entering: Callable[[str], object],
     problems: list[LoadProblem],
 ) -> None:
+    """Run one step of `load`, unless it is to be skipped.
+
+    An exception is added to `problems` instead of being raised.
+    """
     if step in skipped:
         return
     entering(step)
@@ -552,6 +568,7 @@ def _run_step(
 
 
 def _register_class(kind: type[TaskHandler]) -> None:
+    """Instantiate a TaskHandler class, and register its `execute` with the options that the class sets."""
     options = {name: getattr(kind, name) for name in HandlerOptions.__annotations__ if hasattr(kind, name)}
     handler = Handler(kind.type, kind().execute, takes_params=True, **cast(HandlerOptions, options))
     handler.summary = _summary(kind) or handler.summary

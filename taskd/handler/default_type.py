@@ -22,6 +22,7 @@ def default_type(function: Callable[..., Any]) -> str:
 
 
 def _import_name(script_variables: Mapping[str, Any]) -> str:
+    """The dotted name under which a script can be imported, given its globals. "__main__" if it cannot be imported."""
     spec = script_variables.get("__spec__")
     if spec is not None and spec.name not in _SCRIPT_NAMES:  # python -m shop.tasks
         return str(spec.name)

@@ -30,7 +30,7 @@ class HintReader:
     """Reads the JSON of one parameter. `kind` is its type for msgspec, which is Raw if pydantic reads it."""
 
     def __init__(self, hint: Any) -> None:
-        """Raises NameError, TypeError, and whatever pydantic raises."""
+        """Choose pydantic or msgspec for this hint. Raises NameError, TypeError, and whatever pydantic raises."""
         self.kind: Any
         self.read: Callable[[Any], Any]  # Raises msgspec.DecodeError.
         parts = list(_parts_of(hint, seen=[]))
@@ -180,7 +180,7 @@ def _is_path(kind: Any) -> bool:
 
 def _refuse_unknown_classes(hint: Any) -> None:
     """Raises TypeError if the hint contains a class that `_from_json` cannot make."""
-    schema_for(hint)
+    schema_for(hint)  # Building the schema raises for such a class.
     for part in _parts_of(hint, seen=[]):  # The schema of a dict does not look at its keys.
         arguments = typing.get_args(part)
         if arguments and typing.get_origin(part) in (dict, Mapping, MutableMapping):
@@ -190,7 +190,10 @@ def _refuse_unknown_classes(hint: Any) -> None:
 
 
 def _schema_of(kind: type) -> dict[str, Any]:
-    """Raises TypeError for a class that `_from_json` cannot make."""
+    """msgspec's hook for the JSON Schema of a class that it does not know.
+
+    Raises TypeError if `_from_json` cannot make it.
+    """
     if kind is object or _is_subclass(kind, _EnumStandIn):
         return {"title": kind.__name__}  # Any value fits. msgspec does not accept an empty schema here.
     if _is_path(kind):
@@ -223,6 +226,7 @@ def _from_json(hint: Any, value: Any) -> Any:
 
 
 def _checked(value: Any, kind: Any) -> Any:
+    """Return a JSON value as the type `kind`. Raises ValueError if it has another type."""
     try:
         return msgspec.convert(value, kind)
     except msgspec.ValidationError as error:
@@ -255,6 +259,10 @@ def _sets_extra(part: Any) -> bool:
 
 
 def _pydantic_reader(hint: Any, parts: list[Any]) -> Callable[[Any], Any]:
+    """A function that reads JSON text as this hint with pydantic, and raises errors in the form of msgspec.
+
+    `parts` are all the types that the hint contains. Raises TypeError or NameError if pydantic cannot use the hint.
+    """
     pydantic = sys.modules["pydantic"]
     if tuple(map(int, pydantic.VERSION.split(".")[:2])) < _PYDANTIC_VERSION_MIN:
         raise TypeError(f"pydantic {pydantic.VERSION} is too old; install 2.12 or newer")
@@ -277,8 +285,8 @@ def _pydantic_reader(hint: Any, parts: list[Any]) -> Callable[[Any], Any]:
             return adapter.validate_json(b"[%b]" % text, by_alias=True, by_name=True, extra=extra)[0]
         except pydantic.ValidationError as error:
             first = error.errors()[0]
-            steps = first["loc"][1:]  # without the index in the wrapping list
-            place = "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in steps)
+            keys = first["loc"][1:]  # without the index in the wrapping list
+            place = "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in keys)
             raise msgspec.ValidationError(f"{first['msg']} - at `${place}`") from None
 
     return read

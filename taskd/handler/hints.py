@@ -39,7 +39,7 @@ class Parameters:
         """With `takes_params`, the first parameter gets all params as one value. Raises UnusableHint."""
         self._takes_params = takes_params
         self._named: dict[str, _Parameter] = {}
-        self._extra: HintReader | None = None  # reads the values for **keywords, if the function has them
+        self._extra_reader: HintReader | None = None  # reads the values for **keywords, if the function has them
         declared = list(inspect.signature(function).parameters.values())
         if takes_params:
             whole = _parameters_for(function, declared[0])[0].reader if declared else HintReader(Any)
@@ -50,13 +50,13 @@ class Parameters:
             for parameter in declared:
                 self._add(function, parameter)
             readers = [parameter.reader for parameter in self._named.values()]
-            kind = _struct_of(self._named.values(), is_open=self._extra is not None)
+            kind = _struct_of(self._named.values(), is_open=self._extra_reader is not None)
             self._decode = decoder_for(kind)
         schema = schema_for(kind)
         _allow_combined_flags(schema, readers)
         # msgspec silently drops unknown fields of dataclasses and TypedDicts. So params with such types also go through
         # the Checker that the leader uses.
-        needs_check = _close_objects(schema, keeps_root_open=self._extra is not None)
+        needs_check = _close_objects(schema, keeps_root_open=self._extra_reader is not None)
         text = msgspec.json.encode(schema)
         self._checker = Checker(text) if needs_check else None
         self.schema = text if len(text) <= SCHEMA_BYTES_MAX else b"{}"
@@ -69,7 +69,7 @@ class Parameters:
         try:
             value = self._decode(params)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            is_open = self._takes_params or self._extra is not None
+            is_open = self._takes_params or self._extra_reader is not None
             raise InvalidParams(wrong_params(error, None if is_open else tuple(self._named))) from None
         if self._takes_params:
             return (value,), {}
@@ -78,11 +78,16 @@ class Parameters:
     def _add(self, function: Callable[..., Any], declared: inspect.Parameter) -> None:
         for parameter in _parameters_for(function, declared):
             if parameter.takes_other_names:
-                self._extra = parameter.reader
+                self._extra_reader = parameter.reader
             else:
                 self._named.setdefault(parameter.name, parameter)
 
     def _keywords(self, struct: msgspec.Struct, params: bytes) -> dict[str, Any]:
+        """Turn the decoded params into keyword arguments.
+
+        Fields that pydantic reads are still raw JSON in `struct`, and are decoded here. The values for `**keywords` are
+        not in `struct`, and come from the text `params`.
+        """
         keywords = {}
         for name, parameter in self._named.items():
             value = getattr(struct, name)
@@ -90,15 +95,15 @@ class Parameters:
                 keywords[name] = _read(parameter.reader, name, value)
             elif value is not _OMITTED:
                 keywords[name] = value
-        if self._extra is not None:
+        if self._extra_reader is not None:
             for name, raw in _split(params).items():
                 if name not in self._named:
-                    keywords[name] = _read(self._extra, name, raw)
+                    keywords[name] = _read(self._extra_reader, name, raw)
         return keywords
 
 
 def _read(reader: HintReader, name: str, raw: msgspec.Raw) -> Any:
-    """Raises InvalidParams."""
+    """Decode the JSON of the parameter `name`. Raises InvalidParams, which names that parameter."""
     try:
         return reader.read(raw)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -106,6 +111,7 @@ def _read(reader: HintReader, name: str, raw: msgspec.Raw) -> Any:
 
 
 def _struct_of(parameters: Iterable[_Parameter], *, is_open: bool) -> Any:
+    """A Struct class with one field for each parameter. With `is_open`, it tolerates unknown fields."""
     required: list[Any] = []
     optional: list[Any] = []
     for parameter in parameters:
@@ -118,11 +124,15 @@ def _struct_of(parameters: Iterable[_Parameter], *, is_open: bool) -> Any:
 
 
 def _same(value: Any) -> Any:
-    return value  # A default is passed as the function's own object, as in a normal call.
+    """Return `value`. As a default factory, this passes on the function's own default object, as a normal call does."""
+    return value
 
 
 def _allow_combined_flags(schema: dict[str, Any], readers: list[HintReader]) -> None:
-    """msgspec reads `READ | WRITE`, but its schema lists only the single members of a Flag."""
+    """Remove the list of allowed values from the schema of each Flag enum.
+
+    msgspec reads `READ | WRITE`, but its schema lists only the single members of a Flag.
+    """
     names = {name for reader in readers for name in reader.flag_names}
     for definition in schema.get("$defs", {}).values():
         if definition.get("title") in names:
@@ -204,7 +214,10 @@ def _first_line(error: Exception) -> str:
 
 
 def _resolved(function: Callable[..., Any], annotation: Any) -> Any:
-    """One hint as an object. The other hints of the function, such as that of its result, are not evaluated."""
+    """Evaluate one annotation, which may be a string, with the names of the function's module and class.
+
+    The other hints of the function, such as that of its result, are not evaluated.
+    """
     defined = inspect.unwrap(function.func if isinstance(function, partial) else function)
     module = inspect.getmodule(defined)
     in_module = getattr(defined, "__globals__", vars(module) if module else {})

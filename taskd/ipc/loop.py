@@ -78,7 +78,7 @@ class Loop:
             self._has_wakeup = True
             wakeup, signalled = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
             signal.set_wakeup_fd(signalled, warn_on_full_buffer=False)
-            self.watch(wakeup, lambda _: _discard(wakeup))
+            self.watch(wakeup, lambda _: _drain_wakeup_pipe(wakeup))
         signal.signal(number, lambda *_: self.call_soon(call))
 
     def run(self) -> None:
@@ -92,6 +92,7 @@ class Loop:
         self._is_running = False
 
     def _turn(self) -> None:
+        """Wait for an event, then run the callbacks of ready descriptors, of due timers and of `call_soon`."""
         while self._timers and self._timers[0].timer.call is None:
             heappop(self._timers)
         if self._soon:
@@ -99,28 +100,28 @@ class Loop:
         elif self._timers:
             timeout_s = max(0.0, self._timers[0].due - time.monotonic())
         else:
-            timeout_s = -1.0
+            timeout_s = -1.0  # no limit
         for descriptor, events in self._epoll.poll(timeout_s):
             on_ready = self._watched.get(descriptor)
             if on_ready is not None:
-                _make(on_ready, events)
+                _run_callback(on_ready, events)
         if self._timers:
             now = time.monotonic()
             while self._timers and self._timers[0].due <= now:
                 timer = heappop(self._timers).timer
                 if timer.call is not None:
-                    _make(timer.call)
+                    _run_callback(timer.call)
         soon = self._soon
         self._soon = []
         for call in soon:
-            _make(call)
+            _run_callback(call)
 
 
-def _discard(descriptor: int) -> None:
+def _drain_wakeup_pipe(descriptor: int) -> None:
     os.read(descriptor, 4096)
 
 
-def _make(call: Callable[..., None], *arguments: int) -> None:
+def _run_callback(call: Callable[..., None], *arguments: int) -> None:
     try:
         call(*arguments)
     except Exception:  # An error in the handling of one task must not end all other tasks.
@@ -197,6 +198,7 @@ class FrameChannel:
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
+        """Send the queued frames. While some do not fit into the socket, watch it for becoming writable."""
         self._will_flush = False
         if self.stream.fileno() < 0:
             return

@@ -47,7 +47,10 @@ def request_head(stream: str, side: Side, key: str = "") -> bytes:
 
 
 def reset_at_close(connection: socket.socket, *, is_wanted: bool) -> None:
-    """A forwarded connection ends with a reset unless its data is complete, so that no program takes a part for all."""
+    """Choose whether closing a TCP connection resets it, instead of ending it normally.
+
+    A forwarded connection is reset unless its data is complete, so that the peer cannot mistake a part for the whole.
+    """
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_wanted, 0))
 
 
@@ -119,14 +122,15 @@ class StreamEnd:
         if not data:
             self.close()
         if not self._is_joined:
-            self._read_answer()
+            self._read_http_answer()
         return self._take_frames() if self._is_joined else []
 
     def close(self) -> None:
         self.is_closed = True
         self._socket.close()
 
-    def _read_answer(self) -> None:
+    def _read_http_answer(self) -> None:
+        """Once the file process's HTTP answer is complete: switch to frames, or record the refusal and close."""
         if self._received.startswith(SWITCHED):
             del self._received[: len(SWITCHED)]
             self._is_joined = True
@@ -140,6 +144,7 @@ class StreamEnd:
             self.close()
 
     def _take_frames(self) -> list[tuple[int, bytes]]:
+        """Remove the complete frames from the buffer, and return them. A frame that is too large closes the stream."""
         frames = []
         start = 0
         while len(self._received) - start >= FRAME_HEAD.size:

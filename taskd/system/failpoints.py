@@ -23,7 +23,10 @@ class _Trap:
             raise ValueError(f"{VARIABLE} must be NAME or NAME:COUNT, with a COUNT of 1 or more, not {wanted!r}")
 
     def hit(self, name: str, *, with_parent: bool = False) -> None:
-        """Like the module's function `hit`."""
+        """Count a call of the failpoint `name`.
+
+        At the chosen call, kill this process, and on request its parent first.
+        """
         if name != self._name:
             return
         self._hits_left -= 1

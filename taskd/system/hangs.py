@@ -37,6 +37,7 @@ class HangDetector:
         self._timer.cancel()
 
     def _check(self) -> None:
+        """Every CHECK_S: add up how long the process has owed the same answer without running, and report a hang."""
         awaited = self._awaited()
         if awaited is None or awaited != self._last_awaited:
             self.waited_s = 0.0

@@ -46,16 +46,19 @@ _fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int6
 
 def prctl(option: int, value: int | bytes) -> None:
     """Change an attribute of this process: see prctl(2). Raises OSError."""
-    _check(_libc.prctl(option, value if isinstance(value, bytes) else ctypes.c_ulong(value), 0, 0, 0))
+    _raise_on_error(_libc.prctl(option, value if isinstance(value, bytes) else ctypes.c_ulong(value), 0, 0, 0))
 
 
 def drop_capabilities() -> None:
     """Clear the effective, permitted and inheritable capabilities of this process. Raises OSError."""
-    _check(_libc.capset(struct.pack("=Ii", _CAPABILITY_VERSION_3, 0), bytes(24)))
+    _raise_on_error(_libc.capset(struct.pack("=Ii", _CAPABILITY_VERSION_3, 0), bytes(24)))
 
 
 def group_list(user: str, gid: int) -> list[int]:
-    """Like `os.getgrouplist`, which stops all threads while it waits for the directory of users."""
+    """The ids of a user's groups, including `gid`. Raises OSError.
+
+    Unlike `os.getgrouplist`, this lets other threads run while it waits for a directory service such as LDAP.
+    """
     count = ctypes.c_int(_USUAL_GROUPS_MAX)
     while True:
         groups = (ctypes.c_uint * count.value)()
@@ -104,18 +107,18 @@ def stop_tracing(pid: int, status: int) -> None:
 
 def pidfd_open(pid: int) -> int:
     """A descriptor for a process, which is closed at exec: see pidfd_open(2). Raises OSError."""
-    return _check(_syscall(_PIDFD_OPEN, pid, 0))
+    return _raise_on_error(_syscall(_PIDFD_OPEN, pid, 0))
 
 
 def pidfd_send_signal(pidfd: int, number: int) -> None:
     """Send a signal to the process of a descriptor from `pidfd_open`. Raises OSError."""
-    _check(_syscall(_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0))
+    _raise_on_error(_syscall(_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0))
 
 
 def memfd_create(name: str, *, allows_sealing: bool = False) -> int:
     """The descriptor of a new file in memory, which is closed at exec: see memfd_create(2). Raises OSError."""
     flags = _MFD_CLOEXEC | (_MFD_ALLOW_SEALING if allows_sealing else 0)
-    return _check(_libc.memfd_create(os.fsencode(name), flags))
+    return _raise_on_error(_libc.memfd_create(os.fsencode(name), flags))
 
 
 def seal_size(descriptor: int) -> None:
@@ -129,20 +132,21 @@ def drop_before(descriptor: int, offset: int) -> int:
     Returns the offset at which the rest begins. Raises OSError, also if the file system has no holes.
     """
     start = offset // _BLOCK_BYTES * _BLOCK_BYTES
-    _check(_fallocate(descriptor, _FALLOC_PUNCH_HOLE | _FALLOC_KEEP_SIZE, 0, start))
+    _raise_on_error(_fallocate(descriptor, _FALLOC_PUNCH_HOLE | _FALLOC_KEEP_SIZE, 0, start))
     return start
 
 
 def sync_file_system(descriptor: int) -> None:
     """Wait until all changes of the file system of an open file are on its disk: see syncfs(2). Raises OSError."""
-    _check(_libc.syncfs(descriptor))
+    _raise_on_error(_libc.syncfs(descriptor))
 
 
 def _syscall(number: int, *arguments: int) -> int:
     return int(_libc.syscall(*map(ctypes.c_long, (number, *arguments))))
 
 
-def _check(returned: int) -> int:
+def _raise_on_error(returned: int) -> int:
+    """Return the result of a C function, or raise OSError from errno if it is negative."""
     if returned < 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))

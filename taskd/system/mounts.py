@@ -74,4 +74,5 @@ def _table(path: str) -> list[list[str]]:
 
 
 def _unescaped(field: str) -> str:
+    """Decode the octal escapes with which mount tables write spaces and other special characters."""
     return re.sub(r"\\([0-7]{3})", lambda found: chr(int(found[1], 8)), field)

@@ -23,7 +23,7 @@ Result = TypeVar("Result")
 
 
 class NamedPath:
-    """Runs the calls that touch one path, one after the other. A disk that hangs so holds only one thread.
+    """Runs the calls that touch one path, one after the other. So a disk that hangs blocks only one thread.
 
     Args:
         what: The path, for people. It follows the words "the disk of".
@@ -53,7 +53,7 @@ class NamedPath:
             running = self._running  # Read once, because the thread changes it.
             if self._hanging is None and running is not None and not running.done():
                 self._hanging = asyncio.wrap_future(running)
-                self._hanging.add_done_callback(self._on_answer)
+                self._hanging.add_done_callback(self._on_hanging_call_done)
             raise DiskHangs(self._text) from None
         finally:
             with self._changed:
@@ -65,23 +65,25 @@ class NamedPath:
             return []
         return [Problem("disk", self._text, "check that disk or its server: sudo dmesg | tail", subject=self._what)]
 
-    def _on_answer(self, call: asyncio.Future[Any]) -> None:
+    def _on_hanging_call_done(self, call: asyncio.Future[Any]) -> None:
+        """Clear the disk's problem, because the call that was hanging has ended."""
         call.exception()  # Its caller has left. Otherwise asyncio would log the error.
         self._hanging = None
         self.on_recovered()
 
     def _submit(self, future: Future[Result], call: Callable[[], Result]) -> None:
-        """Raises OSError if no thread can be started."""
+        """Queue a call, and start the thread if it is not running. Raises OSError if no thread can be started."""
         with self._changed:
             if not self._has_thread:
                 thread = in_own_thread(self._serve)
                 if thread.done():
-                    thread.result()
+                    thread.result()  # Raises the error of a thread that could not start.
                 self._has_thread = True
             self._waiting[future] = call
             self._changed.notify()
 
     def _serve(self) -> None:
+        """In the thread: run the queued calls in order, and exit after IDLE_S without any."""
         while True:
             with self._changed:
                 if not self._changed.wait_for(lambda: self._waiting, IDLE_S):

@@ -181,6 +181,7 @@ def find_socket(explicit: str | None = None) -> str:
 
 
 def _why_refused(path: str) -> str:
+    """The message for a socket that this user may not connect to, with advice on how to get access."""
     if os.path.dirname(path) == SYSTEM.runtime:
         from taskd.system.socket_group import advice_for  # noqa: PLC0415  # Windows has no groups.
 

@@ -39,7 +39,7 @@ def read_private(path: Path, *, may_be_mounted: bool = False) -> str | None:
                 raise ConfigError(
                     f"{path} can be read by other users: make it private with chmod 600 {shlex.quote(str(path))}"
                 )
-            if status.st_uid not in _owners(path.parent):
+            if status.st_uid not in _trusted_uids(path.parent):
                 raise ConfigError(
                     f"{path} belongs to another user: take it over with sudo chown $(id -u) {shlex.quote(str(path))}"
                 )
@@ -52,7 +52,7 @@ def read_private(path: Path, *, may_be_mounted: bool = False) -> str | None:
 
 def _is_mounted_secret(path: Path, status: os.stat_result) -> bool:
     """Whether a file is read-only, as containers and systemd provide secrets, and is still safe from tasks."""
-    is_trusted = status.st_uid in _owners(path.parent)
+    is_trusted = status.st_uid in _trusted_uids(path.parent)
     is_read_only_by_mode = is_trusted and not status.st_mode & 0o222
     is_read_only = is_read_only_by_mode or os.statvfs(path).f_flag & os.ST_RDONLY
     if not is_read_only:
@@ -76,7 +76,7 @@ def _is_in_container() -> bool:
     return has_marker or "container" in os.environ or "KUBERNETES_SERVICE_HOST" in os.environ
 
 
-def _owners(directory: Path) -> set[int]:
+def _trusted_uids(directory: Path) -> set[int]:
     """The users whose files are trusted: root, this user and, for root, the user of the service that owns the
     directory."""
     return {0, os.geteuid()} | ({directory.stat().st_uid} if os.geteuid() == 0 else set())
@@ -90,7 +90,7 @@ def save_private(path: Path, text: str, force: bool, mode: int = 0o600) -> None:
         path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
         descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(descriptor, "w") as file:
-            _give(file.fileno(), path.parent)
+            _chown_to_directory_owner(file.fileno(), path.parent)
             os.fchmod(file.fileno(), mode)
             file.write(text + "\n")
             file.flush()
@@ -123,7 +123,7 @@ def sync_directory(directory: Path) -> None:
         os.close(descriptor)
 
 
-def _give(file: int, directory: Path) -> None:
+def _chown_to_directory_owner(file: int, directory: Path) -> None:
     """If root creates a file in the directory of a service's user, make that user the file's owner."""
     if os.geteuid() == 0:
         owner = directory.stat()
@@ -147,7 +147,7 @@ def try_lock(path: Path) -> int | None:
         with contextlib.suppress(OSError):  # A full disk is harmless here: only people read the process id.
             os.ftruncate(file, 0)
             os.write(file, os.fsencode(f"{os.getpid()} {os.uname().nodename}\n"))
-        _give(file, path.parent)
+        _chown_to_directory_owner(file, path.parent)
     except BlockingIOError:
         os.close(file)
         return None

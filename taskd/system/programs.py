@@ -81,6 +81,7 @@ def is_on_noexec_disk(path: str) -> bool:
 
 
 def _cause(error: OSError, program: str) -> str:
+    """Explain an error of execve(2) in words that help the user more than the system's own message."""
     if error.errno == errno.E2BIG:
         return "its arguments and environment are too long for this system"
     if error.errno == errno.ENOEXEC:
@@ -103,6 +104,7 @@ def _missing_part(program: str) -> str:
 
 
 def _missing_permission(program: str) -> str:
+    """Explain why the kernel reports "permission denied" for a program."""
     try:
         mode = os.stat(program).st_mode
     except OSError:
@@ -127,6 +129,7 @@ def _interpreter(program: str) -> str:
 
 
 def _head(program: str) -> bytes:
+    """The first bytes of a regular file. Empty for other files, and after an error."""
     if not os.path.isfile(program):  # Opening a named pipe would wait for ever.
         return b""
     try:

@@ -30,7 +30,7 @@ def command_to_add(users: Iterable[str], group: str = GROUP) -> str:
 
 
 def advice_for(uid: int) -> str:
-    """What helps a process of this user that the socket has refused."""
+    """Advice on how this user can get access to the service's socket, after a connection was denied."""
     try:
         user = pwd.getpwuid(uid).pw_name
     except KeyError:

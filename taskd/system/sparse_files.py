@@ -7,10 +7,10 @@ import os
 
 
 def read_kept(descriptor: int, offset: int, bytes_max: int) -> tuple[int, bytes]:
-    """The first bytes from `offset` on that were not dropped, and their offset. Raises OSError.
+    """Read up to `bytes_max` from `offset`, skipping what was dropped. Returns the actual offset and the data.
 
-    Dropping leaves a hole at the front of a file, and a hole reads as zeros. The file system is asked about holes only
-    then, so a wrong answer cannot cost any text.
+    The dropped part is a hole, which reads as zeros. The file system is asked where the hole ends only if the data has
+    a zero byte, so a wrong answer cannot make us skip plain text. Raises OSError.
     """
     while True:
         data = os.pread(descriptor, bytes_max, offset)
@@ -20,6 +20,7 @@ def read_kept(descriptor: int, offset: int, bytes_max: int) -> tuple[int, bytes]
 
 
 def _first_kept(descriptor: int) -> int:
+    """The offset at which the hole at the start of a file ends."""
     try:
         return os.lseek(descriptor, 0, os.SEEK_DATA)
     except OSError as error:

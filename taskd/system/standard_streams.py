@@ -74,6 +74,8 @@ class TerminalFilter:
 
 
 def _escaped(text: str) -> str:
+    """Replace control characters with visible hex escapes, except harmless ones such as colours and line feeds."""
+
     def escape(found: re.Match[str]) -> str:
         if found["harmless"]:
             return found[0]
@@ -83,6 +85,7 @@ def _escaped(text: str) -> str:
 
 
 def _open_null_device(number: int, flags: int) -> None:
+    """Make the descriptor `number` refer to the null device."""
     opened = os.open(os.devnull, flags)
     if opened != number:
         os.dup2(opened, number)
@@ -90,6 +93,7 @@ def _open_null_device(number: int, flags: int) -> None:
 
 
 def _text_stream(number: int, old: Any) -> TextIO:
+    """A stream for the descriptor `number` that escapes control characters. It replaces `old`, which may be None."""
     encoding = old.encoding if old else "utf-8"
     if sys.platform == "win32":
         encoding = "utf-8"  # For pipes, Python would use a code page, which is wrong for JSON.
@@ -118,6 +122,7 @@ def _enable_colours(number: int) -> None:
 
 
 def _writer(number: int) -> io.BufferedWriter:
+    """A buffered writer that waits while a pipe is full, and never closes the descriptor `number`."""
     if sys.platform == "win32" and os.isatty(number):
         return open(number, "wb", closefd=False)  # For a console, `open` converts UTF-8 to what Windows needs.
     return io.BufferedWriter(_BlockingFile(number, "w", closefd=False))

@@ -11,7 +11,10 @@ THREADS = min(32, (os.cpu_count() or 1) + 4)  # as in the default pool of asynci
 
 
 def started_thread_pool(threads: int = THREADS, name: str = "") -> ThreadPoolExecutor:
-    """An ordinary pool starts a thread when a call needs one, and raises RuntimeError in the caller if that fails."""
+    """Create a pool, and force it to start all its threads now by keeping each of them busy.
+
+    An ordinary pool starts a thread when a call needs one, and raises RuntimeError in the caller if that fails.
+    """
     pool = ThreadPoolExecutor(threads, thread_name_prefix=name)
     all_started = threading.Event()
     with suppress(RuntimeError):  # The limit is reached already. The pool starts the rest when it needs them.

@@ -71,6 +71,10 @@ class UserDirectory:
         return [Problem("user_directory", text, "check that server, and try there: getent passwd; getent group")]
 
     async def _look_up(self, find: Callable[..., Found], *arguments: Hashable) -> Found:
+        """Return `find(*arguments)`, from the cache if that answer is recent, and otherwise from a thread.
+
+        Callers with the same question share one thread. If it hangs or fails, an older answer is used if there is one.
+        """
         question = (find, *arguments)
         known = self._answers.get(question)
         if known is None or monotonic() >= known.at + KNOWN_FOR_S:
@@ -89,6 +93,8 @@ class UserDirectory:
         return value
 
     def _start(self, question: _Question, call: Callable[[], object]) -> None:
+        """Start a look-up in its own thread. Its answer is cached when it arrives, even if no caller waits any more."""
+
         def on_done(future: asyncio.Future[Any]) -> None:
             del self._running[question]
             if future.exception() is None:
