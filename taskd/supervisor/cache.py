@@ -4,7 +4,10 @@ This is the supervisor's side. It makes an empty directory for the user of a tas
 uses. Shims fill the directories (shim/cached_directory.py). See docs/decisions/0071-projects.md.
 
 When two versions of a data set have a part in common, its files are stored only once. The sizes of a version's parts
-are recorded in DIRECTORY.parts. That file is kept outside the dir directory, where tasks cannot change it.
+are recorded in DIRECTORY.parts. That file is kept outside the directory, where tasks cannot change it.
+
+A *part* is one of the archives in which a data set travels. A directory is *complete* once a shim has filled it. A
+*view* is a directory with hard links to cached data, at a path that is the same in each attempt of a task.
 """
 
 from __future__ import annotations
@@ -61,7 +64,10 @@ class WorkerCache:
         self._views: dict[str, str] = {}  # the path of the view, by process
 
     def acquire(self, process: str, wanted: Wanted, shim: ShimKey) -> dict[msg.CacheKey, str]:
-        """The paths of the wanted directories, which are kept until `release`. New directories are empty."""
+        """Reserve the wanted directories for a process until `release`, and return their paths.
+
+        Missing directories are created empty. If any has yet to be filled, the cache is trimmed to make room.
+        """
         paths = {key: self._path_of(key, shim) for key in wanted}
         if not paths:
             return {}
@@ -79,7 +85,7 @@ class WorkerCache:
         return paths
 
     def make_view(self, process: str, directory: str, shim: ShimKey) -> str:
-        """After `acquire`: the path of an empty directory for hard links to the data of a task with `resume`.
+        """Create an empty view for a task with `resume`, and return its path. Call `acquire` first.
 
         Programs store resolved paths in their checkpoints. So this path depends only on the name of the task's private
         directory, and leads to the present data in each attempt. `release` removes a view, or `trim` after a crash.
@@ -96,14 +102,18 @@ class WorkerCache:
             self._workdirs.discard(path, os.lstat(path).st_uid)
 
     def _write_parts(self, path: str, sizes: dict[str, int]) -> None:
-        """A part comes without its size if the worker has only its unpacked files, in another directory."""
+        """Record the sizes of a directory's parts, by digest.
+
+        A size is 0 if the worker has only the part's unpacked files and not its archive. The size that another
+        directory has recorded for that part is then used.
+        """
         directories = [] if all(sizes.values()) else self._directories()
         known = {digest: size for directory in directories for digest, size in directory.sizes.items() if size}
         with open(path + _PARTS_SUFFIX, "wb") as file:
             file.write(msgspec.json.encode({digest: size or known.get(digest, 0) for digest, size in sizes.items()}))
 
     def unpacked(self, parts: msg.DataParts) -> list[str]:
-        """Those of these parts that a complete directory has."""
+        """The names of those `parts` that are already unpacked in a complete directory of the same owner."""
         complete = [directory for directory in self._directories() if directory.is_data and directory.is_complete]
         digests = {digest for directory in complete for digest in directory.sizes}
         users = {(directory.uid, parts.owner, parts.origin) for directory in complete}
@@ -114,9 +124,10 @@ class WorkerCache:
         return list(filter(is_unpacked, parts.names))
 
     def find_parts(self, wanted: Wanted, shim: ShimKey) -> dict[str, str]:
-        """For the parts of wanted data that is not unpacked yet: this owner's newest complete directory with them.
+        """Map each part of the data that has yet to be unpacked to the owner's newest directory that already has it.
 
-        Such a directory may be removed at any time, so that an old version never keeps a new one from fitting.
+        The shim links the files from there instead of unpacking them. That directory is not reserved, so that an old
+        version of the data never keeps a new one from fitting.
         """
         new = (sizes for key, sizes in wanted.items() if sizes and recorded_usage(self._path_of(key, shim)) is None)
         parts = {_digest(part, shim): part for sizes in new for part in sizes}
@@ -163,32 +174,38 @@ class WorkerCache:
         directories = sorted(self._directories())
         unused = [directory for directory in directories if directory.name not in in_use]
         surplus = {directory.path for directory in unused[:-UNUSED_MAX]}
-        holders = Counter(share for directory in directories for share in directory.sizes)
-        data = {
-            share: size for directory in directories if directory.is_data for share, size in directory.sizes.items()
+        reference_counts = Counter(part for directory in directories for part in directory.sizes)
+        data_sizes = {
+            part: size for directory in directories if directory.is_data for part, size in directory.sizes.items()
         }
-        excess_bytes = sum(data.values()) - data_bytes_max
+        excess_bytes = sum(data_sizes.values()) - data_bytes_max
         for directory in unused:
             is_abandoned = directory.is_data and not directory.is_complete
             is_expired = is_abandoned or directory.path in surplus or time.time() - directory.used_utc > UNUSED_S_MAX
             if is_expired or (directory.is_data and excess_bytes > 0):
                 self._remove(directory)
-                holders.subtract(directory.sizes.keys())
+                reference_counts.subtract(directory.sizes.keys())
                 if directory.is_data:
-                    excess_bytes -= sum(size for share, size in directory.sizes.items() if not holders[share])
+                    excess_bytes -= sum(size for part, size in directory.sizes.items() if not reference_counts[part])
 
     def items(self, needs: Sequence[msg.TaskNeeds] = ()) -> list[StoredItem]:
-        """The directories, for the worker's evictions. A shared part counts for the directory that would go last."""
+        """List the directories with their sizes, so that the worker can choose which to evict.
+
+        Directories that assigned attempts will use (`needs`) count as in use. A shared part is charged to the directory
+        that would be evicted last, because only that eviction frees its bytes.
+        """
         directories = list(self._directories())
         in_use = self._names_in_use()
         for uid in {directory.uid for directory in directories}:
-            in_use.update(f"{key.kind}-{_hash(key, uid, it.owner, it.origin)}" for it in needs for key in it.cached)
+            in_use.update(
+                f"{key.kind}-{_hash(key, uid, need.owner, need.origin)}" for need in needs for key in need.cached
+            )
         counted: set[str] = set()
         found = []
         for directory in sorted(
             directories, key=lambda directory: (directory.name in in_use, directory.used_utc), reverse=True
         ):
-            size_bytes = sum(size for share, size in directory.sizes.items() if share not in counted)
+            size_bytes = sum(size for part, size in directory.sizes.items() if part not in counted)
             counted.update(directory.sizes)
             usage = DiskUsage(min(size_bytes, DIRECTORY_BYTES_MAX), directory.inodes)
             found.append(
@@ -228,7 +245,10 @@ def _make_directory(path: str, shim: ShimKey) -> None:
 
 
 def _digest(what: object, shim: ShimKey) -> str:
-    """Owners never share a directory or a part, even if their tasks run as the same user."""
+    """Hash a cache key or the name of a part together with the shim's user and owner.
+
+    So owners never share a directory or a part, even if their tasks run as the same user.
+    """
     return _hash(what, shim.user.uid, shim.owner, shim.origin)
 
 
@@ -244,7 +264,7 @@ def _read_directory(dir_entry: os.DirEntry[str]) -> _CachedDirectory:
     if not sizes:  # The whole directory counts as one part.
         sizes = {dir_entry.name: recorded.size_bytes if recorded else 0}
     return _CachedDirectory(
-        # A task can set the first time to the future, but not the second.
+        # A task can set the mtime to the future, but not the ctime.
         used_utc=min(status.st_mtime, status.st_ctime),
         path=dir_entry.path,
         uid=status.st_uid,

@@ -58,7 +58,7 @@ class Group:
 
     def cpu_s(self) -> float:
         """The CPU time of all processes in the group, including processes that were never waited for."""
-        return _fields(self.path / "cpu.stat").get("usage_usec", 0) / 1e6
+        return _read_counters(self.path / "cpu.stat").get("usage_usec", 0) / 1e6
 
     def remove(self) -> None:
         """Remove the group, which must be empty."""
@@ -74,11 +74,14 @@ class Cgroups:
         self.controllers = controllers
 
     def make(self, name: str, limits: ProcessLimits, cpus_are_shared: bool) -> Group:
-        """A group with a unique name. With `cpus_are_shared` it may use idle processors too. Raises OSError."""
+        """Create the group of an attempt, with the limits that the available controllers can enforce.
+
+        `name` must be unique. With `cpus_are_shared`, the group may also use idle processors. Raises OSError.
+        """
         if "/" in name:  # The worker chooses the name, and must not make root write anywhere else.
             raise OSError(errno.EINVAL, f"{name!r} cannot be the name of a control group")
         group = Group(self.path / f"{_PREFIX}{name}")
-        _make_readable(group.path)
+        _create_readable_group(group.path)
         try:
             if "memory" in self.controllers:
                 _write(group.path / "memory.oom.group", "1")
@@ -105,7 +108,7 @@ class Cgroups:
         """Move this process into a group of its own. Raises OSError."""
         group = self.of_shim(os.getpid())
         with contextlib.suppress(FileExistsError):
-            _make_readable(group.path)
+            _create_readable_group(group.path)
         _write(group.path / "cgroup.procs", "0")
 
     def remove_unused(self) -> None:
@@ -148,8 +151,8 @@ def delegated(
     if path != root and not _is_marked_delegated(path):
         return f"the control group {path} is not delegated to taskd"
     try:
-        inhabitants = set((path / "cgroup.procs").read_text().split()) - {str(pid)}
-        if inhabitants:
+        other_pids = set((path / "cgroup.procs").read_text().split()) - {str(pid)}
+        if other_pids:
             return f"the control group {path} is shared with other processes"
         available = frozenset((path / "cgroup.controllers").read_text().split()).intersection(CONTROLLERS)
         if not available:
@@ -159,7 +162,7 @@ def delegated(
         _write(leaf / "cgroup.procs", str(pid))
         tasks = path / "tasks"
         with contextlib.suppress(FileExistsError):
-            _make_readable(tasks)
+            _create_readable_group(tasks)
         for parent in (path, tasks):
             _write(parent / "cgroup.subtree_control", " ".join(f"+{name}" for name in sorted(available)))
         if "memory" in available:
@@ -169,7 +172,7 @@ def delegated(
     return Cgroups(tasks, available)
 
 
-def _make_readable(path: Path) -> None:
+def _create_readable_group(path: Path) -> None:
     """Make a group whose counters a shim can read as the user of its task."""
     os.mkdir(path)
     path.chmod(0o755)
@@ -191,7 +194,7 @@ def _write(path: Path, text: str) -> None:
         os.close(fd)
 
 
-def _fields(path: Path) -> dict[str, int]:
+def _read_counters(path: Path) -> dict[str, int]:
     """Parse a file of lines `name number`. Empty if it cannot be read."""
     try:
         return {name: int(value) for name, value in (line.split() for line in path.read_text().splitlines())}

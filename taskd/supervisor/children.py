@@ -72,7 +72,10 @@ class ChildProcesses:
         timer = self._loop.call_later(time_max_s, lambda: os.kill(pid, signal.SIGKILL))
 
     def ask_helper(self, work: Callable[[], bytes], time_max_s: float, on_answer: Callable[[bytes], None]) -> None:
-        """Like `run_helper`, for an answer that fits into a pipe. It is empty if the helper fails. Raises OSError."""
+        """Call `work` in a new process, and pass the bytes that it returns to `on_answer`. Raises OSError.
+
+        The answer must fit into the buffer of a pipe. It is empty if the helper fails or exceeds `time_max_s`.
+        """
         read_end, write_end = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
 
         def answer() -> None:
@@ -114,6 +117,10 @@ class ChildProcesses:
         kill_orphans()
 
     def _reap(self) -> None:
+        """Collect the children that have ended, and call their `on_exit`.
+
+        A stopped child is killed and counts as ended.
+        """
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
@@ -132,6 +139,7 @@ class ChildProcesses:
 
 
 def _run_child(work: Callable[[], None], keep: Sequence[int]) -> NoReturn:
+    """After a fork: reset the signal handlers, close the descriptors from 3 on except `keep`, call `work`, and exit."""
     try:
         # The garbage collector must not close the supervisor's sockets here, when their numbers belong to other files.
         # It would also write to all objects, so that their memory is no longer shared.

@@ -47,21 +47,24 @@ class Delivery:
         self._tries = 0  # the uploads that have moved bytes, up to TRIES_COUNTED
         self._furthest = (0, 0.0)  # the furthest point so far: the try, which is 0 for packing, and the fraction
         self._search_cpu_s = 0.0
-        self.activity = 0
+        self.activity = 0  # rises with each sign of progress
         self._report_at = now + REPORT_AFTER_S
 
     @property
     def usage(self) -> DiskUsage:
-        """What the files take of the disk, as far as the shim has found them."""
+        """The disk space and inodes that the files occupy. Zero until the shim has found them."""
         return DiskUsage() if self._progress is None else DiskUsage(self._progress.size_bytes, self._progress.files)
 
     @property
     def is_copying(self) -> bool:
-        """Whether the last copy of a command with `resume` is on its way."""
+        """Whether the shim is sending the final copy of a directory with `resume`, rather than result files."""
         return self._progress is not None and not self._progress.files
 
     def advance(self, progress: DeliveryProgress, now: float) -> None:
-        """Record what the shim has reported."""
+        """Record a report of the shim, and restart the stall timer if the delivery has come further than ever before.
+
+        A new try of the upload counts as further, up to TRIES_COUNTED times. Each part of a copy starts afresh.
+        """
         before = self._progress
         self._progress = progress
         if not self._was_reported and progress.size_bytes >= REPORT_AT_ONCE_BYTES:
@@ -79,7 +82,11 @@ class Delivery:
             self.activity += 1
 
     def take_report(self, now: float) -> AttemptProgress | None:
-        """The progress for the worker, if a report is due."""
+        """Return the progress to report to the worker, and schedule the next report. None if no report is due.
+
+        `activity` shows the worker that the delivery is not stuck. So it also rises in the two phases in which no bytes
+        are sent: while the shim spends CPU time on finding the files, and while the leader copies them to its standbys.
+        """
         if now < self._report_at:
             return None
         self._report_at = now + REPORT_EVERY_S
@@ -91,11 +98,11 @@ class Delivery:
             self._search_cpu_s = cpu_s
             return AttemptProgress(None, "looks for the files to return", "sending_results", self.activity)
         if progress.waits_because:
-            text = f"waits to send {_amount(progress)}: {progress.waits_because}"
+            text = f"waits to send {_describe_files(progress)}: {progress.waits_because}"
             return AttemptProgress(None, text, "sending_results", self.activity, progress.is_store_full).bounded()
-        if now < self._advanced_at + _copy_s(progress):
+        if now < self._advanced_at + _replication_s(progress):
             self.activity += 1
-        text = f"{progress.step} {_amount(progress)}"
+        text = f"{progress.step} {_describe_files(progress)}"
         return AttemptProgress(progress.fraction, text, "sending_results", self.activity)
 
     def why_stalled(self, told_to_end_at: float, now: float) -> str:
@@ -105,7 +112,7 @@ class Delivery:
             told_to_end_at: When the attempt was first cancelled or stopped; infinite if it was not.
         """
         progress = self._progress
-        limit_s = STALLED_S + (_copy_s(progress) if progress is not None else 0.0)
+        limit_s = STALLED_S + (_replication_s(progress) if progress is not None else 0.0)
         if now < max(self._advanced_at, told_to_end_at) + limit_s:
             return ""
         cause = f" ({progress.waits_because})" if progress is not None and progress.waits_because else ""
@@ -124,7 +131,7 @@ class Delivery:
         elif progress.files == 1:
             subject = f"{progress.first_name[:NAME_CHARS_MAX]} ({format_size(progress.size_bytes)}) is"
         else:
-            subject = f"{_amount(progress)}, among them {progress.first_name[:NAME_CHARS_MAX]}, are"
+            subject = f"{_describe_files(progress)}, among them {progress.first_name[:NAME_CHARS_MAX]}, are"
         ended = self.ended
         fate = "only on the worker" if is_kept else "lost"
         report = replace(ended.report, warnings=(*ended.report.warnings, f"{subject} {fate}, because {reason}"))
@@ -134,13 +141,13 @@ class Delivery:
         return replace(ended, outcome=Outcome.PREEMPTED, report=replace(report, error=error))
 
 
-def _copy_s(progress: DeliveryProgress) -> float:
-    """The time that the leader may take for its copies; 0 until it has the last byte."""
+def _replication_s(progress: DeliveryProgress) -> float:
+    """The time that the leader may take to copy the files to its standbys; 0 until it has received the last byte."""
     is_sent = progress.step == "sends" and progress.fraction == 1
     return progress.size_bytes / COPY_BYTES_PER_S_MIN if is_sent else 0.0
 
 
-def _amount(progress: DeliveryProgress) -> str:
+def _describe_files(progress: DeliveryProgress) -> str:
     if not progress.files:
         return f"a copy of its directory ({format_size(progress.size_bytes)})"
     files = "1 file" if progress.files == 1 else f"{progress.files:,} files"

@@ -42,7 +42,9 @@ class DiskGuard:
         self.find({})  # The first task may fill the disk before the next call.
 
     def find(self, directories: Mapping[str, Sequence[str]]) -> list[tuple[str, ErrorInfo]]:
-        """The name of the attempt that has to end, with its error. The list is usually empty.
+        """Return a list with the name and the error of the attempt that has nearly filled the disk, if there is one.
+
+        While the disk has room, this only updates the baseline against which the growth of each directory is measured.
 
         Call this often. `directories` has the directories of each running attempt, by name.
         """

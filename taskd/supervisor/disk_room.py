@@ -1,4 +1,8 @@
-"""Notices that the disk of the tasks is short, and asks the worker for room.
+"""Notices that the disk of the tasks is running out of space, and asks the worker to free some.
+
+*Room* is free bytes and free inodes. A disk is *short* if it has less room than should stay free, and *full* if it has
+almost none (see DiskState). Results *travel* while they are being uploaded, and still occupy the disk until then. A
+task is *crowded out* if it fails for lack of room that travelling results or evictable files have taken.
 
 The worker decides what is deleted (daemon/worker/evictor.py). See docs/decisions/0133-one-order-for-a-workers-disk.md.
 """
@@ -32,7 +36,7 @@ FREED_PART_MAX = 0.75
 
 
 def measure_disk(path: str | os.PathLike[str]) -> DiskState:
-    """The file system of a path. Blocks while the disk hangs. Raises OSError."""
+    """The size and the free room of the file system of a path. Blocks while the disk hangs. Raises OSError."""
     disk = os.statvfs(path)
     total = DiskUsage(disk.f_blocks * disk.f_frsize, disk.f_files)
     return DiskState(os.stat(path).st_dev, total, DiskUsage(disk.f_bavail * disk.f_frsize, disk.f_favail))
@@ -56,7 +60,7 @@ class DiskRoom:
         self._send = send
         self._disk = measure_disk(directory)  # the last measurement
         self._calls = itertools.count()
-        self._waiting: dict[int, list[Callable[[], None]]] = {}  # what waits for each answer, by call
+        self._open_requests: dict[int, list[Callable[[], None]]] = {}  # what waits for each answer, by call
         self._ask_again_at = 0.0
         self._answered_free = NO_USAGE  # the free room at the last answer
         self._removable = NO_USAGE  # from the last answer
@@ -65,7 +69,7 @@ class DiskRoom:
         self._freed = deque[tuple[float, DiskUsage]]()  # when evictions and deliveries have recently freed how much
 
     def measure(self) -> DiskState:
-        """The disk now, or when it last answered."""
+        """Measure the disk, and note the time if it is short or full. After an error, the last measurement is used."""
         with contextlib.suppress(OSError):
             self._disk = measure_disk(self._directory)
         if self._disk.is_short:
@@ -78,12 +82,18 @@ class DiskRoom:
 
     @property
     def is_being_made(self) -> bool:
-        return bool(self._waiting)
+        """Whether a request for room is still waiting for the worker's answer."""
+        return bool(self._open_requests)
 
     def check(self, *, has_too_many: bool = False) -> None:
-        """Ask for room if the disk has become shorter, and from time to time while any bound is exceeded."""
+        """Ask the worker for room if necessary, unless an earlier request is still open.
+
+        The worker is asked at once if the disk has become short, or noticeably shorter, since its last answer. It is
+        asked every ASK_AGAIN_S while this disk or that of the cache stays short, or while too many directories are kept
+        (`has_too_many`).
+        """
         disk = self.measure()
-        if self._waiting:
+        if self._open_requests:
             return
         is_due = time.monotonic() >= self._ask_again_at
         if disk.is_short:
@@ -97,62 +107,70 @@ class DiskRoom:
                 self.ask()
 
     def is_worth_asking(self, change: DiskUsage) -> bool:
-        """Whether the disk is short, and the worker may decide differently after a change of this size."""
+        """Whether the disk is short, and `change` in its usage is large enough to ask the worker for room again."""
         disk = self.measure()
         counted = change if disk.total.inodes else DiskUsage(change.size_bytes)
         return disk.is_short and counted.exceeds(disk.threshold.times(EXTRA_PART))
 
     def ask(self, need: DiskUsage = NO_USAGE) -> None:
-        """`need` is the free room that a task needs."""
+        """Ask the worker to free room. `need` is how much must be free for a task.
+
+        The request counts as answered after ROOM_WAIT_S, so that nothing waits for ever for an absent worker.
+        """
         call = next(self._calls)
-        self._waiting[call] = []
+        self._open_requests[call] = []
         self._send(msg.RoomWanted(call, self._disk.device, need))
-        self._loop.call_later(ROOM_WAIT_S, lambda: self._end_wait(call))
+        self._loop.call_later(ROOM_WAIT_S, lambda: self._close_request(call))
 
     def when_made(self, action: Callable[[], None]) -> None:
-        """Act when the worker has answered what was asked so far. Usually that is at once."""
-        if self._waiting:
-            self._waiting[max(self._waiting)].append(action)
+        """Call `action` when the worker has answered the latest request for room, or at once if none is open."""
+        if self._open_requests:
+            self._open_requests[max(self._open_requests)].append(action)
         else:
             action()
 
     def on_eviction(self, message: msg.RemoveStored) -> None:
+        """Record the room that the worker's eviction frees, if it is on this disk."""
         if message.device == self.measure().device:
             self._note_freed(DiskUsage.total(item.usage for item in message.items))
 
     def on_made(self, answer: msg.RoomMade) -> None:
         self._removable = answer.removable
-        self._end_wait(answer.call)
+        self._close_request(answer.call)
 
     def on_new_worker(self) -> None:
-        """Earlier requests will not be answered."""
-        for call in list(self._waiting):
-            self._end_wait(call)
+        """Stop waiting for open requests, because a newly connected worker will not answer them."""
+        for call in list(self._open_requests):
+            self._close_request(call)
         self._ask_again_at = 0.0
 
-    def _end_wait(self, call: int) -> None:
-        if call in self._waiting:
+    def _close_request(self, call: int) -> None:
+        """Close a request that was answered or has timed out, and schedule the actions that wait for it."""
+        if call in self._open_requests:
             self._answered_free = self.measure().free
             self._ask_again_at = time.monotonic() + ASK_AGAIN_S
-            for action in self._waiting.pop(call):
+            for action in self._open_requests.pop(call):
                 self._loop.call_later(0.0, action)
 
     # -- Results that still travel -------------------------------------------------------------------------------------
 
     @property
     def travelling(self) -> DiskUsage:
+        """The room taken by all results that are still being uploaded."""
         return DiskUsage.total(delivery.usage for delivery in self.deliveries.values())
 
     def end_delivery(self, name: str, *, is_kept: bool) -> None:
+        """Forget the delivery of an attempt. Its room counts as freed, unless the attempt's directory is kept."""
         delivery = self.deliveries.pop(name, None)
         if delivery is not None and not is_kept:
             self._note_freed(delivery.usage)
 
     def awaited_deliveries(self, start: msg.StartProcess) -> list[Delivery]:
-        """The deliveries that have to end before a command starts.
+        """The deliveries that must end before this command starts, so that it does not run out of room.
 
-        These are its owner's results if there is no room for as much again, and those that have crowded its owner
-        out, while that room is still lacking.
+        A command that returns files waits for its owner's deliveries if the disk cannot hold results of that size a
+        second time. Any command waits for the deliveries that have crowded its owner out (see `hold_back`), as long as
+        the room that was needed is not free.
         """
         own = [it for it in self.deliveries.values() if it.owner == start.owner]
         if own and start.returns_files:
@@ -164,12 +182,12 @@ class DiskRoom:
         return [it for it in crowding if it.crowded_owners[start.owner].exceeds(self.measure().free)]
 
     def hold_back(self, owner: str, need: DiskUsage) -> None:
-        """Let an owner's commands wait until so much room is free, or the present deliveries have ended."""
+        """Delay the owner's next commands until the room `need` is free, or the current deliveries have ended."""
         for delivery in self.deliveries.values():
             delivery.crowded_owners[owner] = need
 
     def is_about_to_be_free(self, need: DiskUsage) -> bool:
-        """Whether so much room is lacking only because of results that still travel."""
+        """Whether the room `need` is not free now, but will be once the current deliveries have ended."""
         free = self.measure().free
         return need.exceeds(free) and not need.exceeds(free.plus(self.travelling))
 
@@ -185,15 +203,16 @@ class DiskRoom:
         return self._full_at >= since or disk.minimum.exceeds(disk.free.minus(self._freed_since(since)))
 
     def clear_the_way(self, owner: str, had: DiskUsage, full: DiskState, *, since: float, own: DiskUsage) -> bool:
-        """Whether taskd's own files were in the way of a task that ran out of room.
+        """Make more room for the next attempt of a task that ran out of it. Returns whether the task was crowded out.
 
-        If so, its next attempt waits for the results that travel. Without those, the worker is asked for more room.
+        If travelling results take a notable amount of room, the owner's commands are held back for them. Otherwise, if
+        evictable files do, the worker is asked to delete some. Amounts are bytes or inodes, whichever was scarcer.
 
         Args:
             had: The free room when the task started.
             full: The disk when the task ended.
-            since: A moment before that. What was freed afterwards was still in the way.
-            own: What the task has left.
+            since: A moment before that end. Files that were deleted later still count as having taken the room.
+            own: The room that the task's own directory takes.
         """
         lacks_inodes = full.free.inodes * full.total.size_bytes < full.free.size_bytes * full.total.inodes
 
@@ -207,14 +226,15 @@ class DiskRoom:
         if amount(self.travelling) > notable:
             self.hold_back(owner, with_more(amount(self.travelling)))
             return True
-        stored = amount(self._removable.plus(self._freed_since(since)).minus(own))
-        if stored > notable:
+        evictable = amount(self._removable.plus(self._freed_since(since)).minus(own))
+        if evictable > notable:
             growth = GROWTH * max(amount(had), amount(full.threshold))
-            self.ask(with_more(min(growth, int(stored * FREED_PART_MAX))))
+            self.ask(with_more(min(growth, int(evictable * FREED_PART_MAX))))
             return True
         return False
 
     def _note_freed(self, usage: DiskUsage) -> None:
+        """Record that room was just freed, and drop the records that are too old to explain the failure of a task."""
         now = time.monotonic()
         self._freed.append((now, usage))
         while self._freed[0][0] < now - FULL_DISK_S - 2 * ROOM_WAIT_S:

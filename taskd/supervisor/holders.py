@@ -1,6 +1,7 @@
-"""Which attempt has last run in each directory that the attempts of a task with `resume` share.
+"""Records the *holder* of each directory of a task with `resume`: the attempt that ran in it last.
 
-Only that attempt still has the directory. So `fetch`, `exec` and `clean` of an earlier one find nothing.
+All attempts of such a task share one directory, which belongs to the holder alone. So `fetch`, `exec` and `clean` of
+an earlier attempt find nothing.
 """
 
 from __future__ import annotations
@@ -43,10 +44,14 @@ class Holders:
         return name in self._holders
 
     def directory_of(self, attempt: str) -> str:
-        """The name of the directory of an attempt."""
+        """The name of the shared directory that an attempt holds.
+
+        Any other attempt's directory has the attempt's name.
+        """
         return self._names.get(attempt, attempt)
 
     def last_use(self, name: str) -> LastUse:
+        """When the holder of a directory was last known to run, and whether the machine has rebooted since."""
         holder = self._holders[name]
         until_utc = time.time()
         with contextlib.suppress(OSError):
@@ -54,7 +59,7 @@ class Holders:
         return LastUse(until_utc, holder.boot_id != self._boot_id)
 
     def hold(self, name: str, attempt: str) -> None:
-        """The command of an attempt starts in a directory."""
+        """Make an attempt the holder of the directory `name`, because its command has started there."""
         self.forget(name)
         holder = _Holder(attempt, self._boot_id)
         self._add(name, holder)
@@ -63,7 +68,7 @@ class Holders:
             os.symlink(msgspec.json.encode(msgspec.structs.astuple(holder)), f"{self._path}/{name}")
 
     def renew(self, name: str) -> None:
-        """The command still runs."""
+        """Record that the directory is still in use, by updating the time of its link."""
         with contextlib.suppress(OSError):
             os.utime(f"{self._path}/{name}", follow_symlinks=False)
 

@@ -37,7 +37,10 @@ class LargestHome:
         self._measure_at = 0.0  # monotonic
 
     def problems(self) -> list[Problem]:
-        """The last result while the disk is short. Starts the next measurement when it is due."""
+        """The problem that names the largest home, from the last measurement. Empty if the disk has enough space.
+
+        This also starts the next measurement when it is due.
+        """
         with contextlib.suppress(OSError):  # No user is lent, or no process can be started.
             if shutil.disk_usage(self._leases.directory).free >= SHORT_BYTES:
                 self._found = []
@@ -46,18 +49,21 @@ class LargestHome:
         return self._found
 
     def _start_helper(self) -> None:
-        """Raises OSError."""
+        """Start measuring the homes in the background. Raises OSError."""
 
         def on_answer(answer: bytes) -> None:
             self._found = _decode(answer) if answer else []
             self._measure_at = time.monotonic() + AGAIN_S
 
         self._children.ask_helper(lambda: msgspec.msgpack.encode(_measure(self._leases)), 2 * MEASURE_S_MAX, on_answer)
-        self._measure_at = math.inf
+        self._measure_at = math.inf  # No other measurement starts until this one has ended.
 
 
 def _measure(leases: Leases) -> list[Problem]:
-    """The problem, if a home has more than is free. Raises OSError."""
+    """Measure all homes, and return a problem for the largest if it exceeds the free space and NOTABLE_BYTES.
+
+    Each home gets an equal share of the remaining time, so that a huge one cannot hide the others. Raises OSError.
+    """
     lent = leases.all()
     deadline = time.monotonic() + MEASURE_S_MAX
     sizes = {}

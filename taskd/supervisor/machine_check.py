@@ -168,7 +168,7 @@ class SupervisorCheck:
         self._user = user
 
     def run(self, margin: int, processes_max: int, on_done: Callable[[list[Problem]], None]) -> None:
-        """Call `on_done` with the problems, at once or later."""
+        """Check descriptors, the disk and processes, and call `on_done` with the problems found, at once or later."""
         if problem := check_descriptors(_SUPERVISOR, margin):
             on_done([problem])
             return
@@ -191,7 +191,7 @@ class SupervisorCheck:
     def _start_helper(
         self, directory: str, margin: int, processes_max: int, on_found: Callable[[list[Problem]], None]
     ) -> None:
-        """Raises OSError."""
+        """Check the disk and the process limit in a child process that runs as the task user. Raises OSError."""
 
         def work() -> bytes:
             self._user.become(processes_max)

@@ -89,7 +89,7 @@ class SupervisorServer:
         self._listen()
         for number in (signal.SIGTERM, signal.SIGINT):
             self._loop.on_signal(number, self._stop)
-        self._check_needed()
+        self._exit_if_unneeded()
         self._collect_garbage()
         gc.freeze()  # Forked processes share this memory as long as no process writes to it.
         self._loop.run()
@@ -99,7 +99,10 @@ class SupervisorServer:
         self._supervisor.close()
 
     def _collect_garbage(self) -> None:
-        """Shims that have ended leave reference cycles, and gaps in the heap. Under load these grow to megabytes."""
+        """Return unused memory to the system, now and every COLLECT_S.
+
+        Shims that have ended leave reference cycles, and gaps in the heap. Under load these grow to megabytes.
+        """
         gc.collect()
         linux.release_free_memory()
         self._loop.call_later(COLLECT_S, self._collect_garbage)
@@ -112,6 +115,7 @@ class SupervisorServer:
             self._channel.send(msg.encode(message))
 
     def _stop(self) -> None:
+        """End all tasks, and exit when the worker has recorded their ends, or after STOP_S_MAX at the latest."""
         self._supervisor.stop()
         self._loop.call_later(STOP_S_MAX, self._loop.stop)
         self._leave_when_done()
@@ -123,18 +127,19 @@ class SupervisorServer:
         else:
             self._loop.call_later(STOP_POLL_S, self._leave_when_done)
 
-    def _check_needed(self) -> None:
+    def _exit_if_unneeded(self) -> None:
+        """Every CHECK_S: exit after IDLE_S_MAX without a worker or tasks, or if no worker can connect any more."""
         now = time.monotonic()
         if self._channel is not None or not self._supervisor.is_idle:
             self._needed_at = now
         # Without the socket file, no worker could find this supervisor.
-        is_lost = bool(self._settings.socket) and not os.path.exists(self._settings.socket)
+        is_socket_gone = bool(self._settings.socket) and not os.path.exists(self._settings.socket)
         if now - self._needed_at > IDLE_S_MAX:
             self._loop.stop()
-        elif is_lost and self._channel is None:
+        elif is_socket_gone and self._channel is None:
             self._stop()
         else:
-            self._loop.call_later(CHECK_S, self._check_needed)
+            self._loop.call_later(CHECK_S, self._exit_if_unneeded)
 
     # -- Workers -------------------------------------------------------------------------------------------------------
 
@@ -160,9 +165,10 @@ class SupervisorServer:
             for frame in frames:
                 self._on_message(channel, msg.decode(msg.FROM_WORKER, frame))
 
-        channel = FrameChannel(self._loop, stream, on_frames, lambda reason: self._on_gone(channel, reason))
+        channel = FrameChannel(self._loop, stream, on_frames, lambda reason: self._on_disconnected(channel, reason))
 
     def _on_message(self, channel: FrameChannel, message: msg.FromWorker | None) -> None:
+        """Handle the handshake and the worker's queries, and pass its other messages to `_on_order`."""
         if isinstance(message, msg.Connect):
             self._welcome(channel, message)
         elif message is None or channel is not self._channel:
@@ -187,6 +193,7 @@ class SupervisorServer:
         if isinstance(message, msg.Configure):
             self._supervisor.on_configure(message)
         elif isinstance(message, msg.StartProcess):
+            # The extra descriptor is the start ticket.
             self._supervisor.on_start(message, channel.stream.take_descriptors(message.descriptors + 1))
         elif isinstance(message, msg.TerminateProcess):
             self._supervisor.on_terminate(message)
@@ -202,7 +209,12 @@ class SupervisorServer:
             self._supervisor.on_forget(message)
 
     def _welcome(self, channel: FrameChannel, message: msg.Connect) -> None:
-        if why := self._why_not(message):
+        """Accept or decline a worker that has connected. An accepted connection replaces the previous one.
+
+        A different worker is declined until the tasks of the previous worker are gone. At the first connection, the
+        processes that an earlier supervisor has left behind are killed.
+        """
+        if why := self._reason_to_decline(message):
             channel.send(msg.encode(msg.Declined(why)))
             return
         if self._worker not in ("", message.worker) and not self._supervisor.is_idle:
@@ -230,7 +242,8 @@ class SupervisorServer:
         self._send(welcome)
         self._supervisor.on_connect(message)
 
-    def _why_not(self, message: msg.Connect) -> str:
+    def _reason_to_decline(self, message: msg.Connect) -> str:
+        """Why tasks cannot run as the user that this worker asks for. Empty if they can."""
         if message.user == SUBMITTER and not self._settings.submitters:
             return (
                 "tasks cannot run as the users who submitted them until root names their group: type `systemctl edit "
@@ -240,7 +253,7 @@ class SupervisorServer:
             return f"it starts tasks as {self._identity.name!r}, and the worker's task_user is {message.user!r}"
         return ""
 
-    def _on_gone(self, channel: FrameChannel, reason: str) -> None:
+    def _on_disconnected(self, channel: FrameChannel, reason: str) -> None:
         if channel is self._channel:
             _log(f"the worker is gone: {reason}")
             self._channel = None
@@ -259,15 +272,15 @@ def main(arguments: list[str]) -> None:
     os.chdir("/")  # Tasks could enter our working directory through /proc/self/cwd, even below a private directory.
     try:
         prepare()
-        most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # Shims lower the limit again.
-        listener = _listening(settings)
+        hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))  # Shims lower the limit again.
+        listener = _open_listener(settings)
         SupervisorServer(settings, listener).run()
     except (OSError, ConfigError) as error:
         sys.exit(f"taskd supervisor: {error}")
 
 
-def _listening(settings: SupervisorSettings) -> socket.socket:
+def _open_listener(settings: SupervisorSettings) -> socket.socket:
     """The socket from the service manager, or a new one. Raises OSError."""
     os.makedirs(settings.directory, 0o711, exist_ok=True)
     if os.environ.get("LISTEN_PID") == str(os.getpid()) and os.environ.get("LISTEN_FDS") == "1":

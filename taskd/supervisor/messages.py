@@ -138,15 +138,19 @@ class StartProcess(SupervisorMessage, frozen=True):
 
     @property
     def reuses_directory(self) -> bool:
+        """Whether the process uses the private directory of an earlier attempt instead of a new one."""
         return self.directory not in ("", self.name)
 
     @property
     def is_guest(self) -> bool:
-        """Whether the directory stays that of the earlier attempt, as for `taskd exec`."""
+        """Whether the process uses an earlier attempt's directory without taking it over, as `taskd exec` does."""
         return self.reuses_directory and not self.chain
 
     def owns_directory(self, *, has_resumed: bool) -> bool:
-        """Whether the directory may go with this process. That of an earlier attempt has to be resumed first."""
+        """Whether the directory belongs to this process, and so may be removed when the process ends.
+
+        A new directory always does. That of an earlier attempt does only once the command has resumed in it.
+        """
         return has_resumed or not self.reuses_directory
 
     @property

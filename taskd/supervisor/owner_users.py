@@ -49,6 +49,10 @@ class OwnerUsers:
         return replace(self._identities[name], lent=(self.leases, lease))
 
     def _lend(self, lease: Lease) -> TaskIdentity | str:
+        """Lend the first free user of the pool to an owner. Returns that user, or the reason why none can be lent.
+
+        Tasks submitted on workers may use only part of the pool, because a worker can invent owners.
+        """
         from_workers = sum(other.origin != "scheduler" for other in self.leases.all().values())
         if lease.origin != "scheduler" and from_workers >= FROM_WORKERS_MAX:
             return f"all {FROM_WORKERS_MAX} system users for tasks that were submitted on workers are lent: {ADVICE}"

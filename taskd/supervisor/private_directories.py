@@ -71,6 +71,7 @@ def _digest(value: object) -> str:
 
 
 def _owner_in(name: str) -> str:
+    """The digest of the owner, with which the name of a directory begins."""
     return name.partition("-")[0]
 
 
@@ -88,20 +89,20 @@ class PrivateDirectories:
         self.unmeasured: set[str] = set()
         self._unwanted: set[str] = set()
         self._is_measuring = False
-        self._is_saved = True
+        self._is_index_saved = True
         index = self._read_index()
         for name in filter(PRIVATE_NAME.fullmatch, os.listdir(path)):
             if name in index.kept:
                 self._kept[name] = index.kept[name]
             else:  # It has probably lost its supervisor, and may hold the work of days.
-                self.keep(name, None, math.inf, is_unsaved=True)
+                self.keep(name, usage=None, ran_s=math.inf, is_unsaved=True)
 
     def find(self, directory: DirectoryId) -> str:
         """The name of the directory that an attempt has now."""
         return self.holders.directory_of(name_of(directory))
 
     def last_use(self, name: str) -> LastUse | None:
-        """See UseQuery."""
+        """When a directory of a task with `resume` was last used. None if it is gone, or is not such a directory."""
         if name not in self.holders or self.state(name) == "gone":
             return None
         return self.holders.last_use(name)
@@ -110,19 +111,22 @@ class PrivateDirectories:
         return name in self._in_use
 
     def is_unsaved(self, name: str) -> bool:
-        """See KeptDirectory."""
+        """Whether the directory holds work that exists nowhere else, and so is evicted last (`Rank.UNSAVED`)."""
         return name in self._kept and self._kept[name].is_unsaved
 
     def state(self, name: str) -> DirectoryState:
-        """A directory counts as gone until its command has started."""
+        """Whether a directory is in use, kept or gone. It counts as gone until its command has started."""
         if name not in self._kept or not os.path.lexists(self._path_of(name)):
             return "gone"
-        if name in self.holders and not self._has_work(name):
+        if name in self.holders and not self._has_work_directory(name):
             return "gone"
         return "in_use" if name in self._in_use else "kept"
 
-    def _has_work(self, name: str) -> bool:
-        """False if a later attempt on another worker of this machine has taken the path: see FormerPaths."""
+    def _has_work_directory(self, name: str) -> bool:
+        """Whether the subdirectory in which the command ran is still a real directory.
+
+        A later attempt on another worker of this machine replaces it with a link: see FormerPaths.
+        """
         with contextlib.suppress(OSError):
             return stat.S_ISDIR(os.lstat(f"{self._path_of(name)}/{WORK}").st_mode)
         return False
@@ -130,12 +134,15 @@ class PrivateDirectories:
     # -- For processes -------------------------------------------------------------------------------------------------
 
     def make(self, name: str, user: TaskIdentity) -> None:
-        """Make an empty directory that only this user can enter. Raises OSError."""
+        """Make an empty directory that only this user can enter. Raises OSError.
+
+        A directory that the same owner has just given up is reused if it is empty.
+        """
         # Attempts with `resume` share a name. And a worker that has lost its journal can get the same attempt again.
         if name in self._kept or name in self._unwanted or os.path.lexists(self._path_of(name)):
             self.remove(name)
         spare = next((other for other in self._unwanted if _owner_in(other) == _owner_in(name)), None)
-        if spare is not None and self._is_as_new(spare, user):
+        if spare is not None and self._is_reusable(spare, user):
             os.rename(self._path_of(spare), self._path_of(name))  # That costs a tenth of removing and making one.
             self._unwanted.remove(spare)
             return
@@ -143,12 +150,16 @@ class PrivateDirectories:
         os.chown(self._path_of(name), user.uid, user.gid)
 
     def belongs_to(self, name: str, user: TaskIdentity) -> bool:
-        """False if the settings have changed since. Another user would follow the links in there with other rights."""
+        """Whether this user owns the directory. The setting for the task user may have changed since it was made.
+
+        Another user must not reuse the directory, because it would follow the links in there with its own rights.
+        """
         with contextlib.suppress(OSError):
             return os.lstat(self._path_of(name)).st_uid == user.uid
         return False
 
-    def _is_as_new(self, name: str, user: TaskIdentity) -> bool:
+    def _is_reusable(self, name: str, user: TaskIdentity) -> bool:
+        """Whether a directory is as `make` would create it for this user: empty, with the same owner and mode."""
         with contextlib.suppress(OSError), os.scandir(self._path_of(name)) as dir_entries:
             status = os.lstat(self._path_of(name))
             return (status.st_uid, stat.S_IMODE(status.st_mode)) == (user.uid, 0o700) and next(
@@ -157,19 +168,24 @@ class PrivateDirectories:
         return False
 
     def acquire(self, name: str) -> str:
-        """The path of a directory, which is not evicted until `release`."""
+        """Protect a directory from eviction until `release`, and return its path.
+
+        The index omits directories that are in use, so it has to be saved again if this one is kept.
+        """
         self._in_use[name] += 1
-        self._is_saved = self._is_saved and name not in self._kept
+        self._is_index_saved = self._is_index_saved and name not in self._kept
         return self._path_of(name)
 
     def release(self, name: str) -> None:
+        """Undo one `acquire`. A kept directory can then return to the index, so the index has to be saved again."""
         self._in_use[name] -= 1
         if not self._in_use[name]:
             del self._in_use[name]
-        self._is_saved = self._is_saved and name not in self._kept
+        self._is_index_saved = self._is_index_saved and name not in self._kept
 
     def on_command_started(self, name: str) -> None:
-        self._kept.setdefault(name, KeptDirectory(_owner_in(name), _UNMEASURED, 0.0, time.time()))
+        """Start tracking a directory, because from now on it may hold files that are worth keeping."""
+        self._kept.setdefault(name, KeptDirectory(_owner_in(name), _UNMEASURED, ran_s=0.0, kept_utc=time.time()))
 
     def keep(self, name: str, usage: DiskUsage | None, ran_s: float, *, is_unsaved: bool = False) -> None:
         """Record the end of a command in this directory. Without `usage`, a helper measures the directory."""
@@ -178,12 +194,12 @@ class PrivateDirectories:
         self._kept[name] = KeptDirectory(
             before.owner, usage or before.usage, before.ran_s + ran_s, time.time(), is_unsaved
         )
-        self._is_saved = False
+        self._is_index_saved = False
         if usage is None:
             self.unmeasured.add(name)
 
     def give_up(self, name: str) -> None:
-        """Let the next `tidy` remove a directory, unless `make` has used it for the same owner until then."""
+        """Mark a directory for removal by the next `tidy`. Until then, `make` may reuse it for the same owner."""
         self._kept.pop(name, None)
         self._unwanted.add(name)
         self.holders.forget(name)
@@ -215,11 +231,26 @@ class PrivateDirectories:
         return len(self._kept) > KEPT_PER_WORKER_MAX
 
     def items(self, needs: Iterable[TaskNeeds] = ()) -> list[StoredItem]:
+        """List the kept directories, so that the worker can choose which to evict.
+
+        Directories that assigned attempts will use (`needs`) count as in use.
+        """
         in_use = {*self._in_use, *(self.find(DirectoryId(it.owner, it.origin, it.directory)) for it in needs)}
         found = []
         for name, it in self._kept.items():
             rank = Rank.UNSAVED if it.is_unsaved and time.time() - it.kept_utc < UNSAVED_S_MAX else Rank.RESULT
-            found.append(StoredItem("directory", name, rank, it.usage, it.kept_utc, name in in_use, it.owner, it.ran_s))
+            found.append(
+                StoredItem(
+                    kind="directory",
+                    name=name,
+                    rank=rank,
+                    usage=it.usage,
+                    used_utc=it.kept_utc,
+                    is_in_use=name in in_use,
+                    owner=it.owner,
+                    ran_s=it.ran_s,
+                )
+            )
         return found
 
     def evict(self, items: Iterable[StoredItem]) -> None:
@@ -252,7 +283,7 @@ class PrivateDirectories:
         def on_measured(answer: bytes) -> None:
             self._is_measuring = False
             self.unmeasured.difference_update(names)
-            self._is_saved = False
+            self._is_index_saved = False
             with contextlib.suppress(msgspec.DecodeError):  # A task of the same user can kill the helper.
                 for name, usage in zip(names, msgspec.msgpack.decode(answer, type=list[DiskUsage]), strict=True):
                     if name in self._kept:
@@ -265,7 +296,7 @@ class PrivateDirectories:
 
     def save(self) -> None:
         """Write the index if it has changed. It leaves out the directories whose size is not known, or may change."""
-        if self._is_saved:
+        if self._is_index_saved:
             return
         unsettled = {*self._in_use, *self.unmeasured}
         index = _Index({name: it for name, it in self._kept.items() if name not in unsettled})
@@ -274,7 +305,7 @@ class PrivateDirectories:
             temporary.touch(0o600)
             temporary.write_bytes(msgspec.msgpack.encode(index))
             temporary.replace(self._index_path)
-            self._is_saved = True
+            self._is_index_saved = True
 
     def _read_index(self) -> _Index:
         try:

@@ -79,7 +79,7 @@ def program_of(pid: int) -> str:
 def catches(pid: int, number: int) -> bool:
     """Whether a process has a handler for a signal, which is not a real-time signal."""
     fields = _fields_after_name(pid)
-    return bool(fields and int(fields[31]) >> (number - 1) & 1)
+    return bool(fields and int(fields[31]) >> (number - 1) & 1)  # the bit mask `sigcatch` in proc(5)
 
 
 def pipe_of(pid: int, descriptor: int) -> str:
@@ -89,9 +89,10 @@ def pipe_of(pid: int, descriptor: int) -> str:
 
 
 def inodes_open_for_writing(pids: Iterable[int], directory: str) -> set[int]:
-    """The inodes of the files below a directory that these processes have open or mapped for writing, and some others.
+    """The inodes of the files below `directory` that these processes have open or mapped for writing.
 
-    A file with another path is not touched, because its disk may hang. But in a container it may be one of ours.
+    The result also includes the files that they write elsewhere, because a container can show a file of the directory
+    under another path. Those inodes are read from /proc, because `stat` could hang on another disk.
     """
     found: set[int] = set()
     for pid in pids:
@@ -125,7 +126,7 @@ def is_running(pid: int) -> bool:
 
 def cpu_s(pid: int) -> float:
     """The CPU time of a process, and of the children that it has waited for. 0 if the process has ended."""
-    return sum(map(int, _fields_after_name(pid)[11:15])) / os.sysconf("SC_CLK_TCK")
+    return sum(map(int, _fields_after_name(pid)[11:15])) / os.sysconf("SC_CLK_TCK")  # utime, stime, cutime, cstime
 
 
 def written_bytes(pid: int) -> int:
@@ -142,7 +143,11 @@ class ProcessMemory(NamedTuple):
 
 
 def memory_of(pid: int) -> ProcessMemory:
-    """Quick to read. The sum of `own_bytes` is never less than `used_bytes`. Both are 0 if the process has ended."""
+    """The memory of one process; zero if it has ended.
+
+    This is quick to read, but counts shared pages in full. So the sum of `own_bytes` is an upper bound for
+    `used_bytes`.
+    """
     for thread in _list(pid, "task"):  # The main thread may have exited.
         if sizes := {name: int(kib) << 10 for name, kib in _STATUS_SIZE.findall(_read(pid, f"task/{thread}/status"))}:
             file_bytes = sizes.pop(b"RssFile", 0)
@@ -210,6 +215,7 @@ def end_leftovers(worker: str) -> int:
 
 
 def _kill_if_marked(pid: int, mark: bytes) -> bool:
+    """Kill a process if its environment has the NAME=VALUE pair `mark`. Returns whether the signal was sent."""
     try:
         # Open the pidfd first, so that the signal cannot reach another process that reuses this id.
         pidfd = linux.pidfd_open(pid)
@@ -227,6 +233,10 @@ def _kill_if_marked(pid: int, mark: bytes) -> bool:
 
 
 def _children_finder() -> Callable[[int], list[int]]:
+    """A function that lists the children of a process, for one walk of the process tree.
+
+    It reads the kernel's lists of children if there are any. Otherwise it uses a snapshot of all processes.
+    """
     if _HAS_CHILDREN_LISTS:
         return _listed_children
     by_parent: defaultdict[int, list[int]] = defaultdict(list)
@@ -278,6 +288,7 @@ def group_of(pid: int) -> int:
 
 
 def _fields_after_name(pid: int) -> list[bytes]:
+    """The fields of /proc/PID/stat after the name, which may contain spaces. Index 0 is field 3 in proc(5)."""
     return _read(pid, "stat").rpartition(b")")[2].split()
 
 

@@ -48,7 +48,10 @@ class SetupProgress:
         return now >= self._report_at
 
     def report(self, now: float) -> AttemptProgress:
-        """Measure the current step."""
+        """Return the progress of the current step for the worker, and schedule the next report.
+
+        The activity counter rises if the step has done measurable work, which shows the worker that it is not stuck.
+        """
         self._report_at = now + REPORT_EVERY_S
         step = self._step
         measured = _MEASURES[step.activity](self._shim_pid)
@@ -68,13 +71,19 @@ def _tool_cpu_s(shim_pid: int) -> float:
 
 
 def _tool_work(shim_pid: int) -> float:
-    """A slow download takes hardly any CPU time, but is written to the disk."""
+    """The work that the shim's tool, such as uv, has done so far, in units of the least work that counts as progress.
+
+    Written bytes count as well as CPU time, because a slow download takes hardly any CPU time.
+    """
     written_bytes = sum(map(process_tree.written_bytes, process_tree.descendants(shim_pid)))
     return _tool_cpu_s(shim_pid) / TOOL_CPU_S_MIN + written_bytes / TOOL_WRITTEN_BYTES_MIN
 
 
 def _disk_work(shim_pid: int) -> float:
-    """How much this machine has written to disks. A process that waits for that uses nothing that could be measured."""
+    """How much the whole machine has written to its disks, in units of MACHINE_WRITTEN_BYTES_MIN.
+
+    This stands in for the progress of a shim that waits for a sync, because such a shim does no measurable work itself.
+    """
     with contextlib.suppress(OSError), open("/proc/vmstat", encoding="ascii") as counters:
         for name, value in map(str.split, counters):
             if name == "nr_written":

@@ -112,17 +112,18 @@ class ShimPool:
             self._workdirs.remove(handle.directory, handle.key.user.uid)
 
     def _fork(self, key: ShimKey) -> ShimHandle:
+        """Start a new shim with its own directory, connected to this process by a socket pair. Raises OSError."""
         common = replace(key.common, variables={**key.common.variables, **key.user.environment()})
         directory = self._workdirs.make(key.user.uid, key.user.gid)
         try:
-            ours, theirs = socket.socketpair()
-            with ours, theirs:
+            supervisor_end, shim_end = socket.socketpair()
+            with supervisor_end, shim_end:
                 pid = self._children.fork(
-                    lambda: serve(*become_shim(theirs, key.user, common.settings, self._cgroups), directory, common),
+                    lambda: serve(*become_shim(shim_end, key.user, common.settings, self._cgroups), directory, common),
                     lambda status: self._on_exit(handle, status),
-                    keep=[theirs.fileno()],
+                    keep=[shim_end.fileno()],
                 )
-                stream = FrameStream(socket.socket(fileno=ours.detach()))
+                stream = FrameStream(socket.socket(fileno=supervisor_end.detach()))
         except OSError:
             self._workdirs.remove(directory, key.user.uid)
             raise
@@ -132,6 +133,7 @@ class ShimPool:
         return handle
 
     def _on_frames(self, handle: ShimHandle, frames: list[bytes]) -> None:
+        """Pass a shim's messages to the listener of its assignment, and return the shim to the pool once it is idle."""
         for frame in frames:
             message = shim_msg.FROM_SHIM.decode(frame)
             if isinstance(message, shim_msg.ShimIdle):

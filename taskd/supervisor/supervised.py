@@ -2,6 +2,10 @@
 its end is known.
 
 The shim does the work. This side has what needs root (the control group), and steps in if the shim fails.
+
+A process goes through *setup* (the shim prepares files and packages), the command itself, and
+*delivery* (the shim uploads the results). A shim is *overdue* if it has not reported the end in time after a kill or a
+timeout. The terms for disk space (*room*, *short*, *crowded out*) are defined in disk_room.py.
 """
 
 from __future__ import annotations
@@ -68,16 +72,16 @@ class SupervisedProcess:
         self.shim: ShimHandle | None = None
         self._files = files
         self._shims = shims
-        self._private = private
-        self._room = room
+        self._directories = private
+        self._disk_room = room
         self._began_at = 0.0  # monotonic
         self._free_at_start = NO_USAGE
         self._lacks_room = False  # This and the next are from AssignmentEnded.
         self._free_bytes_needed = 0
         self._has_files_to_return = False
         self._directory = self._find_directory()
-        self._waits = 0  # how often the directory was found in use
-        self._top = ""  # the path of that directory, while this process uses it
+        self._directory_waits = 0  # how often the directory was found in use
+        self._directory_path = ""  # the path of that directory, while this process uses it
         self._is_worth_keeping = False  # whether the command may have left something there
         self._usage: DiskUsage | None = None  # of that directory, if the shim has measured it
         self._on_began = on_began
@@ -87,7 +91,7 @@ class SupervisedProcess:
         self._kill_overdue_at = math.inf
         self._told_to_end_at = math.inf
         self._progress: AttemptProgress | None = None  # the last that was reported
-        self._copies: CopyStatus | None = None
+        self._copy_status: CopyStatus | None = None  # None until a command with `resume` has started
         self._memory_bytes = 0  # the last peak that the shim has reported
         self._heard_at = 0.0  # when the shim last sent a message
         self._progress_before_block = NO_PROGRESS
@@ -105,20 +109,24 @@ class SupervisedProcess:
         """Whether the process needs the directory of an earlier attempt, which is gone."""
         if not self.start.reuses_directory:
             return False
-        return self._private.state(self._private.find(self._id_of(self.start.directory))) == "gone"
+        return self._directories.state(self._directories.find(self._directory_id(self.start.directory))) == "gone"
 
-    def _id_of(self, fence: str) -> DirectoryId:
+    def _directory_id(self, fence: str) -> DirectoryId:
         return DirectoryId(self.start.owner, self.start.origin, fence)
 
     def _find_directory(self) -> str:
+        """The name of this process's private directory. Empty if it gets none that can be kept.
+
+        With `resume`, the directory is named after the chain of retries, so that all attempts share it.
+        """
         if self.start.chain:
-            return name_of(self._id_of(self.start.chain))
-        return self._private.find(self._id_of(self.start.directory)) if self.start.directory else ""
+            return name_of(self._directory_id(self.start.chain))
+        return self._directories.find(self._directory_id(self.start.directory)) if self.start.directory else ""
 
     @property
     def _is_resumable(self) -> bool:
         """Whether the directory is that of a task with `resume`."""
-        return bool(self.start.chain) or self._directory in self._private.holders
+        return bool(self.start.chain) or self._directory in self._directories.holders
 
     def waits_for_directory(self) -> bool:
         """Whether this command cannot begin yet, because another process uses the directory of its task with `resume`.
@@ -127,44 +135,55 @@ class SupervisedProcess:
             return False
         if not (self.start.is_command and self._is_resumable):
             return False
-        if not self._private.is_in_use(self._directory):
+        if not self._directories.is_in_use(self._directory):
             return False
-        self._waits += 1
-        self._report(replace(WAITS_FOR_DIRECTORY, activity=self._waits))
+        self._directory_waits += 1
+        self._report_progress(replace(WAITS_FOR_DIRECTORY, activity=self._directory_waits))
         return True
 
     def waits_for_room(self) -> bool:
-        """Whether this command cannot begin yet, because results that still travel take its room. If so, the wait is
-        reported. It shows progress only while they do, so the worker gives the attempt back if they are stuck."""
-        awaited = self._room.awaited_deliveries(self.start) if self.start.is_command and not self._is_ending else []
+        """Whether this command must wait until uploads of earlier results free disk space. If so, the wait is reported.
+
+        The report shows activity only while those uploads advance, so the worker gives the attempt back if they stall.
+        """
+        awaited = (
+            self._disk_room.awaited_deliveries(self.start) if self.start.is_command and not self._is_ending else []
+        )
         if awaited:
-            self._report(replace(WAITS_FOR_ROOM, activity=sum(delivery.activity for delivery in awaited)))
+            self._report_progress(replace(WAITS_FOR_ROOM, activity=sum(delivery.activity for delivery in awaited)))
         return bool(awaited)
 
     def renew_directory(self) -> None:
         """Record that a command with `resume` still runs."""
-        if self._copies is not None and self._delivery is None:
-            self._private.holders.renew(self._directory)
+        if self._copy_status is not None and self._delivery is None:
+            self._directories.holders.renew(self._directory)
 
     @property
     def written_directories(self) -> list[str]:
         """The paths of the directories that this process can fill."""
-        return [] if self.shim is None or self.start.is_reader else [self.shim.directory, *filter(None, [self._top])]
+        return (
+            []
+            if self.shim is None or self.start.is_reader
+            else [self.shim.directory, *filter(None, [self._directory_path])]
+        )
 
     def held(self) -> msg.HeldProcess:
         """What a new worker has to know about this attempt."""
         return msg.HeldProcess(self.start.name, self.start.note, self.started_utc)
 
     def begin(self, key: ShimKey, cgroups: Cgroups | None, cache: WorkerCache) -> None:
-        """Make the control group, and assign the process to a shim. Does nothing if it has already been ended."""
+        """Prepare the private directory, the cache and the control group, and assign the process to a shim.
+
+        The process is refused if one of them is not available. Does nothing if the process has already been ended.
+        """
         if self._is_ending:
             return
         if self.lacks_directory:
             self.refuse_for_lack_of_directory()
             return
-        if self.start.reuses_directory and not self._private.belongs_to(self._directory, key.user):
+        if self.start.reuses_directory and not self._directories.belongs_to(self._directory, key.user):
             if self.start.chain:
-                self._private.holders.forget(self._directory)  # The next attempt starts from a copy.
+                self._directories.holders.forget(self._directory)  # The next attempt starts from a copy.
             self.refuse(JUST_GONE if self.start.chain else OF_OTHER_USER)
             return
         start = self.start
@@ -172,9 +191,9 @@ class SupervisedProcess:
         with self._ending_on_error():
             try:
                 if self._directory:
-                    self._top = self._private.acquire(self._directory)
+                    self._directory_path = self._directories.acquire(self._directory)
                     if not start.reuses_directory:
-                        self._private.make(self._directory, key.user)
+                        self._directories.make(self._directory, key.user)
                 cached = cache.acquire(start.name, start.cached, key)
                 unpacked_parts = cache.find_parts(start.cached, key)
                 uv = cache.uv() if any(wanted.kind == "environment" for wanted in cached) else ""
@@ -189,26 +208,26 @@ class SupervisedProcess:
                     if start.chain and (freezer := self._group.open_freezer()) is not None:
                         self._files.append(freezer)
                     if "memory" in cgroups.controllers:
-                        memory_bytes = None
+                        memory_bytes = None  # The kernel enforces the limit, so the shim need not.
                 self.shim = self._shims.acquire(key, self)
             except OSError as error:
                 self.refuse(error_info(MACHINE_ERROR, f"the worker cannot start it: {error}"))
                 return
             self.started_utc = time.time()
             self._began_at = time.monotonic()
-            self._free_at_start = self._room.measure().free
+            self._free_at_start = self._disk_room.measure().free
             self._setup = SetupProgress(self.shim.pid, time.monotonic())
             self._start_timeout()
-            counted_in = str((self._group or cgroups.of_shim(self.shim.pid)).path) if cgroups is not None else ""
+            memory_group = str((self._group or cgroups.of_shim(self.shim.pid)).path) if cgroups is not None else ""
             assignment = shim_msg.Assign(
                 start,
-                self._group is not None,
-                memory_bytes,
-                cached,
-                unpacked_parts,
-                uv,
-                self._top,
-                counted_in,
+                has_cgroup=self._group is not None,
+                memory_bytes=memory_bytes,
+                cached=cached,
+                unpacked_parts=unpacked_parts,
+                uv=uv,
+                private_top=self._directory_path,
+                memory_group=memory_group,
                 has_freezer=freezer is not None,
                 is_resumable=self._is_resumable,
                 data_view=data_view,
@@ -219,7 +238,11 @@ class SupervisedProcess:
 
     @property
     def _overdue_s(self) -> float:
-        """A command with much memory takes many seconds to die. Its files are worth the wait."""
+        """How long the shim may take to report the end of a killed command, before the shim is killed too.
+
+        The time is longer if files would be lost with the shim, because a command with much memory takes many seconds
+        to die.
+        """
         sends_files = self.start.returns_files or bool(self.start.chain)
         return STALLED_S if sends_files and not self._drops_files_because else OVERDUE_S
 
@@ -235,12 +258,17 @@ class SupervisedProcess:
         return self._has_filled_disk and self._usage is None and not may_hold_earlier_work
 
     def _start_timeout(self) -> None:
+        """Set the time at which the shim is overdue if it has not enforced the task's time limit itself."""
         if self.start.timeout_s:
             until_kill_s = self.start.timeout_s + self.start.term_delay_s + self.start.grace_s
             self._timeout_overdue_at = time.monotonic() + until_kill_s + self._overdue_s
 
     def refuse_for_lack_of_directory(self) -> None:
-        """An attempt with `resume` is returned, so that the next one can start from a copy."""
+        """Refuse to start, because the directory of the earlier attempt is gone.
+
+        With `resume` this counts as a fault of the machine, so that the task gets another attempt, which starts from a
+        copy.
+        """
         self.refuse(JUST_GONE if self.start.chain else GONE)
 
     def refuse(self, error: ErrorInfo) -> None:
@@ -254,13 +282,15 @@ class SupervisedProcess:
 
     def report_again(self) -> None:
         """Repeat what was last reported. A worker that misses the end of the setup would give the attempt up."""
-        has_reported = self._progress is not None or self._copies is not None or self._memory_bytes
+        has_reported = self._progress is not None or self._copy_status is not None or self._memory_bytes
         if has_reported and not self._is_ending:
             self._on_began(
-                msg.ProcessBegan(self.start.name, self.started_utc, self._progress, self._copies, self._memory_bytes)
+                msg.ProcessBegan(
+                    self.start.name, self.started_utc, self._progress, self._copy_status, self._memory_bytes
+                )
             )
 
-    def _report(self, progress: AttemptProgress) -> None:
+    def _report_progress(self, progress: AttemptProgress) -> None:
         self._progress = replace(progress, metrics=self._metrics)
         self._on_began(msg.ProcessBegan(self.start.name, self.started_utc, self._progress))
 
@@ -311,14 +341,18 @@ class SupervisedProcess:
             self._abort(outcome, Report(signal=9, error=error_info("Overdue", problem)))
         elif self._setup is not None:
             if self._setup.is_due(now):
-                self._report(self._setup.report(now))
+                self._report_progress(self._setup.report(now))
         elif self.shim is not None and self.start.is_reader and now >= self._heard_at + READER_SILENT_S:
             self._abort(Outcome.TIMEOUT, Report(error=error_info("Overdue", "the directory cannot be read in time")))
         elif self.shim is not None and not self._is_blocked and now >= self._heard_at + SILENT_S:
             self._progress_before_block = self._progress or NO_PROGRESS
-            self._report(BLOCKED)
+            self._report_progress(BLOCKED)
 
     def _check_delivery(self, delivery: Delivery, now: float) -> None:
+        """When a report is due: report the delivery's progress, or abort it if it has stalled or its files are dropped.
+
+        A command that succeeded but loses its files normally runs again. It fails instead if it filled the disk itself.
+        """
         progress = delivery.take_report(now)
         if progress is None:
             return
@@ -330,32 +364,36 @@ class SupervisedProcess:
             self._abort(Outcome.EXCEPTION if is_own_fault else ended.outcome, ended.report, ended.ended_utc)
         else:
             self._slot_freed_utc = self._slot_freed_utc or delivery.ended.ended_utc
-            self._report(progress)
+            self._report_progress(progress)
 
     def _signal(self, message: msg.TerminateProcess | msg.KillProcess) -> None:
+        """Ask the shim to send TERM or KILL. A process that has no shim yet ends at once, as preempted."""
         self._told_to_end_at = min(self._told_to_end_at, time.monotonic())
         if self.shim is None:
-            self._abort(Outcome.PREEMPTED, Report())  # The user of the process is still being looked up.
+            self._abort(Outcome.PREEMPTED, Report())  # It still waits for its user, its directory or room.
         elif not self._is_ending:
             self.shim.send(message)
 
     # -- What the shim reports -----------------------------------------------------------------------------------------
 
     def on_shim_message(self, message: shim_msg.FromShim) -> None:
-        """See ShimListener."""
+        """Record what the shim reports, and pass progress on to the worker.
+
+        Any message shows that it is not blocked.
+        """
         self._heard_at = time.monotonic()
         with self._ending_on_error():
             if self._is_blocked:
-                self._report(self._progress_before_block)
+                self._report_progress(self._progress_before_block)
             if isinstance(message, shim_msg.ProgressRead):
-                self._report(AttemptProgress(message.fraction, message.text))
+                self._report_progress(AttemptProgress(message.fraction, message.text))
             elif isinstance(message, shim_msg.MetricsRead):
                 self._metrics = message.metrics
-                self._report(self._progress or NO_PROGRESS)
+                self._report_progress(self._progress or NO_PROGRESS)
             elif isinstance(message, shim_msg.CopiesChanged):
-                if self._copies is None:  # The command has started, and the leader will hear of it.
-                    self._private.holders.hold(self._directory, name_of(self._id_of(self.start.name)))
-                self._copies = message.status
+                if self._copy_status is None:  # The command has started, and the leader will hear of it.
+                    self._directories.holders.hold(self._directory, name_of(self._directory_id(self.start.name)))
+                self._copy_status = message.status
                 self.report_again()
             elif isinstance(message, shim_msg.MemoryChanged):
                 self._memory_bytes = message.size_bytes
@@ -363,7 +401,7 @@ class SupervisedProcess:
             elif isinstance(message, shim_msg.DeliveryBegan):
                 assert self.shim is not None
                 self._delivery = Delivery(message.ended, self.shim.pid, time.monotonic(), self.start.owner)
-                self._room.deliveries[self.start.name] = self._delivery
+                self._disk_room.deliveries[self.start.name] = self._delivery
             elif isinstance(message, shim_msg.DeliveryAdvanced):
                 assert self._delivery is not None
                 self._delivery.advance(message.progress, time.monotonic())
@@ -380,11 +418,12 @@ class SupervisedProcess:
                 self._on_setup_message(self._setup, message)
 
     def _on_setup_message(self, setup: SetupProgress, message: shim_msg.FromShim) -> None:
+        """Follow the steps of the setup until the command starts. The time limit is suspended during these steps."""
         if isinstance(message, shim_msg.SetupStep):
             self._timeout_overdue_at = math.inf
             setup.begin(message, self._heard_at)
             if not self.start.is_command:  # The worker has the time limit of a call, and must suspend it now.
-                self._report(setup.report(self._heard_at))
+                self._report_progress(setup.report(self._heard_at))
         elif isinstance(message, shim_msg.SetupAdvanced):
             setup.unpacked_bytes = message.size_bytes
         elif isinstance(message, shim_msg.SetupEnded):
@@ -394,12 +433,12 @@ class SupervisedProcess:
             self._setup = None
             if message.is_in_private_directory:
                 self._is_worth_keeping = True
-                self._private.on_command_started(self._directory)
+                self._directories.on_command_started(self._directory)
             if self._progress is not None:
-                self._report(NO_PROGRESS)
+                self._report_progress(NO_PROGRESS)
 
     def on_shim_lost(self, how: str) -> None:
-        """See ShimListener. The command may or may not have run, so this attempt is never started again."""
+        """End the attempt as lost, because its shim has died. It gets no new shim, because its command may have run."""
         self._abort(Outcome.LOST, Report(error=error_info("ShimLost", f"the process that monitored it {how}")))
 
     # -- The end -------------------------------------------------------------------------------------------------------
@@ -435,6 +474,7 @@ class SupervisedProcess:
             self._shims.destroy(self.shim, on_killed)
 
     def _finish(self, outcome: Outcome, report: Report, ended_utc: float) -> None:
+        """Release the open files, the control group and the private directory, and then report the end."""
         files = self._files
         self._files = []
         close_all(files)
@@ -446,30 +486,32 @@ class SupervisedProcess:
             group.remove()
         if outcome is not Outcome.OK and self._error is not None:
             report = replace(report, error=self._error)
-        is_kept = bool(self._top) and self._leave_directory(outcome, report, ended_utc)
-        self._room.end_delivery(self.start.name, is_kept=is_kept)
-        self._settle_room(outcome, report, ended_utc)
+        is_kept = bool(self._directory_path) and self._keep_or_give_up_directory(outcome, report, ended_utc)
+        self._disk_room.end_delivery(self.start.name, is_kept=is_kept)
+        self._make_room_and_report_end(outcome, report, ended_utc)
 
-    def _settle_room(self, outcome: Outcome, report: Report, ended_utc: float) -> None:
-        """Report the end. If the disk is short, first let the worker make room, because that can change the report.
+    def _make_room_and_report_end(self, outcome: Outcome, report: Report, ended_utc: float) -> None:
+        """Report the end to the worker. If the attempt lacked room or leaves the disk short, ask for room first.
 
-        The worker does not evict the inputs of this attempt meanwhile, so its next attempt finds them.
+        The answer shows whether the attempt was crowded out. If so, it is reported as lost instead of failed. The
+        worker does not evict the inputs of this attempt meanwhile, so the next attempt finds them.
         """
-        room = self._room
+        room = self._disk_room
         since = max(self._began_at, time.monotonic() - FULL_DISK_S)
         own = self._usage or NO_USAGE
         leaves_much = self._usage is not None and room.is_worth_asking(own)
-        if not (leaves_much or self._free_bytes_needed or self._has_run_out(outcome, report, since)):
+        if not (leaves_much or self._free_bytes_needed or self._has_run_out_of_room(outcome, report, since)):
             self._report_end(outcome, report, ended_utc)
             return
         disk = room.measure()
         need = DiskUsage(self._free_bytes_needed)
 
-        def judge() -> None:
+        def on_room_made() -> None:
+            """Arrange room for the next attempt. Report the end once any further request for room is answered."""
             is_crowded_out = False
             if room.is_about_to_be_free(need):
                 room.hold_back(self.start.owner, need)
-            elif self._has_run_out(outcome, report, since):
+            elif self._has_run_out_of_room(outcome, report, since):
                 is_crowded_out = room.clear_the_way(self.start.owner, self._free_at_start, disk, since=since, own=own)
             if is_crowded_out and outcome is not Outcome.SPAWN_FAILED:
                 room.when_made(partial(self._report_end, Outcome.LOST, replace(report, error=CROWDED_OUT), ended_utc))
@@ -478,24 +520,26 @@ class SupervisedProcess:
 
         self._is_ending = True
         room.ask(need)
-        room.when_made(judge)
+        room.when_made(on_room_made)
 
-    def _has_run_out(self, outcome: Outcome, report: Report, since: float) -> bool:
-        """Whether the attempt has lacked an unknown amount of room. This is exact once removals have ended.
+    def _has_run_out_of_room(self, outcome: Outcome, report: Report, since: float) -> bool:
+        """Whether the attempt failed for lack of disk space, without knowing how much it needed.
 
-        The supervisor's own measurement has to confirm it, because an error may be about another disk, or invented.
+        The supervisor's own measurement has to confirm this, because the task's error may be about another disk, or
+        invented. The answer is exact only once the removals that are under way have ended.
         """
         if self._lacks_room:  # An installer removes its files when it fails, so the disk was full only for a moment.
-            return not self._free_bytes_needed and self._room.was_short(self._began_at)
+            return not self._free_bytes_needed and self._disk_room.was_short(self._began_at)
         has_disk_error = report.error is not None and report.error.type in _DISK_ERRORS
         has_failed = self.start.is_command and (outcome is Outcome.EXIT_NONZERO or has_disk_error)
-        return has_failed and (self._has_filled_disk or self._room.was_full(since))
+        return has_failed and (self._has_filled_disk or self._disk_room.was_full(since))
 
     def _report_end(self, outcome: Outcome, report: Report, ended_utc: float) -> None:
-        if report.left is not None and self._private.state(self._directory) == "gone":
+        """Add what only the supervisor knows to the outcome and the report, and pass them to `on_end`."""
+        if report.left is not None and self._directories.state(self._directory) == "gone":
             report = replace(report, left=replace(report.left, is_lost=True))
-        if self._copies is not None:
-            report = replace(report, copies=self._copies)
+        if self._copy_status is not None:
+            report = replace(report, copies=self._copy_status)
         started_utc = 0.0 if outcome is Outcome.SPAWN_FAILED else self.started_utc
         if outcome is not Outcome.OK and self._is_preempted:
             outcome = Outcome.PREEMPTED
@@ -503,27 +547,31 @@ class SupervisedProcess:
         self._is_ending = True
         self._on_end(self, ended)
 
-    def _leave_directory(self, outcome: Outcome, report: Report, ended_utc: float) -> bool:
+    def _keep_or_give_up_directory(self, outcome: Outcome, report: Report, ended_utc: float) -> bool:
         """Keep or remove the private directory. Returns whether it is kept."""
-        self._top = ""
+        self._directory_path = ""
         is_kept = self._is_worth_keeping and not self._forfeits_directory
         if is_kept:
             ran_s = max(0.0, ended_utc - self.started_utc)
-            self._private.keep(
+            self._directories.keep(
                 self._directory, self._usage, ran_s, is_unsaved=self._leaves_unsaved_work(outcome, report)
             )
-        elif self.start.owns_directory(has_resumed=self._copies is not None):
-            self._private.give_up(self._directory)
-        self._private.release(self._directory)
+        elif self.start.owns_directory(has_resumed=self._copy_status is not None):
+            self._directories.give_up(self._directory)
+        self._directories.release(self._directory)
         return is_kept
 
     def _leaves_unsaved_work(self, outcome: Outcome, report: Report) -> bool:
-        """See `Rank.UNSAVED`."""
+        """Whether the directory holds work that exists nowhere else, and so should be evicted last.
+
+        Such work is a result that was not delivered, the state of a task with `resume` that has no final copy, or a
+        change that `taskd exec` has made to such a state.
+        """
         has_results = self._has_files_to_return or (self.start.returns_files and report.exit_code == 0)
         if has_results and outcome is not Outcome.OK and report.files is None:
             return True
-        if self._copies is not None:
-            newest = self._copies.newest
+        if self._copy_status is not None:
+            newest = self._copy_status.newest
             return outcome is not Outcome.OK and (newest is None or not newest.is_final)
         is_repair = self.start.is_guest and self._is_resumable and not report.has_changed_no_file
-        return is_repair or self._private.is_unsaved(self._directory)
+        return is_repair or self._directories.is_unsaved(self._directory)

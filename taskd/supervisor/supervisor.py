@@ -92,11 +92,11 @@ class Supervisor:
         workdirs = Workdirs(children, directory)
         self._shims = ShimPool(loop, children, workdirs, cgroups)
         self._cache = WorkerCache(cache_directory, workdirs)
-        self._private = PrivateDirectories(children, workdirs, directory)
+        self._private_directories = PrivateDirectories(children, workdirs, directory)
         self._workdirs = workdirs
         self._cache_directory = cache_directory
-        self._room = DiskRoom(loop, directory, cache_directory, send)
-        self._check = SupervisorCheck(children, workdirs, directory, task_user)
+        self._disk_room = DiskRoom(loop, directory, cache_directory, send)
+        self._machine_check = SupervisorCheck(children, workdirs, directory, task_user)
         self._largest_home = LargestHome(children, owner_users.leases) if owner_users is not None else None
         self._gpus = GpuChecks(children, task_user, processes_max, send)
         self._disk_guard = DiskGuard(directory)
@@ -107,7 +107,7 @@ class Supervisor:
         if cgroups is not None:
             cgroups.clear()
         self._monitor()
-        loop.call_later(TRIM_S, self._expire)
+        loop.call_later(TRIM_S, self._do_housekeeping)
 
     @property
     def has_processes(self) -> bool:
@@ -135,7 +135,7 @@ class Supervisor:
             self._send(msg.News(ended=(ended.end,)))
         for process in self._processes.values():
             process.report_again()
-        self._room.on_new_worker()
+        self._disk_room.on_new_worker()
 
     def on_disconnect(self) -> None:
         """Kill the processes of handlers and functions, because no worker would read their results."""
@@ -159,8 +159,8 @@ class Supervisor:
     def close(self) -> None:
         """Let the idle shims exit, and remove their directories."""
         self._shims.retire_idle(0.0)
-        self._private.tidy()
-        self._private.save()
+        self._private_directories.tidy()
+        self._private_directories.save()
 
     def _kill_all(self, reason: str) -> None:
         for process in list(self._processes.values()):
@@ -183,15 +183,20 @@ class Supervisor:
             close_all(files)
             return
         process = SupervisedProcess(
-            message, files, self._shims, self._private, self._room, self._on_began, self._on_end
+            message, files, self._shims, self._private_directories, self._disk_room, self._on_began, self._on_end
         )
         self._processes[message.name] = process
-        self._room.when_made(lambda: self._start(process))
+        self._disk_room.when_made(lambda: self._start(process))
 
     def _start(self, process: SupervisedProcess) -> None:
+        """Choose the system user for a process, and start it once its directory and enough disk space are free."""
         message = process.start
 
         def begin(user: TaskIdentity | str | OSError) -> None:
+            """Start the process as `user`, now or after a wait.
+
+            A text or an error is the reason why there is no user.
+            """
             if isinstance(user, OSError):
                 process.refuse(error_info(MACHINE_ERROR, f"its user cannot be looked up: {user.strerror}"))
                 return
@@ -208,7 +213,7 @@ class Supervisor:
 
         if self._is_stopping:
             process.preempt()
-        elif process.lacks_directory:  # No user of the pool is lent for that.
+        elif process.lacks_directory:  # Checked first, so that no user of the pool is lent in vain.
             process.refuse_for_lack_of_directory()
         elif message.user:
             self._users.find(message.user, begin)
@@ -242,55 +247,68 @@ class Supervisor:
         of_homes = self._largest_home.problems() if self._largest_home is not None else []
 
         def check() -> None:
-            self._check.run(margin, self._common.settings.processes_max, lambda problems: on_done(problems + of_homes))
+            self._machine_check.run(
+                margin, self._common.settings.processes_max, lambda problems: on_done(problems + of_homes)
+            )
 
-        self._room.check()
-        self._room.when_made(check)
+        self._disk_room.check()
+        self._disk_room.when_made(check)
 
     def unpacked_parts(self, parts: msg.DataParts) -> list[str]:
-        """The answer to FindParts."""
+        """The names of those archives of a data set that are already unpacked in the cache. Empty after an error."""
         try:
             return self._cache.unpacked(parts)
         except OSError:
             return []
 
     def check_directories(self, query: StateQuery) -> list[DirectoryState]:
-        """See StateQuery."""
+        """Return the state of each queried directory.
+
+        With `query.removes`, also remove those that are kept and unused.
+        """
         states: list[DirectoryState] = []
-        for name in map(self._private.find, query.directories):
-            states.append(self._private.state(name))
+        for name in map(self._private_directories.find, query.directories):
+            states.append(self._private_directories.state(name))
             if query.removes and states[-1] == "kept":
-                self._private.remove(name)
+                self._private_directories.remove(name)
         return states
 
     def last_uses(self, query: UseQuery) -> list[LastUse | None]:
-        """See UseQuery."""
-        return [self._private.last_use(self._private.find(directory)) for directory in query.directories]
+        """When each queried directory of a task with `resume` was last used; None for a directory that is gone."""
+        return [
+            self._private_directories.last_use(self._private_directories.find(directory))
+            for directory in query.directories
+        ]
 
     def on_disk_message(self, message: msg.ListStored | msg.RemoveStored | msg.RoomMade) -> None:
         """Take part in an eviction, which the worker decides."""
         if isinstance(message, msg.RoomMade):
-            self._room.on_made(message)
+            self._disk_room.on_made(message)
         elif isinstance(message, msg.RemoveStored):
-            self._room.on_eviction(message)
-            self._private.evict(item for item in message.items if item.kind == "directory")
+            self._disk_room.on_eviction(message)
+            self._private_directories.evict(item for item in message.items if item.kind == "directory")
             with contextlib.suppress(OSError):  # The worker goes on with other items.
                 self._cache.evict(item for item in message.items if item.kind == "cache entry")
         else:
-            self._private.tidy()
-            self._list_stored(message, self._unsettled(), time.monotonic() + msg.LISTING_S_MAX)
+            self._private_directories.tidy()
+            self._list_stored(message, self._changing_directories(), time.monotonic() + msg.LISTING_S_MAX)
 
-    def _unsettled(self) -> set[str]:
+    def _changing_directories(self) -> set[str]:
         """The directories that are being removed or measured."""
-        return self._workdirs.leaving | self._private.unmeasured
+        return self._workdirs.leaving | self._private_directories.unmeasured
 
     def _list_stored(self, request: msg.ListStored, awaited: set[str], until: float) -> None:
-        if not awaited.isdisjoint(self._unsettled()):
+        """Send the worker the list of kept and cached directories, from which it chooses what to evict.
+
+        The answer waits until the `awaited` directories are removed or measured, so that its sizes are right. If that
+        has not happened by `until`, no answer is sent.
+        """
+        if not awaited.isdisjoint(self._changing_directories()):
             if time.monotonic() < until:
                 self._loop.call_later(LISTING_POLL_S, lambda: self._list_stored(request, awaited, until))
             return
-        passing = self._room.travelling.plus(DiskUsage(self._spooled_bytes()))
-        contents = [msg.DiskContent(self._room.measure(), self._private.items(request.needs), passing)]
+        passing = self._disk_room.travelling.plus(DiskUsage(self._spooled_bytes()))
+        contents = [msg.DiskContent(self._disk_room.measure(), self._private_directories.items(request.needs), passing)]
         with contextlib.suppress(OSError):  # The cache may not exist yet.
             contents.append(msg.DiskContent(measure_disk(self._cache_directory), self._cache.items(request.needs)))
         self._send(msg.StoredListed(request.call, contents))
@@ -306,6 +324,7 @@ class Supervisor:
         self._send(msg.News(began=(began,)))
 
     def _on_end(self, process: SupervisedProcess, end: msg.ProcessEnded) -> None:
+        """Report the end of a process. The end of a command is also kept, until a worker has recorded it."""
         del self._processes[end.name]
         self._cache.release(end.name)
         if process.start.is_command:
@@ -319,9 +338,9 @@ class Supervisor:
         for process in list(self._processes.values()):
             process.check_deadlines(now)
         self._shims.retire_idle()
-        self._private.tidy()
-        self._room.check(has_too_many=self._private.are_too_many)
-        if self._room.is_being_made:
+        self._private_directories.tidy()
+        self._disk_room.check(has_too_many=self._private_directories.are_too_many)
+        if self._disk_room.is_being_made:
             return
         directories = {name: paths for name, it in self._processes.items() if (paths := it.written_directories)}
         for name, error in self._disk_guard.find(directories):
@@ -329,6 +348,7 @@ class Supervisor:
             self._processes[name].kill(error, drops_files_because="the task has filled the disk of its worker")
 
     def _spooled_bytes(self) -> int:
+        """The disk space of the spool files, in which shims buffer the copies of tasks with `resume`."""
         total_bytes = 0
         for process in self._processes.values():
             if process.start.chain and process.shim is not None:
@@ -336,13 +356,14 @@ class Supervisor:
                     total_bytes += os.lstat(f"{process.shim.directory}/{SPOOL}").st_blocks * 512
         return total_bytes
 
-    def _expire(self) -> None:
-        self._loop.call_later(TRIM_S, self._expire)
+    def _do_housekeeping(self) -> None:
+        """Every TRIM_S: update the records of the private directories, and remove unused groups and directories."""
+        self._loop.call_later(TRIM_S, self._do_housekeeping)
         for process in self._processes.values():
             process.renew_directory()
         if self._cgroups is not None:
             self._cgroups.remove_unused()
         self._workdirs.retry_removals()
-        self._private.save()
+        self._private_directories.save()
         with contextlib.suppress(OSError):  # The next round tries again.
             self._cache.trim(self._common.settings.data_bytes_max)

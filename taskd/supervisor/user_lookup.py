@@ -44,9 +44,10 @@ class UserLookup:
             self._asking[name].append(on_found)
         else:
             self._asking[name] = [on_found]
-            self._ask(name)
+            self._start_lookup(name)
 
-    def _ask(self, name: str) -> None:
+    def _start_lookup(self, name: str) -> None:
+        """Look the user up in a helper process, which writes its answer to a pipe."""
         try:
             read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
         except OSError as error:
@@ -57,10 +58,12 @@ class UserLookup:
             with open(read_fd, "rb") as pipe:
                 answer = pipe.read()
             missing = f"this machine did not find the user within {ANSWER_S_MAX:g} s"
-            self._take(name, _decoder.decode(answer) if answer else missing)
+            self._on_answer(name, _decoder.decode(answer) if answer else missing)
 
         try:
-            self._children.run_helper(lambda: _answer(write_fd, name, self._group), ANSWER_S_MAX, on_end, (write_fd,))
+            self._children.run_helper(
+                lambda: _write_answer(write_fd, name, self._group), ANSWER_S_MAX, on_end, (write_fd,)
+            )
         except OSError as error:
             os.close(read_fd)
             self._fail(name, error)
@@ -72,14 +75,15 @@ class UserLookup:
         for on_found in self._asking.pop(name):
             on_found(error)
 
-    def _take(self, name: str, answer: TaskIdentity | str) -> None:
+    def _on_answer(self, name: str, answer: TaskIdentity | str) -> None:
+        """Cache the user or the reason for refusing it, and pass it to all callers that wait for this name."""
         remembered_s = REMEMBERED_S if isinstance(answer, TaskIdentity) else REFUSAL_REMEMBERED_S
         self._known[name] = answer, time.monotonic() + remembered_s
         for on_found in self._asking.pop(name):
             on_found(answer)
 
 
-def _answer(pipe: int, name: str, group: str) -> None:
+def _write_answer(pipe: int, name: str, group: str) -> None:
     """Look up the user and write the answer to the pipe. Runs in the helper process."""
     answer: TaskIdentity | str
     try:

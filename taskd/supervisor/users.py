@@ -81,7 +81,10 @@ class TaskIdentity(Struct, frozen=True):
 
 
 def prepare() -> None:
-    """Set once what all tasks inherit from this process. Raises OSError, ValueError."""
+    """Reset what all tasks inherit from this process: default signal handling, the usual umask, and no core dumps.
+
+    Call this once at the start. Raises OSError, ValueError.
+    """
     for number in signal.valid_signals():
         if signal.getsignal(number) is signal.SIG_IGN and number not in _RESTORED_BY_POPEN:
             signal.signal(number, signal.SIG_DFL)
@@ -108,6 +111,7 @@ def check_submitter(name: str, group: str) -> TaskIdentity:
 
 
 def _look_up(name: str) -> TaskIdentity:
+    """The user with exactly this name. Raises ValueError if there is none, or if it is root or in root's group."""
     try:
         account = pwd.getpwnam(name)
     except (KeyError, ValueError):  # ValueError: the name contains a NUL.
@@ -123,6 +127,7 @@ def _look_up(name: str) -> TaskIdentity:
 
 
 def _identity(account: pwd.struct_passwd, groups: tuple[int, ...]) -> TaskIdentity:
+    """Convert a passwd record. An account without a login shell gets /bin/sh."""
     shell = account.pw_shell or "/bin/sh"
     shell = "/bin/sh" if os.path.basename(shell) in _NO_LOGIN else shell
     return TaskIdentity(account.pw_name, account.pw_uid, account.pw_gid, groups, account.pw_dir or "/", shell)

@@ -49,7 +49,10 @@ class Workdirs:
         return path
 
     def discard(self, path: str, uid: int) -> None:
-        """Remove another directory of this user. Its path is free at once. Raises OSError."""
+        """Remove a directory of this user that `make` has not created. Raises OSError.
+
+        The directory is renamed first, so its path can be used again at once.
+        """
         self._last_number += 1
         moved = f"{self._path}/{self._last_number}"
         try:
@@ -72,11 +75,15 @@ class Workdirs:
                 self._start_helper(uid)
 
     def retry_removals(self) -> None:
-        """Remove what helpers have left. A task of the same user can stop or kill them."""
+        """Try again to remove the directories that a helper failed to empty, for example because a task killed it."""
         while self._left_over:
             self.remove(*self._left_over.popitem())
 
     def _start_helper(self, uid: int) -> None:
+        """Empty a user's unwanted directories in a helper process with that user's rights, and then remove them.
+
+        Each user has at most one helper. When it ends, the next one starts for the directories added meanwhile.
+        """
         if uid in self._removing or uid not in self._unwanted:
             return
         paths = self._unwanted[uid]

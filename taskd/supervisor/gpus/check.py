@@ -47,7 +47,10 @@ class GpuChecks:
         self._started_at: float | None = None  # monotonic; None while no helper runs
 
     def configure(self, named: tuple[str, ...] | None) -> None:
-        """Take `Configure.gpus`. Processes that start before the first check need the groups too."""
+        """Set the GPUs that the worker's settings name; None means all that are found.
+
+        The hardware is scanned at once, because tasks that start before the first check need the GPUs' groups too.
+        """
         self._named = named
         self._scan()
 
@@ -58,8 +61,10 @@ class GpuChecks:
         return replace(user, groups=tuple(sorted(self._groups.union(user.groups))))
 
     def query(self, environment: dict[str, str], time_max_s: float) -> None:
-        """Start a helper, unless the previous helper still runs. A helper waits for its nvidia-smi even after killing
-        it, so at most one process can be stuck in the driver."""
+        """Start a check in a helper process. If the previous check still runs, tell the worker so instead.
+
+        A helper waits for its nvidia-smi even after killing it, so at most one process can be stuck in the driver.
+        """
         self._scan()
         check_s_max = CALLS_PER_CHECK * time_max_s
         if self._started_at is None:
@@ -73,6 +78,7 @@ class GpuChecks:
             self._send_unchecked("")
 
     def _scan(self) -> None:
+        """Find the GPUs, unless the settings turn them off, and the groups that their device files require."""
         if self._named == ():
             self._hardware = GpuHardware("")
         else:
@@ -86,6 +92,7 @@ class GpuChecks:
         self._send(replace(_report_of(self._hardware), is_checked=False, error=error))
 
     def _start_helper(self, environment: dict[str, str], time_max_s: float) -> None:
+        """Fork a process that checks the GPUs as the task user. Its report is sent when it exits. Raises OSError."""
         answer = linux.memfd_create("gpus")
 
         def work() -> None:
@@ -139,6 +146,10 @@ def _report_of(hardware: GpuHardware) -> msg.GpusChecked:
 
 
 def _with_listing(report: msg.GpusChecked, root: Path, smi: NvidiaSmi, named: tuple[str, ...]) -> msg.GpusChecked:
+    """Add the answer of nvidia-smi to a report, or the reason why there is none.
+
+    If the driver is broken and no GPU is known, the cards are counted on the PCI bus instead.
+    """
     try:
         listing = smi.list_gpus(with_mig_instances=any(name.startswith("MIG-") for name in named))
     except NoListing as error:
@@ -150,7 +161,10 @@ def _with_listing(report: msg.GpusChecked, root: Path, smi: NvidiaSmi, named: tu
 
 
 def _cards_needed(hardware: GpuHardware, report: msg.GpusChecked, named: tuple[str, ...] | None) -> int:
-    """How many of the cards' files must open. A container may be allowed to use only some of the machine's GPUs."""
+    """How many device files of single GPUs the task user must be able to open for the check to pass.
+
+    This can be fewer than exist, because a container may be allowed to use only some of the machine's GPUs.
+    """
     if report.listing is not None and report.listing.gpus:
         return len(report.listing.gpus)
     if named is not None:

@@ -62,6 +62,7 @@ def prepare_nvidia_files(hardware: GpuHardware) -> None:
 
 
 def _are_prepared(hardware: GpuHardware) -> bool:
+    """Whether NVIDIA's control files exist with their kernel modules loaded, and each GPU has a device file."""
     with contextlib.ExitStack() as opened:
         errors = open_files(hardware.control_files, opened)
     if any(error.errno in _NOT_PREPARED for error in errors):
@@ -70,6 +71,7 @@ def _are_prepared(hardware: GpuHardware) -> bool:
 
 
 def _ask_unit_to_prepare(hardware: GpuHardware) -> None:
+    """Trigger taskd-gpus.service, which creates the device files, and wait up to PREPARE_S_MAX for them."""
     REQUEST_FILE.write_bytes(b"")
     deadline = time.monotonic() + PREPARE_S_MAX
     while not _are_prepared(hardware) and time.monotonic() < deadline:
@@ -110,6 +112,7 @@ def file_problem(error: OSError, hardware: GpuHardware, user: str) -> Problem:
 
 
 def _access_advice(path: str, user: str) -> str:
+    """The command that gives a user access to a device file: join the file's group, or else change that group."""
     with contextlib.suppress(OSError):
         group = os.stat(path).st_gid
         if is_gpu_group(group) and group not in os.getgroups():

@@ -37,7 +37,7 @@ class GpuHardware(Struct, frozen=True):
 def find_hardware(root: Path, *, are_gpus_named: bool) -> GpuHardware:
     """Read /proc, /sys and /dev below `root`. `are_gpus_named`: the settings say that this machine has GPUs."""
     # A Jetson comes first, because it loads the usual driver too, for its display only.
-    for detect in (_jetson, _nvidia, _amd, _wsl):
+    for detect in (_detect_jetson, _detect_nvidia, _detect_amd, _detect_wsl):
         if found := detect(root):
             return found
     if are_gpus_named:  # They may be Intel's, or a part of the processor.
@@ -53,7 +53,7 @@ def nvidia_cards_on_bus(root: Path) -> tuple[str, ...]:
     return _numbers(len(cards))
 
 
-def _jetson(root: Path) -> GpuHardware | None:
+def _detect_jetson(root: Path) -> GpuHardware | None:
     controls = _existing(root, "dev/nvgpu/igpu0/ctrl", "dev/nvhost-ctrl-gpu")  # JetPack 6 has only the first.
     if not controls:
         return None
@@ -61,7 +61,7 @@ def _jetson(root: Path) -> GpuHardware | None:
     return GpuHardware("jetson", _numbers(1), controls, optional_files=_existing(root, _RENDER_FILES))
 
 
-def _nvidia(root: Path) -> GpuHardware | None:
+def _detect_nvidia(root: Path) -> GpuHardware | None:
     numbers = _numbers(len(_existing(root, "proc/driver/nvidia/gpus/*")))
     if not numbers:
         return None
@@ -70,11 +70,11 @@ def _nvidia(root: Path) -> GpuHardware | None:
     return GpuHardware("nvidia", numbers, (root / "dev/nvidiactl", root / "dev/nvidia-uvm"), tuple(sorted(cards)))
 
 
-def _amd(root: Path) -> GpuHardware | None:
+def _detect_amd(root: Path) -> GpuHardware | None:
+    """AMD's GPUs, numbered as ROCm numbers them. None if there are none with enough memory for computing."""
     nodes = sorted(_existing(root, "sys/class/kfd/kfd/topology/nodes/[0-9]*"), key=lambda node: int(node.name))
-    gpus = [
-        node for node in nodes if read_or_empty(node / "gpu_id") not in ("", "0")
-    ]  # The other nodes are processors.
+    # Nodes without a GPU id are processors.
+    gpus = [node for node in nodes if read_or_empty(node / "gpu_id") not in ("", "0")]
     files = {node: _amd_card_file(root, node) for node in gpus}
     # A container may have the files of only some GPUs, and ROCm counts only these.
     visible = [node for node, file in files.items() if file is None or file.exists()]
@@ -84,9 +84,8 @@ def _amd(root: Path) -> GpuHardware | None:
     cards = []
     card_ids = {}
     for number, node in enumerate(gpus):
-        card_ids[str(number)] = (
-            f"AMD-{read_or_empty(node / 'gpu_id')}"  # The driver derives this id from the card's slot.
-        )
+        # The driver derives this id from the card's slot.
+        card_ids[str(number)] = f"AMD-{read_or_empty(node / 'gpu_id')}"
         memory = _AMD_MEMORY.search(read_or_empty(node / "mem_banks/0/properties"))
         if memory is not None and int(memory[1]) >= AMD_BYTES_MIN:
             numbers.append(str(number))
@@ -103,7 +102,7 @@ def _amd_card_file(root: Path, node: Path) -> Path | None:
     return root / f"dev/dri/renderD{minor[1]}" if minor is not None else None
 
 
-def _wsl(root: Path) -> GpuHardware | None:
+def _detect_wsl(root: Path) -> GpuHardware | None:
     controls = _existing(root, "dev/dxg")
     return GpuHardware("wsl", control_files=controls) if controls else None
 
@@ -113,6 +112,7 @@ def _numbers(count: int) -> tuple[str, ...]:
 
 
 def _existing(root: Path, *patterns: str) -> tuple[Path, ...]:
+    """The paths below `root` that match these glob patterns."""
     found: list[Path] = []
     for pattern in patterns:
         with contextlib.suppress(OSError):  # A driver can be unloaded at any moment.

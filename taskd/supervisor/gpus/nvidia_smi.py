@@ -85,27 +85,35 @@ class NvidiaSmi:
             raise NoListing(f"lists no GPU, and prints {_quoted(text)}")
         if len(rows) > GPUS_MAX:
             raise NoListing(f"lists more than {GPUS_MAX} GPUs")
-        in_mig_mode = {uuid for uuid, mode in _rows(self._further_query(MIG_QUERY), 2) if mode == "Enabled"}
-        processes = _rows(self._further_query(PROCESS_QUERY), 4)
+        in_mig_mode = {uuid for uuid, mode in _rows(self._optional_query(MIG_QUERY), 2) if mode == "Enabled"}
+        processes = _rows(self._optional_query(PROCESS_QUERY), 4)
         return GpuListing(
-            gpus=tuple(_gpu(row, in_mig_mode, processes) for row in rows),
+            gpus=tuple(_parse_gpu(row, in_mig_mode, processes) for row in rows),
             mig_instances=self._mig_instances() if with_mig_instances else None,
         )
 
-    def _further_query(self, query: str) -> str:
-        """This text is not searched for faults, because users choose the names of their processes."""
+    def _optional_query(self, query: str) -> str:
+        """The output of a query that some drivers do not support. Raises NoListing if it fails for another reason.
+
+        The output is not searched for the driver's error messages, because users choose the names of their processes.
+        """
         status, text = self._run(query, CSV)
         if status not in (*_SUCCESS_STATUSES, *_UNSUPPORTED_STATUSES):
             raise NoListing(f"{query} fails with status {status}")
         return text
 
     def _mig_instances(self) -> tuple[str, ...] | None:
+        """The UUIDs of the Multi-Instance GPU partitions.
+
+        None means unknown: nvidia-smi has listed no device at all.
+        """
         uuids: list[str] = re.findall(r"\(UUID: (\S+)\)", self._run("-L").text)
         if not uuids:
             return None
         return tuple(uuid for uuid in uuids if uuid.startswith("MIG-"))
 
     def _run(self, *arguments: str) -> _SmiOutput:
+        """Run nvidia-smi, and return its status and output. Raises NoListing if it cannot start or takes too long."""
         assert self._path is not None
         with open(linux.memfd_create("output"), "rb") as output:
             try:
@@ -147,7 +155,8 @@ def _problem(phrase: str, remedy: str) -> Problem:
     return Problem("gpu", f"no task gets a GPU, because {PROGRAM} {phrase}", remedy, "driver")
 
 
-def _gpu(row: list[str], in_mig_mode: set[str], process_rows: list[list[str]]) -> FoundGpu:
+def _parse_gpu(row: list[str], in_mig_mode: set[str], process_rows: list[list[str]]) -> FoundGpu:
+    """Convert one row of GPU_QUERY, and add the rows of PROCESS_QUERY that belong to this GPU."""
     index, uuid, memory_mib, memory_used_mib, load_percent, model = row
     processes = []
     for gpu_uuid, pid, used_mib, command in process_rows:

@@ -41,7 +41,10 @@ class OutsideUse:
         self._dead_pids: set[int] = set()  # The last report listed these, although they had ended.
 
     def filtered(self, report: GpusChecked) -> GpusChecked:
-        """The same report, with only those processes that keep tasks from their GPU."""
+        """The same report, with only the processes that occupy a GPU from outside taskd.
+
+        This also remembers which listed processes have ended. If the next report still lists them, they count too.
+        """
         if report.listing is None:
             return report
         listed = report.listing.gpus
@@ -52,6 +55,10 @@ class OutsideUse:
         return replace(report, listing=replace(report.listing, gpus=gpus))
 
     def _occupies_gpu(self, process: GpuProcess) -> bool:
+        """Whether a process makes its GPU unavailable to tasks.
+
+        Small processes, display servers and running tasks do not. Unkillable leftovers of ended tasks do.
+        """
         is_small = process.memory_mib is not None and process.memory_mib <= IDLE_MIB_MAX
         if is_small or process.program in IGNORED_PROGRAMS:
             return False
@@ -64,7 +71,10 @@ class OutsideUse:
 
 
 def sees_all_processes() -> bool:
-    """False in a container. There, the driver lists even the worker's own tasks with ids that do not exist."""
+    """Whether this process is in the host's PID namespace, so that the process ids from the driver are valid here.
+
+    In a container, the driver lists even the worker's own tasks with ids that do not exist there.
+    """
     try:
         return os.readlink("/proc/self/ns/pid") == _HOST_PID_NAMESPACE
     except OSError:

@@ -4,6 +4,11 @@ The supervisor forks it, and it becomes the user of the task. It is a child sub-
 stay its descendants, and it has no others. It may block: if a file system hangs, only this attempt waits.
 
 A shim imports nothing after the fork, because its user may not be allowed to read our files.
+
+*Leftovers* are the processes that remain after the command has exited. *Known files* are those that the user already
+has, because they were sent or returned; all others are *left files*. A *guest* runs in the directory of an earlier
+attempt, for `taskd exec`. The *copier* uploads copies of the directory of a task with `resume`, from which a later
+attempt can continue.
 """
 
 from __future__ import annotations
@@ -124,7 +129,7 @@ class ShimAttempt:
         self._directory = directory
         self._common = common
         self._start = assignment.start
-        self._line = msg.decode_command_line(assignment.start.command)
+        self._command_line = msg.decode_command_line(assignment.start.command)
         self._oom_score = oom_score
         self._meter = MemoryMeter(assignment.memory_group)
         self._reported_bytes = 0
@@ -136,21 +141,21 @@ class ShimAttempt:
         self._outputs: list[OutputCopier] = []
         self._tails = OutputTails(POINTS_COPIED) if self._start.chain else OutputTails()
         self._output_lock = threading.RLock()  # for `_outputs` and `_tails`, which the thread of the copier reads
-        self._transfer = self._line.files or NO_FILES
+        self._transfer = self._command_line.files or NO_FILES
         given = files[: assignment.start.descriptors]  # see StartProcess
         inherited = 2 if self._start.is_command else len(given) - self._start.stored
-        self._given = given[:inherited]
+        self._passed_files = given[:inherited]
         self._piped = STANDARD_STREAMS if self._start.is_command else self._start.piped
-        self._inputs = given.pop() if self._line.has_inputs else None
+        self._inputs = given.pop() if self._command_line.has_inputs else None
         self._stored = StoredFiles.of(self._transfer, given[inherited:])
         self._staging = Staging(self._transfer, directory.work, self._stored.names, self._on_unpacked)
         self._needs_autogroup = common.settings.nice != 0
-        self._sessions = Sessions(has_terminal=self._line.has_terminal)
+        self._sessions = Sessions(has_terminal=self._command_line.has_terminal)
         self.processes.on_child_ended = self._on_child_ended
         self._termination: Termination | None = None
         self._resumed: ResumedDirectory | None = None
         self._copier: Copier | None = None
-        self._copies: CopyStatus | None = None  # as last reported
+        self._copy_status: CopyStatus | None = None  # as last reported
         self._wait_briefly = briefly_for_room(self._wait_for_files)
         self._ending = AttemptEnding(
             time.monotonic(), self._start.timeout_s, self._start.grace_s, self._start.term_delay_s
@@ -167,11 +172,11 @@ class ShimAttempt:
         self._returned: ReturnedFiles | None = None
         self._missed_submit_dir = False
         self._may_keep_directory = False  # True: the command has started in a private directory that can be kept.
-        self._known = KnownFiles()
-        self._entered_checksum: int | None = None  # of a directory with `resume`, as `taskd exec` has found it
+        self._known_files = KnownFiles()
+        self._initial_checksum: int | None = None  # of a directory with `resume`, as `taskd exec` has found it
         self._results_bytes = 0
         self._lacks_room = False
-        self._is_in_setup = False  # True: the time limit is suspended.
+        self._is_in_setup = False  # True once a step of the setup has suspended the time limit
         self._tools_end_at = math.inf
         self._unpacked_bytes = 0  # by the current step of the setup
         self._activation: dict[str, str] = {}  # the variables that activate the project's environment
@@ -207,7 +212,7 @@ class ShimAttempt:
             self._ending.abort(bug, Outcome.EXCEPTION)
             self._kill_leftovers()
         self._close()
-        return self._with_left_files(self._report(status))
+        return self._keep_or_discard_directory(self._build_report(status))
 
     # -- The steps -----------------------------------------------------------------------------------------------------
 
@@ -216,7 +221,7 @@ class ShimAttempt:
         try:
             os.umask(0o077)
             self._make_directories()
-            if self._line.needs_home:
+            if self._command_line.needs_home:
                 directories.require_home(self._common.variables["HOME"])
             if self._start.is_command:
                 self._require_space()
@@ -228,23 +233,23 @@ class ShimAttempt:
             if self._inputs is not None:
                 with open(self._directory.inputs, "xb", opener=partial(os.open, mode=0o400)) as file:
                     self._staging.copy_input(self._inputs, file)
-            os.umask(self._line.umask)
+            os.umask(self._command_line.umask)
             if self._transfer.resume is not None:
                 self._resumed = ResumedDirectory(
                     self._directory, self._transfer, self._stored, self._start.name, self._on_unpacked
                 )
                 self._resumed.fill(self._staging)
                 self._close_early(self._stored.copy)
-            elif self._line.files is not None:
+            elif self._command_line.files is not None:
                 self._staging.unpack_sent(self._stored)
             if self._start.cached:
-                self._set_up()
-            self._known = self._staging.known_files()
+                self._set_up_from_cache()
+            self._known_files = self._staging.known_files()
             if self._start.is_guest:
                 earlier = KnownFiles.load(self._directory.top)
-                self._known = replace(earlier, sent=earlier.sent | self._known.sent)
+                self._known_files = replace(earlier, sent=earlier.sent | self._known_files.sent)
                 if self._assignment.is_resumable:
-                    self._entered_checksum = self._directory_checksum()
+                    self._initial_checksum = self._directory_checksum()
             if self._resumed is not None:
                 self._resumed.former_paths.link()
                 self._copier = self._make_copier(self._resumed)
@@ -261,7 +266,10 @@ class ShimAttempt:
         return stdin
 
     def _make_directories(self) -> None:
-        """Raises NotStarted. No task can cause an error here, because the supervisor has chosen all these paths."""
+        """Create the attempt's directories, and check that its cached directories are accessible. Raises NotStarted.
+
+        An error counts as a fault of the machine, because the supervisor has chosen all these paths.
+        """
         try:
             self._directory.make()
             for path in self._assignment.cached.values():
@@ -271,22 +279,27 @@ class ShimAttempt:
             raise command.NotStarted(MACHINE_ERROR, message, command.SETUP_FAILED_STATUS) from None
 
     def _on_unpacked(self, size_bytes: int) -> None:
-        """Report the amount from time to time. Raises Interrupted."""
+        """Count unpacked bytes. Once per CHECK_S, report the total and raise Interrupted if the attempt has to end."""
         self._unpacked_bytes += size_bytes
         if time.monotonic() >= self._check_at:
             self._supervisor.send(shim_msg.SetupAdvanced(self._unpacked_bytes))
             self._raise_if_ending()
 
     def _make_output(self, position: int) -> OutputCopier:
+        """Create the pipe whose content is copied to the worker's open file at `position`.
+
+        A command's output is also scanned for metrics. With `resume`, its end is remembered for the copies.
+        """
         if self._start.is_command:
             kept_bytes = self._common.settings.output_bytes_max
             tail = self._tails.streams[position]
             copied_bytes = OUTPUT_TAIL_BYTES if self._start.chain else 0
-            return OutputCopier(self._given[position], kept_bytes, self._wait_a_moment, tail.add, copied_bytes)
+            return OutputCopier(self._passed_files[position], kept_bytes, self._wait_a_moment, tail.add, copied_bytes)
         bytes_max = CALL_OUTPUT_BYTES_MAX if position in STANDARD_STREAMS else None  # None: answers to the worker
-        return OutputCopier(self._given[position], bytes_max, self._wait_a_moment)
+        return OutputCopier(self._passed_files[position], bytes_max, self._wait_a_moment)
 
-    def _set_up(self) -> None:
+    def _set_up_from_cache(self) -> None:
+        """Provide the task's data and environment from the worker's cache, and then close the archives of the data."""
         setup = TaskSetup(
             self,
             self._assignment,
@@ -294,7 +307,7 @@ class ShimAttempt:
             self._staging,
             directory=self._directory,
             worker_variables=self._worker_variables(),
-            task_variables=self._line.environment,
+            task_variables=self._command_line.environment,
         )
         self._activation = setup.run(self._stored)
         self._close_early({archive for parts in self._stored.data.values() for archive in parts.values()})
@@ -302,12 +315,12 @@ class ShimAttempt:
     def _worker_variables(self) -> dict[str, str]:
         """What the task gets from its worker. Its own variables, and those of its environment, replace these."""
         variables = {**self._common.variables, "TMPDIR": self._directory.tmp}
-        if self._transfer.project is not None and not self._line.software:
+        if self._transfer.project is not None and not self._command_line.software:
             variables |= WITHOUT_USER_PACKAGES
         return variables
 
     def _close_early(self, archives: Collection[int]) -> None:
-        """Removing an archive frees no space while it is open."""
+        """Close archives that have been unpacked, because evicting an archive frees no space while it is open."""
         self._open_files = [file for file in self._open_files if file not in archives]
         close_all(archives)
 
@@ -319,14 +332,15 @@ class ShimAttempt:
 
     def _why_no_space(self) -> str:
         """Which disk of this command is full. Empty if none is."""
-        for place, name in ((self._directory.work, "its private directory"), (self._given[0], "its output")):
+        for place, name in ((self._directory.work, "its private directory"), (self._passed_files[0], "its output")):
             with contextlib.suppress(OSError):  # The command may have removed its directory.
                 if problem := check_space(place, name):
                     return problem.text
         return ""
 
     def _make_input(self) -> int:
-        if not self._line.input and self._stored.input is None:
+        """Return the descriptor for the command's standard input: a new file with the task's input, or /dev/null."""
+        if not self._command_line.input and self._stored.input is None:
             if not stat.S_ISCHR(os.fstat(0).st_mode):  # Our own standard input is /dev/null.
                 message = "/dev/null is not a device on this machine, so its standard input would not be empty"
                 raise command.NotStarted(MACHINE_ERROR, message, command.SETUP_FAILED_STATUS)
@@ -335,12 +349,13 @@ class ShimAttempt:
             if self._stored.input is not None:
                 self._staging.copy_input(self._stored.input, file)
             else:
-                file.write(self._line.input)
+                file.write(self._command_line.input)
         self._open_files.append(os.open(self._directory.input, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC))
         return self._open_files[-1]
 
     def _start_command(self, stdin: int) -> None:
-        line = self._line
+        """Start the first process with its directory, variables and streams. Raises NotStarted, Interrupted."""
+        line = self._command_line
         command.require_software(line)
         working_directory = self._enter_working_directory()
         environment = {
@@ -355,7 +370,7 @@ class ShimAttempt:
         if self._start.is_command:
             environment |= self._directory.variables()
         pipes = {position: output.write_end for position, output in zip(self._piped, self._outputs, strict=True)}
-        files = [stdin, *(pipes.get(position, file) for position, file in enumerate(self._given))]
+        files = [stdin, *(pipes.get(position, file) for position, file in enumerate(self._passed_files))]
         if line.has_port:
             line = self._with_port(line)
             environment["TASKD_PORT"] = str(self._sessions.port)
@@ -367,7 +382,7 @@ class ShimAttempt:
         self._supervisor.send(shim_msg.CommandStarting(self._may_keep_directory))
         if line.has_terminal:
             terminal, environment["TERM"] = self._wait_for_terminal()
-            files = [stdin or terminal, terminal, terminal]
+            files = [stdin or terminal, terminal, terminal]  # `stdin` is 0 if the task has no input of its own.
         self._raise_if_ending()
         self.processes.add_first(self._spawn(line, environment, files, self._cgroup))
         if self._resumed is not None and self._copier is not None:
@@ -375,15 +390,19 @@ class ShimAttempt:
             self._copier.on_command_started()
         os.chdir("/")  # A file system cannot be unmounted while it has our working directory.
         self._sessions.on_task_started(self.processes.first_pid)
-        self._sessions.start_command = partial(self._start_further, working_directory, environment)
+        self._sessions.start_command = partial(self._start_exec_process, working_directory, environment)
 
     def _spawn(self, line: msg.CommandLine, variables: dict[str, str], files: Sequence[int], cgroup: int | None) -> int:
+        """Start a process with the OOM score of this task, and return its id. Raises NotStarted."""
         with self._oom_score.for_children(has_reservation=self._reserved_bytes is not None):
             return command.start_process(line, variables, files, cgroup)
 
     def _enter_working_directory(self) -> str:
-        """Returns its path. Raises NotStarted."""
-        line = self._line
+        """Change to the directory in which the command starts, and return its path. Raises NotStarted.
+
+        The submitter's directory comes first, then an absolute `cwd`, then the private directory.
+        """
+        line = self._command_line
         if line.submit_dir is not None:
             # Another user might not be able to write in the submitter's directory.
             if line.runs_as_submitter and directories.enter_submit_dir(line.submit_dir):
@@ -394,11 +413,15 @@ class ShimAttempt:
         return directories.enter_directory(os.path.join(self._directory.work, self._transfer.directory, line.cwd))
 
     def _with_port(self, line: msg.CommandLine) -> msg.CommandLine:
+        """Choose a free port for the task, and return the command line with `{port}` filled in."""
         self._sessions.choose_port()
         return replace(line, argv=tuple(word.replace("{port}", str(self._sessions.port)) for word in line.argv))
 
     def _wait_for_terminal(self) -> tuple[int, str]:
-        """The command's end of its terminal, and TERM. The command waits for its client, so that no output is lost."""
+        """Wait until a client attaches, so that no output is lost. Raises Interrupted, NotStarted.
+
+        Returns the command's end of the terminal, and the client's value of the variable TERM.
+        """
         self._wait_while(
             lambda: self._sessions.task_terminal is None and not self._ending.last_signal,
             time.monotonic() + ATTACH_S_MAX,
@@ -410,7 +433,7 @@ class ShimAttempt:
             raise command.NotStarted("NoTerminal", message, command.SETUP_FAILED_STATUS)
         return self._sessions.task_terminal
 
-    def _start_further(
+    def _start_exec_process(
         self,
         directory: str,
         environment: dict[str, str],
@@ -422,11 +445,14 @@ class ShimAttempt:
         directories.enter_directory(directory)
         try:
             with self._copier.pauses.held_off() if self._copier is not None else contextlib.nullcontext():
-                return self._spawn(replace(self._line, argv=tuple(argv)), environment | more, files, self._cgroup)
+                return self._spawn(
+                    replace(self._command_line, argv=tuple(argv)), environment | more, files, self._cgroup
+                )
         finally:
             os.chdir("/")
 
     def _end_sessions(self) -> None:
+        """Kill the processes that clients have started, and give the clients LAST_OUTPUT_S to read the last output."""
         if self._sessions:
             self._sessions.on_task_ended()
             until = time.monotonic() + LAST_OUTPUT_S
@@ -434,6 +460,7 @@ class ShimAttempt:
         self._sessions.start_command = None
 
     def _wait_for_command(self) -> None:
+        """Wait until the command exits. Unless that happens at once, save the list of known files meanwhile."""
         self._wait_while(lambda: self.processes.status is None, time.monotonic() + RECORD_AFTER_S)
         if self.processes.status is None:
             self._record_known_files()
@@ -441,11 +468,12 @@ class ShimAttempt:
 
     def _record_known_files(self) -> None:
         """Save which files are not new, so that readers of the directory can tell even after a power cut."""
-        if self._may_keep_directory and (self._known.sent or self._known.returned):
+        if self._may_keep_directory and (self._known_files.sent or self._known_files.returned):
             with contextlib.suppress(OSError):  # All files count as new then.
-                self._known.save(self._directory.top)
+                self._known_files.save(self._directory.top)
 
     def _wait_for_leftovers(self) -> None:
+        """Give the leftovers a moment to exit, and warn about those that are about to be killed."""
         until = self._ending.leftovers_end_at(time.monotonic())
         self._wait_while(lambda: self.processes.are_alive and not self._ending.must_hurry, until)
         if self.processes.are_alive and not self._ending.last_signal and (names := self.processes.names()):
@@ -455,6 +483,7 @@ class ShimAttempt:
             )
 
     def _kill_leftovers(self) -> None:
+        """Kill the leftovers, and copy the rest of the output. The attempt fails if a process survives."""
         self._kill_all(self.processes)
         if self.processes.are_alive:
             self._fail(
@@ -464,6 +493,10 @@ class ShimAttempt:
             self._write_output(output.copy_rest)
 
     def _look_for_oom_kill(self) -> None:
+        """Fail the attempt if the kernel has killed one of its processes for lack of memory; warn if that is uncertain.
+
+        The exit status is ignored if this shim has signalled the command itself.
+        """
         status = 0 if self._ending.last_signal else self.processes.status or 0
         resident_bytes = self.processes.resident_peak_bytes
         if self._meter.was_killed(
@@ -480,10 +513,13 @@ class ShimAttempt:
             self._fail(error_info("DiskFull", f"the command failed, and {why}"))
 
     def _send_results(self) -> None:
-        """Deliver the files to return. No signal for the command ends this step: see delivery.py."""
+        """Upload the files that the task returns. If that fails, a command that has succeeded fails too.
+
+        A cancel or a timeout does not interrupt this step. The supervisor ends it if it stalls: see delivery.py.
+        """
         if not self._transfer.fetch or (self._resumed is not None and self._resumed.is_replaced):
             return
-        ended = self._report(self.processes.status)
+        ended = self._build_report(self.processes.status)
         self._supervisor.send(shim_msg.DeliveryBegan(ended))
         is_success = ended.outcome is Outcome.OK
         copy_id = self._copier.result_id(is_success=is_success) if self._copier is not None else None
@@ -492,7 +528,7 @@ class ShimAttempt:
             if found := self._staging.find_results(self.warn, status=self.processes.status):
                 upload = ResultUpload(self._transfer, found, self._report_delivery, wait, copy_id)
                 self._returned = upload.run(self.warn)
-                self._known = self._staging.known_files(with_results=True)
+                self._known_files = self._staging.known_files(with_results=True)
                 self._results_bytes = sum(member.size for member in found)
         except (OSError, TaskdError, Interrupted) as error:
             message = f"its results cannot be returned: {describe(error)}"
@@ -506,23 +542,36 @@ class ShimAttempt:
             self._supervisor.send(shim_msg.DeliveryAdvanced(progress))
 
     def _warn_of_private_directory(self) -> None:
-        """Warn only if the command runs as its submitter. Other commands always start in a private directory."""
-        wanted = self._line.submit_dir
-        if wanted is not None and self._missed_submit_dir and self._start.is_command and self._line.runs_as_submitter:
+        """Warn if the command should have run in its submitter's directory, but ran in a private one.
+
+        A command that runs as another user gets no warning, because it never starts in the submitter's directory.
+        """
+        wanted = self._command_line.submit_dir
+        if (
+            wanted is not None
+            and self._missed_submit_dir
+            and self._start.is_command
+            and self._command_line.runs_as_submitter
+        ):
             self.warn(f"the command ran in a private directory, because its worker cannot enter your {wanted.path}")
 
-    def _with_left_files(self, ended: shim_msg.AssignmentEnded) -> shim_msg.AssignmentEnded:
-        """Decide whether the private directory is worth keeping, and add its content to the report if so."""
+    def _keep_or_discard_directory(self, ended: shim_msg.AssignmentEnded) -> shim_msg.AssignmentEnded:
+        """Keep or discard the private directory, and return `ended` with the details added.
+
+        The directory is kept if the command ran there and has left files, has not succeeded, or is a guest.
+        """
         top = self._directory.top
         if self._may_keep_directory and self.processes.first_pid:
-            # A million files take longer than the supervisor waits after a kill, unless it knows why.
+            # Scanning a million files is slow. DeliveryBegan keeps the supervisor from killing this shim as overdue.
             announce = partial(self._supervisor.send, shim_msg.DeliveryBegan(ended))
-            found = survey(top, self._known, self._transfer.data, on_many=announce, has_ended=True)
+            found = survey(top, self._known_files, self._transfer.data, on_many=announce, has_ended=True)
             if found.left or ended.outcome is not Outcome.OK or self._start.is_guest:
                 announce()
-                report = replace(ended.report, left=self._keep(found), has_changed_no_file=self._is_as_entered())
+                report = replace(
+                    ended.report, left=self._keep_directory(found), has_changed_no_file=self._is_directory_unchanged()
+                )
                 return replace(ended, report=report, kept=found.usage)
-        is_own = self._start.directory and self._start.owns_directory(has_resumed=self._copies is not None)
+        is_own = self._start.directory and self._start.owns_directory(has_resumed=self._copy_status is not None)
         if is_own and not self._lacks_room:  # Otherwise the supervisor removes it, after it has seen the full disk.
             self._directory.give_up_top()
         report = replace(ended.report, has_changed_no_file=self._start.is_guest and self._assignment.is_resumable)
@@ -530,7 +579,12 @@ class ShimAttempt:
             ended, report=report, free_bytes_needed=self._staging.free_bytes_needed, lacks_room=self._lacks_room
         )
 
-    def _keep(self, found: DirectorySurvey) -> LeftFiles:
+    def _keep_directory(self, found: DirectorySurvey) -> LeftFiles:
+        """Prepare the private directory for being kept, and return a summary of its left files.
+
+        They are notable if the user may miss them: a pattern of files to return has matched nothing, or more bytes stay
+        here than were returned.
+        """
         remove_contents(self._directory.path)  # TMPDIR must not take the room that the private directory needs.
         self._record_known_files()
         may_be_missed = not self._staging.has_matched_all or found.left_bytes > self._results_bytes
@@ -550,7 +604,8 @@ class ShimAttempt:
         for output in self._outputs:
             output.close()
 
-    def _report(self, status: int | None) -> shim_msg.AssignmentEnded:
+    def _build_report(self, status: int | None) -> shim_msg.AssignmentEnded:
+        """The outcome and the report of the attempt so far. `status` is an exit code or a negative signal number."""
         result = b""
         peak_bytes = max(self._meter.peak_bytes(self.processes.resident_peak_bytes), self.processes.checked_peak_bytes)
         error = self._ending.error
@@ -578,27 +633,36 @@ class ShimAttempt:
     # -- With `resume` -------------------------------------------------------------------------------------------------
 
     def _make_copier(self, resumed: ResumedDirectory) -> Copier:
+        """Create the copier.
+
+        It pauses the command with the cgroup freezer if there is one, and with signals otherwise.
+        """
         freezer: Freezer = SignalFreezer()
         if self._freezer is not None:
             freezer = GroupFreezer(self._freezer, self._assignment.memory_group)
-        installed = resumed.installed(self._known.sent)
+        installed = resumed.installed(self._known_files.sent)
         return Copier(self._directory, self._transfer, resumed.index, installed, Pauses(freezer), self._copied_output)
 
     def _announce_origin(self, resumed: ResumedDirectory) -> None:
-        self._copies = CopyStatus(resumed.origin())
-        self._supervisor.send(shim_msg.CopiesChanged(self._copies))
-        self._write_notice(self._copies.origin.text)
+        """Tell the supervisor, and the user on stderr, from which earlier state this attempt starts."""
+        self._copy_status = CopyStatus(resumed.origin())
+        self._supervisor.send(shim_msg.CopiesChanged(self._copy_status))
+        self._write_notice(self._copy_status.origin.text)
 
     def _directory_checksum(self) -> int | None:
         with contextlib.suppress(OSError):
             return tree_checksum(os.fsencode(self._directory.top))
         return None
 
-    def _is_as_entered(self) -> bool:
-        return self._entered_checksum is not None and self._entered_checksum == self._directory_checksum()
+    def _is_directory_unchanged(self) -> bool:
+        """Whether this is a guest that has changed nothing in the directory of a task with `resume`."""
+        return self._initial_checksum is not None and self._initial_checksum == self._directory_checksum()
 
     def _copied_output(self) -> bytes:
-        """Both threads call this."""
+        """Encode the metrics and the end of stdout and stderr, which are stored with each copy of the directory.
+
+        The copier's thread calls this too.
+        """
         with self._output_lock:
             streams = []
             for tail, output in zip(self._tails.streams, self._outputs, strict=True):
@@ -606,21 +670,24 @@ class ShimAttempt:
                 streams.append(CopiedStream(tail.series(), *output.tail()))
             return msgspec.msgpack.encode(CopiedOutput(self._start.name, *streams))
 
-    def _check_resumed(self) -> None:
-        """Once a second."""
-        if self._copier is None or self._copies is None:
+    def _monitor_copies(self) -> None:
+        """With `resume`: enforce the copier's limits, check the paths, and report a new copy or problem."""
+        if self._copier is None or self._copy_status is None:
             return
         self._copier.check()
-        self._check_paths()
-        status = replace(self._copies, newest=self._copier.newest, problem=self._copier.problem()).bounded()
-        if status != self._copies and self._supervisor.is_writable:
-            if status.problem and not self._copies.problem:
+        self._fail_if_paths_conflict()
+        status = replace(self._copy_status, newest=self._copier.newest, problem=self._copier.problem()).bounded()
+        if status != self._copy_status and self._supervisor.is_writable:
+            if status.problem and not self._copy_status.problem:
                 self._write_notice(status.problem)
-            self._copies = status
+            self._copy_status = status
             self._supervisor.send(shim_msg.CopiesChanged(status))
 
-    def _check_paths(self) -> None:
-        """End an attempt that could write to the wrong directory."""
+    def _fail_if_paths_conflict(self) -> None:
+        """Fail an attempt with `resume` if its current path or a former one leads to another directory.
+
+        The program would write its files there, where they would be missed.
+        """
         assert self._resumed is not None
         if self._resumed.is_replaced:
             self._fail(error_info(MACHINE_ERROR, "a later attempt has taken the path of its directory"), Outcome.LOST)
@@ -629,33 +696,38 @@ class ShimAttempt:
             self._fail(error_info("StrayDirectory", text))
 
     def _copy_last_state(self) -> None:
-        """The files at the end of an attempt are its newest state, however it has ended. A success needs no state."""
-        if self._resumed is None or self._copier is None or self._copies is None:
+        """With `resume`: stop the copier, and upload a final copy of the directory for the next attempt.
+
+        No copy is needed after a success. If the upload fails, the attempt only gets a warning.
+        """
+        if self._resumed is None or self._copier is None or self._copy_status is None:
             return
-        self._check_paths()
-        ended = self._report(self.processes.status)
+        self._fail_if_paths_conflict()
+        ended = self._build_report(self.processes.status)
         self._supervisor.send(shim_msg.DeliveryBegan(ended))
         self._copier.join()
         if ended.outcome is Outcome.OK or self._resumed.is_replaced:
             return
-        self._check_resumed()  # The leader has to hear of the last copy of the running program too.
+        self._monitor_copies()  # The leader has to hear of the last copy of the running program too.
         try:
             self._copier.copy_last(self._report_delivery, self._wait_briefly)
         except (OSError, TaskdError, Interrupted) as error:
             self.warn(f"only its worker has the newest state, because no copy could be made: {describe(error)}")
         else:
-            self._copies = CopyStatus(self._copies.origin, self._copier.newest)
-            self._supervisor.send(shim_msg.CopiesChanged(self._copies))
+            self._copy_status = CopyStatus(self._copy_status.origin, self._copier.newest)
+            self._supervisor.send(shim_msg.CopiesChanged(self._copy_status))
 
     # -- For the setup: see SetupHost ----------------------------------------------------------------------------------
 
     def report_step(self, step: shim_msg.SetupStep) -> None:
+        """Report a new step of the setup, and suspend the task's time limit, which does not cover the setup."""
         self._unpacked_bytes = 0
         self._is_in_setup = True
         self._ending.suspend_timeout()
         self._supervisor.send(step)
 
     def pause(self) -> None:
+        """Wait for a moment during the setup. Raises Interrupted if the attempt has to end."""
         self._raise_if_ending(SETUP_POLL_S)
 
     def close_at_end(self, descriptor: int) -> None:
@@ -664,6 +736,10 @@ class ShimAttempt:
     def run_tool(
         self, argv: Sequence[str], variables: dict[str, str], files: Sequence[int], *, has_limits: bool
     ) -> ToolEnd:
+        """Run a program of the setup, such as uv, and wait for its end. Raises Interrupted, NotStarted.
+
+        With `has_limits`, the task's resource limits apply. All tools of an attempt together may take TOOL_S_MAX.
+        """
         tool = Descendants()
         cgroup = self._cgroup if has_limits else None
         tool.add_first(self._spawn(msg.CommandLine(tuple(argv), {}), variables, files, cgroup))
@@ -685,6 +761,7 @@ class ShimAttempt:
     # -- Waiting -------------------------------------------------------------------------------------------------------
 
     def _wait_while(self, condition: Callable[[], bool], until: float = math.inf) -> None:
+        """Handle events and timers while `condition` holds, but not beyond the monotonic time `until`."""
         while condition() and (now := time.monotonic()) < until:
             term_at = self._termination.due_at if self._termination is not None else math.inf
             sample_at = self._meter.due_at if self.processes.are_alive else math.inf
@@ -709,7 +786,8 @@ class ShimAttempt:
         if self._sessions:
             self._sessions.advance()
         for output in readable:
-            if output in self._outputs[len(STANDARD_STREAMS) :]:  # An answer must not pass what the call has printed.
+            # The other pipes carry a handler's answers. What the call has printed must reach the worker before them.
+            if output in self._outputs[len(STANDARD_STREAMS) :]:
                 for printed in self._outputs[: len(STANDARD_STREAMS)]:
                     self._write_output(printed.copy_rest)
             self._write_output(output.copy_some if self._start.is_command else output.copy)
@@ -720,23 +798,24 @@ class ShimAttempt:
             self._sample_memory()
         if now >= self._check_at:
             self._report_alive(now)
-            self._check_resumed()
-            self._check()
+            self._monitor_copies()
+            self._report_progress_and_apply_limits()
             self._check_at = time.monotonic() + CHECK_S
 
     def _handle_messages(self) -> None:
+        """Act on the supervisor's messages, and send the signals that are due."""
         while self._supervisor.received:
             message = self._supervisor.received.popleft()
             if isinstance(message, msg.KillProcess):
                 self._ending.hurry()
             elif isinstance(message, msg.CheckMemory):
                 self._reserved_call_until = time.monotonic() + RESERVED_CALL_S
-                self._check_memory(message.limit_bytes)
+                self._enforce_memory_limit(message.limit_bytes)
             elif isinstance(message, msg.SignalProcess):
                 self._user_signals.append(message)
             elif isinstance(message, msg.EnterProcess):
                 self._sessions.connect(message)
-            else:
+            else:  # TerminateProcess
                 self._ending.stop(time.monotonic())
         while self._user_signals and job_processes.has_started(self._directory.work):
             self._pass_signal(self._user_signals.popleft())
@@ -752,6 +831,7 @@ class ShimAttempt:
                 self._copier.close()
 
     def _pass_signal(self, message: msg.SignalProcess) -> None:
+        """Send a user's signal to all processes, or only to the script or the steps of a Slurm job."""
         if message.target == "all":
             self.processes.send_signal(message.number)
         else:
@@ -783,7 +863,7 @@ class ShimAttempt:
             self._alive_at = now + ALIVE_S
             self._supervisor.send(shim_msg.ShimAlive())
 
-    def _check(self) -> None:
+    def _report_progress_and_apply_limits(self) -> None:
         """Once a second: forward the progress, and enforce the memory limit."""
         if not self.processes.are_alive:
             return
@@ -791,7 +871,7 @@ class ShimAttempt:
         if self._start.is_command and self._supervisor.is_writable:
             self._report_progress()
         if self._assignment.memory_bytes is not None:
-            self._check_memory(self._assignment.memory_bytes)
+            self._enforce_memory_limit(self._assignment.memory_bytes)
         if self._needs_autogroup:
             self._set_autogroup()
 
@@ -803,17 +883,18 @@ class ShimAttempt:
         if has_new_metrics:
             self._supervisor.send(shim_msg.MetricsRead(self._tails.metrics))
 
-    def _check_memory(self, limit_bytes: int) -> None:
+    def _enforce_memory_limit(self, limit_bytes: int) -> None:
         if self.processes.exceed(limit_bytes):
             self._fail(out_of_memory(limit_bytes), Outcome.OOM)
 
     def _sample_memory(self) -> None:
+        """Measure the memory, adjust the OOM scores, and report the recent peak if it has changed noticeably."""
         self._meter.sample()
         if self._reserved_bytes is None:
             has_reservation = time.monotonic() < self._reserved_call_until
             self._oom_score.update(self._meter.process_bytes, self._meter.growth_bytes, has_reservation=has_reservation)
         if self._meter.has_lost_large_process and self._start.is_command and PERHAPS_KILLED not in self._notices:
-            self._notices.add(PERHAPS_KILLED)  # A pool may now wait for ever, so this cannot wait for the end.
+            self._notices.add(PERHAPS_KILLED)  # Warn now: a process pool may wait for its lost member for ever.
             self._write_notice(PERHAPS_KILLED)
         size_bytes = max(1, self._meter.recent_peak_bytes)
         is_notable = self._start.is_command and max(size_bytes, self._reported_bytes) >= NOTABLE_MEMORY_BYTES
@@ -823,7 +904,10 @@ class ShimAttempt:
             self._supervisor.send(shim_msg.MemoryChanged(size_bytes))
 
     def _on_oom_kill(self) -> None:
-        """End all other processes too. A pipeline would succeed without the killed one, and a pool would hang."""
+        """Fail the attempt, because the kernel has killed one of its processes for lack of memory.
+
+        This ends the other processes too. Otherwise a pipeline could still succeed, and a process pool would hang.
+        """
         if self._ending.error is not None:
             return
         if self._reserved_bytes and self._meter.has_reached_own_limit():
@@ -832,7 +916,10 @@ class ShimAttempt:
             self._fail(memory_full(self._meter.peak_bytes()), Outcome.OOM)
 
     def _set_autogroup(self) -> None:
-        """Without control groups the kernel shares processors between sessions, and `nice` only counts within each."""
+        """Apply the worker's `nice` setting to the command's whole session: see "autogroup" in sched(7).
+
+        Without control groups the kernel shares processors between sessions, and `nice` only counts within each.
+        """
         with contextlib.suppress(OSError):  # The kernel allows ten such changes a second. The next check tries again.
             with open(f"/proc/{self.processes.first_pid}/autogroup", "w") as file:
                 file.write(str(self._common.settings.nice))
@@ -841,33 +928,38 @@ class ShimAttempt:
     # -- Ending --------------------------------------------------------------------------------------------------------
 
     def _advance_ending(self) -> None:
-        """Send the signal that is due, if any."""
+        """Send TERM or KILL if one is due.
+
+        With `resume`, TERM waits for a quiet moment, in which no save is under way.
+        """
         has_program = self._copier is not None and self.processes.are_alive
         number = self._ending.advance(time.monotonic(), is_quiet=not has_program)
         if self._copier is not None and self._ending.stage is EndingStage.STOPPING:
             is_quiet = self._copier.is_quiet_for_stop(self._start.term_delay_s)
             number = self._ending.advance(time.monotonic(), is_quiet=is_quiet)
         if number:
-            self._send_signal(number)
+            self._terminate_or_kill(number)
 
-    def _send_signal(self, number: int) -> None:
+    def _terminate_or_kill(self, number: int) -> None:
+        """Stop making copies, and end the attempt's processes with the signal `number`, which is TERM or KILL."""
         if self._copier is not None:
             self._copier.close()
         if number == signal.SIGKILL:
             self.processes.kill()
         elif self._gets_term_in_rounds():
-            self._termination = Termination(hangs_up=self._line.has_terminal)
+            self._termination = Termination(hangs_up=self._command_line.has_terminal)
             self._termination.begin(time.monotonic())
         else:
             self.processes.terminate()
-            if self._line.has_terminal:
+            if self._command_line.has_terminal:
                 self.processes.send_signal(signal.SIGHUP)  # An interactive shell ignores TERM.
 
     def _gets_term_in_rounds(self) -> bool:
+        """Whether TERM goes to the main program before its helpers (see termination.py), rather than to all at once."""
         if not self._start.is_command or not self.processes.first_pid:
             return False
         # Slurm signals all processes at once. That would take a container's image away from a program that saves.
-        return not self._line.is_slurm_job or apptainer.runs_container()
+        return not self._command_line.is_slurm_job or apptainer.runs_container()
 
     def _kill_all(self, processes: Descendants) -> None:
         """Kill processes, and wait up to KILL_S_MAX until they are gone."""
@@ -882,6 +974,7 @@ class ShimAttempt:
         self._write_output(lambda: self._outputs[1].write(f"taskd: {text}\n".encode()))
 
     def _write_output(self, write: Callable[[], object]) -> None:
+        """Call `write` under the output lock, and fail the attempt if its output cannot be stored."""
         try:
             with self._output_lock:
                 write()

@@ -57,9 +57,10 @@ def try_lock(directory: str) -> int | None:
 
 @contextlib.contextmanager
 def filling(path: str) -> Iterator[None]:
-    """The time in which a tool adds to a directory without syncing. After a power cut, its files may be empty.
+    """Mark a directory as being filled, while a tool writes to it without syncing. Raises OSError.
 
-    A locked mark is on the disk before the block, and is removed when the additions are there too. Raises OSError.
+    After a power cut, such files may be empty. So a locked marker file is synced to the disk before the block, and
+    removed only once the new files are synced too. `abandoned_marks` finds the markers that a crash has left.
     """
     descriptor, temporary = tempfile.mkstemp(dir=path)
     try:
@@ -77,7 +78,7 @@ def filling(path: str) -> Iterator[None]:
 
 
 def distrust(path: str) -> None:
-    """Leave a mark as a power cut would. Raises OSError."""
+    """Mark a directory's content as unreliable, as an interrupted `filling` would. Raises OSError."""
     Path(path, f"{_FILLING}failed").touch()
 
 

@@ -55,12 +55,12 @@ class _Record(Struct, frozen=True):
 
 
 def checksum_of(name: str, status: os.stat_result) -> int:
-    """What one file adds to a Description."""
+    """A checksum of a file's name, mode, size and modification time. The content is not read."""
     return zlib.crc32(b"%s %d %d %d" % (name_bytes(name), status.st_mode, status.st_size, status.st_mtime_ns))
 
 
 def describe(copy: str) -> Description:
-    """Links are not followed. Raises OSError."""
+    """Count and checksum everything below a directory, without following links. Raises OSError."""
     names = 0
     files_checksum = 0
     others_checksum = 0
@@ -87,7 +87,10 @@ def describe(copy: str) -> Description:
 
 
 def open_if_recent(cached_path: str) -> Copy | None:
-    """The content, unless it is missing or has to be checked. This is quick, and needs no lock on `cached_path`."""
+    """Lock and return the newest copy if it was checked within CHECK_S. None if not, or if it is missing or changed.
+
+    This is the fast path, and needs no lock on `cached_path`.
+    """
     try:
         age_s = time.time() - os.stat(f"{cached_path}/{RECORD}").st_mtime
     except OSError:
@@ -96,7 +99,7 @@ def open_if_recent(cached_path: str) -> Copy | None:
 
 
 def open_or_make(cached_path: str, make: Callable[[str], Description]) -> Copy:
-    """The content, which is checked, and made again if it differs. The caller holds the lock of the cached directory.
+    """Lock and return an intact copy of the data, making a new one if necessary. The caller has locked `cached_path`.
 
     `make` fills an empty directory, and describes it. Raises OSError, and what `make` raises.
     """
@@ -131,7 +134,10 @@ def newest_copy(cached_path: str) -> str:
 
 
 def _open(cached_path: str, *, checks_any_size: bool) -> Copy | None:
-    """The newest copy; None if there is none, or it differs from its record."""
+    """Lock and return the newest copy. None if there is none, or if it differs from its record.
+
+    A large copy is compared with its record only with `checks_any_size`, or if it has been emptied.
+    """
     record = _read_record(cached_path)
     if record is None:
         return None

@@ -90,6 +90,11 @@ def start_process(line: CommandLine, environment: dict[str, str], files: Sequenc
 def _spawn(
     program: str, argv: Sequence[str], environment: dict[str, str], files: Sequence[int], cgroup: int | None
 ) -> int:
+    """Start a program with `files` as its descriptors 0, 1, 2 and so on, and return its process id.
+
+    Popen cannot renumber descriptors above 2. So these are first duplicated to the numbers that the shim reserves,
+    which point to /dev/null again afterwards.
+    """
     stdin, stdout, stderr, *others = files
     inherited = INHERITED_DESCRIPTORS[: len(others)]
     has_terminal = os.isatty(stdout)
@@ -137,10 +142,11 @@ def _before_exec(cgroup: int | None, *, has_terminal: bool) -> Iterator[Callable
         try:
             yield prepare
         except subprocess.SubprocessError:
-            raise _not_prepared(join_errno[0]) from None
+            raise _before_exec_error(join_errno[0]) from None
 
 
-def _not_prepared(join_errno: int) -> NotStarted:
+def _before_exec_error(join_errno: int) -> NotStarted:
+    """The error for a child that could not join its control group or, if `join_errno` is 0, take its terminal."""
     if not join_errno:
         return NotStarted("NoTerminal", "the command cannot take control of its terminal", SETUP_FAILED_STATUS)
     message = f"the command cannot join its control group: {os.strerror(join_errno)}"

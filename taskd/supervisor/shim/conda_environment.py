@@ -85,15 +85,16 @@ class CondaPrefix:
         create = [self._program, "create", "--yes", "--no-pyc", *checks, "--prefix", self.path, "--file", str(explicit)]
         self._installer.create_with_conda(step, create)
 
-        def moved(text: str) -> str:
+        def relocated(text: str) -> str:
+            """Replace the path of the user's own environment with the path of this one."""
             return re.sub(rf"{re.escape(listed.prefix)}(?![\w.-])", lambda _: self.path, text)
 
-        state = {"env_vars": {name: moved(value) for name, value in listed.variables.items()}}
+        state = {"env_vars": {name: relocated(value) for name, value in listed.variables.items()}}
         Path(self.path, "conda-meta/state").write_bytes(msgspec.json.encode(state))
         scripts = Path(self.path, "etc/conda/activate.d")
         for name, script in listed.scripts.items():
             scripts.mkdir(parents=True, exist_ok=True)
-            (scripts / name).write_text(moved(script), "utf-8")
+            (scripts / name).write_text(relocated(script), "utf-8")
 
     def activate(self, step: SetupStep) -> dict[str, str]:
         """The variables that `conda activate` sets or changes."""
@@ -121,5 +122,6 @@ class CondaPrefix:
 
 
 def _variables_in(output: bytes) -> dict[str, str]:
+    """Parse the output of `env -0`."""
     pairs = (os.fsdecode(line).partition("=") for line in output.split(b"\0") if line)
     return {name: value for name, _, value in pairs}

@@ -2,6 +2,10 @@
 
 This is the only second thread of a shim. The first one has to keep reading the command's output, or the command would
 wait for each upload. All times are monotonic.
+
+The thread regularly samples the directory's *activity*: how many files are open for writing or have just changed. A
+moment is *quiet* if the activity is low for this program, which is then probably not in the middle of a save. Copies
+and TERM wait for such a moment.
 """
 
 from __future__ import annotations
@@ -37,7 +41,7 @@ QUIET_WAIT_S = 300.0  # The longest that a copy waits for a quiet moment.
 OVERDUE_S = 900.0  # A copy that has been due for this long is a problem.
 ROOM_WAIT_S = 45.0  # An attempt that has not succeeded waits this long for the store to give up old copies.
 LOOK_S = 0.25
-# The parts of the program's time for looks at its files, and for copies. Pauses and our own CPU time both count.
+# The shares of the program's time that samples and copies may cost. Pauses and our own CPU time both count.
 # The rest of a twentieth is for the file process of the worker, which passes the copies on.
 LOOK_SHARE = 0.005
 COPY_SHARE = 0.033
@@ -69,10 +73,12 @@ class Copier:
         self._transfer = transfer
         self._read_output = read_output
         self._chunks = ChunkSet(directory.path, index.packs)
-        self._capture = DirectoryCapture(self._top, index, self._chunks, installed, self._find_written, self._on_bytes)
+        self._capture = DirectoryCapture(
+            self._top, index, self._chunks, installed, self._inodes_being_written, self._on_bytes
+        )
         self._history = ActivityHistory()
-        self._look_s = 0.0  # the CPU time of the last look
-        self._looks_s = 0.0  # that of all looks
+        self._last_sample_cpu_s = 0.0
+        self._all_samples_cpu_s = 0.0
         self._started_at = time.monotonic()
         self._copied_at = self._started_at
         # A program can repeat its own last minute, but not a repair by hand.
@@ -90,7 +96,7 @@ class Copier:
     # -- For the first thread ------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Raises OSError if the user has too many processes."""
+        """Start the thread, which waits for `on_command_started`. Raises OSError if the user has too many processes."""
         try:
             self._thread.start()
         except RuntimeError:
@@ -100,11 +106,14 @@ class Copier:
         self._may_begin.set()
 
     def check(self) -> None:
-        """Once a second: keep the limits, even if the thread waits for a disk or the network."""
+        """End a pause that lasts too long, and abort a copy whose spool file leaves too little free disk space.
+
+        The main thread calls this once a second, because the copying thread may be blocked on a disk or the network.
+        """
         self.pauses.end_if_overdue()
         with contextlib.suppress(OSError):
             if self._chunks.is_in_the_way:
-                self._abort(SpoolFull("the disk of the worker is nearly full"))
+                self._abort_upload(SpoolFull("the disk of the worker is nearly full"))
 
     def problem(self) -> str:
         """Why the next copy is long overdue; empty if it is not."""
@@ -114,7 +123,10 @@ class Copier:
         return f"its directory could not be copied for over {format_duration(OVERDUE_S)}{self._largest}: {reason}"
 
     def is_quiet_for_stop(self, wait_s: float) -> bool:
-        """End the copies, and return whether to send TERM now. Ask often, for at most `wait_s` in all."""
+        """Stop making copies, and return whether the quiet moment for TERM has come. Call this repeatedly.
+
+        The first call tells the thread to watch for such a moment, for at most `wait_s`. The thread then exits.
+        """
         if self._quiet_wanted is None:
             self._quiet_wanted = time.monotonic(), time.monotonic() + wait_s
         self._end_copies()
@@ -143,26 +155,32 @@ class Copier:
             self._chunks.drop_spool()
 
     def result_id(self, *, is_success: bool) -> CopyId:
-        """The id for the files that the attempt returns. Only a success may take the room of the task's copies."""
+        """The id under which the attempt's results are uploaded.
+
+        If the id names the task's chain of retries, the results may take the room of the task's copies in the store.
+        Only a success may do that, because it needs the copies no more.
+        """
         return self._id if is_success else self._id._replace(chain="")
 
     def _end_copies(self) -> None:
+        """Tell the thread to make no more copies, and abort its current pause and upload."""
         self._is_ending.set()
         self._may_begin.set()
         self.pauses.forbid()
         if self._thread.is_alive():
-            self._abort(TaskdError("the attempt is ending"))
+            self._abort_upload(TaskdError("the attempt is ending"))
 
-    def _abort(self, error: TaskdError) -> None:
+    def _abort_upload(self, error: TaskdError) -> None:
         if (upload := self._upload) is not None:
             upload.abort(error)
 
     # -- The thread ----------------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
+        """Make copies until the attempt ends, spaced so that they cost at most COPY_SHARE of the program's time."""
         self._may_begin.wait()
         due_at = self._first_due_at
-        while self._watch_until(due_at):
+        while self._sample_until(due_at):
             began_at = time.monotonic()
             cost_before_s = self._cost_s()
             is_copied = self._try_copy()
@@ -177,9 +195,11 @@ class Copier:
             self._wait_for_quiet_stop(*self._quiet_wanted)
 
     def _cost_s(self) -> float:
-        return self.pauses.total_s + time.thread_time() - self.pauses.cpu_s - self._looks_s
+        """The cost of all copies so far: the pauses, plus this thread's CPU time outside pauses and samples."""
+        return self.pauses.total_s + time.thread_time() - self.pauses.cpu_s - self._all_samples_cpu_s
 
     def _try_copy(self) -> bool:
+        """Make one copy, and return whether that succeeded. The reason for a failure is kept for `problem`."""
         store = self._upload = CopyUpload(StoreConnection(self._transfer, self._next_id), lambda _: None, _never_wait)
         try:
             self._copy(store)
@@ -197,6 +217,10 @@ class Copier:
         return True
 
     def _copy(self, store: CopyUpload) -> None:
+        """Wait for a quiet moment, capture the directory while the program is paused, and upload the copy.
+
+        Changed files are read ahead of the pause, to keep it short.
+        """
         began_at = time.monotonic()
 
         def is_quiet(activity: int) -> bool:
@@ -205,24 +229,25 @@ class Copier:
         self._chunks.review_packs(store)
         while True:
             cost_before_s = self._cost_s()
-            if is_quiet(self._look()):
+            if is_quiet(self._sample_activity()):
                 self._capture.read_ahead(store)
                 cost_before_s = self._cost_s()
                 with self.pauses.paused():
-                    # Only now is it certain that no save has begun since the look.
-                    if is_quiet(activity_of(self._top, self._find_written())):
+                    # Only now is it certain that no save has begun since the sample.
+                    if is_quiet(activity_of(self._top, self._inodes_being_written())):
                         taken_at = time.monotonic()
                         self._capture.capture()
                         self._capture.check_stillness()
                         break
             wasted_s = self._cost_s() - cost_before_s
-            if self._is_ending.wait(max(self._look_interval_s, wasted_s / COPY_SHARE)):
+            if self._is_ending.wait(max(self._sample_interval_s, wasted_s / COPY_SHARE)):
                 raise TaskdError("the attempt is ending")
-            store.on_bytes(0)
+            store.on_bytes(0)  # Raises if the upload was aborted meanwhile.
         self._is_sending = True
         self._store(store, taken_at, is_final=False)
 
     def _store(self, store: CopyStore, taken_at: float, *, is_final: bool) -> None:
+        """Upload the captured files and the end of the output, and record them as the newest copy."""
         output = self._read_output()
         stored = self._capture.store(store)
         output_name = store.put(len(output), lambda file: file.write(output))
@@ -243,52 +268,64 @@ class Copier:
         return self._id._replace(number=self.newest.number + 1 if self.newest is not None else 1)
 
     def _on_bytes(self, size_bytes: int) -> None:
+        """Count bytes that the capture has read. Raises TaskdError if the pause has ended or the upload was aborted."""
         assert self._upload is not None
         self.pauses.check()
         self._upload.on_bytes(size_bytes)
 
     def _note_obstacle(self, reason: str) -> None:
+        """Remember for `problem` why copies are delayed, and which part of the directory is the largest."""
         name, size_bytes = self._capture.largest_part()
         self._largest = f" (its largest part is {name[:60]}, with {format_size(size_bytes)})"
         self._obstacle = reason
 
     # -- Quiet moments -------------------------------------------------------------------------------------------------
 
-    def _watch_until(self, moment: float) -> bool:
-        """Learn what is usual for this program. Returns False if the attempt is ending."""
-        while not self._is_ending.wait(min(self._look_interval_s, max(0.0, moment - time.monotonic()))):
+    def _sample_until(self, moment: float) -> bool:
+        """Sample the activity until `moment`, to learn what is usual for this program.
+
+        Returns False if the attempt ends.
+        """
+        while not self._is_ending.wait(min(self._sample_interval_s, max(0.0, moment - time.monotonic()))):
             if time.monotonic() >= moment:
                 return True
-            self._look()
+            self._sample_activity()
         return False
 
     def _wait_for_quiet_stop(self, began_at: float, until: float) -> None:
+        """Wait for a quiet moment in which to send TERM. More activity is tolerated as `until` approaches."""
         while not self._is_closed.is_set() and (now := time.monotonic()) < until:
-            if self._history.is_quiet(self._look(), (now - began_at) / (until - began_at)):
+            if self._history.is_quiet(self._sample_activity(), (now - began_at) / (until - began_at)):
                 return
             self._is_closed.wait(LOOK_S)
 
     @property
-    def _look_interval_s(self) -> float:
-        return max(LOOK_S, self._look_s / LOOK_SHARE)
+    def _sample_interval_s(self) -> float:
+        return max(LOOK_S, self._last_sample_cpu_s / LOOK_SHARE)
 
-    def _look(self) -> int:
-        """The present activity. A copy will report any error."""
+    def _sample_activity(self) -> int:
+        """Measure the directory's activity, add it to the history, and return it.
+
+        An error counts as no activity, because the next copy will report it.
+        """
         cpu_before_s = time.thread_time()
         activity = 0
         with contextlib.suppress(OSError):
-            activity = activity_of(self._top, self._find_written())
+            activity = activity_of(self._top, self._inodes_being_written())
         self._history.add(activity, time.monotonic())
-        self._look_s = time.thread_time() - cpu_before_s
-        self._looks_s += self._look_s
+        self._last_sample_cpu_s = time.thread_time() - cpu_before_s
+        self._all_samples_cpu_s += self._last_sample_cpu_s
         return activity
 
-    def _find_written(self) -> set[int]:
+    def _inodes_being_written(self) -> set[int]:
         return process_tree.inodes_open_for_writing(process_tree.descendants(), os.path.realpath(self._top))
 
 
 def briefly_for_room(wait: Wait) -> Wait:
-    """Like `wait`, but gives up on a full store. The worker keeps the files, and the task can go on there."""
+    """Wrap `wait`, the pause between tries of an upload, so that it gives up on a full store after ROOM_WAIT_S.
+
+    Giving up loses nothing: the worker keeps the files, and the task can continue there.
+    """
     full_since = math.inf
 
     def wait_or_give_up(error: TaskdError) -> None:
@@ -303,4 +340,5 @@ def briefly_for_room(wait: Wait) -> Wait:
 
 
 def _never_wait(error: TaskdError) -> NoReturn:
+    """A `Wait` that lets an upload fail at its first error instead of trying again."""
     raise error

@@ -58,7 +58,10 @@ class CopyMaker:
         raise FilesDamaged("data in the cache was changed while it was being unpacked")
 
     def _fill(self, copy: str, others: Mapping[str, str]) -> Description | None:
-        """None if the files in the copy are not those of the parts."""
+        """Put all parts into the directory `copy`: link those that `others` has, and unpack the rest.
+
+        Returns the description of the copy, or None if its files do not match the checksums of the parts.
+        """
         self._staging.require_space([archive for part, archive in self._parts.items() if part not in others])
         files_checksum = 0
         with self._staging.new_tree(copy, is_read_only=True) as tree:
@@ -72,7 +75,8 @@ class CopyMaker:
         return description if description.files_checksum == files_checksum else None
 
     def _unpack(self, tree: NewTree, archive: int) -> _Listing:
-        if not os.fstat(archive).st_size:  # See TaskArchives.open.
+        """Unpack one part into the tree, and return the listing by which later versions can link its files."""
+        if not os.fstat(archive).st_size:  # A placeholder for a part that was cached: see TaskArchives.open.
             raise FilesDamaged("data in the cache was changed or removed, and has to be downloaded again")
         files = []
         checksums = []
@@ -92,6 +96,7 @@ class CopyMaker:
 
 
 def _link(tree: NewTree, part: str, other_cached_path: str) -> _Listing:
+    """Add one part to the tree by hard links to another version's files, and return the part's listing."""
     with open(_listing_path(other_cached_path, part), "rb") as file:
         listing = msgspec.msgpack.decode(file.read(), type=_Listing)
     tree.unpack(io.BytesIO(listing.others))

@@ -26,7 +26,7 @@ class Descendants:
         self.on_child_ended: Callable[[int, int], None] = lambda pid, status: None  # `status` has the form above
 
     def add_first(self, pid: int) -> None:
-        """The command has started."""
+        """Record the first process, which has just been started."""
         self.first_pid = pid
         self.are_alive = True
 
@@ -43,7 +43,7 @@ class Descendants:
             if os.WIFSTOPPED(status):
                 linux.stop_tracing(pid, status)
                 continue
-            self._count(usage)
+            self._add_usage(usage)
             self.on_child_ended(pid, os.waitstatus_to_exitcode(status))
             if pid == self.first_pid and self.status is None:
                 self.status = os.waitstatus_to_exitcode(status)
@@ -79,7 +79,7 @@ class Descendants:
         self.checked_peak_bytes = max(self.checked_peak_bytes, used_bytes)
         return used_bytes > memory_bytes
 
-    def _count(self, usage: resource.struct_rusage) -> None:
+    def _add_usage(self, usage: resource.struct_rusage) -> None:
         self.cpu_s += usage.ru_utime + usage.ru_stime
         # A process inherits the memory peak of its parent. So only a peak above the shim's own belongs to the task.
         if usage.ru_maxrss > resource.getrusage(resource.RUSAGE_SELF).ru_maxrss:

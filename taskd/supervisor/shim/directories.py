@@ -53,14 +53,18 @@ def enter_submit_dir(wanted: SubmitDir) -> bool:
 
     Raises NotStarted if the task cannot, or if the directory may appear when a file system is mounted.
     """
-    why = _why_not_entered(wanted)
+    why = _try_to_enter(wanted)
     if why and (wanted.is_required or _missing_mount(wanted.path)):
         raise _not_mounted(f"it was submitted in {wanted.path}, which is not available: {why}", wanted.path)
     return not why
 
 
 def enter_cwd(path: str) -> str:
-    """Like `enter_directory`, for an absolute path that the user has typed. Another worker may have it."""
+    """Change to an absolute path that the user has given, and return it as the variable PWD has it.
+
+    Raises NotStarted, with an error type that tells a missing mount from a missing directory. Another worker may have
+    either.
+    """
     try:
         entered = enter_directory(path)
     except NotStarted as problem:
@@ -83,7 +87,8 @@ def enter_directory(path: str) -> str:
         raise NotStarted(error_type(error), message, CD_FAILED_STATUS) from None
 
 
-def _why_not_entered(wanted: SubmitDir) -> str:
+def _try_to_enter(wanted: SubmitDir) -> str:
+    """Change to the submitter's directory, and check that it is the same one. Returns the problem; empty on success."""
     try:
         os.chdir(wanted.path)
         found = os.stat(".")
@@ -98,6 +103,7 @@ def _why_not_entered(wanted: SubmitDir) -> str:
 
 
 def _missing_mount(path: str) -> str:
+    """The mount point at or above a path that should be mounted but is not. Empty if there is none."""
     return mounts.missing_mount(os.path.realpath(path)) if "\0" not in path else ""
 
 

@@ -72,7 +72,7 @@ class AttemptEnding:
         self._timeout_at = now + self._timeout_s
 
     def stop(self, now: float) -> None:
-        """The command has to end in good order."""
+        """Begin a graceful stop. TERM becomes due at the next quiet moment, or after `term_delay_s` at the latest."""
         if self.stage is EndingStage.RUNNING and not self._has_exited:
             self.stage = EndingStage.STOPPING
             self._term_at = now + self._term_delay_s
@@ -82,12 +82,12 @@ class AttemptEnding:
         self.must_hurry = True
 
     def fail(self, error: ErrorInfo, outcome: Outcome | None = None) -> None:
-        """The command has to be killed. The first error and the first outcome count."""
+        """Record an error, so that `advance` kills the command. An earlier error or outcome takes precedence."""
         self.error = self.error or error
         self._outcome = self._outcome or outcome
 
     def abort(self, error: ErrorInfo, outcome: Outcome) -> None:
-        """The shim cannot go on. This replaces any earlier cause."""
+        """Record why the shim cannot go on. Unlike `fail`, this replaces an earlier error and outcome."""
         self.error = error
         self._outcome = outcome
 
@@ -102,7 +102,10 @@ class AttemptEnding:
         self._term_at = math.inf
 
     def advance(self, now: float, *, is_quiet: bool = True) -> int:
-        """The signal to send to the command now, or 0. Each signal is returned at most once."""
+        """The signal to send to the command now, or 0. Each signal is returned at most once.
+
+        `is_quiet` is false while the program seems to be saving its state, which delays TERM.
+        """
         if now >= self._timeout_at:
             self._timeout_at = math.inf
             self._has_timed_out = True
@@ -121,6 +124,7 @@ class AttemptEnding:
         return 0
 
     def _move(self, stage: EndingStage, now: float) -> int:
+        """Enter a stage, and return the signal to send for it. After a timeout, this signal starts the grace period."""
         if self.stage is EndingStage.STOPPING and self._has_timed_out:
             self._begin_grace_of_timeout(now)
         self.stage = stage
@@ -128,6 +132,7 @@ class AttemptEnding:
         return self.last_signal
 
     def _begin_grace_of_timeout(self, now: float) -> None:
+        """Mark the attempt as timed out, unless it already has an outcome, and schedule KILL after the grace period."""
         self._outcome = self._outcome or Outcome.TIMEOUT
         self._kill_at = now + self._grace_s
 

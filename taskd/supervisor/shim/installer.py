@@ -135,7 +135,7 @@ class Installer:
 
     @contextlib.contextmanager
     def session(self, lock: int) -> Iterator[None]:
-        """The time in which uv may be run. It then reads no settings above the attempt's directory.
+        """Prepare for runs of uv within the block: hide settings above the attempt's directory, and drop a bad cache.
 
         uv inherits `lock`. So if the shim is killed, nobody gets its environment until uv has stopped too.
         """
@@ -149,6 +149,7 @@ class Installer:
             end_of_search.unlink(missing_ok=True)  # pytest and other tools of the task would find it too.
 
     def _discard_untrusted_cache(self) -> None:
+        """Delete the downloads of uv and conda if a crash has interrupted them, or a run has found them damaged."""
         downloads = self._places.downloads
         if not cached_directory.abandoned_marks(downloads):
             return
@@ -158,7 +159,7 @@ class Installer:
                 with contextlib.suppress(FileNotFoundError):  # A power cut can empty it, and then uv refuses to clean.
                     Path(downloads, "uv/CACHEDIR.TAG").write_bytes(_CACHE_TAG)
                 if self._run(_Run(step, ["cache", "clean"], self._places.attempt.top, {})).status:
-                    raise _machine_error(self._output())
+                    raise _machine_error(self._read_log())
                 shutil.rmtree(f"{downloads}/conda", ignore_errors=True)
                 if cached_directory.recorded_usage(self.environments) is None:
                     shutil.rmtree(f"{self.environments}/python", ignore_errors=True)
@@ -166,11 +167,11 @@ class Installer:
                     os.unlink(mark)
 
     def make_venv(self, step: SetupStep, arguments: Sequence[str]) -> None:
-        """Run uv without the project's settings. Those about the choice of a Python are for the user's machine."""
-        self._run_until_success(_Run(step, arguments, self._places.attempt.top, {}))
+        """Run `uv venv` outside the project, whose settings for choosing a Python are meant for the user's machine."""
+        self._run_offline_first(_Run(step, arguments, self._places.attempt.top, {}))
 
     def create_with_conda(self, step: SetupStep, command: Sequence[str]) -> None:
-        """Run `micromamba create`. It needs the network only for what is not cached, and needs its cache for itself."""
+        """Run `micromamba create` with a temporary home. It cannot share its cache, so the downloads are locked."""
         home = Path(self.scratch, "home")  # micromamba would register each environment in the real one, or fail.
         home.mkdir()
         for name in _CONDA_SETTINGS:
@@ -181,7 +182,10 @@ class Installer:
             self._run_online(_Run(step, command, self.root, variables, is_uv=False, stdout=nowhere.fileno()))
 
     def forget_conda_packages(self, step: SetupStep) -> None:
-        """Let micromamba unpack its downloads again. It would not notice that a task has changed a file's mode."""
+        """Delete the unpacked packages in micromamba's cache, so that it unpacks its downloads again.
+
+        Its own checks would not notice that a task has changed the mode of a file.
+        """
         with self._lock(self._places.downloads, step):
             for parent, directories, _ in os.walk(f"{self._places.downloads}/conda/pkgs"):
                 if os.path.exists(f"{parent}/info/index.json"):
@@ -193,13 +197,13 @@ class Installer:
         with open(linux.memfd_create("output"), "w+b") as output:  # It may have secrets.
             run = _Run(step, command, self._list_directory, {}, is_own_code=True, is_uv=False, stdout=output.fileno())
             if (end := self._run(run)).status:
-                raise self._failure(run, end)
+                raise self._diagnose_failure(run, end)
             output.seek(0)
             return output.read()
 
     def install(self, step: SetupStep, arguments: Sequence[str]) -> None:
         """Run uv in the project's copy, for the listed packages."""
-        self._run_until_success(_Run(step, arguments, self._list_directory, {}))
+        self._run_offline_first(_Run(step, arguments, self._list_directory, {}))
         if self._has_downloaded:
             self._tidy_cache(step)
 
@@ -210,12 +214,16 @@ class Installer:
 
     def build(self, step: SetupStep, arguments: Sequence[str], variables: Mapping[str, str]) -> float:
         """Run uv for the project's own packages, within the task's limits. Returns the CPU seconds of the build."""
-        cpu_s = self._run_until_success(_Run(step, arguments, self._list_directory, variables, is_own_code=True))
+        cpu_s = self._run_offline_first(_Run(step, arguments, self._list_directory, variables, is_own_code=True))
         self._tidy_cache(step)
         return cpu_s
 
     def record_sizes(self, step: SetupStep, new_place: str) -> None:
-        """Tell the supervisor how large the directories are, after a new environment was made in this directory."""
+        """Mark the environments and the downloads as complete, and record their sizes for the supervisor.
+
+        Only the new environment in `new_place` is measured. The other numbered environments have the same packages, and
+        are assumed to be as large.
+        """
         sizes = {
             self.environments: cached_directory.measure(new_place).times(
                 len(glob.glob("[0-9]*", root_dir=self.environments))
@@ -227,7 +235,7 @@ class Installer:
         for cached_path, usage in sizes.items():
             cached_directory.mark_complete(cached_path, usage)
 
-    def _run_until_success(self, run: _Run) -> float:
+    def _run_offline_first(self, run: _Run) -> float:
         """Try without the network, and then with it. Returns the CPU seconds of the run that succeeded."""
         end = self._run(run, "--offline")
         if end.status and self._is_offline:
@@ -244,6 +252,7 @@ class Installer:
             return self._run_online(run)
 
     def _run_online(self, run: _Run) -> float:
+        """Run a tool with network access, and retry with an empty cache if it fails. Returns its CPU seconds."""
         self._has_downloaded = True
         with cached_directory.filling(self._places.downloads):
             end = self._run(run)
@@ -252,7 +261,7 @@ class Installer:
 
     def _run_without_cache(self, run: _Run, failed: ToolEnd, *options: str) -> float:
         """Repeat a failed run with an empty cache. If that helps, the next installation discards the old cache."""
-        failure = self._failure(run, failed)
+        failure = self._diagnose_failure(run, failed)
         if failure.error.type == MACHINE_ERROR or not self._had_cache:
             raise failure
         empty = f"{self.scratch}/empty-cache"
@@ -268,7 +277,11 @@ class Installer:
 
     @contextlib.contextmanager
     def _lock(self, cached_path: str, step: SetupStep) -> Iterator[bool]:
-        """Yields whether another attempt had the lock. Waiting for it does not count as progress."""
+        """Hold the lock of a cached directory, and yield whether this attempt had to wait for it.
+
+        The wait is reported, but not as progress. Raises NotStarted if the same installation has just failed for
+        another entry of the array.
+        """
         has_waited = False
 
         def wait() -> None:
@@ -283,6 +296,10 @@ class Installer:
             yield has_waited
 
     def _run(self, run: _Run, *options: str) -> ToolEnd:
+        """Run a tool once, with its messages in the log file.
+
+        Raises NotStarted if it is killed, but not if it fails.
+        """
         self._host.report_step(replace(run.step, activity="tool"))
         os.chdir(run.directory)
         with open(self._log, "wb") as log:
@@ -312,15 +329,21 @@ class Installer:
             self._run(_Run(step, ["cache", "prune"], self._places.attempt.top, {"UV_LOCK_TIMEOUT": "0"}))
 
     def _unlink_shared_files(self) -> None:
-        """Since 0.14, uv keeps a hard link to each unpacked file, named by its hash, and uses it in place of a newly
-        downloaded file without a check. A task may have changed that file. Packages keep their own links."""
+        """Remove uv's index of unpacked files, so that a changed file cannot get into a new installation.
+
+        Since 0.14, uv keeps a hard link to each unpacked file, named by its hash, and uses it in place of a newly
+        downloaded file without a check. A task may have changed that file. Packages keep their own links.
+        """
         for path in Path(self._cache).glob("files-v*/*/*"):
             with contextlib.suppress(OSError):
                 path.unlink()
 
-    def _failure(self, run: _Run, end: ToolEnd) -> NotStarted:
-        """The error for a failed run. If the list is at fault, it is recorded for the other entries of the array."""
-        output = self._without_logins(self._output()) or f"{run.program} ended with the status {end.status}"
+    def _diagnose_failure(self, run: _Run, end: ToolEnd) -> NotStarted:
+        """The error for a failed run, which blames the machine's disk, the project's own code, or its list of packages.
+
+        A fault of the list is also written to a file, so that the other entries of the array fail without a new try.
+        """
+        output = self._without_logins(self._read_log()) or f"{run.program} ended with the status {end.status}"
         problem = check_disk(self.environments, "Python environments", margin=1)
         # A build of the project can print anything. That must not take a worker with a good disk away from others.
         is_credible = not run.is_own_code or shutil.disk_usage(self.environments).free < BUILD_BYTES_MAX
@@ -339,8 +362,11 @@ class Installer:
         Path(self.environments, "failure").write_bytes(msgspec.json.encode(failure))
         return not_built(message)
 
-    def _output(self) -> str:
-        """Of a long output, the beginning names the package, and the end the cause."""
+    def _read_log(self) -> str:
+        """The messages of the last run.
+
+        A long log is cut to its start, which names the package, and its end, the cause.
+        """
         if os.path.getsize(self._log) <= MESSAGE_BYTES_MAX:
             return read_if_possible(self._log, MESSAGE_BYTES_MAX).decode(errors="replace")
         beginning = read_if_possible(self._log, MESSAGE_BYTES_MAX // 3)
@@ -349,7 +375,10 @@ class Installer:
         return "\n…\n".join(part.decode(errors="replace") for part in whole_lines)
 
     def _without_logins(self, output: str) -> str:
-        """Show variables that are part of a URL by their name. uv hides only a well-formed password."""
+        """Remove credentials from a tool's output, because uv itself hides only well-formed passwords.
+
+        The value of each variable that can be part of a package URL is replaced with `${NAME}`.
+        """
         package_list = Path(self._variables[environment_archive.TOP_VARIABLE], environment_archive.PACKAGES)
         in_urls = set(re.findall(r"\$\{(\w+)\}", package_list.read_text("utf-8", "replace")))
         for name, value in self._variables.items():
@@ -359,7 +388,11 @@ class Installer:
         return without_login(output)
 
     def _raise_recent_failure(self) -> None:
-        """Raise the error that another entry of the array has met. Other tasks may have other variables."""
+        """Raise NotStarted if the installation has just failed for another entry of the same array.
+
+        A first attempt accepts a failure from up to FAILURE_KEPT_S before its start, and a retry only one since its
+        start. Tasks outside the array always try for themselves, because their variables may differ.
+        """
         with contextlib.suppress(msgspec.DecodeError):
             text = read_if_possible(f"{self.environments}/failure", 10 * MESSAGE_BYTES_MAX)
             failure = msgspec.json.decode(text, type=_BuildFailure)

@@ -34,7 +34,7 @@ class SteadySize:
         self._age_s = 0.0
 
     def add(self, size_bytes: int, age_s: float) -> None:
-        """The attempt has had this size since the last call."""
+        """Add a sample to the average, weighted by the time since the last one. `age_s` is the age of the attempt."""
         weight = (age_s - self._age_s) / min(self.EMPTY_S + age_s, self.FADING_S)
         self.size_bytes += min(1.0, weight) * (size_bytes - self.size_bytes)
         self._age_s = age_s
@@ -71,7 +71,11 @@ class MemoryMeter:
             self.events = None
 
     def peak_bytes(self, resident_peak_bytes: int = 0) -> int:
-        """The greatest need so far. The kernel's peak of the largest process also covers the time between samples."""
+        """The most memory that the attempt has needed so far.
+
+        `resident_peak_bytes` is the kernel's peak for the largest process, which also covers the time between samples.
+        It includes mapped files, so those are subtracted.
+        """
         return max(self._sampled_bytes, resident_peak_bytes - self._mapped_bytes)
 
     @property
@@ -80,7 +84,11 @@ class MemoryMeter:
         return max(self._period_peaks)
 
     def sample(self) -> None:
-        """Measure now, and set `due_at`."""
+        """Measure the memory in use, update the peaks and the growth, and set `due_at` for the next sample.
+
+        Without a control group, the sum over all processes counts shared pages repeatedly. The slow, exact count is
+        made only if that sum would be a new peak.
+        """
         cpu_s = time.thread_time()
         if time.monotonic() >= self._period_began_at + PERIOD_S:
             self._period_began_at = time.monotonic()
@@ -127,9 +135,13 @@ class MemoryMeter:
 
     def has_reached_own_limit(self) -> bool:
         """Whether the limit of the group was the cause of a kill, and not the memory of the machine."""
-        return self.events is not None and _numbers(os.pread(self.events, 4096, 0))[b"oom"] > 0
+        return self.events is not None and _parse_counters(os.pread(self.events, 4096, 0))[b"oom"] > 0
 
     def _note_machine_kills(self, large_pids: set[int]) -> None:
+        """Without a control group: note new OOM kills on the machine, and whether a large process vanished just then.
+
+        `large_pids` are the large processes that the attempt has now.
+        """
         kills = self._count_kills()
         if kills > self._kills_before:
             self._kills_before = kills
@@ -139,16 +151,19 @@ class MemoryMeter:
         self._large_pids = large_pids
 
     def _count_kills(self) -> int:
+        """The kernel's counter of OOM kills: for the control group if there is one, otherwise for the whole machine."""
         text = _read("/proc/vmstat") if self.events is None else os.pread(self.events, 4096, 0)
         return int(text.partition(b"oom_kill ")[2].partition(b"\n")[0] or 0)
 
     def _group_bytes(self) -> int:
-        stat = _numbers(_read(f"{self._group}/memory.stat"))
+        """The anonymous, shared and swapped memory of the control group. A page in both RAM and swap counts once."""
+        stat = _parse_counters(_read(f"{self._group}/memory.stat"))
         swapped_bytes = int(_read(f"{self._group}/memory.swap.current") or 0) - stat[b"swapcached"]
         return stat[b"anon"] + stat[b"shmem"] + max(0, swapped_bytes)
 
 
-def _numbers(text: bytes) -> Counter[bytes]:
+def _parse_counters(text: bytes) -> Counter[bytes]:
+    """Parse lines of the form `name number`."""
     words = text.split()
     return Counter(dict(zip(words[::2], map(int, words[1::2]), strict=True)))
 

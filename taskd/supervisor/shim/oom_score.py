@@ -29,35 +29,40 @@ class OomScore:
     def __init__(self, tasks_group: Path | None) -> None:
         self._tasks_group = tasks_group
         self._file: int | None = None
-        self._usual = 0
+        self._usual_score = 0
         with contextlib.suppress(OSError):
             self._file = os.open("/proc/self/oom_score_adj", os.O_RDWR | os.O_CLOEXEC)
-            self._usual = max(0, int(os.read(self._file, 16)))
-        self._set_own(self._usual)
+            self._usual_score = max(0, int(os.read(self._file, 16)))
+        self._set_own_score(self._usual_score)
 
     @contextlib.contextmanager
     def for_children(self, *, has_reservation: bool) -> Iterator[None]:
         """Processes that start in this block inherit their score. Setting it later would miss their first children."""
-        self._set_own(self._usual if has_reservation else ALL_MEMORY)
+        self._set_own_score(self._usual_score if has_reservation else ALL_MEMORY)
         try:
             yield
         finally:
-            self._set_own(self._usual)
+            self._set_own_score(self._usual_score)
 
     def update(self, process_bytes: Mapping[int, int], growth_bytes: int, *, has_reservation: bool) -> None:
-        """Let each process of a task count with at most the growth of the whole task. `process_bytes` is by pid.
+        """Adjust each process's score, so that the kernel judges it by the task's recent growth instead of its size.
 
-        The age of a process does not matter: a helper that was just forked looks as large as its parent.
+        `process_bytes` is by pid. The growth is that of the whole task, because a helper that was just forked looks as
+        large as its parent. With a reservation, all processes get the usual score.
         """
         all_bytes = self._all_bytes()
         for pid, size_bytes in process_bytes.items():
             steady_units = ALL_MEMORY * max(0, size_bytes - growth_bytes) // all_bytes
-            score = self._usual if has_reservation else max(self._usual, ALL_MEMORY - steady_units)
+            score = self._usual_score if has_reservation else max(self._usual_score, ALL_MEMORY - steady_units)
             with contextlib.suppress(OSError):  # The process has ended, or is not dumpable.
                 Path(f"/proc/{pid}/oom_score_adj").write_bytes(b"%d" % score)
 
     def _all_bytes(self) -> int:
-        """What the kernel will take for all memory: that of the tasks or of the machine, whichever is full first."""
+        """The total memory, including swap, of which one unit of oom_score_adj is a thousandth.
+
+        The kernel uses the limit that was reached: that of the tasks' control group, or the machine's memory. So this
+        predicts which of the two will be full first.
+        """
         machine_kib = _counters(Path("/proc/meminfo"))
         ram_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         if self._tasks_group is not None:
@@ -68,7 +73,7 @@ class OomScore:
                 ram_bytes = bytes_for_tasks(ram_bytes)
         return ram_bytes + (machine_kib["SwapTotal"] << 10)
 
-    def _set_own(self, score: int) -> None:
+    def _set_own_score(self, score: int) -> None:
         if self._file is not None:
             with contextlib.suppress(OSError):
                 os.write(self._file, b"%d" % score)

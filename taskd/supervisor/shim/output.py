@@ -106,6 +106,7 @@ class OutputCopier:
         os.close(self.write_end)
 
     def _drop_old(self, bytes_max: int) -> None:
+        """If the file holds more than `bytes_max`, free all but the newest `bytes_max / 2` by punching a hole."""
         size = os.lseek(self._file, 0, os.SEEK_END)
         if size < self._dropped:  # The worker has emptied the file between two calls.
             self._dropped = 0
@@ -113,6 +114,7 @@ class OutputCopier:
             self._dropped = drop_before(self._file, size - bytes_max // 2)
 
     def _append(self, data: bytes) -> None:
+        """Write all of `data`, and update the tail. On a full disk, retry for up to DISK_FULL_S_MAX. Raises OSError."""
         give_up_at = time.monotonic() + DISK_FULL_S_MAX
         while data:
             try:

@@ -47,6 +47,7 @@ class GroupFreezer:
         self._events = f"{path}/cgroup.events"
 
     def advance(self) -> bool:
+        """Return True if the group is frozen. Otherwise ask the kernel to freeze it, and return False."""
         with open(self._events, "rb") as events:
             if b"frozen 1" in events.read():
                 return True
@@ -69,6 +70,7 @@ class SignalFreezer:
         self._still_before: list[int] = []
 
     def advance(self) -> bool:
+        """Send STOP to the next level of the process tree. Returns True once all processes are known to be stopped."""
         still = [os.getpid()]
         has_running = False
         for parent in still:  # The loop also visits the items that it appends.
@@ -86,6 +88,7 @@ class SignalFreezer:
         return is_complete
 
     def release(self) -> None:
+        """Send CONT to the processes that `advance` has stopped, children first."""
         self._still_before = []
         while self._signalled:
             pid, _ = self._signalled.popitem()
@@ -107,16 +110,16 @@ class Pauses:
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
-        """Raises TaskdError unless all processes have stood still during the whole block. Raises OSError."""
+        """Pause all processes during the block. Raises TaskdError unless they stay paused throughout, and OSError."""
         began_at = self._began_at = time.monotonic()
         cpu_before_s = time.thread_time()
         try:
-            while not self._advance():
+            while not self._advance_freezer():
                 if time.monotonic() > began_at + STOPPING_S_MAX:
                     raise TaskdError(f"its processes could not be paused within {STOPPING_S_MAX:g} s")
                 time.sleep(POLL_S)
             yield
-            if not self._advance():
+            if not self._advance_freezer():
                 raise TaskdError("one of its processes kept running during the pause")
         finally:
             self.end("")
@@ -134,7 +137,7 @@ class Pauses:
             self.end("the files that it has open or has just changed cannot be read in a pause of one minute")
 
     def end(self, reason: str) -> None:
-        """Let the processes go on, if they are paused."""
+        """Let the processes go on, if they are paused. A `reason` that is not empty makes the `paused` block fail."""
         with self._lock:
             if self._began_at < math.inf:
                 self.total_s += time.monotonic() - self._began_at
@@ -155,7 +158,11 @@ class Pauses:
         self._is_forbidden = True
         self.end("the attempt is ending")
 
-    def _advance(self) -> bool:
+    def _advance_freezer(self) -> bool:
+        """Continue to stop the processes, and return whether all are stopped.
+
+        Raises TaskdError if the pause was ended.
+        """
         with self._lock:
             if self._ended_because or self._is_forbidden:
                 raise TaskdError(self._ended_because or "the attempt is ending")

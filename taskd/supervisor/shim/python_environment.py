@@ -58,7 +58,7 @@ class PythonEnvironment:
         self._project = project
         self._pythons = pythons
         self._package_list = package_list
-        self._place, self._lock = self._take_free_place()
+        self._place, self._lock = self._lock_free_place()
         self._venv = f"{self._place}/venv"
         self._conda = CondaPrefix(installer, self._place, package_list) if project.glibc else None
 
@@ -84,7 +84,7 @@ class PythonEnvironment:
                 if not is_intact:
                     description = self._make(installing)
                 if self._project.local_packages:
-                    self._add_local_packages(self._for_uv)
+                    self._add_local_packages(self._install_target)
             record.write_bytes(description)
         variables = {"PATH": search_path, **self._installer.activation}
         if self._has_venv:
@@ -92,17 +92,21 @@ class PythonEnvironment:
         return variables
 
     @property
-    def _for_uv(self) -> str:
-        """The environment into which uv installs."""
+    def _install_target(self) -> str:
+        """The environment into which uv installs: that of conda if it has a Python, otherwise the virtual one."""
         conda = self._conda
         return conda.path if conda is not None and os.path.exists(f"{conda.path}/bin/python") else self._venv
 
     @property
     def _has_venv(self) -> bool:
-        return bool(self._project.pythons) and self._for_uv == self._venv
+        """Whether the project uses a virtual environment: it needs Python, and conda provides none."""
+        return bool(self._project.pythons) and self._install_target == self._venv
 
     def _describe(self) -> bytes:
-        """The project's own packages do not count, because each attempt replaces them."""
+        """A fingerprint of the installed files, by which a later attempt notices changes.
+
+        The project's own packages are left out, because each attempt replaces them.
+        """
         has_own = bool(self._project.local_packages)
         parts: list[object] = [installed_files.describe(self._venv, without_local=has_own)] if self._has_venv else []
         if self._conda is not None:
@@ -110,11 +114,12 @@ class PythonEnvironment:
         return msgspec.json.encode(parts)
 
     def _matches(self, description: bytes) -> bool:
+        """Whether the installed files still have this fingerprint from `_describe`."""
         with contextlib.suppress(OSError):
             return bool(description) and description == self._describe()
         return False
 
-    def _take_free_place(self) -> tuple[str, int]:
+    def _lock_free_place(self) -> tuple[str, int]:
         """The first directory for an environment that no other attempt has locked, and its lock."""
         for number in itertools.count():
             place = f"{self._installer.environments}/{number}"
@@ -134,13 +139,13 @@ class PythonEnvironment:
                 self._installer.activation = self._conda.activate(step)
             if self._has_venv:
                 self._make_venv(step)
-            target = self._for_uv
+            target = self._install_target
             if self._has_venv or self._lists_packages():
                 self._installer.install(step, self._sync_arguments(target))
             description = self._describe()  # A task can change shared files at any time, so the check comes second.
             if damaged := installed_files.damaged_packages(target):  # uv does not notice damage in its own cache.
                 self._installer.forget(step, damaged)
-                self._installer.install(step, [*self._sync_arguments(target), *_again(damaged)])
+                self._installer.install(step, [*self._sync_arguments(target), *_reinstall_options(damaged)])
                 description = self._describe()
             self._require_same_packages(target)
         except Exception:
@@ -150,6 +155,7 @@ class PythonEnvironment:
         return description
 
     def _require_same_packages(self, target: str) -> None:
+        """Raise NotStarted if the index has supplied a stranger's package under the name of one of the user's."""
         path = Path(self._package_list, environment_archive.MODULES)
         modules = msgspec.json.decode(path.read_bytes(), type=dict[str, list[str]]) if path.exists() else {}
         if names := installed_files.unrelated_packages(target, modules):
@@ -159,11 +165,15 @@ class PythonEnvironment:
             )
 
     def _lists_packages(self) -> bool:
+        """Whether the requirements file names any package, and not just comments and options."""
         lines = Path(self._package_list, environment_archive.PACKAGES).read_bytes().splitlines()
         return any(not line.startswith((b"#", b"-")) for line in lines)
 
     def _make_venv(self, step: SetupStep) -> None:
-        """Use the chosen Python if the worker has it or may download it. The others get the same packages."""
+        """Create the virtual environment with the project's preferred Python, if the worker has it or can download it.
+
+        Otherwise use the first of the project's other Python versions that the worker has.
+        """
         chosen = self._project.pythons[0]
         present = next((version for version in self._project.pythons if version in self._pythons), None)
         arguments = ["venv", "--no-project", "--clear", self._venv, "--python"]
@@ -190,7 +200,7 @@ class PythonEnvironment:
             group = list(members)
             installed += group
             # uv would keep an earlier build from a directory of the same path, unless its `cache-keys` have changed.
-            again = _again([*(package.name for package in group if package.name), *earlier])
+            again = _reinstall_options([*(package.name for package in group if package.name), *earlier])
             earlier = []
             arguments = [*self._sync_arguments(venv, self._requirements_for(installed)), *again]
             cpu_s += self._installer.build(step, arguments, variables)
@@ -206,14 +216,16 @@ class PythonEnvironment:
         return sorted(self._project.local_packages, key=lambda it: (it.path in self._not_isolated, it.version))
 
     def _build_variables(self, package: LocalPackage) -> dict[str, str]:
+        """The variables for building a local package: its version and, without isolation, the installed packages."""
         variables = dict.fromkeys(VERSION_VARIABLES, package.version) if package.version else {}
         if package.path in self._not_isolated:
             # With --no-build-isolation, uv would not add the package `wheel`, which an older setuptools needs.
-            variables["PYTHONPATH"] = ":".join(map(str, Path(self._for_uv).glob("lib/*/site-packages")))
+            variables["PYTHONPATH"] = ":".join(map(str, Path(self._install_target).glob("lib/*/site-packages")))
         return variables
 
     @functools.cached_property
     def _not_isolated(self) -> list[str]:
+        """The paths of the local packages whose builds may import the installed packages."""
         path = Path(self._package_list, environment_archive.NOT_ISOLATED)
         return msgspec.json.decode(path.read_bytes(), type=list[str]) if path.exists() else []
 
@@ -228,7 +240,10 @@ class PythonEnvironment:
         return str(path)
 
     def _sync_arguments(self, venv: str, *more_files: str) -> list[str]:
-        """`uv pip sync` resolves nothing, so the overrides of a lock file hold."""
+        """The arguments with which uv installs the listed packages, and those in `more_files`, into an environment.
+
+        Dependencies are not resolved again, so the overrides of a lock file stay in effect.
+        """
         names = (environment_archive.PACKAGES, environment_archive.INDEX_PINS)
         files = [*filter(os.path.exists, (f"{self._package_list}/{name}" for name in names)), *more_files]
         if self._has_venv:
@@ -244,5 +259,5 @@ class PythonEnvironment:
         return arguments
 
 
-def _again(names: Sequence[str]) -> list[str]:
+def _reinstall_options(names: Sequence[str]) -> list[str]:
     return [f"--reinstall-package={name}" for name in names]

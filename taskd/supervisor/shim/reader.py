@@ -2,6 +2,9 @@
 
 A shim does this in place of running a command. So it has the rights of the task's user, and can read nothing that the
 task could not. It may block: the supervisor ends a reader that makes no progress.
+
+`top` is the parent of the attempt's private directory. *Left* files are those that the command has created or changed,
+and has not returned.
 """
 
 from __future__ import annotations
@@ -40,14 +43,19 @@ _decode_request = msgspec.msgpack.Decoder(msg.ReadRequest).decode
 def read_directory(
     supervisor: SupervisorConnection, assignment: shim_msg.Assign, files: list[int]
 ) -> shim_msg.AssignmentEnded:
-    """Write FoundFiles to the only open file, and then send a large archive to its stream."""
+    """Answer one request to list or fetch files, by writing FoundFiles to the descriptor `files[0]`.
+
+    An archive that is too large for this answer is then sent through a stream.
+    """
     request = _decode_request(assignment.start.command)
     top = assignment.private_top
     supervisor.send(shim_msg.CommandStarting())
     try:
         with open(files[0], "wb") as answer:
             os.listdir(top)  # If tasks now run as another user, that is an error and not an empty directory.
-            found, members = _select(top, request.query) if request.query.patterns else (_list(top, request.query), [])
+            found, members = (
+                _select(top, request.query) if request.query.patterns else (_list_left_files(top, request.query), [])
+            )
             answer.write(msg.encode(found))
         if found.is_streamed:
             _send(members, request, supervisor)
@@ -57,7 +65,8 @@ def read_directory(
     return shim_msg.AssignmentEnded(Outcome.OK, time.time(), Report())
 
 
-def _list(top: str, query: FileQuery) -> FoundFiles:
+def _list_left_files(top: str, query: FileQuery) -> FoundFiles:
+    """Count the left files, and name the largest and the newest of them."""
     found = survey(top, KnownFiles.load(top), query.data_links)
     names = heapq.nsmallest(LISTED_MAX, found.left, key=lambda name: (-found.left[name], name))
     largest = [(_as_pattern(name, query), min(found.left[name], BYTES_MAX)) for name in names]
@@ -69,11 +78,18 @@ def _list(top: str, query: FileQuery) -> FoundFiles:
 
 
 def _as_pattern(name: str, query: FileQuery) -> str:
-    """A name as the user types it. A byte that is not UTF-8 becomes `?`, which matches that byte."""
+    """A file's path as the user would pass it to `taskd fetch`: relative to where the command started.
+
+    A byte that is not UTF-8 becomes `?`, which matches that byte.
+    """
     return posixpath.relpath(f"/{WORK}/{name}", f"/{WORK}/{query.start}").encode(errors="replace").decode()
 
 
 def _select(top: str, query: FileQuery) -> tuple[FoundFiles, list[Member]]:
+    """Find the readable files that match the query's patterns. Returns the answer, and the members of their archive.
+
+    A small archive is included in the answer. The caller has to stream a larger one.
+    """
     known = KnownFiles.load(top)
     warnings = _about_files_above(top, known, query) if "." in query.patterns else []
     start = posixpath.normpath(f"{WORK}/{query.start}")
@@ -111,8 +127,10 @@ def _about_files_above(top: str, known: KnownFiles, query: FileQuery) -> list[st
 
 
 def _sent_tree(known: KnownFiles, start: str, query: FileQuery) -> SentTree:
-    """A sent file that has not changed is packed only if a pattern is its very name. Otherwise `*` would put old
-    copies over the user's source files."""
+    """Describe the files that were sent with the task, so that the search skips those that have not changed.
+
+    Otherwise `*` would put old copies over the user's source files. A file that a pattern names exactly is not skipped.
+    """
     states = {f"{WORK}/{name}": state for name, state in known.sent.items()}
     for pattern in (*query.patterns, *expand_braces(query.patterns)):
         states.pop(posixpath.normpath(f"{start}/{pattern}"), None)
@@ -139,6 +157,7 @@ def _pack(members: Sequence[Member], file: Sink) -> None:
 
 
 def _send(members: Sequence[Member], request: msg.ReadRequest, supervisor: SupervisorConnection) -> None:
+    """Stream an archive of these files to the client, and wait until the client has closed the stream."""
     head = request_head(request.query.stream, "task", request.key)
     with contextlib.closing(StreamEnd(request.socket, head)) as stream:
         sink = _StreamSink(stream, supervisor)
@@ -164,6 +183,10 @@ class _StreamSink:
             self._supervisor.send(shim_msg.ShimAlive())
 
     def wait_until(self, condition: Callable[[], bool]) -> None:
+        """Serve the stream until `condition` holds.
+
+        Raises TaskdError if the stream closes or the supervisor intervenes.
+        """
         stream = self._stream
         while not condition():
             if stream.is_closed or self._supervisor.received or self._supervisor.is_closed:

@@ -1,4 +1,8 @@
-"""Prepares the directory of an attempt with `resume`: the state of earlier attempts, and the sent files over it."""
+"""Prepares the directory of an attempt with `resume`: the state of earlier attempts, and the sent files over it.
+
+The *top* is the parent of the private directory. Its *history* records which files were sent, and which paths the top
+has had in earlier attempts.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ TOPS_MAX = 32
 
 
 class ResumedDirectory:
-    """The top of one attempt. Methods raise OSError, TaskdError, and what `on_bytes` raises."""
+    """The directory of one attempt. Methods raise OSError, TaskdError, and what `on_bytes` raises."""
 
     def __init__(
         self, directory: AttemptDirectory, transfer: FileTransfer, stored: StoredFiles, fence: str, on_bytes: OnBytes
@@ -53,7 +57,11 @@ class ResumedDirectory:
         self.former_paths = FormerPaths(directory.top, self.index.history.tops[-TOPS_MAX:])
 
     def fill(self, staging: Staging) -> None:
-        """Put everything in place, and tell `staging` which files are as they were sent."""
+        """Restore the state of earlier attempts if necessary, merge the sent files into it, and save the history.
+
+        The sent files are first unpacked elsewhere, because the task may have its own versions of them. Afterwards
+        `staging` knows which files are still as they were sent.
+        """
         top = self._directory.top
         history = self.index.history
         unpacked = f"{self._directory.path}/sent"
@@ -85,7 +93,10 @@ class ResumedDirectory:
             self._remarks.append(f"The task keeps its own {_listed(sent.declined)}")
 
     def installed(self, known: Mapping[str, State]) -> dict[bytes, State]:
-        """The links to data, and the files that the installation has made. `known` is `KnownFiles.sent`."""
+        """The state of each link to data and each file that the installation has made, by its name below the top.
+
+        `known` is `KnownFiles.sent`, which has the installed files as well as those that the user has sent.
+        """
         found = {}
         for name in (*known, *self._transfer.data):
             whole_name = os.fsencode(f"{WORK}/{name}")
@@ -99,9 +110,9 @@ class ResumedDirectory:
         return found
 
     def origin(self) -> AttemptOrigin:
-        """What the attempt starts from. Call this when the former paths are linked."""
+        """Describe for the user from which state the attempt starts. Call this after the former paths are linked."""
         remarks = list(self._remarks)
-        for path in self.former_paths.paths[-1:]:
+        for path in self.former_paths.paths[-1:]:  # only the latest, if there is any
             fate = "leads there" if self.former_paths.leads_here(path) else "cannot be used"
             remarks.append(f"On this worker its directory is {self._directory.work}, and the old path {fate}")
         plan = self._plan
@@ -120,7 +131,10 @@ class ResumedDirectory:
         make_durable([path])
 
     def _load_history(self) -> None:
-        """If the task has deleted the history, that of the copy stands in for it."""
+        """Read the history that an earlier attempt saved in the top.
+
+        If that fails, the history of the copy stays in use.
+        """
         path = f"{self._directory.top}/{HISTORY}"
         with contextlib.suppress(OSError, ValueError, ProtocolError), open(os.open(path, OPEN_REGULAR), "rb") as file:
             self.index.history = msgspec.msgpack.decode(_read_whole(file.fileno()), type=DirectoryHistory)
@@ -134,6 +148,7 @@ def _read_whole(descriptor: int) -> bytes:
 
 
 def _in_work(name: bytes) -> str:
+    """Convert a name relative to the top into one relative to the private directory."""
     return os.fsdecode(name).removeprefix(f"{WORK}/")
 
 

@@ -69,7 +69,10 @@ class AttemptSession:
                 os.killpg(group, signal.SIGWINCH)
 
     def add_descriptors(self, readers: list[int], writers: list[int]) -> None:
-        """Add those for which `advance` waits."""
+        """Add the descriptors that the shim should watch for this session.
+
+        A source is left out while its buffer is full.
+        """
         stream = self._stream
         if self._unwritten:
             writers.append(self._input)
@@ -82,7 +85,10 @@ class AttemptSession:
                 readers += self._outputs
 
     def advance(self) -> None:
-        """Move the bytes that can be moved now."""
+        """Move the bytes that can be moved now, in both directions.
+
+        Close the session once its client is gone for good.
+        """
         stream = self._stream
         if stream is not None and len(self._unwritten) < BUFFER_BYTES_MAX:
             for kind, data in stream.receive():
@@ -106,6 +112,7 @@ class AttemptSession:
             self.close()
 
     def _send_heartbeat(self, stream: StreamEnd) -> None:
+        """Send an empty frame regularly, so that the client can tell a silent program from a broken connection."""
         if time.monotonic() > self._heartbeat_at and not (stream.is_full or self._has_sent_all):
             self._heartbeat_at = time.monotonic() + HEARTBEAT_S
             stream.send(FrameKind.DATA)
@@ -123,7 +130,7 @@ class AttemptSession:
     def interrupt(self, message: str) -> None:
         """Kill the process with all that it has started, and tell the client why."""
         if self.pid and self.status is None:
-            pids = [pid for pid in process_tree.descendants() if self._has_started(pid)]
+            pids = [pid for pid in process_tree.descendants() if self._owns_process(pid)]
             process_tree.signal_groups(pids, signal.SIGKILL)
             self.refuse(message)
         if self._stream is None:
@@ -151,12 +158,17 @@ class AttemptSession:
             for file in self._open_files:
                 os.close(file)
 
-    def _has_started(self, pid: int) -> bool:
+    def _owns_process(self, pid: int) -> bool:
+        """Whether `pid` descends from this session's process, or is in its process group or Unix session."""
         with contextlib.suppress(OSError):
             return self.pid in (os.getsid(pid), os.getpgid(pid)) or process_tree.is_descendant(pid, self.pid)
         return False
 
     def _write_input(self) -> None:
+        """Write as much of the client's data as the program accepts now.
+
+        After the last byte, pass on the client's EOF.
+        """
         try:
             if self._unwritten:
                 del self._unwritten[: os.write(self._input, self._unwritten)]
@@ -169,6 +181,7 @@ class AttemptSession:
             self._end_input()
 
     def _end_input(self) -> None:
+        """Give the program EOF, by shutting down the sending half of the connection or by closing its input pipe."""
         if self._connection is not None:
             with contextlib.suppress(OSError):
                 reset_at_close(self._connection, is_wanted=False)
@@ -178,7 +191,10 @@ class AttemptSession:
             os.close(self._input)
 
     def _read_outputs(self, stream: StreamEnd) -> None:
-        """Read each output once. After the end of the process, read what it has left."""
+        """Send the program's output to the client, followed by EOF or the exit code once all outputs have ended.
+
+        While the process runs, each call reads one chunk per output. After its end, the outputs are drained.
+        """
         has_ended = self.status is not None
         for file, kind in list(self._outputs.items()):
             while not stream.is_full:

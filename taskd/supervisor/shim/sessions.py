@@ -80,7 +80,10 @@ class Sessions:
         return bool(self._sessions)
 
     def connect(self, message: EnterProcess) -> None:
-        """If this fails, the client tries again."""
+        """Connect to a client's stream, which then has OPEN_TIMEOUT_S to send its request.
+
+        Nothing happens after an error, or if too many streams are waiting. The client then tries again.
+        """
         if len(self._opening) < SESSIONS_MAX // 4:
             with contextlib.suppress(OSError):
                 stream = StreamEnd(message.socket, request_head(message.stream, "task", message.key))
@@ -101,7 +104,10 @@ class Sessions:
         return readers, writers
 
     def advance(self) -> None:
-        """Do all that is possible without waiting. Call this after each wait, and at least once a second."""
+        """Answer new clients, drop those that are overdue, and move the data of all sessions, without blocking.
+
+        Call this after each wait, and at least once a second.
+        """
         for stream, deadline in list(self._opening.items()):
             frames = stream.receive()
             if frames and not stream.is_closed:
@@ -117,7 +123,7 @@ class Sessions:
         self._forget_ended()
 
     def on_task_started(self, pid: int) -> None:
-        """The task's command has the terminal now."""
+        """Hand the task's terminal over to its command: close the shim's copy, and tie the session to this process."""
         if self.task_terminal is not None:
             os.close(self.task_terminal[0])
             self.task_terminal = None
@@ -143,7 +149,7 @@ class Sessions:
         for session in self._sessions:
             session.refuse("the task has ended")
             session.close()
-        self.on_task_started(0)
+        self.on_task_started(pid=0)  # Closes the task's terminal if no command has taken it.
 
     def _forget_ended(self) -> None:
         if any(session.is_over for session in self._sessions):
@@ -153,7 +159,10 @@ class Sessions:
     # -- Opening -------------------------------------------------------------------------------------------------------
 
     def _answer(self, stream: StreamEnd, content: bytes) -> None:
-        """A stream that gets no session stays in `_opening`, until the client has read the answer and closed it."""
+        """Answer a client's OPEN frame with OPENED or REFUSED, and attach its stream to the requested session.
+
+        A stream that gets no session stays in `_opening`, until the client has read the answer and closed it.
+        """
         try:
             request = _decode_request(content)
             session = self._open(request)
@@ -171,7 +180,7 @@ class Sessions:
                 session.attach(stream)
 
     def _open(self, request: OpenRequest) -> AttemptSession | None:
-        """Raises NotStarted, OSError, ValueError."""
+        """Find or create the session for a request; None for "describe". Raises NotStarted, OSError, ValueError."""
         if request.kind == "describe":
             return None
         if request.kind in ("terminal", "attach") and request.name in self._terminals:
@@ -189,19 +198,23 @@ class Sessions:
         return session
 
     def _open_terminal(self, request: OpenRequest) -> AttemptSession:
+        """Create a pseudo-terminal, and start the requested program on it.
+
+        The task's own terminal waits for its command.
+        """
         if request.name == TASK_TERMINAL and not self._awaits_terminal:
             raise ValueError("the task has no terminal")
-        ours, theirs = os.openpty()
-        session = AttemptSession(ours, {ours: FrameKind.DATA})
+        shim_end, program_end = os.openpty()
+        session = AttemptSession(shim_end, {shim_end: FrameKind.DATA})
         session.resize(request.rows, request.columns)
-        attributes = termios.tcgetattr(theirs)
+        attributes = termios.tcgetattr(program_end)
         attributes[0] |= IUTF8
-        termios.tcsetattr(theirs, termios.TCSANOW, attributes)
+        termios.tcsetattr(program_end, termios.TCSANOW, attributes)
         if request.name == TASK_TERMINAL:
             self._awaits_terminal = False
-            self.task_terminal = theirs, request.term
+            self.task_terminal = program_end, request.term
         else:
-            self._start(session, request, [theirs] * 3)
+            self._start(session, request, [program_end] * 3)
         self._terminals[request.name] = session
         return session
 
@@ -212,6 +225,7 @@ class Sessions:
         return session
 
     def _open_port(self, request: OpenRequest) -> AttemptSession:
+        """Connect to a local port for the client. Raises ValueError unless the listener is the task's user or root."""
         port = request.port or self.port
         if not (port and _is_listening(port)):
             raise ValueError("no program of the task's user is listening, or another user has the same port")

@@ -59,7 +59,11 @@ class AttemptDirectory:
         os.mkdir(self.tmp, 0o700)
 
     def give_up_top(self) -> None:
-        """Move the private directory to the shim's own, which is emptied after the report has left."""
+        """Discard the private directory, and the records beside it in `top`.
+
+        It is only moved into the shim's directory, which is emptied later. So deleting many files does not delay the
+        report.
+        """
         with contextlib.suppress(OSError):  # The supervisor starts a helper for whatever stays.
             os.rename(self.work, f"{self.path}/{WORK}")
             for name in {RECORD, HISTORY}.intersection(os.listdir(self.top)):
@@ -111,7 +115,10 @@ def _result(path: str) -> tuple[bytes, ErrorInfo | None]:
 
 
 def _one_line(text: bytes) -> bytes:
-    """Valid JSON keeps the digits of its numbers. Raises ValueError, RecursionError."""
+    """Reformat JSON as one line. Raises ValueError, RecursionError.
+
+    Valid JSON only loses its white space, so its numbers keep all their digits. NaN and Infinity become strings.
+    """
     try:
         msgspec.json.decode(text)
     except msgspec.DecodeError:

@@ -36,7 +36,10 @@ WITHOUT_USER_PACKAGES = {
 
 
 def cache_keys(transfer: FileTransfer, stored: Sequence[int]) -> dict[CacheKey, dict[str, int]]:
-    """The value of `StartProcess.cached` for a task. `stored` are its open files. Raises OSError."""
+    """The cached directories that a task needs, each with the sizes of the archives to be unpacked there.
+
+    This is the value of `StartProcess.cached`. `stored` are the task's open files. Raises OSError.
+    """
     files = StoredFiles.of(transfer, stored)
     data = list(files.data.values())
     wanted: dict[CacheKey, dict[str, int]] = {}
@@ -63,7 +66,10 @@ def _data_key(parts: Iterable[str]) -> CacheKey:
 
 
 def _environment_key(data: Mapping[str, tuple[str, ...]], project: ProjectSpec) -> CacheKey:
-    """The version of a local package is no part of the key, because it can change with each commit."""
+    """The cache key of a project's environments, made of everything that decides which packages they have.
+
+    The versions of local packages are left out, because they can change with each commit.
+    """
     wheelhouse = data.get(project.wheelhouse, ())
     paths = [package.path for package in project.local_packages]
     return CacheKey("environment", ascii((project.environment, wheelhouse, project.pythons, paths)))
@@ -108,7 +114,7 @@ class TaskSetup:
         in_view = stored.data.keys() - {wheelhouse} if self._assignment.data_view else set()
         for link, parts in stored.data.items():
             name = os.path.basename(link)
-            path = f"{self._unpacked(link, parts)}/{name}"
+            path = f"{self._ensure_unpacked(link, parts)}/{name}"
             if not os.path.lexists(path):
                 raise InvalidRequest(f"the archive of the data {link!r} does not contain {name!r}")
             if link in in_view:
@@ -119,20 +125,26 @@ class TaskSetup:
         if project is None or stored.environment is None:
             return {}
         with self._staging.changes_as_sent() if project.local_packages else contextlib.nullcontext():
-            activation = self._environment(project, stored.environment)
+            activation = self._provide_environment(project, stored.environment)
         # As after `conda activate` by hand, the variables of the command come last.
         return {name: value for name, value in activation.items() if name not in self._own_variables}
 
     def _add_to_view(self, view: str, link: str, unpacked: str) -> str:
-        """Return the path of this data in the view: see `WorkerCache.make_view`."""
+        """Hard-link unpacked data into `view`, and return its path there.
+
+        Unlike a path in the cache, this one is the same in each attempt with `resume`: see `WorkerCache.make_view`.
+        """
         self._host.report_step(SetupStep("unpacking", f"links the files of {link}"))
         path = f"{view}/{link}"
         os.makedirs(os.path.dirname(path), exist_ok=True)
         self._staging.link_tree(unpacked, path)
         return path
 
-    def _unpacked(self, what: str, parts: dict[str, int]) -> str:
-        """The directory in which these archives are unpacked. It stays until the attempt has ended."""
+    def _ensure_unpacked(self, what: str, parts: dict[str, int]) -> str:
+        """Unpack these archives into the cache unless they are there, and return the directory with their files.
+
+        The directory stays until the attempt has ended. `what` names the data in messages.
+        """
         cached_path = self._assignment.cached[_data_key(parts)]
         try:
             copy = checked_copy.open_if_recent(cached_path) or self._check_or_unpack(cached_path, what, parts)
@@ -142,7 +154,10 @@ class TaskSetup:
         return copy.path
 
     def _check_or_unpack(self, cached_path: str, what: str, parts: dict[str, int]) -> checked_copy.Copy:
-        """Only one task does this at a time. Waiting for the lock does not count as progress."""
+        """Verify the cached copy of these archives, and unpack them if it is missing or changed.
+
+        Only one task does this at a time. Waiting for the lock does not count as progress.
+        """
         step = SetupStep("unpacking", f"unpacks {what}")
         others = {part: other for part, other in self._assignment.unpacked_parts.items() if part in parts}
 
@@ -157,9 +172,9 @@ class TaskSetup:
             self._host.report_step(replace(step, text="checks its files in the cache"))
             return checked_copy.open_or_make(cached_path, make)
 
-    def _environment(self, project: ProjectSpec, archive: int) -> dict[str, str]:
+    def _provide_environment(self, project: ProjectSpec, archive: int) -> dict[str, str]:
         """Provide the environment, and return the variables that activate it."""
-        unpacked = self._unpacked("its list of packages", {project.environment: archive})
+        unpacked = self._ensure_unpacked("its list of packages", {project.environment: archive})
         package_list = f"{unpacked}/{environment_archive.TOP}"
         if not os.path.exists(f"{package_list}/{environment_archive.PACKAGES}"):
             raise not_built(

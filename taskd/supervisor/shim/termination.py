@@ -38,6 +38,7 @@ class LivingProcess(NamedTuple):
 
     @property
     def catches_term(self) -> bool:
+        """Whether the process may save its work on TERM: it has a handler, and is not a known filter or launcher."""
         return self.has_handler and self.name not in _FILTERS | _GROUP_LAUNCHERS
 
     @property
@@ -84,6 +85,7 @@ class Termination:
             self._send_round(_living_processes(), now)
 
     def _send_round(self, processes: Mapping[int, LivingProcess], now: float) -> None:
+        """Send TERM to the next set of processes, and note which must end before the following round."""
         plan = _plan_round(processes, self._without_signal(processes))
         self._signalled |= plan.targets
         self._awaited = plan.awaited
@@ -102,15 +104,15 @@ class Termination:
 
 
 def _living_processes() -> dict[int, LivingProcess]:
-    """By process id. Parents come first."""
+    """All descendants of this process except zombies, by process id. Parents come first."""
     return {
         pid: LivingProcess(
-            process_tree.parent_of(pid),
-            process_tree.group_of(pid),
-            process_tree.program_of(pid),
-            process_tree.name_of(pid),
-            process_tree.catches(pid, signal.SIGTERM),
-            apptainer.is_runtime(pid),
+            parent=process_tree.parent_of(pid),
+            group=process_tree.group_of(pid),
+            program=process_tree.program_of(pid),
+            name=process_tree.name_of(pid),
+            has_handler=process_tree.catches(pid, signal.SIGTERM),
+            is_runtime=apptainer.is_runtime(pid),
         )
         for pid in process_tree.descendants()
         if process_tree.is_running(pid)
@@ -129,7 +131,8 @@ def _plan_round(processes: Mapping[int, LivingProcess], without_signal: set[int]
         targets = (waiting - launchers) & (programs | ancestors)
         awaited = programs
     else:
-        # A shell runs its trap only after its present command has ended. So it can only keep its `| tee`.
+        # A shell runs its trap only after its current command has ended, so that command needs TERM too. Only the
+        # readers of the shell's output, such as `tee`, are spared until the trap has run.
         targets = waiting - _readers_of(catchers, waiting - catchers)
         awaited = catchers if targets != waiting else set()
 
@@ -203,7 +206,10 @@ def _parents_of_groups(pids: set[int], processes: Mapping[int, LivingProcess]) -
 
 
 def _topmost_programs(pids: Collection[int], processes: Mapping[int, LivingProcess]) -> set[int]:
-    """Of several programs in one pipeline, only the first counts."""
+    """Those of `pids` that catch TERM, are not shells, and have no such process among their ancestors.
+
+    Of several programs in one pipeline, only the first counts. If their pipes form a cycle, all count.
+    """
     programs = {pid for pid in pids if processes[pid].catches_term and not processes[pid].is_shell}
     topmost = {pid for pid in programs if programs.isdisjoint(_ancestors(pid, processes))}
     return topmost - _readers_of(topmost, set(pids)) or topmost
