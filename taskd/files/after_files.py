@@ -18,7 +18,10 @@ SHORT_ID_CHARS = 8
 
 
 def directory_of(task_id: str, name: str, number: int | None) -> str:
-    """The directory below DIRECTORY for the files of a task: an entry's number, or else the name or the short id."""
+    """Return the name of the directory, below DIRECTORY, that receives the files of an earlier task.
+
+    That is the task's `number` if it belongs to a sweep, otherwise its name, or its short id if the name is unusable.
+    """
     if number is not None:
         return str(number)
     if name in ("", ".", ".."):

@@ -111,7 +111,10 @@ def write(members: Iterable[Member], file: Sink) -> None:
 
 
 def write_contents(contents: Mapping[str, bytes | Path], file: Sink) -> None:
-    """Write an archive of these bytes and files, by name. It has no times or modes of theirs. Raises OSError."""
+    """Write an archive with one file for each name, whose content is given as bytes or as a path.
+
+    All members get the same time and mode, so equal contents give equal archives. Raises OSError.
+    """
     for name, content in sorted(contents.items()):
         with io.BytesIO(content) if isinstance(content, bytes) else content.open("rb") as source:
             size = source.seek(0, os.SEEK_END)
@@ -129,7 +132,7 @@ class ArchiveWriter:
         self.has_padded = False  # True: a file became shorter while it was read, and zeros stand for its rest.
         self._file = file
         self._pieces: list[bytes] = []
-        self._waiting_bytes = 0
+        self._buffered_bytes = 0
 
     def add(self, member: Member, *, as_it_is_now: bool = False) -> None:
         """Add a member, with the size, mode and time that it had when it was found, or `as_it_is_now`.
@@ -141,9 +144,9 @@ class ArchiveWriter:
             return
         descriptor = os.open(member.path, OPEN_REGULAR)
         try:
-            header = _present_header(member, descriptor) if as_it_is_now else member
+            header = _current_header(member, descriptor) if as_it_is_now else member
             self._write(tar.encode(header))
-            self._copy(descriptor, header.size, member.path)
+            self._copy_content(descriptor, header.size, member.path)
         finally:
             os.close(descriptor)
 
@@ -152,7 +155,8 @@ class ArchiveWriter:
         self._pieces.append(tar.END)
         self._flush()
 
-    def _copy(self, descriptor: int, size: int, path: str) -> None:
+    def _copy_content(self, descriptor: int, size: int, path: str) -> None:
+        """Write exactly the `size` bytes that the header announced, filling up with zeros if the file has shrunk."""
         missing = size
         while missing:
             wanted = min(READ_BYTES, missing)
@@ -170,17 +174,18 @@ class ArchiveWriter:
 
     def _write(self, piece: bytes) -> None:
         self._pieces.append(piece)
-        self._waiting_bytes += len(piece)
-        if self._waiting_bytes >= READ_BYTES:
+        self._buffered_bytes += len(piece)
+        if self._buffered_bytes >= READ_BYTES:
             self._flush()
 
     def _flush(self) -> None:
         self._file.write(b"".join(self._pieces))
         self._pieces.clear()
-        self._waiting_bytes = 0
+        self._buffered_bytes = 0
 
 
-def _present_header(member: Member, descriptor: int) -> Header:
+def _current_header(member: Member, descriptor: int) -> Header:
+    """Build a header from the open file, which may have changed since `member` was found."""
     status = os.fstat(descriptor)
     mode = status.st_mode
     if not stat.S_ISREG(mode):
@@ -195,7 +200,7 @@ def _present_header(member: Member, descriptor: int) -> Header:
 
 
 def decompress(data: bytes) -> bytes:
-    """A small archive from the report of an attempt. Raises ProtocolError."""
+    """Decompress a small archive that came inside the report of an attempt. Raises ProtocolError."""
     try:
         return zlib.decompressobj(GZIP).decompress(data, INLINE_BYTES_MAX)
     except zlib.error as error:
@@ -211,14 +216,15 @@ def read_members(file: BinaryIO) -> Iterator[tuple[Header, Iterator[bytes]]]:
         content = _content(file, header.size)
         if header.name:
             yield header, content
+        # Skip what the caller has not read, to reach the next header.
         for _ in content:
             pass
 
 
 def read_headers(file: BinaryIO) -> Iterator[Header]:
-    """The headers of `read_members`, from a file that can seek. After the last one, the file is where it was.
+    """Yield the header of each member of a seekable archive, and finally restore the file's position.
 
-    With each header, the file is at the content of that member, which the caller may read. Raises ProtocolError.
+    At each yield, the file is positioned at that member's content, which the caller may read. Raises ProtocolError.
     """
     start = file.tell()
     for header in _checked_headers(file):
@@ -230,6 +236,10 @@ def read_headers(file: BinaryIO) -> Iterator[Header]:
 
 
 def _checked_headers(file: BinaryIO) -> Iterator[Header]:
+    """Yield the headers of an untrusted archive, with normalized names.
+
+    Raises ProtocolError if a name leads out of the directory, or if the archive is too deep or has too many names.
+    """
     directories: set[int] = set()  # the hashes of the names of all parents, which unpacking creates
     last_parents: list[str] = []
     for count, header in enumerate(tar.headers(file), 1):

@@ -66,7 +66,7 @@ class DiskState(Struct, array_like=True, frozen=True):
 
     @property
     def threshold(self) -> DiskUsage:
-        """The room that should stay free."""
+        """The space that should stay free: a tenth of the bytes and of the inodes, each up to a limit."""
         return DiskUsage(free_bytes_wanted(self.total.size_bytes), min(self.total.inodes // 10, FREE_INODES_MAX))
 
     @property
@@ -80,6 +80,7 @@ class DiskState(Struct, array_like=True, frozen=True):
 
     @property
     def is_short(self) -> bool:
+        """Whether the disk has less free space than it should."""
         return self.threshold.exceeds(self.free) or self.is_full
 
 
@@ -93,17 +94,18 @@ def evict(
 ) -> list[StoredItem]:
     """What to delete next from one disk. The caller deletes it, measures again, and repeats until the list is empty.
 
-    Only caches are deleted for a goal that cannot be reached, and the last rank is not deleted for the threshold.
+    The goal is enough free space for `needs` and for the disk's threshold: first in bytes, then in inodes. Results are
+    deleted only for a goal that can be reached, and unsaved work is never deleted just for the threshold.
 
     Args:
-        passing: What copies and results take that are about to leave. Only caches are deleted for that room.
+        passing: Space that will be free soon, when copies and results have been uploaded. No result is deleted for it.
     """
     for_bytes = _evict_for(lambda usage: usage.size_bytes, items, disk, needs, passing)
     return for_bytes or _evict_for(lambda usage: usage.inodes, items, disk, needs, passing)
 
 
 def surplus(items: Sequence[StoredItem], bytes_max: int | None = None) -> list[StoredItem]:
-    """What to delete of one kind of items, however much room the disk has.
+    """Choose the items of one kind to delete because they exceed `bytes_max` or are too many, even on an empty disk.
 
     Above KEPT_PER_WORKER_MAX, the owner who has most loses items: by rank, and then those whose commands ran shortest.
     So a sweep of small tasks displaces neither the files of a long run nor those of other people.
@@ -132,7 +134,10 @@ def _evict_for(
     needs: Sequence[RoomNeed],
     passing: DiskUsage,
 ) -> list[StoredItem]:
-    """See `evict`. `amount` chooses bytes or inodes."""
+    """Choose the items to delete for one measure of space. `amount` selects the bytes or the inodes of a DiskUsage.
+
+    The goal is the largest need that can be met by deleting unused items of the ranks that this need allows.
+    """
 
     def size(item: StoredItem) -> int:
         return amount(item.usage)
@@ -142,8 +147,10 @@ def _evict_for(
     threshold = amount(disk.threshold)
     if soon_free < threshold:
         needs = [*needs, RoomNeed(disk.threshold), RoomNeed(disk.threshold.times(1 + EXTRA_PART))]
-    free_max = {rank: soon_free + amount(unused(items, rank)) for rank in Rank}
-    goal = max((amount(need.free) for need in needs if amount(need.free) <= free_max[need.rank_max]), default=0)
+    reachable_by_rank = {rank: soon_free + amount(unused(items, rank)) for rank in Rank}
+    goal = max(
+        (amount(need.free) for need in needs if amount(need.free) <= reachable_by_rank[need.rank_max]), default=0
+    )
     # The sizes of caches are estimates, so the disk is measured again before anything else goes.
     caches = _take(_by_rank(items, [Rank.CACHE], size), max(goal, threshold) - free, size)
     return caches or _take(_by_rank(items, Rank, size), goal - soon_free, size)
@@ -168,14 +175,14 @@ def _take(candidates: Iterator[StoredItem], wanted: int, amount: Callable[[Store
 def _by_rank(
     items: Sequence[StoredItem], ranks: Iterable[Rank], amount: Callable[[StoredItem], int]
 ) -> Iterator[StoredItem]:
-    """The unused items of these ranks. Within a rank, the owner who still has most loses their oldest."""
+    """Yield the unused items in deletion order: rank by rank, always the oldest of the owner who has most left."""
     for rank in ranks:
         oldest_first = sorted((item for item in items if item.rank == rank), key=lambda item: item.used_utc)
         yield from _by_owner(oldest_first, amount)
 
 
 def _by_owner(items: Sequence[StoredItem], amount: Callable[[StoredItem], int]) -> Iterator[StoredItem]:
-    """The unused items. In each step, the owner who still has most loses their first."""
+    """Yield the unused items in a fair order for deletion: always the first item of the owner who has most left."""
     totals = Counter[str]()
     stacks = defaultdict[str, list[StoredItem]](list)  # by owner; the next to go is on top
     for item in reversed(items):

@@ -20,7 +20,10 @@ class TaskRights(NamedTuple):
 
 
 def attempt_ticket(key: AttemptKey) -> str:
-    """Names an attempt in uploads. Only schedulers and its worker can compute this, and it hides the signature."""
+    """Return the token by which an upload proves that it belongs to this attempt.
+
+    It is an HMAC under the attempt's signature, which only the schedulers and the attempt's worker know.
+    """
     return f"{key.task_id.hex()}-{hmac.digest(key.signature, key.fence.encode(), 'sha256').hex()}"
 
 

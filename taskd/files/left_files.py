@@ -47,7 +47,7 @@ class DiskUsage(NamedTuple):
         return DiskUsage.total((self, other))
 
     def minus(self, other: DiskUsage) -> DiskUsage:
-        """Never below zero."""
+        """Subtract `other`. Neither the bytes nor the inodes go below zero."""
         return DiskUsage(max(0, self.size_bytes - other.size_bytes), max(0, self.inodes - other.inodes))
 
     def times(self, factor: float) -> DiskUsage:
@@ -112,7 +112,9 @@ def survey(
     *,
     has_ended: bool = False,
 ) -> DirectorySurvey:
-    """Look at everything in a top. A directory that cannot be read counts as one left file, so that it is kept.
+    """Find the left files in a top directory, and measure its disk usage.
+
+    A directory that cannot be read counts as one left file, so that it is kept.
 
     `on_many` is called once if there are so many files that this may take long. If the command `has_ended`, the top is
     closed to other users again, and each directory is opened to its owner, so that its files count and can be fetched.
@@ -120,6 +122,7 @@ def survey(
     returned = set(known.returned)
 
     def is_known(name: str, path: str, status: os.stat_result) -> bool:
+        """Whether the user already has this file or link: it is unchanged since it was sent or returned."""
         state = state_of(status)
         if stat.S_ISLNK(status.st_mode):
             with contextlib.suppress(OSError):
@@ -129,6 +132,7 @@ def survey(
         return state == known.sent.get(name) or state in returned
 
     def name_of(path: str) -> str:
+        """The path relative to the private directory."""
         inner = path.removeprefix(f"{top}/")
         return inner.removeprefix(f"{WORK}/") if inner.startswith(f"{WORK}/") else f"../{inner}"
 

@@ -33,7 +33,7 @@ class NewTree:
     def __init__(self, directory: int, on_bytes: OnBytes = lambda _: None, *, is_read_only: bool = False) -> None:
         self.directories: dict[str, int | None] = {}  # with their permissions; None if no archive has named them
         self.links: dict[str, Header] = {}
-        self._top = directory
+        self._root_fd = directory
         self._on_bytes = on_bytes
         self._mask = PERMISSIONS & ~WRITE_BITS if is_read_only else PERMISSIONS
 
@@ -54,36 +54,37 @@ class NewTree:
             elif header.is_link:
                 self._note_link(header)
         except OSError as error:
-            raise _explained(error, header.name) from None
+            raise _error_for_member(error, header.name) from None
 
     def add_hard_link(self, name: str, other_tree: int) -> None:
         """Add the regular file that has this name in another open directory."""
         try:
             self._make_directory(name.rpartition("/")[0])
-            os.link(name, name, src_dir_fd=other_tree, dst_dir_fd=self._top, follow_symlinks=False)
+            os.link(name, name, src_dir_fd=other_tree, dst_dir_fd=self._root_fd, follow_symlinks=False)
         except OSError as error:
-            raise _explained(error, name) from None
+            raise _error_for_member(error, name) from None
         self._on_bytes(0)
 
     def finish(self) -> None:
         """Make the links, and give the directories their permissions."""
         for name, link in self.links.items():
             try:
-                os.symlink(link.target, name, dir_fd=self._top)
-                os.utime(name, ns=(link.modified_ns,) * 2, dir_fd=self._top, follow_symlinks=False)
+                os.symlink(link.target, name, dir_fd=self._root_fd)
+                os.utime(name, ns=(link.modified_ns,) * 2, dir_fd=self._root_fd, follow_symlinks=False)
             except OSError as error:
-                raise _explained(error, name) from None
+                raise _error_for_member(error, name) from None
         for name, permissions in self.directories.items():
-            mode = os.stat(name, dir_fd=self._top).st_mode if permissions is None else permissions
-            os.chmod(name, (mode | stat.S_IRWXU) & self._mask, dir_fd=self._top)
+            mode = os.stat(name, dir_fd=self._root_fd).st_mode if permissions is None else permissions
+            os.chmod(name, (mode | stat.S_IRWXU) & self._mask, dir_fd=self._root_fd)
 
     def _make_directory(self, name: str) -> None:
         if name and name not in self.directories:
             self._make_directory(name.rpartition("/")[0])
-            os.mkdir(name, dir_fd=self._top)
+            os.mkdir(name, dir_fd=self._root_fd)
             self.directories[name] = None
 
     def _note_link(self, header: Header) -> None:
+        """Check a link, and remember it for `finish`. Raises if it leads out of the tree, or its name is taken."""
         if leads_out(header.name, header.target):
             raise InvalidRequest(f"{header.name!r} is a link that leads out of the directory")
         if self.links.setdefault(header.name, header) is not header:
@@ -91,7 +92,7 @@ class NewTree:
 
     def _write_file(self, header: Header, content: Iterable[bytes]) -> os.stat_result:
         permissions = header.mode & self._mask
-        descriptor = os.open(header.name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, permissions, dir_fd=self._top)
+        descriptor = os.open(header.name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, permissions, dir_fd=self._root_fd)
         try:
             write_content(descriptor, content, self._on_bytes)
             os.utime(descriptor, ns=(header.modified_ns,) * 2)
@@ -104,7 +105,8 @@ class NewTree:
             os.close(descriptor)
 
 
-def _explained(error: OSError, name: str) -> Exception:
+def _error_for_member(error: OSError, name: str) -> Exception:
+    """Return an error that names the archive's member. The tree began empty, so EEXIST means a duplicate name."""
     if error.errno == errno.EEXIST:
         return InvalidRequest(f"two of the files to send have the name {name!r}, or one needs it as a directory")
     return OSError(error.errno, error.strerror, name)

@@ -5,7 +5,7 @@ the beginning of a name. A name also matches a pattern that is exactly this name
 A name that begins with `../` only matches a pattern that begins with as many.
 
 Braces are expanded first, as in bash: `*.{zip,html}`, `{01..10}`. A backslash is an ordinary character, so `[{]`, `[,]`
-and `[}]` stand for these characters themselves.
+and `[}]` stand for these characters themselves. As in bash, the results of the expansion are called *words*.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ _BRACKETS = re.compile(r"\[((?:\[:[a-z]+:\]|[^\]])+)\]")
 
 def matches(name: str, patterns: Sequence[str]) -> bool:
     """Whether a relative path matches one of the patterns, or is below a directory that does."""
-    return any(_follow(name, pattern)[0] for pattern in patterns)
+    return any(_match_path(name, pattern)[0] for pattern in patterns)
 
 
 def may_contain_match(directory: str, patterns: Sequence[str]) -> bool:
     """Whether something below this directory can match, although the directory itself does not."""
-    return any(_follow(directory, pattern)[1] for pattern in patterns)
+    return any(_match_path(directory, pattern)[1] for pattern in patterns)
 
 
 def is_literal(pattern: str) -> bool:
@@ -72,9 +72,10 @@ def expand_braces(patterns: Iterable[str]) -> list[str]:
 
 
 def with_plain_parents(patterns: Iterable[str]) -> list[str]:
-    """The same patterns, ready for `split_parents` and `from_root`, which do not look into braces.
+    """Return equivalent patterns in which braces hide neither a leading `..` nor an empty word.
 
-    Only a pattern such as `{../a,b}` or `{a,}` is replaced by its words.
+    A pattern such as `{../a,b}` or `{a,}` is replaced by its words, and all others stay as they are. `split_parents`
+    and `from_root` need this, because they do not look into braces.
     """
     found: list[str] = []
     for pattern in patterns:
@@ -97,7 +98,10 @@ def _count_parents(pattern: str) -> int:
 
 
 def for_any_entry(pattern: str) -> list[str]:
-    """Patterns that match at least what `pattern` matches in any entry of an array. An item can contain slashes."""
+    """Replace the placeholders of a sweep by wildcards, to match whatever `pattern` matches in any of its tasks.
+
+    `{#}` becomes `*`. The item for `{}` can contain slashes, so it becomes `*` or `*/**/*`, in all combinations.
+    """
     parts = _RANGE_WITH_PLACEHOLDER.sub("*", pattern).replace("{#}", "*").split("{}", ITEMS_MAX)
     parts[-1] = parts[-1].replace("{}", "*")
     return ["".join(map(add, parts, (*items, ""))) for items in product(("*", "*/**/*"), repeat=len(parts) - 1)]
@@ -105,22 +109,22 @@ def for_any_entry(pattern: str) -> list[str]:
 
 def split_parents(path: str) -> tuple[int, str]:
     """How many `..` a pattern or a name begins with, and its rest."""
-    steps = [step for step in path.split("/") if step not in ("", ".")]
-    parents = next((place for place, step in enumerate(steps) if step != ".."), len(steps))
-    return parents, "/".join(steps[parents:])
+    components = [part for part in path.split("/") if part not in ("", ".")]
+    parents = next((index for index, part in enumerate(components) if part != ".."), len(components))
+    return parents, "/".join(components[parents:])
 
 
 def from_root(start: str, pattern: str) -> str:
-    """A pattern for the directory `start`, as one for the root that `start` is relative to.
+    """Make a pattern that is relative to `start` relative to the root: `../*.txt` in `a/b` becomes `a/*.txt`.
 
     A pattern that leads above the root keeps its other `..`, so no name below the root matches it.
     """
     parents, rest = split_parents(pattern)
-    steps = [as_pattern(step) for step in start.split("/") if step]
-    if parents <= len(steps):
-        directories = steps[: len(steps) - parents]
+    components = [as_pattern(component) for component in start.split("/") if component]
+    if parents <= len(components):
+        directories = components[: len(components) - parents]
     else:
-        levels_above_root = parents - len(steps)
+        levels_above_root = parents - len(components)
         directories = [".."] * levels_above_root
     return "/".join([*directories, rest])
 
@@ -138,7 +142,10 @@ def with_ranges_for_classes(pattern: str) -> str:
 
 
 def _expansions(pattern: str, budget: braces.ExpansionBudget | None = None) -> list[str]:
-    """The words for one pattern; none if there are too many."""
+    """Expand the braces of one pattern. Returns an empty list if that makes too many words.
+
+    Empty words are dropped. If no word remains, the pattern stands for itself.
+    """
     try:
         return [word for word in braces.expand(pattern, budget) if word] or [pattern]
     except ValueError:
@@ -146,51 +153,52 @@ def _expansions(pattern: str, budget: braces.ExpansionBudget | None = None) -> l
 
 
 class _PatternNode:
-    """A place between two slashes. The words of a pattern form a tree, so that a name is not compared with each."""
+    """A node in a trie of the path components of a pattern's words, which saves comparing a path with each word."""
 
-    def __init__(self, step: str = "") -> None:
+    def __init__(self, component: str = "") -> None:
         self.is_end = False
-        self.children: dict[str, _PatternNode] = {}  # by their step
-        self._with_wildcards: list[_PatternNode] = []  # some of the children
-        self._step = with_ranges_for_classes(step).replace("[^", "[!")
+        self.children: dict[str, _PatternNode] = {}  # by their component of the pattern
+        self._with_wildcards: list[_PatternNode] = []  # the children whose component has a wildcard
+        self._glob = with_ranges_for_classes(component).replace("[^", "[!")
 
-    def child(self, step: str) -> _PatternNode:
-        """The node after this step. It is added if it is new."""
-        if step not in self.children:
-            self.children[step] = _PatternNode(step)
-            if any(wildcard in step for wildcard in "*?["):
-                self._with_wildcards.append(self.children[step])
-        return self.children[step]
+    def child(self, component: str) -> _PatternNode:
+        """Return the child for this component of a pattern, and add it if it is new."""
+        if component not in self.children:
+            self.children[component] = _PatternNode(component)
+            if any(wildcard in component for wildcard in "*?["):
+                self._with_wildcards.append(self.children[component])
+        return self.children[component]
 
     def after(self, part: str) -> list[_PatternNode]:
-        """The nodes to which one name of a path leads."""
-        nodes = [node for node in self._with_wildcards if node._is_like(part)]
+        """Return the nodes reached by matching the next component of a path. A `**` node can match again itself."""
+        nodes = [node for node in self._with_wildcards if node._matches_component(part)]
         if part in self.children:
             nodes.append(self.children[part])
-        if self._step == ANY_DIRECTORIES and self._is_like(part):
+        if self._glob == ANY_DIRECTORIES and self._matches_component(part):
             nodes.append(self)
         return nodes
 
-    def _is_like(self, part: str) -> bool:
-        return fnmatchcase(part, self._step) and (not part.startswith(".") or self._step.startswith("."))
+    def _matches_component(self, part: str) -> bool:
+        """Whether a component of a path matches this node's glob. As in bash, wildcards skip a leading dot."""
+        return fnmatchcase(part, self._glob) and (not part.startswith(".") or self._glob.startswith("."))
 
 
 @lru_cache(maxsize=2 * braces.WORDS_MAX)
 def _trees_of(pattern: str) -> dict[int, _PatternNode]:
-    """The pattern itself and its words, by the number of `..` that they begin with."""
+    """Compile a pattern and its words into tries: one trie for each number of leading `..` components."""
     trees: dict[int, _PatternNode] = {}
     for word in {pattern, *_expansions(pattern)}:
-        steps = [step for step in word.split("/") if step not in ("", ".")]
-        if steps[-1:] == [ANY_DIRECTORIES]:
-            steps.append("*")
+        components = [component for component in word.split("/") if component not in ("", ".")]
+        if components[-1:] == [ANY_DIRECTORIES]:
+            components.append("*")
         node = trees.setdefault(split_parents(word)[0], _PatternNode())
-        for step in steps:
-            node = node.child(step)
+        for component in components:
+            node = node.child(component)
         node.is_end = True
     return trees
 
 
-def _follow(name: str, pattern: str) -> tuple[bool, bool]:
+def _match_path(name: str, pattern: str) -> tuple[bool, bool]:
     """Whether the pattern matches the path or one of its parents, and whether a longer path could match."""
     tree = _trees_of(pattern).get(split_parents(name)[0] if name.startswith("..") else 0)
     nodes = _with_empty_matches([tree] if tree else [])  # The places that the path so far can have reached.

@@ -47,11 +47,14 @@ def state_behind_link(path: str) -> State:
 
 
 def result_name(stored_name: str) -> str:
-    """The name of a member as its user knows it, with `../` for PARENT. Empty if it has no other step."""
+    """Convert a name in the archive to the name that the user sees, by replacing each leading PARENT with `..`.
+
+    Returns an empty string if the name consists only of PARENT components.
+    """
     if not stored_name.startswith(OURS):
         return stored_name
     parts = stored_name.split("/")
-    parents = next((place for place, part in enumerate(parts) if part != PARENT), len(parts))
+    parents = next((index for index, part in enumerate(parts) if part != PARENT), len(parts))
     if parents == len(parts):
         return ""
     return "/".join([*[".."] * parents, *parts[parents:]])
@@ -131,20 +134,20 @@ class ResultSearch:
         self._tree = tree or _TreeOnDisk()
         self._root = root
         self._start = start
-        self._typed = {from_root(start, pattern): pattern for pattern in with_plain_parents(patterns)}
-        self._patterns = list(self._typed)
+        self._as_typed = {from_root(start, pattern): pattern for pattern in with_plain_parents(patterns)}
+        self._patterns = list(self._as_typed)
         self._unmatched = list(self._patterns)
         self._sent = sent
         self._warn = warn
 
     def run(self) -> None:
-        """Fill the public attributes. Raises InvalidRequest, OSError."""
+        """Search the tree, and fill `changed`, `links` and `directories`. Raises InvalidRequest, OSError."""
         self._search_in("", self._root, (self._tree.status(f"{self._root}/"),), None)
 
     @property
     def unmatched(self) -> list[str]:
         """The patterns that match nothing."""
-        return [self._typed[pattern] for pattern in self._unmatched]
+        return [self._as_typed[pattern] for pattern in self._unmatched]
 
     def members(self) -> list[Member]:
         """The members for `changed`, with their names in the archive. Those without `..` come first.
@@ -152,13 +155,17 @@ class ResultSearch:
         A directory with contents is a member in two cases. Before its contents, it replaces a link of the user that now
         leads to the wrong place. After them, it only carries the permissions that protect them.
         """
-        found = (*self._in_place_of_links(), *self.changed.values(), *self._private_directories)
+        found = (*self._directories_replacing_links(), *self.changed.values(), *self._private_directories)
         named = (replace(member, name=self._stored_name(member.name)) for member in found)
         members = [member for member in named if member.name]
         return sorted(members, key=lambda member: member.name.count(f"{PARENT}/"))
 
-    def _in_place_of_links(self) -> Iterator[Member]:
-        """The command's new or changed links to directories, and its directories that were sent as links."""
+    def _directories_replacing_links(self) -> Iterator[Member]:
+        """Yield a directory member wherever a link on the user's machine must give way to a real directory.
+
+        That is where the command has created or changed a link to a directory, or replaced a sent link by a directory.
+        Otherwise the user's old link would redirect the results below it.
+        """
         for link, behind in self.links:
             sent = self._sent.links.get(link.name)
             leads_to_directory = behind and behind != [link.name]
@@ -170,27 +177,35 @@ class ResultSearch:
                 yield directory
 
     def _stored_name(self, name: str) -> str:
-        """The name from the start, as the fitting pattern with the fewest `..` spells it."""
+        """Convert a name relative to `root` into its name in the archive, which is relative to `start`.
+
+        The name climbs as many levels as the matching pattern with the fewest `..`, each written as PARENT. It is empty
+        for the directories that this climb ends in or above.
+        """
         if not self._start:
             return name
         fitting = [pattern for pattern in self._patterns if matches(name, [pattern])]
         fitting = fitting or [pattern for pattern in self._patterns if may_contain_match(name, [pattern])]
-        parents = min(split_parents(self._typed[pattern])[0] for pattern in fitting)
+        parents = min(split_parents(self._as_typed[pattern])[0] for pattern in fitting)
         rest = name.split("/")[max(0, self._start.count("/") + 1 - parents) :]
         return "/".join([*[PARENT] * parents, *rest]) if rest else ""
 
     def _search_in(self, name: str, path: str, parents: tuple[os.stat_result, ...], link: FoundLink | None) -> None:
-        """`parents` ends with the status of this directory. `link` is the first link on the way here."""
+        """Visit everything in a directory that matches or may contain a match, and warn of what cannot be returned.
+
+        `parents` has the status of each directory from the root to this one, to detect cycles. `link` is the first link
+        that was followed on the way here.
+        """
         basenames = sorted(self._tree.basenames(path))
         if name and not basenames and matches(name, self._patterns):
-            self._add(name, path, parents[-1], link)
+            self._record_match(name, path, parents[-1], link)
         for basename in basenames:
             inner = f"{name}/{basename}" if name else basename
             is_match = matches(inner, self._patterns)
             if not is_match and not may_contain_match(inner, self._patterns):
                 continue
             try:
-                self._look_at(inner, f"{path}/{basename}", parents, link, is_match=is_match)
+                self._visit(inner, f"{path}/{basename}", parents, link, is_match=is_match)
             except _NotReturned as problem:
                 self._warn(f"not returned: {problem}")
             except OSError as error:
@@ -199,9 +214,13 @@ class ResultSearch:
                 if is_match or error.errno != errno.ENOENT:
                     self._warn(f"not returned: {inner!r} cannot be read: {error.strerror}")
 
-    def _look_at(
+    def _visit(
         self, name: str, path: str, parents: tuple[os.stat_result, ...], link: FoundLink | None, *, is_match: bool
     ) -> None:
+        """Handle one path: follow it if it is a link, then record a matching file, or search a directory.
+
+        Raises _NotReturned or OSError if the path cannot be returned.
+        """
         if name.rpartition("/")[2] == PARENT:
             raise _NotReturned(f"{name!r} is a name that taskd uses itself")
         status = self._tree.status(path)
@@ -223,35 +242,40 @@ class ResultSearch:
             if is_match and not stat.S_ISREG(status.st_mode):
                 raise _NotReturned(f"{name!r} is neither a file nor a directory")
             if is_match:
-                self._add(name, path, status, link)
+                self._record_match(name, path, status, link)
             return
         if any(os.path.samestat(status, parent) for parent in parents):
             raise _NotReturned(f"{name!r} is a link to a directory that contains it")
         if len(parents) + 1 >= DEPTH_MAX:
             raise _NotReturned(f"{name.partition('/')[0]!r} has more than {DEPTH_MAX} levels of directories")
-        count = len(self.changed)
+        count_before = len(self.changed)
         self._search_in(name, path, (*parents, status), link)
-        contents = itertools.islice(reversed(self.changed.values()), len(self.changed) - count)
+        # If only this directory's permissions keep others from reading the results just found, they must travel too.
+        contents = itertools.islice(reversed(self.changed.values()), len(self.changed) - count_before)
         if any(member.mode & ~status.st_mode & READ_BY_OTHERS for member in contents):
             self._private_directories.append(self._tree.member(name, path, status))
-        if link is None and (is_match or len(self.changed) > count):
+        if link is None and (is_match or len(self.changed) > count_before):
             self.directories.append(self._tree.member(name, path, status))
 
     def _leads_into_data(self, link: str) -> bool:
-        """The link to a data set may be gone. What the command has put in its place is not data."""
+        """Whether a link points into one of the task's data sets (`--data`).
+
+        The data set's own link may already have been removed. A real file or directory in its place is not data.
+        """
         for data in (f"{self._root}/{name}" for name in self._sent.data):
             is_data = os.path.islink(data) or not os.path.exists(data)
             if is_data and f"{os.path.realpath(link)}/".startswith(f"{os.path.realpath(data)}/"):
                 return True
         return False
 
-    def _add(self, name: str, path: str, status: os.stat_result, link: FoundLink | None) -> None:
+    def _record_match(self, name: str, path: str, status: os.stat_result, link: FoundLink | None) -> None:
+        """Add a match to `changed` unless it is still as it was sent, and mark its patterns as matched."""
         if link is not None:
             link.behind.append(name)
         if state_of(status) != self._sent.states.get(name):
             self.changed[name] = self._tree.member(name, path, status)
         elif stat.S_ISDIR(status.st_mode):
-            return  # A directory for results that has stayed empty deserves the warning.
+            return  # A sent directory that has stayed empty is not a match, so that the user is warned.
         self._unmatched = [pattern for pattern in self._unmatched if not matches(name, [pattern])]
         check_count(len(self.changed))
 

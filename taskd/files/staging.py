@@ -66,22 +66,35 @@ class StoredFiles(Struct, frozen=True):
 
     @classmethod
     def of(cls, transfer: FileTransfer, descriptors: Sequence[int]) -> StoredFiles:
-        """Sort descriptors that are in the order of `FilesSpec.needed`. Then follow `after_files` and `copy`."""
+        """Split the flat list of descriptors that the shim receives by their purpose.
+
+        The order is: sent archives, parts of data sets, environment, input, `after_files`, copy. `transfer` says which
+        of them are present, so the list is taken apart from its end.
+        """
         plan = transfer.resume
         copy_start = len(descriptors)
         if plan is not None and plan.index:
             copy_start -= 1 + len(plan.packs)  # A copy consists of its index and its packs.
         rest = list(descriptors[:copy_start])
-        earlier = rest.pop() if transfer.after_files else None
+        earlier_results = rest.pop() if transfer.after_files else None
         input_file = rest.pop() if transfer.has_input else None
         environment = rest.pop() if transfer.project is not None and transfer.project.environment else None
-        sent = len(rest) - sum(map(len, transfer.data.values()))
-        of_data = iter(rest[sent:])
+        sent_count = len(rest) - sum(map(len, transfer.data.values()))
+        data_descriptors = iter(rest[sent_count:])
         data = {
-            link: dict(zip(parts, islice(of_data, len(parts)), strict=True)) for link, parts in transfer.data.items()
+            link: dict(zip(parts, islice(data_descriptors, len(parts)), strict=True))
+            for link, parts in transfer.data.items()
         }
         names = dict(zip(descriptors, transfer.names, strict=False))
-        return cls(rest[:sent], data, environment, input_file, descriptors[copy_start:], earlier, names)
+        return cls(
+            send=rest[:sent_count],
+            data=data,
+            environment=environment,
+            input=input_file,
+            copy=descriptors[copy_start:],
+            after_files=earlier_results,
+            names=names,
+        )
 
 
 class Staging:
@@ -137,22 +150,25 @@ class Staging:
             for name in after_files.directories(archives):
                 self._unpack_results(archives, f"{inputs}/{name}")
 
-    def _unpack_results(self, archive: BinaryIO, top: str) -> None:
-        """A name loses its `..`, unless the task has returned both `a` and `../a`."""
-        if os.path.lexists(f"{self._directory}/{top}"):
-            raise InvalidRequest(f"{top} was sent, but an earlier task's files need that name: rename one")
-        os.mkdir(f"{self._directory}/{top}")
+    def _unpack_results(self, archive: BinaryIO, target: str) -> None:
+        """Unpack the results of one earlier task into the new directory `target`, and record them as sent.
+
+        A result `../a` is unpacked as `a`. If that name is already taken, it keeps the name that it has in the archive.
+        """
+        if os.path.lexists(f"{self._directory}/{target}"):
+            raise InvalidRequest(f"{target} was sent, but an earlier task's files need that name: rename one")
+        os.mkdir(f"{self._directory}/{target}")
 
         def note_sent(name: str, status: os.stat_result) -> None:
-            self._note_sent(f"{top}/{name}", status)
+            self._note_sent(f"{target}/{name}", status)
 
-        with self.new_tree(f"{self._directory}/{top}") as tree:
+        with self.new_tree(f"{self._directory}/{target}") as tree:
             for header, content in read_members(archive):
                 parents, name = split_parents(result_name(header.name))
                 if not name or header.is_link:  # Results have no links, unless a hostile worker has made the archive.
                     continue
-                is_second = parents and header.is_file and os.path.lexists(f"{self._directory}/{top}/{name}")
-                tree.add(header if is_second else replace(header, name=name), content, note_sent)
+                is_name_taken = parents and header.is_file and os.path.lexists(f"{self._directory}/{target}/{name}")
+                tree.add(header if is_name_taken else replace(header, name=name), content, note_sent)
 
     @contextlib.contextmanager
     def elsewhere(self, directory: str) -> Iterator[None]:
@@ -165,7 +181,10 @@ class Staging:
             self._directory = own
 
     def set_sent(self, names: Sequence[str]) -> None:
-        """Only these names are as they were sent. A link among them may lead to a file that has changed."""
+        """Replace the record of sent files: in a resumed directory, only `names` are still as the user sent them.
+
+        A link to a regular file counts as unchanged only if that file is among the names too.
+        """
         self._sent_links = {name: self._sent_links[name] for name in names if name in self._sent_links}
         states = {name: state_behind_link(f"{self._directory}/{name}") for name in names}
         unchanged = {state for name, state in states.items() if name not in self._sent_links}
@@ -194,6 +213,7 @@ class Staging:
         self._sent.update((name, state) for name, state in self._states() if before.get(name) != state)
 
     def _states(self) -> Iterator[tuple[str, State]]:
+        """Yield the relative name and the state of everything in the directory."""
         for parent, directories, files in os.walk(self._directory):
             prefix = f"{parent}/".removeprefix(f"{self._directory}/")
             for name in (*directories, *files):
@@ -252,7 +272,10 @@ class Staging:
         return search.members()
 
     def known_files(self, *, with_results: bool = False) -> KnownFiles:
-        """What was sent or installed. With `with_results`, also what `find_results` has found and could be read."""
+        """Return the files that the worker need not keep for the user: those that were sent or installed.
+
+        With `with_results`, also include the readable files that `find_results` has found.
+        """
         results = (path for path in self._result_paths if with_results and os.access(path, os.R_OK))
         links = {name: header.target for name, header in self._sent_links.items()}
         return KnownFiles(self._sent, links, [state_behind_link(path) for path in results])
@@ -271,7 +294,7 @@ class Staging:
             raise OSError(errno.ENOSPC, text)
 
     def open_stored(self, descriptor: int) -> contextlib.AbstractContextManager[BinaryIO]:
-        """Open a stored file for reading. Closing raises FilesDamaged."""
+        """Open a stored file for reading. If its hash is in `names`, closing verifies it and may raise FilesDamaged."""
         if descriptor in self._names:
             return verified(descriptor, self._names[descriptor])
         return open(descriptor, "rb", closefd=False)

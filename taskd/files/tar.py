@@ -109,21 +109,24 @@ def encode(header: Header) -> bytes:
 
 @lru_cache(maxsize=256)
 def _pax_block(size: int) -> bytes:
-    return _block(b"././@PaxHeader", 0, size, 0, _PAX, b"")
+    """The header block that announces `size` bytes of pax records."""
+    return _block(b"././@PaxHeader", mode=0, size=size, seconds=0, flag=_PAX, target=b"")
 
 
 def _block(name: bytes, mode: int, size: int, seconds: int, flag: bytes, target: bytes) -> bytes:
+    """Encode one ustar header block. Its checksum is computed with spaces in the checksum field."""
     numbers = (b"%07o" % mode, _NO_OWNER, _NO_OWNER, b"%011o" % size, b"%011o" % seconds)
     block = _FIELDS.pack(name, *numbers, _NO_CHECKSUM, flag, target, _USTAR, b"")
     return b"%s%06o\0 %s" % (block[: _CHECKSUM.start], _sum_of(block), block[_CHECKSUM.stop :])
 
 
 def _sum_of(block: bytes) -> int:
+    """The sum of a block's bytes, for its checksum. Most are zeros, and dropping those first is faster."""
     return sum(block.translate(None, b"\0"))
 
 
 def _pax_record(key: bytes, value: bytes) -> bytes:
-    """A record begins with its length, which includes the digits of that length."""
+    """Encode the line `LENGTH KEY=VALUE`. LENGTH counts the whole line, including its own digits."""
     rest = b" %s=%s\n" % (key, value)
     digits = len(str(len(rest) + len(str(len(rest)))))
     return b"%d%s" % (len(rest) + digits, rest)

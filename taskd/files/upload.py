@@ -45,7 +45,7 @@ class DeliveryProgress(Struct, array_like=True, frozen=True):
     part: int = 0  # A copy has several parts, and `fraction` starts again for each.
 
     def waiting(self, error: TaskdError) -> DeliveryProgress:
-        """The same files, while they wait after this error."""
+        """Return a report that the upload has stalled because of this error."""
         is_store_full = isinstance(error, DiskFull)
         return replace(self, step="sends", fraction=0.0, waits_because=error.message, is_store_full=is_store_full)
 
@@ -68,8 +68,11 @@ class StoreConnection:
                 connection.shutdown(socket.SHUT_RDWR)
 
     def request(self, method: str, name: str, size_bytes: int = 0, write: WriteArchive = lambda _: None) -> None:
-        """The body follows only when the leader has accepted its size, so a refusal never looks like progress."""
-        status = 503
+        """Send one request about the archive `name`, and raise the matching error unless it succeeds.
+
+        `write` sends the body only when the leader has accepted its size, so a refusal never looks like progress.
+        """
+        status = 503  # stays if the file process cannot be reached
         text = b""
         with contextlib.suppress(ConnectionError, FileNotFoundError):
             status, text = self._exchange(self._head(method, name, size_bytes), write)
@@ -87,6 +90,7 @@ class StoreConnection:
         return "\r\n".join([*lines, "", ""]).encode()
 
     def _exchange(self, head: bytes, write: WriteArchive) -> tuple[int, bytes]:
+        """Send the head, and the body after "100 Continue". Returns the status and body of the final response."""
         with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as answer:
             self._socket = connection
             connection.connect(self._transfer.socket)
@@ -124,14 +128,22 @@ class ResultUpload:
         self._on_progress = on_progress
         self._wait = wait
         first_name = encodable(result_name(found[0].name))
-        self._progress = DeliveryProgress(len(found), sum(member.size for member in found), first_name, "packs", 0.0)
+        self._progress = DeliveryProgress(
+            files=len(found),
+            size_bytes=sum(member.size for member in found),
+            first_name=first_name,
+            step="packs",
+            fraction=0.0,
+        )
 
     def run(self, warn: Callable[[str], None]) -> ReturnedFiles | None:
-        """Return the files; None if none of them can be read. Raises OSError, TaskdError, and what `wait` raises.
+        """Pack and deliver the results, and return their description; None if no file can be read.
 
         A small archive becomes part of the report. A larger one is in the file store when this returns. It is packed
         twice, first to compute its name and then for sending, so that it needs no space on this disk. `warn` gets a
         sentence for each file that cannot be read.
+
+        Raises OSError, TaskdError, and what `wait` raises.
         """
         size_bytes = self._progress.size_bytes
         if size_bytes > UNCHECKED_BYTES_MAX:
@@ -150,7 +162,10 @@ class ResultUpload:
         return ReturnedFiles(archive.name, archive.bytes, count)
 
     def _store(self, name: str, size_bytes: int, pack: WriteArchive) -> None:
-        """The leader compares the bytes with their name, so they are not hashed again here."""
+        """Upload the archive that `pack` writes, and retry while the store is unavailable or full.
+
+        The leader checks the bytes against the hash in `name`. A mismatch means that a file changed after the hashing.
+        """
         changed = TaskdError("a file changed while it was being sent: copy it into the task's directory first")
 
         def send(request: Sink) -> None:
@@ -189,7 +204,7 @@ class CopyUpload:
         self._connection = connection
         self._on_progress = on_progress
         self._wait = wait
-        self._progress = DeliveryProgress(0, 0, "", "packs", 0.0)
+        self._progress = DeliveryProgress(files=0, size_bytes=0, first_name="", step="packs", fraction=0.0)
         self._read_bytes = 0
         self._report_at = time.monotonic() + PROGRESS_S
         self._error: TaskdError | None = None
@@ -200,7 +215,10 @@ class CopyUpload:
         self._connection.interrupt()
 
     def on_bytes(self, size_bytes: int) -> None:
-        """This many more bytes of the directory were read. Their total is not known, so each report is a part."""
+        """Count bytes that were read from the directory, and report progress at intervals. Raises after `abort`.
+
+        The total is not known in advance, so each report presents the bytes so far as a new, completed part.
+        """
         self._raise_if_aborted()
         self._read_bytes += size_bytes
         if time.monotonic() >= self._report_at:
@@ -209,10 +227,13 @@ class CopyUpload:
             self._report("packs", 1.0)
 
     def check_room(self, size_bytes: int) -> None:
+        """Ask the store whether this many bytes fit, without sending any. Waits or raises if they do not."""
         self._begin_part(size_bytes)
         self._request("PUT", SIZE_CHECK_NAME, size_bytes)
 
     def put(self, size_bytes: int, write: WriteArchive) -> str:
+        """Upload an archive and return its name. `write` is called once to hash the bytes, and again to send them."""
+
         def send(request: Sink) -> None:
             write(_ProgressSink(request, size_bytes, partial(self._report, "sends")))
             self._report("sends", 1.0)
@@ -225,6 +246,7 @@ class CopyUpload:
         return archive.name
 
     def has(self, name: str) -> bool:
+        """Whether the store still has an archive. Asking also renews it, so that it stays for the next copy."""
         try:
             self._request("POST", name)
         except NotFound:
@@ -235,6 +257,7 @@ class CopyUpload:
         self._request("DELETE", name)
 
     def _request(self, method: str, name: str, size_bytes: int = 0, write: WriteArchive = lambda _: None) -> None:
+        """Send a request, and retry while the store is unavailable or full, until `wait` raises or it is aborted."""
         while True:
             self._raise_if_aborted()
             try:
@@ -245,6 +268,7 @@ class CopyUpload:
                 self._wait(error)
 
     def _begin_part(self, size_bytes: int) -> None:
+        """Make the following progress reports refer to a new part of the copy, of this size."""
         self._progress = replace(self._progress, size_bytes=size_bytes, part=self._progress.part + 1)
 
     def _report(self, step: Step, fraction: float) -> None:

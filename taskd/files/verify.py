@@ -35,7 +35,10 @@ class VerifyingReader(io.FileIO):
         return len(part)
 
     def read_at(self, start: int, size: int) -> bytes:
-        """Read without changing the position. Raises FilesDamaged, OSError."""
+        """Read at an offset without moving the position, and hash any bytes that continue the hashed prefix.
+
+        Raises FilesDamaged, OSError.
+        """
         part = read_stored(self.fileno(), self._name, start, size)
         if start <= self._hashed.bytes:
             self._hashed.write(part[self._hashed.bytes - start :])

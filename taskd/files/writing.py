@@ -56,7 +56,10 @@ def replace_file(path: str, header: Header, content: Iterable[bytes], on_bytes: 
 
 
 def _allowed_by(path: str) -> int:
-    """The permissions that give no other user more access than this file does. All, if there is no such file."""
+    """Return the mask of permissions for a file that replaces `path`, so that other users gain no access.
+
+    Those who may read the old file may also execute the new one. Without an old file, all permissions are allowed.
+    """
     try:
         mode = os.stat(path).st_mode
     except OSError:
@@ -83,6 +86,7 @@ def make_durable(paths: Collection[str]) -> None:
 
 
 def _sync(path: str, sync: Callable[[int], None]) -> None:
+    """Open a path and call `sync` on it. Raises only the errors that mean that data has not reached the disk."""
     try:
         descriptor = os.open(path, os.O_RDWR if sys.platform == "win32" else os.O_RDONLY)
         try:

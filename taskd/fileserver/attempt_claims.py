@@ -46,7 +46,11 @@ class CheckedClaim(Struct, frozen=True, tag=True):
 
 
 def judge_claim(claim: AttemptClaim, row: TaskRow) -> ClaimVerdict:
-    """Compare a claim with the row of its task."""
+    """Decide from the task's row whether the uploading node was really assigned the attempt that it names.
+
+    The attempt must be running or presumed lost. A copy of a directory must also carry the fence of that attempt, and
+    must not name another task's chain of retries.
+    """
     if row.state == SUCCEEDED or row.owner != claim.owner:
         return ClaimVerdict.REFUTED
     record = decode_record(row.record)
@@ -69,14 +73,14 @@ class ClaimChecks:
 
     def __init__(self, send: Callable[[AttemptClaim], None]) -> None:
         self._send = send
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._answer: CheckedClaim | None = None
         self._is_answered = asyncio.Event()
 
     async def check(self, claim: AttemptClaim) -> ClaimVerdict:
-        """UNKNOWN if the daemon does not answer in time."""
+        """Ask the daemon for its verdict on a claim. Returns UNKNOWN if it does not answer in time."""
         try:
-            async with asyncio.timeout(ANSWER_S), self._turn:
+            async with asyncio.timeout(ANSWER_S), self._lock:
                 self._send(claim)
                 while True:
                     self._is_answered.clear()

@@ -4,9 +4,12 @@ worker caches what it fetched, and removes the oldest first.
 The modification time of an archive is the time of its last use. An archive that no task has named so far is backdated,
 so that it expires in an hour. On a scheduler, the file NAME.sender records who is charged for the archive NAME.
 
-Results and states that are no longer safe are *old*. They lie in the folders old-results and old-states, with the end
-of their task as the modification time. They count for no limit, and give way when their room is needed (eviction.py).
-Any use moves an old archive back.
+A task with `resume` stores *copies* of its directory, and the last copy is its *state*. An archive is *safe* from
+deletion while a schedule or an unfinished or recent task refers to it. After that, results and states become *old*.
+They lie in the folders old-results and old-states, with the end of their task as the modification time. They count for
+no limit, and are evicted when their space is needed (eviction.py). Any use moves an old archive back.
+
+An archive is *cleaned* if a user has deleted it with `taskd clean`.
 """
 
 from __future__ import annotations
@@ -112,7 +115,7 @@ class OldArchive(NamedTuple):
 
     @property
     def rank(self) -> tuple[bool, float]:
-        """Of one owner's archives, the one with the lowest rank goes first."""
+        """The sort key for evicting one owner's archives: states before results, and the oldest first."""
         return self.kind == "results", self.ended_utc
 
 
@@ -134,7 +137,7 @@ class ArchiveStore:
         self._is_cache = is_cache
         self._sizes: dict[str, tuple[int, Sender]] = {}  # by file name: the size on disk, and the sender
         # Bytes used, by (machine, user). None stands for all machines or all users.
-        self._taken: Counter[tuple[str | None, str | None]] = Counter()
+        self._charged_bytes: Counter[tuple[str | None, str | None]] = Counter()
         self._counted_at = 0.0
 
     @property
@@ -176,7 +179,7 @@ class ArchiveStore:
         return NO_SENDER
 
     def copy_id(self, name: str) -> CopyId | None:
-        """For which copy of a directory an archive was first sent; None if it was something else."""
+        """Return the id of the directory copy for which an archive was first uploaded; None for other archives."""
         return CopyId.parse(self.sender(name).copy)
 
     def all(self) -> list[tuple[str, float, int]]:
@@ -210,12 +213,12 @@ class ArchiveStore:
     def release(self, name: str) -> None:
         """Let the next purge remove an archive, unless an unfinished task names it."""
         if not self.renew(name, RELEASED_UTC):
-            self._forget(name)  # It was just cleaned.
+            self._uncharge(name)  # `taskd clean` has just deleted the file.
 
     def extend(self, name: str) -> None:
-        """Keep an expired archive for another hour."""
-        if not self.was_used_since(name, self._hour_left_utc()) or self.is_old(name):
-            self.renew(name, self._hour_left_utc())
+        """Make sure that an archive is not old, and does not expire within the next hour."""
+        if not self.was_used_since(name, self._backdated_utc()) or self.is_old(name):
+            self.renew(name, self._backdated_utc())
 
     def was_used_since(self, name: str, time_utc: float) -> bool:
         """Whether an archive exists, and was used after this UTC time."""
@@ -248,10 +251,11 @@ class ArchiveStore:
         if self.was_used_since(name, time.time() - self._keep_s):
             return
         if self._remove(path) and path.parent != self._directory:
-            self.tombstones.add(name, Deletion("purged", time.time()))  # The other schedulers purge it hours later.
+            # The archive was old. Other schedulers purge it hours later, and it must not be fetched back from them.
+            self.tombstones.add(name, Deletion("purged", time.time()))
 
     def _remove(self, path: Path) -> bool:
-        """Returns False if the archive is no longer at this path."""
+        """Delete an archive and its sender file. Returns False if the archive is no longer at this path."""
         try:
             path.unlink()
         except FileNotFoundError:
@@ -267,7 +271,8 @@ class ArchiveStore:
             if os.path.samestat(path.stat(), os.fstat(descriptor)):
                 self._remove(path)
 
-    def _hour_left_utc(self) -> float:
+    def _backdated_utc(self) -> float:
+        """The time of last use that makes an archive expire one hour from now."""
         return time.time() + UNNAMED_S - self._keep_s
 
     def usage(self) -> FileStore:
@@ -303,7 +308,7 @@ class ArchiveStore:
             _set_time(folder / name, ended_utc)
 
     def all_old(self) -> list[OldArchive]:
-        """In no order. This takes seconds for a large store."""
+        """List the old archives, in no particular order. This takes seconds for a large store."""
         found = {}
         for kind, folder in self._old_folders.items():
             for name in _names_in(folder):
@@ -320,8 +325,8 @@ class ArchiveStore:
         return tuple(folder.stat().st_mtime_ns for folder in self._old_folders.values() if folder.exists())
 
     def safe_bytes(self) -> dict[str, int]:
-        """What each owner of old archives has apart from those."""
-        return {owner: self._taken[None, owner] for owner in self.old_bytes}
+        """For each user who has old archives, the bytes of that user's other archives."""
+        return {owner: self._charged_bytes[None, owner] for owner in self.old_bytes}
 
     def has_free_room(self, size_bytes: int) -> bool:
         """Whether an archive fits without any eviction, also by a worker on the same disk."""
@@ -331,8 +336,11 @@ class ArchiveStore:
         return is_within_limit and size_bytes + wanted_bytes <= disk.f_bavail * disk.f_frsize
 
     def bytes_to_evict(self, arriving_bytes: int) -> int:
-        """How much must go before this many bytes of an upload are written. A disk that others have filled counts only
-        if the old archives can help."""
+        """Return how many bytes of old archives must be evicted before `arriving_bytes` more are written.
+
+        The store must stay within `bytes_max`, and the disk should keep some inodes and the database's reserve free, if
+        possible with a margin. A shortage on the disk is ignored if evicting all old archives would not end it.
+        """
         if self._used_bytes() + arriving_bytes > self.bytes_max and time.monotonic() - self._counted_at > RECOUNT_S:
             self.recount()
         excess_bytes = max(0, self._used_bytes() + arriving_bytes - self.bytes_max)
@@ -346,8 +354,9 @@ class ArchiveStore:
         return excess_bytes
 
     def _used_bytes(self) -> int:
+        """The bytes on disk now, including old archives. An upload counts only as far as it has arrived."""
         to_come = sum(upload.missing_bytes for upload in self._uploads)
-        return self._taken[None, None] - to_come + self.old_bytes.total()
+        return self._charged_bytes[None, None] - to_come + self.old_bytes.total()
 
     # -- Deletions that are recorded -----------------------------------------------------------------------------------
 
@@ -364,11 +373,14 @@ class ArchiveStore:
         return size_bytes
 
     def follow_clean(self, name: str, cleaned_utc: float) -> None:
-        """Another scheduler has cleaned an archive at this time, without us. A safe copy is only released, because our
-        database may know a task that needs it."""
+        """Apply a `taskd clean` that another scheduler carried out, unless the archive has been used since.
+
+        An old archive is deleted at once. Any other is only released, because our database may know a task that needs
+        it.
+        """
         cleaned_utc = min(cleaned_utc, time.time())
         with contextlib.suppress(FileNotFoundError):
-            if self._has_come_again(self.path(name).stat().st_mtime, cleaned_utc):
+            if self._was_used_after_clean(self.path(name).stat().st_mtime, cleaned_utc):
                 return
         if self.is_old(name):
             self._remove(self.path(name))
@@ -380,12 +392,15 @@ class ArchiveStore:
     def is_cleaned_copy(self, name: str, used_utc: float) -> bool:
         """Whether another scheduler's copy, with this time of last use, is one that we have cleaned."""
         cleaned_utc = self.tombstones.cleaned_utc(name)
-        return cleaned_utc is not None and not self._has_come_again(used_utc, cleaned_utc)
+        return cleaned_utc is not None and not self._was_used_after_clean(used_utc, cleaned_utc)
 
-    def _has_come_again(self, used_utc: float, cleaned_utc: float) -> bool:
-        """Whether the same bytes were used after a clean. A time that `extend` may have set proves nothing."""
+    def _was_used_after_clean(self, used_utc: float, cleaned_utc: float) -> bool:
+        """Whether a time of last use shows that an archive was sent or used again after `taskd clean` deleted it.
+
+        `extend` sets backdated times without any real use, so a time in the range that it may have set does not count.
+        """
         may_be_extension = not self.is_expired(used_utc) and used_utc <= min(
-            self._hour_left_utc(), time.time() - UNNAMED_S
+            self._backdated_utc(), time.time() - UNNAMED_S
         )
         return used_utc > cleaned_utc and not may_be_extension
 
@@ -394,12 +409,13 @@ class ArchiveStore:
         return {name: self.tombstones.get(name) for name in names if self._is_absent(name)}
 
     def _is_absent(self, name: str) -> bool:
+        """Whether an archive is missing, or is cleaned and released and only waits for the next purge."""
         if self.was_used_since(name, RELEASED_UTC):
             return False
         return not self.path(name).exists() or self.tombstones.cleaned_utc(name) is not None
 
     def keep_for_task(self, names: Iterable[str]) -> None:
-        """Make archives safe until the daemon's purge can see the new task that needs them."""
+        """Keep a new task's archives for at least an hour, so that none is deleted before the task is recorded."""
         for name in names:
             if not self._is_absent(name):
                 self.extend(name)
@@ -421,8 +437,8 @@ class ArchiveStore:
         Raises DiskFull, OSError, and TooLarge if it would not even fit into an empty store.
         """
         self._make_space(size + FILE_BYTES, sender, is_result)
-        used_utc = time.time() if is_result or self._is_cache else self._hour_left_utc()
-        return self._begin(name, size + FILE_BYTES, sender, used_utc)
+        used_utc = time.time() if is_result or self._is_cache else self._backdated_utc()
+        return self._begin_upload(name, size + FILE_BYTES, sender, used_utc)
 
     def check_room(self, size: int, sender: Sender, *, is_result: bool = False) -> None:
         """Raise what `receive` would raise for so many bytes, but reserve and delete nothing. Not for a cache."""
@@ -431,9 +447,10 @@ class ArchiveStore:
     def receive_copy(self, name: str, size: int, sender: Sender, used_utc: float | None) -> Upload:
         """Like `receive`, for an archive from another scheduler, which has already checked the sender's share."""
         self._make_space(size + FILE_BYTES, sender._replace(is_admin=True, machine=""), is_result=True)
-        return self._begin(name, size + FILE_BYTES, sender, time.time() if used_utc is None else used_utc)
+        return self._begin_upload(name, size + FILE_BYTES, sender, time.time() if used_utc is None else used_utc)
 
     def _make_space(self, size: int, sender: Sender, is_result: bool) -> None:
+        """Delete cached archives or obsolete directory copies until `size` bytes fit. Raises TooLarge, DiskFull."""
         if self._is_cache:
             disk = self._disk()
             self._shrink_cache(size, disk.f_bavail * disk.f_frsize)
@@ -442,50 +459,60 @@ class ArchiveStore:
             if self._refusal(size, sender, is_result) is None:
                 break
             self._drop_copy(name)
-        self._drop_unnamed_copies(size, sender)
+        self._drop_unreferenced_copies(size, sender)
 
-    def _drop_unnamed_copies(self, size: int, sender: Sender) -> None:
-        """Copies that no task names any more go before any old result. A small upload is not worth the search."""
+    def _drop_unreferenced_copies(self, size: int, sender: Sender) -> None:
+        """Delete directory copies that no task refers to, so that this upload need not evict old results.
+
+        A small upload is not worth the search.
+        """
         if size <= RECOUNT_BYTES or not self.old_bytes or self.has_free_room(size):
             return
-        marked, _ = self._replaceable_copies(sender)
-        for name in marked:
+        obsolete, _ = self._replaceable_copies(sender)
+        for name in obsolete:
             if not self.has_free_room(size) and not self.was_used_since(name, EXPIRED_UTC):
                 self._drop_copy(name)
 
     def _drop_copy(self, name: str) -> None:
+        """Delete an archive of an obsolete directory copy and stop charging for it, unless it was just renewed."""
         if not self.is_old(name):  # Otherwise the daemon has just retired it.
             self.purge(name)
         if not (self._directory / name).exists():
-            self._forget(name)
+            self._uncharge(name)
 
     def _require_room(self, size: int, sender: Sender, is_result: bool) -> list[str]:
-        """Returns the old copies that have to go as far as their room is needed. Raises TooLarge, DiskFull."""
+        """Raise TooLarge or DiskFull unless `size` bytes fit, at least after deleting obsolete directory copies.
+
+        Returns the archives of those copies in the order in which to delete them; none if the bytes already fit.
+        """
         self._check_size(size, sender, is_result)
         if self._refusal(size, sender, is_result) is None:
             return []
         if time.monotonic() - self._counted_at > RECOUNT_S:
             self.recount()
-        marked, own = self._replaceable_copies(sender)
-        if refusal := self._refusal(size, sender, is_result, deleted=marked, uncounted=own):
+        obsolete, superseded = self._replaceable_copies(sender)
+        if refusal := self._refusal(size, sender, is_result, deleted=obsolete, uncounted=superseded):
             raise refusal
-        return marked
+        return obsolete
 
     def _disk_room(self) -> int:
+        """The free bytes on the disk, minus the reserve for the database."""
         disk = self._disk()
         return disk.f_bavail * disk.f_frsize - self._free_min_bytes
 
     def _replaceable_copies(self, sender: Sender) -> tuple[list[str], list[str]]:
-        """The archives of copies whose room this sender may take.
+        """Return two lists of archives of directory copies whose space an upload from this sender may take.
 
-        Returns:
-            Those that the daemon has marked (daemon/old_copies.py), in the order in which they go. And for a result,
-            the other copies of its task. Those go only when the result is stored, so the store holds both for a while.
+        The first has those that the daemon has marked as obsolete (daemon/old_copies.py), in deletion order: expired
+        before spare ones, and within each kind first those of the same user and task.
+
+        If the upload is a result, the second has the other copies of its task, which the result supersedes. They are
+        deleted only after the result is stored, so the store holds both for a while.
         """
         arriving = CopyId.parse(sender.copy)
         own_chain = arriving.chain if arriving is not None and arriving.is_result else None
-        marked = {}
-        own = []
+        obsolete = {}
+        superseded = []
         for name, (_, its_sender) in self._sizes.items():
             copy = CopyId.parse(its_sender.copy) if its_sender.copy else None
             if copy is None or copy.is_result or not NAME.fullmatch(name):
@@ -495,44 +522,52 @@ class ArchiveStore:
                 used_utc = self.path(name).stat().st_mtime
             if used_utc in (EXPIRED_UTC, SPARE_UTC):
                 is_of_other_task = arriving is None or copy.chain != arriving.chain
-                marked[name] = used_utc, its_sender.user != sender.user, is_of_other_task
+                obsolete[name] = used_utc, its_sender.user != sender.user, is_of_other_task
             elif copy.chain == own_chain and its_sender.user == sender.user:
-                own.append(name)
-        return sorted(marked, key=marked.__getitem__), own
+                superseded.append(name)
+        return sorted(obsolete, key=obsolete.__getitem__), superseded
 
     def _refusal(
         self, size: int, sender: Sender, is_result: bool, deleted: Sequence[str] = (), uncounted: Sequence[str] = ()
     ) -> DiskFull | None:
-        """Why an archive does not fit, if some archives were `deleted`, and others counted for no limit."""
-        left_out = {name: self._forget(name) for name in (*deleted, *uncounted)}
+        """Return the error with which `size` more bytes would be refused, or None if they fit. Changes nothing.
+
+        The answer assumes that the archives in `deleted` are gone, and that those in `uncounted` still take disk space
+        but count against no quota.
+        """
+        left_out = {name: self._uncharge(name) for name in (*deleted, *uncounted)}
         try:
             free_by_limit = self._free_bytes(sender, is_result)
         finally:
             for name, (its_size, its_sender) in left_out.items():
-                self._note(name, its_size, its_sender)
+                self._charge(name, its_size, its_sender)
         for part, free_bytes in free_by_limit.items():
             if size > free_bytes:
-                return self._full(size, part, FREE_ADVICE, {} if part == _WHOLE_STORE else {"owner": sender.user})
+                return self._store_full_error(
+                    size, part, FREE_ADVICE, {} if part == _WHOLE_STORE else {"owner": sender.user}
+                )
         # The disk comes last, because a worker on this node deletes files after that refusal.
         free = self._disk_room() + self.old_bytes.total() + sum(self._sizes[name][0] for name in deleted)
-        return self._nearly_full(size, free) if free < size else None
+        return self._disk_full_error(size, free) if free < size else None
 
-    def _begin(self, name: str, size: int, sender: Sender, used_utc: float) -> Upload:
-        with _explained(self.node_name):
+    def _begin_upload(self, name: str, size: int, sender: Sender, used_utc: float) -> Upload:
+        """Create the temporary file of an upload, and charge its sender for the whole size in advance."""
+        with _raising_disk_full(self.node_name):
             self._directory.mkdir(mode=0o700, exist_ok=True)
             upload = Upload(self._directory / name, size - FILE_BYTES, used_utc, sender, self.node_name)
-        self._note(upload.temporary.name, size, sender)
+        self._charge(upload.temporary.name, size, sender)
         self._uploads.add(upload)
         return upload
 
     def _check_size(self, size: int, sender: Sender, is_result: bool) -> None:
+        """Raise TooLarge if an archive exceeds what this sender could put even into an empty store."""
         user_share = USER_SHARE if sender.is_limited else 1.0
         machine_share = SOURCE_SHARE if sender.machine else 1.0
         size_max = int(self.bytes_max * min(_share_of_all(sender, is_result), user_share) * machine_share)
         if size > size_max:
             raise TooLarge(
-                f"these files total {size >> 20} MiB. {self._setting()}, which allows {size_max >> 20} MiB for them: "
-                "raise it, or use a shared disk"
+                f"these files total {size >> 20} MiB. {self._limit_text()}, which allows {size_max >> 20} MiB "
+                "for them: raise it, or use a shared disk"
             )
 
     def _free_bytes(self, sender: Sender, is_result: bool) -> dict[str, float]:
@@ -547,8 +582,8 @@ class ArchiveStore:
             parts[sender.machine] = self.bytes_max * SOURCE_SHARE
         free_bytes = {}
         for machine, bytes_max in parts.items():
-            taken = self._taken[machine, None]
-            own = self._taken[machine, sender.user]
+            taken = self._charged_bytes[machine, None]
+            own = self._charged_bytes[machine, sender.user]
             whole = f"a quarter of it, the most for {machine}," if machine else _WHOLE_STORE
             where = f" in the quarter for {machine}" if machine else ""
             free_bytes[whole] = bytes_max * share - taken
@@ -556,46 +591,51 @@ class ArchiveStore:
         return free_bytes
 
     def _shrink_cache(self, size: int, free: int) -> None:
-        """Free space in a cache.
+        """Delete the least recently used archives of a worker's cache until `size` more bytes fit. Raises DiskFull.
 
-        It shrinks if the disk is nearly full, because tasks unpack their files on that disk.
+        `free` is the free space on the disk. The archive needs its size twice, because a task unpacks it there too.
         """
-        is_tight = self._taken[None, None] + size > self.bytes_max or free < 2 * size
+        is_tight = self._charged_bytes[None, None] + size > self.bytes_max or free < 2 * size
         if is_tight and (size > RECOUNT_BYTES or time.monotonic() - self._counted_at > RECOUNT_S):
             self.recount()  # The daemon removes old archives, and those of unpacked data.
-        room = free + self._taken[None, None] - size
+        room = free + self._charged_bytes[None, None] - size
         limit = min(self.bytes_max, room)
         if room < size <= self.bytes_max:
-            raise self._nearly_full(2 * size, free)  # The archive is unpacked on this disk too.
-        if size <= limit < self._taken[None, None] + size:
+            raise self._disk_full_error(2 * size, free)  # The archive is unpacked on this disk too.
+        if size <= limit < self._charged_bytes[None, None] + size:
             for old, _, _ in self.all():
-                if self._taken[None, None] + size > limit:
+                if self._charged_bytes[None, None] + size > limit:
                     self.path(old).unlink(missing_ok=True)
-                    self._forget(old)
-        if self._taken[None, None] + size > limit:
-            raise self._full(size, _WHOLE_STORE, "Wait until old files are deleted, or raise it", {})
+                    self._uncharge(old)
+        if self._charged_bytes[None, None] + size > limit:
+            raise self._store_full_error(size, _WHOLE_STORE, "Wait until old files are deleted, or raise it", {})
 
     def recount(self) -> None:
-        """Follow the daemon, which deletes archives, retires them, and makes old ones safe again."""
+        """Bring the accounting in line with the directory, in which the daemon also deletes and moves archives."""
         self._counted_at = time.monotonic()
         present = _names_in(self._directory)
         for gone in filter(NAME.fullmatch, self._sizes.keys() - present):  # The other names are those of uploads.
-            self._forget(gone)
+            self._uncharge(gone)
         for name in present - self._sizes.keys() - {upload.path.name for upload in self._uploads}:
-            self._note(name, self.arrived_bytes(name) + FILE_BYTES, self.sender(name))
+            self._charge(name, self.arrived_bytes(name) + FILE_BYTES, self.sender(name))
 
-    def _setting(self) -> str:
+    def _limit_text(self) -> str:
         default = "" if self._files_max else " (a quarter of its disk)"
         return f"[node] files_max on {self.node_name} is {self.bytes_max >> 20} MiB{default}"
 
-    def _full(self, size: int, part: str, advice: str, details: dict[str, str]) -> DiskFull:
+    def _store_full_error(self, size: int, part: str, advice: str, details: dict[str, str]) -> DiskFull:
+        """The error for an exhausted quota, which `part` names in words."""
         return DiskFull(
-            f"no room for these files ({format_size(size)}): {self._setting()}, and {part} is full. {advice}",
+            f"no room for these files ({format_size(size)}): {self._limit_text()}, and {part} is full. {advice}",
             details=details,
         )
 
-    def _nearly_full(self, size: int, free: int) -> DiskFull:
-        """`free` includes the old archives. The need does not rely on them, because a worker may delete them for it."""
+    def _disk_full_error(self, size: int, free: int) -> DiskFull:
+        """The error for a disk that has only `free` bytes for an archive, counting old archives as free.
+
+        `free_bytes_needed` tells a worker on this node how much free space to make. That figure does not count old
+        archives as free, because the worker may delete them to reach it.
+        """
         disk = self._disk()
         return DiskFull(
             f"the disk of {self._directory} on {self.node_name} is nearly full: these files need "
@@ -605,27 +645,30 @@ class ArchiveStore:
 
     def end(self, upload: Upload) -> None:
         """Update the counts after an upload was kept or dropped."""
-        size, sender = self._forget(upload.temporary.name)
+        size, sender = self._uncharge(upload.temporary.name)
         self._uploads.discard(upload)
         if upload.is_kept:
-            self._note(upload.path.name, size, sender)
+            self._charge(upload.path.name, size, sender)
             self.tombstones.remove(upload.path.name)
 
-    def _note(self, name: str, size: int, sender: Sender) -> None:
-        self._forget(name)
+    def _charge(self, name: str, size: int, sender: Sender) -> None:
+        """Charge a sender for an archive or an upload, in place of any earlier charge for that name."""
+        self._uncharge(name)
         self._sizes[name] = size, sender
-        self._count(size, sender)
+        self._add_to_totals(size, sender)
 
-    def _forget(self, name: str) -> tuple[int, Sender]:
+    def _uncharge(self, name: str) -> tuple[int, Sender]:
+        """Remove the charge for an archive or an upload, if any, and return its size and sender."""
         size, sender = self._sizes.pop(name, (0, NO_SENDER))
-        self._count(-size, sender)
+        self._add_to_totals(-size, sender)
         return size, sender
 
-    def _count(self, size: int, sender: Sender) -> None:
+    def _add_to_totals(self, size: int, sender: Sender) -> None:
+        """Add `size`, which may be negative, to the totals of the store, the machine, the user, and the user there."""
         for key in product((sender.machine, None), (sender.user, None)):
-            self._taken[key] += size
-            if not self._taken[key]:
-                del self._taken[key]
+            self._charged_bytes[key] += size
+            if not self._charged_bytes[key]:
+                del self._charged_bytes[key]
 
 
 class Upload:
@@ -655,7 +698,7 @@ class Upload:
 
     def write(self, part: bytes) -> None:
         """Add bytes. Raises DiskFull, OSError."""
-        with self._lock, _explained(self._node_name):
+        with self._lock, _raising_disk_full(self._node_name):
             self._writer.write(part)
             if self._writer.bytes - self._synced_bytes >= UNSYNCED_BYTES_MAX:
                 self._synced_bytes = self._writer.bytes
@@ -664,7 +707,7 @@ class Upload:
     def keep(self) -> None:
         """Make the archive durable under its name. Raises Conflict if its SHA-256 differs from the name, DiskFull,
         OSError."""
-        with self._lock, _explained(self._node_name):
+        with self._lock, _raising_disk_full(self._node_name):
             if self._writer.name != self.path.name:
                 raise Conflict(f"the uploaded bytes do not match {self.path.name}: send the files again")
             self._file.flush()
@@ -734,7 +777,7 @@ def _share_of_all(sender: Sender, is_result: bool) -> float:
 
 
 @contextlib.contextmanager
-def _explained(node_name: str) -> Iterator[None]:
+def _raising_disk_full(node_name: str) -> Iterator[None]:
     """Raise DiskFull if the disk is full."""
     try:
         yield

@@ -65,7 +65,7 @@ async def send_while_fetching(
             if upload is not None and upload.size_bytes >= FOLLOWED_BYTES_MIN:
                 # The file may just have been completed and renamed.
                 with contextlib.suppress(FileNotFoundError), upload.temporary.open("rb") as file:
-                    return await _follow(request, upload, file.fileno(), fetching)
+                    return await _send_growing_file(request, upload, file.fileno(), fetching)
             await asyncio.wait([fetching], timeout=FOLLOW_S)
         fetching.result()
         return None
@@ -74,7 +74,7 @@ async def send_while_fetching(
         await asyncio.gather(fetching, return_exceptions=True)
 
 
-async def _follow(
+async def _send_growing_file(
     request: web.BaseRequest, upload: Upload, descriptor: int, fetching: asyncio.Task[None]
 ) -> web.StreamResponse:
     """Send the file of `upload` as it grows, and its last byte only when the whole has been verified.
@@ -115,7 +115,10 @@ async def _send_range(
 
 
 async def _send_verified(request: web.BaseRequest, response: web.StreamResponse, reader: VerifyingReader) -> None:
-    """Raises FilesDamaged, OSError."""
+    """Send an archive while hashing it, and hold back its last part until the hash is verified.
+
+    So the receiver never gets a damaged archive completely. Raises FilesDamaged, OSError.
+    """
     part = await asyncio.to_thread(reader.read_unhashed)
     while following := await asyncio.to_thread(reader.read_unhashed):
         await response.prepare(request)

@@ -33,7 +33,10 @@ class EvictionQueue:
         return bool(self._by_owner)
 
     def pop(self, safe_bytes: Mapping[str, int]) -> OldArchive:
-        """Take the next archive. `safe_bytes` is what each owner has in the store apart from old archives."""
+        """Remove and return the next archive to evict, which belongs to the owner who uses most of the store.
+
+        `safe_bytes` is what each owner has in the store apart from old archives.
+        """
         owner = max(self._by_owner, key=lambda owner: (self.bytes_by_owner[owner] + safe_bytes.get(owner, 0), owner))
         archive = self._by_owner[owner].pop()
         self.bytes_by_owner[owner] -= archive.size_bytes
@@ -44,14 +47,14 @@ class EvictionQueue:
 
 
 class StoreEvictor:
-    """Runs in the file process. Methods raise OSError."""
+    """Evicts old archives when uploads or the disk need space. Runs in the file process. Methods raise OSError."""
 
     def __init__(self, store: ArchiveStore) -> None:
         self._store = store
         self._queue = EvictionQueue(())
         self._read_version: tuple[int, ...] = ()  # the `ArchiveStore.old_version` that the queue shows
         self._reread_at = inf  # monotonic
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def keep_room(self) -> None:
         """Keep room for the database and for tasks on the same disk, until cancelled."""
@@ -63,10 +66,11 @@ class StoreEvictor:
 
     async def refresh(self) -> None:
         """Read the old archives again, if the daemon has changed them."""
-        async with self._turn:
+        async with self._lock:
             await self._refresh()
 
     async def _refresh(self) -> None:
+        """Rebuild the queue and the store's totals from the disk if they may be stale. The caller holds the lock."""
         version = self._store.old_version()
         if version != self._read_version or time.monotonic() >= self._reread_at:
             self._reread_at = inf
@@ -79,7 +83,7 @@ class StoreEvictor:
         """Evict until the store can take the next part of an upload."""
         if not self._queue or not self._store.bytes_to_evict(arriving_bytes):
             return
-        async with self._turn:
+        async with self._lock:
             await self._refresh()
             left_bytes = self._store.bytes_to_evict(arriving_bytes)
             safe_bytes = self._store.safe_bytes()

@@ -152,6 +152,7 @@ class FilesConnection(HttpConnection):
                 of_workers.add(self)
 
     def _identify(self, peer: socket.socket, tls: ssl.SSLObject | None) -> None:
+        """Find out who the peer is: a local user by the socket's credentials, or a node by its TLS certificate."""
         if tls is None:
             self.source = unix_auth.source_of(peer).partition("uid")[2]
             self._unknown_peer = peer
@@ -166,7 +167,10 @@ class FilesConnection(HttpConnection):
             peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(replication.SILENCE_S * 1000))
 
     async def _admit_early(self) -> None:
-        """Look up the user before the first request. By then, a user of the pool may be lent to another owner."""
+        """Look up the local user as soon as the connection is made.
+
+        Tasks can run under accounts from a pool, and by the first request the account may belong to another owner.
+        """
         with contextlib.suppress(DirectoryHangs, OSError):  # The request tries again, and reports the error.
             await self.admit()
 
@@ -195,7 +199,7 @@ class FilesConnection(HttpConnection):
         self._file_process.of_workers.discard(self)
 
     def count_in(self, counter: Counter[str] | None) -> None:
-        """Count this connection for its source in this counter only, or in none."""
+        """Move this connection from the counter in which it is counted to `counter`; with None, stop counting it."""
         if self._counted_in is not None:
             self._counted_in -= Counter((self.source,))
         if counter is not None:
@@ -226,7 +230,7 @@ class FileProcess:
         self._old_replicas = OldReplicas(self._store, self._others, self._copies, self._evictor)
         self._streams = StreamRelay(self._others)
         self._control = control
-        self._claims = ClaimChecks(self._report)
+        self._claims = ClaimChecks(self._send_to_daemon)
 
     async def serve(self, local: socket.socket, remote: socket.socket | None) -> None:
         """Serve until the daemon closes the control socket."""
@@ -238,13 +242,13 @@ class FileProcess:
         ]
         if remote is not None and (tls := self.ring.current.server) is not None:
             serving.append(TlsListener(remote, tls, lambda: FilesConnection(self, http)))
-            serving.append(loop.create_task(self._copies.keep_complete(self._report)))
+            serving.append(loop.create_task(self._copies.keep_complete(self._send_to_daemon)))
             serving.append(loop.create_task(self._old_replicas.keep_complete()))
             serving.append(loop.create_task(self._evictor.keep_room()))
         while message := await _next_message(self._control):
             if message == PING:
                 problems = (*self._users.problems(), *self.failures.problems())
-                self._report(Pong(_fault(self._directory), tuple(problem.bounded() for problem in problems)))
+                self._send_to_daemon(Pong(_fault(self._directory), tuple(problem.bounded() for problem in problems)))
             elif isinstance(news := msgspec.msgpack.decode(message, type=Cluster | CheckedClaim), CheckedClaim):
                 self._claims.on_answer(news)
             else:
@@ -252,11 +256,12 @@ class FileProcess:
                 self._old_replicas.compare_now.set()
                 self._copies.compare_now.set()
 
-    def _report(self, message: Pong | replication.Comparison | AttemptClaim | StoreLacksRoom) -> None:
+    def _send_to_daemon(self, message: Pong | replication.Comparison | AttemptClaim | StoreLacksRoom) -> None:
         with contextlib.suppress(OSError):
             self._control.send(msgspec.msgpack.encode(message))
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Answer a request, turn errors into JSON responses, and record the outcome for the node's problem reports."""
         kind = _kind_of(request)
         try:
             response = await self._answer(request)
@@ -275,11 +280,11 @@ class FileProcess:
             return response
         self.failures.failed(kind, failure)
         if not self._is_cache and (needed_bytes := failure.details.get("free_bytes_needed")):
-            self._report(StoreLacksRoom(needed_bytes))
+            self._send_to_daemon(StoreLacksRoom(needed_bytes))
         return web.json_response(error_document(failure), status=failure.status)
 
     async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Raises TaskdError."""
+        """Authorize a request, and route it to its handler. Raises TaskdError."""
         client = request.protocol
         assert isinstance(client, FilesConnection)
         if not client.has_valid_key():
@@ -312,7 +317,7 @@ class FileProcess:
             case "GET" | "HEAD":
                 return await self._get(request, client, name, used_utc)
             case "PUT" if used_utc is not None:
-                return await self._put_copy(request, name, used_utc)
+                return await self._put_replica(request, name, used_utc)
             case "PUT":
                 return await self._put(request, client, name, task)
             case "POST" | "DELETE" if _is_about_pack(request):
@@ -324,11 +329,11 @@ class FileProcess:
                 await self._check_room(int(request.headers.get(replication.SIZE_HEADER, 0)), sender)
                 return web.Response()
             case "POST" if is_local_admin:
-                return await self._count_copies(name)
+                return await self._replicate_and_count(name)
         raise NotFound
 
     async def _answer_about_store(self, request: web.BaseRequest, client: FilesConnection, name: str) -> web.Response:
-        """A request of another scheduler, or of our daemon, that is not about one archive."""
+        """Answer a scheduler or our daemon about the whole store: which archives it lacks or has, or its usage."""
         if (request.method, name) == ("POST", LOOKUP_NAME):
             lookup = msgspec.msgpack.decode(await request.read(), type=ArchiveLookup)
             absent = await self._old_replicas.look_up(lookup, asks_others=not client.is_scheduler)
@@ -346,7 +351,7 @@ class FileProcess:
         return web.Response(body=await self._copies.listing())
 
     async def _check_room(self, size: int, sender: Sender, *, is_result: bool = False) -> None:
-        """Raises TooLarge, DiskFull."""
+        """Raise TooLarge or DiskFull unless the store would accept `size` bytes from this sender."""
         try:
             self._store.check_room(size, sender, is_result=is_result)
         except DiskFull:
@@ -354,7 +359,10 @@ class FileProcess:
             self._store.check_room(size, sender, is_result=is_result)
 
     async def _serve_stream(self, request: web.BaseRequest, client: FilesConnection) -> web.Response:
-        """Streams last for hours, so they are counted apart from the connections that files need."""
+        """Relay one end of a stream until it closes. Raises Unavailable if its source has too many open.
+
+        Streams last for hours, so they are counted apart from the connections that transfer files.
+        """
         is_local = not client.node_id
         if client.caller is not None:
             client.count_in(None)
@@ -375,6 +383,11 @@ class FileProcess:
     async def _get(
         self, request: web.BaseRequest, client: FilesConnection, name: str, used_utc: float | None
     ) -> web.StreamResponse:
+        """Answer a GET or HEAD for an archive. For a GET, a missing archive is first fetched from a scheduler.
+
+        Other schedulers also use this request to pass on an archive's time of last use (`used_utc`), or that `taskd
+        clean` has deleted it.
+        """
         # Do not fetch for a scheduler: it asks every other scheduler itself.
         if request.method == "GET" and not client.is_scheduler and not self._store.path(name).exists():
             if client.node_id or "Range" in request.headers:
@@ -407,12 +420,13 @@ class FileProcess:
     async def _put(
         self, request: web.BaseRequest, client: FilesConnection, name: str, task: TaskRights | None
     ) -> web.Response:
+        """Handle an upload: store it if this node leads, and otherwise forward it to the leader."""
         is_result = task is not None or (client.node_id != 0 and _RESULT_HEADER in request.headers)
         copy = CopyId.parse(request.headers.get(COPY_HEADER, "")) if is_result else None
         sender = _sender(request, client, task)._replace(copy=copy.text if copy else "")
         if not self._others.is_led_from_here:
             async with self._uploads.setdefault(sender.user, asyncio.Semaphore(UPLOADS_MAX)):
-                return await self._pass_on(request, name, sender, task)
+                return await self._forward_upload(request, name, sender, task)
         if is_result and client.has_worker_key:
             return await self._receive_claimed(request, client, name, sender)
         return await self._receive(request, name, sender, is_result=is_result)
@@ -420,7 +434,11 @@ class FileProcess:
     async def _receive_claimed(
         self, request: web.BaseRequest, client: FilesConnection, name: str, sender: Sender
     ) -> web.Response:
-        """Receive a result or a copy from a machine that has only the worker key, and may have invented all headers."""
+        """Receive a result or a copy from a machine that has only the worker key, and may have invented all headers.
+
+        The upload counts against that machine's quota, unless the daemon confirms that the attempt was assigned to the
+        machine, and that the task was not submitted with a worker key.
+        """
         ticket = request.headers[_RESULT_HEADER]
         verdict = ClaimVerdict.REFUTED
         if (task_id := task_of_ticket(ticket)) is not None:
@@ -439,12 +457,16 @@ class FileProcess:
             raise DiskFull(f"the leader does not know this attempt yet, and {error.message}") from None
 
     async def _receive(self, request: web.BaseRequest, name: str, sender: Sender, *, is_result: bool) -> web.Response:
+        """On the leader: store an upload, replicate it, and answer with the number of schedulers that have it.
+
+        An upload named SIZE_CHECK_NAME only asks whether there is room.
+        """
         if is_result:
             self._store.renew(name)  # The same archive may have arrived earlier, and be about to expire.
         size = archive_size(request)
         if name == SIZE_CHECK_NAME or not self._store.path(name).exists():
             await self._check_room(size, sender, is_result=is_result)
-            if not is_result:  # One copy of finished work is better than none.
+            if not is_result:  # A result is accepted even if the standbys are full: one copy is better than none.
                 await self._copies.check_room(size, sender)
         if name == SIZE_CHECK_NAME:
             return web.json_response({"copies": 0})
@@ -454,7 +476,8 @@ class FileProcess:
             await self._copies.fill(upload, request.content)
         return web.json_response({"copies": await self._copies.copy(name)})
 
-    async def _put_copy(self, request: web.BaseRequest, name: str, used_utc: float) -> web.Response:
+    async def _put_replica(self, request: web.BaseRequest, name: str, used_utc: float) -> web.Response:
+        """Store an archive that the leader replicates to this scheduler, unless it is already here."""
         if not self._store.path(name).exists():
             sender = parse_sender(request.headers.get(replication.SENDER_HEADER, ""))
             upload = self._store.receive_copy(name, archive_size(request), sender, used_utc)
@@ -462,9 +485,10 @@ class FileProcess:
             await self._copies.fill(upload, request.content)
         return web.Response()
 
-    async def _pass_on(
+    async def _forward_upload(
         self, request: web.BaseRequest, name: str, sender: Sender, task: TaskRights | None
     ) -> web.Response:
+        """Stream a local upload to the leader. Another node gets NoLeader, because it must ask the leader itself."""
         client = request.protocol
         assert isinstance(client, FilesConnection)
         if client.node_id:
@@ -476,6 +500,7 @@ class FileProcess:
         return await self._ask_leader("PUT", name, data=body_parts(request), headers=headers, expect100=True)
 
     async def _ask_leader(self, method: str, name: str, **options: Any) -> web.Response:
+        """Send a request to the leader, and return its answer as our response. An answer of unknown size is refused."""
         async with self._others.ask(self._others.leader(), method, name, **options) as response:
             if (response.content_length or MESSAGE_BYTES_MAX) >= MESSAGE_BYTES_MAX:
                 raise self._others.leader().error("the leader's answer is too long")
@@ -505,7 +530,11 @@ class FileProcess:
     async def _keep_or_release(
         self, request: web.BaseRequest, name: str, sender: Sender, client: FilesConnection
     ) -> web.Response:
-        """A task says that its next copy needs a pack (POST), or that it has sent the pack in vain (DELETE)."""
+        """Renew (POST) or release (DELETE) a pack, which is one archive of a copy of a task's directory.
+
+        A task renews the packs that its next copy reuses. It may release only those that it uploaded for the same copy.
+        A node that does not lead forwards the request.
+        """
         copy = CopyId.parse(request.headers[COPY_HEADER])
         assert copy is not None
         if not self._others.is_led_from_here:
@@ -525,7 +554,7 @@ class FileProcess:
         except TimeoutError:
             raise Unavailable(f"no other scheduler has sent the files {name} in time", details={"node": ""}) from None
 
-    async def _count_copies(self, name: str) -> web.Response:
+    async def _replicate_and_count(self, name: str) -> web.Response:
         """Renew an archive that a new task needs, replicate it, and answer with the number of its copies."""
         await self._fetch_in_time(name)
         self._store.renew(name)
@@ -536,7 +565,7 @@ class FileProcess:
 
 
 def _is_about_pack(request: web.BaseRequest) -> bool:
-    """Whether this request is for `FileProcess._keep_or_release`."""
+    """Whether a task asks to keep or to release an archive of a copy of its directory."""
     return request.method in ("POST", "DELETE") and CopyId.parse(request.headers.get(COPY_HEADER, "")) is not None
 
 

@@ -1,5 +1,6 @@
 """What schedulers exchange about old archives and about deletions. replication.py deals with the safe archives.
 
+*Old* archives are results and states past their retention time, which stay only until their space is needed.
 A scheduler fetches an old archive only into free room, and never one that it has deleted. `taskd clean` holds for all
 schedulers, also for one that was away. An eviction holds only for the scheduler that needed the room.
 """
@@ -55,7 +56,7 @@ class OldReplicas:
         self._evictor = evictor
 
     def listing(self) -> OldListing:
-        """Blocks."""
+        """List our old archives and the deletions by `taskd clean`, for another scheduler. Blocks on the disk."""
         return OldListing(self._store.all_old(), self._store.tombstones.times("cleaned"))
 
     async def look_up(self, lookup: ArchiveLookup, *, asks_others: bool) -> AbsentArchives:
@@ -78,6 +79,11 @@ class OldReplicas:
         return absent
 
     async def _look_up_at(self, port: FilesPort, absent: AbsentArchives, *, keeps: bool) -> None:
+        """Ask another scheduler about the archives in `absent`, and remove from that dict those that it has.
+
+        If it lacks one too, its record of the deletion, if any, replaces ours. It is not asked about archives that
+        `taskd clean` has deleted, because that holds for all schedulers.
+        """
         names = [name for name, deletion in absent.items() if deletion is None or deletion.reason != "cleaned"]
         if not names:
             return
@@ -103,9 +109,12 @@ class OldReplicas:
                 await asyncio.wait_for(self.compare_now.wait(), pause_s)
 
     async def compare(self, port: FilesPort) -> None:
-        """Follow the cleans of another scheduler, and fetch its old archives. Also raises Unavailable."""
+        """Apply another scheduler's deletions by `taskd clean`, and fetch its old archives as far as they fit here.
+
+        Raises Unavailable, OSError.
+        """
         theirs = await self._ask(port, "GET", LISTING_NAME, None, OldListing, SILENCE_S)
-        lacking = await asyncio.to_thread(self._follow, theirs)
+        lacking = await asyncio.to_thread(self._apply_listing, theirs)
         await self._evictor.refresh()
         for archive in lacking:
             if self._store.has_free_room(archive.size_bytes):
@@ -113,13 +122,17 @@ class OldReplicas:
                     await self._copies.fetch(archive.name, archive.ended_utc)
                     await asyncio.to_thread(self._store.retire, archive.name, archive.kind, archive.ended_utc)
 
-    def _follow(self, theirs: OldListing) -> list[OldArchive]:
-        """Returns the archives to fetch, the dearest first."""
+    def _apply_listing(self, theirs: OldListing) -> list[OldArchive]:
+        """Apply another scheduler's deletions by `taskd clean`, and return its old archives that we should fetch.
+
+        The archives that would be evicted last come first.
+        """
         for name, cleaned_utc in theirs.cleaned.items():
             self._store.follow_clean(name, cleaned_utc)
         absent = self._store.absent([archive.name for archive in theirs.archives])
 
         def is_lacking(archive: OldArchive) -> bool:
+            """Whether an archive is missing here, and we have not deleted it on purpose since its task ended."""
             deletion = absent.get(archive.name)
             return archive.name in absent and (deletion is None or deletion.at_utc < archive.ended_utc)
 
@@ -128,7 +141,7 @@ class OldReplicas:
     async def _ask(
         self, port: FilesPort, method: str, name: str, body: bytes | None, kind: type[_Answer], timeout_s: float
     ) -> _Answer:
-        """Raises Unavailable."""
+        """Send a request to another scheduler, and decode its answer as `kind`. Raises Unavailable."""
         async with self._others.ask(
             port, method, name, data=body, timeout=aiohttp.ClientTimeout(timeout_s)
         ) as response:

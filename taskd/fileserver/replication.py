@@ -92,9 +92,10 @@ class Copies:
         except TimeoutError:
             raise TooSlow from None
         finally:
-            await asyncio.shield(self._end(upload))  # Otherwise a client that leaves now would not be charged.
+            await asyncio.shield(self._close_upload(upload))  # Otherwise a client that leaves now would not be charged.
 
-    async def _end(self, upload: Upload) -> None:
+    async def _close_upload(self, upload: Upload) -> None:
+        """Close the file of an upload, delete it if it is incomplete, and update the store's accounting."""
         try:
             await asyncio.to_thread(upload.drop)
         finally:
@@ -106,7 +107,7 @@ class Copies:
     async def fetch(self, name: str, used_utc: float | None = None) -> None:
         """Download an archive from any scheduler, unless this node has it. Raises TaskdError."""
         if not self._store.path(name).exists():
-            await _shared(self._downloads, name, lambda: self._download(name, used_utc))
+            await _single_flight(self._downloads, name, lambda: self._download(name, used_utc))
 
     def arriving(self, name: str) -> Upload | None:
         """The file into which `fetch` is downloading this archive, if any."""
@@ -114,7 +115,7 @@ class Copies:
 
     async def copy(self, name: str) -> int:
         """Try to copy an archive to all connected schedulers. Returns the number of its copies."""
-        return await _shared(self._copying, name, lambda: self._copy(name))
+        return await _single_flight(self._copying, name, lambda: self._send_to_all(name))
 
     async def check_room(self, size: int, sender: Sender) -> None:
         """Raise TooLarge or DiskFull if a connected scheduler would refuse so many bytes from this sender.
@@ -127,6 +128,7 @@ class Copies:
                 raise refusal
 
     async def _refusal_of(self, port: FilesPort, size: int, sender: Sender) -> TaskdError | None:
+        """Ask a scheduler whether it has room, and return its refusal; None if it has room or does not answer."""
         headers = {SIZE_HEADER: str(size), SENDER_HEADER: sender.text}
         timeout = aiohttp.ClientTimeout(ROOM_S)
         with contextlib.suppress(Unavailable):
@@ -147,6 +149,7 @@ class Copies:
         await asyncio.gather(*(self._release_at(port, name, headers) for port in self._others.cluster.schedulers))
 
     async def _release_at(self, port: FilesPort, name: str, headers: dict[str, str]) -> None:
+        """Tell one scheduler of a release, which the headers of a HEAD request carry. A failure is ignored."""
         with contextlib.suppress(Unavailable):
             async with self._others.ask(port, "HEAD", name, headers=headers, timeout=aiohttp.ClientTimeout(RELEASE_S)):
                 pass
@@ -175,8 +178,11 @@ class Copies:
         raise problem
 
     async def _download_from(self, port: FilesPort, name: str, used_utc: float | None, headers: dict[str, str]) -> None:
-        """Raises NotFound if that scheduler has no valid copy, Conflict for damaged bytes, and as `fill` does."""
-        async with self._others.ask(port, "GET", name, headers=headers, timeout=_until_silent()) as response:
+        """Download an archive from one scheduler into our store.
+
+        Raises NotFound if that scheduler has no valid copy, Conflict for damaged bytes, and as `fill` does.
+        """
+        async with self._others.ask(port, "GET", name, headers=headers, timeout=_idle_timeout()) as response:
             if response.status == HTTPStatus.NOT_FOUND:
                 raise await _deletion_in(response) or NotFound()
             if response.status != HTTPStatus.OK:
@@ -194,7 +200,8 @@ class Copies:
             finally:
                 del self._fetched_into[name]
 
-    async def _copy(self, name: str) -> int:
+    async def _send_to_all(self, name: str) -> int:
+        """Send an archive to all connected schedulers, and return how many have it, including this one."""
         are_there = await asyncio.gather(*(self._send(port, name) for port in self._others.cluster.schedulers))
         if not all(are_there):
             self.compare_now.set()
@@ -233,7 +240,10 @@ class Copies:
                     await asyncio.wait_for(self.compare_now.wait(), pause_s)
 
     async def complete(self, report: Callable[[Comparison], object]) -> float:
-        """Compare and fetch once. Returns the seconds until the next comparison."""
+        """Compare archives with all other schedulers, report the differences, and fetch what is missing here.
+
+        Returns the seconds until the next comparison: 0 if something was fetched, because the report is then outdated.
+        """
         cluster = self._others.cluster
         lacking: dict[str, float] = {}
         problems: dict[int | None, str] = {}
@@ -253,7 +263,11 @@ class Copies:
         return pause_s
 
     async def _compare(self, port: FilesPort, lacking: dict[str, float]) -> str:
-        """Add to `lacking` what only that scheduler has, with its time of last use. Returns the difference in words."""
+        """Compare our archives with another scheduler's, and return the difference in words; empty if there is none.
+
+        Archives that only the other has are added to `lacking`, with their times of last use. We also adopt the
+        leader's times of last use, and renew our old archives that have not expired on the other scheduler.
+        """
         on_their_way = {*self._arriving, *self._copying}
         # List our own archives first. Otherwise an archive that arrives in between would seem to be missing on the
         # other scheduler.
@@ -268,23 +282,29 @@ class Copies:
                 if ours[name] != theirs[name]:
                     self._store.renew(name, theirs[name])
         safe_there = [
-            it for it in self._wanted(theirs) - ours.keys() if not self._store.is_cleaned_copy(it, theirs[it])
+            it for it in self._unexpired(theirs) - ours.keys() if not self._store.is_cleaned_copy(it, theirs[it])
         ]
         for name in filter(self._store.is_old, safe_there):
             self._store.renew(name, theirs[name])
         only_theirs = [name for name in safe_there if not self._store.path(name).exists()]
-        only_ours = self._wanted(ours) - theirs.keys() - on_their_way - self._copying.keys()
+        only_ours = self._unexpired(ours) - theirs.keys() - on_their_way - self._copying.keys()
         lacking.update((name, theirs[name]) for name in only_theirs)
         if only_ours:
-            return f"{port.name} lacks {_archives(len(only_ours))}: if that persists, make room for them there"
-        return f"the leader still has to fetch {_archives(len(only_theirs))} from {port.name}" if only_theirs else ""
+            return (
+                f"{port.name} lacks {_archive_count_text(len(only_ours))}: if that persists, make room for them there"
+            )
+        return (
+            f"the leader still has to fetch {_archive_count_text(len(only_theirs))} from {port.name}"
+            if only_theirs
+            else ""
+        )
 
-    def _wanted(self, used_by_name: dict[str, float]) -> set[str]:
+    def _unexpired(self, used_by_name: dict[str, float]) -> set[str]:
         """The names of the archives that have not expired."""
         return {name for name, used_utc in used_by_name.items() if not self._store.is_expired(used_utc)}
 
     async def _listing_of(self, port: FilesPort) -> dict[str, float]:
-        """Raises Unavailable."""
+        """Fetch the names of another scheduler's archives, with their times of last use. Raises Unavailable."""
         listing: dict[str, float] = {}
         count_max = self._store.count_max
         async with self._others.ask(port, "GET", "", timeout=aiohttp.ClientTimeout(SILENCE_S)) as response:
@@ -306,15 +326,15 @@ async def _deletion_in(response: aiohttp.ClientResponse) -> FilesDeleted | None:
     return FilesDeleted(message_in(answer)) if answer["error"]["code"] == FilesDeleted.code else None
 
 
-def _until_silent() -> aiohttp.ClientTimeout:
+def _idle_timeout() -> aiohttp.ClientTimeout:
     return aiohttp.ClientTimeout(sock_connect=CONNECT_S, sock_read=SILENCE_S)
 
 
-def _archives(count: int) -> str:
+def _archive_count_text(count: int) -> str:
     return f"{count:,} archive{'s' if count > 1 else ''} with files of tasks"
 
 
-async def _shared(
+async def _single_flight(
     running: dict[str, asyncio.Task[_Result]], name: str, work: Callable[[], Coroutine[Any, Any, _Result]]
 ) -> _Result:
     """Run `work` once for all concurrent callers with the same name. It continues if they are cancelled."""

@@ -69,7 +69,7 @@ class OtherSchedulers:
         return any(port.node_id == node_id for port in self.cluster.schedulers)
 
     async def connect(self, port: FilesPort) -> asyncio.Transport:
-        """A connection of its own to another scheduler. Raises Unavailable."""
+        """Open a raw TLS connection to another scheduler's file port, for a stream. Raises Unavailable."""
         try:
             credentials = self._ring.to_dial((port.fingerprint,))
             async with asyncio.timeout(CONNECT_S):

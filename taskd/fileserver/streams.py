@@ -31,7 +31,7 @@ class SplicedEnd(asyncio.Protocol):
         self.transport = transport
         self.other: SplicedEnd | None = None
         self.closed = asyncio.Event()
-        self._earlier = transport.get_protocol()
+        self._previous_protocol = transport.get_protocol()
         transport.set_protocol(self)
         connection = transport.get_extra_info("socket")
         if connection.family != socket.AF_UNIX:
@@ -50,7 +50,7 @@ class SplicedEnd(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self.other is None:
-            self.transport.abort()  # An end must wait for the answer.
+            self.transport.abort()  # A peer must not send before it is told that the ends are joined.
         elif not self.other.transport.is_closing():
             self.other.transport.write(data)
 
@@ -68,7 +68,7 @@ class SplicedEnd(asyncio.Protocol):
             self.other.abort()
         elif self.other is not None and not self.other.transport.is_closing():
             self.other.transport.close()  # It first sends what it still has.
-        self._earlier.connection_lost(exc)
+        self._previous_protocol.connection_lost(exc)
 
 
 class StreamRelay:
@@ -90,10 +90,10 @@ class StreamRelay:
             raise NotFound
         leader = None
         if self._others.is_led_from_here:
-            end = await self._meet(found[1], found[2], transport)
+            end = await self._join_ends(found[1], found[2], transport)
         elif is_local:
             leader = self._others.leader()
-            end = await self._pass_on(leader, request_head(found[1], cast(Side, found[2])), transport)
+            end = await self._splice_to_leader(leader, request_head(found[1], cast(Side, found[2])), transport)
         else:
             raise NoLeader
         # A stream outlives a change of leaders, as long as the scheduler that has joined it is there.
@@ -105,8 +105,11 @@ class StreamRelay:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(end.closed.wait(), CHECK_S)
 
-    async def _pass_on(self, leader: FilesPort, request: bytes, transport: asyncio.Transport) -> SplicedEnd:
-        """The leader's answer passes through like all later bytes."""
+    async def _splice_to_leader(self, leader: FilesPort, request: bytes, transport: asyncio.Transport) -> SplicedEnd:
+        """Join a local end to a new connection to the leader, and send `request` there.
+
+        The leader's answer is not parsed here: it passes through like all later bytes.
+        """
         outgoing = await self._others.connect(leader)
         if transport.is_closing():
             outgoing.abort()
@@ -116,7 +119,8 @@ class StreamRelay:
         outgoing.write(request)
         return end
 
-    async def _meet(self, name: str, side: str, transport: asyncio.Transport) -> SplicedEnd:
+    async def _join_ends(self, name: str, side: str, transport: asyncio.Transport) -> SplicedEnd:
+        """On the leader: join this end of a stream to the other end, or wait for that if this one is first."""
         if name not in self._waiting:
             return await self._wait_for_other(name, side, transport)
         other_side, other_transport, joined = self._waiting[name]
@@ -131,6 +135,7 @@ class StreamRelay:
         return end
 
     async def _wait_for_other(self, name: str, side: str, transport: asyncio.Transport) -> SplicedEnd:
+        """Wait until the other end of a stream arrives and joins this one. Raises Unavailable after a timeout."""
         joined: asyncio.Future[SplicedEnd] = asyncio.get_running_loop().create_future()
         self._waiting[name] = side, transport, joined
         try:

@@ -18,7 +18,7 @@ _REASONS: tuple[DeletionReason, ...] = get_args(DeletionReason)
 
 
 class Tombstones:
-    """Those of the file store in `directory`. Methods block, and raise OSError."""
+    """The tombstones of the file store in `directory`. Methods block, and raise OSError."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -35,7 +35,10 @@ class Tombstones:
         return deletion.at_utc if deletion is not None and deletion.reason == "cleaned" else None
 
     def add(self, name: str, deletion: Deletion) -> None:
-        """Never raises: a disk that is too full for a tombstone must not stop the deletions that make room."""
+        """Record the deletion of an archive, in place of any earlier record.
+
+        Never raises: a disk that is too full for a tombstone must not stop the deletions that make room.
+        """
         path = self._directory / deletion.reason / name
         with contextlib.suppress(OSError):
             self.remove(name)

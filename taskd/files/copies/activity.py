@@ -37,17 +37,21 @@ class ActivityHistory:
     """The activity of one directory in the last minutes."""
 
     def __init__(self) -> None:
-        self._looks: deque[tuple[float, int]] = deque()
+        self._samples: deque[tuple[float, int]] = deque()
 
     def add(self, activity: int, now: float) -> None:
-        """Record a look at this monotonic time."""
-        self._looks.append((now, activity))
-        while self._looks[0][0] < now - HISTORY_S:
-            self._looks.popleft()
+        """Record a sample, and drop those older than HISTORY_S."""
+        self._samples.append((now, activity))
+        while self._samples[0][0] < now - HISTORY_S:
+            self._samples.popleft()
 
     def is_quiet(self, activity: int, waited_part: float) -> bool:
-        """Whether to take a moment with this activity. The demand falls while one waits, and ends at the part 1."""
+        """Whether this activity is low enough, compared with the recent samples, to copy or stop the program now.
+
+        `waited_part` is the fraction of the longest wait that has passed. At 0, the activity must be in the lowest
+        QUIET_PART of the samples. The threshold then rises, and at 1 any activity is accepted.
+        """
         if waited_part >= 1:
             return True
-        quieter = sum(other < activity for _, other in self._looks)
-        return quieter <= len(self._looks) * (QUIET_PART + (1 - QUIET_PART) * waited_part)
+        quieter = sum(other < activity for _, other in self._samples)
+        return quieter <= len(self._samples) * (QUIET_PART + (1 - QUIET_PART) * waited_part)

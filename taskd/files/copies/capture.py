@@ -3,6 +3,9 @@
 This is the pre-copy method by which virtual machines are migrated (Clark et al., NSDI 2005). `read_ahead` reads what
 has changed while the program runs. `capture` needs the program paused, and reads only what may have changed since.
 `store` sends the result when the program runs again.
+
+The *spool* is a local file that holds the chunks that were read until they are uploaded. A file's timestamps are
+*reliable* if any later write is certain to change them, so that the file need not be read again while they stay equal.
 """
 
 from __future__ import annotations
@@ -76,7 +79,10 @@ class DirectoryCapture:
         self._has_reliable_times = mounts.type_of(os.stat(top).st_dev) not in _FILE_SYSTEMS_IN_MEMORY
 
     def read_ahead(self, store: CopyStore) -> None:
-        """Read the files that have changed. If the spool becomes full, its chunks are stored early."""
+        """Read the changed files while the program still runs, so that the pause for `capture` is short.
+
+        If the spool becomes full, its chunks are uploaded to `store` early.
+        """
         nodes = self._index.nodes
         # A writer that is missing from this list opens its file later, and so gives it a later time.
         listed_ns = time.time_ns()
@@ -85,12 +91,12 @@ class DirectoryCapture:
             known = nodes.get(name)
             if not stat.S_ISREG(status.st_mode) or self._is_current(known, status):
                 continue
-            is_reliable = status.st_ino not in written and self._is_settled(status, listed_ns)
+            is_reliable = status.st_ino not in written and self._would_show_change(status, listed_ns)
             with contextlib.suppress(OSError):  # The program has changed the file. `capture` meets any other error.
                 if is_reliable or known is None or not self._chunks.has_all(known.packed_digests()):
-                    nodes[name] = self._read(name, status, is_reliable=is_reliable, overflow=store)
+                    nodes[name] = self._read_node(name, status, is_reliable=is_reliable, overflow=store)
                 else:  # `capture` has to read all of it anyway, but need not also write what was appended.
-                    self._spool(name, status.st_size, store, start=known.size - known.size % CHUNK_BYTES)
+                    self._spool_file(name, status.st_size, store, start=known.size - known.size % CHUNK_BYTES)
 
     def capture(self, overflow: CopyStore | None = None) -> None:
         """Bring the index to the present state. No process may change the directory meanwhile.
@@ -113,8 +119,8 @@ class DirectoryCapture:
             elif known is not None and status.st_ino not in written and self._is_current(known, status):
                 nodes[name] = known
             else:
-                is_reliable = status.st_ino not in written and self._is_settled(status, now_ns)
-                nodes[name] = self._read(name, status, is_reliable=is_reliable, overflow=overflow)
+                is_reliable = status.st_ino not in written and self._would_show_change(status, now_ns)
+                nodes[name] = self._read_node(name, status, is_reliable=is_reliable, overflow=overflow)
         self._index.nodes = nodes
 
     def check_stillness(self) -> None:
@@ -123,7 +129,7 @@ class DirectoryCapture:
             raise TaskdError("a process that cannot be paused writes to it, such as one in a Docker container")
 
     def store(self, store: CopyStore) -> StoredCopy:
-        """Send what the last `capture` has found."""
+        """Upload the new chunks and the index of the last `capture`, which completes the copy."""
         chunks = self._chunks
         self.forget_unused(store)
         chunks.store_spool(store)
@@ -143,6 +149,7 @@ class DirectoryCapture:
         self._chunks.release_unused(store)
 
     def _walk(self) -> Iterator[tuple[bytes, os.stat_result]]:
+        """Yield the name and status of everything that belongs in a copy, which excludes unchanged installed files."""
         for count, (name, status) in enumerate(walk(self._top)):
             if count >= NODES_MAX:
                 raise TaskdError(f"it has more than {NODES_MAX:,} files")
@@ -151,28 +158,45 @@ class DirectoryCapture:
                 yield name, status
 
     def _is_current(self, known: TreeNode | None, status: os.stat_result) -> bool:
+        """Whether a file need not be read again: it is unchanged since `known`, and all its chunks are still kept."""
         if known is None or not self._has_reliable_times:
             return False
         return known.has_status(status) and self._chunks.has_all(known.packed_digests())
 
-    def _is_settled(self, status: os.stat_result, moment_ns: int) -> bool:
-        """Whether each change after this moment gives a file another time. Git calls other files "racily clean"."""
+    def _would_show_change(self, status: os.stat_result, moment_ns: int) -> bool:
+        """Whether any write after `moment_ns` is certain to change the file's ctime.
+
+        That is not so if the last write was within the same tick of the clock. Git calls such files "racily clean".
+        """
         tick_ns = TICK_NS if status.st_ctime_ns % NS_PER_S else COARSE_TICK_NS
         return self._has_reliable_times and status.st_ctime_ns < moment_ns - tick_ns
 
-    def _read(self, name: bytes, status: os.stat_result, *, is_reliable: bool, overflow: CopyStore | None) -> TreeNode:
+    def _read_node(
+        self, name: bytes, status: os.stat_result, *, is_reliable: bool, overflow: CopyStore | None
+    ) -> TreeNode:
+        """Read a file and return its index node. Its chunks are spooled unless it is still as the user sent it.
+
+        If its timestamps are not reliable, the node gets `changed_ns=0`, which makes the next pass read the file again.
+        """
         path = self._path_of(name)
         sent = self._index.history.sent.get(name)
-        if sent is not None and _may_be(sent, status) and content_of(path, status, self._on_bytes) == sent.content:
+        if (
+            sent is not None
+            and _looks_as_sent(sent, status)
+            and content_of(path, status, self._on_bytes) == sent.content
+        ):
             node = TreeNode.of(status, sent.content, is_sent=True)
         else:
-            node = TreeNode.of(status, self._spool(name, status.st_size, overflow))
+            node = TreeNode.of(status, self._spool_file(name, status.st_size, overflow))
         # If a directory was renamed, this name may have led to another file.
         is_same_file = node.has_status(os.lstat(path))
         return node if is_reliable and is_same_file else replace(node, changed_ns=0)
 
-    def _spool(self, name: bytes, size: int, overflow: CopyStore | None, start: int = 0) -> bytes:
-        """Keep the chunks of a file, and return their digests."""
+    def _spool_file(self, name: bytes, size: int, overflow: CopyStore | None, start: int = 0) -> bytes:
+        """Add a file's chunks from the offset `start` to the spool, and return their concatenated digests.
+
+        A full spool is emptied by uploading it to `overflow`. Raises SpoolFull if that is not possible.
+        """
         if size > FILE_BYTES_MAX:
             raise TaskdError(f"{os.fsdecode(os.path.basename(name))!r} is larger than 1 TiB")
         digests = []
@@ -194,7 +218,10 @@ class DirectoryCapture:
         return self._top + b"/" + name
 
     def largest_part(self) -> tuple[str, int]:
-        """The name and the size in bytes of the largest file or directory that the task has written in its own."""
+        """Return the name and size in bytes of the largest top-level file or directory that the task has written.
+
+        The user is shown this when a copy cannot be made.
+        """
         sizes = Counter[bytes]({b".": 0})
         with contextlib.suppress(OSError):
             for name, status in walk(self._top):
@@ -206,6 +233,9 @@ class DirectoryCapture:
         return name.decode(errors="replace"), size_bytes
 
 
-def _may_be(sent: SentFile, status: os.stat_result) -> bool:
-    """Whether a regular file looks like the one that was sent. With a second name, it is the task's own."""
+def _looks_as_sent(sent: SentFile, status: os.stat_result) -> bool:
+    """Whether a file's type and time suggest that it is still the sent file, so that comparing contents is worthwhile.
+
+    A file to which the task has added a hard link does not count as sent.
+    """
     return stat.S_ISREG(sent.mode) and sent.has_time_of(status) and status.st_nlink == 1

@@ -1,4 +1,8 @@
-"""The chunks of one attempt's copies: first in a spool on the worker's disk, then in packs in the file store."""
+"""The chunks of one attempt's copies: first in a spool on the worker's disk, then in packs in the file store.
+
+A *chunk* is a piece of a file, named by its digest. The *spool* is one local file that collects new chunks. A *pack* is
+a series of chunks that is uploaded as one archive.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,7 @@ class CopyStore(Protocol):
         """Whether an archive is still stored."""
 
     def release(self, name: str) -> None:
-        """Give up an archive that no copy has named."""
+        """Let the store delete an archive that was uploaded, but that no copy refers to."""
 
 
 class SpoolFull(TaskdError):
@@ -46,7 +50,7 @@ class SpoolFull(TaskdError):
 
 
 class ChunkSet:
-    """Methods raise OSError and TaskdError.
+    """Tracks which chunks are spooled or in packs, so that each is sent once. Methods raise OSError and TaskdError.
 
     Args:
         directory: The directory of the shim.
@@ -57,19 +61,19 @@ class ChunkSet:
         self.packs = packs
         self._directory = directory
         self._path = f"{directory}/{SPOOL}"
-        self._unnamed: set[str] = set()  # the packs that were stored since the last complete copy
+        self._unreferenced_packs: set[str] = set()  # the packs that were stored since the last complete copy
         self._known: set[bytes] = set()  # the digests of all chunks in `packs` and in the spool
         self._moving: set[bytes] = set()  # the digests of the chunks whose pack was given up
         self._spooled: defaultdict[bytes, dict[bytes, ChunkPlace]] = defaultdict(dict)  # by group and digest
         self._spool: int | None = None
         self._spool_bytes = 0
         self._allowed_bytes = 0  # up to this size, the spool can grow without another look at the disk
-        self._count_known()
+        self._rebuild_known()
 
     def has_all(self, digests: Iterable[bytes]) -> bool:
         return self._known.issuperset(digests)
 
-    def _count_known(self) -> None:
+    def _rebuild_known(self) -> None:
         self._known.clear()
         self._known.update(*(pack.chunks for pack in self.packs.values()), *self._spooled.values())
 
@@ -90,6 +94,7 @@ class ChunkSet:
         self._known.add(digest)
 
     def _require_room(self, size_bytes: int) -> None:
+        """Raise SpoolFull unless the spool may grow to this size. The disk is measured about once per CHUNK_BYTES."""
         if size_bytes <= self._allowed_bytes:
             return
         room_bytes = self._free_bytes() + self._spool_bytes
@@ -116,25 +121,30 @@ class ChunkSet:
         self._spool_bytes = 0
         self._allowed_bytes = 0
         self._spooled.clear()
-        self._count_known()
+        self._rebuild_known()
 
     # -- Packs ---------------------------------------------------------------------------------------------------------
 
     def store_spool(self, store: CopyStore, *, in_groups: bool = True) -> None:
-        """Move all chunks of the spool into new packs."""
+        """Move all chunks of the spool into new packs.
+
+        With `in_groups`, the largest files get a pack each, and so do the chunks of discarded packs together. Chunks
+        that become obsolete at the same time then share a pack. All other chunks go into one common pack.
+        """
         sizes = {group: sum(it.size for it in chunks.values()) for group, chunks in self._spooled.items()}
         if any(sizes.values()):
             store.check_room(sum(sizes.values()))
         large = sorted((group for group in sizes if sizes[group] >= OWN_PACK_BYTES_MIN), key=sizes.__getitem__)
-        apart = {OLD_FILES, *large[-OWN_PACKS_MAX:]} if in_groups else set()
-        for group in sizes.keys() - apart - {NEW_FILES}:
+        with_own_pack = {OLD_FILES, *large[-OWN_PACKS_MAX:]} if in_groups else set()
+        for group in sizes.keys() - with_own_pack - {NEW_FILES}:
             self._spooled[NEW_FILES].update(self._spooled.pop(group))
         for chunks in filter(None, self._spooled.values()):
             self._store_pack(chunks, store)
         self.drop_spool()
 
     def _store_pack(self, chunks: dict[bytes, ChunkPlace], store: CopyStore) -> None:
-        # No two packs have the same bytes. So a pack that the rows have given up is never needed again.
+        """Upload these spooled chunks as one new pack, and record where each chunk lies in it."""
+        # The salt gives each pack a unique name, so a pack that no task refers to any more is never needed again.
         salt = os.urandom(16)
 
         def write(file: Sink) -> None:
@@ -149,32 +159,35 @@ class ChunkSet:
             pack.size += chunk.size
         name = store.put(pack.size, write)
         self.packs[name] = pack
-        self._unnamed.add(name)
+        self._unreferenced_packs.add(name)
 
     def keep_only(self, needed: Collection[bytes]) -> None:
-        """Forget all other chunks, and the packs that have none of these."""
+        """Forget the chunks whose digests are not in `needed`, and the packs that this leaves empty."""
         for chunks in (*self._spooled.values(), *(pack.chunks for pack in self.packs.values())):
             for digest in [digest for digest in chunks if digest not in needed]:
                 del chunks[digest]
         self.packs = {name: pack for name, pack in self.packs.items() if pack.chunks}
-        self._count_known()
+        self._rebuild_known()
 
     def review_packs(self, store: CopyStore) -> None:
-        """Give up the packs that the store has lost, and the wasteful ones. Their chunks are read from
-        the directory again."""
-        unwanted = {name for name in self.packs if not store.has(name)}
-        for name in unwanted | packs_to_merge(self.packs):
+        """Discard the packs that the store has lost, and those that `packs_to_merge` selects.
+
+        The next copy reads their chunks from the directory again, and puts them into a new pack.
+        """
+        lost = {name for name in self.packs if not store.has(name)}
+        for name in lost | packs_to_merge(self.packs):
             self._moving.update(self.packs.pop(name).chunks)
-        self._count_known()
+        self._rebuild_known()
 
     def release_unused(self, store: CopyStore) -> None:
-        """Free the room of the packs that an unfinished copy has stored in vain."""
-        for name in self._unnamed - self.packs.keys():
+        """Release the packs that were uploaded since the last complete copy, but are no longer needed."""
+        for name in self._unreferenced_packs - self.packs.keys():
             store.release(name)
-            self._unnamed.remove(name)
+            self._unreferenced_packs.remove(name)
 
     def on_copy_complete(self) -> None:
-        self._unnamed.clear()
+        """Note that a stored index now refers to all current packs, so `release_unused` must leave them alone."""
+        self._unreferenced_packs.clear()
         self._moving.clear()
 
 

@@ -30,7 +30,9 @@ LOOKS_PER_NODE = 20
 
 
 class CopiedResults:
-    """Call `begin`, and then `fill` for each of `packs`. Methods raise OSError and TaskdError.
+    """The files in a copy that match some patterns, and the means to write them as a tar archive.
+
+    Call `begin`, and then `fill` for each of `packs`. Methods raise OSError and TaskdError.
 
     Args:
         index_file: The index of the copy.
@@ -52,6 +54,7 @@ class CopiedResults:
         self.members = [member for member in wanted if not (member.is_file and self._tree.nodes[member.path].is_sent)]
 
     def _warn(self, text: str) -> None:
+        """Record a warning, without the prefix WORK in the quoted file name, because users do not see that prefix."""
         self.warnings.append(text.replace(f"'{WORK}/", "'", 1))
 
     @property
@@ -80,6 +83,7 @@ class CopiedResults:
         archive.seek(0)
 
     def _reserve(self, node: TreeNode, archive: BinaryIO) -> None:
+        """Leave a gap in the archive for a file's content, and note where `fill` must write each of its chunks."""
         start = archive.tell()
         for offset, pack, chunk in self._index.chunks_of(node):
             if chunk.size > node.size - offset or not re.fullmatch(ARCHIVE_NAME_PATTERN, pack):
@@ -89,18 +93,21 @@ class CopiedResults:
 
     def fill(self, archive: BinaryIO, name: str, pack: BinaryIO) -> None:
         """Put the content from one pack into the archive, whose position is 0 afterwards."""
-        for place, chunk in self._places[name]:
+        for archive_offset, chunk in self._places[name]:
             pack.seek(chunk.offset)
             data = pack.read(chunk.size)
             if len(data) != chunk.size:
                 raise ProtocolError(PART_MISSING)
-            archive.seek(place)
+            archive.seek(archive_offset)
             archive.write(data)
         archive.seek(0)
 
 
 class _CopiedTree:
-    """An index as a SearchedTree. The path of the top is empty, and all others begin with a slash."""
+    """Presents the index of a copy as a file system (a SearchedTree), so that ResultSearch can search it.
+
+    The path of the top directory is empty, and all other paths begin with a slash.
+    """
 
     def __init__(self, index: CopyIndex) -> None:
         self.nodes = {_path_of(name): node for name, node in index.nodes.items()}
@@ -110,9 +117,10 @@ class _CopiedTree:
             parent, _, basename = path.rpartition("/")
             self._basenames[parent].append(basename)
         self.nodes[""] = TreeNode(stat.S_IFDIR | 0o700, 0, 0, 0, 0)
-        self._looks_left = LOOKS_MIN + LOOKS_PER_NODE * len(self.nodes)
+        self._lookups_left = LOOKS_MIN + LOOKS_PER_NODE * len(self.nodes)
 
     def sent(self) -> SentTree:
+        """Return the links that the user sent, and the sent files and directories that the task left unchanged."""
         states = {}
         links = {}
         for name, sent in self._history.sent.items():
@@ -130,8 +138,10 @@ class _CopiedTree:
         return self._basenames[path]
 
     def status(self, path: str) -> os.stat_result:
+        """Build the result that `os.lstat` would give for a node of the index."""
         node = self._look_up(path.removesuffix("/"))
         times = {"st_mtime_ns": node.modified_ns, "st_ctime_ns": node.changed_ns}
+        # The fields are mode, inode, device, link count, uid, gid, size, and three times in whole seconds.
         return os.stat_result((node.mode, node.inode, 0, 1, 0, 0, node.size, 0, 0, 0), times)
 
     def member(self, name: str, path: str, status: os.stat_result) -> Member:
@@ -140,38 +150,41 @@ class _CopiedTree:
         return Member(name, node.mode, node.size if node.is_file else 0, status.st_mtime_ns, target, path)
 
     def resolve(self, path: str) -> str:
-        reached = ""
-        steps = path.split("/")[::-1]
-        links = 0
-        while steps:
-            step = steps.pop()
-            if step == ".." and reached:
-                following = reached.rpartition("/")[0]
+        """Resolve all links in a path within the copy, like `os.path.realpath`. Raises OSError."""
+        resolved = ""
+        components = path.split("/")[::-1]
+        link_count = 0
+        while components:
+            component = components.pop()
+            if component == ".." and resolved:
+                next_path = resolved.rpartition("/")[0]
             else:
-                following = reached if step in ("", ".") else f"{reached}/{step}"
-            node = self._look_up(following)
+                next_path = resolved if component in ("", ".") else f"{resolved}/{component}"
+            node = self._look_up(next_path)
             if not stat.S_ISLNK(node.mode):
-                reached = following
+                resolved = next_path
                 continue
-            links += 1
-            if links > LINKS_MAX:
+            link_count += 1
+            if link_count > LINKS_MAX:
                 raise OSError(errno.ELOOP, "it has too many levels of links")
             target = node.content
             if target.startswith(b"/"):
-                reached = ""
-                target = self._from_top(target)
-            steps += reversed(tar.name_text(target).split("/"))
-        return reached
+                resolved = ""
+                target = self._relative_to_top(target)
+            components += reversed(tar.name_text(target).split("/"))
+        return resolved
 
-    def _from_top(self, target: bytes) -> bytes:
+    def _relative_to_top(self, target: bytes) -> bytes:
+        """Turn the absolute target of a link into a path in the copy. Raises OSError if it points outside."""
         for top in self._history.tops:
             if target.startswith(top + b"/"):
                 return target.removeprefix(top)
         raise OSError(errno.ENOENT, "it leads out of the copy")
 
     def _look_up(self, path: str) -> TreeNode:
-        self._looks_left -= 1
-        if self._looks_left < 0:
+        """Return the node at a path. Look-ups are limited, because a few links can make billions of paths."""
+        self._lookups_left -= 1
+        if self._lookups_left < 0:
             raise ProtocolError("the links in the copy lead to too many files: use a narrower pattern")
         if path not in self.nodes:
             raise OSError(errno.ENOENT, "its target is not in the copy")
@@ -179,4 +192,5 @@ class _CopiedTree:
 
 
 def _path_of(name: bytes) -> str:
+    """Convert a name in the index to its path in a _CopiedTree."""
     return f"/{tar.name_text(name)}"

@@ -1,8 +1,8 @@
 """The format of a copy: one index, and a few packs. All are files in the file store.
 
-The index lists everything in the top of an attempt (see left_files.py). The content of a file is a list of chunks, each
-named by its digest. A pack is a row of chunks, and later copies use the packs of earlier ones. This is the layout of
-restic and borg, with chunks of a fixed size.
+The index lists everything in an attempt's top directory, or *top* (see left_files.py). The content of a file is a list
+of chunks, each named by its digest. A pack is a series of chunks, and later copies use the packs of earlier ones. This
+is the layout of restic and borg, with chunks of a fixed size.
 
 Names are bytes, because they need not be UTF-8. They start at the top, and a directory comes before its contents.
 """
@@ -55,7 +55,7 @@ class TreeNode(Struct, array_like=True, frozen=True, gc=False):
         return own == (status.st_ino, status.st_ctime_ns, status.st_mtime_ns, status.st_size, status.st_mode)
 
     def packed_digests(self) -> list[bytes]:
-        """The chunks that a copy needs for this node."""
+        """The digests of this node's chunks that must be in packs. Holes and unchanged sent files need none."""
         if self.is_sent or not self.is_file:
             return []
         return [digest for digest in digests_in(self.content) if digest != HOLE]
@@ -88,6 +88,8 @@ class SentFile(Struct, array_like=True, frozen=True, gc=False):
     laid_ns: int = 0  # the time that it has got instead, if a retry has brought it
 
     def has_time_of(self, status: os.stat_result) -> bool:
+        """Whether a file still has the modification time with which taskd put it into the directory."""
+        # Only a file that a retry has brought has `laid_ns`. Others keep their time from the user's machine.
         return status.st_mtime_ns == (self.laid_ns or self.modified_ns)
 
 
@@ -109,16 +111,19 @@ class CopyIndex(Struct, array_like=True):
 
     def chunks_of(self, node: TreeNode) -> Iterator[tuple[int, str, ChunkPlace]]:
         """The chunks of a file, each with its offset in the file and the name of its pack. Raises ProtocolError."""
-        for place, digest in enumerate(digests_in(node.content)):
+        for chunk_number, digest in enumerate(digests_in(node.content)):
             if digest != HOLE:
                 name = next((name for name, pack in self.packs.items() if digest in pack.chunks), None)
                 if name is None:
                     raise ProtocolError(PART_MISSING)
-                yield place * CHUNK_BYTES, name, self.packs[name].chunks[digest]
+                yield chunk_number * CHUNK_BYTES, name, self.packs[name].chunks[digest]
 
 
 def decode_index(data: bytes) -> CopyIndex:
-    """Raises ProtocolError. Each parent of a node is a directory of the index, so no name leads through a link."""
+    """Decode and validate an untrusted index. Raises ProtocolError.
+
+    The parent of each node must be a directory of the index, so that no name can lead through a link.
+    """
     try:
         index = msgspec.msgpack.decode(data, type=CopyIndex)
     except (ValueError, RecursionError) as error:

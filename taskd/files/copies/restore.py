@@ -1,4 +1,4 @@
-"""Restores a copy into an empty top. Another worker has made the copy, so nothing in it is trusted."""
+"""Restores a copy into an attempt's empty top directory. Another worker made the copy, so nothing in it is trusted."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _WITHOUT_CONTENT = (stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR)  # The last is on
 
 
 def restored_bytes(index: CopyIndex) -> int:
-    """The most that the content of a copy takes on a disk."""
+    """An upper bound for the disk space that the packed files of a copy need. Hard links count once."""
     by_inode = {node.inode: node for node in index.nodes.values()}
     return sum(min(node.size, CHUNK_BYTES * len(node.packed_digests())) for node in by_inode.values())
 
@@ -65,6 +65,7 @@ def restore(top: str, index: CopyIndex, packs: Mapping[str, int], sent: SentFile
 
 
 def _write_file(path: bytes, node: TreeNode, index: CopyIndex, packs: Mapping[str, int], on_bytes: OnBytes) -> None:
+    """Create a file from its chunks in the open packs. Chunks of zeros become holes."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         for offset, pack, chunk in index.chunks_of(node):
@@ -83,14 +84,17 @@ def _set_time(path: bytes, node: TreeNode) -> None:
 
 
 def _order_change_times(prefix: bytes, nodes: Mapping[bytes, TreeNode]) -> None:
-    """Many programs load `max(paths, key=os.path.getctime)`. That time cannot be set, but its order can."""
+    """Touch the newest files that the task wrote, oldest first, so that their ctimes are in the order of their mtimes.
+
+    Many programs find their last checkpoint with `max(paths, key=os.path.getctime)`, and a ctime cannot be set.
+    """
     written = (name for name, node in nodes.items() if not node.is_sent)
-    changed_ns = 0
+    previous_ctime_ns = 0
     for name in reversed(heapq.nlargest(ORDERED_MAX, written, key=lambda name: nodes[name].modified_ns)):
         path = prefix + name
         with contextlib.suppress(PermissionError):
             _set_time(path, nodes[name])
-            if os.lstat(path).st_ctime_ns == changed_ns:
+            if os.lstat(path).st_ctime_ns == previous_ctime_ns:
                 time.sleep(TICK_S)
                 _set_time(path, nodes[name])
-            changed_ns = os.lstat(path).st_ctime_ns
+            previous_ctime_ns = os.lstat(path).st_ctime_ns

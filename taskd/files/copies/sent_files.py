@@ -26,11 +26,13 @@ IsResult = Callable[[bytes], bool]  # Whether a name matches the patterns of `fe
 
 
 class SentFiles:
-    """The sent files of one attempt. Names start at the top. Methods raise OSError.
+    """The files that the user sent with one attempt. Methods raise OSError.
+
+    Names are relative to `top`, the directory of the attempt.
 
     Args:
         unpacked: A directory like the top, with only the sent files. They are moved out of it.
-        history: That of the top. This object keeps it up to date.
+        history: What was sent to earlier attempts. This object keeps it up to date.
     """
 
     def __init__(self, top: str, unpacked: str, history: DirectoryHistory, on_bytes: OnBytes) -> None:
@@ -56,14 +58,18 @@ class SentFiles:
         self._moved.add(name)
 
     def move_all(self) -> None:
-        """Fill an empty top. The files keep their times."""
+        """Move all sent files into a top directory that is still empty. The files keep their times."""
         for basename in os.listdir(self._unpacked):
             os.rename(self._source_of(basename), self._path_of(basename))
         self._history.sent.update(self._files)
         self._moved.update(self._files)
 
     def lay_over(self, is_result: IsResult) -> None:
-        """Apply the user's changes. The files get the present time, so that `make` and Python notice them."""
+        """Bring the directory of an earlier attempt up to date with what the user has sent this time.
+
+        First remove the outdated sent files that the task has not changed, then move the new versions in. Those get the
+        current time, so that `make` and Python notice them.
+        """
         before = self._history.sent
         outdated = [name for name in before if not self._is_same_as_before(name)]
         removed = {name for name in sorted(outdated, reverse=True) if self._remove_if_as_sent(name)}
@@ -80,7 +86,7 @@ class SentFiles:
                 if name in removed or not is_result(name):
                     self._make_directories(name)
             elif name in removed or self._is_change_of_user(name):
-                self._apply(name, now_ns, is_result=is_result(name))
+                self._install_or_decline(name, now_ns, is_result=is_result(name))
 
     def unchanged(self) -> dict[bytes, os.stat_result]:
         """The status of all that is still as it was sent."""
@@ -118,18 +124,28 @@ class SentFiles:
         return not os.path.lexists(path)
 
     def _is_change_of_user(self, name: bytes) -> bool:
-        """Whether a sent file is neither from the task, nor known from an earlier attempt."""
+        """Whether a sent file is a new edit: not merely fetched from the task, and not already declined before."""
         return not self._fetched.get(name) and self._history.declined.get(name) != self._files[name]
 
-    def _apply(self, name: bytes, now_ns: int, *, is_result: bool) -> None:
+    def _install_or_decline(self, name: bytes, now_ns: int, *, is_result: bool) -> None:
+        """Move a sent file into place, or record it as declined if what is already there has to stay.
+
+        It is declined if the content is the same, if the existing file is a result that is at least as new, or if the
+        task has put something of another type at its path or at a parent's.
+        """
         sent = self._files[name]
         path = self._path_of(name)
         # A result can come back on ways that no client has recorded, for example by rsync from another computer.
         is_old_result = is_result and os.path.exists(path) and os.stat(path).st_mtime_ns >= sent.modified_ns
-        is_known = self._has_content(name, sent)
-        if is_known or is_old_result or os.path.isdir(path) or not self._make_directories(os.path.dirname(name)):
+        has_same_content = self._has_content(name, sent)
+        if (
+            has_same_content
+            or is_old_result
+            or os.path.isdir(path)
+            or not self._make_directories(os.path.dirname(name))
+        ):
             self._history.declined[name] = sent
-            if not is_known:
+            if not has_same_content:
                 self.declined.append(name)
             return
         with _writable(os.path.dirname(path)):
@@ -155,13 +171,14 @@ class SentFiles:
         return stat.S_ISDIR(os.lstat(path).st_mode)
 
     def _has_content(self, name: bytes, sent: SentFile) -> bool:
+        """Whether the file of this name in the top directory has the type and content of `sent`."""
         status = self._status_of(name)
         if status is None or stat.S_IFMT(status.st_mode) != stat.S_IFMT(sent.mode):
             return False
         return content_of(self._path_of(name), status, self._on_bytes) == sent.content
 
     def _status_of(self, name: bytes) -> os.stat_result | None:
-        """None if a name does not exist in the top, or leads through a link."""
+        """Return `lstat` of a name in the top directory; None if it does not exist, or leads through a link."""
         self._on_bytes(0)
         parent = os.path.dirname(self._path_of(name))
         if name not in self._moved:
@@ -181,7 +198,10 @@ class SentFiles:
 
 
 def _take_fetched_list(unpacked: str) -> dict[bytes, bool]:
-    """The content of FETCHED_LIST, which is removed from the sent files."""
+    """Read FETCHED_LIST, and delete it from the sent files.
+
+    Returns the names that the user has fetched from the task, each with whether the user has left the file unchanged.
+    """
     path = f"{unpacked}/{WORK}/{FETCHED_LIST}"
     if not os.path.lexists(path):
         return {}
@@ -192,7 +212,7 @@ def _take_fetched_list(unpacked: str) -> dict[bytes, bool]:
 
 @contextlib.contextmanager
 def _writable(directory: bytes) -> Iterator[None]:
-    """The task may have made a directory read-only."""
+    """Make a directory writable for the duration of the block, because the task may have made it read-only."""
     permissions = stat.S_IMODE(os.lstat(directory).st_mode)
     if permissions & stat.S_IWUSR:
         yield

@@ -51,7 +51,10 @@ def tree_checksum(top: bytes) -> int:
 
 
 def digest_of(chunk: bytes) -> bytes:
-    """The name of a chunk, or HOLE. Programs are paused for this, and BLAKE3 is several times as fast as SHA-256."""
+    """Return the digest of a chunk, or HOLE if it contains only zeros.
+
+    The task is paused during hashing, so this uses BLAKE3, which is several times as fast as SHA-256.
+    """
     return HOLE if _ZEROS.startswith(chunk) else blake3(chunk).digest(DIGEST_BYTES)
 
 
@@ -79,6 +82,10 @@ def read_chunks(path: bytes, size: int, start: int = 0) -> Iterator[tuple[bytes,
 
 
 def _next_data(descriptor: int, offset: int) -> int:
+    """Skip a hole of a sparse file: return the first offset with data, at or after `offset`.
+
+    Returns the file's size if only a hole follows, and `offset` itself if the file system cannot tell.
+    """
     try:
         return os.lseek(descriptor, offset, os.SEEK_DATA)
     except OSError as error:
@@ -86,7 +93,7 @@ def _next_data(descriptor: int, offset: int) -> int:
 
 
 def content_of(path: bytes, status: os.stat_result, on_bytes: OnBytes) -> bytes:
-    """The value for `TreeNode.content`."""
+    """Return what identifies the content: a link's target, or a file's concatenated chunk digests; otherwise empty."""
     if stat.S_ISLNK(status.st_mode):
         return os.readlink(path)
     digests = []
