@@ -62,12 +62,13 @@ class Acceptor:
             self._listener.close()
 
     def _on_readable(self) -> None:
+        """Accept a few waiting connections. Pause if they come too fast, or this process is out of resources."""
         for _ in range(ACCEPTS_A_TURN):
             if not self._bucket.take(monotonic()):
                 self._pause(PAUSE_S)
                 return
             try:
-                end, address = self._listener.accept()
+                accepted, address = self._listener.accept()
             except (BlockingIOError, InterruptedError):
                 return
             except OSError as error:  # Usually an error of a connection that is already gone.
@@ -77,24 +78,24 @@ class Acceptor:
                     return
                 continue
             if self._admit(plain_host(address[0]), str(address[1])):
-                self._take(end)
+                self._take(accepted)
             else:
-                reset(end)
+                reset(accepted)
 
     def _pause(self, pause_s: float) -> None:
         self._loop.remove_reader(self._listener.fileno())
-        self._resume = self._loop.call_later(pause_s, self._go_on)
+        self._resume = self._loop.call_later(pause_s, self._resume_accepting)
 
-    def _go_on(self) -> None:
+    def _resume_accepting(self) -> None:
         self._resume = None
         self._loop.add_reader(self._listener.fileno(), self._on_readable)
 
 
-def reset(end: socket.socket) -> None:
+def reset(connection: socket.socket) -> None:
     """Close a connection at once, without a reply."""
     with contextlib.suppress(OSError):
-        end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
-    end.close()
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+    connection.close()
 
 
 def listener(host: str, port: int) -> socket.socket:

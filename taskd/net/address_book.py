@@ -2,6 +2,8 @@
 
 Any machine on the LAN can announce anything under any name. So announcements never replace an address where a node was
 really reached, each name has its own addresses, and only the latest unknown nodes are kept.
+
+A node is *met* if we have reached it at least once, and *unmet* if it has only been announced.
 """
 
 from __future__ import annotations
@@ -57,6 +59,7 @@ class AddressBook:
         hint.named.pop(name, None)
         hint.named[name] = _AnnouncedAddresses(tuple(addresses[:ADDRESSES_MAX]), until)
         if len(hint.named) > NAMES_MAX:
+            # Drop the oldest announcement, but never the one under the node's verified name.
             del hint.named[next(other for other in hint.named if other != hint.met_name)]
         return dropped
 
@@ -69,7 +72,7 @@ class AddressBook:
                 self._unmet.pop(node_id, None)
 
     def met(self, node_id: int, name: str, address: str, now: float) -> None:
-        """The node was reached at this address. `name` is the name under which it announces itself."""
+        """Record that we reached the node at this address. `name` is the name under which it announces itself."""
         hint = self._met.pop(node_id, None) or self._unmet.pop(node_id, None) or _Hint()
         self._met[node_id] = hint
         hint.met_at = now

@@ -97,8 +97,8 @@ class Connection(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._is_paused = False
-        self._resumed: list[asyncio.Future[None]] = []
-        self._reason: tuple[str, bool] | None = None
+        self._drain_waiters: list[asyncio.Future[None]] = []
+        self._close_reason: tuple[str, bool] | None = None
 
     @property
     def peer(self) -> NodeInfo | None:
@@ -141,12 +141,12 @@ class Connection(asyncio.Protocol):
     async def secure(self) -> None:
         """Exchange the banner, do the TLS handshake, and start the session. Never raises: errors go to the mesh."""
         assert self._transport is not None
-        if self._reason is not None:
+        if self._close_reason is not None:
             return
         try:
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
-                context, name = await self._greet_plainly(self._transport)
-                if self._reason is not None:
+                context, name = await self._exchange_banner(self._transport)
+                if self._close_reason is not None:
                     return
                 self._is_encrypted = True
                 transport = await self._loop.start_tls(
@@ -191,7 +191,7 @@ class Connection(asyncio.Protocol):
             self._early = bytearray()
             self._receive(early)
 
-    async def _greet_plainly(self, transport: asyncio.Transport) -> tuple[ssl.SSLContext, str | None]:
+    async def _exchange_banner(self, transport: asyncio.Transport) -> tuple[ssl.SSLContext, str | None]:
         """Send or read which keys are accepted. Returns the TLS context and the server name that a client asks for.
         Raises Refused."""
         ring = self._mesh.ring
@@ -211,7 +211,7 @@ class Connection(asyncio.Protocol):
     # -- Receiving -----------------------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        """Called by the event loop."""
+        """Pass bytes to the session. Until that exists, buffer them, and before TLS read them as the banner."""
         if self.session is not None:
             self._receive(data)
             return
@@ -236,6 +236,10 @@ class Connection(asyncio.Protocol):
             self.close("does not wait for its turn, as a real node would", is_refusal=True)
 
     def _receive(self, data: bytes) -> None:
+        """Feed decrypted bytes to the session, and pass its news to the mesh: a completed hello, and messages.
+
+        The connection is closed if the peer is refused, breaks the protocol, or says goodbye.
+        """
         session = self.session
         assert session is not None
         was_open = session.state is State.OPEN
@@ -243,7 +247,7 @@ class Connection(asyncio.Protocol):
         try:
             messages = session.receive(data, self.heard_at) if data else []
         except (ProtocolError, Refused) as error:
-            self._send_own()  # Our hello, if still unsent, lets the peer detect the same mismatch.
+            self._send_session_frames()  # Our hello, if still unsent, lets the peer detect the same mismatch.
             # We dialled ourselves. That is not a refusal: a taskd.toml that all machines share also names this machine.
             if session.is_itself:
                 self._flush()
@@ -255,40 +259,42 @@ class Connection(asyncio.Protocol):
             self.close(error.message, is_refusal=True)
             return
         if session.rest_s > 0:
-            self._rest(session.rest_s)
-        self._send_own()
+            self._pause_reading(session.rest_s)
+        self._send_session_frames()
         if not was_open and session.peer is not None:
             self.heard_at = monotonic()
             if not self.greeted.done():
                 self.greeted.set_result(None)
             self._mesh.connection_open(self)
-        if messages and self._reason is None:
+        if messages and self._close_reason is None:
             self._mesh.connection_received(self, messages)
             if monotonic() - self.heard_at > STEP_S:  # uvloop would read up to 8 MB in this turn.
-                self._rest(0.0)
+                self._pause_reading(0.0)
         if session.goodbye is not None:
             self.close(session.goodbye)
 
-    def _rest(self, rest_s: float) -> None:
+    def _pause_reading(self, rest_s: float) -> None:
         """Stop reading for a while, so that a flood from one peer does not slow down the others."""
         transport = self._transport
         if transport is not None and transport.is_reading():
             transport.pause_reading()
-            self._loop.call_later(rest_s, self._read_on)
+            self._loop.call_later(rest_s, self._resume_reading)
 
-    def _read_on(self) -> None:
-        if self._reason is None and self._transport is not None:
+    def _resume_reading(self) -> None:
+        if self._close_reason is None and self._transport is not None:
             self._transport.resume_reading()
 
-    def _send_own(self) -> None:
+    def _send_session_frames(self) -> None:
+        """Queue the session's own frames, such as hello, ping and pong, and set the timer for its next deadline."""
         assert self.session is not None
         for frame in self.session.to_send():
             self._queue(frame)
         self._set_timer()
 
     def _set_timer(self) -> None:
+        """Make sure that the timer fires no later than the session's next deadline."""
         assert self.session is not None
-        if self._reason is not None:
+        if self._close_reason is not None:
             return
         due_at = self.session.next_deadline()
         if self._timer is not None:
@@ -301,6 +307,7 @@ class Connection(asyncio.Protocol):
         self._timer = self._loop.call_later(max(0.0, due_at - monotonic()), self._on_timer)
 
     def _on_timer(self) -> None:
+        """Let the session send a heartbeat that is due, or close the connection if the peer has timed out."""
         self._timer = None
         assert self.session is not None
         try:
@@ -308,14 +315,14 @@ class Connection(asyncio.Protocol):
         except ProtocolError as error:
             self.close(error.message)
             return
-        self._send_own()
+        self._send_session_frames()
 
     # -- Sending -------------------------------------------------------------------------------------------------------
 
     def send(self, message: Message) -> None:
         """Send a message, together with everything else of this turn. A message that is too large for a frame ends the
         connection, because the peer must not get later messages without it."""
-        if self._reason is not None:
+        if self._close_reason is not None:
             return
         try:
             frame = encode(message)
@@ -328,7 +335,7 @@ class Connection(asyncio.Protocol):
         """Send a ping, and return its number. The session's `answered` reaches this number when the peer replies."""
         assert self.session is not None
         number = self.session.probe(monotonic())
-        self._send_own()
+        self._send_session_frames()
         return number
 
     def _queue(self, frame: bytes) -> None:
@@ -339,8 +346,9 @@ class Connection(asyncio.Protocol):
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
+        """Send all queued frames in one write. Close the connection if the peer has fallen too far behind."""
         self._flush_is_due = False
-        if not self._frames or self._transport is None or self._reason is not None:
+        if not self._frames or self._transport is None or self._close_reason is not None:
             return
         frames = self._frames
         self._frames = []
@@ -357,37 +365,41 @@ class Connection(asyncio.Protocol):
     def resume_writing(self) -> None:
         """Called by the event loop when little data is unsent."""
         self._is_paused = False
-        for waiter in self._resumed:
+        for waiter in self._drain_waiters:
             if not waiter.done():
                 waiter.set_result(None)
-        self._resumed.clear()
+        self._drain_waiters.clear()
 
     async def drained(self) -> None:
         """Wait until little data is unsent, or the connection is gone."""
-        if self._is_paused and self._reason is None:
+        if self._is_paused and self._close_reason is None:
             waiter = self._loop.create_future()
-            self._resumed.append(waiter)
+            self._drain_waiters.append(waiter)
             await waiter
 
     # -- Closing -------------------------------------------------------------------------------------------------------
 
     def goodbye(self, reason: str, taken_by: str = "", *, is_copy: bool = False) -> None:
-        """Send Goodbye and close the connection. See Goodbye for `taken_by` and `is_copy`."""
-        if self.session is not None and self.session.state is State.OPEN and self._reason is None:
+        """Send Goodbye and close the connection.
+
+        `taken_by` names a node that already uses the peer's id, and `is_copy` means that one is a copy of the other's
+        disk.
+        """
+        if self.session is not None and self.session.state is State.OPEN and self._close_reason is None:
             self._queue(encode(Goodbye(reason, taken_by, is_copy)))
             self._flush()
         self.close(reason)
 
     def close(self, reason: str, is_refusal: bool = False, *, blames_key: bool = False) -> None:
         """Close at once. The mesh is notified once, with the first reason."""
-        if self._reason is not None:
+        if self._close_reason is not None:
             return
         # Report the key mismatch, however the scheduler ended the handshake.
         if self.is_dialled and self.mismatch == "other_key":
             reason = "has another cluster key"
             is_refusal = True
             blames_key = True
-        self._reason = (reason, is_refusal)
+        self._close_reason = (reason, is_refusal)
         self.blames_key = blames_key
         if self._timer is not None:
             self._timer.cancel()
@@ -410,6 +422,7 @@ class Connection(asyncio.Protocol):
         self.close(str(error) if error else "the connection was closed")
 
     def _give_up_banner(self, reason: str) -> None:
+        """Make a handshake that still waits for the peer's banner fail with this reason."""
         if not self._banner.done():
             self._banner.set_exception(Refused(reason))
             self._banner.exception()  # Mark the exception as retrieved: the future may have no waiter.

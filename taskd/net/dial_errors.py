@@ -33,7 +33,10 @@ class DialErrors:
         self._by_address: dict[str, _DialError] = {}
 
     def note(self, address: str, cause: DialCause, problem: str, until: float) -> None:
-        """`problem` is the rest of a sentence that begins with the address, such as "does not answer"."""
+        """Remember why an address could not be reached, until the time `until`. Only the newest few are kept.
+
+        `problem` is the rest of a sentence that begins with the address, such as "does not answer".
+        """
         self._by_address.pop(address, None)
         self._by_address[address] = _DialError(cause, problem, until)
         if len(self._by_address) > REMEMBERED_MAX:

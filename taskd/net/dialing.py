@@ -79,13 +79,18 @@ class Dialer:
             self._forget(target, task)
 
     def _forget(self, target: int | str, task: asyncio.Task[None]) -> None:
+        """Drop the state of a target whose dialling task has ended, unless a newer task has taken its place."""
         if self._tasks.get(target) is task:
             del self._tasks[target], self._wake[target]
             self._tried.pop(target).set()
 
     async def _dial_for_ever(self, target: int | str) -> None:
+        """Keep one target connected: dial, wait until the connection ends, and redial with exponential backoff.
+
+        Returns when the address book has no address left for the target.
+        """
         wait_s = 0.0
-        missed_since = monotonic()
+        disconnected_at = monotonic()
         wake = self._wake[target]
         tried = self._tried[target]
         while True:
@@ -105,16 +110,16 @@ class Dialer:
             if connection is not None:
                 await connection.ended
                 wait_s = REDIAL_MIN_S
-                missed_since = monotonic()
+                disconnected_at = monotonic()
                 if isinstance(target, int):
-                    self._address_book.seen(target, missed_since)
+                    self._address_book.seen(target, disconnected_at)
             elif target in self._itself:
                 self._itself.discard(target)
                 wait_s = ITSELF_REDIAL_S
             else:
                 if self._has_met_other_version(addresses):
-                    missed_since = monotonic()
-                wait_s = min(max(wait_s * 2, REDIAL_MIN_S), self._wait_max_s(target, monotonic() - missed_since))
+                    disconnected_at = monotonic()
+                wait_s = min(max(wait_s * 2, REDIAL_MIN_S), self._wait_max_s(target, monotonic() - disconnected_at))
 
     def _take_turn(self, target: int | str, now: float) -> bool:
         """Whether to dial now. Nodes that were only announced share a rate limit, because anybody can announce."""
@@ -131,8 +136,9 @@ class Dialer:
         self._other_versions.difference_update(addresses)
         return is_found and "scheduler" in self._mesh.node.roles
 
-    def _wait_max_s(self, target: int | str, missed_s: float) -> float:
-        if missed_s < REDIAL_OFTEN_S:
+    def _wait_max_s(self, target: int | str, disconnected_s: float) -> float:
+        """The cap on the backoff: short just after losing a peer, and long for a node that was never reached."""
+        if disconnected_s < REDIAL_OFTEN_S:
             return min(REDIAL_OFTEN_MAX_S, self._redial_max_s)
         if isinstance(target, int) and not self._address_book.is_met(target):
             return max(UNMET_REDIAL_MAX_S, self._redial_max_s)
@@ -177,6 +183,11 @@ class Dialer:
         return None
 
     async def _dial(self, address: str, wanted: int | None) -> Connection | None:
+        """Connect to one address, and complete TLS and the hello. Returns None if that fails or finds another node.
+
+        An address that leads to this node itself or to another protocol version is noted, because it changes the
+        backoff.
+        """
         connection = await self._connect(address)
         if connection is None:
             return None

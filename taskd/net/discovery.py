@@ -142,10 +142,10 @@ def hears_schedulers(addresses: Sequence[str], listen_s: float) -> bool:
     heard = threading.Event()
 
     def note(zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange) -> None:
-        if state_change is not ServiceStateChange.Removed and _NAME.fullmatch(_label(name)) is not None:
+        if state_change is not ServiceStateChange.Removed and _NAME.fullmatch(_instance_name(name)) is not None:
             heard.set()
 
-    with closing(Zeroconf(interfaces=list(addresses), ip_version=_version(list(addresses)))) as zeroconf:
+    with closing(Zeroconf(interfaces=list(addresses), ip_version=_ip_version(list(addresses)))) as zeroconf:
         ServiceBrowser(zeroconf, SERVICE, handlers=[note])
         return heard.wait(listen_s)
 
@@ -174,7 +174,7 @@ class Discovery:
         self._networks: list[Network] = []
         self._logged_as_ignored: set[str] = set()
         self._problem = ""
-        self._has_other = False  # a cluster with another key or name was found
+        self._has_logged_other = False  # a cluster with another key or name was found
 
     async def run(self) -> None:
         """Announce and listen, and start again whenever addresses or interfaces change. Runs until cancelled."""
@@ -200,12 +200,12 @@ class Discovery:
         if not addresses:
             raise OSError("no network interface has an address")
         self._networks = networks(addresses)
-        zeroconf = AsyncZeroconf(interfaces=addresses, ip_version=_version(addresses))
+        zeroconf = AsyncZeroconf(interfaces=addresses, ip_version=_ip_version(addresses))
         try:
-            await self._ask(zeroconf.zeroconf)
+            await self._start_queries(zeroconf.zeroconf)
             if "scheduler" in self._node.roles:
                 # Our instance name is unique, so checking for conflicts would only cost a second.
-                await zeroconf.async_register_service(self._record(addresses), cooperating_responders=True)
+                await zeroconf.async_register_service(self._announcement(addresses), cooperating_responders=True)
             if self._problem:
                 self._problem = ""
                 self._log("info", "mDNS works again")
@@ -222,7 +222,7 @@ class Discovery:
             finally:
                 await zeroconf.async_close()
 
-    async def _ask(self, zeroconf: Zeroconf) -> None:
+    async def _start_queries(self, zeroconf: Zeroconf) -> None:
         """Start a round of queries. Known schedulers are reported again, so that they are dialled at once."""
         before = self._browser
         self._browser = AsyncServiceBrowser(zeroconf, SERVICE, handlers=[self._on_change])
@@ -230,8 +230,10 @@ class Discovery:
             await before.async_cancel()
 
     async def _until_changed(self, zeroconf: Zeroconf, in_use: set[_OwnAddress]) -> None:
-        """Return when the machine's addresses, their interfaces or the cluster key have changed. Raises OSError if
-        there are too many announcements."""
+        """Repeat the queries periodically, and return when our addresses, interfaces or cluster keys have changed.
+
+        Raises OSError if the LAN is flooded with announcements.
+        """
         records = _RecordCounter()
         fingerprints = self._fingerprints()
         zeroconf.add_listener(records, None)
@@ -248,14 +250,15 @@ class Discovery:
             if now - asked_at >= (ask_s if self._has_leader() else ASK_ALONE_S):
                 asked_at = now
                 ask_s = uniform(ASK_S_MIN, ASK_S_MAX)  # noqa: S311
-                await self._ask(zeroconf)
+                await self._start_queries(zeroconf)
             if now - looked_at >= RESCAN_S:
                 looked_at = now
                 if _addresses_in_use(self._interfaces) != in_use:
                     self._log("info", "the machine's addresses or interfaces have changed")
                     return
 
-    def _record(self, addresses: list[str]) -> ServiceInfo:
+    def _announcement(self, addresses: list[str]) -> ServiceInfo:
+        """Build the mDNS record that announces this scheduler: at its listening addresses, or else at `addresses`."""
         name = self._node.store_id.hex()
         properties = {
             "id": str(self._node.node_id),
@@ -274,12 +277,13 @@ class Discovery:
         )
 
     def _on_change(self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange) -> None:
+        """Handle an mDNS event: drop the hint of a withdrawn announcement, or start resolving a new or changed one."""
         if state_change is ServiceStateChange.Removed:
             node_id = self._ids_by_name.pop(name, None)
             if node_id is not None:
-                self._mesh.remove_hint(node_id, _label(name))
+                self._mesh.remove_hint(node_id, _instance_name(name))
             return
-        if _NAME.fullmatch(_label(name)) is None:
+        if _NAME.fullmatch(_instance_name(name)) is None:
             return  # Nodes of our cluster are named by their store ids.
         if len(self._resolving) >= RESOLVING_MAX or (
             name not in self._ids_by_name and len(self._ids_by_name) >= NAMES_MAX
@@ -290,6 +294,11 @@ class Discovery:
         task.add_done_callback(self._resolving.discard)
 
     async def _resolve(self, zeroconf: Zeroconf, name: str) -> None:
+        """Fetch an announcement's record, validate it, and report it to the mesh.
+
+        It is reported as a *stranger* if it belongs to another cluster, as a *twin* if another process uses our node
+        id, and otherwise as a hint where to dial.
+        """
         info = AsyncServiceInfo(SERVICE, name)
         try:
             is_known = await info.async_request(zeroconf, RESOLVE_TIMEOUT_MS)
@@ -297,8 +306,8 @@ class Discovery:
             return
         if not is_known or not info.port:
             return
-        clusters = (info.properties.get(b"cluster") or b"").decode(errors="replace").split(",")
-        has_our_key = bool(set(clusters) & set(self._fingerprints()))
+        fingerprints = (info.properties.get(b"cluster") or b"").decode(errors="replace").split(",")
+        has_our_key = bool(set(fingerprints) & set(self._fingerprints()))
         # Machines with one home directory share the key, and only the names of their clusters differ.
         cluster = (info.properties.get(b"name") or b"").decode(errors="replace")
         if not has_our_key or (_CLUSTER_NAME.fullmatch(cluster) and cluster != self._mesh.cluster):
@@ -312,30 +321,33 @@ class Discovery:
             return
         addresses = info.parsed_scoped_addresses(IPVersion.All)[:ADDRESSES_PER_NAME_MAX]
         ignored = [address for address in addresses if not may_dial(address, self._networks)]
-        texts = [address_text(address, info.port) for address in addresses if address not in ignored]
+        dialable = [address_text(address, info.port) for address in addresses if address not in ignored]
         if node_id != self._node.node_id:
             for address in ignored:
-                self._log_ignored(address_text(address, info.port), has_other_address=bool(texts))
-        if not 0 < node_id < 1 << 63 or not texts:
+                self._log_ignored(address_text(address, info.port), has_other_address=bool(dialable))
+        if not 0 < node_id < 1 << 63 or not dialable:
             return
         if node_id == self._node.node_id:
-            is_ours = _label(name) == self._node.store_id.hex()
+            is_ours = _instance_name(name) == self._node.store_id.hex()
             if not is_ours or info.properties.get(b"boot") != str(self._node.boot).encode():
-                self._mesh.add_twin(texts)
+                self._mesh.add_twin(dialable)
             return
-        before = self._ids_by_name.get(name)
-        if before not in (None, node_id):
-            self._mesh.remove_hint(before, _label(name))
+        previous_id = self._ids_by_name.get(name)
+        if previous_id not in (None, node_id):
+            self._mesh.remove_hint(previous_id, _instance_name(name))
         self._ids_by_name[name] = node_id
-        self._mesh.add_hint(node_id, texts, _label(name))
+        self._mesh.add_hint(node_id, dialable, _instance_name(name))
 
     def _log_other_cluster(self, address: str) -> None:
-        """For a user who starts a second cluster by mistake. Logged once, and not on a worker that has a leader."""
-        if self._has_other:
+        """Log once that another cluster was found, because the user may have started a second one by mistake.
+
+        A worker that has a leader logs nothing.
+        """
+        if self._has_logged_other:
             return
         if "scheduler" not in self._node.roles and self._has_leader():
             return
-        self._has_other = True
+        self._has_logged_other = True
         is_here = address in lan_addresses(self._interfaces)
         where = "on this machine" if is_here else "on this network"
         self._log("info", f"another cluster runs {where}", address=address)
@@ -362,11 +374,11 @@ class _RecordCounter(RecordUpdateListener):
         self.count += len(records)
 
 
-def _label(name: str) -> str:
+def _instance_name(name: str) -> str:
     return name.removesuffix(f".{SERVICE}")
 
 
-def _version(addresses: list[str]) -> IPVersion:
+def _ip_version(addresses: list[str]) -> IPVersion:
     versions = {ipaddress.ip_address(address).version for address in addresses}
     if versions == {4, 6}:
         return IPVersion.All

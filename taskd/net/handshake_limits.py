@@ -54,7 +54,10 @@ class HandshakeLimiter:
         return ""
 
     def greeted(self, host: str, now: float) -> None:
-        """A handshake from this address ended in a valid hello."""
+        """Refund a handshake that ended in a valid hello, and mark its address as known.
+
+        Refunds have a rate limit of their own, so even a node with a key cannot cause unlimited handshakes.
+        """
         was_known = self.is_known(host, now)
         if _bucket(self._greeted, host, GREETED_PER_S, GREETED_BURST, now).take(now):
             bucket = self._hosts.get(host) if was_known else self._sources.get(source_of(host))
@@ -87,6 +90,7 @@ class HandshakeLimiter:
 
 
 def _bucket(buckets: OrderedDict[str, TokenBucket], source: str, rate: float, burst: float, now: float) -> TokenBucket:
+    """Return a source's token bucket from a table of limited size, and create it if it is missing."""
     bucket = buckets.get(source)
     if bucket is None:
         if len(buckets) >= SOURCES_MAX:

@@ -46,6 +46,7 @@ class Replaced(Struct, frozen=True):
 
     @classmethod
     def of(cls, key: Key) -> Replaced:
+        """Keep only what is needed of a replaced key: its fingerprint and, for a scheduler key, its signing secret."""
         return cls(key.fingerprint, key.signing_secret if isinstance(key, SchedulerKey) else b"")
 
     @property
@@ -97,6 +98,7 @@ class Keys(Struct, frozen=True):
         accepted."""
         if until_utc is None:
             return Keys(key, replaced=self._all[:REPLACED_MAX])
+        # The current key, `_all[0]`, becomes the previous one, and all older keys count as replaced.
         return Keys(key, self.current, until_utc, self._all[1:][:REPLACED_MAX])
 
     def without_previous(self) -> Keys:
@@ -157,6 +159,7 @@ def parse_keys(text: str) -> Keys:
 
 
 def _parse_replaced(line: str) -> tuple[Replaced, ...]:
+    """Parse the line `replaces FINGERPRINT[:SECRET] …` of a key file. Raises ConfigError."""
     words = line.removeprefix(_REPLACES).split()
     replaced = []
     for word in words:
@@ -198,6 +201,7 @@ class KeyRing:
 
     @property
     def _valid(self) -> tuple[Credentials, ...]:
+        """The credentials of the current key, and of the previous key until it expires."""
         return self._all[: len(self.keys.valid(self._utc()))]
 
     @property
@@ -207,7 +211,7 @@ class KeyRing:
 
     @property
     def signing_secrets(self) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
-        """The current value of Keys.signing_secrets."""
+        """The signing secrets of the keys that are accepted now, and those of the replaced keys."""
         return self.keys.signing_secrets(self._utc())
 
     @property
@@ -233,7 +237,7 @@ class KeyRing:
         raise KeyRefused("uses an expired cluster key")
 
     def _choose_server(self, tls: ssl.SSLObject, name: str | None, context: ssl.SSLContext) -> int | None:
-        """During a handshake: answer with the key that the other side asks for."""
+        """The SNI callback: switch to the key that the client names. Returns None to go on, or a TLS alert."""
         for credentials in self._valid:
             if name == server_name(credentials) and credentials.server is not None:
                 tls.context = credentials.server

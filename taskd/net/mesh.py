@@ -138,7 +138,7 @@ class Mesh:
         """Listen if this node is a scheduler, and connect to the addresses from the settings. Raises ConfigError."""
         if "scheduler" in self.node.roles:
             self._start_listening()
-            self._keep(self._peer_exchange.keep_sending())
+            self._spawn(self._peer_exchange.keep_sending())
         self.rotation.start()
         for address in self._join:
             self._dialer.start(address)
@@ -153,6 +153,10 @@ class Mesh:
                 await self._dialer.wait_until_tried()
 
     def _start_listening(self) -> None:
+        """Open the listening sockets. Raises ConfigError if a configured address cannot be used.
+
+        Without a configured address, use the default port, or any free port if that one is taken.
+        """
         for address in self._listen or ("",):
             host, port = split_address(address) if address else ("", PORT_DEFAULT)
             host = "" if host in ALL_ADDRESSES else host
@@ -167,8 +171,8 @@ class Mesh:
                 self.taken_port = port
             if host:
                 self.hosts = (*self.hosts, host)
-            self._acceptors.append(Acceptor(listening, self._admit, self._accept, self._note_trouble))
-            self.port = self.port or listening.getsockname()[1]
+            self._acceptors.append(Acceptor(listening, self._admit, self._accept, self._log_accept_error))
+            self.port = self.port or listening.getsockname()[1]  # Peers are told the first port.
             self._log("info", "listening", address=address_text(*listening.getsockname()[:2]))
 
     def leave_for_good(self) -> None:
@@ -294,8 +298,10 @@ class Mesh:
         self.address_book.remove(node_id, name)
 
     def add_stranger(self, address: str, cluster: str = "") -> None:
-        """A scheduler with another cluster key, or with our key and the name `cluster`, has announced itself. It is
-        reported again as long as it answers."""
+        """Record that a scheduler of another cluster was announced, to help explain why this node has no leader.
+
+        `cluster` is its cluster's name if it has our key, and empty if it has another key.
+        """
         cause, problem = DialCause.KEY, "runs a scheduler with another cluster key"
         if cluster:
             cause = DialCause.OTHER
@@ -307,10 +313,10 @@ class Mesh:
         twin = tuple(addresses)
         if not self._is_stopping and len(self._twins) < TWINS_MAX and twin not in self._twins:
             self._twins.add(twin)
-            self._keep(self._meet(twin))
+            self._spawn(self._keep_dialling_twin(twin))
 
-    async def _meet(self, addresses: tuple[str, ...]) -> None:
-        """Connect again for as long as the twin answers, so that it stays in the list of problems on both sides."""
+    async def _keep_dialling_twin(self, addresses: tuple[str, ...]) -> None:
+        """Redial a node that has our own id for as long as it answers, so that both sides keep reporting the clash."""
         try:
             while True:
                 began_at = monotonic()
@@ -326,7 +332,7 @@ class Mesh:
         return Connection(self, is_dialled=True)
 
     def begun(self, connection: Connection) -> None:
-        """The handshake of an outgoing connection has started."""
+        """Track an outgoing connection as half-open, from the start of its handshake until its hello."""
         self._half_open[connection] = None
 
     def open_to(self, target: int | str) -> Connection | None:
@@ -335,7 +341,8 @@ class Mesh:
             return self._open.get(target)
         return next((connection for connection in self._open.values() if connection.address == target), None)
 
-    def _keep(self, work: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine in a background task, which `stop` cancels and awaits."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -343,27 +350,29 @@ class Mesh:
     # -- Accepting -----------------------------------------------------------------------------------------------------
 
     def _admit(self, host: str, port: str) -> bool:
+        """Whether an incoming connection may start a TLS handshake under the rate limits. A refusal is logged."""
         now = monotonic()
         reason = self.handshake_limiter.admit(host, now)
         if reason:
             self.refusals.note(source_of(host), f"{host}:{port}", reason, now)
         return not reason
 
-    def _accept(self, end: socket.socket) -> None:
+    def _accept(self, accepted: socket.socket) -> None:
         if self._is_stopping:
-            reset(end)
+            reset(accepted)
         else:
-            self._keep(self._secure(end))
+            self._spawn(self._secure(accepted))
 
-    async def _secure(self, end: socket.socket) -> None:
+    async def _secure(self, accepted: socket.socket) -> None:
+        """Wrap an accepted socket in a Connection, and run its TLS handshake."""
         connection = Connection(self, is_dialled=False)
         try:
-            await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, end)
+            await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, accepted)
         except OSError:
-            end.close()
+            accepted.close()
             return
         except BaseException:
-            end.close()
+            accepted.close()
             raise
         self._limit_half_open(connection.host)
         self._half_open[connection] = None
@@ -374,15 +383,15 @@ class Mesh:
         oldest, so an attacker only pushes out its own connections."""
         accepted = [other for other in self._half_open if not other.is_dialled]
         source = source_of(host)
-        mine = [other for other in accepted if source_of(other.host) == source]
-        if len(mine) >= handshake_limits.HALF_OPEN_PER_SOURCE_MAX:
-            mine[0].close("has too many unfinished connections", is_refusal=True)
+        from_source = [other for other in accepted if source_of(other.host) == source]
+        if len(from_source) >= handshake_limits.HALF_OPEN_PER_SOURCE_MAX:
+            from_source[0].close("has too many unfinished connections", is_refusal=True)
         elif len(accepted) >= handshake_limits.HALF_OPEN_MAX:
             ((busiest, _),) = Counter(source_of(other.host) for other in accepted).most_common(1)
             oldest = next(other for other in accepted if source_of(other.host) == busiest)
             oldest.close("has too many unfinished connections", is_refusal=True)
 
-    def _note_trouble(self, error: OSError) -> None:
+    def _log_accept_error(self, error: OSError) -> None:
         """This process cannot accept connections at the moment."""
         self.refusals.say("accept", monotonic(), "error", "no connection can be accepted", reason=error.strerror)
 
@@ -413,14 +422,17 @@ class Mesh:
         self.peer_hosts[connection.host] += 1
         self._peer_exchange.up(connection)
         self._refused_nodes.connected(connection.host, node.node_id)
+        # Report only if there is news: a problem, or a newest key other than the one that opened this connection.
         if self._reported.problems or self._reported.fingerprint not in ("", connection.fingerprint):
             self._send_problems(connection)
         self._on_event(PeerUp(node))
 
     def _may_replace(self, connection: Connection, node: msg.NodeInfo, now: float) -> bool:
-        """Whether this connection becomes the connection to its node. An existing connection is replaced only if it is
-        dead. Otherwise the new connection is a duplicate, or comes from another node with the same id or from a copied
-        disk."""
+        """Choose between a new connection and an existing one to the same node id, and close the loser.
+
+        Returns whether the new connection stays. It wins only if the old one has been silent for two heartbeats.
+        Otherwise it is a duplicate, or comes from another node with the same id, a restarted process or a copied disk.
+        """
         old = self._open.get(node.node_id)
         if old is None or old.peer is None:
             return True
@@ -496,7 +508,11 @@ class Mesh:
             self._on_event(Received(node_id, events))
 
     def connection_lost(self, connection: Connection, reason: str, is_refusal: bool) -> None:
-        """A connection is gone."""
+        """Clean up after a closed connection, and record the reason if it was a refusal.
+
+        The core gets PeerDown if this was the peer's active connection, and Collided if our node id turned out to be
+        taken.
+        """
         self._half_open.pop(connection, None)
         session = connection.session
         if is_refusal:
@@ -527,14 +543,14 @@ class Mesh:
             self._on_event(Collided(session.taken_by, connection.address, session.is_copy))
 
     def _on_other_version(self, connection: Connection, session: PeerSession, refusal: VersionRefusal) -> None:
-        """A node of our cluster has another version. Only the core decides what its answer means."""
+        """Record that a node of our cluster was refused for its protocol version, and tell the core if it leads."""
         now = monotonic()
         node_id = session.certified_id
         is_scheduler = "scheduler" in session.certified_roles
         self._refused_nodes.note_version(node_id, refusal, now)
         if connection.is_dialled:
             self.address_book.refused(node_id, connection.address, now)
-        elif is_scheduler:  # A flood of strangers must not silence a leader.
+        elif is_scheduler:  # It may lead. As a known address, it gets through even in a flood of handshakes.
             self.handshake_limiter.greeted(connection.host, now)
         if not self._is_stopping:
             is_newer = refusal.protocol > session.protocol

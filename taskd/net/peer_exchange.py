@@ -28,7 +28,7 @@ class PeerExchange:
     def __init__(self, mesh: MeshContext) -> None:
         self._mesh = mesh
         self._connections: dict[int, Connection] = {}
-        self._places: dict[int, str] = {}
+        self._listen_addresses: dict[int, str] = {}
         self._named_by: dict[int, tuple[SchedulerPlace, ...]] = {}  # the last message of each connected scheduler
         self._unreached: dict[SchedulerPlace, float] = {}  # since when, monotonic
 
@@ -36,13 +36,13 @@ class PeerExchange:
         """Resend the hints to all peers periodically, because hints expire. Runs until cancelled."""
         while True:
             await asyncio.sleep(RESEND_S)
-            self._send(self._connections.values())
+            self._send_addresses(self._connections.values())
 
     def up(self, connection: Connection) -> None:
-        """A peer has connected."""
+        """Track a newly connected peer, and send it the addresses of the schedulers."""
         assert connection.peer is not None
         self._connections[connection.peer.node_id] = connection
-        self._send([connection])
+        self._send_addresses([connection])
         self._update_unreached()
 
     def down(self, node_id: int) -> None:
@@ -50,17 +50,17 @@ class PeerExchange:
         del self._connections[node_id]
         self._named_by.pop(node_id, None)
         self._update_unreached()
-        if self._places.pop(node_id, None) is not None:
-            self._send(self._connections.values())
+        if self._listen_addresses.pop(node_id, None) is not None:
+            self._send_addresses(self._connections.values())
 
     def on_schedulers(self, connection: Connection, message: Schedulers) -> None:
-        """A scheduler has sent its port and the addresses of other schedulers."""
+        """Handle a scheduler's report: tell our peers where it listens, and dial the other schedulers that it names."""
         assert connection.peer is not None
         node_id = connection.peer.node_id
         place = address_text(connection.host, message.port)
-        if message.port and self._places.get(node_id) != place:
-            self._places[node_id] = place
-            self._send(self._connections.values())
+        if message.port and self._listen_addresses.get(node_id) != place:
+            self._listen_addresses[node_id] = place
+            self._send_addresses(self._connections.values())
         for other in message.others:
             if _may_dial(other.address, connection.host):
                 self._mesh.add_hint(other.node_id, [other.address], HINT_NAME, monotonic() + HINT_LIFETIME_S)
@@ -68,7 +68,7 @@ class PeerExchange:
         self._update_unreached()
 
     def problems(self, now: float) -> list[Problem]:
-        """The schedulers that are running, but that this node could not follow after a change of leaders."""
+        """Report the schedulers that another scheduler reaches but we do not. We could not follow them as leaders."""
         found = []
         for place, since in self._unreached.items():
             if now - since >= UNREACHED_S:
@@ -87,10 +87,13 @@ class PeerExchange:
                     unreached[place] = self._unreached.get(place, now)
         self._unreached = unreached
 
-    def _send(self, connections: Iterable[Connection]) -> None:
+    def _send_addresses(self, connections: Iterable[Connection]) -> None:
+        """If this node is a scheduler, send these peers its port and the addresses of the connected schedulers."""
         if "scheduler" not in self._mesh.node.roles:
             return
-        places = [SchedulerPlace(node_id, place) for node_id, place in self._places.items()][-SCHEDULER_HINTS_MAX:]
+        places = [SchedulerPlace(node_id, place) for node_id, place in self._listen_addresses.items()][
+            -SCHEDULER_HINTS_MAX:
+        ]
         message = Schedulers(self._mesh.port, tuple(places))
         for connection in connections:
             connection.send(message)

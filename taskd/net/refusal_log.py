@@ -33,7 +33,11 @@ class RefusalLog:
         self.say(source, now, "warning", "peer refused", address=address, reason=reason, **advice)
 
     def say(self, source: str, now: float, level: str, event: str, **fields: object) -> None:
-        """Log a line about `source`, unless a line about it was logged within the last minute."""
+        """Log a line about `source`, unless a line about it was logged within the last minute.
+
+        The field `before` counts the suppressed lines about this source. `others` counts the lines that were dropped
+        because of the limit for all sources together.
+        """
         logged_at, count = self._sources.pop(source, (now - LOGGED_S, 0))
         if now - logged_at < LOGGED_S:
             self._sources[source] = (logged_at, count + 1)

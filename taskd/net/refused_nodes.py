@@ -50,7 +50,10 @@ class RefusedNodes:
         self._other_versions: dict[int, _OtherVersion] = {}
 
     def note(self, cause: Mismatch, host: str, reason: str, now: float) -> None:
-        """`reason` is the rest of a sentence about the other node, such as "has another cluster key"."""
+        """Remember a host's latest refusal. Only the newest few hosts are kept for each cause.
+
+        `reason` is the rest of a sentence about the other node, such as "has another cluster key".
+        """
         by_host = self._by_cause[cause]
         by_host.pop(host, None)
         by_host[host] = _Refusal(f"the node at {host} {reason}", now)

@@ -40,6 +40,7 @@ class Resolver:
             raise NotResolved(getattr(error, "strerror", None) or str(error)) from None
 
     def _start(self, host: str) -> asyncio.Future[list[str]]:
+        """Start a look-up in a thread. Its result is kept for KEPT_S, in case the caller has stopped waiting."""
         lookup = self._lookups[host] = asyncio.wrap_future(in_own_thread(lambda: _look_up(host)))
         lookup.add_done_callback(lambda _: lookup.get_loop().call_later(KEPT_S, self._forget, host, lookup))
         lookup.add_done_callback(asyncio.Future.exception)  # A failure that no caller takes is not logged as an error.

@@ -40,7 +40,7 @@ class Rotation:
         self.stop()
         left_s = self.ring.ends_in_s
         if left_s is not None:
-            self._timer = asyncio.get_running_loop().call_later(min(left_s, GRACE_CHECK_S), self._check)
+            self._timer = asyncio.get_running_loop().call_later(min(left_s, GRACE_CHECK_S), self._check_expiry)
 
     def stop(self) -> None:
         """Cancel the timer."""
@@ -64,18 +64,19 @@ class Rotation:
         ring = self.ring = KeyRing(keys, self._node)
         self._on_keys(KeysChanged(*ring.signing_secrets))
         if set(had) - set(ring.fingerprints):
-            self._end(CLOSE_WITHIN_S)
+            self._close_outdated_connections(CLOSE_WITHIN_S)
         self.start()
         return True
 
-    def _check(self) -> None:
+    def _check_expiry(self) -> None:
+        """Retire the previous key if it has expired, and otherwise set the timer again."""
         if self.ring.ends_in_s is not None:
             self.start()
         else:
             self._on_keys(KeysChanged(*self.ring.signing_secrets))
-            self._end()
+            self._close_outdated_connections()
 
-    def _end(self, within_s: float | None = None) -> None:
+    def _close_outdated_connections(self, within_s: float | None = None) -> None:
         """A key is no longer accepted. Close its connections one after the other and without a goodbye, so that nodes
         with the new key reconnect at once and nothing is lost."""
         valid = self.ring.fingerprints

@@ -226,6 +226,7 @@ class Credentials:
     """The TLS contexts and the certificate of one node, for the whole life of its process."""
 
     def __init__(self, key: Key, node: NodeInfo) -> None:
+        """Issue this node's certificate, and build a client context and, for a scheduler, a server context."""
         self.fingerprint = key.fingerprint
         is_scheduler = isinstance(key, SchedulerKey)
         roles = ",".join(node.roles)
@@ -277,6 +278,7 @@ class Credentials:
 
 
 def _context(protocol: int, pem: bytes, authorities: list[bytes]) -> ssl.SSLContext:
+    """Build a context for mutual TLS 1.3 that presents the certificate in `pem` and trusts only `authorities`."""
     context = ssl.SSLContext(protocol)
     context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False  # Nodes are identified by the id in their certificate, not by addresses.

@@ -15,7 +15,7 @@ class TokenBucket:
         self._at = now
 
     def has(self, now: float) -> bool:
-        """Whether a token is available."""
+        """Add the tokens gained since the last call, and return whether one is available."""
         self._left = min(self._burst, self._left + (now - self._at) * self._rate)
         self._at = now
         return self._left >= 1.0

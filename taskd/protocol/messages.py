@@ -227,6 +227,7 @@ class MetadataRow(Part, frozen=True):
 
     @property
     def is_removal(self) -> bool:
+        """Whether this row stands for the deletion of its key, which an infinite `number` marks."""
         return self.number == inf
 
     def removal(self) -> MetadataRow:
@@ -336,7 +337,7 @@ class Problem(Part, frozen=True):
     owner: Name = ""
 
     def bounded(self) -> Problem:
-        """The same problem, with texts that other nodes accept."""
+        """The same problem, with each text cut to one line of the length that the protocol allows."""
         return structs.replace(
             self,
             text=_one_line(self.text, PROBLEM_CHARS_MAX),
@@ -347,6 +348,8 @@ class Problem(Part, frozen=True):
 
 
 def _one_line(text: str, chars_max: int) -> str:
+    """Collapse the whitespace of a text, and cut it to `chars_max` characters that UTF-8 can encode."""
+    # The first cut only bounds the work on a huge text.
     text = " ".join(text[: 4 * chars_max].split())[:chars_max]
     return text.encode(errors="replace").decode()  # Lone surrogates cannot be encoded as UTF-8.
 
@@ -391,13 +394,13 @@ class AttemptProgress(Part, frozen=True):
     metrics: NewestMetrics = {}
 
     def bounded(self) -> AttemptProgress:
-        """The same progress, with a fraction and a text that other nodes accept."""
+        """The same progress within the protocol's limits: the fraction from 0 to 1, and the text one short line."""
         fraction = None if self.fraction is None else min(1.0, max(0.0, self.fraction))
         return structs.replace(self, fraction=fraction, text=_one_line(self.text, PROGRESS_CHARS_MAX))
 
     @property
     def is_setup(self) -> bool:
-        """Whether the task's code has not started."""
+        """Whether the worker is still preparing the attempt. In the three excluded phases, its code has started."""
         return self.phase not in ("", "blocked", "sending_results")
 
     @property
@@ -444,7 +447,7 @@ class AttemptOrigin(Part, frozen=True):
     uncopied_s: Moment = 0.0  # for the directory of a lost attempt: how much more work it has than the newest copy
 
     def bounded(self) -> AttemptOrigin:
-        """The same origin, with a text that other nodes accept."""
+        """The same origin, with its text cut to one line of the length that the protocol allows."""
         return structs.replace(self, text=_one_line(self.text, COPY_TEXT_CHARS_MAX))
 
 
@@ -456,7 +459,7 @@ class CopyStatus(Part, frozen=True):
     problem: Annotated[str, Meta(max_length=COPY_TEXT_CHARS_MAX)] = ""  # why the next copy is long overdue
 
     def bounded(self) -> CopyStatus:
-        """The same status, with a text that other nodes accept."""
+        """The same status, with `problem` cut to one line of the length that the protocol allows."""
         return structs.replace(self, problem=_one_line(self.problem, COPY_TEXT_CHARS_MAX))
 
 

@@ -31,7 +31,7 @@ GREETING_BYTES_MAX = 64 << 10  # Bytes that a peer may send up to and including 
 BYTES_PER_S_MAX = 256 << 20  # Bytes per second from one peer. Further bytes are read in the next second.
 ROUND_TRIPS_KEPT = 8  # The shortest of the kept round trips gives the best estimate of the clock difference.
 
-_OWN = frozenset({msg.Hello, msg.Ping, msg.Pong, msg.Goodbye})  # Messages for the session itself.
+_SESSION_MESSAGES = frozenset({msg.Hello, msg.Ping, msg.Pong, msg.Goodbye})  # Messages for the session itself.
 
 Mismatch = Literal["other_key", "other_version", "other_cluster", "same_id"]
 """Why two taskd nodes cannot work together."""
@@ -154,28 +154,32 @@ class PeerSession:
         spend = self._budget.spend
         for message in self._reader.feed(data):
             if self.state is State.GREETING:
-                self._greet(message, now)
+                self._accept_hello(message, now)
             elif self.state is State.OPEN:
                 kind = type(message)
                 spend(kind)
                 if not msg.MAY_SEND[kind] & self.certified_roles:
                     roles = ",".join(sorted(self.certified_roles))
                     raise ProtocolError(f"a {roles} may not send {kind.__name__}")
-                if kind in _OWN:
-                    self._own(message, now)
+                if kind in _SESSION_MESSAGES:
+                    self._on_session_message(message, now)
                 else:
                     received.append(message)
         return received
 
     def _check_version(self, data: bytes) -> bytes:
-        """Return the data that can be read as messages of our version. Raises ProtocolError, Refused."""
+        """Buffer data until the peer's Hello shows its protocol version. If that is ours, return all buffered data.
+
+        Otherwise return no data, send our VersionRefusal, and raise Refused on the peer's next frame, which should be
+        its own VersionRefusal. Raises ProtocolError for a bad frame.
+        """
         self._unread += data
         while (frame := split_frame(self._unread, GREETING_BYTES_MAX)) is not None:
             body, rest = frame
             if self._peer_protocol is not None:
                 raise self._refuse_version(self._peer_protocol, decode_refusal(body))
             protocol = protocol_of_hello(body)
-            if protocol in (None, self.protocol):  # `_greet` deals with a first message that is not a Hello.
+            if protocol in (None, self.protocol):  # None: not a Hello, which `_accept_hello` rejects.
                 self._peer_protocol = self.protocol
                 readable = self._unread
                 self._unread = b""
@@ -186,6 +190,7 @@ class PeerSession:
         return b""
 
     def _send_refusal(self) -> None:
+        """Queue the VersionRefusal that tells a peer of another version who we are and whether we lead."""
         node = self._node
         standing = self._standing()
         refusal = VersionRefusal(
@@ -194,6 +199,7 @@ class PeerSession:
         self._outgoing.append(encode(refusal))
 
     def _refuse_version(self, protocol: int, refusal: VersionRefusal | None) -> Refused:
+        """Record a version mismatch, with the peer's VersionRefusal if that is valid, and return the error to raise."""
         if refusal is not None and refusal.cluster != self._cluster:
             return self._refuse_cluster(refusal.cluster)
         if refusal is not None and refusal.protocol == protocol and msg.is_printable(refusal.name + refusal.release):
@@ -208,7 +214,12 @@ class PeerSession:
         self.mismatch = "other_cluster"
         return Refused(f"belongs to the cluster {cluster!r}, but this node belongs to {self._cluster!r}")
 
-    def _greet(self, message: msg.Message, now: float) -> None:
+    def _accept_hello(self, message: msg.Message, now: float) -> None:
+        """Check the peer's first message, and open the session. Raises Refused, ProtocolError.
+
+        It must be a Hello from our cluster that agrees with the peer's certificate, with neither our node id nor our
+        store id.
+        """
         if isinstance(message, msg.Goodbye):
             self.taken_by = message.taken_by
             self.is_copy = message.is_copy
@@ -236,10 +247,10 @@ class PeerSession:
         self.state = State.OPEN
         self._ping(now)
 
-    def _own(self, message: msg.Message, now: float) -> None:
+    def _on_session_message(self, message: msg.Message, now: float) -> None:
         if isinstance(message, msg.Ping):
             self._outgoing.append(encode(msg.Pong(message.number, self._utc())))
-            self._spare_ping(now)
+            self._postpone_ping(now)
         elif isinstance(message, msg.Pong):
             self._on_pong(message, now)
         elif isinstance(message, msg.Goodbye):
@@ -250,7 +261,7 @@ class PeerSession:
         else:
             raise ProtocolError("a second Hello")
 
-    def _spare_ping(self, now: float) -> None:
+    def _postpone_ping(self, now: float) -> None:
         """Postpone our next ping, because the peer has sent a ping.
 
         Our Pong also shows that we are alive, so only the node with the lower id needs to send pings. The other node
@@ -261,6 +272,7 @@ class PeerSession:
             self._ping_due_at = max(self._ping_due_at, now + LATE_HEARTBEATS * self._heartbeat_s)
 
     def _on_pong(self, message: msg.Pong, now: float) -> None:
+        """Record the answer to a ping. If that ping was timed, update the estimates of round trip and clock offset."""
         if message.number <= self._ping_number:
             self.answered = max(self.answered, message.number)
         if self._ping_sent is None or message.number != self._ping_sent[0]:
@@ -275,6 +287,7 @@ class PeerSession:
         self.round_trip_s, self.clock_offset_s = min(self._round_trips)
 
     def _ping(self, now: float) -> None:
+        """Queue a ping, and schedule the next. It is timed, unless an earlier timed ping may still be answered."""
         self._ping_number += 1
         self._pinged_at = now
         sent_utc = self._utc()

@@ -79,11 +79,13 @@ class Store(Protocol):
         """What a scheduler needs at start, except tasks. Raises StoreError."""
 
     async def backlog(self, after: bytes) -> tuple[Backlog, bytes | None]:
-        """Unfinished tasks by id, above `after`, some thousands; and where to continue, None at the end."""
+        """Read a page of the unfinished tasks with ids above `after`. Also returns the next cursor, or None."""
 
     async def lacking(self, version_vector: Sequence[CommitId], after: bytes) -> tuple[list[TaskRow], bytes | None]:
-        """Tasks by id, above `after`, whose last change is not covered by `version_vector` (term, greatest lsn): at
-        most some hundred, or about 1 MiB; and where to continue, None at the end."""
+        """Read a page of the tasks that a scheduler with this version vector lacks, with ids above `after`.
+
+        A page has at most a few hundred tasks, or about 1 MiB. Also returns the next cursor, or None at the end.
+        """
 
     async def rows(self, ids: Sequence[bytes]) -> list[TaskRow]:
         """The rows of those ids that exist, in the order of `ids`, for any number of ids."""
@@ -92,7 +94,7 @@ class Store(Protocol):
         """Which of these ids exist, for any number of ids."""
 
     async def ids(self, after: bytes) -> tuple[list[bytes], bytes | None]:
-        """All ids above `after`, ascending, some ten thousand; and where to continue, None at the end."""
+        """Read a page of all ids above `after`, ascending. Also returns the next cursor, or None at the end."""
 
     async def states(self, ids: Sequence[bytes]) -> dict[bytes, int]:
         """The states of those tasks that exist, for any number of ids."""
@@ -106,7 +108,10 @@ class Store(Protocol):
         """Ids of tasks that can be purged, and where to continue: see core.effects.ReadOld."""
 
     async def notable(self, notability: int, before: bytes) -> tuple[list[NotableRow], bytes | None]:
-        """Some thousand notable tasks, newest first, and where to continue: see core.effects.ReadNotable."""
+        """Read a page of the tasks with this `notability`, newest first, and return it with the next cursor or None.
+
+        Notable tasks are finished tasks that stay listed for a year instead of being purged.
+        """
 
     async def commit(self, commit: Commit) -> None:
         """Make all rows durable, or none. Raises NoRoom if nothing was written, and StoreError if that is unknown. The
@@ -127,18 +132,21 @@ class Store(Protocol):
         """Ids of the Slurm jobs with this number, newest first, at most `limit`."""
 
     async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
-        """The sums of the next tasks by id, above `after`: as many as take a few milliseconds."""
+        """Sum the resource usage of the next slice of tasks above the id `after`, which takes a few milliseconds."""
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
-        """Some tasks, newest first, after a short search; and `before` of the next search, None at the end."""
+        """Run one bounded step of a search, newest first. Returns the matches, and the next `before` or None."""
 
     async def list(self, query: Query) -> list[TaskRow]:
         """One page of tasks, newest first, however long the search takes."""
 
     async def newest(self, owner: str, window_ms: int, now_utc: float, *, only_arrays: bool = False) -> bytes | None:
-        """The task, or array, that this owner submitted last. Its id may contain the start of a window of this
-        many milliseconds instead of its time of submission. Never an entry of an array or a `notify` task, and never a
-        task that was submitted well after `now_utc` (UTC), when a clock was ahead."""
+        """Return the id of the task or array that this owner submitted last, if any.
+
+        That need not be the greatest id: the time in an id that was made from an idempotency key is rounded down to a
+        multiple of `window_ms`. Entries of arrays and `notify` tasks do not count, and neither do tasks that a wrong
+        clock has dated well after `now_utc`.
+        """
 
     def size_bytes(self) -> int:
         """Bytes on disk, including the write-ahead log. 0 if the database is not on this node's disk."""
@@ -157,7 +165,7 @@ def metadata_values(row: MetadataRow) -> tuple[Any, ...]:
 
 
 def read_metadata(values: Sequence[Any]) -> MetadataRow:
-    """The reverse of `metadata_values`."""
+    """Build a MetadataRow from its columns: six plain values, then two commit ids of four columns each."""
     kind, owner, name, value, number, changed_s = values[:6]
     commit_id, created = (CommitId(Term(*values[first : first + 3]), values[first + 3]) for first in (6, 10))
     return MetadataRow(kind, owner, name, value, number, changed_s, commit_id, created)

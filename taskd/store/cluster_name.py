@@ -67,5 +67,6 @@ def record_cluster(directory: Path, cluster: str) -> None:
 
 
 def _unused_name(directory: Path) -> str:
+    """A free path to which the user can be advised to move this directory."""
     names = (f"{directory}.other-cluster-{number}" for number in count(1))
     return next(name for name in names if not os.path.lexists(name))

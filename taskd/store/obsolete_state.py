@@ -76,5 +76,6 @@ def _head(path: Path) -> bytes:
 
 
 def _unused_name(directory: Path) -> str:
+    """A free path to which the user can be advised to move this directory."""
     names = (f"{directory}.obsolete-{number}" for number in count(1))
     return next(name for name in names if not os.path.lexists(name))

@@ -49,12 +49,15 @@ def range_of(array: bytes) -> tuple[bytes, bytes]:
 
 
 def in_front_of_entries(end: bytes) -> bytes:
-    """Where the next slice starts if array entries are skipped. An array can have a million entries."""
+    """Move the cursor of a descending search past the remaining entries of an array, if it stands on an entry.
+
+    This is for searches that do not list entries, because an array can have a million of them.
+    """
     return entry_id(end, 0) if end and is_entry(end) else end
 
 
 async def page_of(store: Store, query: Query) -> list[TaskRow]:
-    """See Store.list."""
+    """Repeat `store.scan` until `query.limit` tasks are found or the search ends. This implements `Store.list`."""
     rows, before = await store.scan(query)
     while len(rows) < query.limit and before is not None:
         left = query.limit - len(rows)
@@ -72,10 +75,12 @@ async def newest_of(
     only_arrays: bool,
     submitted_last: Callable[[str, bytes, bytes], Awaitable[Sequence[bytes]]],
 ) -> bytes | None:
-    """See Store.newest. `submitted_last` returns candidates for an owner's last task within a range of ids.
+    """Return the id of the task or array that this owner submitted last. This implements `Store.newest`.
 
-    The newest task has the greatest id, or an id that contains the start of the same window. The previous window is
-    read too, because the clocks of nodes differ.
+    The first six bytes of an id are its time in milliseconds, so the greatest ids are the first candidates. But in an
+    id made from an idempotency key, the time is rounded down to a multiple of `window_ms`. So `submitted_last`, which
+    searches a range of ids, adds candidates from the start of the same window, and of the previous one because clocks
+    differ. The latest submission time wins.
     """
     latest_utc = now_utc + CLOCK_AHEAD_S_MAX
     before = last_id_of(now_utc + ID_AHEAD_S_MAX)

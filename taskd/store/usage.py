@@ -103,6 +103,7 @@ def add_up(rows: Iterable[UsageColumns], query: UsageQuery) -> UsageSlice:
         name = owner if query.by == "user" else queue
         sums = None
         for attempt in decode_record(record).attempts:
+            # Without an end of its own, an attempt counts until its task ended, or else until the end of the period.
             ended_utc = attempt.ended_utc or finished_s or query.until_utc
             if 0 < attempt.started_utc < query.until_utc and ended_utc >= query.since_utc and attempt.has_begun:
                 sums = groups[attempt.worker if query.by == "machine" else name]
@@ -121,7 +122,12 @@ def add_up(rows: Iterable[UsageColumns], query: UsageQuery) -> UsageSlice:
 def _add_reserved(
     sums: UsageSums, reservation: _Reservation, type: str, worker: WorkerSize | None, seconds: float
 ) -> None:
-    """Count what the leader reserves for an attempt: see KnownWorker in core/leader/worker_registry.py."""
+    """Add the CPUs, GPUs and memory that the leader reserved for an attempt, multiplied by `seconds`.
+
+    An exclusive task reserves all CPUs and GPUs of its worker. A task that asks for no CPUs reserves those of one slot,
+    and calls of a handler that ask for nothing share that slot. This mirrors KnownWorker in
+    core/leader/worker_registry.py.
+    """
     resources = reservation.resources
     cpus = resources.get("cpus", 0) / THOUSANDTHS_PER_UNIT
     gpus = resources.get("gpus", 0) / THOUSANDTHS_PER_UNIT

@@ -81,25 +81,34 @@ class _Content:
             self.ended.pop(key, None)
 
     def records(self) -> Iterator[bytes]:
-        """The content as records, from a copy made now."""
-        first = _JournalChange(True, self.term, list(self.open), [], [], self.proof, self.newest)
+        """Take a snapshot of the content now, and return an iterator that encodes it as records, in any thread."""
+        first = _JournalChange(
+            is_fresh=True,
+            term=self.term,
+            begun=list(self.open),
+            ended=[],
+            acknowledged=[],
+            proof=self.proof,
+            newest=self.newest,
+        )
         ended = list(self.ended.values())
-        return _records(first, ended)
+        return _snapshot_records(first, ended)
 
 
-def _records(first: _JournalChange, ended: list[AttemptEnded]) -> Iterator[bytes]:
+def _snapshot_records(first: _JournalChange, ended: list[AttemptEnded]) -> Iterator[bytes]:
+    """Yield the record `first`, and then the outcomes in records of about RECORD_BYTES each."""
     yield pack(_encode(first))
     part: list[AttemptEnded] = []
     size_bytes = 0
     for outcome in ended:
         part.append(outcome)
-        size_bytes += len(outcome.report) + 100
+        size_bytes += len(outcome.report) + 100  # The key and the other fields take about this much.
         if size_bytes >= RECORD_BYTES:
-            yield pack(_encode(_JournalChange(False, None, [], part, [])))
+            yield pack(_encode(_JournalChange(is_fresh=False, term=None, begun=[], ended=part, acknowledged=[])))
             part = []
             size_bytes = 0
     if part:
-        yield pack(_encode(_JournalChange(False, None, [], part, [])))
+        yield pack(_encode(_JournalChange(is_fresh=False, term=None, begun=[], ended=part, acknowledged=[])))
 
 
 class Journal:
@@ -138,6 +147,7 @@ class Journal:
             live, good_bytes, ending = _read(path)
             damage = _set_aside(path, good_bytes) if ending is Ending.DAMAGED else None
             os.ftruncate(fd, good_bytes)
+            # An empty file first gets its magic bytes, whose length is then its size.
             journal = cls(path, fd, good_bytes or os.write(fd, MAGIC), live, damage)
             journal.is_new = not good_bytes
             return journal
@@ -159,7 +169,13 @@ class Journal:
             self._catch_up()
         else:
             change = _JournalChange(
-                False, records.term, records.begun, records.ended, records.acknowledged, records.proof, records.newest
+                is_fresh=False,
+                term=records.term,
+                begun=records.begun,
+                ended=records.ended,
+                acknowledged=records.acknowledged,
+                proof=records.proof,
+                newest=records.newest,
             )
             self._write(pack(_encode(change)))
         if self._size_bytes >= self._compact_at_bytes and self._work is None:
@@ -198,6 +214,7 @@ class Journal:
         self._write(b"".join(self._live.records()))
 
     def _write(self, data: bytes) -> None:
+        """Append records, after cutting off any partial record that a failed write has left. Raises StoreError."""
         try:
             if self._is_behind:
                 os.ftruncate(self._fd, self._size_bytes)
@@ -209,6 +226,7 @@ class Journal:
         self._size_bytes += len(data)
 
     def _start_sync(self) -> asyncio.Future[None]:
+        """Start an fsync in the thread. The first one for a file also syncs its directory, to make its name durable."""
         work = self._start(_sync, self._fd, None if self._is_name_durable else self._path.parent)
         work.add_done_callback(self._end_sync)
         return work
@@ -228,6 +246,7 @@ class Journal:
         return work
 
     def _end_rewrite(self, rewrite: _Rewrite, work: asyncio.Future[None]) -> None:
+        """Add the records that arrived during the rewrite, and switch to the new file. On failure, keep the old one."""
         if self._fd < 0:
             return  # The journal was closed meanwhile, together with the new file.
         self._rewrite = None
@@ -271,7 +290,7 @@ class _Rewrite:
         self._old_bytes = old_bytes
 
     def run(self) -> None:
-        """Runs in the thread. Raises OSError."""
+        """Write the new file and sync it. Runs in the journal's thread. Raises OSError."""
         flags = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
         self.fd = os.open(self.path, flags, 0o600)
         self._write(MAGIC)
@@ -288,7 +307,7 @@ class _Rewrite:
             at += len(data)
 
     def discard(self) -> None:
-        """Keep the old file."""
+        """Close and delete the new file, so that the old one stays the journal."""
         if self.fd >= 0:
             os.close(self.fd)
             self.fd = -1

@@ -44,24 +44,24 @@ class RecordReader:
         self._file = file
 
     def __iter__(self) -> Iterator[bytes]:
-        """The bodies. Raises OSError."""
+        """Yield the body of each record, and stop at the first that is incomplete or damaged. Raises OSError."""
         magic = self._file.read(len(MAGIC))
         if magic != MAGIC:
             if magic:
-                self._ends(is_torn=MAGIC.startswith(magic))
+                self._set_ending(is_torn=MAGIC.startswith(magic))
             return
         self.good_bytes = len(MAGIC)
         while header := self._file.read(_HEADER.size):
             if len(header) < _HEADER.size:
-                return self._ends(is_torn=True)
+                return self._set_ending(is_torn=True)
             length, body_sum, header_sum = _HEADER.unpack(header)
             if zlib.crc32(header[: _LENGTH_AND_SUM.size]) != header_sum:
-                return self._ends(is_torn=False)
+                return self._set_ending(is_torn=False)
             body = self._file.read(length)
             if len(body) < length:
-                return self._ends(is_torn=True)
+                return self._set_ending(is_torn=True)
             if zlib.crc32(body) != body_sum:
-                return self._ends(is_torn=False)
+                return self._set_ending(is_torn=False)
             yield body
             self.good_bytes += len(header) + length
 
@@ -69,7 +69,8 @@ class RecordReader:
         """Mark the last returned record as damaged. The caller then has to stop iterating."""
         self.ending = Ending.DAMAGED
 
-    def _ends(self, *, is_torn: bool) -> None:
+    def _set_ending(self, *, is_torn: bool) -> None:
+        """Classify the invalid bytes after the last good record as a torn write or as damage."""
         # When a machine crashes, a file can end with zeros that were never written.
         self.ending = Ending.TORN if is_torn or self._is_zero_from(self.good_bytes) else Ending.DAMAGED
 

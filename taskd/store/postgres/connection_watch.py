@@ -62,18 +62,22 @@ class ConnectionWatch:
                 use.waited_s = use.waited_s + CHECK_S if unsent_bytes == use.unsent_bytes else 0.0
                 use.unsent_bytes = unsent_bytes
             if overdue := [use for use in self._uses if use.waited_s >= ASK_AFTER_S]:
-                await self._ask_about(overdue)
+                await self._close_if_hung(overdue)
 
-    async def _ask_about(self, overdue: list[_Use]) -> None:
-        working = await self._working({use.server_pid for use in overdue})
+    async def _close_if_hung(self, overdue: list[_Use]) -> None:
+        """Close all connections if the server runs no statement for one of those that we are still waiting on."""
+        working = await self._active_pids({use.server_pid for use in overdue})
         if any(use in self._uses and use.server_pid not in working for use in overdue):
             _log.error("the database server does not answer: reconnecting")
             self._servers.close_connections()  # Idle connections lead to the same server.
         for use in overdue:
             use.waited_s = 0.0
 
-    async def _working(self, server_pids: set[int]) -> set[int]:
-        """Those of these processes that run a statement on the primary."""
+    async def _active_pids(self, server_pids: set[int]) -> set[int]:
+        """Ask the primary, on a new connection, which of these backends are running a statement.
+
+        If it cannot be reached, none of them counts as active.
+        """
         try:
             async with explained():
                 connection = await self._servers.connect(server_settings=SETTINGS, target_session_attrs="primary")

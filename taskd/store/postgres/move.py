@@ -64,11 +64,11 @@ async def move(database: Path, url: str, *, is_running: bool) -> int | None:
             # The version vector is read first. It does not cover later changes, so the next move copies them again.
             ours = queries.load(source)
             async with store.writing() as target:
-                has_copied = await _copy(source, ours, target, _place(url), is_running=is_running)
+                has_copied = await _copy(source, ours, target, _bare_url(url), is_running=is_running)
             count: int | None = next(source.execute("SELECT count(*) FROM tasks"))[0] if has_copied else None
         if not is_running:
             with contextlib.closing(open_writer(database)) as connection:
-                connection.execute("INSERT OR REPLACE INTO meta VALUES ('moved', ?)", (_place(url).encode(),))
+                connection.execute("INSERT OR REPLACE INTO meta VALUES ('moved', ?)", (_bare_url(url).encode(),))
         return count
     except apsw.Error as error:
         raise explain(error, database) from error
@@ -77,27 +77,34 @@ async def move(database: Path, url: str, *, is_running: bool) -> int | None:
 
 
 async def _copy(source: apsw.Connection, ours: Loaded, target: Any, place: str, *, is_running: bool) -> bool:
-    """Copy in one transaction. Returns whether there was anything to move."""
+    """Copy the changes that PostgreSQL (`target`) lacks from SQLite (`source`), in the caller's transaction.
+
+    `ours` is the state of `source`, and the two version vectors show what is missing. Returns False if `target` is
+    already in use and has everything. Raises Conflict if it is in use, and each side has commits that the other lacks.
+    """
     if ours.term is None:
         raise StoreError("this scheduler has no tasks yet: set `[store] url` and start it")
     last = read_commit_id(await target.fetchrow(LOCK_LAST_COMMIT))
     has_leader = last.term.epoch != 0
-    lsns = {commit_id.term: commit_id.lsn for commit_id in ours.version_vector}
-    known = {commit_id.term: commit_id.lsn for commit_id in map(read_commit_id, await target.fetch(EARLIER_TERMS))}
+    source_lsns = {commit_id.term: commit_id.lsn for commit_id in ours.version_vector}
+    target_lsns = {
+        commit_id.term: commit_id.lsn for commit_id in map(read_commit_id, await target.fetch(EARLIER_TERMS))
+    }
     if has_leader:
-        known[last.term] = last.lsn
-    knows_more = any(lsn > known.get(term, 0) for term, lsn in lsns.items())
-    lacks_some = any(lsn > lsns.get(term, 0) for term, lsn in known.items())
-    if has_leader and not knows_more:
+        target_lsns[last.term] = last.lsn
+    source_has_more = any(lsn > target_lsns.get(term, 0) for term, lsn in source_lsns.items())
+    target_has_more = any(lsn > source_lsns.get(term, 0) for term, lsn in target_lsns.items())
+    if has_leader and not source_has_more:
         return False
-    if has_leader and lacks_some:
+    if has_leader and target_has_more:
         raise Conflict(
             f"both {place} and this scheduler have tasks that the other one lacks. "
             "To use this scheduler's tasks: psql -c 'DROP SCHEMA taskd CASCADE', and move again"
         )
-    if lacks_some:
-        known = {}  # The shared database holds a copy of another cluster, or a backup was restored since the copy.
-    if known:
+    if target_has_more:
+        # The shared database holds a copy of another cluster, or a backup was restored since the copy: start afresh.
+        target_lsns = {}
+    if target_lsns:
         # Delete the tasks that have ended since the last copy. They are copied again, unless they were purged. The next
         # leader purges the tasks that had ended earlier.
         ended = {row["id"] for row in await target.fetch("SELECT id FROM taskd.tasks WHERE is_open")}
@@ -105,24 +112,27 @@ async def _copy(source: apsw.Connection, ours: Loaded, target: Any, place: str, 
         await target.execute("DELETE FROM taskd.tasks WHERE id = ANY ($1)", ended)
     else:
         await target.execute("TRUNCATE taskd.tasks")
-    version_vector = [CommitId(term, lsn) for term, lsn in known.items()]
+    version_vector = [CommitId(term, lsn) for term, lsn in target_lsns.items()]
     after = b""
     while True:
         rows, after = queries.lacking(source, version_vector, after)
-        if known:
+        if target_lsns:
             await target.execute("DELETE FROM taskd.tasks WHERE id = ANY ($1)", [row.id for row in rows])
         values = map(astuple, rows)
         await target.copy_records_to_table("tasks", schema_name="taskd", columns=list(TASK_COLUMNS), records=values)
         if not after:
             break
-    if not known:
+    if not target_lsns:
         await target.execute("ANALYZE taskd.tasks")
     await _copy_state(ours, target, is_running=is_running)
     return True
 
 
 async def _copy_state(ours: Loaded, target: Any, *, is_running: bool) -> None:
-    """Replace everything in the shared database except the tasks."""
+    """Replace everything in the shared database except the tasks.
+
+    While the scheduler `is_running`, the move is marked as unfinished, so that no scheduler can lead from this copy.
+    """
     assert ours.term is not None
     lsns = {commit_id.term: commit_id.lsn for commit_id in ours.version_vector}
     last = CommitId(Term(0, 0, 0), UNFINISHED) if is_running else CommitId(ours.term, lsns.pop(ours.term, 0))
@@ -144,11 +154,12 @@ async def move_back(copy: Path, url: str, replace: Callable[[], None]) -> int:
         async with store.writing() as connection:
             if await connection.fetchval(IN_USE):  # Tasks that a scheduler accepts from now on would be lost.
                 raise Conflict(
-                    f"a scheduler uses {_place(url)}: first run `sudo systemctl stop taskd@scheduler` on each of them"
+                    f"a scheduler uses {_bare_url(url)}: first run `sudo systemctl stop taskd@scheduler` "
+                    "on each of them"
                 )
         loaded = await store.load()
         if loaded.term is None:
-            raise StoreError(f"{_place(url)} has no tasks")
+            raise StoreError(f"{_bare_url(url)} has no tasks")
         if cluster := recorded_cluster(copy.parent):
             await store.claim_for(cluster)
         prepare(copy)
@@ -179,7 +190,7 @@ async def move_back(copy: Path, url: str, replace: Callable[[], None]) -> int:
         store.close()
 
 
-def _place(url: str) -> str:
+def _bare_url(url: str) -> str:
     """The URL of a database without user and password."""
     parts = urlsplit(url)
     return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"

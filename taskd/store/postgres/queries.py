@@ -79,6 +79,7 @@ def commit_values(commit: Commit, commit_id: CommitId) -> tuple[object, ...]:
 
 
 def _by_column(rows: Sequence[tuple[Any, ...]], columns: Mapping[str, str]) -> Sequence[Sequence[Any]]:
+    """Transpose rows into one sequence for each column, for `unnest`. Without rows, each sequence is empty."""
     return list(zip(*rows, strict=True)) or [()] * len(columns)
 
 
@@ -88,7 +89,7 @@ def _parameter(name: str) -> str:
 
 
 def _arrays(table: str, columns: Mapping[str, str]) -> str:
-    """The parameters of COMMIT that have the columns of some rows."""
+    """The placeholders in COMMIT for a table's rows, one array for each column: `$6::bytea[], $7::int[], …`."""
     return ", ".join(f"{_parameter(f'{table}.{column}')}::{type}[]" for column, type in columns.items())
 
 
@@ -214,7 +215,10 @@ USAGE = """WITH slice AS (
 
 
 def matching(query: Query) -> tuple[str, list[object]]:
-    """The condition for the tasks of a query with ids from $1 up to $2, and the values after SEARCH_PARAMETERS."""
+    """Translate a query into an SQL condition and the values of its parameters, which are numbered from $4.
+
+    The caller supplies the first three: the range of ids as $1 and $2, and a number of rows as $3.
+    """
     values: list[object] = []
 
     def add(condition: str, value: object) -> None:
@@ -248,6 +252,9 @@ def matching(query: Query) -> tuple[str, list[object]]:
 
 
 def end_of_step(condition: str) -> str:
-    """SQL for the lowest id of the next step of a search. It uses the same index as the search."""
+    """Return SQL that finds the id at which a step of a search ends, after examining $3 rows.
+
+    If `condition` contains the flag of a partial index, only the rows in that index are counted.
+    """
     index = next((flag for flag in ("is_open", "is_unwell", "is_labelled") if flag in condition.split()), "true")
     return f"SELECT id FROM taskd.tasks WHERE {index} AND id >= $1 AND id < $2 ORDER BY id DESC OFFSET $3 LIMIT 1"

@@ -52,4 +52,5 @@ async def _version(connection: Any) -> int:
     """The version of the schema; 0 for a database without our tables."""
     if await connection.fetchval(_HAS_TABLE, "taskd", "version"):
         return int(await connection.fetchval("SELECT number FROM taskd.version"))
+    # Version 1 had no table `version`.
     return 1 if await connection.fetchval(_HAS_TABLE, "taskd", "tasks") else 0

@@ -34,7 +34,7 @@ SETTINGS = {
     "idle_in_transaction_session_timeout": "0",
 }
 # Temporary errors. They include a lack of memory or connections, and deadlocks with people who change our tables.
-_AWAY = (
+_TEMPORARY_ERRORS = (
     OSError,
     TimeoutError,
     asyncpg.InterfaceError,
@@ -70,16 +70,20 @@ class Servers:
         self._connections: WeakSet[Any] = WeakSet()
 
     async def connect(self, *_: object, **options: Any) -> Any:
-        """Try each server. asyncpg alone would spend the whole timeout on a server that does not answer."""
+        """Connect to the first server that accepts, and try that one first next time.
+
+        asyncpg alone would spend the whole timeout on a server that does not answer. Raises StoreUnavailable,
+        StoreError.
+        """
         try:
             await self._client_files.run(partial(read_client_files, self._urls[0]))
         except (DiskHangs, OSError) as error:
-            raise _away(error) from error
+            raise _unavailable_error(error) from error
         errors: list[Exception] = []
         for url in tuple(self._urls):
             try:
                 connection = await asyncpg.connect(url, timeout=CONNECT_S, **options)
-            except (*_AWAY, ValueError, asyncpg.PostgresError) as error:
+            except (*_TEMPORARY_ERRORS, ValueError, asyncpg.PostgresError) as error:
                 errors.append(error)
             else:
                 self._urls.sort(key=lambda other: other != url)
@@ -89,8 +93,8 @@ class Servers:
         # Errors are permanent only before the first connection. Later, an administrator is probably changing something.
         for lasting in errors:
             if isinstance(lasting, tuple(_ADVICE)) and not self._has_connected:
-                raise _refusal(lasting) from lasting
-        raise _away(errors[0]) from errors[0]
+                raise _permanent_error(lasting) from lasting
+        raise _unavailable_error(errors[0]) from errors[0]
 
     def close_connections(self) -> None:
         """Close all connections without waiting for their servers."""
@@ -99,17 +103,17 @@ class Servers:
 
 
 def keep_alive(connection: Any) -> None:
-    """Notice a server that is gone without closing its connections."""
-    end = connection._transport.get_extra_info("socket")
-    if end.family != socket.AF_UNIX:
-        end.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    """Turn on TCP keep-alives, to notice a server that has vanished without closing its connections."""
+    sock = connection._transport.get_extra_info("socket")
+    if sock.family != socket.AF_UNIX:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option, value in (
             (socket.TCP_KEEPIDLE, 5),
             (socket.TCP_KEEPINTVL, 2),
             (socket.TCP_KEEPCNT, 3),
             (socket.TCP_USER_TIMEOUT, 10_000),
         ):
-            end.setsockopt(socket.IPPROTO_TCP, option, value)
+            sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
 def _each_server(url: str) -> list[str]:
@@ -136,17 +140,17 @@ async def explained() -> AsyncIterator[None]:
         yield
     except asyncpg.DiskFullError as error:
         raise NoRoom(f"the disk of the database is full: {error}") from error
-    except _AWAY as error:
-        raise _away(error) from error
+    except _TEMPORARY_ERRORS as error:
+        raise _unavailable_error(error) from error
     except asyncpg.PostgresError as error:
-        raise _refusal(error) from error
+        raise _permanent_error(error) from error
 
 
-def _away(error: Exception) -> StoreUnavailable:
+def _unavailable_error(error: Exception) -> StoreUnavailable:
     return StoreUnavailable(f"the database is not available: {str(error) or type(error).__name__}")
 
 
-def _refusal(error: Exception) -> StoreError:
+def _permanent_error(error: Exception) -> StoreError:
     advice = next(
         (text for kind, text in _ADVICE.items() if isinstance(error, kind)), "See docs/how-to/shared-database.md"
     )

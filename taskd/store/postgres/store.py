@@ -85,9 +85,11 @@ class PostgresStore:
         self._kept_bytes = 0
         self._written: CommitId | None = None  # our last commit that is durable
         self._follows: CommitId | None = None  # the last commit of the leader before us
-        self._shown_lsn = 0
+        self._last_seen_lsn = 0
 
     def _pool(self, size: int, timeout_s: float | None, init: Callable[[Any], Coroutine[Any, Any, None]]) -> Any:
+        """Create a pool that connects to the primary on demand, and runs `init` on each new connection."""
+
         async def watched_init(connection: Any) -> None:
             with self._connection_watch.using(connection):
                 await init(connection)
@@ -105,13 +107,14 @@ class PostgresStore:
         )
 
     async def _init_writer(self, connection: Any) -> None:
-        """A new connection may lead to another server, which may lack some of our commits."""
+        """Set up a new write connection, and resend our recent commits if a failover of the database has lost them."""
         keep_alive(connection)
         if self._kept:
             async with self._lock:
                 await self._repair(connection)
 
     async def _init_reader(self, connection: Any) -> None:
+        """Set up a new read connection. If the server lacks our last commit, repair that before anything is read."""
         keep_alive(connection)
         written = self._written
         if written is None:
@@ -198,6 +201,7 @@ class PostgresStore:
             yield connection
 
     async def load(self) -> Loaded:
+        """Read what a scheduler needs at start, except tasks. The epoch 0 means that no scheduler has led yet."""
         async with self._reading() as connection, connection.transaction():
             await connection.execute(queries.CHECK_WRITABLE)
             last = read_commit_id(await connection.fetchrow(queries.LAST_COMMIT))
@@ -214,24 +218,26 @@ class PostgresStore:
     # -- Writing -------------------------------------------------------------------------------------------------------
 
     async def commit(self, commit: Commit) -> None:
-        """The commit continues if the caller is cancelled."""
+        """Write a commit of the leader, even if the caller is cancelled. Other commits have no id, and are ignored."""
         if commit.commit_id is not None:
             await asyncio.shield(asyncio.ensure_future(self._commit(commit, commit.commit_id)))
 
     async def _commit(self, commit: Commit, commit_id: CommitId) -> None:
+        """Write a commit. If it does not directly follow the database's last commit, repair that or raise Deposed."""
         async with explained(), self._acquire(self._writer) as connection, self._lock:
             # A commit that is being retried is already in `_kept`.
             if not self._kept or self._kept[-1].commit is not commit:
-                self._keep(commit, commit_id)
+                self._keep_for_repair(commit, commit_id)
             if not await self._write(connection, commit, commit_id):
                 await self._repair(connection)
                 # If the connection broke during replication, the commit may be on one server only.
                 await connection.execute(queries.WAIT_FOR_REPLICAS)
             self._written = commit_id
 
-    def _keep(self, commit: Commit, commit_id: CommitId) -> None:
-        if commit_id.lsn == 1:
-            self._forget()
+    def _keep_for_repair(self, commit: Commit, commit_id: CommitId) -> None:
+        """Keep a commit in memory in case the database loses it, and drop those beyond KEPT_S or KEPT_BYTES."""
+        if commit_id.lsn == 1:  # A new term begins.
+            self._forget_own_commits()
         size_bytes = sum(len(row.spec) + len(row.record) for row in (*commit.inserted, *commit.updated))
         now = time.monotonic()
         self._kept.append(_KeptCommit(commit, commit_id, now, size_bytes))
@@ -242,7 +248,7 @@ class PostgresStore:
                 break
             self._kept_bytes -= self._kept.popleft().size_bytes
 
-    def _forget(self) -> None:
+    def _forget_own_commits(self) -> None:
         self._kept.clear()
         self._kept_bytes = 0
         self._written = None
@@ -280,7 +286,7 @@ class PostgresStore:
         commits = {kept.commit_id: kept.commit for kept in self._kept}
         repair = plan_repair(stored, list(commits), written=self._written, follows=self._follows)
         if repair.deposed_by is not None:
-            self._forget()
+            self._forget_own_commits()
             raise Deposed(repair.deposed_by)
         if not repair.resend and repair.vacant_term is None:
             return
@@ -297,26 +303,33 @@ class PostgresStore:
                 await self._claim(connection, repair.vacant_term)
         if repair.vacant_term is not None:
             _log.error("the database has lost commits: recent tasks may be gone or run again")
-            self._forget()
+            self._forget_own_commits()
             raise Deposed(repair.vacant_term)
 
     async def look(self, ours: Term | None) -> LeaderHeartbeat:
+        """Read the leader's heartbeat. If we lead and have not committed since the last call, also write one."""
         async with self._reading() as connection:
             row = await connection.fetchrow(queries.READ_HEARTBEAT)
             last = read_commit_id(row)
-            has_committed = last.lsn != self._shown_lsn  # A commit also shows that the leader is alive.
+            has_committed = last.lsn != self._last_seen_lsn  # A commit also shows that the leader is alive.
             if last.term == ours and last.term.epoch and not has_committed:
                 await connection.execute(queries.WRITE_HEARTBEAT, *astuple(last.term))
-            self._shown_lsn = last.lsn
+            self._last_seen_lsn = last.lsn
             return LeaderHeartbeat(last.term, last.lsn, row["heartbeats"], row["is_copied"])
 
     # -- Reads by id ---------------------------------------------------------------------------------------------------
 
     async def backlog(self, after: bytes) -> tuple[Backlog, bytes | None]:
+        """Read a page of the unfinished tasks with ids above `after`. Also returns the next cursor, or None.
+
+        Most tasks enter the backlog as summaries. `sift` yields those whose full rows must be read.
+        """
         found = await self._fetch(queries.BACKLOG, after, PAGE)
         backlog_loader = BacklogLoader()
-        whole = [parts[0] for parts in backlog_loader.sift(found)]
-        return backlog_loader.backlog(await self.rows(whole)), backlog_loader.last_id if len(found) == PAGE else None
+        full_row_ids = [columns[0] for columns in backlog_loader.sift(found)]
+        return backlog_loader.backlog(await self.rows(full_row_ids)), backlog_loader.last_id if len(
+            found
+        ) == PAGE else None
 
     async def lacking(self, version_vector: Sequence[CommitId], after: bytes) -> tuple[list[TaskRow], bytes | None]:
         """Returns no rows, because all schedulers share this database."""
@@ -338,6 +351,7 @@ class PostgresStore:
         return found, found[-1] if len(found) == PAGE else None
 
     async def entries(self, array: bytes) -> tuple[dict[int, int], int | None]:
+        """Return the number of an array's stored entries in each state, and their highest entry number, if any."""
         found = await self._fetch(queries.ENTRIES, *range_of(array))
         counts = {row["state"]: row["count"] for row in found}
         return counts, max((number_of(row["last_id"]) for row in found), default=None)
@@ -345,6 +359,11 @@ class PostgresStore:
     async def ended_before(
         self, time_utc: float, old_commits: Sequence[CommitId], after: bytes
     ) -> tuple[list[bytes], bytes | None]:
+        """Return a page of the ids of tasks that can be purged, and the next cursor, or None at the end.
+
+        These tasks ended before `time_utc`, and `old_commits` covers their last change. A call examines about SCANNED
+        tasks.
+        """
         if not old_commits:
             return [], None
         columns = zip(*map(queries.commit_id_values, old_commits), strict=True)
@@ -359,18 +378,21 @@ class PostgresStore:
         return found, end
 
     async def notable(self, notability: int, before: bytes) -> tuple[list[NotableRow], bytes | None]:
+        """Read a page of the tasks that this mark protects from purges, newest first, and the next cursor or None."""
         rows = [NotableRow(*values) for values in await self._fetch(queries.NOTABLE, notability, before or TOP, PAGE)]
         return rows, rows[-1].id if len(rows) == PAGE else None
 
     # -- Searches by users ---------------------------------------------------------------------------------------------
 
     async def ending_in(self, suffix: str, limit: int = 2) -> list[bytes]:
+        """Find the ids whose hexadecimal form ends with `suffix`, newest first."""
         digits = suffix.lower()
         try:
-            whole = bytes.fromhex(digits[len(digits) % 2 :])
+            suffix_bytes = bytes.fromhex(digits[len(digits) % 2 :])
         except ValueError:
             return []
-        found = await self._fetch(queries.ENDING, 17 - len(whole), whole, len(digits), digits, limit)
+        # Whole bytes are compared first, which is faster. An id has 16 bytes, and SQL counts them from 1.
+        found = await self._fetch(queries.ENDING, 17 - len(suffix_bytes), suffix_bytes, len(digits), digits, limit)
         return [row["id"] for row in found]
 
     async def jobs(self, number: int, limit: int) -> list[bytes]:
@@ -384,7 +406,10 @@ class PostgresStore:
             raise StoreError(f"a task in the database is damaged ({error}): restore a backup") from error
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
-        """Examines at most SCANNED tasks, because a search for something rare would read the whole table."""
+        """Run one step of a search, newest first. Returns the matches, and the next `before` or None at the end.
+
+        A step examines about SCANNED tasks, because a search for something rare would read the whole table.
+        """
         condition, values = queries.matching(query)
         first, top = range_of(query.array)
         before = min(query.before or top, top)
@@ -404,12 +429,15 @@ class PostgresStore:
         )
 
     async def _submitted_last(self, owner: str, first: bytes, before: bytes) -> Sequence[bytes]:
+        """The id of this owner's last submitted task in a range of ids, as a list that is empty if there is none."""
         return [row["id"] for row in await self._fetch(queries.SUBMITTED_LAST, first, before, owner)]
 
     def size_bytes(self) -> int:
+        """Always 0, because the database is not on this node's disk."""
         return 0
 
     def free_bytes(self) -> int:
+        """Practically unlimited, because the database is not on this node's disk."""
         return 1 << 62
 
     def close(self) -> None:

@@ -82,6 +82,7 @@ def apply(connection: apsw.Connection, write: wire.Write) -> None:
 
 
 def _update(connection: apsw.Connection, updated: list[list[apsw.SQLiteValue]]) -> None:
+    """Update existing tasks. Raises StoreError if any of them is not in the database."""
     changes = connection.total_changes()
     connection.executemany(UPDATE, updated)
     missing = len(updated) - (connection.total_changes() - changes)
@@ -90,6 +91,10 @@ def _update(connection: apsw.Connection, updated: list[list[apsw.SQLiteValue]]) 
 
 
 def _purge(connection: apsw.Connection, purge: Purge) -> None:
+    """Delete the tasks in a range of ids that another scheduler has purged.
+
+    Those are the tasks that it no longer lists as `present`, although its version vector shows that it had them.
+    """
     values = {"after": purge.after, "until": purge.until or TOP, "cover": cover(purge.version_vector)}
     if purge.present:
         connection.execute(_REMOVE_ABSENT, {**values, "present": apsw.carray(purge.present)})

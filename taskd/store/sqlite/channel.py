@@ -35,18 +35,18 @@ class Channel(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._early_requests: list[bytearray] = []  # made before the transport was ready
         self._callers = 0
-        self._turns = asyncio.Semaphore(SENT_MAX)  # A turn ends with the answer, even if the caller has left.
+        self._send_permits = asyncio.Semaphore(SENT_MAX)  # held until the answer, even if the caller has left
         self._waiting: deque[asyncio.Future[wire.Answer]] = deque()  # for the requests that are sent
-        self._answers = 0  # how many have arrived
+        self._answer_count = 0
         self._hang_detector: HangDetector | None = None
         self._incoming = bytearray()
-        self._ended = ""  # why the channel has ended; empty while it is open
+        self._end_reason = ""  # why the channel has ended; empty while it is open
 
     async def ask(self, request: Struct) -> wire.Answer:
         """The answer to a request. Raises StoreError if the request cannot be encoded or answered, or the other end is
         gone; Overloaded."""
-        if self._ended:
-            raise StoreError(self._ended)
+        if self._end_reason:
+            raise StoreError(self._end_reason)
         if self._callers >= WAITING_MAX:
             raise Overloaded()
         try:
@@ -65,7 +65,11 @@ class Channel(asyncio.Protocol):
         return answer
 
     async def watch(self, pid: int, on_hung: Callable[[], None]) -> None:
-        """Ask the other end whether it answers, until cancelled. `pid` is watched until the first answer."""
+        """Ping the other process until cancelled, and call `on_hung` if it hangs.
+
+        `pid` is watched at first. Each answer then names the process that really serves this socket, which may be a
+        fork.
+        """
         self._hang_detector = HangDetector(self._awaited_answer, on_hung, pid)
         with contextlib.closing(self._hang_detector):
             while True:
@@ -81,13 +85,15 @@ class Channel(asyncio.Protocol):
         return self._hang_detector.waited_s if self._hang_detector is not None else 0.0
 
     def _awaited_answer(self) -> int | None:
-        return self._answers if self._waiting else None
+        """The sequence number of the answer that is due, or None. The hang detector takes a change as progress."""
+        return self._answer_count if self._waiting else None
 
     async def _exchange(self, data: bytearray) -> wire.Answer:
-        await self._turns.acquire()
-        if self._ended:
-            self._turns.release()
-            raise StoreError(self._ended)
+        """Send an encoded request as soon as fewer than SENT_MAX are unanswered, and wait for its answer."""
+        await self._send_permits.acquire()
+        if self._end_reason:
+            self._send_permits.release()
+            raise StoreError(self._end_reason)
         if self._connection is None:
             self._connection = asyncio.create_task(self._stay_connected())
         future: asyncio.Future[wire.Answer] = asyncio.get_running_loop().create_future()
@@ -116,12 +122,12 @@ class Channel(asyncio.Protocol):
             transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if not self._ended:
+        if not self._end_reason:
             self._end(self._why_ended())
 
     def data_received(self, data: bytes) -> None:
         """Give each complete answer to the oldest request."""
-        if self._ended:
+        if self._end_reason:
             return
         self._incoming += data
         incoming = self._incoming
@@ -133,19 +139,19 @@ class Channel(asyncio.Protocol):
                 break
             with memoryview(incoming) as view:
                 answer = wire.decode_answer(view[start + wire.LENGTH.size : end])
-            self._answers += 1
+            self._answer_count += 1
             future = self._waiting.popleft()
-            self._turns.release()
+            self._send_permits.release()
             if not future.done():  # The caller may have been cancelled.
                 future.set_result(answer)
             start = end
         del incoming[:start]
 
     def _end(self, reason: str) -> None:
-        """No more answers will come."""
-        if self._ended:
+        """Close the socket, and fail all waiting and future requests with this reason."""
+        if self._end_reason:
             return
-        self._ended = reason
+        self._end_reason = reason
         if self._connection is not None:
             self._connection.cancel()
         # The transport closes its copy of the socket in a later turn of the loop. That is too late for
@@ -153,7 +159,7 @@ class Channel(asyncio.Protocol):
         self._socket.shutdown(socket.SHUT_RDWR)
         self._socket.close()
         for future in self._waiting:
-            self._turns.release()
+            self._send_permits.release()
             if not future.done():
                 future.set_exception(StoreError(reason))
         self._waiting.clear()

@@ -56,7 +56,7 @@ def snapshot(database: Path, target: Path) -> Snapshot:
 
 
 def describe(target: Path) -> Snapshot:
-    """Read a finished copy. Raises StoreError."""
+    """Return the schema version, store id, size and checksum of a finished copy. Raises StoreError."""
     try:
         with contextlib.closing(open_reader(target)) as connection:
             schema = connection.pragma("user_version")
@@ -78,7 +78,7 @@ def main(arguments: list[str]) -> None:
     database, target, parent = arguments
     with contextlib.suppress(OSError):  # A sandbox may forbid the call.
         linux.prctl(linux.PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != int(parent):
+    if os.getppid() != int(parent):  # The parent died before the signal was set up.
         return
     os.nice(NICE)
     try:

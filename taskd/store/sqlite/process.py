@@ -35,15 +35,15 @@ class Writer:
     """The only writer of a database. One commit at a time."""
 
     def __init__(self, path: Path, writer: bytes) -> None:
-        """Raises StoreError."""
+        """Open the database with the token `writer`, which gives the right to write. Raises StoreError."""
         self._path = path
-        self._writer = writer
+        self._writer_token = writer
         self._log_pages = 0
         self._broken: StoreError | None = None
         self._reserve = Reserve(path)
         try:
             self.connection = open_writer(path)
-            self.connection.set_wal_hook(self._committed)
+            self.connection.set_wal_hook(self._note_log_size)
             self._reserve.fill()
         except apsw.Error as error:
             raise explain(error, path) from error
@@ -74,9 +74,10 @@ class Writer:
             raise StoreError(f"{self._path}: {error}") from error
 
     def _commit(self, write: wire.Write) -> None:
+        """Apply the changes in one transaction, unless another taskd has taken over the right to write."""
         execute = self.connection.execute
         execute("BEGIN IMMEDIATE")
-        if execute("SELECT value FROM meta WHERE key = 'writer'").get != self._writer:
+        if execute("SELECT value FROM meta WHERE key = 'writer'").get != self._writer_token:
             self._broken = StoreError(f"{self._path} was opened by another taskd: this one has stopped writing")
             raise self._broken
         changes.apply(self.connection, write)
@@ -91,7 +92,8 @@ class Writer:
         except apsw.Error as error:
             self._broken = explain(error, self._path)
 
-    def _committed(self, _connection: apsw.Connection, _name: str, log_pages: int) -> int:
+    def _note_log_size(self, _connection: apsw.Connection, _name: str, log_pages: int) -> int:
+        """SQLite's hook after each commit: remember the size of the write-ahead log for `checkpoint`."""
         self._log_pages = log_pages
         return apsw.SQLITE_OK
 
@@ -192,6 +194,7 @@ def refuse(stream: socket.socket, error: StoreError) -> None:
 def _serve(
     stream: socket.socket, answer: Callable[[bytes], wire.Answer], then: Callable[[], None] = lambda: None
 ) -> None:
+    """Answer requests and pings until the socket is closed. `then` runs after each answer, except after pings."""
     with stream, stream.makefile("rb") as requests:
         while (body := wire.receive(requests)) is not None:
             is_ping = body == wire.PING_BODY

@@ -3,6 +3,9 @@
 Long reads are split into slices. A slice looks at a limited number of tasks, newest first for users and by id for
 schedulers, and returns where the next one starts. So no reader delays others or keeps the write-ahead log from being
 emptied, however many tasks there are.
+
+That position is the *cursor*: an id that the caller passes as `before` or `after`. It is empty at the start and at the
+end.
 """
 
 # ruff: noqa: S608 - the SQL is made of column names and conditions of our own; values are always bound
@@ -221,13 +224,13 @@ def submitted_last(connection: apsw.Connection, owner: str, first: bytes, before
 
 
 def notable(connection: apsw.Connection, notability: int, before: bytes) -> tuple[list[NotableRow], bytes]:
-    """One slice of the notable tasks; and `before` of the next slice, empty at the end."""
+    """One slice of the tasks that this mark keeps from being purged, newest first; and the next cursor."""
     rows = [NotableRow(*values) for values in connection.execute(_NOTABLE, (notability, before or TOP, NOTABLE_ROWS))]
     return rows, rows[-1].id if len(rows) == NOTABLE_ROWS else b""
 
 
 def _end_of_slice(connection: apsw.Connection, index: str, before: bytes, tasks: int) -> bytes:
-    """The lowest id of the slice. For the last slice it is empty, which is below every id."""
+    """Return the lowest id of a slice of `tasks` rows of `index` below `before`; empty if fewer rows are left."""
     sql = f"SELECT id FROM tasks {index} AND id < ? ORDER BY id DESC LIMIT 1 OFFSET ?"
     end = connection.execute(sql, (before, tasks - 1)).get
     assert end is None or isinstance(end, bytes)
@@ -235,7 +238,7 @@ def _end_of_slice(connection: apsw.Connection, index: str, before: bytes, tasks:
 
 
 def _conditions(query: Query) -> tuple[str, str, list[apsw.SQLiteValue]]:
-    """The index to use, further conditions, and their values."""
+    """Translate a query into SQL: the clause that selects the best index, further conditions, and their values."""
     conditions = ""
     if not (query.array or query.with_entries):
         conditions = _ONLY_ARRAYS if query.only_arrays else _NO_ENTRIES
@@ -279,18 +282,21 @@ def _conditions(query: Query) -> tuple[str, str, list[apsw.SQLiteValue]]:
 
 def backlog(connection: apsw.Connection, after: bytes) -> tuple[Backlog, bytes]:
     """One slice of the unfinished tasks; and `after` of the next slice, empty at the end. Also raises
-    msgspec.DecodeError if the database is damaged."""
+    msgspec.DecodeError if the database is damaged.
+
+    Most tasks enter the backlog as summaries. `sift` yields those whose full rows must be read.
+    """
     backlog_loader = BacklogLoader()
     size_bytes = 0
     end = b""
-    whole: list[bytes] = []
-    for parts in backlog_loader.sift(connection.execute(_BACKLOG, (after, UNFINISHED_ROWS))):
-        whole.append(parts[0])
-        size_bytes += len(parts[-2]) + len(parts[-1])
+    full_row_ids: list[bytes] = []
+    for columns in backlog_loader.sift(connection.execute(_BACKLOG, (after, UNFINISHED_ROWS))):
+        full_row_ids.append(columns[0])
+        size_bytes += len(columns[-2]) + len(columns[-1])  # the spec and the record
         if size_bytes > SLICE_BYTES:
-            end = parts[0]
+            end = columns[0]
             break
-    found = backlog_loader.backlog(get(connection, whole))
+    found = backlog_loader.backlog(get(connection, full_row_ids))
     return found, end or (backlog_loader.last_id if backlog_loader.count == UNFINISHED_ROWS else b"")
 
 
@@ -332,10 +338,12 @@ def usage(connection: apsw.Connection, query: UsageQuery, after: bytes) -> Usage
 def ended(
     connection: apsw.Connection, before_utc: float, old_commits: Sequence[CommitId], after: bytes, limit: int
 ) -> tuple[list[bytes], bytes]:
-    """One slice of the ids of old tasks (see ReadOld); and `after` of the next. The search stops after
-    `limit` ids. Ids contain their time, and no task ends before it was made, so ids later than `before_utc` are
-    skipped. If the clock that made an id was ahead, the task is found later by that time.
-    If an array must stay, the search continues after its entries."""
+    """Return up to `limit` ids of tasks that can be purged, from one slice; and the next cursor.
+
+    These tasks ended before `before_utc`, and `old_commits` covers their last change. An id contains its time of
+    creation, so ids later than `before_utc` are not examined. If a slice ends among the entries of an array that must
+    stay, the cursor skips the rest of them.
+    """
     until = last_id_of(before_utc)
     end = _upper_end_of_slice(connection, after, until)
     old: dict[str, apsw.SQLiteValue] = {"before_utc": before_utc, "cover": cover(old_commits)}

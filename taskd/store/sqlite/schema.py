@@ -70,9 +70,9 @@ def prepare(path: Path) -> StoreIdentity:
         raise StoreError(f"{path} cannot be created: {error.strerror}") from error
     try:
         with contextlib.closing(_open(path, apsw.SQLITE_OPEN_READONLY)) as connection:
-            _check_ours(connection, path)
+            _check_format(connection, path)
         with contextlib.closing(open_writer(path, is_new=True)) as connection:
-            return _claim(connection, path)
+            return _upgrade_and_claim(connection, path)
     except apsw.Error as error:
         raise explain(error, path) from error
 
@@ -129,15 +129,17 @@ def _open(path: Path, flags: int) -> apsw.Connection:
     return connection
 
 
-def _check_ours(connection: apsw.Connection, path: Path) -> None:
+def _check_format(connection: apsw.Connection, path: Path) -> None:
+    """Raise StoreError unless the database is empty, or is taskd's and has a version that we can use or upgrade."""
     version = connection.pragma("user_version")
     is_empty = not version and connection.execute("SELECT 1 FROM sqlite_schema").get is None
     if connection.pragma("application_id") != APPLICATION_ID and not is_empty:
         raise StoreError(f"{path} is a database of another program: give taskd a directory of its own")
-    MIGRATIONS.after(version, str(path))
+    MIGRATIONS.after(version, str(path))  # Raises if the version is too old or too new.
 
 
-def _claim(connection: apsw.Connection, path: Path) -> StoreIdentity:
+def _upgrade_and_claim(connection: apsw.Connection, path: Path) -> StoreIdentity:
+    """Create or upgrade the tables, and store a new writer token, which locks out any earlier writer."""
     writer = secrets.token_bytes(16)
     with connection:  # One transaction, so a crash leaves the old or the new version.
         version = connection.pragma("user_version")

@@ -93,9 +93,9 @@ class SQLiteStore:
         self._on_lost: Callable[[str], None] | None = None
         self._reader = reader
         self._process = process
-        self._commits = Channel(commits, self._why_ended)
-        self._reads = Channel(reads, self._why_ended)  # the node's own long reads
-        self._searches = Channel(searches, self._why_ended)  # searches by users
+        self._commits = Channel(commits, self._on_socket_closed)
+        self._reads = Channel(reads, self._on_socket_closed)  # the node's own long reads
+        self._searches = Channel(searches, self._on_socket_closed)  # searches by users
         self._channels = (self._commits, self._reads, self._searches)
         self._has_hung = False
         self._large_read = asyncio.Lock()
@@ -199,6 +199,7 @@ class SQLiteStore:
 
     @contextlib.contextmanager
     def _reading(self) -> Iterator[None]:
+        """Turn the errors of a read into StoreError, and note any damage for `problems`."""
         try:
             yield
         except apsw.Error as error:
@@ -325,7 +326,7 @@ class SQLiteStore:
         return ids
 
     async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
-        """The sums of up to 1,000 tasks by id, above `after`. Raises StoreError, Overloaded."""
+        """Sum the resource usage of up to 1,000 tasks with ids above `after`. Raises StoreError, Overloaded."""
         answer = await self._searches.ask(wire.AddUpUsage(query, after))
         assert isinstance(answer, wire.Sums), answer
         return answer.usage
@@ -348,6 +349,7 @@ class SQLiteStore:
         )
 
     async def _submitted_last(self, owner: str, first: bytes, before: bytes) -> Sequence[bytes]:
+        """Return candidates for this owner's last submitted task in a range of ids: the latest of each slice."""
         found: Sequence[bytes] = []
         while before:
             answer = await self._searches.ask(wire.SubmittedLast(owner, first, before))
@@ -400,7 +402,8 @@ class SQLiteStore:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(KILLED_S)
 
-    def _why_ended(self) -> str:
+    def _on_socket_closed(self) -> str:
+        """Report that a process of the store is lost, and return the reason for the requests that now fail."""
         try:
             ended = f"ended with status {self._process.wait(EXIT_S)}"
         except subprocess.TimeoutExpired:
@@ -436,7 +439,7 @@ def _socket_pair(undo: contextlib.ExitStack) -> tuple[socket.socket, socket.sock
 
 
 def _start_process(path: Path, writer: bytes, *sockets: socket.socket) -> subprocess.Popen[bytes]:
-    """`sockets`: for commits, the node's own reads, and searches."""
+    """Start the store's process with its sockets for commits, the node's own reads, and searches, in that order."""
     files = [each.fileno() for each in sockets]
     try:
         return subprocess.Popen(
