@@ -131,7 +131,6 @@ def _count(files: int, size_bytes: int) -> str:
 
 def _check_program(words: Sequence[str]) -> None:
     """Refuse commands that would use an environment that only this machine has."""
-    environment = os.path.join(os.path.dirname(words[0]), "..") if words and "/" in words[0] else None
     if list(words[:2]) in (["uv", "run"], ["poetry", "run"], ["pipenv", "run"]):
         rest = words[2:]
         program = rest[0] if rest else ""
@@ -141,10 +140,18 @@ def _check_program(words: Sequence[str]) -> None:
             raise click.UsageError(
                 f"with --project, leave out `{words[0]} run`: the task gets the extras that .venv has"
             )
-    elif environment and any(os.path.exists(os.path.join(environment, mark)) for mark in ("pyvenv.cfg", "conda-meta")):
+    elif words and _is_in_environment(words[0]):
         rest = [os.path.basename(words[0]), *words[1:]]
     else:
         return
     raise click.UsageError(
         f"with --project, the command already runs in the project's environment: -- {shlex.join(rest)}"
     )
+
+
+def _is_in_environment(program: str) -> bool:
+    """Whether a program is named by its path in a virtual or conda environment, such as .venv/bin/python."""
+    if "/" not in program:
+        return False
+    environment = os.path.join(os.path.dirname(program), "..")
+    return any(os.path.exists(os.path.join(environment, mark)) for mark in ("pyvenv.cfg", "conda-meta"))

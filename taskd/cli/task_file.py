@@ -9,7 +9,7 @@ import tomllib
 from collections.abc import Collection, Iterable, Sequence
 from difflib import get_close_matches
 from graphlib import CycleError, TopologicalSorter
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeGuard
 
 import click
 
@@ -51,7 +51,7 @@ def read_pipeline(source: str, options: TaskDraft) -> Pipeline:
     _check_names(document, ("name", "defaults", "task"), source)
     defaults = document.get("defaults", {})
     tables = document.get("task")
-    if not isinstance(tables, dict) or not all(isinstance(table, dict) for table in (defaults, *tables.values())):
+    if not _is_table_of_tables(tables) or not isinstance(defaults, dict):
         raise click.UsageError(f"{source}: begin each task with a line such as [task.fetch]")
     run_name = document.get("name", "run") if options.name is None else options.name
     run = f"{run_name}-{os.urandom(2).hex()}"
@@ -69,6 +69,10 @@ def read_pipeline(source: str, options: TaskDraft) -> Pipeline:
     except CycleError as error:
         raise click.UsageError(f"{source}: these tasks wait for each other: {' → '.join(error.args[1])}") from None
     return Pipeline([_linked(steps[name], steps, options.after or ()) for name in order], run)
+
+
+def _is_table_of_tables(value: object) -> TypeGuard[dict[str, dict[str, Any]]]:
+    return isinstance(value, dict) and all(isinstance(table, dict) for table in value.values())
 
 
 def _read_step(name: str, table: Json, defaults: Json, overrides: TaskDraft) -> PipelineStep:

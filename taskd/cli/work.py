@@ -243,8 +243,11 @@ def _with_worker_paths(task: TaskDraft) -> TaskDraft:
     """The task with `fetch` and `cwd` as a worker reads them. Raises UsageError for a pattern in `send`."""
     if task.fetch:
         task = task._replace(fetch=[worker_path(pattern, "--fetch") for pattern in task.fetch])
-    if any("*" in path and not os.path.exists(path) for path in task.send or ()):
-        raise click.UsageError("--send takes one file or directory, not a pattern: repeat it, or send the directory")
+    for path in task.send or ():
+        if "*" in path and not os.path.exists(path):
+            raise click.UsageError(
+                "--send takes one file or directory, not a pattern: repeat it, or send the directory"
+            )
     if task.cwd and IS_WINDOWS:
         return task._replace(cwd=worker_path(task.cwd, "--cwd"))
     if task.cwd and not task.has_files:  # With files, it is relative to them.
