@@ -359,7 +359,7 @@ def test_a_result_that_changes_while_it_is_sent_is_an_error(make: Make, tmp_path
     transfer = FileTransfer(hand.socket, task_key(SECRET, "ana", "scheduler"))
     members = [Member.of("model", str(path), path.stat())]
     upload = ResultUpload(transfer, members, change_after_packing, wait=lambda error: pytest.fail(error.message))
-    with pytest.raises(TaskdError, match="a file changed while it was sent"):
+    with pytest.raises(TaskdError, match="a file changed while it was being sent"):
         upload.run(warn=lambda text: None)
     eventually(lambda: not os.listdir(head.files))
 
